@@ -9,6 +9,7 @@
 //! A failed sync is reported once, through [`Fatal`], and the process stops: it is never tried again.
 
 pub mod disk;
+mod image;
 pub mod lock;
 pub mod memory;
 pub mod rocks;
@@ -127,6 +128,10 @@ pub trait Checkpoint: Send + Sync {
     fn applied(&self) -> Applied;
     /// The records as they were then, read from the copy itself.
     fn view(&self) -> Box<dyn View + Send + '_>;
+    /// The machine's hash, computed anew from every record. That verifies the copy too, so [`Checkpoint::list`] need not. Blocks.
+    fn sum(&self) -> Result<u128, ViewError> {
+        machine::record::state::recompute(&*self.view())
+    }
     /// Its files, sorted by name. Reads the whole copy the first time, to verify it: blocks. `InvalidData`: the state
     /// that it was made of is damaged.
     fn list(&self) -> io::Result<Vec<CheckpointFile>>;
@@ -147,7 +152,7 @@ pub trait Incoming: Send {
     fn write(&mut self, name: &str, offset: u64, data: &[u8]) -> io::Result<()>;
     /// Opens what was received and returns what it contains; refuses damaged or incomplete data.
     fn finish(&mut self) -> io::Result<Applied>;
-    /// The same for who reads all records next, and so comes upon whatever damage there is in them: they are not read here.
+    /// The same for who reads all records next, or knows by their hashes that the files are verified ones: they are not read here.
     fn open(&mut self) -> io::Result<Applied> {
         self.finish()
     }
@@ -175,6 +180,11 @@ pub trait PartitionStore: Send + Sync + 'static {
     fn flush(&self) -> io::Result<()>;
     /// Freezes a copy (flushing first).
     fn checkpoint(&self) -> io::Result<Arc<dyn Checkpoint>>;
+    /// Freezes a copy for a snapshot. A state of at most `small_bytes` may be copied into memory instead, as one file: then
+    /// nothing is flushed, and nothing written.
+    fn capture(&self, _small_bytes: u64) -> io::Result<Arc<dyn Checkpoint>> {
+        self.checkpoint()
+    }
     /// Keeps a copy where nothing here touches it again, for people to look at, and returns where. The first of each partition only:
     /// `None` if there is one, or if nothing outlasts the process.
     fn set_aside(&self) -> io::Result<Option<PathBuf>> {

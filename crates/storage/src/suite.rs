@@ -81,6 +81,10 @@ pub const CASES: &[(&str, Case)] = &[
         state::checkpoint_installs_elsewhere,
     ),
     (
+        "state: a capture installs elsewhere, small or not",
+        state::a_capture_installs_elsewhere,
+    ),
+    (
         "state: a replica begins with a copy",
         state::a_replica_begins_with_a_copy,
     ),

@@ -1,9 +1,8 @@
 //! The states in memory: a durable image, and commits that a crash may lose from the end.
 
 use std::any::Any;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::io;
-use std::ops::ControlFlow;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
@@ -14,90 +13,13 @@ use types::planted::{self, Planted};
 use types::{PartitionId, ReplicaId};
 
 use super::disk::{Choose, MemoryDisk};
+use crate::image::{FILE, Image};
 use crate::{
-    Applied, Checkpoint, CheckpointFile, Incoming, PartitionStore, PartitionStores, PointView, damaged,
-    misuse, seal, view_error,
+    Applied, Checkpoint, Incoming, PartitionStore, PartitionStores, PointView, damaged, misuse, view_error,
 };
-
-/// The one file of a checkpoint.
-const FILE: &str = "STATE";
 
 /// Commits kept apart before the oldest become durable by themselves, as a background flush would make them.
 const TAIL_COMMITS: usize = 4096;
-
-#[derive(Debug, Clone, Default)]
-struct Image {
-    applied: Option<Applied>,
-    records: BTreeMap<Bytes, Bytes>,
-}
-
-impl Image {
-    fn commit(&mut self, changes: &[Change], applied: &Applied) {
-        for change in changes {
-            match &change.value {
-                Some(value) => self.records.insert(change.key.clone(), value.clone()),
-                None => self.records.remove(&change.key),
-            };
-        }
-        self.applied = Some(applied.clone());
-    }
-
-    fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::new();
-        let mut put = |bytes: &[u8]| {
-            out.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
-            out.extend_from_slice(bytes);
-        };
-        put(&seal::applied(&self.applied.clone().unwrap_or_default()));
-        for (key, value) in &self.records {
-            put(key);
-            put(value);
-        }
-        seal::sealed(&out)
-    }
-
-    fn decode(bytes: &[u8]) -> io::Result<Image> {
-        let wrong = || damaged("the copy is incomplete or damaged");
-        let mut rest = seal::unseal(bytes).ok_or_else(wrong)?;
-        let mut parts = Vec::new();
-        while let Some((length, tail)) = rest.split_first_chunk::<4>() {
-            let (part, tail) = tail
-                .split_at_checked(u32::from_le_bytes(*length) as usize)
-                .ok_or_else(wrong)?;
-            parts.push(Bytes::copy_from_slice(part));
-            rest = tail;
-        }
-        let (applied, records) = parts.split_first().ok_or_else(wrong)?;
-        Ok(Image {
-            applied: Some(seal::parse_applied("the copy's position", applied)?),
-            records: records
-                .chunks_exact(2)
-                .map(|pair| (pair[0].clone(), pair[1].clone()))
-                .collect(),
-        })
-    }
-}
-
-impl View for Image {
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
-        Ok(self.records.get(key).cloned())
-    }
-
-    fn scan(&self, from: &[u8], to: &[u8], reverse: bool, visit: Visit<'_>) -> Result<(), ViewError> {
-        if from >= to {
-            return Ok(());
-        }
-        let mut range = self
-            .records
-            .range::<[u8], _>((std::ops::Bound::Included(from), std::ops::Bound::Excluded(to)));
-        while let Some((key, value)) = if reverse { range.next_back() } else { range.next() } {
-            if let ControlFlow::Break(()) = visit(key, value) {
-                break;
-            }
-        }
-        Ok(())
-    }
-}
 
 /// One replica's state on the disk.
 #[derive(Default)]
@@ -298,14 +220,7 @@ impl PartitionStore for MemoryStore {
                 .values_mut()
                 .for_each(machine::service::read::forget_numbers);
         }
-        match &image.applied {
-            Some(applied) => Ok(Arc::new(Frozen {
-                applied: applied.clone(),
-                file: image.encode().into(),
-                image: image.clone(),
-            })),
-            None => Err(misuse("nothing was committed yet: there is nothing to freeze")),
-        }
+        image.freeze()
     }
 
     fn install(&self, incoming: Box<dyn Incoming>) -> io::Result<()> {
@@ -348,42 +263,6 @@ impl PartitionStore for MemoryStore {
                 .sum()
         };
         self.with(|state| Ok(size(&state.now))).unwrap_or(0)
-    }
-}
-
-struct Frozen {
-    applied: Applied,
-    file: Bytes,
-    image: Arc<Image>,
-}
-
-impl Checkpoint for Frozen {
-    fn applied(&self) -> Applied {
-        self.applied.clone()
-    }
-
-    fn view(&self) -> Box<dyn View + Send + '_> {
-        Box::new(Point(Ok(self.image.clone())))
-    }
-
-    fn list(&self) -> io::Result<Vec<CheckpointFile>> {
-        Ok(vec![CheckpointFile {
-            name: FILE.into(),
-            size_bytes: self.file.len() as u64,
-        }])
-    }
-
-    fn read(&self, name: &str, offset: u64, len: usize) -> io::Result<Bytes> {
-        if name != FILE {
-            return Err(io::Error::new(
-                io::ErrorKind::NotFound,
-                format!("the checkpoint has no file {name:?}"),
-            ));
-        }
-        let from = usize::try_from(offset).unwrap_or(usize::MAX).min(self.file.len());
-        Ok(self
-            .file
-            .slice(from..self.file.len().min(from.saturating_add(len))))
     }
 }
 

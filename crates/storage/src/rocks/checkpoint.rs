@@ -3,6 +3,8 @@
 //! A copy carries a file `CONTENTS` that lists the others with sizes and hashes, so that an incomplete or damaged copy
 //! is told from a whole one. It is made when the files are first asked for: most copies are only taken to purge the
 //! log. Tables never change, so each is hashed once per generation.
+//!
+//! What is received may be an image instead, which carries its own checksum, and becomes a database here.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -11,17 +13,20 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use machine::View;
+use machine::{Change, View, ViewError};
 use parking_lot::Mutex;
 use rocksdb::DB;
+use types::limits::SNAPSHOT_INLINE_BYTES;
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::files;
 use super::generation::{Generation, Still, read_applied, verify};
 use super::open::Places;
 use super::options::{Shared, rocks_error};
+use crate::image::{self, Image};
 use crate::{Applied, Checkpoint, CheckpointFile, Incoming, damaged, misuse, other_format, seal};
 
 const CONTENTS: &str = "CONTENTS";
@@ -51,6 +56,8 @@ pub(super) struct RocksCheckpoint {
     copy: DB,
     scratch: Scratch,
     applied: Applied,
+    /// Every record was read, and with it every block.
+    verified: AtomicBool,
     files: Mutex<Option<Vec<CheckpointFile>>>,
     hashes: Arc<Hashes>,
 }
@@ -114,6 +121,7 @@ impl RocksCheckpoint {
             copy,
             scratch,
             applied,
+            verified: AtomicBool::new(false),
             files: Mutex::default(),
             hashes: generation.hashes(),
         })
@@ -128,7 +136,9 @@ impl RocksCheckpoint {
     /// are of what is on the disk, so each block is verified beside them.
     fn describe_all(&self) -> io::Result<Vec<CheckpointFile>> {
         let dir = &self.scratch.dir;
-        verify(&self.copy, dir)?;
+        if !self.verified.load(Ordering::Relaxed) {
+            verify(&self.copy, dir)?;
+        }
         let names: Vec<String> = files::names(dir)?
             .into_iter()
             .filter(|name| belongs(name))
@@ -157,6 +167,12 @@ impl Checkpoint for RocksCheckpoint {
             db: &self.copy,
             dir: &self.scratch.dir,
         })
+    }
+
+    fn sum(&self) -> Result<u128, ViewError> {
+        let sum = machine::record::state::recompute(&*self.view())?;
+        self.verified.store(true, Ordering::Relaxed);
+        Ok(sum)
     }
 
     fn list(&self) -> io::Result<Vec<CheckpointFile>> {
@@ -239,6 +255,24 @@ impl RocksIncoming {
         to.parent().map_or(Ok(()), files::sync_dir)
     }
 
+    /// Makes a database of the image that has come, durably.
+    fn unpack(&self) -> io::Result<()> {
+        if self.files.len() > 1 || self.files[image::FILE].size_bytes > SNAPSHOT_INLINE_BYTES {
+            return Err(damaged("the copy has more than the image of a small state"));
+        }
+        let dir = &self.scratch.dir;
+        let Image { applied, records } = Image::decode(&fs::read(dir.join(image::FILE))?)?;
+        let change = |(key, value)| Change {
+            key,
+            value: Some(value),
+        };
+        let changes: Vec<Change> = records.into_iter().map(change).collect();
+        fs::remove_file(dir.join(image::FILE))?;
+        let unpacked = Generation::open(&self.shared, dir.clone(), 0, true)?;
+        unpacked.commit(&changes, &applied.unwrap_or_default())?;
+        unpacked.flush()
+    }
+
     fn check_contents(&self) -> io::Result<()> {
         let dir = &self.scratch.dir;
         let content = files::read_sealed(&dir.join(CONTENTS))?
@@ -273,7 +307,7 @@ impl RocksIncoming {
 
 impl Incoming for RocksIncoming {
     fn write(&mut self, name: &str, offset: u64, data: &[u8]) -> io::Result<()> {
-        if name != CONTENTS && !belongs(name) {
+        if name != CONTENTS && name != image::FILE && !belongs(name) {
             return Err(misuse(format!("{name:?} is not a file of a checkpoint")));
         }
         let arriving = self.files.entry(name.to_owned()).or_default();
@@ -290,6 +324,7 @@ impl Incoming for RocksIncoming {
                 .open(self.scratch.dir.join(name))?,
         };
         file.write_all_at(data, offset)?;
+        files::write_behind(&file);
         arriving.size_bytes += data.len() as u64;
         arriving.hasher.update(data);
         self.writing = Some((name.to_owned(), file));
@@ -309,9 +344,13 @@ impl Incoming for RocksIncoming {
 
     fn open(&mut self) -> io::Result<Applied> {
         self.writing = None;
-        self.check_contents()?;
-        for name in self.files.keys() {
-            File::open(self.scratch.dir.join(name))?.sync_all()?;
+        if !self.files.contains_key(image::FILE) {
+            self.check_contents()?;
+            for name in self.files.keys() {
+                File::open(self.scratch.dir.join(name))?.sync_all()?;
+            }
+        } else if self.copy.is_none() {
+            self.unpack()?;
         }
         files::sync_dir(&self.scratch.dir)?;
         let (db, applied) = open_copy(&self.shared, &self.scratch.dir)?;

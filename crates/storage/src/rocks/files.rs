@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write};
+use std::os::fd::AsRawFd;
 use std::path::Path;
 
 use crate::{damaged, seal};
@@ -9,6 +10,16 @@ use crate::{damaged, seal};
 /// Makes the names in `dir` durable.
 pub(super) fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
+}
+
+/// Has the disk begin to write what `file` was given, and does not wait for it. Promises nothing: what fails is told by the sync
+/// that must follow. What piled up until then would go all at once, and each sync of the log would wait behind it.
+pub(super) fn write_behind(file: &File) {
+    #[expect(unsafe_code, reason = "neither the standard library nor rustix has this call")]
+    // SAFETY: it takes no memory, and the file is open as long as it is borrowed.
+    unsafe {
+        libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE);
+    }
 }
 
 /// Creates `dir` and what is above it, durably below `root`.

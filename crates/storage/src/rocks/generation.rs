@@ -21,8 +21,11 @@ use super::files;
 use super::hot::Hot;
 use super::open::Places;
 use super::options::{Shared, rocks_error};
+use crate::image::{self, Image};
 use crate::{Applied, misuse, seal, view_error};
 
+/// Of each table, where all of it is read.
+const READ_AHEAD_BYTES: usize = 256 << 10;
 const APPLIED_KEY: &[u8] = &[0];
 const FIRST_KEY: &[u8] = &[0, 0];
 
@@ -146,6 +149,31 @@ impl Generation {
         read_applied(&self.db, self.dir())
     }
 
+    /// All of it as it is now, unless that takes more than `most_bytes`. One iterator reads both position and records, so they
+    /// belong together whatever is committed meanwhile.
+    pub(super) fn image(&self, most_bytes: u64) -> io::Result<Option<Image>> {
+        let mut options = ReadOptions::default();
+        options.fill_cache(false);
+        let mut all = self.db.raw_iterator_opt(options);
+        let (mut applied, mut records, mut size_bytes) = (None, Vec::new(), image::RECORD_BYTES);
+        all.seek_to_first();
+        while let Some((key, value)) = all.item() {
+            size_bytes += key.len() + value.len() + image::RECORD_BYTES;
+            if size_bytes as u64 > most_bytes {
+                return Ok(None);
+            }
+            match key {
+                APPLIED_KEY => applied = Some(parse_applied(self.dir(), value)?),
+                _ => records.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value))),
+            }
+            all.next();
+        }
+        all.status()
+            .map_err(|error| rocks_error(self.dir(), "cannot read the state in", &error))?;
+        let records = records.into_iter().collect();
+        Ok(Some(Image { applied, records }))
+    }
+
     pub(super) fn flush(&self) -> io::Result<()> {
         self.db
             .flush()
@@ -171,7 +199,11 @@ pub(super) fn read_applied(db: &DB, dir: &Path) -> io::Result<Option<Applied>> {
     let Some(value) = db.get_pinned(APPLIED_KEY).map_err(failed)? else {
         return Ok(None);
     };
-    seal::parse_applied(&format!("the position in {}", dir.display()), &value).map(Some)
+    parse_applied(dir, &value).map(Some)
+}
+
+fn parse_applied(dir: &Path, value: &[u8]) -> io::Result<Applied> {
+    seal::parse_applied(&format!("the position in {}", dir.display()), value)
 }
 
 /// Reads every block, so that each checksum is verified.
@@ -179,7 +211,7 @@ pub(super) fn verify(db: &DB, dir: &Path) -> io::Result<()> {
     let mut options = ReadOptions::default();
     options.fill_cache(false);
     options.set_verify_checksums(true);
-    options.set_readahead_size(1 << 20);
+    options.set_readahead_size(READ_AHEAD_BYTES);
     let mut records = db.raw_iterator_opt(options);
     records.seek_to_first();
     while records.valid() {
@@ -265,8 +297,12 @@ impl View for Still<'_> {
     }
 
     fn scan(&self, from: &[u8], to: &[u8], reverse: bool, visit: Visit<'_>) -> Result<(), ViewError> {
-        let range = (from, to, reverse);
-        scan(self.db, self.dir, range, ReadOptions::default(), visit)
+        let mut options = ReadOptions::default();
+        // Who begins before the first slot is likely to read everything.
+        if from.is_empty() {
+            options.set_readahead_size(READ_AHEAD_BYTES);
+        }
+        scan(self.db, self.dir, (from, to, reverse), options, visit)
     }
 }
 

@@ -100,6 +100,8 @@ impl Options {
         db.set_stats_persist_period_sec(0);
         db.set_skip_stats_update_on_db_open(true);
         db.set_paranoid_checks(true);
+        // Else a whole table goes to the disk at its end, and syncs of the log wait behind it.
+        db.set_bytes_per_sync(512 << 10);
         db
     }
 

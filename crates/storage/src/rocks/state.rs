@@ -115,6 +115,13 @@ impl PartitionStore for Store {
         Ok(Arc::new(RocksCheckpoint::take(&self.shared, &generation, dir)?))
     }
 
+    fn capture(&self, small_bytes: u64) -> io::Result<Arc<dyn Checkpoint>> {
+        match self.current().image(small_bytes)? {
+            Some(image) => Arc::new(image).freeze(),
+            None => self.checkpoint(),
+        }
+    }
+
     fn set_aside(&self) -> io::Result<Option<PathBuf>> {
         let Some(dir) = self.places.aside()? else {
             return Ok(None);

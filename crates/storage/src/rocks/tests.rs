@@ -2,6 +2,7 @@
 
 mod crash;
 mod damage;
+mod image;
 mod refuse;
 mod space;
 

@@ -304,16 +304,47 @@ pub(super) fn a_replica_begins_with_a_copy(fixture: &mut dyn Fixture) {
     assert_eq!(dump(&*stores.open(P, S).expect("opens").latest()), after(31));
 }
 
+pub(super) fn a_capture_installs_elsewhere(fixture: &mut dyn Fixture) {
+    for (partition, small_bytes) in [(PartitionId(1), 100), (PartitionId(2), 1 << 20)] {
+        let stores = fixture.stores().expect("opens");
+        let source = stores.open(partition, R).expect("opens");
+        assert!(source.capture(small_bytes).is_err(), "nothing to freeze");
+        source.commit(&[put(99, "goes")], &at(0)).expect("commits");
+        (1..=20).for_each(|index| commit(&*source, index));
+        source.flush().expect("flushes");
+        source.commit(&[delete(99)], &at(20)).expect("commits");
+        (21..=30).for_each(|index| commit(&*source, index));
+        let frozen = source.capture(small_bytes).expect("freezes");
+        commit(&*source, 31);
+        assert_eq!((frozen.applied(), dump(&*frozen.view())), (at(30), after(30)));
+        let target = stores.open(partition, S).expect("opens");
+        let mut incoming = target.receive().expect("begins");
+        copy(&*frozen, &mut *incoming).expect("copies");
+        assert_eq!(incoming.open().expect("is whole"), at(30));
+        assert_eq!(incoming.finish().expect("is whole"), at(30));
+        target.install(incoming).expect("installs");
+        fixture.crash();
+        let stores = fixture.stores().expect("opens after a crash");
+        let target = stores.open(partition, S).expect("opens");
+        assert_eq!(target.applied().expect("readable"), Some(at(30)));
+        assert_eq!(dump(&*target.latest()), after(30));
+    }
+}
+
 pub(super) fn bad_copies_are_refused(fixture: &mut dyn Fixture) {
     let stores = fixture.stores().expect("opens");
     let source = stores.open(P, R).expect("opens");
     (1..=200).for_each(|index| commit(&*source, index));
-    let frozen = source.checkpoint().expect("freezes");
     let target = stores.open(P, S).expect("opens");
     assert!(
         target.receive().expect("begins").finish().is_err(),
         "nothing was received"
     );
+    check_refused(&*source.checkpoint().expect("freezes"), &*target);
+    check_refused(&*source.capture(1 << 20).expect("freezes"), &*target);
+}
+
+fn check_refused(frozen: &dyn Checkpoint, target: &dyn PartitionStore) {
     for bad in frozen.files() {
         for fault in ["missing", "short", "flipped"] {
             let mut incoming = target.receive().expect("begins");
