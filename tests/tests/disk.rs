@@ -10,7 +10,7 @@ use etcd_client::DeleteOptions;
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
 use serde_json::Value;
-use tests::load::Load;
+use tests::load::{Load, SPACES, noise};
 use tests::s3::{Bucket, SECRET, Trouble};
 use tests::{Cluster, http, until};
 use tokio::sync::{Mutex, MutexGuard};
@@ -216,6 +216,11 @@ async fn a_node_whose_disk_fills_drops_its_snapshots() -> Result<()> {
     cluster.wait_ready(3).await?;
     let load = Load::start(cluster.endpoints(), 6);
     load.progress(100, LIMIT).await?;
+    // Small partitions are copied into memory, and keep no files.
+    for space in SPACES {
+        let mut keys = client::connect_kv(cluster.endpoints(), space, client::Options::default()).await?;
+        keys.put("large", noise(1, 100_000), None).await?;
+    }
     // From now on every node has the repository open.
     cluster.holdfast(1, &CREATE)?;
     bucket.proxy.set(Trouble::Hangs);

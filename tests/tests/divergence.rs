@@ -102,6 +102,21 @@ async fn differing(nodes: usize) -> Result<(Cluster, u64)> {
     Ok((cluster, replica))
 }
 
+/// A follower is asked first. What it would publish could never be restored.
+#[tokio::test(flavor = "multi_thread")]
+async fn no_snapshot_is_taken_of_a_replica_that_differs() -> Result<()> {
+    let (cluster, _) = differing(2).await?;
+    cluster.holdfast(0, &["partitions", "transfer", "1", "--to", "1"])?;
+    cluster.holdfast(0, &["snapshot", "create", "--wait"])?;
+    cluster.holdfast(0, &["snapshot", "verify"])?;
+    let said = cluster.log(1)?;
+    ensure!(
+        said.contains("its records do not have the hash"),
+        "it was not asked: {said}"
+    );
+    Ok(())
+}
+
 /// Of two replicas nobody can say which one is right: people are told, by an alarm, its metric and `status`, and both stay.
 #[tokio::test(flavor = "multi_thread")]
 async fn two_replicas_that_differ_are_told_and_kept() -> Result<()> {

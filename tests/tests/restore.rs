@@ -10,6 +10,7 @@ use client::{Client, ErrorKind, NewNamespace, Options, Spread, connect_kv, metad
 use etcd_client::{GetOptions, PutOptions, WatchOptions, WatchStream};
 use serde_json::Value;
 use tests::cluster::binary;
+use tests::load::noise;
 use tests::{Cluster, until};
 use tokio::time::timeout;
 use tonic::Status;
@@ -128,6 +129,8 @@ async fn a_new_cluster_has_what_was_there_and_goes_on_from_it() -> Result<()> {
     for key in 0..KEYS {
         writer.put(format!("early-{key}"), key.to_string(), None).await?;
     }
+    // So this partition comes back from tables, and the others from images.
+    writer.put("large", noise(1, 100_000), None).await?;
     let lease = writer.lease_grant(3600, None).await?.id();
     let leased = PutOptions::new().with_lease(lease);
     writer.put("leased", "yes", Some(leased)).await?;

@@ -42,7 +42,7 @@ async fn take(cluster: &Cluster, values: u64) -> Result<u64> {
         client.put(format!("large-{key}"), value, None).await?;
     }
     client.put("key", format!("{values}"), None).await?;
-    let taken = cluster.json(0, &["snapshot", "create", "--wait"])?;
+    let taken = cluster.json(0, &["snapshot", "create", "--wait", "--label", "why=test"])?;
     taken["set"].as_u64().context("no set")
 }
 
@@ -189,6 +189,7 @@ fn assert_shown(cluster: &Cluster, first: u64, last: u64) -> Result<()> {
     let shown = cluster.json(0, &["snapshot", "show", "latest"])?;
     let partitions = shown["partitions"].as_array().context("no partitions")?;
     ensure!(shown["id"] == last && partitions.len() == 2, "{shown}");
+    ensure!(shown["labels"]["why"] == "test", "{shown}");
     let (first, last) = (first.to_string(), last.to_string());
     let same = cluster.json(0, &["snapshot", "diff", &last, "latest"])?;
     ensure!(same["equal"] == true, "{same}");
@@ -210,8 +211,8 @@ fn assert_shown(cluster: &Cluster, first: u64, last: u64) -> Result<()> {
             checked["files"] == (files * 40).div_ceil(100),
             "{checked} of {all}"
         );
-        ensure!(files > 1 && checked["opened"] == false, "{checked} of {all}");
     }
+    ensure!(checked[1]["opened"] == false, "{sampled}");
     Ok(())
 }
 

@@ -35,7 +35,7 @@ pub(crate) use health::look_after;
 pub use health::{Trouble, refused};
 pub(crate) use load::feed;
 pub(crate) use map::{map_bytes, map_from_bytes};
-pub(crate) use opened::compare;
+pub(crate) use opened::{compare, recognise};
 pub(crate) use replicas::{fetch, offer};
 pub(crate) use runner::take;
 pub(crate) use sets::sets;

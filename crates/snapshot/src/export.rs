@@ -10,9 +10,12 @@ use storage::{Checkpoint, CheckpointFile};
 use types::limits;
 
 use crate::error::{Cause, Error};
-use crate::hash::{Hash, HashCache, Hasher};
+use crate::hash::{Checksum, Hash, HashCache, Hasher, Sums};
 use crate::manifest::File;
 use crate::pace::Pace;
+
+/// Bytes that are read at once where they are gone over more than once: a processor's own cache holds them.
+pub(crate) const CACHED_BYTES: usize = 256 * 1024;
 
 /// Where such work is done, and at which pace.
 #[derive(Clone, Copy)]
@@ -35,6 +38,8 @@ pub(crate) struct Exported {
     pub inline: Vec<Bytes>,
     /// Where the others stand in `files`.
     pub large: Vec<usize>,
+    /// And their checksums, by hash.
+    pub checksums: BTreeMap<Hash, u128>,
 }
 
 /// Reads all of it, and tells of each file when that is done. Files whose hash is known are not read.
@@ -57,6 +62,7 @@ pub(crate) async fn export(
         files: Vec::with_capacity(listed.len()),
         inline: Vec::new(),
         large: Vec::new(),
+        checksums: BTreeMap::new(),
     };
     let mut known = BTreeMap::new();
     for (at, file) in listed.into_iter().enumerate() {
@@ -66,10 +72,11 @@ pub(crate) async fn export(
             exported.inline.push(content);
             hash
         } else {
-            let (identity, hash) = hash_file(checkpoint, &file, hashes, apart).await?;
-            known.extend(identity.map(|identity| (identity, hash)));
+            let (identity, sums) = hash_file(checkpoint, &file, hashes, apart).await?;
+            known.extend(identity.map(|identity| (identity, sums)));
             exported.large.push(at);
-            hash
+            exported.checksums.insert(sums.hash, sums.checksum);
+            sums.hash
         };
         told(file.size_bytes);
         exported.files.push(File {
@@ -126,7 +133,7 @@ async fn hash_file(
     file: &CheckpointFile,
     hashes: &HashCache,
     apart: Apart<'_>,
-) -> Result<(Option<Hash>, Hash), Error> {
+) -> Result<(Option<Hash>, Sums), Error> {
     let failed = |error| local("hash", &file.name, error);
     let (source, wanted) = (checkpoint.clone(), file.clone());
     let identity = apart.run(move || HashCache::identify(&*source, &wanted)).await;
@@ -139,18 +146,22 @@ async fn hash_file(
     Ok((identity, hash.flatten().map_err(failed)?))
 }
 
-fn hash_content(checkpoint: &dyn Checkpoint, file: &CheckpointFile) -> io::Result<Hash> {
-    let mut hasher = Hasher::default();
+fn hash_content(checkpoint: &dyn Checkpoint, file: &CheckpointFile) -> io::Result<Sums> {
+    let (mut hasher, mut checksum) = (Hasher::default(), Checksum::new());
     let mut offset = 0;
     while offset < file.size_bytes {
-        let piece = checkpoint.read(&file.name, offset, limits::SNAPSHOT_STEP_BYTES)?;
+        let piece = checkpoint.read(&file.name, offset, CACHED_BYTES)?;
         if piece.is_empty() {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         hasher.update(&piece);
+        checksum.update(&piece);
         offset += piece.len() as u64;
     }
-    Ok(hasher.finish())
+    Ok(Sums {
+        hash: hasher.finish(),
+        checksum: checksum.digest128(),
+    })
 }
 
 /// An error of the disk here.

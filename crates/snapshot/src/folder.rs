@@ -7,6 +7,8 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{Advice, fadvise};
+
 /// Names tried for a file that is not whole yet: others are of attempts that gave up waiting for the disk.
 const DRAFTS: usize = 100;
 
@@ -48,6 +50,13 @@ impl Draft {
         self.file.write_all(step)
     }
 
+    /// Has the disk begin with what was written, and gives the memory back of what is there already: nobody reads it soon, and it
+    /// would push out what clients do read.
+    pub fn let_go(&self) {
+        // Advice: what fails is told by the sync.
+        let _ = fadvise(&self.file, 0, None, Advice::DontNeed);
+    }
+
     /// Waits until all that was written is on the disk.
     pub fn sync(&self) -> io::Result<()> {
         self.file.sync_data()
@@ -56,6 +65,7 @@ impl Draft {
     /// Gives the file its own name, durably.
     pub fn publish(mut self) -> io::Result<()> {
         self.file.sync_all()?;
+        self.let_go();
         fs::rename(&self.path, &self.whole)?;
         self.published = true;
         sync(self.whole.parent().unwrap_or(&self.root))

@@ -73,6 +73,16 @@ impl Hasher {
     }
 }
 
+/// What tells that content is still what was hashed, at a fifth of the cost of hashing it again. Never leaves the process.
+pub(crate) type Checksum = xxhash_rust::xxh3::Xxh3Default;
+
+/// Of the same reading of a file.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Sums {
+    pub hash: Hash,
+    pub checksum: u128,
+}
+
 /// Bytes at the end of a table that identify it.
 const TAIL_BYTES: usize = 16 * 1024;
 
@@ -83,7 +93,7 @@ const TAIL_BYTES: usize = 16 * 1024;
 /// file's number in it, and the index with a checksum of each block. A cache that is lost costs one reading of the files;
 /// one that were wrong would be found by the checkpoint's own list when it is opened.
 #[derive(Debug, Default)]
-pub struct HashCache(Mutex<BTreeMap<Hash, Hash>>);
+pub struct HashCache(Mutex<BTreeMap<Hash, Sums>>);
 
 impl HashCache {
     /// What identifies a file, if it is one that never changes. Reads its end: blocks.
@@ -99,12 +109,12 @@ impl HashCache {
     }
 
     /// The content's hash, if it is known.
-    pub fn get(&self, identity: &Hash) -> Option<Hash> {
+    pub(crate) fn get(&self, identity: &Hash) -> Option<Sums> {
         self.0.lock().get(identity).copied()
     }
 
     /// Replaces all it knows by what one checkpoint has, so that it never outgrows that.
-    pub fn replace(&self, known: BTreeMap<Hash, Hash>) {
+    pub(crate) fn replace(&self, known: BTreeMap<Hash, Sums>) {
         *self.0.lock() = known;
     }
 }

@@ -101,7 +101,7 @@ impl Repository {
             attempt,
         };
         let export = self.export(upload, reading, scheduler);
-        let exported = timed(&upload.listener, Stage::Hashing, export).await?;
+        let mut exported = timed(&upload.listener, Stage::Hashing, export).await?;
         let inline_bytes = exported.inline.iter().map(|content| content.len() as u64).sum();
         let mut done = Uploaded {
             id,
@@ -109,7 +109,7 @@ impl Repository {
             sent_bytes: inline_bytes,
             reused_bytes: 0,
         };
-        done.manifest.files = exported.files;
+        done.manifest.files = std::mem::take(&mut exported.files);
         if exported.large.is_empty() {
             self.publish_snapshot(upload, scheduler, &done, &exported.inline)
                 .await?;
@@ -133,7 +133,7 @@ impl Repository {
                     self.publish_snapshot(upload, scheduler, &done, &exported.inline)
                         .await?;
                 }
-                let bringing = self.bring(upload, scheduler, &exported.large, &mut done);
+                let bringing = self.bring(upload, scheduler, &exported, &mut done);
                 timed(&upload.listener, Stage::Sending, bringing).await?;
                 self.publish_snapshot(upload, scheduler, &done, &exported.inline)
                     .await
@@ -195,16 +195,17 @@ impl Repository {
         &self,
         upload: &Upload,
         scheduler: &Scheduler,
-        large: &[usize],
+        exported: &Exported,
         done: &mut Uploaded,
     ) -> Result<(), Error> {
-        let partition = done.id.partition;
+        let (partition, large) = (done.id.partition, &exported.large);
         let sender = Sender {
             repository: self,
             upload,
             scheduler,
             partition,
             attempt: done.id.attempt,
+            checksums: &exported.checksums,
         };
         // Once, after the intent: whoever condemns anything later sees that.
         let condemned = self

@@ -26,7 +26,7 @@ use crate::reconcile::{all_peers, failed_open, on_disk, unseen};
 /// The meta partition's replica that founds a cluster: the first id the machine gives out.
 const FOUNDER: ReplicaId = ReplicaId(1);
 /// Replicas opened side by side at the start.
-const OPENING: usize = 4;
+const OPENING: usize = 16;
 /// Between looks at the replica of the meta partition.
 const LOOK: Duration = Duration::from_secs(1);
 /// Between attempts to tell the cluster something.

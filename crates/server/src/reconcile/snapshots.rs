@@ -31,8 +31,6 @@ use seen::Look;
 const WAITING: Duration = Duration::from_millis(200);
 /// Between looks at the nodes while all is under way. Whatever ends wakes earlier.
 const RUNNING: Duration = Duration::from_secs(1);
-/// What ends within so long while all is under way is looked at together: each look reads all tasks.
-const TOGETHER: Duration = Duration::from_millis(5);
 /// Between looks at schedules.
 const SCHEDULED: Duration = Duration::from_secs(10);
 /// Without jobs and schedules.
@@ -65,11 +63,7 @@ pub(super) async fn run(core: Arc<Core>, here: Arc<Snapshotter>) {
             IDLE
         };
         tokio::select! {
-            _ = changed.changed(), if leads => {
-                if pause == RUNNING {
-                    tokio::time::sleep(TOGETHER).await;
-                }
-            }
+            _ = changed.changed(), if leads => {}
             _ = leaders.changed() => {}
             Some(finished) = memory.published.join_next() => {
                 if let Ok(finish) = finished {

@@ -16,7 +16,7 @@ use types::{PartitionId, ReplicaId};
 
 use super::source::space_of;
 use super::{RestoreError, Source};
-use crate::snapshots::compare;
+use crate::snapshots::recognise;
 
 /// Partitions that are brought side by side. Each waits for the disk some thirty times, and disks answer many at once.
 const AT_ONCE: usize = 16;
@@ -180,7 +180,7 @@ impl Founding {
         manifest: &Manifest,
         plan: &Plan,
     ) -> io::Result<Beginning> {
-        compare(&mut *incoming, manifest)?;
+        recognise(&mut *incoming, manifest)?;
         let store = self.partitions.found(self.partition, self.replica, incoming)?;
         let found = store.applied()?.unwrap_or_default();
         let beginning = Beginning::new(&found, self.replica, plan.node())?;

@@ -13,9 +13,11 @@ use machine::record::{kv, state};
 use snapshot::{Cause, Error, Manifest, Progress, Revision, Stage, Turn, Upload};
 use storage::Checkpoint;
 use types::PartitionId;
+use types::epoch::SNAPSHOT_IMAGES_SINCE;
 use types::planted::{self, Planted};
 
 use super::Snapshotter;
+use super::opened::check_frozen;
 use super::standing::Standing;
 use crate::core::Core;
 use crate::guard::Guard;
@@ -101,10 +103,7 @@ async fn publish(
     standing.begin();
     standing.hear(Progress::Waited(begun_ms - queued_ms));
     let hashes = here.hashes_of(attempt.partition, replica.replica_id());
-    let freeze = move || freeze(&core, &replica);
-    let pace = &here.scheduler.pace;
-    let frozen = here.threads.urgently(here.env.blocking, freeze);
-    let frozen = pace.during(frozen).await.flatten();
+    let frozen = freeze_whole(core, &here, replica).await;
     standing.hear(Progress::Took(Stage::Freezing, clock.now_ms() - begun_ms));
     let frozen = frozen.map_err(|error| {
         let cause = match error.kind() {
@@ -122,7 +121,11 @@ async fn publish(
     };
     let done = repository.upload(&upload, reading, &here.scheduler).await;
     // Closing and removing the copy waits for the disk: not on the thread that all attempts share.
-    let gone = pace.run(here.env.blocking, move || drop(upload)).await;
+    let gone = here
+        .scheduler
+        .pace
+        .run(here.env.blocking, move || drop(upload))
+        .await;
     gone.map_err(|error| failed(FailureCause::Disk, format!("cannot close the copy: {error}")))?;
     let done = done.map_err(unpublished)?;
     Ok(Taken {
@@ -164,9 +167,27 @@ struct Frozen {
     written_bytes: u64,
 }
 
-/// Blocks.
-fn freeze(core: &Core, replica: &raft::Replica) -> io::Result<Frozen> {
-    let checkpoint = replica.store().checkpoint()?;
+/// A copy whose records are what its hash says.
+async fn freeze_whole(core: Arc<Core>, here: &Snapshotter, replica: raft::Replica) -> io::Result<Frozen> {
+    let (pace, blocking) = (&here.scheduler.pace, here.env.blocking);
+    let inline_bytes = here.settings.inline_bytes;
+    let freezing = here
+        .threads
+        .urgently(blocking, move || freeze(&core, &replica, inline_bytes));
+    let frozen = pace.during(freezing).await.flatten()?;
+    let _processor = here.threads.processor().await;
+    let check = move || check_frozen(&*frozen.checkpoint).map(|()| frozen);
+    pace.run(blocking, check).await.flatten()
+}
+
+/// What has room in its manifest, `inline_bytes`, is sent anew each time, so nothing is gained by having it in files. Blocks.
+fn freeze(core: &Core, replica: &raft::Replica, inline_bytes: u64) -> io::Result<Frozen> {
+    let map = core.map();
+    let cluster = map.cluster.clone().unwrap_or_default();
+    let checkpoint = match cluster.version >= SNAPSHOT_IMAGES_SINCE.0 {
+        true => replica.store().capture(inline_bytes)?,
+        false => replica.store().checkpoint()?,
+    };
     let applied = checkpoint.applied();
     let (log_id, _) = raft::convert::applied_in(&applied).map_err(io::Error::other)?;
     let log_id = raft::convert::log_id_out(&log_id);
@@ -184,8 +205,6 @@ fn freeze(core: &Core, replica: &raft::Replica) -> io::Result<Frozen> {
         let state = state::read(&*view).map_err(io::Error::other)?;
         (state, revisions.map_err(io::Error::other)?)
     };
-    let map = core.map();
-    let cluster = map.cluster.clone().unwrap_or_default();
     let manifest = Manifest {
         cluster: core.cluster_id().0,
         partition: replica.partition().0,

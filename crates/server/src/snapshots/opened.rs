@@ -1,16 +1,35 @@
-//! Whether a partition that was brought back from a repository is what its manifest says.
+//! Whether a partition is what it says: before it goes to a repository, and when it was brought back from there.
 
 use std::io;
 
-use machine::ViewError;
 use machine::record::state;
+use machine::{View, ViewError};
 use snapshot::Manifest;
-use storage::Incoming;
+use storage::{Checkpoint, Incoming};
+use types::epoch::SNAPSHOTS_SUMMED_SINCE;
+
+/// Computes the machine's hash anew from every record of a copy that is to be published. `InvalidData`: it is not the one that the
+/// copy says, and another replica should be taken. Blocks.
+pub(super) fn check_frozen(checkpoint: &dyn Checkpoint) -> io::Result<()> {
+    check_sum(&*checkpoint.view(), checkpoint.sum())
+}
 
 /// Opens what has come, and computes the machine's hash anew from every record. `InvalidData`: it is something else. Blocks.
 pub(crate) fn compare(incoming: &mut dyn Incoming, manifest: &Manifest) -> io::Result<()> {
-    let differs = |text: &str| Err(io::Error::new(io::ErrorKind::InvalidData, text));
-    // Each record is read below.
+    open(incoming, manifest)?;
+    let view = incoming.view()?;
+    check_sum(&*view, state::recompute(&*view))
+}
+
+/// The same, but records are not read again that were summed before they were published: their files have the same hashes now.
+pub(crate) fn recognise(incoming: &mut dyn Incoming, manifest: &Manifest) -> io::Result<()> {
+    match manifest.cluster_version >= SNAPSHOTS_SUMMED_SINCE.0 {
+        true => open(incoming, manifest),
+        false => compare(incoming, manifest),
+    }
+}
+
+fn open(incoming: &mut dyn Incoming, manifest: &Manifest) -> io::Result<()> {
     let applied = incoming.open()?;
     if (&applied.log_id, &applied.membership) != (&manifest.log_id, &manifest.membership) {
         return differs("its log id or membership is not what the manifest says");
@@ -25,10 +44,18 @@ pub(crate) fn compare(incoming: &mut dyn Incoming, manifest: &Manifest) -> io::R
     if manifest.state_hash != state.digest().to_be_bytes()[..] {
         return differs("its hash is not what the manifest says");
     }
-    if state::recompute(&*view).map_err(unreadable)? != state.sum() {
+    Ok(())
+}
+
+fn check_sum(view: &dyn View, sum: Result<u128, ViewError>) -> io::Result<()> {
+    if sum.map_err(unreadable)? != state::read(view).map_err(unreadable)?.sum() {
         return differs("its records do not have the hash that it says");
     }
     Ok(())
+}
+
+fn differs(text: &str) -> io::Result<()> {
+    Err(io::Error::new(io::ErrorKind::InvalidData, text))
 }
 
 fn unreadable(error: ViewError) -> io::Error {

@@ -10,10 +10,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use machine::record::meta::Change;
 use machine::record::snapshot::{self as records, Cause, Outcome, Report, Reported, Task};
 use snapshot::{Turn, Urgency};
 use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 use types::PartitionId;
@@ -26,8 +28,8 @@ use crate::core::{Core, ServerError, meta_command};
 
 /// Before a report that could not be told is told again.
 const AGAIN: Duration = Duration::from_millis(500);
-/// Between two reports: what ends meanwhile goes together with the next. Each makes every node read all tasks.
-const TOGETHER: Duration = Duration::from_millis(10);
+/// Between two reports, as long as more is to come: each makes every node read all tasks.
+const TOGETHER: Duration = Duration::from_millis(100);
 /// Reports of one command.
 const REPORTS: usize = 256;
 
@@ -46,6 +48,8 @@ struct Work {
     taking: JoinSet<Reported>,
     /// One at a time: what ends meanwhile goes together with the next.
     telling: JoinSet<Vec<u64>>,
+    /// Until then, what ends waits for what still runs.
+    quiet_until: Option<Instant>,
 }
 
 /// Runs until `stop`. What the state names is read when that has changed, not for each attempt that ends: there may be hundreds.
@@ -71,6 +75,7 @@ pub(crate) async fn take(core: Arc<Core>, here: Arc<Snapshotter>, stop: Cancella
                     work.end(&core, &here, reported);
                 }
             }
+            Some(()) = OptionFuture::from(work.quiet_until.map(sleep_until)) => work.quiet_until = None,
             Some(told) = work.telling.join_next() => {
                 for attempt in told.unwrap_or_default() {
                     work.ended.entry(attempt).and_modify(|ended| ended.told = true);
@@ -165,11 +170,15 @@ impl Work {
         );
     }
 
-    /// Tells what has ended, unless something is being told.
+    /// Tells what has ended, unless something is being told, or just was. Nobody waits for the last.
     fn tell(&mut self, core: &Arc<Core>) {
+        if !self.telling.is_empty() || (self.quiet_until.is_some() && !self.running.is_empty()) {
+            return;
+        }
         let news = self.ended.values().filter(|ended| !ended.told);
         let attempts: Vec<Reported> = news.map(|ended| ended.reported.clone()).take(REPORTS).collect();
-        if !attempts.is_empty() && self.telling.is_empty() {
+        if !attempts.is_empty() {
+            self.quiet_until = Some(Instant::now() + TOGETHER);
             self.telling.spawn(report(core.clone(), attempts));
         }
     }
@@ -181,10 +190,7 @@ async fn report(core: Arc<Core>, attempts: Vec<Reported>) -> Vec<u64> {
     let change = records::Change::Report(Report { attempts });
     let change = Change::Snapshots(records::Command { change: Some(change) });
     match core.propose(PartitionId::META, meta_command(change)).await {
-        Ok(_) => {
-            tokio::time::sleep(TOGETHER).await;
-            numbers
-        }
+        Ok(_) => numbers,
         Err(ServerError::Refused(refusal)) => {
             tracing::warn!(text = refusal.text, "what was told of snapshots is refused");
             numbers

@@ -4,6 +4,7 @@ use std::io;
 
 use env::Blocking;
 use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// Threads that read files and wait for disks. A repository that hangs holds at most so many.
 const BLOCKING: usize = 64;
@@ -17,6 +18,7 @@ pub(super) struct Threads {
     serving: Handle,
     /// `None` in a simulation, whose only thread does this too.
     own: Option<Runtime>,
+    processors: Semaphore,
 }
 
 impl Threads {
@@ -26,6 +28,7 @@ impl Threads {
                 handle: Handle::current(),
                 serving: Handle::current(),
                 own: None,
+                processors: Semaphore::new(1),
             });
         }
         let runtime = Builder::new_multi_thread()
@@ -39,11 +42,20 @@ impl Threads {
             handle: runtime.handle().clone(),
             serving: Handle::current(),
             own: Some(runtime),
+            processors: Semaphore::new(std::thread::available_parallelism().map_or(1, usize::from)),
         })
     }
 
     pub(super) fn handle(&self) -> &Handle {
         &self.handle
+    }
+
+    /// Leave to keep one processor busy. More such work at once would only end all together, with nothing to send until then.
+    pub(super) async fn processor(&self) -> SemaphorePermit<'_> {
+        self.processors
+            .acquire()
+            .await
+            .expect("the semaphore is never closed")
     }
 
     /// Does a short piece of work that blocks, as urgently as requests are served: it holds locks that they wait for, and a thread

@@ -1,6 +1,6 @@
-//! Sends data files to a folder of this machine: read, hashed and written in small steps, so that each is still in the
+//! Sends data files to a folder of this machine: read, checked and written in small steps, so that each is still in the
 //! processor's cache when it is written. Clients' writes may wait for the same disk, and each of their syncs for all that was
-//! written there before it: so while they write, each step is synced before the next.
+//! written there before it: so while they write, parts are small, and each is synced before the next.
 
 use std::io;
 use std::path::Path;
@@ -11,9 +11,9 @@ use types::limits;
 
 use super::send::Sender;
 use crate::error::Error;
-use crate::export::local;
+use crate::export::{CACHED_BYTES, local};
 use crate::folder::Draft;
-use crate::hash::{Hash, Hasher};
+use crate::hash::{Checksum, Hash};
 use crate::manifest::File;
 use crate::retry::Retry;
 
@@ -22,7 +22,7 @@ struct Copying {
     checkpoint: Arc<dyn Checkpoint>,
     name: String,
     draft: Draft,
-    hasher: Hasher,
+    checksum: Checksum,
     offset: u64,
 }
 
@@ -38,20 +38,20 @@ impl Copying {
     /// Copies up to `end`. Blocks.
     fn go_on(mut self, end: u64, gentle: bool) -> Result<Copying, Fault> {
         while self.offset < end {
-            let length = (end - self.offset).min(limits::SNAPSHOT_STEP_BYTES as u64) as usize;
+            let length = (end - self.offset).min(CACHED_BYTES as u64) as usize;
             let step = self.checkpoint.read(&self.name, self.offset, length);
             let step = step.map_err(Fault::Here)?;
             if step.len() != length {
                 return Err(Fault::Here(io::ErrorKind::UnexpectedEof.into()));
             }
-            self.hasher.update(&step);
+            self.checksum.update(&step);
             self.draft.write(&step).map_err(Fault::There)?;
             self.offset += length as u64;
-            if gentle {
-                self.draft.sync().map_err(Fault::There)?;
-            }
         }
-        self.draft.sync().map_err(Fault::There)?;
+        match gentle {
+            true => self.draft.sync().map_err(Fault::There)?,
+            false => self.draft.let_go(),
+        }
         Ok(self)
     }
 }
@@ -74,18 +74,21 @@ impl Sender<'_> {
             draft: begun.await?,
             checkpoint: self.upload.checkpoint.clone(),
             name: file.name.clone(),
-            hasher: Hasher::default(),
+            checksum: Checksum::new(),
             offset: 0,
         };
         while copying.offset < file.size_bytes {
             let _permit = self.permit(retry).await;
-            let part_bytes = self.repository.config.part_bytes as u64;
-            let end = file.size_bytes.min(copying.offset + part_bytes);
             let gentle = self.scheduler.pace.is_gentle();
+            let part_bytes = match gentle {
+                true => self.repository.config.part_bytes.min(limits::SNAPSHOT_STEP_BYTES),
+                false => self.repository.config.part_bytes,
+            };
+            let end = file.size_bytes.min(copying.offset + part_bytes as u64);
             let part = self.ask_folder("send a part of", path, move || copying.go_on(end, gentle));
             copying = part.await?;
         }
-        self.check(file, hash, copying.hasher.finish())?;
+        self.check(file, hash, copying.checksum.digest128())?;
         let publish = move || copying.draft.publish().map_err(Fault::There);
         self.ask_folder("finish sending", path, publish).await
     }

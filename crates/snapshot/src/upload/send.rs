@@ -1,6 +1,7 @@
 //! Sends data files, each under a permit for as long as bytes are on their way. Never more in memory than one part for each
 //! permit, and never anything under a name that its content does not have.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use object_store::path::Path;
@@ -8,11 +9,12 @@ use object_store::{MultipartUpload, ObjectStoreExt, PutPayload};
 use tokio::task::JoinSet;
 use tracing::Instrument;
 use types::PartitionId;
+use xxhash_rust::xxh3::xxh3_128;
 
 use super::{Progress, Upload};
 use crate::error::{Cause, Error};
 use crate::export::read;
-use crate::hash::{Hash, Hasher};
+use crate::hash::{Checksum, Hash};
 use crate::manifest::File;
 use crate::names::FileId;
 use crate::permit::Permit;
@@ -30,6 +32,8 @@ pub(super) struct Sender<'a> {
     pub scheduler: &'a Scheduler,
     pub partition: PartitionId,
     pub attempt: u64,
+    /// Of each file, by its hash.
+    pub checksums: &'a BTreeMap<Hash, u128>,
 }
 
 impl Sender<'_> {
@@ -77,7 +81,7 @@ impl Sender<'_> {
     ) -> Result<(), Error> {
         let _permit = self.permit(retry).await;
         let content = self.read(file, 0, file.size_bytes as usize).await?;
-        self.check(file, hash, Hash::of(&content))?;
+        self.check(file, hash, xxh3_128(&content))?;
         let request = self.repository.store.put(path, PutPayload::from(content));
         self.repository.once("send", path, request).await.map(drop)
     }
@@ -116,7 +120,7 @@ impl Sender<'_> {
         retry: &mut Retry<'_>,
     ) -> Result<(), Error> {
         let part_bytes = (self.repository.config.part_bytes as u64).max(file.size_bytes.div_ceil(PARTS));
-        let (mut hasher, mut offset) = (Hasher::default(), 0);
+        let (mut checksum, mut offset) = (Checksum::new(), 0);
         // Tasks, so that they go on while the next part waits for a permit. They end with this.
         let mut going = JoinSet::new();
         while offset < file.size_bytes || !going.is_empty() {
@@ -128,7 +132,7 @@ impl Sender<'_> {
             let permit = self.permit(retry).await;
             let length = part_bytes.min(file.size_bytes - offset);
             let part = self.read(file, offset, length as usize).await?;
-            hasher.update(&part);
+            checksum.update(&part);
             offset += length;
             let request = parts.put_part(PutPayload::from(part));
             let (repository, path) = (self.repository.clone(), path.clone());
@@ -138,7 +142,7 @@ impl Sender<'_> {
             };
             going.spawn(sending.in_current_span());
         }
-        self.check(file, hash, hasher.finish())
+        self.check(file, hash, checksum.digest128())
     }
 
     async fn read(&self, file: &File, offset: u64, length: usize) -> Result<bytes::Bytes, Error> {
@@ -154,8 +158,8 @@ impl Sender<'_> {
     }
 
     /// The hash may be remembered from an earlier snapshot: then the disk has changed it since, or the memory was wrong.
-    pub(super) fn check(&self, file: &File, expected: Hash, found: Hash) -> Result<(), Error> {
-        if found == expected {
+    pub(super) fn check(&self, file: &File, hash: Hash, checksum: u128) -> Result<(), Error> {
+        if self.checksums.get(&hash) == Some(&checksum) {
             return Ok(());
         }
         self.upload.hashes.replace(Default::default());

@@ -20,7 +20,7 @@ use crate::service::cluster::{Answers, allocated};
 use crate::snapshots::{Trouble, of_job};
 
 /// Changes within so long are told together, but for the last.
-const TOGETHER: Duration = Duration::from_millis(50);
+const TOGETHER: Duration = Duration::from_millis(100);
 /// Between looks at how far nodes are.
 const LOOK: Duration = Duration::from_millis(250);
 /// Partitions asked at a time for where their logs are.
@@ -138,19 +138,25 @@ async fn follow(
             return Ok(());
         }
         tokio::select! {
-            _ = changed.changed() => if !is_over(core, job)? {
-                tokio::time::sleep(TOGETHER).await;
-            },
+            _ = changed.changed() => {
+                let over = tokio::time::timeout(TOGETHER, wait_over(core, job)).await;
+                over.unwrap_or(Ok(()))?;
+            }
             () = out.closed() => return Ok(()),
             () = tokio::time::sleep(LOOK), if whole.is_running() => progress = ask(core).await,
         }
     }
 }
 
-/// Reads one record, where [`look`] reads one for each partition.
-fn is_over(core: &Core, job: u64) -> Result<bool, ServerError> {
-    let found = core.read_snapshots(|view| records::job(view, job))?;
-    Ok(found.flatten().is_none_or(|job| job.state().is_over()))
+/// Reads one record at each change, where [`look`] reads one for each partition.
+async fn wait_over(core: &Core, job: u64) -> Result<(), ServerError> {
+    let mut changed = core.snapshots_changed();
+    loop {
+        let found = core.read_snapshots(|view| records::job(view, job))?;
+        if found.flatten().is_none_or(|job| job.state().is_over()) || changed.changed().await.is_err() {
+            return Ok(());
+        }
+    }
 }
 
 /// How far all attempts are.
