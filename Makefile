@@ -17,6 +17,7 @@ export CARGO_TARGET_DIR ?= $(HOME)/.cache/holdfast/target
 CARGO := cargo
 BIN := $(CARGO_TARGET_DIR)/dist/holdfast
 TESTED := $(CARGO_TARGET_DIR)/release/holdfast
+TOOLS := $(dir $(CARGO_TARGET_DIR))tools/bin
 
 NODES ?= 3
 PARTITIONS ?= 16
@@ -111,9 +112,11 @@ recovery: ## how long writes and reads pause after one fault, ROUNDS=20 of each,
 	status=0; for load in "--partitions 1" "--partitions 64" "--partitions 64 --probers 64 --every 20"; do \
 	jepsen/run recovery $$load --rounds $(ROUNDS) || status=$$?; done; exit $$status
 
-bench: build deps-test ## measure against etcd on this machine, for an hour and more; writes docs/benchmarks.md
+bench: build deps-test ## measure against etcd on this machine, for two hours, or ONLY=snapshots,idle,...; writes docs/benchmarks.md
+	@scripts/install-deps.sh bench
 	$(CARGO) build --release --locked --workspace --bin bench
-	$(CARGO_TARGET_DIR)/release/bench --holdfast $(BIN) --s3 $(dir $(CARGO_TARGET_DIR))tools/bin/s3s-fs --out docs/benchmarks.md
+	$(CARGO_TARGET_DIR)/release/bench --holdfast $(BIN) --s3 $(TOOLS)/s3s-fs --etcd $(TOOLS)/etcd-3.5.1 --etcd etcd \
+	--out docs/benchmarks.md $(if $(ONLY),--only $(ONLY))
 
 image: build ## build the container image holdfast:latest
 	scripts/image.sh $(BIN)

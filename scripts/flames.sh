@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Where the time of Holdfast's nodes goes under the loads of `bench`: a flame graph of each, and a table of shares.
 # Usage: scripts/flames.sh HOLDFAST BENCH FOLDER [further arguments for bench, as --load put --clients 256]
+# ONLY=lasting, or other parts of bench, instead of loads, restart and failover.
 # Needs perf, and inferno (`cargo install inferno`). Writes FOLDER/*.svg, and the shares to FOLDER/shares.md.
 set -euo pipefail
 
@@ -14,12 +15,13 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 mkdir -p "$folder"
 
-"$bench" --holdfast "$holdfast" --only throughput --rounds 1 --seconds 6 --profile "$work" --data-dir "$work" "$@" >/dev/null
+"$bench" --holdfast "$holdfast" --only "${ONLY:-throughput,restart,failover}" --event killed --rounds 1 --profile "$work" --data-dir "$work" "$@" >/dev/null
 
 # A stack counts for the innermost frame that says whose work it is.
 shares='
 function whose(frame) {
     if (frame ~ /storage::rocks::writer/) return "the log, written and synced"
+    if (frame ~ /DBImpl::Open/) return "opening databases"
     if (frame ~ /apply_entry/) return "applying"
     if (frame ~ /Query|query|::read::/) return "reading"
     if (frame ~ /h2::|hyper|tonic|node::wire/) return "HTTP/2 and gRPC, of clients and of nodes"

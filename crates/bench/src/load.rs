@@ -1,5 +1,5 @@
-//! A closed loop: so many clients over so many connections, each sending its next request when the last is
-//! answered. The connections go round the endpoints, the leader's first, on both systems alike.
+//! So many clients over so many connections, each sending its next request when the last is answered, or when it is
+//! due. The connections go round the endpoints, the leader's first, on both systems alike.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -10,11 +10,11 @@ use hdrhistogram::Histogram;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use tokio::task::LocalSet;
-use tokio::time::{Instant, Interval, interval_at, sleep_until};
+use tokio::time::{Instant, Interval, interval_at, sleep, sleep_until, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
-use crate::kv::{Connection, KeepingAlive};
+use crate::kv::{Connection, KeepingAlive, Watching};
 
 /// Connections that the clients share.
 pub const CONNECTIONS: usize = 16;
@@ -28,9 +28,13 @@ const RANGE: u64 = 100;
 const LEASES: i64 = 10_000;
 const LEASE_SECONDS: i64 = 3600;
 /// Runs before the count begins.
-const WARM_UP: Duration = Duration::from_millis(700);
+pub const WARM_UP: Duration = Duration::from_millis(700);
 /// Who shares a steady load: enough that none of them waits for its own last answer.
-const STEADY_CLIENTS: u64 = 256;
+const STEADY_CLIENTS: usize = 256;
+/// Most watchers of one connection.
+const STREAMS: usize = 500;
+/// After the end of a load.
+const LAST_ANSWER: Duration = Duration::from_secs(120);
 /// Longer than any measurement.
 const NEVER: Duration = Duration::from_secs(24 * 3600);
 
@@ -70,6 +74,20 @@ pub struct Load {
     pub keys: u64,
     /// Bytes of a value.
     pub value_bytes: usize,
+    /// When they ask.
+    pub timing: Timing,
+}
+
+/// When clients send their requests. Where these are due at certain times, a latency counts from then: what waits for the one
+/// before it is late too.
+#[derive(Debug, Clone, Copy)]
+pub enum Timing {
+    /// Each when its last one is answered.
+    Closed,
+    /// So many a second, one client after the other.
+    Steady(f64),
+    /// So many a second, all clients at once.
+    Bursts(f64),
 }
 
 impl Load {
@@ -82,7 +100,28 @@ impl Load {
             namespaces: Vec::new(),
             keys: KEYS,
             value_bytes: VALUE_BYTES,
+            timing: Timing::Closed,
         }
+    }
+
+    /// The same over several key spaces, which share its keys out among them.
+    pub fn over(self, namespaces: Vec<String>) -> Load {
+        Load {
+            keys: self.keys.div_ceil(namespaces.len().max(1) as u64),
+            namespaces,
+            ..self
+        }
+    }
+
+    /// When the requests of one client are due.
+    fn due(&self, client: usize, begins: Instant) -> Option<Interval> {
+        let (rate, place) = match self.timing {
+            Timing::Closed => return None,
+            Timing::Steady(rate) => (rate, client),
+            Timing::Bursts(rate) => (rate, 0),
+        };
+        let time_of = |requests: usize| Duration::from_secs_f64(requests as f64 / rate);
+        Some(interval_at(begins + time_of(place), time_of(self.clients)))
     }
 }
 
@@ -99,26 +138,30 @@ pub struct Measured {
     pub errors: u64,
     /// All answers, those of the time before it counted included.
     pub answers: u64,
+    /// All that watchers were told until the end, together.
+    pub events: u64,
 }
 
 struct Seen {
     latency_us: Histogram<u64>,
     errors: u64,
     answers: u64,
+    events: u64,
     counts_from: Instant,
     ends: Instant,
 }
 
 impl Seen {
-    /// Counts after the warm-up, for so long.
-    fn new(length: Duration) -> anyhow::Result<Rc<RefCell<Seen>>> {
+    /// Counts after the warm-up.
+    fn new() -> anyhow::Result<Rc<RefCell<Seen>>> {
         let counts_from = Instant::now() + WARM_UP;
         Ok(Rc::new(RefCell::new(Seen {
             latency_us: histogram()?,
             errors: 0,
             answers: 0,
+            events: 0,
             counts_from,
-            ends: counts_from + length,
+            ends: counts_from + NEVER,
         })))
     }
 
@@ -131,6 +174,7 @@ impl Seen {
             p99_ms: ms(0.99),
             errors: self.errors,
             answers: self.answers,
+            events: self.events,
         }
     }
 
@@ -171,18 +215,17 @@ pub async fn connect(endpoints: &[String], count: usize) -> anyhow::Result<Vec<C
     Ok(connections)
 }
 
-/// Writes every key once.
-pub async fn fill(endpoints: &[String]) -> anyhow::Result<()> {
+/// Writes so many keys, each once.
+pub async fn fill(endpoints: &[String], keys: u64) -> anyhow::Result<()> {
     let connections = connect(endpoints, CONNECTIONS).await?;
     let mut tasks = Vec::new();
     for (part, mut connection) in connections.into_iter().enumerate() {
         tasks.push(async move {
             let mut random = SmallRng::seed_from_u64(part as u64);
-            for number in (part as u64..KEYS).step_by(CONNECTIONS) {
-                connection
-                    .put(key(number), value(&mut random, VALUE_BYTES))
-                    .await
-                    .context("fill")?;
+            for first in (0..keys).step_by(RANGE as usize).skip(part).step_by(CONNECTIONS) {
+                let pairs = (first..keys.min(first + RANGE))
+                    .map(|number| (key(number), value(&mut random, VALUE_BYTES)));
+                connection.put_all(pairs.collect()).await.context("fill")?;
             }
             anyhow::Ok(())
         });
@@ -211,10 +254,34 @@ pub async fn grant(endpoints: &[String]) -> anyhow::Result<()> {
 
 /// Runs one load.
 pub async fn run(endpoints: &[String], load: &Load, length: Duration) -> anyhow::Result<Measured> {
+    Ok(beside(endpoints, load, async { sleep(length).await }).await?.1)
+}
+
+/// Puts at a steady rate, each second so many, for as long as `work` goes on.
+pub async fn steadily<T>(
+    endpoints: &[String],
+    rate: f64,
+    work: impl Future<Output = T>,
+) -> anyhow::Result<(T, Measured)> {
+    let load = Load {
+        timing: Timing::Steady(rate),
+        ..Load::of(Operation::Put, STEADY_CLIENTS)
+    };
+    beside(endpoints, &load, work).await
+}
+
+/// Runs one load for as long as `work` goes on, which begins after the warm-up.
+pub async fn beside<T>(
+    endpoints: &[String],
+    load: &Load,
+    work: impl Future<Output = T>,
+) -> anyhow::Result<(T, Measured)> {
     let connections = connect(endpoints, CONNECTIONS.min(load.clients)).await?;
     let local = LocalSet::new();
-    let watching = local.run_until(watch(endpoints, load.watchers)).await?;
-    let seen = Seen::new(length)?;
+    let watching = watch(endpoints, load.watchers).await?;
+    let (seen, begins) = (Seen::new()?, Instant::now());
+    let count = |changes| AbortOnDropHandle::new(local.spawn_local(count_events(changes, seen.clone())));
+    let watching: Vec<_> = watching.into_iter().map(count).collect();
     for number in 0..load.clients {
         let connection = &connections[number % connections.len()];
         let client = Client {
@@ -223,32 +290,40 @@ pub async fn run(endpoints: &[String], load: &Load, length: Duration) -> anyhow:
                 None => connection.clone(),
             },
             load: load.clone(),
-            random: SmallRng::seed_from_u64(number as u64),
+            random: SmallRng::from_os_rng(),
             own: key(load.keys + number as u64),
             revision: None,
             keeping: None,
         };
-        local.spawn_local(client.run(seen.clone()));
+        local.spawn_local(client.run(load.due(number, begins), seen.clone()));
     }
-    let ends = seen.borrow().ends;
-    local.run_until(sleep_until(ends)).await;
+    let counts_from = seen.borrow().counts_from;
+    local.run_until(sleep_until(counts_from)).await;
+    let done = local.run_until(work).await;
+    seen.borrow_mut().ends = Instant::now();
     drop(watching);
-    local.await;
+    timeout(LAST_ANSWER, local)
+        .await
+        .context("wait for the last answers")?;
     let measured = seen.borrow().measured();
-    Ok(measured)
+    Ok((done, measured))
 }
 
 /// Has so many watch all keys, each on a stream of its own, until they are dropped.
-async fn watch(endpoints: &[String], watchers: usize) -> anyhow::Result<Vec<AbortOnDropHandle<()>>> {
-    let connections = connect(endpoints, CONNECTIONS.min(watchers)).await?;
+async fn watch(endpoints: &[String], watchers: usize) -> anyhow::Result<Vec<Watching>> {
+    let count = CONNECTIONS.max(watchers.div_ceil(STREAMS)).min(watchers);
+    let connections = connect(endpoints, count).await?;
     let mut watching = Vec::new();
-    for number in 0..watchers {
-        let mut connection = connections[number % connections.len()].clone();
-        let mut changes = connection.watch(key(0), b"bench0".to_vec()).await?;
-        let reading = async move { while let Ok(Some(_)) = changes.message().await {} };
-        watching.push(AbortOnDropHandle::new(tokio::task::spawn_local(reading)));
+    for mut connection in connections.into_iter().cycle().take(watchers) {
+        watching.push(connection.watch(key(0), b"bench0".to_vec()).await?);
     }
     Ok(watching)
+}
+
+async fn count_events(mut changes: Watching, seen: Rc<RefCell<Seen>>) {
+    while let Ok(Some(events)) = changes.message().await {
+        seen.borrow_mut().events += events.marks.len() as u64;
+    }
 }
 
 /// One of those who make a load.
@@ -264,16 +339,17 @@ struct Client {
 }
 
 impl Client {
-    async fn run(mut self, seen: Rc<RefCell<Seen>>) {
-        let ends = seen.borrow().ends;
+    async fn run(mut self, mut due: Option<Interval>, seen: Rc<RefCell<Seen>>) {
         loop {
-            let started = Instant::now();
-            let ok = self.once().await;
-            let now = Instant::now();
-            if now >= ends {
+            let from = match &mut due {
+                Some(due) => due.tick().await,
+                None => Instant::now(),
+            };
+            if from >= seen.borrow().ends {
                 return;
             }
-            seen.borrow_mut().note(started, now, ok.is_ok());
+            let ok = self.once().await.is_ok();
+            seen.borrow_mut().note(from, Instant::now(), ok);
         }
     }
 
@@ -337,52 +413,5 @@ impl Client {
                 Ok(())
             }
         }
-    }
-}
-
-/// Puts at a steady rate, each second so many, for as long as `work` goes on. A latency counts from the moment at which the
-/// request was due: what waits for others is late too.
-pub async fn steadily<T>(
-    endpoints: &[String],
-    rate: f64,
-    work: impl Future<Output = T>,
-) -> anyhow::Result<(T, Measured)> {
-    let connections = connect(endpoints, CONNECTIONS).await?;
-    let seen = Seen::new(NEVER)?;
-    let local = LocalSet::new();
-    let begins = Instant::now();
-    for client in 0..STEADY_CLIENTS {
-        let connection = connections[client as usize % connections.len()].clone();
-        let first = begins + Duration::from_secs_f64(client as f64 / rate);
-        let every = Duration::from_secs_f64(STEADY_CLIENTS as f64 / rate);
-        local.spawn_local(one_steady(
-            connection,
-            interval_at(first, every),
-            client,
-            seen.clone(),
-        ));
-    }
-    let counts_from = seen.borrow().counts_from;
-    let work = async {
-        sleep_until(counts_from).await;
-        work.await
-    };
-    let done = local.run_until(work).await;
-    seen.borrow_mut().ends = Instant::now();
-    local.await;
-    let measured = seen.borrow().measured();
-    Ok((done, measured))
-}
-
-async fn one_steady(mut connection: Connection, mut every: Interval, seed: u64, seen: Rc<RefCell<Seen>>) {
-    let mut random = SmallRng::seed_from_u64(seed);
-    loop {
-        let due = every.tick().await;
-        if due >= seen.borrow().ends {
-            return;
-        }
-        let key = key(random.random_range(0..KEYS));
-        let ok = connection.put(key, value(&mut random, VALUE_BYTES)).await.is_ok();
-        seen.borrow_mut().note(due, Instant::now(), ok);
     }
 }

@@ -43,7 +43,7 @@ pub struct Options {
     /// The program to measure.
     #[arg(long)]
     holdfast: PathBuf,
-    /// What to compare with: one etcd, or several. The first counts, and of puts and gets the fastest.
+    /// What to compare with: one etcd, or several. Of loads and of lasting puts the best counts, elsewhere the first.
     #[arg(long, value_name = "PROGRAM", default_value = "etcd")]
     etcd: Vec<PathBuf>,
     /// Another build of Holdfast, or several: tell how it does at puts and gets, in turn with the one that is measured.
@@ -52,7 +52,7 @@ pub struct Options {
     /// The S3 server that keeps snapshots: s3s-fs.
     #[arg(long, default_value = "s3s-fs", value_name = "PROGRAM")]
     s3: PathBuf,
-    /// Write the table here, `NAME.md`, with the remarks in `NAME.remarks.md` behind it. It is printed in any case.
+    /// Put the tables into this page, each in the place of the one with its title. They are printed in any case.
     #[arg(long)]
     out: Option<PathBuf>,
     /// Write the numbers here (default: beside the table, ending in .json).
@@ -65,16 +65,19 @@ pub struct Options {
     #[arg(long, default_value_t = 3)]
     rounds: usize,
     /// Length of one load.
-    #[arg(long, default_value_t = 4)]
+    #[arg(long, default_value_t = 3)]
     seconds: u64,
     /// Keys of the restart measurement, of the restore, and of puts that go on for minutes.
     #[arg(long, default_value_t = 1_000_000)]
     keys: u64,
     /// How long each system is written to, for what long loads leave behind.
-    #[arg(long, default_value_t = 10)]
+    #[arg(long, default_value_t = 60)]
     minutes: u64,
-    /// Measure only these.
-    #[arg(long, value_enum)]
+    /// Puts a second that each system gets in those minutes.
+    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
+    rate: u32,
+    /// Measure only these, in this order.
+    #[arg(long, value_enum, value_delimiter = ',')]
     only: Vec<Part>,
     /// Of puts and gets, measure only these.
     #[arg(long, value_enum)]
@@ -95,8 +98,10 @@ pub struct Options {
 enum Part {
     /// Puts and gets, against etcd.
     Throughput,
-    /// How puts and gets change with clients, values, watchers, partitions, nodes and keys.
+    /// How puts and gets change with clients, values, watchers, partitions and nodes.
     Curves,
+    /// How puts, gets and a restart change with the keys there are, up to ten times --keys.
+    Keys,
     /// Processor time and memory of an idle cluster.
     Idle,
     /// Bytes written to disks, and memory, while puts go on for minutes.
@@ -111,6 +116,12 @@ enum Part {
     Overload,
     /// Snapshots and restore: speed, size, and what clients notice.
     Snapshots,
+    /// Snapshots of 256 small partitions into a repository that is far away, by permits.
+    SnapshotsFar,
+    /// Snapshots of 16 large partitions into a folder, by permits; and their memory.
+    SnapshotsLarge,
+    /// What clients notice while a replica of a gigabyte is built.
+    Replica,
     /// How much of a node snapshots get while the load of clients goes up and down.
     Permits,
     /// A thousand services: their control loops when a controller dies; and from `apply` to ready.
@@ -124,8 +135,9 @@ enum Part {
 }
 
 impl Options {
-    fn wants(&self, part: Part) -> bool {
-        self.only.is_empty() || self.only.contains(&part)
+    /// Each etcd that was named.
+    fn etcds(&self) -> impl Iterator<Item = system::Kind> + use<> {
+        (0..self.etcd.len()).map(|which| system::Kind::Etcd { which })
     }
 
     fn load_length(&self) -> Duration {
@@ -150,52 +162,51 @@ async fn main() -> ExitCode {
 }
 
 async fn run(options: &Options) -> anyhow::Result<()> {
-    let mut report = report::Report::new(options)?;
-    if options.wants(Part::Throughput) {
-        report.add(measure::throughput::run(options).await?);
-    }
-    if options.wants(Part::Curves) {
-        for section in measure::curves::run(options).await? {
-            report.add(section);
+    let report = report::Report::new(options)?;
+    let parts = match options.only.is_empty() {
+        true => Part::value_variants(),
+        false => &options.only,
+    };
+    let mut failed = Vec::new();
+    for part in parts {
+        match part.measure(options).await {
+            Ok(sections) => sections
+                .iter()
+                .try_for_each(|section| report.write(section, options))?,
+            Err(error) => {
+                say(format!("{part:?}: {error:#}"));
+                failed.push(part);
+            }
         }
     }
-    if options.wants(Part::Idle) {
-        report.add(measure::idle::run(options).await?);
+    anyhow::ensure!(failed.is_empty(), "{failed:?}");
+    Ok(())
+}
+
+impl Part {
+    async fn measure(self, options: &Options) -> anyhow::Result<Vec<report::Section>> {
+        let section = match self {
+            Part::Throughput => measure::throughput::run(options).await,
+            Part::Curves => return measure::curves::run(options).await,
+            Part::Keys => measure::curves::of_keys(options).await,
+            Part::Idle => measure::idle::run(options).await,
+            Part::Lasting => measure::lasting::run(options).await,
+            Part::Restart => measure::restart::run(options).await,
+            Part::Failover => measure::failover::run(options).await,
+            Part::Watchers => measure::watchers::run(options).await,
+            Part::Overload => measure::overload::run(options).await,
+            Part::Snapshots => measure::snapshots::daily::run(options).await,
+            Part::SnapshotsFar => measure::snapshots::permits::small(options).await,
+            Part::SnapshotsLarge => measure::snapshots::permits::large(options).await,
+            Part::Replica => measure::snapshots::replica::run(options).await,
+            Part::Permits => measure::snapshots::spare::run(options).await,
+            Part::Services => measure::services::run(options).await,
+            Part::Endpoints => measure::services::endpoints::run(options).await,
+            Part::Balancer => measure::services::balancer::run(options).await,
+            Part::Changes => measure::services::changes::run(options).await,
+        };
+        Ok(vec![section?])
     }
-    if options.wants(Part::Lasting) {
-        report.add(measure::lasting::run(options).await?);
-    }
-    if options.wants(Part::Restart) {
-        report.add(measure::restart::run(options).await?);
-    }
-    if options.wants(Part::Failover) {
-        report.add(measure::failover::run(options).await?);
-    }
-    if options.wants(Part::Watchers) {
-        report.add(measure::watchers::run(options).await?);
-    }
-    if options.wants(Part::Overload) {
-        report.add(measure::overload::run(options).await?);
-    }
-    if options.wants(Part::Snapshots) {
-        report.add(measure::snapshots::run(options).await?);
-    }
-    if options.wants(Part::Permits) {
-        report.add(measure::snapshots::spare::run(options).await?);
-    }
-    if options.wants(Part::Services) {
-        report.add(measure::services::run(options).await?);
-    }
-    if options.wants(Part::Endpoints) {
-        report.add(measure::services::endpoints::run(options).await?);
-    }
-    if options.wants(Part::Balancer) {
-        report.add(measure::services::balancer::run(options).await?);
-    }
-    if options.wants(Part::Changes) {
-        report.add(measure::services::changes::run(options).await?);
-    }
-    report.write(options)
 }
 
 /// Tells a person what goes on.

@@ -20,6 +20,7 @@ use rand::rngs::SmallRng;
 use tokio::time::Instant;
 use types::PartitionId;
 
+use crate::kv::Connection;
 use crate::load::{CONNECTIONS, connect, key, value};
 use crate::say;
 use crate::system::System;
@@ -86,8 +87,7 @@ pub async fn write_keys(system: &System, namespaces: &[Namespace], keys: Keys) -
                 for some in numbers.chunks(batch) {
                     let pairs = some.iter();
                     let pairs = pairs.map(|number| (key(*number), value(&mut random, keys.value_bytes)));
-                    connection
-                        .put_all(pairs.collect())
+                    put_patiently(&mut connection, pairs.collect())
                         .await
                         .with_context(|| format!("load {}", namespace.name))?;
                 }
@@ -97,6 +97,17 @@ pub async fn write_keys(system: &System, namespaces: &[Namespace], keys: Keys) -
     }
     futures::future::try_join_all(tasks).await?;
     say(format!("  loaded in {:.1} s", started.elapsed().as_secs_f64()));
+    Ok(())
+}
+
+/// A bulk load may be told to wait now and then.
+async fn put_patiently(connection: &mut Connection, pairs: Vec<(Vec<u8>, Vec<u8>)>) -> anyhow::Result<()> {
+    let end = Instant::now() + LIMIT;
+    while let Err(status) = connection.put_all(pairs.clone()).await {
+        anyhow::ensure!(Instant::now() < end, status);
+        say(format!("  once more after: {}", status.message()));
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
     Ok(())
 }
 
@@ -116,6 +127,11 @@ pub async fn until(what: &str, is_so: impl Fn() -> bool) -> anyhow::Result<()> {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     Ok(())
+}
+
+/// One figure of each of several measurements.
+pub fn each<T>(all: &[T], pick: impl Fn(&T) -> f64) -> Vec<f64> {
+    all.iter().map(pick).collect()
 }
 
 /// The value in the middle.

@@ -11,8 +11,14 @@ const RATE: &str = "499";
 /// How stacks are found, and how much of each is kept: callers are missing in deeper ones.
 const STACKS: &str = "dwarf,16384";
 
-/// Records what `pids` do for `length`, into `NAME.perf` in `dir`.
-pub fn record(dir: &Path, name: &str, pids: &[u32], length: Duration) -> anyhow::Result<Child> {
+/// Records what `pids` do for `length`, into `NAME.perf` in `dir`, if there is one.
+pub fn record(
+    dir: Option<&Path>,
+    name: &str,
+    pids: &[u32],
+    length: Duration,
+) -> anyhow::Result<Option<Child>> {
+    let Some(dir) = dir else { return Ok(None) };
     std::fs::create_dir_all(dir).with_context(|| format!("make {}", dir.display()))?;
     let pids: Vec<String> = pids.iter().map(u32::to_string).collect();
     let name = name.replace(',', "").replace(' ', "-");
@@ -32,11 +38,15 @@ pub fn record(dir: &Path, name: &str, pids: &[u32], length: Duration) -> anyhow:
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()
+        .map(Some)
         .context("run perf (Debian: apt-get install linux-perf)")
 }
 
 /// Waits until the file is there.
-pub fn finish(mut recording: Child) -> anyhow::Result<()> {
+pub fn finish(recording: Option<Child>) -> anyhow::Result<()> {
+    let Some(mut recording) = recording else {
+        return Ok(());
+    };
     let status = recording.wait().context("wait for perf")?;
     ensure!(status.success(), "perf record: {status}");
     Ok(())

@@ -1,14 +1,15 @@
 //! The table for people, and the file for programs.
 
 use std::fmt::Write as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::Context;
 use serde::Serialize;
+use serde_json::{Value, json};
 
 use crate::Options;
-use crate::load::{CONNECTIONS, VALUE_BYTES};
+use crate::measure::{largest, median};
 use crate::plot::Plot;
 
 /// What a number is held against.
@@ -40,7 +41,13 @@ pub struct Row {
     pub etcd: Option<f64>,
     /// What it is held against.
     pub target: Target,
+    /// How far the turns were apart of which these are the medians: ours, then theirs.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub spread: Vec<Spread>,
 }
+
+/// The lowest and the highest of several measurements.
+pub type Spread = (f64, f64);
 
 /// One table.
 #[derive(Debug, Clone, Serialize)]
@@ -55,7 +62,7 @@ pub struct Section {
     pub plot: Option<Plot>,
 }
 
-/// Everything measured in one run.
+/// Where and when something was measured, and what.
 #[derive(Debug, Clone, Serialize)]
 pub struct Report {
     date: String,
@@ -63,85 +70,95 @@ pub struct Report {
     holdfast: String,
     etcd: String,
     rounds: usize,
-    sections: Vec<Section>,
 }
 
 impl Report {
-    /// An empty one that says where and when.
+    /// Of a run that begins now.
     pub fn new(options: &Options) -> anyhow::Result<Report> {
         let version = |program: &PathBuf| first_line(Command::new(program).arg("--version"));
+        let etcds: anyhow::Result<Vec<_>> = options.etcd.iter().map(version).collect();
         Ok(Report {
             date: first_line(Command::new("date").args(["-u", "+%Y-%m-%d %H:%M UTC"]))?,
             machine: machine()?,
             holdfast: version(&options.holdfast)?,
-            etcd: options
-                .etcd
-                .iter()
-                .map(version)
-                .collect::<anyhow::Result<Vec<_>>>()?
-                .join(" and "),
+            etcd: etcds?.join(" and ").replace("Version: ", ""),
             rounds: options.rounds,
-            sections: Vec::new(),
         })
     }
 
-    /// Adds a table.
-    pub fn add(&mut self, section: Section) {
-        self.sections.push(section);
-    }
-
-    /// Prints it, and writes the files that were asked for.
-    pub fn write(&self, options: &Options) -> anyhow::Result<()> {
-        let mut text = self.markdown();
+    /// Prints a table, and puts it into the files that were asked for, in the place of the one with its title. So a run of some
+    /// parts, or one that breaks off, loses nothing.
+    pub fn write(&self, section: &Section, options: &Options) -> anyhow::Result<()> {
+        let text = self.markdown(section);
         println!("{text}");
         if let Some(out) = &options.out {
-            for plot in self.sections.iter().filter_map(|section| section.plot.as_ref()) {
-                let path = out.with_file_name(plot.file);
-                std::fs::write(&path, plot.svg()?).with_context(|| format!("write {}", path.display()))?;
+            if let Some(plot) = &section.plot {
+                rewrite(&out.with_file_name(plot.file), "", |_| plot.svg())?;
             }
-            let remarks = out.with_extension("remarks.md");
-            match std::fs::read_to_string(&remarks) {
-                Ok(remarks) => text = format!("{text}\n{remarks}"),
-                Err(none) if none.kind() == std::io::ErrorKind::NotFound => {}
-                Err(error) => return Err(error).with_context(|| format!("read {}", remarks.display())),
-            }
-            std::fs::write(out, &text).with_context(|| format!("write {}", out.display()))?;
+            rewrite(out, "# Benchmarks\n", |page| {
+                Ok(replace(page, &section.title, &text))
+            })?;
         }
         let beside = || options.out.as_ref().map(|out| out.with_extension("json"));
-        if let Some(json) = options.json.clone().or_else(beside) {
-            let body = serde_json::to_string_pretty(self).context("encode the numbers")? + "\n";
-            std::fs::write(&json, body).with_context(|| format!("write {}", json.display()))?;
-        }
-        Ok(())
+        let Some(json) = options.json.clone().or_else(beside) else {
+            return Ok(());
+        };
+        rewrite(&json, "[]", |known| {
+            let mut all: Vec<Value> = serde_json::from_str(known)?;
+            let mut new = json!(section);
+            new["run"] = json!(self);
+            match all.iter_mut().find(|old| old["title"] == new["title"]) {
+                Some(old) => *old = new,
+                None => all.push(new),
+            }
+            Ok(serde_json::to_string_pretty(&all)? + "\n")
+        })
     }
 
-    fn markdown(&self) -> String {
-        let mut text = String::from("# Benchmarks\n\n");
-        let rounds = self.rounds;
-        let _ = writeln!(
+    fn markdown(&self, section: &Section) -> String {
+        let mut text = format!("\n## {}\n\n{}\n\n", section.title, section.note);
+        let etcd = section.rows.iter().any(|row| row.etcd.is_some());
+        text.push_str(if etcd {
+            "| | Holdfast | etcd | ratio | target | met |\n|---|---:|---:|---:|---|---|\n"
+        } else {
+            "| | Holdfast | target | met |\n|---|---:|---|---|\n"
+        });
+        text.extend(section.rows.iter().map(|row| row.markdown(etcd)));
+        let _ = write!(
             text,
-            "Written by `make bench` on {}, {}. {} and {}, three nodes each, in turn in the same run, with the load \
-             generator on the same machine; {VALUE_BYTES}-byte values, {CONNECTIONS} connections, {rounds} rounds. All \
-             times include the client's own work. A shared machine is noisy: compare columns, not days.",
-            self.date, self.machine, self.holdfast, self.etcd
+            "\nRun of {}: {}; rounds: {}",
+            self.date, self.machine, self.rounds
         );
-        for section in &self.sections {
-            let _ = writeln!(text, "\n## {}\n\n{}\n", section.title, section.note);
-            let etcd = section.rows.iter().any(|row| row.etcd.is_some());
-            text.push_str(if etcd {
-                "| | Holdfast | etcd | ratio | target | met |\n|---|---:|---:|---:|---|---|\n"
-            } else {
-                "| | Holdfast | target | met |\n|---|---:|---|---|\n"
-            });
-            for row in &section.rows {
-                text.push_str(&row.markdown(etcd));
-            }
-            if let Some(plot) = &section.plot {
-                let _ = writeln!(text, "\n![{}]({})", plot.title, plot.file);
-            }
+        if etcd {
+            let _ = write!(text, "; {}", self.etcd);
+        }
+        text.push_str(".\n");
+        if let Some(plot) = &section.plot {
+            let _ = writeln!(text, "\n![{}]({})", plot.title, plot.file);
         }
         text
     }
+}
+
+/// The page with `section` in the place of the one of that title, or else at its end.
+fn replace(page: &str, title: &str, section: &str) -> String {
+    let (before, rest) = page.split_once(&format!("\n## {title}\n")).unwrap_or((page, ""));
+    let after = rest.find("\n## ").map_or("", |next| &rest[next..]);
+    [before, section, after].concat()
+}
+
+/// Changes a file, which counts as `empty` if it is not there.
+fn rewrite(
+    path: &Path,
+    empty: &str,
+    change: impl FnOnce(&str) -> anyhow::Result<String>,
+) -> anyhow::Result<()> {
+    let known = match std::fs::read_to_string(path) {
+        Err(none) if none.kind() == std::io::ErrorKind::NotFound => empty.to_owned(),
+        read => read.with_context(|| format!("read {}", path.display()))?,
+    };
+    let changed = change(&known).with_context(|| format!("change {}", path.display()))?;
+    std::fs::write(path, changed).with_context(|| format!("write {}", path.display()))
 }
 
 /// A row of ours alone.
@@ -152,6 +169,18 @@ pub fn row(measure: &str, unit: &'static str, holdfast: f64, target: Target) -> 
         holdfast,
         etcd: None,
         target,
+        spread: Vec::new(),
+    }
+}
+
+/// A row of the median of several turns of ours, and of etcd's if it had any.
+pub fn medians(measure: &str, unit: &'static str, ours: &[f64], etcd: &[f64], target: Target) -> Row {
+    let spread = |turns: &[f64]| (turns.iter().copied().fold(f64::NAN, f64::min), largest(turns));
+    let several = [ours, etcd].into_iter().take_while(|turns| turns.len() > 1);
+    Row {
+        etcd: (!etcd.is_empty()).then(|| median(etcd.to_vec())),
+        spread: several.map(spread).collect(),
+        ..row(measure, unit, median(ours.to_vec()), target)
     }
 }
 
@@ -190,11 +219,15 @@ impl Row {
             Some(true) => "yes",
             Some(false) => "**no**",
         };
-        let ours = shown(self.holdfast);
+        let spread = |value: f64, whose: usize| match self.spread.get(whose) {
+            Some((low, high)) => format!("{} ({} to {})", shown(value), number(*low), number(*high)),
+            None => shown(value),
+        };
+        let ours = spread(self.holdfast, 0);
         if !etcd {
             return format!("| {} | {ours} | {target} | {met} |\n", self.measure);
         }
-        let theirs = self.etcd.map(shown).unwrap_or_default();
+        let theirs = self.etcd.map(|etcd| spread(etcd, 1)).unwrap_or_default();
         let ratio = self
             .ratio()
             .map(|ratio| format!("{ratio:.2}"))
@@ -256,14 +289,31 @@ mod tests {
 
     fn check(holdfast: f64, etcd: Option<f64>, target: Target, met: Option<bool>, shown: &str) {
         let row = Row {
-            measure: "m".to_string(),
-            unit: "ms",
-            holdfast,
             etcd,
-            target,
+            ..row("m", "ms", holdfast, target)
         };
         assert_eq!(row.met(), met);
         assert_eq!(row.markdown(etcd.is_some()), shown);
+    }
+
+    #[test]
+    fn medians_come_with_their_spread() {
+        let both = medians("m", "ms", &[9.0, 1.0, 2.0], &[3.0, 5.0], Target::None);
+        assert_eq!(
+            both.markdown(true),
+            "| m | 2 ms (1 to 9) | 4 ms (3 to 5) | 0.50 |  |  |\n"
+        );
+        let once = medians("m", "ms", &[9.0], &[], Target::None);
+        assert_eq!(once.markdown(false), "| m | 9 ms |  |  |\n");
+    }
+
+    #[test]
+    fn a_section_replaces_its_namesake_and_nothing_else() {
+        let page = "# Page\n\n## A b\n\none\n\n## A\n\ntwo\n\n## C\n\nthree\n";
+        let with = |title: &str| replace(page, title, &format!("\n## {title}\n\nnew\n"));
+        assert_eq!(with("A"), page.replace("two", "new"));
+        assert_eq!(with("C"), page.replace("three", "new"));
+        assert_eq!(with("D"), format!("{page}\n## D\n\nnew\n"));
     }
 
     #[test]

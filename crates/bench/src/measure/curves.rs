@@ -2,17 +2,22 @@
 //! partitions, nodes, and keys.
 
 use super::snapshots::one_each;
-use super::{Keys, median, write_keys};
+use super::{Keys, Namespace, median, restart, write_keys};
 use crate::load::{self, Load, Operation, VALUE_BYTES};
 use crate::plot::{Line, Plot, Scale};
-use crate::report::{Section, Target, row};
-use crate::system::{NODES, Setup, System};
+use crate::report::{Section, Target, medians};
+use crate::system::{Kind, NODES, Setup, System};
 use crate::{Options, say};
 
 const PARTITIONS: u32 = 16;
 const OPERATIONS: [(Operation, &str); 2] = [(Operation::Put, "put"), (Operation::Get, "get")];
 /// Clients, where their number is not what changes.
 const CLIENTS: usize = 256;
+/// Keys where the size of values changes: so few that all have the new size soon.
+const SIZED_KEYS: u64 = 250;
+
+/// Of each operation, ours and etcd's rate in each round.
+type Rates = [[Vec<f64>; 2]; 2];
 
 /// What changes, and where the drawing goes.
 struct Curve {
@@ -22,50 +27,63 @@ struct Curve {
     note: &'static str,
 }
 
-/// Draws all curves.
+/// Draws all curves but that of keys, which takes as long as they do together.
 pub async fn run(options: &Options) -> anyhow::Result<Vec<Section>> {
     let mut sections = of_one_cluster(options).await?;
     sections.push(of_partitions(options).await?);
     sections.push(of_nodes(options).await?);
-    sections.push(of_keys(options).await?);
     Ok(sections)
 }
 
-/// The median rate of each operation.
-async fn rates(options: &Options, endpoints: &[String], load: &Load) -> anyhow::Result<[f64; 2]> {
-    let mut rates = [0.0; 2];
-    for (rate, (operation, name)) in rates.iter_mut().zip(OPERATIONS) {
+/// Loads Holdfast, and in turn with it etcd, if that is given too.
+async fn rates(options: &Options, systems: &[&System], load: &Load) -> anyhow::Result<Rates> {
+    let (mut rates, length) = (Rates::default(), options.load_length() / 2);
+    for (rates, (operation, name)) in rates.iter_mut().zip(OPERATIONS) {
         let load = Load {
             operation,
             ..load.clone()
         };
-        let mut all = Vec::new();
-        for _ in 0..options.rounds {
-            all.push(load::run(endpoints, &load, options.load_length() / 2).await?.rate);
+        // Watchers have nothing to do with gets.
+        if operation == Operation::Get && load.watchers > 0 {
+            continue;
         }
-        *rate = median(all);
-        say(format!("    {name}: {rate:.0}/s"));
+        for _ in 0..options.rounds {
+            for (system, rates) in systems.iter().zip(rates.iter_mut()) {
+                let measured = load::run(&system.endpoints, &load, length).await?;
+                rates.push(match load.watchers {
+                    0 => measured.rate,
+                    // Who lets watchers fall behind has not done the work.
+                    watchers => {
+                        measured.events as f64 / watchers as f64 / (load::WARM_UP + length).as_secs_f64()
+                    }
+                });
+            }
+        }
+        say(format!("    {name}: {rates:.0?}/s"));
     }
     Ok(rates)
 }
 
 impl Curve {
-    fn section(self, points: &[(f64, [f64; 2])]) -> Section {
-        let lines = OPERATIONS.iter().enumerate().map(|(which, (_, name))| Line {
-            name: (*name).to_owned(),
-            points: points.iter().map(|(at, rates)| (*at, rates[which])).collect(),
-        });
-        let mut rows = Vec::new();
-        for (at, rates) in points {
-            for ((_, name), rate) in OPERATIONS.iter().zip(rates) {
-                rows.push(row(
-                    &format!("{name}, {at} {}", self.across),
-                    "/s",
-                    *rate,
-                    Target::None,
-                ));
+    fn section(self, points: &[(f64, Rates)]) -> Section {
+        let (mut lines, mut rows) = (Vec::new(), Vec::new());
+        for (operation, (_, name)) in OPERATIONS.iter().enumerate() {
+            for (system, whose) in ["Holdfast", "etcd"].iter().enumerate() {
+                let all = points
+                    .iter()
+                    .map(|(at, rates)| (*at, median(rates[operation][system].clone())));
+                lines.push(Line {
+                    name: format!("{name}, {whose}"),
+                    points: all.filter(|(_, rate)| *rate > 0.0).collect(),
+                });
+            }
+            for (at, rates) in points {
+                let [ours, etcd] = &rates[operation];
+                let measure = format!("{name}, {at} {}", self.across);
+                rows.extend((!ours.is_empty()).then(|| medians(&measure, "/s", ours, etcd, Target::None)));
             }
         }
+        lines.retain(|line| !line.points.is_empty());
         Section {
             title: self.title.to_owned(),
             note: self.note.to_owned(),
@@ -76,7 +94,7 @@ impl Curve {
                 across: self.across,
                 scale: Scale::Doubling,
                 up: "answers a second",
-                lines: lines.collect(),
+                lines,
             }),
         }
     }
@@ -85,17 +103,20 @@ impl Curve {
 /// What changes from load to load alone.
 async fn of_one_cluster(options: &Options) -> anyhow::Result<Vec<Section>> {
     let system = System::found(options, &Setup::of(NODES, PARTITIONS)).await?;
-    load::fill(&system.endpoints).await?;
+    let etcd = System::start(options, Kind::Etcd { which: 0 }).await?;
+    load::fill(&system.endpoints, load::KEYS).await?;
+    load::fill(&etcd.endpoints, load::KEYS).await?;
     let puts = |clients| Load::of(Operation::Put, clients);
     let clients = [1, 4, 16, 64, 256, 1024].map(|clients| (clients as f64, puts(clients)));
     let sizes = [16, 256, 4 << 10, 64 << 10].map(|value_bytes| {
         let load = Load {
             value_bytes,
+            keys: SIZED_KEYS,
             ..puts(64)
         };
         (value_bytes as f64, load)
     });
-    let watchers = [1, 10, 100, 1000].map(|watchers| {
+    let watchers = [1, 100, 1000, 10_000].map(|watchers| {
         let load = Load { watchers, ..puts(64) };
         (watchers as f64, load)
     });
@@ -114,7 +135,7 @@ async fn of_one_cluster(options: &Options) -> anyhow::Result<Vec<Section>> {
                 title: "Larger values",
                 across: "bytes of a value",
                 file: "benchmarks.values.svg",
-                note: "64 clients. What is read was written by the puts before.",
+                note: "64 clients, 250 keys. What is read was written by the puts before.",
             },
             sizes.to_vec(),
         ),
@@ -123,7 +144,7 @@ async fn of_one_cluster(options: &Options) -> anyhow::Result<Vec<Section>> {
                 title: "More watchers of everything",
                 across: "watchers",
                 file: "benchmarks.watchers.svg",
-                note: "64 clients; each watcher is sent every put, by the node that it asks.",
+                note: "64 clients; each watcher is sent every put, by the node that it asks. The rate is that of puts which reach a watcher.",
             },
             watchers.to_vec(),
         ),
@@ -134,7 +155,7 @@ async fn of_one_cluster(options: &Options) -> anyhow::Result<Vec<Section>> {
         let mut points = Vec::new();
         for (at, load) in loads {
             say(format!("  {at} {}", curve.across));
-            points.push((at, rates(options, &system.endpoints, &load).await?));
+            points.push((at, rates(options, &[&system, &etcd], &load).await?));
         }
         sections.push(curve.section(&points));
     }
@@ -142,21 +163,31 @@ async fn of_one_cluster(options: &Options) -> anyhow::Result<Vec<Section>> {
     Ok(sections)
 }
 
-/// Loads a new cluster whose clients are spread over a key space in each partition.
-async fn spread(options: &Options, setup: &Setup, keys: u64) -> anyhow::Result<[f64; 2]> {
-    let system = System::found(options, setup).await?;
-    let namespaces = one_each(&system).await?;
+/// Writes so many keys, shared out among key spaces, and has clients go over all of them.
+async fn spread(
+    options: &Options,
+    system: &System,
+    namespaces: &[Namespace],
+    keys: u64,
+) -> anyhow::Result<Rates> {
+    let load = Load {
+        keys,
+        ..Load::of(Operation::Put, CLIENTS)
+    };
+    let load = load.over(namespaces.iter().map(|one| one.name.clone()).collect());
     let keys = Keys {
-        count: keys.div_ceil(namespaces.len() as u64),
+        count: load.keys,
         every: 1,
         value_bytes: VALUE_BYTES,
     };
-    write_keys(&system, &namespaces, keys).await?;
-    let load = Load {
-        namespaces: namespaces.into_iter().map(|one| one.name).collect(),
-        ..Load::of(Operation::Put, CLIENTS)
-    };
-    let rates = rates(options, &system.endpoints, &load).await?;
+    write_keys(system, namespaces, keys).await?;
+    rates(options, &[system], &load).await
+}
+
+/// Loads a new cluster whose clients are spread over a key space in each partition.
+async fn of_setup(options: &Options, setup: &Setup) -> anyhow::Result<Rates> {
+    let system = System::found(options, setup).await?;
+    let rates = spread(options, &system, &one_each(&system).await?, load::KEYS).await?;
     system.stop().await?;
     Ok(rates)
 }
@@ -172,7 +203,7 @@ async fn of_partitions(options: &Options) -> anyhow::Result<Section> {
     for partitions in [1, 4, 16, 64, 256] {
         say(format!("{partitions} partitions"));
         let setup = Setup::of(NODES, partitions);
-        points.push((f64::from(partitions), spread(options, &setup, load::KEYS).await?));
+        points.push((f64::from(partitions), of_setup(options, &setup).await?));
     }
     Ok(curve.section(&points))
 }
@@ -189,23 +220,37 @@ async fn of_nodes(options: &Options) -> anyhow::Result<Section> {
     for nodes in [3, 5, 7] {
         say(format!("{nodes} nodes"));
         let setup = Setup::of(nodes, PARTITIONS);
-        points.push((nodes as f64, spread(options, &setup, load::KEYS).await?));
+        points.push((nodes as f64, of_setup(options, &setup).await?));
     }
     Ok(curve.section(&points))
 }
 
-async fn of_keys(options: &Options) -> anyhow::Result<Section> {
+/// Draws the curve of keys, and restarts nodes with each number of them.
+pub async fn of_keys(options: &Options) -> anyhow::Result<Section> {
     let curve = Curve {
         title: "More keys",
         across: "keys",
         file: "benchmarks.keys.svg",
-        note: "256 clients over 16 partitions that have so many keys. The clients go over 10,000 of them.",
+        note: "256 clients over 16 partitions that have so many keys. The clients go over all of them. Then one node after the other is \
+               killed with kill -9 and started again.",
     };
-    let mut points = Vec::new();
-    for keys in [10_000, 100_000, 1_000_000] {
-        say(format!("{keys} keys"));
-        let setup = Setup::of(NODES, PARTITIONS);
-        points.push((keys as f64, spread(options, &setup, keys).await?));
+    let (mut points, mut restarts) = (Vec::new(), Vec::new());
+    for keys in [
+        options.keys / 100,
+        options.keys / 10,
+        options.keys,
+        options.keys * 10,
+    ] {
+        let name = format!("{keys} keys");
+        say(&name);
+        let system = System::found(options, &Setup::of(NODES, PARTITIONS)).await?;
+        let namespaces = one_each(&system).await?;
+        points.push((keys as f64, spread(options, &system, &namespaces, keys).await?));
+        let [linearizably, _] = restart::measure(options, &system, &namespaces, &name, Target::None).await?;
+        restarts.push(linearizably);
+        system.stop().await?;
     }
-    Ok(curve.section(&points))
+    let mut section = curve.section(&points);
+    section.rows.extend(restarts);
+    Ok(section)
 }

@@ -18,7 +18,7 @@ use crate::load::{VALUE_BYTES, connect};
 use crate::process::{self, Signal};
 use crate::report::{Row, Section, Target, row};
 use crate::system::{Kind, System};
-use crate::{Options, disk, say};
+use crate::{Options, disk, profile, say};
 
 const PARTITIONS: u32 = 16;
 const NAMESPACES: usize = 48;
@@ -32,6 +32,8 @@ const BEFORE: Duration = Duration::from_secs(3);
 const AFTER: Duration = Duration::from_secs(8);
 /// The end of the time before it, which tells how long writers wait for nothing in particular.
 const CALM: Duration = Duration::from_secs(2);
+/// The time around it that a profile shows.
+const PROFILED: Duration = Duration::from_millis(400);
 /// Trials of each event.
 const TRIALS: usize = 3;
 /// The node it happens to.
@@ -85,7 +87,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
             )
             .await?;
             let disk = Disk::watch(&options.data_dir)?;
-            let trial = one_trial(&system, event).await?;
+            let trial = one_trial(options, &system, event).await?;
             judge(&trial, &disk.stood_still()?, &mut gaps)?;
             drop(system);
         }
@@ -119,7 +121,7 @@ struct Trial {
     ends: Instant,
 }
 
-async fn one_trial(system: &System, event: Event) -> anyhow::Result<Trial> {
+async fn one_trial(options: &Options, system: &System, event: Event) -> anyhow::Result<Trial> {
     let namespaces = make_namespaces(system, NAMESPACES).await?;
     let staying: Vec<String> = system
         .endpoints
@@ -139,9 +141,12 @@ async fn one_trial(system: &System, event: Event) -> anyhow::Result<Trial> {
         local.spawn_local(writer(connection, seen, ends));
     }
     let pid = system.pids[VICTIM];
-    let (happened, led) = local
+    let (happened, led, recording) = local
         .run_until(async move {
-            tokio::time::sleep(BEFORE).await;
+            tokio::time::sleep(BEFORE - PROFILED / 2).await;
+            let name = format!("a leader is {event:?}").to_lowercase();
+            let recording = profile::record(options.profile.as_deref(), &name, &system.pids, PROFILED)?;
+            tokio::time::sleep(PROFILED / 2).await;
             // Not sooner: a young cluster still spreads its leaders.
             let led = led_by_victim(&staying[0]).await?;
             let happened = Instant::now();
@@ -150,10 +155,11 @@ async fn one_trial(system: &System, event: Event) -> anyhow::Result<Trial> {
                 Event::CutOff => Signal::Stop,
                 Event::Stopped => Signal::Terminate,
             };
-            process::signal(pid, signal).map(|()| (happened, led))
+            process::signal(pid, signal).map(|()| (happened, led, recording))
         })
         .await?;
     local.await;
+    profile::finish(recording)?;
     if event == Event::CutOff {
         process::signal(pid, Signal::Continue)?;
     }

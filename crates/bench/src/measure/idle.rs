@@ -32,6 +32,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
             holdfast: ours.cpu_percent,
             etcd: Some(etcd.cpu_percent),
             target: Target::AtMost(cpu_percent),
+            spread: Vec::new(),
         });
         rows.push(Row {
             measure: format!("{partitions} partitions, memory"),
@@ -39,6 +40,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
             holdfast: ours.memory_mb,
             etcd: Some(etcd.memory_mb),
             target: Target::AtMost(memory_mb),
+            spread: Vec::new(),
         });
     }
     let note = "The dearest of the three nodes, over 20 s. etcd has one group.".to_string();

@@ -2,29 +2,31 @@
 
 use std::time::Duration;
 
-use super::largest;
-use crate::load::{self, Load, Operation, VALUE_BYTES, key};
+use futures::future::try_join_all;
+
+use super::snapshots::unschedule;
+use super::{each, largest, median};
+use crate::load::{self, Load, Operation, Timing, VALUE_BYTES, key};
 use crate::plot::{Line, Plot, Scale};
 use crate::report::{Row, Section, Target, row};
 use crate::system::{Kind, System};
-use crate::{Options, process, say};
+use crate::{Options, process, profile, say};
 
 const CLIENTS: usize = 64;
 /// Partitions of the cluster: what `make run` starts. One of them is written to.
 const PARTITIONS: u32 = 16;
-/// How often is looked what is kept; each system is loaded once between two looks.
+/// How often is looked what is kept.
 const LOOKS: u32 = 20;
-/// Memory at the end, of that after half the time: what is more than noise has not stopped growing.
+/// Memory late, of that early: what is more than noise has not stopped growing.
 const FLAT: f64 = 1.1;
 
 /// A system that is written to, and what was seen of it.
 struct Written {
     system: System,
-    /// Bytes of keys and values that it has acknowledged.
-    put_bytes: f64,
+    /// That it has acknowledged.
+    puts: u64,
     /// What its nodes had written before the first put.
     disk_bytes_before: f64,
-    rates: Vec<f64>,
     looks: Vec<Look>,
 }
 
@@ -35,9 +37,11 @@ struct Look {
     memory_mb: f64,
     /// Without those.
     own_mb: f64,
+    /// Written by all nodes since the first put.
+    disk_bytes: f64,
 }
 
-/// Loads both systems in turn for as long as was asked, each.
+/// Gives all systems the same keys, then the same puts at the same time: so they hold the same at the end.
 pub async fn run(options: &Options) -> anyhow::Result<Section> {
     let length = Duration::from_secs(60 * options.minutes);
     say(format!(
@@ -47,44 +51,45 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
     let ours = Kind::Holdfast {
         partitions: PARTITIONS,
     };
-    let mut holdfast = Written::start(options, ours).await?;
-    let mut etcd = Written::start(options, Kind::Etcd { which: 0 }).await?;
+    let mut all = Vec::new();
+    for kind in [ours].into_iter().chain(options.etcds()) {
+        all.push(Written::start(options, kind).await?);
+    }
+    // etcd keeps no copies elsewhere either.
+    unschedule(&all[0].system).await?;
+    let load = Load {
+        keys: options.keys,
+        timing: Timing::Bursts(f64::from(options.rate)),
+        ..Load::of(Operation::Put, CLIENTS)
+    };
     for look in 1..=LOOKS {
-        for written in [&mut holdfast, &mut etcd] {
-            written.go_on(options.keys, length / LOOKS).await?;
-        }
+        let folder = options.profile.as_deref().filter(|_| look == LOOKS);
+        let recording = profile::record(folder, "lasting puts", &all[0].system.pids, length / LOOKS)?;
+        try_join_all(all.iter_mut().map(|written| written.go_on(&load, length / LOOKS))).await?;
+        profile::finish(recording)?;
         say(format!(
-            "  {look} of {LOOKS}: memory {:.0} MB, etcd {:.0} MB",
-            holdfast.end().memory_mb,
-            etcd.end().memory_mb
+            "  {look} of {LOOKS}: memory {:.0?} MB, {:.1?} bytes written for each put; ours first",
+            each(&all, |written| written.end().memory_mb),
+            each(&all, Written::amplification),
         ));
     }
-    let section = section(options, &holdfast, &etcd)?;
-    holdfast.system.stop().await?;
-    etcd.system.stop().await?;
-    Ok(section)
+    Ok(section(options, &all[0], &all[1..]))
 }
 
 impl Written {
     async fn start(options: &Options, kind: Kind) -> anyhow::Result<Written> {
         let system = System::start(options, kind).await?;
+        load::fill(&system.endpoints, options.keys).await?;
         Ok(Written {
             disk_bytes_before: disk_bytes(&system)?,
             system,
-            put_bytes: 0.0,
-            rates: Vec::new(),
+            puts: 0,
             looks: Vec::new(),
         })
     }
 
-    async fn go_on(&mut self, keys: u64, length: Duration) -> anyhow::Result<()> {
-        let load = Load {
-            keys,
-            ..Load::of(Operation::Put, CLIENTS)
-        };
-        let measured = load::run(&self.system.endpoints, &load, length).await?;
-        self.put_bytes += measured.answers as f64 * (key(0).len() + VALUE_BYTES) as f64;
-        self.rates.push(measured.rate);
+    async fn go_on(&mut self, load: &Load, length: Duration) -> anyhow::Result<()> {
+        self.puts += load::run(&self.system.endpoints, load, length).await?.answers;
         let of_each = |bytes: fn(u32) -> anyhow::Result<u64>| {
             let nodes = self.system.pids.iter();
             let found: anyhow::Result<Vec<f64>> = nodes
@@ -95,22 +100,27 @@ impl Written {
         self.looks.push(Look {
             memory_mb: of_each(process::resident_bytes)?,
             own_mb: of_each(process::own_bytes)?,
+            disk_bytes: disk_bytes(&self.system)? - self.disk_bytes_before,
         });
         Ok(())
     }
 
     /// What all nodes have written for each byte that was put.
-    fn amplification(&self) -> anyhow::Result<f64> {
-        Ok((disk_bytes(&self.system)? - self.disk_bytes_before) / self.put_bytes)
+    fn amplification(&self) -> f64 {
+        self.end().disk_bytes / (self.puts as f64 * (key(0).len() + VALUE_BYTES) as f64)
     }
 
     fn end(&self) -> Look {
         *self.looks.last().expect("it was looked at")
     }
 
-    /// Memory at the end, of that after half the time.
+    /// Memory in the last quarter of the time, of that in the second. Buffers fill and empty: a single look says little.
     fn growth(&self) -> f64 {
-        self.end().memory_mb / self.looks[self.looks.len() / 2 - 1].memory_mb
+        let quarters = self.looks.chunks(self.looks.len() / 4);
+        let quarters: Vec<f64> = quarters
+            .map(|looks| median(each(looks, |look| look.memory_mb)))
+            .collect();
+        quarters[3] / quarters[1]
     }
 }
 
@@ -121,20 +131,16 @@ fn disk_bytes(system: &System) -> anyhow::Result<f64> {
         .sum()
 }
 
-fn section(options: &Options, holdfast: &Written, etcd: &Written) -> anyhow::Result<Section> {
-    let both = |measure: &str, unit: &'static str, ours: f64, theirs: f64, target: Target| Row {
-        etcd: Some(theirs),
-        ..row(measure, unit, ours, target)
-    };
-    let of = |measure: &str, unit: &'static str, pick: fn(&Written) -> f64, target: Target| {
-        both(measure, unit, pick(holdfast), pick(etcd), target)
+fn section(options: &Options, holdfast: &Written, etcds: &[Written]) -> Section {
+    let of = |measure: &str, unit: &'static str, pick: fn(&Written) -> f64, target: Target| Row {
+        etcd: etcds.iter().map(pick).min_by(f64::total_cmp),
+        ..row(measure, unit, pick(holdfast), target)
     };
     let rows = vec![
-        both(
+        of(
             "bytes written to all disks, for each byte put",
             "",
-            holdfast.amplification()?,
-            etcd.amplification()?,
+            Written::amplification,
             Target::RatioAtMost(1.0),
         ),
         of(
@@ -150,12 +156,12 @@ fn section(options: &Options, holdfast: &Written, etcd: &Written) -> anyhow::Res
             Target::None,
         ),
         of(
-            "memory at the end, of that after half the time",
+            "memory in the last quarter of the time, of that in the second",
             "",
             Written::growth,
             Target::AtMost(FLAT),
         ),
-        of("puts", "/s", |of| super::median(of.rates.clone()), Target::None),
+        of("puts", "", |of| of.puts as f64, Target::None),
     ];
     let minutes = options.minutes as f64 / f64::from(LOOKS);
     let line = |name: &str, written: &Written| Line {
@@ -165,12 +171,14 @@ fn section(options: &Options, holdfast: &Written, etcd: &Written) -> anyhow::Res
             .map(|(look, seen)| (f64::from(look) * minutes, seen.memory_mb))
             .collect(),
     };
-    Ok(Section {
+    let theirs = etcds.iter().map(|etcd| line("etcd", etcd));
+    Section {
         title: "Puts that go on and on".to_string(),
         note: format!(
-            "{CLIENTS} clients put to {} keys of one key space for so many minutes: {}, each system in turn. Both keep a million revisions of \
-             history. Memory is that of the largest of three nodes.",
-            options.keys, options.minutes
+            "{} keys of one key space are written; then {CLIENTS} clients put to them for {} minutes, all at once, {} puts a second, on all \
+             systems at the same time. All keep a million revisions of history. Memory is that of the largest of three nodes. Of \
+             several etcds each figure is the lowest.",
+            options.keys, options.minutes, options.rate
         ),
         rows,
         plot: Some(Plot {
@@ -179,7 +187,7 @@ fn section(options: &Options, holdfast: &Written, etcd: &Written) -> anyhow::Res
             across: "minutes",
             scale: Scale::Even,
             up: "MB",
-            lines: vec![line("Holdfast", holdfast), line("etcd", etcd)],
+            lines: [line("Holdfast", holdfast)].into_iter().chain(theirs).collect(),
         }),
-    })
+    }
 }

@@ -13,7 +13,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
 use crate::kv::Connection;
 use crate::load::{self, CONNECTIONS, KEYS, Load, Operation, VALUE_BYTES, connect, key, value};
-use crate::report::{Row, Section, Target};
+use crate::report::{Section, Target, row};
 use crate::scrape::metric;
 use crate::system::{Kind, NODES, System};
 use crate::{Options, say};
@@ -61,13 +61,6 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
     move_to(&format!("0-{}", std::thread::available_parallelism()?.get() - 1))?;
     let (peak, seen, moved) = measured?;
     let rate = |count: u64| count as f64 / LENGTH.as_secs_f64();
-    let row = |measure: &str, unit, holdfast, target| Row {
-        measure: measure.to_owned(),
-        unit,
-        holdfast,
-        etcd: None,
-        target,
-    };
     Ok(Section {
         title: "Overload".to_owned(),
         note: format!(

@@ -9,21 +9,21 @@ use super::{Keys, Namespace, make_namespaces, write_keys};
 use crate::kv::Connection;
 use crate::load::{VALUE_BYTES, key};
 use crate::process::{self, Recipe, Signal};
-use crate::report::{Row, Section, Target};
+use crate::report::{Row, Section, Target, medians};
 use crate::system::{Kind, System};
-use crate::{Options, say};
+use crate::{Options, profile, say};
 
 /// Key spaces a partition, on average, so that nearly every partition has one.
 const NAMESPACES_PER_PARTITION: usize = 3;
 /// Longest restart that is waited for.
 const LIMIT: Duration = Duration::from_secs(120);
-/// The node that is killed.
-const VICTIM: usize = 1;
+/// Of a restart, a profile shows so much.
+const PROFILED: Duration = Duration::from_secs(3);
 
 /// Measures with 64 and with 256 partitions.
 pub async fn run(options: &Options) -> anyhow::Result<Section> {
     let mut rows = Vec::new();
-    for (partitions, target_s) in [(64, 3.0), (256, 3.0)] {
+    for partitions in [64, 256] {
         say(format!(
             "restart: {} keys in {partitions} partitions",
             options.keys
@@ -36,29 +36,21 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
             value_bytes: VALUE_BYTES,
         };
         write_keys(&system, &namespaces, keys).await?;
-        let (local_s, all_s) = restart(&system, &namespaces).await?;
-        say(format!(
-            "  serving from its own state after {local_s:.2} s, linearizably after {all_s:.2} s"
-        ));
-        rows.push(Row {
-            measure: format!("{partitions} partitions, every key space answers linearizably"),
-            unit: "s",
-            holdfast: all_s,
-            etcd: None,
-            target: Target::AtMost(target_s),
-        });
-        rows.push(Row {
-            measure: format!("{partitions} partitions, every key space answers from its own state"),
-            unit: "s",
-            holdfast: local_s,
-            etcd: None,
-            target: Target::AtMost(target_s),
-        });
+        rows.extend(
+            measure(
+                options,
+                &system,
+                &namespaces,
+                &format!("{partitions} partitions"),
+                Target::AtMost(3.0),
+            )
+            .await?,
+        );
         system.stop().await?;
     }
     let note = format!(
         "{} keys of 256 bytes; one node killed with kill -9 and started again at once; every key space is read through \
-         that node.",
+         that node. Each round kills the next node.",
         options.keys
     );
     Ok(Section {
@@ -69,34 +61,58 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
     })
 }
 
-/// Seconds until the victim answers for every namespace: from its own state, and linearizably.
-async fn restart(system: &System, namespaces: &[Namespace]) -> anyhow::Result<(f64, f64)> {
-    let pid = system.pids[VICTIM];
-    let recipe = Recipe::of(pid)?;
-    process::signal(pid, Signal::Kill)?;
-    process::wait_gone(pid, Duration::from_secs(10)).await?;
-    let started = Instant::now();
-    let log = std::env::temp_dir().join(format!("bench-{}-restarted.log", std::process::id()));
-    let mut child = recipe.start(&log)?;
-    let waited = async {
-        let local_s = wait_all(system, namespaces, true, started).await?;
-        anyhow::Ok((local_s, wait_all(system, namespaces, false, started).await?))
-    };
-    let waited = waited
-        .await
-        .with_context(|| format!("its output is in {}", log.display()))?;
-    child.kill().await.context("kill the restarted node")?;
-    std::fs::remove_file(&log).context("remove its log")?;
-    Ok(waited)
+/// Kills and starts one node for each round, until each has had its turn. Those that were started here end with this.
+pub(super) async fn measure(
+    options: &Options,
+    system: &System,
+    namespaces: &[Namespace],
+    of: &str,
+    target: Target,
+) -> anyhow::Result<[Row; 2]> {
+    let (mut own_s, mut all_s, mut started_here) = (Vec::new(), Vec::new(), Vec::new());
+    for (pid, endpoint) in system.pids.iter().zip(&system.endpoints).take(options.rounds) {
+        let recipe = Recipe::of(*pid)?;
+        process::signal(*pid, Signal::Kill)?;
+        process::wait_gone(*pid, Duration::from_secs(10)).await?;
+        let started = Instant::now();
+        let log = std::env::temp_dir().join(format!("bench-{pid}-restarted.log"));
+        let child = recipe.start(&log)?;
+        let name = format!("restart, {of}");
+        let recording = profile::record(options.profile.as_deref(), &name, child.id().as_slice(), PROFILED)?;
+        for (serializable, seconds) in [(true, &mut own_s), (false, &mut all_s)] {
+            let waited = wait_all(endpoint, namespaces, serializable, started).await;
+            seconds.push(waited.with_context(|| format!("its output is in {}", log.display()))?);
+        }
+        profile::finish(recording)?;
+        std::fs::remove_file(&log).context("remove its log")?;
+        started_here.push(child);
+    }
+    for mut child in started_here {
+        child.kill().await.context("kill a restarted node")?;
+    }
+    say(format!(
+        "  serving from its own state after {own_s:.2?} s, linearizably after {all_s:.2?} s"
+    ));
+    Ok(
+        [("linearizably", all_s), ("from its own state", own_s)].map(|(how, seconds)| {
+            medians(
+                &format!("restart with {of}, until every key space answers {how}"),
+                "s",
+                &seconds,
+                &[],
+                target,
+            )
+        }),
+    )
 }
 
 async fn wait_all(
-    system: &System,
+    endpoint: &str,
     namespaces: &[Namespace],
     serializable: bool,
     started: Instant,
 ) -> anyhow::Result<f64> {
-    let connection = wait_connected(&system.endpoints[VICTIM], started).await?;
+    let connection = wait_connected(endpoint, started).await?;
     let ask = namespaces
         .iter()
         .map(|namespace| wait_answer(&connection, namespace, serializable, started));

@@ -2,10 +2,10 @@
 //! request until everything is published.
 
 mod copy;
-mod daily;
+pub mod daily;
 mod memory;
-mod permits;
-mod replica;
+pub mod permits;
+pub mod replica;
 pub mod spare;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,16 +14,21 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use client::{Client, NewSnapshot, PartitionId};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use types::Slot;
 
-use super::Namespace;
-use crate::report::{Row, Section, Target};
+use super::{Namespace, each};
+use crate::load::{self, Load, Measured, Operation};
+use crate::report::{self, Row, Target, medians};
+use crate::say;
 use crate::system::{Setup, System};
-use crate::{Options, say};
 
 /// How long what `holdfast dev` begins by itself may take.
 const LIMIT: Duration = Duration::from_secs(60);
+/// Clients whose closed loop is the peak.
+const PEAK_CLIENTS: usize = 256;
+/// Long enough for a compaction. It counts the second time, when history is being removed.
+const PEAK_LENGTH: Duration = Duration::from_secs(15);
 
 /// What a job came to.
 #[derive(Debug, Clone, Copy)]
@@ -33,38 +38,88 @@ struct Taken {
     reused_bytes: u64,
 }
 
-/// Measures everything about them.
-pub async fn run(options: &Options) -> anyhow::Result<Section> {
-    let began = Instant::now();
-    let mut rows = daily::run(options).await?;
-    let small = permits::small(options).await?;
-    let (large, system) = permits::large(options).await?;
-    rows.extend(small.rows());
-    rows.extend(large.rows());
-    rows.extend(memory::run(options, system).await?);
-    rows.extend(replica::run(options).await?);
-    let note = format!(
-        "Three nodes; one where permits are held at a number. Medians of {} rounds, but for the partitions of 64 MB: once for \
-         each number. Bytes are those of the partitions' files, where each value stands twice: as it is now, and in the \
-         history. Copies are made by four threads, and synced, as snapshots are. It took {:.0} s.",
-        options.rounds,
-        began.elapsed().as_secs_f64()
-    );
-    Ok(Section {
-        title: "Snapshots".to_string(),
-        note,
-        rows,
-        plot: Some(permits::plot(&small, &large)),
-    })
+fn row(measure: impl AsRef<str>, unit: &'static str, holdfast: f64, target: Target) -> Row {
+    report::row(measure.as_ref(), unit, holdfast, target)
 }
 
-fn row(measure: impl Into<String>, unit: &'static str, holdfast: f64, target: Target) -> Row {
-    Row {
-        measure: measure.into(),
-        unit,
-        holdfast,
-        etcd: None,
-        target,
+/// Half of the puts a second that a cluster keeps up, flushes and compactions included. History is kept short from now on,
+/// so that it is being removed in every measurement, and not only in those after the first million puts.
+async fn half_peak(system: &System) -> anyhow::Result<f64> {
+    let short = client::NewNamespace {
+        retain_revisions: 50_000,
+        ..client::NewNamespace::named("default")
+    };
+    client_of(system)?.put_namespace(short).await?;
+    let load = Load::of(Operation::Put, PEAK_CLIENTS);
+    load::run(&system.endpoints, &load, PEAK_LENGTH).await?;
+    Ok(load::run(&system.endpoints, &load, PEAK_LENGTH).await?.rate / 2.0)
+}
+
+/// What steady puts saw beside some work, and without it.
+struct Noticed {
+    alone: Measured,
+    beside: Measured,
+    /// That the work took.
+    seconds: f64,
+}
+
+impl Noticed {
+    /// Does the work beside so many puts a second, then nothing for just as long. Flushes and a disk's standstills come every
+    /// few seconds in any case: a shorter time might have none.
+    async fn of<T>(
+        system: &System,
+        rate: f64,
+        work: impl Future<Output = anyhow::Result<T>>,
+    ) -> anyhow::Result<(T, Noticed)> {
+        // Before, nodes learn what is usual; afterwards, what the work has left to do must not pass for that.
+        let settle = || load::steadily(&system.endpoints, rate, sleep(Duration::from_secs(3)));
+        settle().await?;
+        let timed = async {
+            let begun = Instant::now();
+            work.await.map(|done| (done, begun.elapsed()))
+        };
+        let (done, beside) = load::steadily(&system.endpoints, rate, timed).await?;
+        let (done, took) = done?;
+        settle().await?;
+        let ((), alone) = load::steadily(&system.endpoints, rate, async { sleep(took).await }).await?;
+        let errors = [beside.errors, alone.errors];
+        ensure!(errors == [0, 0], "{errors:?} puts failed beside it, and without");
+        say(format!(
+            "  {rate:.0} puts/s for {took:.1?}: p50 {:.1} and p99 {:.1} ms beside it, {:.1} and {:.1} ms without",
+            beside.p50_ms, beside.p99_ms, alone.p50_ms, alone.p99_ms
+        ));
+        let seconds = took.as_secs_f64();
+        Ok((
+            done,
+            Noticed {
+                alone,
+                beside,
+                seconds,
+            },
+        ))
+    }
+
+    fn rows(rounds: &[Noticed], work: &str, rate: f64) -> Vec<Row> {
+        let of = |measure: &str, unit, pick: fn(&Noticed) -> f64, target| {
+            medians(measure, unit, &each(rounds, pick), &[], target)
+        };
+        let time = format!("{work}, beside {rate:.0} puts/s, half of the peak");
+        vec![
+            of(&time, "s", |of| of.seconds, Target::None),
+            of("p99 of those puts", "ms", |of| of.beside.p99_ms, Target::None),
+            of(
+                "p99 for as long afterwards",
+                "ms",
+                |of| of.alone.p99_ms,
+                Target::None,
+            ),
+            of(
+                "p99 beside it, of that without",
+                "",
+                |of| of.beside.p99_ms / of.alone.p99_ms,
+                Target::AtMost(1.5),
+            ),
+        ]
     }
 }
 
@@ -120,13 +175,13 @@ async fn take(system: &System, partitions: &[PartitionId]) -> anyhow::Result<Tak
 }
 
 /// Takes the schedule away with which `holdfast dev` begins, and waits for what it has begun.
-async fn unschedule(system: &System) -> anyhow::Result<()> {
+pub async fn unschedule(system: &System) -> anyhow::Result<()> {
     let cluster = client_of(system)?;
     cluster.remove_snapshot_schedule("").await?;
     let end = Instant::now() + LIMIT;
     while !cluster.snapshot_jobs(true).await?.is_empty() {
         ensure!(Instant::now() < end, "the first scheduled snapshot does not end");
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        sleep(Duration::from_millis(50)).await;
     }
     Ok(())
 }

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use anyhow::{Context, ensure};
 
 use super::snapshots::one_each;
-use super::{median, partitions};
-use crate::load::{self, Load, Measured, Operation};
-use crate::report::{Row, Section, Target, row};
+use super::{each, median, partitions};
+use crate::load::{self, Load, Measured, Operation, Timing};
+use crate::report::{Row, Section, Target, medians, row};
 use crate::system::{Kind, System};
 use crate::{Options, profile, say};
 
@@ -20,6 +20,7 @@ struct Case {
     watchers: usize,
     /// Whether clients are spread over a key space in each partition.
     spread: bool,
+    timing: Timing,
     /// Of etcd's rate or, with one client, of its median latency; 0: nothing.
     etcd: f64,
     /// Of the rate of answering at once; 0: nothing.
@@ -33,6 +34,7 @@ const fn case(name: &'static str, operation: Operation, clients: usize, etcd: f6
         clients,
         watchers: 0,
         spread: false,
+        timing: Timing::Closed,
         etcd,
         ceiling,
     }
@@ -55,6 +57,10 @@ const CASES: &[Case] = &[
             4.0,
             0.0,
         )
+    },
+    Case {
+        timing: Timing::Steady(3000.0),
+        ..case("put, open loop of 3,000 a second", Operation::Put, BUSY, 0.0, 0.0)
     },
     case("get", Operation::Get, 1, 0.6, 0.0),
     case("get", Operation::Get, 64, 0.0, 0.0),
@@ -91,9 +97,6 @@ struct Run {
 /// By system, and by the load's place among all.
 type Results = BTreeMap<(Kind, usize), Vec<Run>>;
 
-/// Turns that each system has in a round.
-const TURNS: u32 = 2;
-
 /// A running system under load.
 struct Contender {
     kind: Kind,
@@ -117,9 +120,8 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
         which,
         partitions: PARTITIONS,
     });
-    let etcds = (0..options.etcd.len()).map(|which| Kind::Etcd { which });
     let mut contenders = Vec::new();
-    for kind in etcds.chain([Kind::Ceiling, OURS]).chain(beside) {
+    for kind in options.etcds().chain([Kind::Ceiling, OURS]).chain(beside) {
         if cases.iter().any(|(_, case)| case.is_for(kind)) {
             say(format!("throughput: start {kind:?}"));
             let leases = cases
@@ -132,7 +134,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
     for (place, case) in &cases {
         say(format!("  {}, {} clients", case.name, case.clients));
         let taking_part = || contenders.iter().filter(|contender| case.is_for(contender.kind));
-        for _ in 0..options.rounds * TURNS as usize {
+        for _ in 0..options.rounds {
             for contender in taking_part() {
                 let run = contender.one_turn(options, case).await?;
                 results.entry((contender.kind, *place)).or_default().push(run);
@@ -175,7 +177,9 @@ impl Contender {
     async fn start(options: &Options, kind: Kind, leases: bool) -> anyhow::Result<Contender> {
         let system = System::start(options, kind).await?;
         let endpoints = leader_first(&system, kind).await?;
-        load::fill(&endpoints).await?;
+        if kind != Kind::Ceiling {
+            load::fill(&endpoints, load::KEYS).await?;
+        }
         if leases && kind != Kind::Ceiling {
             load::grant(&endpoints).await?;
         }
@@ -194,24 +198,21 @@ impl Contender {
     async fn one_turn(&self, options: &Options, case: &Case) -> anyhow::Result<Run> {
         let load = Load {
             watchers: case.watchers,
-            namespaces: match case.spread {
-                true => self.namespaces.clone(),
-                false => Vec::new(),
-            },
+            timing: case.timing,
             ..Load::of(case.operation, case.clients)
         };
-        let length = options.load_length() / TURNS;
-        let recording = match &options.profile {
-            Some(dir) if self.kind == OURS => {
-                let name = format!("{}, {} clients", case.name, case.clients);
-                Some(profile::record(dir, &name, &self.system.pids, length)?)
-            }
-            Some(_) | None => None,
+        let load = match case.spread {
+            true => load.over(self.namespaces.clone()),
+            false => load,
         };
+        let length = options.load_length();
+        let name = format!("{}, {} clients", case.name, case.clients);
+        let folder = options.profile.as_deref().filter(|_| self.kind == OURS);
+        let recording = profile::record(folder, &name, &self.system.pids, length)?;
         let before = self.system.cpu_seconds()?;
         let measured = load::run(&self.endpoints, &load, length).await?;
         let cpu_us = (self.system.cpu_seconds()? - before) * 1e6 / measured.answers.max(1) as f64;
-        recording.map_or(Ok(()), profile::finish)?;
+        profile::finish(recording)?;
         Ok(Run { measured, cpu_us })
     }
 }
@@ -279,7 +280,11 @@ fn rows(results: &Results) -> Vec<Row> {
         let etcds = results
             .keys()
             .filter(|(kind, at)| *at == place && matches!(kind, Kind::Etcd { .. }));
-        let fastest = etcds.max_by(|a, b| rate(a.0, place).total_cmp(&rate(b.0, place)));
+        let speed = |kind: Kind| match case.timing {
+            Timing::Closed => rate(kind, place),
+            Timing::Steady(_) | Timing::Bursts(_) => -middle(of(kind, place), |run| run.measured.p50_ms),
+        };
+        let fastest = etcds.max_by(|a, b| speed(a.0).total_cmp(&speed(b.0)));
         let theirs = fastest.map_or(&[][..], |(kind, _)| of(*kind, place));
         rows.extend(compare(case, ours, theirs));
         if case.ceiling > 0.0 {
@@ -311,12 +316,9 @@ fn compare(case: &Case, ours: &[Run], theirs: &[Run]) -> Vec<Row> {
             Target::None
         }
     };
-    let row = |what: &str, unit: &'static str, pick: fn(&Run) -> f64, target: Target| Row {
-        measure: format!("{}, {} clients, {what}", case.name, case.clients),
-        unit,
-        holdfast: middle(ours, pick),
-        etcd: Some(middle(theirs, pick)),
-        target,
+    let row = |what: &str, unit: &'static str, pick: fn(&Run) -> f64, target: Target| {
+        let measure = format!("{}, {} clients, {what}", case.name, case.clients);
+        medians(&measure, unit, &each(ours, pick), &each(theirs, pick), target)
     };
     let slowest = case.name == PUT && case.clients == BUSY;
     let mut rows = vec![
@@ -345,6 +347,10 @@ fn compare(case: &Case, ours: &[Run], theirs: &[Run]) -> Vec<Row> {
             Target::None,
         ),
     ];
+    if !matches!(case.timing, Timing::Closed) {
+        // The rate is what was asked for.
+        rows.remove(0);
+    }
     let errors: u64 = ours.iter().map(|run| run.measured.errors).sum();
     if errors > 0 {
         rows.push(row(

@@ -56,6 +56,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
         holdfast: pick(&results[1]),
         etcd: Some(pick(&results[0])),
         target,
+        spread: Vec::new(),
     };
     let rows = vec![
         row("events delivered", "%", |r| r.1.delivered, Target::AtLeast(100.0)),

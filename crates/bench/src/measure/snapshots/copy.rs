@@ -26,6 +26,7 @@ impl Copied {
 
 /// Copies all files below a folder, syncs each, and removes the copies.
 pub(super) async fn copy(from: &Path, to: &Path) -> anyhow::Result<Copied> {
+    warm(from)?;
     let (from, to) = (from.to_owned(), to.to_owned());
     let copied = tokio::task::spawn_blocking(move || {
         fs::create_dir(&to)?;
@@ -38,6 +39,17 @@ pub(super) async fn copy(from: &Path, to: &Path) -> anyhow::Result<Copied> {
         io::Result::Ok(Copied { seconds, bytes })
     });
     copied.await?.context("copy files")
+}
+
+/// Reads all files below a folder, so that whoever is measured next finds them in memory: snapshots and copies alike.
+pub(super) fn warm(folder: &Path) -> anyhow::Result<()> {
+    let mut files = Vec::new();
+    list(folder, &mut files).context("list files")?;
+    // A node may have removed one meanwhile.
+    for mut file in files.iter().flat_map(File::open) {
+        io::copy(&mut file, &mut io::sink()).context("read a file")?;
+    }
+    Ok(())
 }
 
 fn list(folder: &Path, files: &mut Vec<PathBuf>) -> io::Result<()> {

@@ -7,12 +7,12 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::copy::copy;
-use super::{Taken, folder, keep_in, megabytes, one_each, row, take, unschedule};
+use super::copy::{copy, warm};
+use super::{Noticed, Taken, folder, half_peak, keep_in, megabytes, one_each, row, take, unschedule};
 use crate::bucket::Bucket;
-use crate::load::{self, Load, Measured, Operation, VALUE_BYTES};
-use crate::measure::{Keys, Namespace, median, write_keys};
-use crate::report::{Row, Target};
+use crate::load::VALUE_BYTES;
+use crate::measure::{Keys, Namespace, largest, median, write_keys};
+use crate::report::{Row, Section, Target, medians};
 use crate::system::{NODES, Setup, System};
 use crate::{Options, say};
 
@@ -23,20 +23,17 @@ const SMALL: u64 = 70;
 const ALL_PERMITS: Duration = Duration::from_secs(17);
 /// Of the keys, each so many is changed before the second snapshot.
 const CHANGED: u64 = 100;
-/// Clients whose closed loop is the peak.
-pub(super) const PEAK_CLIENTS: usize = 256;
+/// Each snapshot of a changed partition flushes a table, and so many of them make a compaction, after which all files are new.
+const CHANGES: usize = 8;
+const NOTE: &str = "Three nodes with 64 partitions. The full snapshot goes into a folder of the disk that their logs are on. Bytes \
+                    are those of the partitions' files, where each value stands twice: as it is now, and in the history. Copies are \
+                    made by four threads, and synced, as snapshots are. Both they and the restore find the files in memory. Beside \
+                    puts, their key space keeps 50,000 revisions, so that history is being removed all the time.";
 /// After a start, before anything is measured.
 const SETTLE: Duration = Duration::from_secs(2);
 
-/// What one round showed.
-struct Round {
-    alone: Measured,
-    beside: Measured,
-    full: Taken,
-    second: Taken,
-}
-
-pub(super) async fn run(options: &Options) -> anyhow::Result<Vec<Row>> {
+/// Measures it, within some minutes.
+pub async fn run(options: &Options) -> anyhow::Result<Section> {
     say(format!(
         "snapshots: {PARTITIONS} small partitions, kept by an S3 server"
     ));
@@ -57,28 +54,33 @@ pub(super) async fn run(options: &Options) -> anyhow::Result<Vec<Row>> {
         options.keys
     ));
     write_keys(&system, &namespaces, keys(each, 1)).await?;
-    let peak = load::run(
-        &system.endpoints,
-        &Load::of(Operation::Put, PEAK_CLIENTS),
-        options.load_length(),
-    )
-    .await?;
-    say(format!("  peak load: {:.0} puts/s", peak.rate));
-    let mut rounds = Vec::new();
-    for number in 1..=options.rounds {
-        let repository = folder(&system, format_args!("repository-{number}"));
-        let mut setup = Setup::of(NODES, PARTITIONS);
-        keep_in(&mut setup, &repository);
-        system.restart(options, &setup).await?;
-        rounds.push(one_round(options, &system, &namespaces, peak.rate / 2.0).await?);
-        if number == options.rounds {
-            rows.extend(rows_of(&rounds, peak.rate / 2.0));
-            rows.push(restore(options, &system, &repository).await?);
-        }
+    let repository = folder(&system, "repository");
+    let mut setup = Setup::of(NODES, PARTITIONS);
+    keep_in(&mut setup, &repository);
+    system.restart(options, &setup).await?;
+    take(&system, &[]).await?;
+    rows.push(restore(options, &system, &repository).await?);
+    rows.extend(after_changes(&system, &namespaces, each).await?);
+
+    let rate = half_peak(&system).await?;
+    let (mut rounds, mut sent) = (Vec::new(), Vec::new());
+    for _ in 0..options.rounds {
         std::fs::remove_dir_all(&repository).context("remove snapshots")?;
+        system.restart(options, &setup).await?;
+        sleep(SETTLE).await;
+        let (full, noticed) = Noticed::of(&system, rate, take(&system, &[])).await?;
+        rounds.push(noticed);
+        sent.push(megabytes(full.sent_bytes));
     }
+    let work = format!("a full snapshot of {:.0} MB", median(sent));
+    rows.extend(Noticed::rows(&rounds, &work, rate));
     system.stop().await?;
-    Ok(rows)
+    Ok(Section {
+        title: "Snapshots".to_owned(),
+        note: NOTE.to_owned(),
+        rows,
+        plot: None,
+    })
 }
 
 fn keys(count: u64, every: u64) -> Keys {
@@ -113,82 +115,31 @@ async fn small(options: &Options, system: &System) -> anyhow::Result<Vec<Row>> {
     )])
 }
 
-async fn one_round(
-    options: &Options,
-    system: &System,
-    namespaces: &[Namespace],
-    rate: f64,
-) -> anyhow::Result<Round> {
-    sleep(SETTLE).await;
-    let ((), alone) = load::steadily(&system.endpoints, rate, sleep(options.load_length())).await?;
-    let (full, beside) = load::steadily(&system.endpoints, rate, take(system, &[])).await?;
-    let full = full?;
-    // What was written meanwhile does not count as changed.
-    take(system, &[]).await?;
-    let each = options.keys.div_ceil(namespaces.len() as u64);
-    write_keys(system, namespaces, keys(each, CHANGED)).await?;
-    let second = take(system, &[]).await?;
-    say(format!(
-        "  p99 of {:.0} puts/s {:.1} ms, beside a snapshot of {:.0} MB in {:.1} s {:.1} ms ({} errors); the next sends {:.1} MB",
-        alone.rate,
-        alone.p99_ms,
-        megabytes(full.sent_bytes),
-        full.seconds,
-        beside.p99_ms,
-        beside.errors,
-        megabytes(second.sent_bytes),
-    ));
-    Ok(Round {
-        alone,
-        beside,
-        full,
-        second,
-    })
-}
-
-fn rows_of(rounds: &[Round], rate: f64) -> Vec<Row> {
-    let middle = |pick: fn(&Round) -> f64| median(rounds.iter().map(pick).collect());
-    let share = |taken: &Taken| taken.sent_bytes as f64 / (taken.sent_bytes + taken.reused_bytes) as f64;
-    let sent = median(rounds.iter().map(|round| share(&round.second) * 100.0).collect());
-    let puts = format!("p99 of {rate:.0} puts/s, half of the peak");
-    vec![
-        row(
-            format!("{puts}, without a snapshot"),
-            "ms",
-            middle(|round| round.alone.p99_ms),
-            Target::None,
-        ),
-        row(
-            format!("{puts}, beside a full one"),
-            "ms",
-            middle(|round| round.beside.p99_ms),
-            Target::None,
-        ),
-        row(
-            "that p99, of the one without",
-            "",
-            middle(|round| round.beside.p99_ms / round.alone.p99_ms),
-            Target::AtMost(1.5),
-        ),
-        row(
-            "that full snapshot, beside the load",
-            "s",
-            middle(|round| round.full.seconds),
-            Target::None,
-        ),
-        row(
-            "that full snapshot, sent",
-            "MB",
-            middle(|round| megabytes(round.full.sent_bytes)),
-            Target::None,
-        ),
+/// Changes some keys of each namespace, again and again, and sees what the next snapshot sends.
+async fn after_changes(system: &System, namespaces: &[Namespace], count: u64) -> anyhow::Result<[Row; 3]> {
+    let mut percent = Vec::new();
+    for _ in 0..CHANGES {
+        write_keys(system, namespaces, keys(count, CHANGED)).await?;
+        let next = take(system, &[]).await?;
+        percent.push(next.sent_bytes as f64 / (next.sent_bytes + next.reused_bytes) as f64 * 100.0);
+    }
+    say(format!("  sent {percent:.1?} %"));
+    let mean = percent.iter().sum::<f64>() / CHANGES as f64;
+    Ok([
         row(
             "after 1 % of the keys changed, sent of all bytes",
             "%",
-            sent,
+            percent[0],
             Target::AtMost(15.0),
         ),
-    ]
+        row(
+            format!("the same {CHANGES} times, on average"),
+            "%",
+            mean,
+            Target::AtMost(15.0),
+        ),
+        row("and at most", "%", largest(&percent), Target::None),
+    ])
 }
 
 /// Restores the latest set, and copies what came of it.
@@ -196,6 +147,7 @@ async fn restore(options: &Options, system: &System, repository: &Path) -> anyho
     let (restored, copies) = (folder(system, "restored"), folder(system, "copies"));
     let mut speeds = Vec::new();
     for _ in 0..options.rounds {
+        warm(repository)?;
         let started = Instant::now();
         let command = tokio::process::Command::new(&options.holdfast)
             .args(["restore", "--set", "latest", "--from"])
@@ -218,5 +170,5 @@ async fn restore(options: &Options, system: &System, repository: &Path) -> anyho
         std::fs::remove_dir_all(&restored).context("remove what was restored")?;
     }
     let measure = format!("restore of {} keys, of the speed of copying", options.keys);
-    Ok(row(measure, "%", median(speeds), Target::AtLeast(60.0)))
+    Ok(medians(&measure, "%", &speeds, &[], Target::AtLeast(60.0)))
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::daily::PEAK_CLIENTS;
+use super::PEAK_CLIENTS;
 use super::permits::SMALL;
 use super::{one_each, row, take, unschedule};
 use crate::bucket::Bucket;
