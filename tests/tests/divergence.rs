@@ -82,9 +82,9 @@ async fn differing(nodes: usize) -> Result<(Cluster, u64)> {
     cluster.holdfast(0, &["partitions", "freeze"])?;
     for position in 0..nodes {
         cluster.stop(position).await?;
-        cluster.nodes[position].extra = ["--set", "limits.compare_replicas_ms=3000"]
-            .map(String::from)
-            .into();
+        cluster.nodes[position]
+            .extra
+            .extend(["--set", "limits.compare_replicas_ms=3000"].map(String::from));
         cluster.start_node(position)?;
         cluster.wait_ready(nodes).await?;
     }
@@ -107,13 +107,14 @@ async fn differing(nodes: usize) -> Result<(Cluster, u64)> {
 async fn no_snapshot_is_taken_of_a_replica_that_differs() -> Result<()> {
     let (cluster, _) = differing(2).await?;
     cluster.holdfast(0, &["partitions", "transfer", "1", "--to", "1"])?;
-    cluster.holdfast(0, &["snapshot", "create", "--wait"])?;
+    // Not before it has caught up, and has opened the repository.
+    until("it is asked, and refuses", LIMIT, || async {
+        cluster.holdfast(0, &["snapshot", "create", "--wait"])?;
+        let refused = cluster.log(1)?.contains("its records do not have the hash");
+        Ok(refused.then_some(()))
+    })
+    .await?;
     cluster.holdfast(0, &["snapshot", "verify"])?;
-    let said = cluster.log(1)?;
-    ensure!(
-        said.contains("its records do not have the hash"),
-        "it was not asked: {said}"
-    );
     Ok(())
 }
 

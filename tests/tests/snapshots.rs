@@ -261,10 +261,12 @@ async fn enough_bytes_begin_a_snapshot() -> Result<()> {
     Ok(())
 }
 
-/// As the job itself tells it, after each of its changes.
+/// As the job itself tells it, ten times a second: the repository is so slow that it has something to tell.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_more_are_taken_at_once_than_an_operator_wants() -> Result<()> {
-    let cluster = Cluster::start(3, 24).await?;
+    let bucket = Bucket::start().await?;
+    let cluster = bucket.cluster(24, SECRET).await?;
+    bucket.proxy.set(Trouble::Slow(Duration::from_millis(150)));
     let client = Client::new(cluster.endpoints(), Options::default())?;
     for wanted in [2, 5] {
         let limits = ["snapshot", "limits", "--at-once", &wanted.to_string()];
