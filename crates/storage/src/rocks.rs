@@ -14,6 +14,7 @@ mod mirror;
 mod open;
 mod options;
 mod reclaim;
+mod rest;
 mod state;
 mod tail;
 mod writer;

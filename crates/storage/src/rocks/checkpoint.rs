@@ -26,6 +26,7 @@ use super::files;
 use super::generation::{Generation, Still, read_applied, verify};
 use super::open::Places;
 use super::options::{Shared, rocks_error};
+use super::rest::Rests;
 use crate::image::{self, Image};
 use crate::{Applied, Checkpoint, CheckpointFile, Incoming, damaged, misuse, other_format, seal};
 
@@ -67,12 +68,12 @@ pub(super) struct RocksCheckpoint {
 pub(super) struct Hashes(Mutex<BTreeMap<String, u64>>);
 
 impl Hashes {
-    fn of(&self, dir: &Path, name: &str) -> io::Result<u64> {
+    fn of(&self, dir: &Path, name: &str, rests: &mut Rests) -> io::Result<u64> {
         let table = name.ends_with(".sst");
         if table && let Some(hash) = self.0.lock().get(name) {
             return Ok(*hash);
         }
-        let hash = hash_file(&dir.join(name))?;
+        let hash = hash_file(&dir.join(name), rests)?;
         if table {
             self.0.lock().insert(name.to_owned(), hash);
         }
@@ -85,7 +86,7 @@ impl Hashes {
     }
 }
 
-fn hash_file(path: &Path) -> io::Result<u64> {
+fn hash_file(path: &Path, rests: &mut Rests) -> io::Result<u64> {
     let mut file = File::open(path)?;
     let mut hasher = Xxh3Default::new();
     let length = usize::try_from(file.metadata()?.len()).unwrap_or(usize::MAX);
@@ -93,7 +94,10 @@ fn hash_file(path: &Path) -> io::Result<u64> {
     loop {
         match file.read(&mut buffer)? {
             0 => return Ok(hasher.digest()),
-            read => hasher.update(&buffer[..read]),
+            read => {
+                hasher.update(&buffer[..read]);
+                rests.after(read as u64);
+            }
         }
     }
 }
@@ -136,14 +140,17 @@ impl RocksCheckpoint {
     /// are of what is on the disk, so each block is verified beside them.
     fn describe_all(&self) -> io::Result<Vec<CheckpointFile>> {
         let dir = &self.scratch.dir;
+        // What was summed is for a snapshot, which has a pace of its own.
+        let mut rests = Rests::none();
         if !self.verified.load(Ordering::Relaxed) {
             verify(&self.copy, dir)?;
+            rests = Rests::new();
         }
         let names: Vec<String> = files::names(dir)?
             .into_iter()
             .filter(|name| belongs(name))
             .collect();
-        let hash = |name: &str| self.hashes.of(dir, name);
+        let hash = |name: &str| self.hashes.of(dir, name, &mut rests);
         let contents = describe(dir, &names, hash)?;
         fs::write(dir.join(CONTENTS), seal::sealed(contents.as_bytes()))?;
         self.hashes.keep(&names);
@@ -379,7 +386,11 @@ fn belongs(name: &str) -> bool {
     plain && (known || name.ends_with(".sst"))
 }
 
-fn describe(dir: &Path, names: &[String], hash: impl Fn(&str) -> io::Result<u64>) -> io::Result<String> {
+fn describe(
+    dir: &Path,
+    names: &[String],
+    mut hash: impl FnMut(&str) -> io::Result<u64>,
+) -> io::Result<String> {
     let mut text = format!("{CONTENTS_KIND}{CONTENTS_FORMAT}\n");
     for name in names {
         let size = fs::metadata(dir.join(name))?.len();
@@ -412,7 +423,7 @@ mod tests {
         let hashes = Hashes::default();
         let hash = |content: &str| {
             std::fs::write(dir.path().join("1.sst"), content).unwrap();
-            hashes.of(dir.path(), "1.sst").unwrap()
+            hashes.of(dir.path(), "1.sst", &mut Rests::none()).unwrap()
         };
         let first = hash("one");
         assert_eq!(hash("two"), first, "a table never changes, and is read once");

@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use std::os::fd::AsRawFd;
 use std::path::Path;
 
+use super::rest::Rests;
 use crate::{damaged, seal};
 
 /// Makes the names in `dir` durable.
@@ -62,6 +63,21 @@ pub(super) fn remove_dir(dir: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         result => result,
     }
+}
+
+/// The same, file by file, with rests: a file system that tells the disk what is free makes every sync wait for that.
+pub(super) fn remove_dir_slowly(dir: &Path) -> io::Result<()> {
+    let mut rests = Rests::new();
+    for name in names(dir)? {
+        let path = dir.join(name);
+        // What stays is tried once more below, and told.
+        if let Ok(found) = fs::metadata(&path)
+            && fs::remove_file(&path).is_ok()
+        {
+            rests.after(found.len());
+        }
+    }
+    remove_dir(dir)
 }
 
 /// Free bytes of the disk that `dir` is on.

@@ -21,6 +21,7 @@ use super::files;
 use super::hot::Hot;
 use super::open::Places;
 use super::options::{Shared, rocks_error};
+use super::rest::Rests;
 use crate::image::{self, Image};
 use crate::{Applied, misuse, seal, view_error};
 
@@ -206,7 +207,7 @@ fn parse_applied(dir: &Path, value: &[u8]) -> io::Result<Applied> {
     seal::parse_applied(&format!("the position in {}", dir.display()), value)
 }
 
-/// Reads every block, so that each checksum is verified.
+/// Reads every block, so that each checksum is verified. Rests meanwhile.
 pub(super) fn verify(db: &DB, dir: &Path) -> io::Result<()> {
     let mut options = ReadOptions::default();
     options.fill_cache(false);
@@ -214,7 +215,9 @@ pub(super) fn verify(db: &DB, dir: &Path) -> io::Result<()> {
     options.set_readahead_size(READ_AHEAD_BYTES);
     let mut records = db.raw_iterator_opt(options);
     records.seek_to_first();
-    while records.valid() {
+    let mut rests = Rests::new();
+    while let Some((key, value)) = records.item() {
+        rests.after((key.len() + value.len()) as u64);
         records.next();
     }
     records

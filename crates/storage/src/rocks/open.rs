@@ -261,7 +261,7 @@ fn finish_removal(places: &Places, in_use: &[&Path]) -> io::Result<()> {
     for name in places.directories()? {
         let path = places.dir.join(name);
         if !in_use.contains(&path.as_path()) {
-            files::remove_dir(&path)?;
+            files::remove_dir_slowly(&path)?;
         }
     }
     if in_use.is_empty() {
