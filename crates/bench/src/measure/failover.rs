@@ -145,7 +145,9 @@ async fn one_trial(options: &Options, system: &System, event: Event) -> anyhow::
         .run_until(async move {
             tokio::time::sleep(BEFORE - PROFILED / 2).await;
             let name = format!("a leader is {event:?}").to_lowercase();
-            let recording = profile::record(options.profile.as_deref(), &name, &system.pids, PROFILED)?;
+            // perf fails if a process ends before it has begun.
+            let others: Vec<u32> = system.pids.iter().copied().filter(|one| *one != pid).collect();
+            let recording = profile::record(options.profile.as_deref(), &name, &others, PROFILED)?;
             tokio::time::sleep(PROFILED / 2).await;
             // Not sooner: a young cluster still spreads its leaders.
             let led = led_by_victim(&staying[0]).await?;
