@@ -177,14 +177,18 @@ impl Shared {
     /// A partition: no write-ahead log is used, the one column family makes data and position atomic.
     ///
     /// A file of level 0 is compacted with others that cover the same keys, all of them: waiting for more of
-    /// them makes compactions fewer, and the filters keep reads from looking into each.
+    /// them makes compactions fewer, and the filters keep reads from looking into each. Each snapshot flushes one, however
+    /// little was changed, and after a compaction the next sends everything: so there may be 16 small ones, where large ones
+    /// are compacted for their bytes (docs/rfc/0064).
     pub(super) fn state(&self, create: bool) -> io::Result<rocksdb::Options> {
         let mut db = self.options.base(rocksdb::Options::default(), &self.env);
         db.create_if_missing(create);
         db.set_error_if_exists(create);
         db.set_write_buffer_size(self.options.state_buffer_bytes);
         db.set_max_write_buffer_number(3);
-        db.set_level_zero_file_num_compaction_trigger(8);
+        db.set_level_zero_file_num_compaction_trigger(16);
+        db.set_max_bytes_for_level_base(128 << 20);
+        db.set_level_zero_slowdown_writes_trigger(28);
         db.set_arena_block_size(64 << 10);
         db.set_max_open_files(STATE_FILES as i32);
         db.set_table_cache_num_shard_bits(0);

@@ -24,7 +24,7 @@ const ALL_PERMITS: Duration = Duration::from_secs(17);
 /// Of the keys, each so many is changed before the second snapshot.
 const CHANGED: u64 = 100;
 /// Each snapshot of a changed partition flushes a table, and so many of them make a compaction, after which all files are new.
-const CHANGES: usize = 8;
+const CHANGES: usize = 16;
 const NOTE: &str = "Three nodes with 64 partitions. The full snapshot goes into a folder of the disk that their logs are on. Bytes \
                     are those of the partitions' files, where each value stands twice: as it is now, and in the history. Copies are \
                     made by four threads, and synced, as snapshots are. Both they and the restore find the files in memory. Beside \
