@@ -11,7 +11,7 @@ use bytes::Bytes;
 use machine::record::snapshot::{Failure, FailureCause, Taken};
 use machine::record::{kv, state};
 use snapshot::{Cause, Error, Manifest, Progress, Revision, Stage, Turn, Upload};
-use storage::Checkpoint;
+use storage::{Checkpoint, PartitionStore};
 use types::PartitionId;
 use types::epoch::SNAPSHOT_IMAGES_SINCE;
 use types::planted::{self, Planted};
@@ -181,13 +181,22 @@ async fn freeze_whole(core: Arc<Core>, here: &Snapshotter, replica: raft::Replic
 }
 
 /// What has room in its manifest, `inline_bytes`, is sent anew each time, so nothing is gained by having it in files. Blocks.
+fn copy(
+    store: &dyn PartitionStore,
+    cluster_version: u32,
+    inline_bytes: u64,
+) -> io::Result<Arc<dyn Checkpoint>> {
+    match cluster_version >= SNAPSHOT_IMAGES_SINCE.0 {
+        true => store.capture(inline_bytes),
+        false => store.checkpoint(),
+    }
+}
+
+/// Blocks.
 fn freeze(core: &Core, replica: &raft::Replica, inline_bytes: u64) -> io::Result<Frozen> {
     let map = core.map();
     let cluster = map.cluster.clone().unwrap_or_default();
-    let checkpoint = match cluster.version >= SNAPSHOT_IMAGES_SINCE.0 {
-        true => replica.store().capture(inline_bytes)?,
-        false => replica.store().checkpoint()?,
-    };
+    let checkpoint = copy(replica.store().as_ref(), cluster.version, inline_bytes)?;
     let applied = checkpoint.applied();
     let (log_id, _) = raft::convert::applied_in(&applied).map_err(io::Error::other)?;
     let log_id = raft::convert::log_id_out(&log_id);
@@ -234,17 +243,4 @@ fn freeze(core: &Core, replica: &raft::Replica, inline_bytes: u64) -> io::Result
 }
 
 #[cfg(test)]
-mod tests {
-    use futures::FutureExt;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn it_ends_when_the_disk_is_short_of_room_and_not_before() {
-        let guard = Guard::new(100);
-        for (free_bytes, ended) in [(500, None), (499, Some(499))] {
-            guard.measure(free_bytes);
-            assert_eq!(short_of_room(&guard, 500).now_or_never(), ended);
-        }
-    }
-}
+mod tests;
