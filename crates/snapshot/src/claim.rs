@@ -12,7 +12,8 @@
 //! ```
 //! Either the remover's second step sees the intent, or the publisher's second step sees the condemnation and sends the
 //! file anew; where the intent is gone already, the third step sees what it published. Where the condemnation is gone
-//! already, the file is, too, and the publisher's third step sees that.
+//! already, the file is, too, and the publisher's third step sees that. An intent may cover more than is named in the end:
+//! that of a set can be written before its snapshots are taken.
 //!
 //! A publisher that died leaves its intent. After a time a sweep declares it dead: it creates a *void* where that attempt
 //! would publish, only if absent, so exactly one of them wins. Only then the intent is removed. Time decides when this is
@@ -54,13 +55,13 @@ impl Leaving {
 }
 
 /// A published intent. It stays when it is dropped: what a failed attempt has sent is kept for the next one for a while.
-pub(crate) struct Claim<'a> {
-    repository: &'a Repository,
+pub(crate) struct Claim {
+    repository: Repository,
     path: Path,
     object: Bytes,
 }
 
-impl Claim<'_> {
+impl Claim {
     /// Does the work, and says now and then that it goes on.
     pub async fn during<T>(&self, work: impl Future<Output = T>) -> T {
         let every = Duration::from_millis(self.repository.config.intent_ttl_ms / 4);
@@ -85,7 +86,7 @@ impl Claim<'_> {
         }
     }
 
-    /// Takes it back, once it has published.
+    /// Takes it back, once it has published, or never will try to.
     pub async fn end(self) {
         if let Err(error) = self.repository.remove(&self.path).await {
             tracing::info!(%error, "an intent stays until a sweep");
@@ -95,12 +96,12 @@ impl Claim<'_> {
 
 impl Repository {
     /// The first step of who publishes.
-    pub(crate) async fn claim(&self, id: MarkId, intent: Intent) -> Result<Claim<'_>, Error> {
+    pub(crate) async fn claim(&self, id: MarkId, intent: &Intent) -> Result<Claim, Error> {
         let path = self.names.intent(&id);
-        let object = seal::seal(Kind::Intent, &intent, &[]);
+        let object = seal::seal(Kind::Intent, intent, &[]);
         self.put("write intent", &path, object.clone()).await?;
         Ok(Claim {
-            repository: self,
+            repository: self.clone(),
             path,
             object,
         })
@@ -109,11 +110,11 @@ impl Repository {
     /// The second step of who publishes: what sweeps are removing that is about these owners.
     pub(crate) async fn condemned(&self, about: impl Fn(Owner) -> bool) -> Result<Leaving, Error> {
         let mut leaving = Leaving::default();
-        for listed in self.list(&self.names.condemned()).await? {
-            if !names::last::<MarkId>(&listed.path).is_some_and(|id| about(id.owner)) {
+        for path in self.list_flat(&self.names.condemned()).await? {
+            if !names::last::<MarkId>(&path).is_some_and(|id| about(id.owner)) {
                 continue;
             }
-            match self.condemnation(&listed.path).await {
+            match self.condemnation(&path).await {
                 Ok(condemned) => leaving.names.extend(condemned.names),
                 // All it named is gone, or stays.
                 Err(error) if error.cause == Cause::Missing => {}

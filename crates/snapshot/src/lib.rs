@@ -24,6 +24,7 @@ mod retention;
 mod retry;
 mod scheduler;
 pub mod seal;
+mod set;
 mod stage;
 mod sweep;
 #[cfg(test)]
@@ -44,6 +45,7 @@ pub use permit::{Bounds, Permit, Permits, Standing, Turn, Urgency};
 pub use repository::{Counts, Repository, Store};
 pub use retention::{Kept, Retention};
 pub use scheduler::Scheduler;
+pub use set::Announced;
 pub use stage::Stage;
 pub use sweep::Swept;
 pub use upload::{Listener, Progress, Upload, Uploaded};

@@ -227,6 +227,17 @@ pub struct Intent {
     /// Snapshots.
     #[prost(message, repeated, tag = "3")]
     pub snapshots: Vec<Member>,
+    /// Snapshots that are not taken yet: by partition, the least log index that they will have.
+    #[prost(btree_map = "uint32, uint64", tag = "4")]
+    pub from: std::collections::BTreeMap<u32, u64>,
+}
+
+impl Intent {
+    /// Whether it may name that snapshot.
+    pub(crate) fn names(&self, id: &SnapshotId) -> bool {
+        let from = self.from.get(&id.partition.0);
+        from.is_some_and(|from| id.index >= *from) || self.snapshots.iter().any(|member| member.id() == *id)
+    }
 }
 
 /// What a sweep is about to remove, by the objects' full names in the repository.

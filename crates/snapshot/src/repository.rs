@@ -355,6 +355,14 @@ impl Repository {
         Ok(all)
     }
 
+    /// The names in a small folder that has no others inside. Told so, a server that keeps objects as files need not walk its
+    /// whole bucket.
+    pub(crate) async fn list_flat(&self, folder: &Path) -> Result<BTreeSet<Path>, Error> {
+        let list = || self.store.list_with_delimiter(Some(folder));
+        let found = self.ask("list", folder, list).await?;
+        Ok(found.objects.into_iter().map(|object| object.location).collect())
+    }
+
     /// So many of the objects in a folder, in any order.
     pub(crate) async fn list_some(&self, folder: &Path, most: usize) -> Result<Vec<Listed>, Error> {
         let list = async || {

@@ -296,7 +296,7 @@ impl Sweep<'_> {
                     .extend(hashes.filter_map(|hash| Hash::from_slice(hash)));
                 protected
                     .snapshots
-                    .extend(intent.snapshots.iter().map(|member| member.id()));
+                    .extend(known.keys().filter(|id| intent.names(id)));
             }
         }
         self.read_sets().await?;
@@ -399,4 +399,4 @@ fn is_missing(error: Error) -> bool {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

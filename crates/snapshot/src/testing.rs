@@ -125,9 +125,10 @@ pub async fn whole(store: &dyn ObjectStore) {
                 for id in set.ids() {
                     let name = id.to_string().replace('/', "/manifests/");
                     let path = Path::from(format!("{cluster}/partitions/{name}"));
-                    let found = store.get(&path).await;
+                    // What a sweep removes leaves a void.
+                    let found = async { store.get(&path).await?.bytes().await }.await;
                     assert_kept(
-                        found.is_ok(),
+                        found.is_ok_and(|object| !seal::is_void(&object)),
                         format_args!("{} names {path}, which is gone", one.location),
                     );
                 }

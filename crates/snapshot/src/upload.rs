@@ -7,19 +7,18 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
-use object_store::path::Path;
 use storage::Checkpoint;
+use types::PartitionId;
 use types::planted::{self, Planted};
-use types::{PartitionId, limits};
 
 use crate::claim::Leaving;
 use crate::error::{Cause, Error};
 use crate::export::{Apart, Exported, export};
 use crate::hash::{Hash, HashCache};
-use crate::manifest::{File, Intent, Manifest, Member, SetManifest};
-use crate::names::{self, FileId, MarkId, Owner, SetId, SnapshotId};
+use crate::manifest::{File, Intent, Manifest};
+use crate::names::{self, FileId, MarkId, Owner, SnapshotId};
 use crate::permit::{Permit, Turn};
-use crate::repository::{Listed, Repository};
+use crate::repository::Repository;
 use crate::scheduler::Scheduler;
 use crate::seal::{self, Kind};
 use crate::stage::{Stage, timed};
@@ -31,8 +30,6 @@ use send::Sender;
 
 /// Times that missing files are sent before the attempt is given up: somebody else removes them.
 const ROUNDS: usize = 4;
-/// Objects that are listed for each snapshot that is looked for.
-const BESIDE: usize = 8;
 
 /// What an upload tells while it goes on. Sums are up to whoever listens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -121,10 +118,10 @@ impl Repository {
             let intent = Intent {
                 number: index,
                 hashes: hashes.collect(),
-                snapshots: Vec::new(),
+                ..Intent::default()
             };
             let owner = Owner::Partition(partition);
-            let claim = self.claim(MarkId { owner, attempt }, intent).await?;
+            let claim = self.claim(MarkId { owner, attempt }, &intent).await?;
             let work = async {
                 if planted::is(Planted::PublishedEarly) {
                     for at in &exported.large {
@@ -258,73 +255,6 @@ impl Repository {
             stays.then_some(((hash, one.size_bytes), attempt))
         });
         Ok(there.collect())
-    }
-
-    /// Publishes a set of snapshots that belong together. If one of that number is there already, that is it.
-    pub async fn publish_set(&self, set: &SetManifest) -> Result<SetId, Error> {
-        let (number, attempt) = (set.number, self.env.rng.nonzero());
-        let id = SetId { number, attempt };
-        let path = self.names.set(&id);
-        let intent = Intent {
-            number,
-            hashes: Vec::new(),
-            snapshots: set.snapshots.clone(),
-        };
-        let owner = Owner::Sets;
-        // Each waits for its answer; neither needs the other's.
-        let (before, claim) =
-            futures::join!(self.set_of(number), self.claim(MarkId { owner, attempt }, intent));
-        let claim = claim?;
-        if let Some(found) = before? {
-            claim.end().await;
-            return Ok(found);
-        }
-        let work = async {
-            let condemned = self.condemned(|owner| owner != Owner::Sets).await?;
-            let ids: Vec<SnapshotId> = set.snapshots.iter().map(Member::id).collect();
-            let leaving = |id: &&SnapshotId| condemned.contains(self.names.manifest(id).as_ref());
-            if let Some(id) = ids.iter().find(leaving) {
-                return Err(Error::new("name in a set snapshot", id, Cause::Leaving));
-            }
-            if let Some(id) = self.absent(&ids).await? {
-                return Err(Error::new("name in a set snapshot", id, Cause::Missing));
-            }
-            self.publish("publish set", &path, seal::seal(Kind::Set, set, &[]))
-                .await
-        };
-        claim.during(work).await?;
-        claim.end().await;
-        Ok(id)
-    }
-
-    /// A readable set of that number.
-    async fn set_of(&self, number: u64) -> Result<Option<SetId>, Error> {
-        for listed in self.list(&self.names.sets()).await? {
-            match names::last::<SetId>(&listed.path) {
-                Some(id) if id.number == number && self.set(id).await.is_ok() => return Ok(Some(id)),
-                _ => {}
-            }
-        }
-        Ok(None)
-    }
-
-    /// One of these snapshots that is not there. A look at each would be a request for each: of many, most are seen in one
-    /// listing, unless there is far more beside them.
-    async fn absent(&self, ids: &[SnapshotId]) -> Result<Option<SnapshotId>, Error> {
-        let named = ids.iter().map(|id| (self.names.manifest(id), *id));
-        let mut unseen: BTreeMap<Path, SnapshotId> = named.collect();
-        if ids.len() > limits::SNAPSHOT_LOOKS {
-            let most = ids.len() * BESIDE;
-            let listed = self.list_some(&self.names.partitions(), most).await?;
-            // What is as small as a void is looked at.
-            let more = |one: &&Listed| one.size_bytes > seal::HEADER_BYTES as u64;
-            for one in listed.iter().filter(more) {
-                unseen.remove(&one.path);
-            }
-        }
-        let there = self.manifests(unseen.values().copied().collect()).await?;
-        let absent = |id: &SnapshotId| !there.iter().any(|(found, _)| found == id);
-        Ok(unseen.into_values().find(absent))
     }
 }
 

@@ -34,8 +34,8 @@ epoch!(
 
 /// The newest format this build writes and understands. 1: the first. 2: with snapshot jobs. 3: with namespaces restored from
 /// them. 4: with namespaces deleted and a bound on snapshots. 5: with a record of slots, and with services. 6: with images of small
-/// partitions in snapshots, and records summed before they are published.
-pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(6);
+/// partitions in snapshots, and records summed before they are published. 7: with sets that are announced.
+pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(7);
 
 /// The first version with snapshot jobs.
 pub const SNAPSHOT_JOBS_SINCE: ClusterVersion = ClusterVersion(2);
@@ -60,6 +60,9 @@ pub const SNAPSHOT_IMAGES_SINCE: ClusterVersion = ClusterVersion(6);
 
 /// The first version whose snapshots are published only if their records have the machine's hash.
 pub const SNAPSHOTS_SUMMED_SINCE: ClusterVersion = ClusterVersion(6);
+
+/// The first version whose sweeps spare what is announced for a set, before its snapshots are taken.
+pub const SETS_ANNOUNCED_SINCE: ClusterVersion = ClusterVersion(7);
 
 /// The oldest a peer may understand: nodes from it to [`CLUSTER_VERSION`] can be in one cluster, as while it is
 /// being upgraded node by node.

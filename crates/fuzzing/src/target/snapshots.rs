@@ -231,6 +231,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         number: 12,
         hashes: vec![Hash::of(b"abc").0.to_vec().into()],
         snapshots: vec![Member::new(&id, 8)],
+        from: [(1, 12)].into(),
     };
     let condemned = Condemned {
         names: vec!["00000000000000c1/sets/00000000000000000003-00000000000000ab".into()],

@@ -43,7 +43,7 @@ struct Memory {
     /// The newest job at that look: what a later one wants, the nodes may have had no time to apply.
     looked_for: u64,
     schedules_at: Option<Instant>,
-    /// Sets being published, by job.
+    /// Sets being published, or waiting for their partitions, by job.
     publishing: BTreeMap<u64, AbortHandle>,
     published: JoinSet<records::Finish>,
 }
@@ -92,6 +92,7 @@ async fn one_round(core: &Arc<Core>, here: &Arc<Snapshotter>, memory: &mut Memor
     let schedules_now = has_schedules && at.is_none_or(|at| at.elapsed() >= SCHEDULED);
     let open = snapshots.jobs.iter().any(|job| !job.state().is_over());
     if !open && !schedules_now {
+        memory.publish(core, here, &[]);
         return if has_schedules { SCHEDULED } else { IDLE };
     }
     let newest = snapshots.numbers.last_job;
@@ -110,7 +111,9 @@ async fn one_round(core: &Arc<Core>, here: &Arc<Snapshotter>, memory: &mut Memor
     };
     let limits = limits(here);
     let mut plan = plan_snapshots(input, &limits);
-    let publish = std::mem::take(&mut plan.publish);
+    let mut publish = std::mem::take(&mut plan.publish);
+    let version = map.cluster.as_ref().map_or(0, |cluster| cluster.version);
+    publish.extend(publish::awaited(&snapshots.jobs, version));
     let mut changes = plan.changes();
     if schedules_now {
         memory.schedules_at = Some(Instant::now());

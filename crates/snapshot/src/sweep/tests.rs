@@ -49,7 +49,7 @@ fn content(n: u64) -> Bytes {
 
 async fn act(repository: &Repository, rng: &SeededRng, scheduler: &Scheduler, index: u64) {
     let partition = rng.between(0, 2) as u32;
-    match rng.between(0, 10) {
+    match rng.between(0, 12) {
         0..5 => {
             let chosen: Vec<u64> = (0..8).filter(|_| rng.between(0, 2) == 0).collect();
             let names: Vec<String> = chosen.iter().map(|n| format!("{n:06}.sst")).collect();
@@ -58,20 +58,7 @@ async fn act(repository: &Repository, rng: &SeededRng, scheduler: &Scheduler, in
             let _failed = publish(repository, &upload(partition, index, &files), scheduler).await;
         }
         5..8 => drop(repository.sweep(&BTreeSet::new()).await),
-        8 => {
-            let newest = repository
-                .snapshot_ids(PartitionId(partition))
-                .await
-                .unwrap_or_default();
-            let members = newest.iter().skip(rng.between(0, 2) as usize).take(1);
-            let set = SetManifest {
-                cluster: CLUSTER.0,
-                number: index,
-                snapshots: members.map(|id| Member::new(id, 0)).collect(),
-                ..SetManifest::default()
-            };
-            let _failed = repository.publish_set(&set).await;
-        }
+        8..11 => gather(repository, rng, PartitionId(partition), index).await,
         _ => {
             let sets = repository.sets().await.unwrap_or_default();
             if let Some(set) = sets.last() {
@@ -82,6 +69,27 @@ async fn act(repository: &Repository, rng: &SeededRng, scheduler: &Scheduler, in
             }
         }
     }
+}
+
+/// Publishes a set of one of the newest snapshots. What is announced before need not come true.
+async fn gather(repository: &Repository, rng: &SeededRng, partition: PartitionId, number: u64) {
+    let mut announced = None;
+    if rng.between(0, 3) != 0 {
+        let from = BTreeMap::from([(partition, rng.between(0, number + 1))]);
+        let expected = number + u64::from(rng.between(0, 8) == 0);
+        announced = repository.announce_set(expected, from).await.ok();
+        let wait_ms = [0, 100, 2 * TTL_MS][rng.between(0, 3) as usize];
+        tokio::time::sleep(Duration::from_millis(wait_ms)).await;
+    }
+    let newest = repository.snapshot_ids(partition).await.unwrap_or_default();
+    let members = newest.iter().skip(rng.between(0, 3) as usize).take(1);
+    let set = SetManifest {
+        cluster: CLUSTER.0,
+        number,
+        snapshots: members.map(|id| Member::new(id, 0)).collect(),
+        ..SetManifest::default()
+    };
+    let _failed = repository.publish_set(&set, announced).await;
 }
 
 async fn run(seed: u64, world: Arc<World>) {
@@ -170,10 +178,31 @@ proptest! {
     }
 }
 
-/// A set that a dead sweep had condemned was pinned, and so stayed; who judged looked for it among partitions only.
-#[test]
-fn a_condemned_set_that_is_pinned_stays() {
-    simulated(async { run(12_059_789_440_946_391_941, World::memory().await).await });
+#[tokio::test(start_paused = true)]
+async fn a_pinned_set_that_a_dead_sweep_has_condemned_stays() {
+    let world = World::memory().await;
+    let (repository, _) = hasty(&world);
+    let set = SetManifest {
+        cluster: CLUSTER.0,
+        ..SetManifest::default()
+    };
+    let id = repository.publish_set(&set, None).await.expect("published");
+    repository.pin(id).await.expect("pinned");
+    condemn(&repository, Owner::Sets, repository.names.set(&id)).await;
+    settle(&world, &repository.config).await;
+    repository.set(id).await.expect("it stays");
+}
+
+/// The first step of a sweep, and no more.
+pub(crate) async fn condemn(repository: &Repository, owner: Owner, name: Path) {
+    let sweep = Sweep {
+        repository,
+        now_ms: 0,
+        awaited: &BTreeSet::new(),
+        sets: BTreeMap::new(),
+        swept: Swept::default(),
+    };
+    sweep.condemn(owner, vec![name]).await.expect("condemned");
 }
 
 #[test]
@@ -214,16 +243,9 @@ async fn a_file_that_is_named_again_while_it_is_condemned_is_sent_anew() {
 
     // A sweep that is about to remove the file, and has not yet looked who wants it.
     let file = first.manifest.stored().next().expect("one file");
-    let sweep = Sweep {
-        repository: &repository,
-        now_ms: 0,
-        awaited: &BTreeSet::new(),
-        sets: BTreeMap::new(),
-        swept: Swept::default(),
-    };
     let owner = Owner::Partition(PartitionId(0));
     let path = repository.names.file(PartitionId(0), &file);
-    sweep.condemn(owner, vec![path.clone()]).await.expect("condemned");
+    condemn(&repository, owner, path.clone()).await;
     let anew = publish(&repository, &upload(0, 3, &files), &scheduler)
         .await
         .expect("published");

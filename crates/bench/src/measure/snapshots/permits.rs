@@ -66,7 +66,7 @@ pub async fn small(options: &Options) -> anyhow::Result<Section> {
     let note = format!(
         "One node with {SMALL_PARTITIONS} partitions of about 50 KB, and an S3 server on this machine; each request to that waits {} ms. \
          Then three nodes with {DAILY_PARTITIONS} such partitions: with 16 permits each, and with all permits set to 1, that of the cluster too. \
-         A job about the whole cluster takes the meta partition as well, and ends with a set: five requests, one after the other. \
+         A job about the whole cluster takes the meta partition as well, and ends with a set: two more requests, one after the other. \
          One that names its partitions makes no set.",
         DELAY.as_millis()
     );
