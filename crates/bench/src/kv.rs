@@ -8,9 +8,10 @@ use anyhow::Context;
 use client::ServiceName;
 use client::v1::WatchEndpointsRequest;
 use etcd_client::proto::{
-    PbCompare, PbCompareTarget, PbLeaseGrantRequest, PbLeaseGrantResponse, PbLeaseKeepAliveRequest,
-    PbPutRequest, PbPutResponse, PbRangeRequest, PbRangeResponse, PbTargetUnion, PbTxnOpRequest,
-    PbTxnRequest, PbTxnRequestOp, PbTxnResponse, PbWatchRequest, PbWatchRequestUnion,
+    PbCompactionRequest, PbCompactionResponse, PbCompare, PbCompareTarget, PbLeaseGrantRequest,
+    PbLeaseGrantResponse, PbLeaseKeepAliveRequest, PbPutRequest, PbPutResponse, PbRangeRequest,
+    PbRangeResponse, PbTargetUnion, PbTxnOpRequest, PbTxnRequest, PbTxnRequestOp, PbTxnResponse,
+    PbWatchRequest, PbWatchRequestUnion,
 };
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{RecvStream, SendStream};
@@ -127,6 +128,15 @@ impl Connection {
             ..PbRangeRequest::default()
         };
         self.unary("/etcdserverpb.KV/Range", &request).await
+    }
+
+    /// Removes the history before a revision, and waits until its records are gone.
+    pub async fn compact(&mut self, revision: i64) -> Result<PbCompactionResponse, Status> {
+        let request = PbCompactionRequest {
+            revision,
+            physical: true,
+        };
+        self.unary("/etcdserverpb.KV/Compact", &request).await
     }
 
     /// Makes a lease.

@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep};
 use types::Slot;
 
 use super::{Namespace, each};
+use crate::kv::Connection;
 use crate::load::{self, Load, Measured, Operation};
 use crate::report::{self, Row, Target, medians};
 use crate::say;
@@ -29,6 +30,10 @@ const LIMIT: Duration = Duration::from_secs(60);
 const PEAK_CLIENTS: usize = 256;
 /// Long enough for a compaction. It counts the second time, when history is being removed.
 const PEAK_LENGTH: Duration = Duration::from_secs(15);
+/// Puts before each measurement: the compactions that follow the removal of much history are over by then.
+const SETTLE: Duration = Duration::from_secs(12);
+/// Of the key space that is written beside snapshots.
+const RETAINED_REVISIONS: i64 = 50_000;
 
 /// What a job came to.
 #[derive(Debug, Clone, Copy)]
@@ -46,13 +51,29 @@ fn row(measure: impl AsRef<str>, unit: &'static str, holdfast: f64, target: Targ
 /// so that it is being removed in every measurement, and not only in those after the first million puts.
 async fn half_peak(system: &System) -> anyhow::Result<f64> {
     let short = client::NewNamespace {
-        retain_revisions: 50_000,
+        retain_revisions: RETAINED_REVISIONS,
         ..client::NewNamespace::named("default")
     };
     client_of(system)?.put_namespace(short).await?;
     let load = Load::of(Operation::Put, PEAK_CLIENTS);
     load::run(&system.endpoints, &load, PEAK_LENGTH).await?;
     Ok(load::run(&system.endpoints, &load, PEAK_LENGTH).await?.rate / 2.0)
+}
+
+/// Lets each measurement begin alike. History that the load before has left to remove would take minutes beside puts, and count
+/// against whatever is measured first. Then nodes learn what is usual.
+async fn settle(system: &System, rate: f64) -> anyhow::Result<()> {
+    let mut connection = Connection::open(&system.endpoints[0]).await?;
+    let put = connection.put(load::key(0), Vec::new()).await?;
+    // One further than the cluster may have gone by itself.
+    let revision = put.header.context("no header")?.revision - RETAINED_REVISIONS + 1;
+    connection
+        .compact(revision.max(1))
+        .await
+        .context("remove history")?;
+    load::steadily(&system.endpoints, rate, sleep(SETTLE))
+        .await
+        .map(drop)
 }
 
 /// What steady puts saw beside some work, and without it.
@@ -71,16 +92,14 @@ impl Noticed {
         rate: f64,
         work: impl Future<Output = anyhow::Result<T>>,
     ) -> anyhow::Result<(T, Noticed)> {
-        // Before, nodes learn what is usual; afterwards, what the work has left to do must not pass for that.
-        let settle = || load::steadily(&system.endpoints, rate, sleep(Duration::from_secs(3)));
-        settle().await?;
+        settle(system, rate).await?;
         let timed = async {
             let begun = Instant::now();
             work.await.map(|done| (done, begun.elapsed()))
         };
         let (done, beside) = load::steadily(&system.endpoints, rate, timed).await?;
         let (done, took) = done?;
-        settle().await?;
+        settle(system, rate).await?;
         let ((), alone) = load::steadily(&system.endpoints, rate, async { sleep(took).await }).await?;
         let errors = [beside.errors, alone.errors];
         ensure!(errors == [0, 0], "{errors:?} puts failed beside it, and without");

@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use client::{NodeId, PartitionId};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::permits::of_size;
-use super::{Noticed, client_of, half_peak, one_each, unschedule};
+use super::{Noticed, client_of, half_peak, one_each, row, take, unschedule};
 use crate::measure::{partitions, write_keys};
-use crate::report::Section;
+use crate::report::{Section, Target};
+use crate::scrape::metric;
 use crate::system::{NODES, Setup, System};
 use crate::{Options, say};
 
@@ -34,20 +35,34 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
     write_keys(&system, std::slice::from_ref(large), of_size(SIZE_MB)).await?;
     sleep(SETTLE).await;
     let rate = half_peak(&system).await?;
-    let mut rounds = Vec::new();
-    for _ in 0..options.rounds {
-        rounds.push(
-            Noticed::of(&system, rate, move_once(&system, large.partition))
-                .await?
-                .1,
-        );
+    let mut rows = Vec::new();
+    for (fetches, source) in [(false, "its leader"), (true, "the repository")] {
+        if fetches {
+            take(&system, &[large.partition]).await?;
+        }
+        let moved = || move_once(&system, large.partition, fetches);
+        let work = format!("a replica of {SIZE_MB} MB from {source}");
+        let mut rounds = Vec::new();
+        for _ in 0..options.rounds {
+            rounds.push(Noticed::of(&system, rate, moved()).await?.1);
+        }
+        rows.extend(Noticed::rows(&rounds, &work, rate));
+        let begun = Instant::now();
+        moved().await?;
+        let seconds = begun.elapsed().as_secs_f64();
+        rows.push(row(
+            format!("{work}, without puts, once"),
+            "s",
+            seconds,
+            Target::None,
+        ));
     }
     system.stop().await?;
     Ok(Section {
         title: "A replica is built".to_owned(),
-        note: "Four nodes. A partition's leader sends its state to the node that has none, while clients write to another partition, \
+        note: "Four nodes. A replica is moved to the node that has none, while clients write to another partition, \
                which keeps 50,000 revisions.".to_owned(),
-        rows: Noticed::rows(&rounds, &format!("a replica of {SIZE_MB} MB"), rate),
+        rows,
         plot: None,
     })
 }
@@ -60,8 +75,8 @@ async fn home_of(system: &System, namespace: &str) -> anyhow::Result<PartitionId
     Ok(PartitionId(home.context("no partition holds it")?.id))
 }
 
-/// From a node that does not lead it to the one that has none.
-async fn move_once(system: &System, partition: PartitionId) -> anyhow::Result<()> {
+/// From a node that does not lead it to the one that has none, which `fetches` it from the repository or does not.
+async fn move_once(system: &System, partition: PartitionId, fetches: bool) -> anyhow::Result<()> {
     let all = partitions(&system.endpoints[0]).await?;
     let now = all
         .iter()
@@ -75,9 +90,15 @@ async fn move_once(system: &System, partition: PartitionId) -> anyhow::Result<()
         .context("no node without a replica")?;
     let from = nodes.find(|node| holds(*node) && *node != now.leader_node);
     let from = from.context("no follower")?;
+    let address = system.http_address(to as usize - 1);
+    let name = format!("holdfast_snapshot_fetched_bytes_total{{partition=\"{partition}\"}}");
+    // Not told before the first.
+    let fetched = async || metric(&address, &name).await.unwrap_or(0.0);
+    let before = fetched().await;
     let mut moving = client_of(system)?
         .move_replica(partition, NodeId(from), NodeId(to))
         .await?;
     while moving.next().await?.is_some() {}
+    ensure!((fetched().await > before) == fetches, "it came the other way");
     Ok(())
 }
