@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -55,6 +56,14 @@ pub trait RequestHandler: Send + Sync {
         _into: Box<dyn Incoming>,
     ) -> io::Result<Box<dyn Incoming>> {
         Err(io::Error::other("this node gets no copies from elsewhere"))
+    }
+
+    /// Waits until this node's clients can spare so many bytes of a state that is sent or received: for a few seconds at most.
+    async fn give_way(&self, _bytes: usize) {}
+
+    /// For how long states were held back so since the start, fetched ones too. That time is not held against a fetch.
+    fn given_way(&self) -> Duration {
+        Duration::ZERO
     }
 }
 

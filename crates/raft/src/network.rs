@@ -33,6 +33,7 @@ mod quick;
 mod receive;
 mod sendings;
 
+pub use checkpoint::Pace;
 pub use dispatch::Dispatch;
 pub use factory::Factory;
 pub(crate) use followers::Followers;
@@ -96,7 +97,8 @@ pub struct Network {
     pub(crate) marks: Arc<Marks>,
     asked: Arc<followers::Asked>,
     pub(crate) env: Env,
-    pub(crate) pace: checkpoint::Pace,
+    pub(crate) pace: Pace,
+    host: Arc<dyn RequestHandler>,
     pub(crate) sendings: Sendings,
     quick: tokio::task::JoinHandle<()>,
 }
@@ -124,7 +126,7 @@ impl Network {
         let known = Arc::new(OnceLock::new());
         let dispatch = Dispatch::new(
             registry.clone(),
-            requests,
+            requests.clone(),
             marks.clone(),
             asked.clone(),
             env.clone(),
@@ -141,7 +143,8 @@ impl Network {
             marks,
             asked,
             sendings: Sendings::new(env.clock.clone()),
-            pace: checkpoint::Pace::new(env.clock.clone(), bytes_per_second),
+            host: requests,
+            pace: Pace::new(env.clock.clone(), bytes_per_second),
             env,
         })
     }

@@ -156,8 +156,9 @@ pub struct Limits {
     pub partition_queue: usize,
     /// Free bytes on the data disk below which writes are refused. Default 256 MiB. Less risks a full disk.
     pub disk_reserve_bytes: u64,
-    /// Bytes a second that this node sends of whole states to replicas that are far behind, all together. Default 30 million,
-    /// a quarter of what a link of 1 Gbit/s carries. More brings replicas back sooner, and costs clients' requests time.
+    /// Bytes a second that this node sends of whole states to replicas that are far behind, all together. Default 60 million,
+    /// half of what a link of 1 Gbit/s carries. While clients keep it busy, it sends, receives and fetches a quarter of that.
+    /// More brings replicas back sooner, and costs clients' requests time.
     pub transfer_bytes_per_second: u64,
     /// Concurrent requests of one client connection. Default 4096.
     pub streams_per_connection: u32,

@@ -14,6 +14,7 @@ mod serve;
 mod services;
 mod snapshots;
 mod space;
+mod transfers;
 mod window;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,6 +39,7 @@ pub use raft::ReadPoint;
 pub use report::Alarm;
 pub use serve::Handler;
 pub use space::meta_command;
+pub use transfers::Transfers;
 
 use crate::guard::Guard;
 use crate::metrics::Metrics;

@@ -330,7 +330,7 @@ async fn start_raft(
         transfer_bytes_per_second: config.limits.transfer_bytes_per_second,
     };
     core.keep_log(stores.log.clone());
-    let handler = Arc::new(Handler::new(core));
+    let handler = Arc::new(Handler::new(core, config.limits.transfer_bytes_per_second));
     let listener = Arc::new(Listener::new(core, host.fatal.clone()));
     let (log, partitions) = (stores.log.clone(), stores.partitions.clone());
     Ok(raft::Node::start(settings, host.env.clone(), log, partitions, handler, listener).await?)

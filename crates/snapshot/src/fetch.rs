@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use object_store::path::Path;
 use object_store::{GetOptions, GetRange, ObjectStore};
@@ -43,6 +44,9 @@ impl Sink for () {
     }
 }
 
+/// Ends when so many bytes may be asked for.
+pub type Throttle = Box<dyn Fn(usize) -> BoxFuture<'static, ()> + Send + Sync>;
+
 /// One file on its way.
 #[derive(Clone)]
 struct Part {
@@ -63,6 +67,7 @@ pub struct Download {
     /// One is taken for each request, and held until its answer is written.
     permits: Permits,
     turn: Turn,
+    throttle: Option<Throttle>,
 }
 
 impl Repository {
@@ -97,6 +102,7 @@ impl Repository {
             fresh,
             permits: permits.clone(),
             turn,
+            throttle: None,
         })
     }
 }
@@ -105,6 +111,11 @@ impl Download {
     /// What comes.
     pub fn manifest(&self) -> &Manifest {
         &self.manifest
+    }
+
+    /// Has it wait before each request, without a permit.
+    pub fn throttle(&mut self, throttle: Throttle) {
+        self.throttle = Some(throttle);
     }
 
     /// Bytes that are there already.
@@ -299,6 +310,9 @@ impl Download {
             false => repository.config.part_bytes,
         };
         let end = file.size_bytes.min(offset + most as u64);
+        if let Some(throttle) = &self.throttle {
+            throttle((end - offset) as usize).await;
+        }
         let read = async || {
             let options = GetOptions::new().with_range(Some(GetRange::Bounded(offset..end)));
             repository.store.get_opts(&path, options).await?.bytes().await

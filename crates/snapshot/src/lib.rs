@@ -36,7 +36,7 @@ pub use adapt::{Adapt, Load};
 pub use catalog::{Found, Whole};
 pub use config::Config;
 pub use error::{Cause, Error};
-pub use fetch::{Download, Sink};
+pub use fetch::{Download, Sink, Throttle};
 pub use hash::{Hash, HashCache, Hasher};
 pub use manifest::{Condemned, File, Intent, Manifest, Member, Revision, SetManifest};
 pub use names::{FileId, SetId, SnapshotId};

@@ -80,9 +80,9 @@ pub const LANE_QUEUE: usize = 8192;
 pub const LANE_MESSAGE_BYTES: usize = 1024 * 1024;
 /// Chunk of a partition's files on the bulk lane.
 pub const BULK_CHUNK_BYTES: usize = 512 * 1024;
-/// Bytes a second that a node sends of whole states to replicas that are far behind, unless configured otherwise: a quarter of what
+/// Bytes a second that a node sends of whole states to replicas that are far behind, unless configured otherwise: half of what
 /// a link of 1 Gbit/s carries.
-pub const TRANSFER_BYTES_PER_SECOND: u64 = 30 * 1000 * 1000;
+pub const TRANSFER_BYTES_PER_SECOND: u64 = 60 * 1000 * 1000;
 /// Smallest state that such a replica gets from the repository, in bytes, unless configured otherwise. A smaller one is sent to it
 /// within a second.
 pub const FETCH_BYTES_MIN: u64 = 32 * 1024 * 1024;

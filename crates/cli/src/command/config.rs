@@ -211,7 +211,7 @@ const COMMENTS: &[(&str, &str)] = &[
     ),
     (
         "transfer_bytes_per_second",
-        "Sent of whole states to replicas that are far behind, all together.",
+        "Sent of whole states to replicas that are far behind; a quarter of it under load.",
     ),
     (
         "streams_per_connection",

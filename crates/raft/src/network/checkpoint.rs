@@ -34,6 +34,7 @@ pub struct Pace {
     bytes_per_second: u64,
     /// When the next byte may go.
     next: Mutex<Duration>,
+    spent: Mutex<Duration>,
 }
 
 impl Pace {
@@ -43,16 +44,24 @@ impl Pace {
             clock,
             bytes_per_second,
             next: Mutex::new(Duration::ZERO),
+            spent: Mutex::default(),
         }
+    }
+
+    /// What all bytes so far take at this rate.
+    pub fn spent(&self) -> Duration {
+        *self.spent.lock()
     }
 
     /// Waits until `bytes` may go.
     pub async fn take(&self, bytes: usize) {
+        let takes = Duration::from_micros(bytes as u64 * 1_000_000 / self.bytes_per_second);
+        *self.spent.lock() += takes;
         let wait = {
             let now = self.clock.now();
             let mut next = self.next.lock();
             let start = (*next).max(now.saturating_sub(Duration::from_millis(50)));
-            *next = start + Duration::from_micros(bytes as u64 * 1_000_000 / self.bytes_per_second);
+            *next = start + takes;
             next.saturating_sub(now)
         };
         if wait > Duration::from_millis(1) {
@@ -278,6 +287,7 @@ async fn send_rest(client: &GroupClient, begun: CheckpointBegun, copy: &Frozen) 
                 return Err(Attempt::Read(io::Error::from(io::ErrorKind::UnexpectedEof)));
             }
             client.network.pace.take(data.len()).await;
+            client.network.host.give_way(data.len()).await;
             let hash = xxhash_rust::xxh3::xxh3_64(&data);
             let length = data.len() as u64;
             let chunk = CheckpointChunk {

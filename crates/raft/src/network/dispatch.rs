@@ -84,7 +84,16 @@ impl Dispatch {
             Kind::PreVote => pre_vote(raft, frame.body).boxed(),
             Kind::TransferLeader => transfer(raft, at, frame.body, self.marks.clone()).boxed(),
             Kind::CheckpointBegin => async move { receiving.begin(at, store, frame.body).await }.boxed(),
-            Kind::CheckpointChunk => async move { receiving.chunk(at, frame.body).await }.boxed(),
+            Kind::CheckpointChunk => {
+                let (host, bytes) = (self.requests.clone(), frame.body.len());
+                async move {
+                    let taken = receiving.chunk(at, frame.body).await?;
+                    // Afterwards, so that chunks stay in order. Their sender has only a few unanswered.
+                    host.give_way(bytes).await;
+                    Ok(taken)
+                }
+                .boxed()
+            }
             _ => {
                 let host = self.requests.clone();
                 async move { receiving.end(at, raft, host, frame.body).await }.boxed()

@@ -319,12 +319,17 @@ async fn fetch(
     given_up: oneshot::Receiver<()>,
 ) -> Result<Box<dyn Incoming>, Status> {
     let limit = FETCH_LIMIT + Duration::from_secs(copy.size_bytes / FETCH_BYTES_PER_SECOND);
-    let fetching = tokio::time::timeout(limit, host.fetch(partition, &copy.name, incoming));
+    let overdue = async {
+        let mut left = limit;
+        while !left.is_zero() {
+            let before = host.given_way();
+            tokio::time::sleep(left).await;
+            left = left.min(host.given_way() - before);
+        }
+    };
     tokio::select! {
-        fetched = fetching => match fetched {
-            Ok(fetched) => fetched.map_err(|error| Status::aborted(error.to_string())),
-            Err(_) => Err(Status::aborted(format!("{} did not come within {limit:?}", copy.name))),
-        },
+        fetched = host.fetch(partition, &copy.name, incoming) => fetched.map_err(|error| Status::aborted(error.to_string())),
+        () = overdue => Err(Status::aborted(format!("{} did not come within {limit:?}", copy.name))),
         _ = given_up => Err(Status::aborted("nobody waits for it any more")),
     }
 }

@@ -26,6 +26,8 @@ struct Elsewhere {
     copy: Mutex<Option<(Offer, Files)>>,
     gone: AtomicBool,
     asked: AtomicU64,
+    /// How often any node has let its clients go first.
+    gave_way: AtomicU64,
 }
 
 #[async_trait]
@@ -58,6 +60,10 @@ impl RequestHandler for Elsewhere {
 
     fn offer(&self, _: PartitionId) -> Option<Offer> {
         self.copy.lock().as_ref().map(|(offer, _)| offer.clone())
+    }
+
+    async fn give_way(&self, _: usize) {
+        self.gave_way.fetch_add(1, Ordering::SeqCst);
     }
 
     async fn fetch(
@@ -140,7 +146,13 @@ async fn join_fourth(gone: bool, stale: bool) -> (u64, u64) {
     let heard = &cluster.up[&4].heard;
     assert_eq!(heard.installed.load(Ordering::SeqCst), 1);
     assert!(heard.fatal.lock().is_empty());
-    (elsewhere.asked.load(Ordering::SeqCst), copies.count().1 - listed)
+    let sent = copies.count().1 - listed;
+    let chunks = sent * copy.files().len() as u64;
+    assert!(
+        elsewhere.gave_way.load(Ordering::SeqCst) >= 2 * chunks,
+        "at both ends"
+    );
+    (elsewhere.asked.load(Ordering::SeqCst), sent)
 }
 
 #[tokio::test]

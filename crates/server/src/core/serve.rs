@@ -17,7 +17,7 @@ use tonic::Status;
 use types::{NodeId, PartitionId, ReplicaId, limits};
 
 use super::attempt::Failed;
-use super::{Core, ServerError};
+use super::{Core, ServerError, Transfers};
 use crate::request;
 use crate::snapshots;
 
@@ -32,12 +32,19 @@ const _: () = assert!(
 /// The handler given to `raft`.
 pub struct Handler {
     core: Weak<Core>,
+    transfers: Arc<Transfers>,
 }
 
 impl Handler {
-    /// Serves with `core`.
-    pub fn new(core: &Arc<Core>) -> Handler {
+    /// Serves with `core`. The rate is that of [`Transfers::new`].
+    pub fn new(core: &Arc<Core>, transfer_bytes_per_second: u64) -> Handler {
+        let transfers = Transfers::new(
+            core.env.clock.clone(),
+            core.metrics.clone(),
+            transfer_bytes_per_second,
+        );
         Handler {
+            transfers: Arc::new(transfers),
             core: Arc::downgrade(core),
         }
     }
@@ -112,7 +119,15 @@ impl raft::RequestHandler for Handler {
     ) -> io::Result<Box<dyn Incoming>> {
         let core = self.core.upgrade();
         let core = core.ok_or_else(|| io::Error::other("the node is stopping"))?;
-        snapshots::fetch(&core, partition, name, into).await
+        snapshots::fetch(&core, self.transfers.clone(), partition, name, into).await
+    }
+
+    async fn give_way(&self, bytes: usize) {
+        self.transfers.give_way(bytes).await;
+    }
+
+    fn given_way(&self) -> Duration {
+        self.transfers.given_way()
     }
 }
 

@@ -2,6 +2,7 @@
 //! What fails here costs nothing but time, since the leader sends its own state then.
 
 use std::io;
+use std::sync::Arc;
 
 use machine::record::snapshot::latest_of;
 use raft::Offer;
@@ -9,7 +10,7 @@ use snapshot::{Error, Permits, Repository, SnapshotId, Turn};
 use storage::Incoming;
 use types::PartitionId;
 
-use crate::core::Core;
+use crate::core::{Core, Transfers};
 
 /// The newest snapshot of a partition, if it is large enough, and the repository can be used.
 pub(crate) fn offer(core: &Core, partition: PartitionId) -> Option<Offer> {
@@ -31,9 +32,10 @@ pub(crate) fn offer(core: &Core, partition: PartitionId) -> Option<Offer> {
     })
 }
 
-/// Brings a snapshot, on the threads for snapshots, and as fast as their permits allow.
+/// Brings a snapshot, on the threads for snapshots, and as fast as their permits and clients allow.
 pub(crate) async fn fetch(
     core: &Core,
+    transfers: Arc<Transfers>,
     partition: PartitionId,
     name: &str,
     into: Box<dyn Incoming>,
@@ -50,7 +52,7 @@ pub(crate) async fn fetch(
     let begun_ms = clock.now_ms();
     let permits = here.scheduler().upload.clone();
     let brought = here
-        .with_repository(move |repository| bring(repository, id, permits, into))
+        .with_repository(move |repository| bring(repository, id, permits, transfers, into))
         .await;
     let (incoming, bytes) = brought.map_err(|error| {
         tracing::warn!(%partition, %error, "no state from the repository");
@@ -67,10 +69,15 @@ async fn bring(
     repository: Repository,
     id: SnapshotId,
     permits: Permits,
+    transfers: Arc<Transfers>,
     into: Box<dyn Incoming>,
 ) -> Result<(Box<dyn Incoming>, u64), Error> {
     // Before all snapshots: meanwhile a replica is missing.
     let mut download = repository.download(id, &permits, Turn::FIRST).await?;
+    download.throttle(Box::new(move |bytes| {
+        let transfers = transfers.clone();
+        Box::pin(async move { transfers.give_way(bytes).await })
+    }));
     let (incoming, brought) = download.run_to_end(into).await;
     brought?;
     Ok((incoming, download.fetched_bytes()))

@@ -81,8 +81,15 @@ async fn a_replica_goes_to_a_folder_and_comes_back() {
 
     let other = stores.open(PartitionId(3), ReplicaId(2)).expect("a replica");
     let mut download = download(&repository, last.expect("two")).await.expect("read");
+    let (allow, allowed) = std::sync::mpsc::channel();
+    download.throttle(Box::new(move |bytes| {
+        let allow = allow.clone();
+        Box::pin(async move { allow.send(bytes as u64).expect("counted") })
+    }));
     let (mut incoming, result) = download.run(other.receive().expect("receives")).await;
     result.expect("fetched");
+    let allowed_bytes: u64 = allowed.try_iter().sum();
+    assert!(download.fetched_bytes() - allowed_bytes <= config.inline_bytes);
     let applied = incoming.finish().expect("whole");
     assert_eq!(applied, store.applied().expect("reads").expect("committed"));
     other.install(incoming).expect("installed");

@@ -357,9 +357,12 @@ fn a_state_that_contradicts_what_is_committed_is_not_taken() {
     assert_eq!(store.applied().expect("readable"), before);
 }
 
-/// A host that never gets done with what it brings. Counts what it has begun.
+/// For its clients, at first.
+const HELD_BACK: Duration = Duration::from_secs(7);
+
+/// A host that never gets done with what it brings. Counts what it has begun, and how long it held that back.
 #[derive(Default)]
-struct Hangs(AtomicU64);
+struct Hangs(AtomicU64, Mutex<Duration>);
 
 #[async_trait::async_trait]
 impl RequestHandler for Hangs {
@@ -391,7 +394,13 @@ impl RequestHandler for Hangs {
 
     async fn fetch(&self, _: PartitionId, _: &str, _: Box<dyn Incoming>) -> io::Result<Box<dyn Incoming>> {
         self.0.fetch_add(1, Ordering::Relaxed);
+        tokio::time::sleep(HELD_BACK).await;
+        *self.1.lock() += HELD_BACK;
         std::future::pending().await
+    }
+
+    fn given_way(&self) -> Duration {
+        *self.1.lock()
     }
 }
 
@@ -421,7 +430,7 @@ async fn what_does_not_come_from_elsewhere_is_not_waited_for_for_ever() {
         let patience = if left {
             Duration::ZERO
         } else {
-            FETCH_LIMIT + Duration::from_secs(10)
+            FETCH_LIMIT + Duration::from_secs(10) + HELD_BACK
         };
         let took = began.elapsed();
         assert!(
