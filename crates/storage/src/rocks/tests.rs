@@ -296,6 +296,7 @@ fn one_copy_of_each_partition_is_set_aside_for_people() {
 }
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "a real thread takes real time")]
 fn the_last_one_told_may_close_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let log = Log::open(dir.path(), Options::default(), no_fatal()).unwrap();
