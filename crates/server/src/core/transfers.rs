@@ -74,7 +74,7 @@ impl Transfers {
 
 #[cfg(test)]
 mod tests {
-    use tokio::time::{Instant, sleep};
+    use tokio::time::{Instant, advance};
 
     use super::*;
 
@@ -99,7 +99,7 @@ mod tests {
         {
             metrics.requests.inc_by(requests);
             metrics.revisions.fetch_add(revisions, Ordering::Relaxed);
-            sleep(WINDOW).await;
+            advance(WINDOW).await;
             let begun = Instant::now();
             transfers.give_way(10_000_000).await;
             assert_eq!(begun.elapsed().as_millis(), waits_ms, "{requests}, {revisions}");

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::sleep;
+use tokio::time::{Instant, advance, sleep};
 
 use super::*;
 use crate::sweep::tests::condemn;
@@ -46,9 +46,17 @@ async fn announce(repository: &Repository, number: u64, from: u64) -> Announced 
         .unwrap()
 }
 
-/// The log indexes of what a sweep leaves, a second from now.
+async fn wait_taken_back(repository: &Repository) {
+    let deadline = Instant::now() + Duration::from_secs(1);
+    let intents = repository.names.intents();
+    while !repository.list(&intents).await.unwrap().is_empty() {
+        assert!(Instant::now() < deadline, "an intent stays");
+        sleep(Duration::from_millis(1)).await;
+    }
+}
+
+/// The log indexes of what a sweep leaves.
 async fn swept(repository: &Repository) -> Vec<u64> {
-    sleep(Duration::from_secs(1)).await;
     repository.sweep(&BTreeSet::new()).await.unwrap();
     let ids = repository.snapshot_ids(PARTITION).await.unwrap();
     ids.iter().map(|id| id.index).collect()
@@ -60,6 +68,7 @@ async fn what_is_announced_stays_until_that_is_dropped() {
     let announced = announce(&repository, NUMBER, 2).await;
     assert_eq!(swept(&repository).await, [3, 2]);
     drop(announced);
+    wait_taken_back(&repository).await;
     assert_eq!(swept(&repository).await, [3]);
 }
 
@@ -77,8 +86,7 @@ async fn an_announcement_is_used_only_if_it_came_true() {
             "the first is the one"
         );
         assert_eq!(swept(&repository).await, [3, 2]);
-        let intents = repository.list(&repository.names.intents()).await.unwrap();
-        assert!(intents.is_empty(), "{intents:?}");
+        wait_taken_back(&repository).await;
     }
 }
 
@@ -102,7 +110,7 @@ async fn what_a_sweep_came_to_first_is_not_named() {
 async fn who_was_declared_dead_meanwhile_publishes_only_anew() {
     let (repository, set) = taken().await;
     let announced = announce(&repository, NUMBER, 2).await;
-    sleep(Duration::from_millis(2 * repository.config.intent_ttl_ms)).await;
+    advance(Duration::from_millis(2 * repository.config.intent_ttl_ms)).await;
     repository.sweep(&set.ids().collect()).await.unwrap();
     let refused = repository.publish_set(&set, Some(announced)).await;
     assert_eq!(refused.unwrap_err().cause, Cause::Revoked);

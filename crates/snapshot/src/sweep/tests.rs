@@ -78,8 +78,9 @@ async fn gather(repository: &Repository, rng: &SeededRng, partition: PartitionId
         let from = BTreeMap::from([(partition, rng.between(0, number + 1))]);
         let expected = number + u64::from(rng.between(0, 8) == 0);
         announced = repository.announce_set(expected, from).await.ok();
-        let wait_ms = [0, 100, 2 * TTL_MS][rng.between(0, 3) as usize];
-        tokio::time::sleep(Duration::from_millis(wait_ms)).await;
+        if rng.between(0, 2) == 0 {
+            let _failed = repository.sweep(&BTreeSet::new()).await;
+        }
     }
     let newest = repository.snapshot_ids(partition).await.unwrap_or_default();
     let members = newest.iter().skip(rng.between(0, 3) as usize).take(1);

@@ -311,9 +311,9 @@ fn the_last_one_told_may_close_the_log() {
     let told = closed.recv_timeout(std::time::Duration::from_secs(60));
     told.expect("it does not wait for itself").unwrap();
     // The writer closes the database after that, and a process that ends meanwhile aborts.
-    let is_closed = || {
+    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
+    while let Err(error) = Log::open(dir.path(), Options::default(), no_fatal()) {
+        assert!(std::time::Instant::now() < deadline, "{error}");
         std::thread::sleep(std::time::Duration::from_millis(10));
-        Log::open(dir.path(), Options::default(), no_fatal()).is_ok()
-    };
-    assert!((0..6000).any(|_| is_closed()), "it stays open");
+    }
 }

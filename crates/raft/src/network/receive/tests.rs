@@ -394,7 +394,7 @@ impl RequestHandler for Hangs {
 
     async fn fetch(&self, _: PartitionId, _: &str, _: Box<dyn Incoming>) -> io::Result<Box<dyn Incoming>> {
         self.0.fetch_add(1, Ordering::Relaxed);
-        tokio::time::sleep(HELD_BACK).await;
+        tokio::time::advance(HELD_BACK).await;
         *self.1.lock() += HELD_BACK;
         std::future::pending().await
     }
