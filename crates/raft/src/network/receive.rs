@@ -328,9 +328,11 @@ async fn fetch(
         }
     };
     tokio::select! {
-        fetched = host.fetch(partition, &copy.name, incoming) => fetched.map_err(|error| Status::aborted(error.to_string())),
-        () = overdue => Err(Status::aborted(format!("{} did not come within {limit:?}", copy.name))),
+        // Nothing is begun for nobody, and the time runs before the fetch does.
+        biased;
         _ = given_up => Err(Status::aborted("nobody waits for it any more")),
+        () = overdue => Err(Status::aborted(format!("{} did not come within {limit:?}", copy.name))),
+        fetched = host.fetch(partition, &copy.name, incoming) => fetched.map_err(|error| Status::aborted(error.to_string())),
     }
 }
 
