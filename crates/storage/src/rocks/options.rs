@@ -35,6 +35,10 @@ pub const LOG_FILES: usize = 256;
 /// Tables that one partition keeps open at most.
 pub const STATE_FILES: usize = 64;
 
+/// Than the threads that serve. Where processors are short, a compaction gets a tenth of one: requests go first, and it still keeps
+/// up with what they write. With less, tables could pile up until writes stand still (docs/rfc/0067).
+const COMPACTIONS_NICER: i32 = 10;
+
 /// Called at each [`Step`], on the thread that does the work. An error counts as the disk's, a pause as a slow disk.
 pub type Probe = Arc<dyn Fn(Step) -> io::Result<()> + Send + Sync>;
 
@@ -222,7 +226,18 @@ impl Shared {
 pub(super) fn environment(options: &Options) -> io::Result<Env> {
     let mut env = Env::new().map_err(io::Error::other)?;
     env.set_high_priority_background_threads((options.background_threads / 2).max(1));
-    env.set_low_priority_background_threads(options.background_threads.max(1));
+    // A thread is as nice as the one that starts it, and RocksDB's own setting knows only the extreme.
+    let start_compacting = || {
+        if let Err(error) = rustix::process::nice(COMPACTIONS_NICER) {
+            tracing::debug!(%error, "compactions are as urgent as requests");
+        }
+        env.set_low_priority_background_threads(options.background_threads.max(1));
+    };
+    std::thread::scope(|scope| {
+        std::thread::Builder::new()
+            .spawn_scoped(scope, start_compacting)
+            .map(drop)
+    })?;
     Ok(env)
 }
 
@@ -240,5 +255,35 @@ pub(super) fn rocks_error(dir: &Path, doing: &str, error: &rocksdb::Error) -> io
             io::Error::new(io::ErrorKind::StorageFull, full)
         }
         _ => io::Error::other(full),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use rustix::process::{Pid, getpriority_process};
+
+    use super::*;
+
+    /// Of the threads of this process that have this name.
+    fn niceness(name: &str) -> Vec<i32> {
+        let of = |task: io::Result<fs::DirEntry>| {
+            let task = task.ok()?;
+            let named = fs::read_to_string(task.path().join("comm")).ok()?;
+            let id = Pid::from_raw(task.file_name().to_str()?.parse().ok()?);
+            getpriority_process(id).ok().filter(|_| named.trim() == name)
+        };
+        fs::read_dir("/proc/self/task").unwrap().filter_map(of).collect()
+    }
+
+    /// Writes wait for a flush as soon as buffers are full.
+    #[test]
+    fn compactions_give_way_and_nobody_else() {
+        let own = getpriority_process(None).unwrap();
+        environment(&Options::default()).unwrap();
+        assert_eq!(niceness("rocksdb:low"), [(own + COMPACTIONS_NICER).min(19); 2]);
+        assert_eq!(niceness("rocksdb:high"), [own]);
+        assert_eq!(getpriority_process(None).unwrap(), own);
     }
 }
