@@ -48,7 +48,8 @@ fn row(measure: impl AsRef<str>, unit: &'static str, holdfast: f64, target: Targ
 }
 
 /// Half of the puts a second that a cluster keeps up, flushes and compactions included. History is kept short from now on,
-/// so that it is being removed in every measurement, and not only in those after the first million puts.
+/// so that it is being removed in every measurement, and not only in those after the first million puts. A closed loop outruns
+/// that removal and a steady load does not, so the peak counts the time for what it has left: else a put would be less work there.
 async fn half_peak(system: &System) -> anyhow::Result<f64> {
     let short = client::NewNamespace {
         retain_revisions: RETAINED_REVISIONS,
@@ -57,20 +58,32 @@ async fn half_peak(system: &System) -> anyhow::Result<f64> {
     client_of(system)?.put_namespace(short).await?;
     let load = Load::of(Operation::Put, PEAK_CLIENTS);
     load::run(&system.endpoints, &load, PEAK_LENGTH).await?;
-    Ok(load::run(&system.endpoints, &load, PEAK_LENGTH).await?.rate / 2.0)
+    remove_history(system).await?;
+    let peak = load::run(&system.endpoints, &load, PEAK_LENGTH).await?;
+    let ended = Instant::now();
+    remove_history(system).await?;
+    let kept_up = peak.answers as f64 / (load::WARM_UP + PEAK_LENGTH + ended.elapsed()).as_secs_f64();
+    say(format!(
+        "  the peak: {:.0} puts/s, {kept_up:.0} with the removal of their history",
+        peak.rate
+    ));
+    Ok(kept_up / 2.0)
+}
+
+/// Waits until no more history is there than is to be kept.
+async fn remove_history(system: &System) -> anyhow::Result<()> {
+    let mut connection = Connection::open(&system.endpoints[0]).await?;
+    let put = connection.put(load::key(0), Vec::new()).await?;
+    // One further than the cluster may have gone by itself.
+    let revision = put.header.context("no header")?.revision - RETAINED_REVISIONS + 1;
+    let removed = connection.compact(revision.max(1)).await;
+    removed.context("remove history").map(drop)
 }
 
 /// Lets each measurement begin alike. History that the load before has left to remove would take minutes beside puts, and count
 /// against whatever is measured first. Then nodes learn what is usual.
 async fn settle(system: &System, rate: f64) -> anyhow::Result<()> {
-    let mut connection = Connection::open(&system.endpoints[0]).await?;
-    let put = connection.put(load::key(0), Vec::new()).await?;
-    // One further than the cluster may have gone by itself.
-    let revision = put.header.context("no header")?.revision - RETAINED_REVISIONS + 1;
-    connection
-        .compact(revision.max(1))
-        .await
-        .context("remove history")?;
+    remove_history(system).await?;
     load::steadily(&system.endpoints, rate, sleep(SETTLE))
         .await
         .map(drop)
@@ -85,13 +98,24 @@ struct Noticed {
 }
 
 impl Noticed {
-    /// Does the work beside so many puts a second, then nothing for just as long. Flushes and a disk's standstills come every
-    /// few seconds in any case: a shorter time might have none.
+    /// Does the work beside so many puts a second, and nothing for just as long. Flushes and a disk's standstills come every
+    /// few seconds in any case: a shorter time might have none. What comes first may have it better, so they take turns: after an
+    /// odd number of `earlier` rounds the time without work is first, and as long as the work took last.
     async fn of<T>(
         system: &System,
         rate: f64,
+        earlier: &[Noticed],
         work: impl Future<Output = anyhow::Result<T>>,
     ) -> anyhow::Result<(T, Noticed)> {
+        let without = async |length| {
+            settle(system, rate).await?;
+            let nothing = async { sleep(length).await };
+            anyhow::Ok(load::steadily(&system.endpoints, rate, nothing).await?.1)
+        };
+        let before = match earlier.last().filter(|_| earlier.len() % 2 == 1) {
+            Some(last) => Some(without(Duration::from_secs_f64(last.seconds)).await?),
+            None => None,
+        };
         settle(system, rate).await?;
         let timed = async {
             let begun = Instant::now();
@@ -99,8 +123,10 @@ impl Noticed {
         };
         let (done, beside) = load::steadily(&system.endpoints, rate, timed).await?;
         let (done, took) = done?;
-        settle(system, rate).await?;
-        let ((), alone) = load::steadily(&system.endpoints, rate, async { sleep(took).await }).await?;
+        let alone = match before {
+            Some(alone) => alone,
+            None => without(took).await?,
+        };
         let errors = [beside.errors, alone.errors];
         ensure!(errors == [0, 0], "{errors:?} puts failed beside it, and without");
         say(format!(
@@ -127,7 +153,7 @@ impl Noticed {
             of(&time, "s", |of| of.seconds, Target::None),
             of("p99 of those puts", "ms", |of| of.beside.p99_ms, Target::None),
             of(
-                "p99 for as long afterwards",
+                "p99 for as long without it",
                 "ms",
                 |of| of.alone.p99_ms,
                 Target::None,

@@ -28,7 +28,8 @@ const CHANGES: usize = 16;
 const NOTE: &str = "Three nodes with 64 partitions. The full snapshot goes into a folder of the disk that their logs are on. Bytes \
                     are those of the partitions' files, where each value stands twice: as it is now, and in the history. Copies are \
                     made by four threads, and synced, as snapshots are. Both they and the restore find the files in memory. Beside \
-                    puts, their key space keeps 50,000 revisions, so that history is being removed all the time.";
+                    puts, their key space keeps 50,000 revisions, so that history is being removed all the time; the peak is what \
+                    the cluster keeps up with that.";
 /// After a start, before anything is measured.
 const SETTLE: Duration = Duration::from_secs(2);
 
@@ -68,7 +69,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
         std::fs::remove_dir_all(&repository).context("remove snapshots")?;
         system.restart(options, &setup).await?;
         sleep(SETTLE).await;
-        let (full, noticed) = Noticed::of(&system, rate, take(&system, &[])).await?;
+        let (full, noticed) = Noticed::of(&system, rate, &rounds, take(&system, &[])).await?;
         rounds.push(noticed);
         sent.push(megabytes(full.sent_bytes));
     }

@@ -44,7 +44,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
         let work = format!("a replica of {SIZE_MB} MB from {source}");
         let mut rounds = Vec::new();
         for _ in 0..options.rounds {
-            rounds.push(Noticed::of(&system, rate, moved()).await?.1);
+            rounds.push(Noticed::of(&system, rate, &rounds, moved()).await?.1);
         }
         rows.extend(Noticed::rows(&rounds, &work, rate));
         let begun = Instant::now();
