@@ -5,19 +5,30 @@ mod restore;
 
 use bytes::Bytes;
 use types::ClusterVersion;
-use types::epoch::{NAMESPACE_DELETE_SINCE, NAMESPACE_RESTORE_SINCE};
+use types::epoch::{LINKED_HISTORY_SINCE, NAMESPACE_DELETE_SINCE, NAMESPACE_RESTORE_SINCE};
 
 use crate::record::meta::Change;
 
 pub use restore::{Restore, RestoreBegin, RestoreFill, RestoreStep, RestoredLease};
 
-/// The format of a [`Batch`] that this build writes; a node that meets a newer one stops.
-pub const BATCH_FORMAT: u32 = 1;
+/// The newest format of a [`Batch`] that this build writes; a node that meets a newer one stops.
+pub const BATCH_FORMAT: u32 = 2;
+
+/// From the first batch of this format on, a partition's changes of a key name the change before (docs/rfc/0066).
+pub(crate) const LINKED_FORMAT: u32 = 2;
+
+/// The newest format of a [`Batch`] that all nodes of a cluster of this version understand.
+pub fn batch_format(version: ClusterVersion) -> u32 {
+    match version >= LINKED_HISTORY_SINCE {
+        true => LINKED_FORMAT,
+        false => 1,
+    }
+}
 
 /// One log entry: commands proposed together, applied in order.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Batch {
-    /// [`BATCH_FORMAT`] of the writer.
+    /// See [`batch_format`].
     #[prost(uint32, tag = "1")]
     pub format: u32,
     /// The leader's machine clock, in milliseconds; `apply` clamps it to be monotonic.

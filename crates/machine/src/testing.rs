@@ -21,6 +21,8 @@ pub struct Replica {
     pub clock_ms: u64,
     pub wall_ms: u64,
     pub index: u64,
+    /// Of its batches; `None`: the newest.
+    pub format: Option<u32>,
     /// What the last batch returned.
     pub outcome: Outcome,
 }
@@ -29,7 +31,7 @@ impl Replica {
     pub fn batch(&mut self, commands: Vec<Command>) -> Vec<Reply> {
         self.index += 1;
         let batch = Batch {
-            format: BATCH_FORMAT,
+            format: self.format.unwrap_or(BATCH_FORMAT),
             clock_ms: self.clock_ms,
             wall_ms: self.wall_ms,
             commands,

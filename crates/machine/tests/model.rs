@@ -269,6 +269,9 @@ impl ReferenceStateMachine for Reference {
     }
 }
 
+/// The first batch of the newest format.
+const UPGRADED_AT: usize = 12;
+
 /// A replica: its records, its log, and a copy of earlier records.
 #[derive(Default)]
 struct Replica {
@@ -290,7 +293,12 @@ fn stamp(position: usize) -> Stamp {
 impl Replica {
     fn propose(&mut self, commands: Vec<Command>) -> Outcome {
         let batch = Batch {
-            format: BATCH_FORMAT,
+            // As in a cluster that is upgraded on the way.
+            format: if self.log.len() < UPGRADED_AT {
+                1
+            } else {
+                BATCH_FORMAT
+            },
             clock_ms: self.clock_ms,
             wall_ms: 1,
             commands,

@@ -11,11 +11,13 @@ use proto::peer::{JoinReply, JoinRequest, Kind};
 use storage::Incoming;
 use tokio::sync::mpsc;
 use tonic::Status;
+use types::epoch::{CLUSTER_VERSION, ClusterVersion};
 use types::{NodeId, PartitionId};
 
 use crate::offers::Offer;
 
-/// Serves what other nodes ask on the request lane, and joins. May know of copies of states that stand elsewhere.
+/// Serves what other nodes ask on the request lane, and joins. Knows the cluster's version, and may know of copies of
+/// states that stand elsewhere.
 #[async_trait]
 pub trait RequestHandler: Send + Sync {
     /// One request, one reply. `request_id` is that of the client's request it is made for, if any.
@@ -41,6 +43,11 @@ pub trait RequestHandler: Send + Sync {
 
     /// A node without an identity asks to be admitted.
     async fn join(&self, request: JoinRequest) -> Result<JoinReply, Status>;
+
+    /// The format that all nodes understand, and that entries are therefore written in. Asked for each: must not block.
+    fn cluster_version(&self) -> ClusterVersion {
+        CLUSTER_VERSION
+    }
 
     /// The newest copy of a partition that other nodes can get without this one, if it is worth it. Blocks.
     fn offer(&self, _partition: PartitionId) -> Option<Offer> {

@@ -276,6 +276,7 @@ impl Node {
             trouble,
             followers,
             offers,
+            host: self.handler.clone(),
             in_flight: propose::InFlight::default(),
             changing: tokio::sync::Mutex::default(),
             told: Told::default(),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use machine::command::BATCH_FORMAT;
+use machine::command::batch_format;
 use machine::{Batch, Command, Outcome, Reply};
 use openraft::errors::{ClientWriteError, ForwardToLeader};
 use openraft::raft::ClientWriteResult;
@@ -179,7 +179,7 @@ async fn submit(group: &Arc<Group>, mut proposals: Vec<Proposal>, leave: Leave) 
     }
     group.counters.count_batch(commands.len());
     let batch = Batch {
-        format: BATCH_FORMAT,
+        format: batch_format(group.host.cluster_version()),
         clock_ms: group.clock.now_ms(Some(leader.term)),
         wall_ms: group.clock.wall_ms(),
         commands,

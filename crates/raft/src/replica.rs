@@ -22,6 +22,7 @@ use crate::committed;
 use crate::config::Timing;
 use crate::error::{MembershipError, ProposeError, ReadError};
 use crate::listener::ApplyListener;
+use crate::listener::RequestHandler;
 use crate::membership;
 use crate::network::Followers;
 use crate::offers::Offers;
@@ -61,6 +62,8 @@ pub(crate) struct Group {
     pub(crate) followers: Arc<Followers>,
     /// Copies elsewhere that others may get.
     pub(crate) offers: Arc<Offers>,
+    /// Knows which format entries may have.
+    pub(crate) host: Arc<dyn RequestHandler>,
     pub(crate) clock: MachineClock,
     /// Entries that may still be proposed: see [`crate::propose::pause`].
     pub(crate) in_flight: InFlight,

@@ -34,8 +34,9 @@ epoch!(
 
 /// The newest format this build writes and understands. 1: the first. 2: with snapshot jobs. 3: with namespaces restored from
 /// them. 4: with namespaces deleted and a bound on snapshots. 5: with a record of slots, and with services. 6: with images of small
-/// partitions in snapshots, and records summed before they are published. 7: with sets that are announced.
-pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(7);
+/// partitions in snapshots, and records summed before they are published. 7: with sets that are announced. 8: with changes of
+/// keys that name the change before.
+pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(8);
 
 /// The first version with snapshot jobs.
 pub const SNAPSHOT_JOBS_SINCE: ClusterVersion = ClusterVersion(2);
@@ -63,6 +64,9 @@ pub const SNAPSHOTS_SUMMED_SINCE: ClusterVersion = ClusterVersion(6);
 
 /// The first version whose sweeps spare what is announced for a set, before its snapshots are taken.
 pub const SETS_ANNOUNCED_SINCE: ClusterVersion = ClusterVersion(7);
+
+/// The first version whose changes of a key name the change before.
+pub const LINKED_HISTORY_SINCE: ClusterVersion = ClusterVersion(8);
 
 /// The oldest a peer may understand: nodes from it to [`CLUSTER_VERSION`] can be in one cluster, as while it is
 /// being upgraded node by node.

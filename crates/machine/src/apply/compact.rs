@@ -14,8 +14,8 @@ use super::{Context, Stop, deletion, range, restore};
 use crate::command::Compact;
 use crate::outcome::{Done, Effect, Empty, StepDone};
 use crate::record::key;
-use crate::record::kv::{Namespace, Pair, Version};
-use crate::record::{Space, decode};
+use crate::record::kv::{self, Namespace, Pair, Place, Version};
+use crate::record::{Space, decode, encode};
 use crate::view::{View, ViewError};
 
 /// The command.
@@ -59,10 +59,19 @@ pub(super) fn step(context: &mut Context<'_>, space: Space, records: usize) -> R
             next = Some((event.kv.mod_revision, event.sub));
             break;
         }
-        removed += older_version(context, space, &mut numbers, &event)?;
+        if let Some(older) = predecessor(context, space, &event)? {
+            forget(context, space, &mut numbers, &older)?;
+            removed += 1;
+        }
         let taken = planted::is(Planted::CompactedAlive) && event.kv.version % 4 == 3;
         if (event.delete || taken) && event.kv.mod_revision < numbers.compact_revision {
-            removed += forget(context, space, &mut numbers, &event)?;
+            forget(
+                context,
+                space,
+                &mut numbers,
+                &logged(context, space, event.place())?,
+            )?;
+            removed += 1;
         }
     }
     numbers.compaction_pending = next.is_some();
@@ -105,64 +114,54 @@ fn events(
     Ok((met.into_iter().collect::<Result<_, _>>()?, next.transpose()?))
 }
 
-/// Removes the version of the event's key before the event. There is at most one: each event met earlier removed
-/// its own predecessor. Looked for from the event downwards, past which lie only records already removed.
-fn older_version(
-    context: &Context<'_>,
-    space: Space,
-    numbers: &mut Namespace,
-    event: &Pair,
-) -> Result<u64, ViewError> {
+/// The change of the event's key before the event, if that is still there. There is at most one: each event met earlier removed
+/// its own predecessor.
+fn predecessor(context: &Context<'_>, space: Space, event: &Pair) -> Result<Option<Pair>, ViewError> {
     if !event.delete && event.kv.version == 1 {
         // A creation follows nothing, or a deletion that was met before it and, being below it, removed.
-        return Ok(0);
+        return Ok(None);
     }
-    let from = key::version(space, &event.kv.key, 0);
-    let to = key::version(space, &event.kv.key, event.kv.mod_revision);
-    let mut found = None;
-    context.overlay.scan(&from, &to, true, &mut |key, value| {
-        found = Some((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
-        ControlFlow::Break(())
-    })?;
-    let Some((key, value)) = found else {
-        return Ok(0);
-    };
-    let (_, revision) = key::split_version(&key[key::PREFIX_BYTES..])?;
-    let version: Version = decode("a version", value.clone())?;
-    context.overlay.remove_known(key, value)?;
-    forget_event(context, space, numbers, revision, version.sub)?;
-    Ok(1)
+    if let Some(place) = event.previous
+        && let Some(named) = read(context, space, place)?.filter(|named| named.kv.key == event.kv.key)
+    {
+        return Ok(Some(named));
+    }
+    // It names none, or is met again. From the event downwards, past which lie only records already removed: a seek in every table.
+    let found = kv::version_at(&context.overlay, space, &event.kv.key, event.kv.mod_revision - 1)?;
+    let logged = |(revision, Version { sub, .. })| logged(context, space, Place { revision, sub });
+    found.map(logged).transpose()
 }
 
-/// Removes a deletion itself.
+/// A record of the log, which the overlay keeps: removing it takes no second read.
+fn read(context: &Context<'_>, space: Space, place: Place) -> Result<Option<Pair>, ViewError> {
+    let bytes = context
+        .overlay
+        .read(&key::log(space, place.revision, place.sub))?;
+    bytes.map(|bytes| decode("a log record", bytes)).transpose()
+}
+
+/// The same of one that must be there.
+fn logged(context: &Context<'_>, space: Space, place: Place) -> Result<Pair, ViewError> {
+    let missing = || {
+        ViewError::new(format!(
+            "log record {}/{} of {space:?} is missing",
+            place.revision, place.sub
+        ))
+    };
+    read(context, space, place)?.ok_or_else(missing)
+}
+
+/// Removes a change: its version, and its record in the log.
 fn forget(
     context: &Context<'_>,
     space: Space,
     numbers: &mut Namespace,
-    event: &Pair,
-) -> Result<u64, ViewError> {
-    context
-        .overlay
-        .remove(key::version(space, &event.kv.key, event.kv.mod_revision))?;
-    forget_event(context, space, numbers, event.kv.mod_revision, event.sub)?;
-    Ok(1)
-}
-
-fn forget_event(
-    context: &Context<'_>,
-    space: Space,
-    numbers: &mut Namespace,
-    revision: i64,
-    sub: u32,
+    pair: &Pair,
 ) -> Result<(), ViewError> {
-    let key = key::log(space, revision, sub);
-    let Some(bytes) = context.overlay.read(&key)? else {
-        return Err(ViewError::new(format!(
-            "log record {revision}/{sub} of {space:?} is missing"
-        )));
-    };
-    let pair: Pair = decode("a log record", bytes)?;
-    context.overlay.remove(key)?;
+    let Place { revision, sub } = pair.place();
+    let version = key::version(space, &pair.kv.key, revision);
+    context.overlay.remove_known(version, encode(&pair.version()))?;
+    context.overlay.remove(key::log(space, revision, sub))?;
     let left = numbers.total_bytes.checked_sub(pair.size_bytes());
     numbers.total_bytes =
         left.ok_or_else(|| ViewError::new(format!("bytes of {space:?} were miscounted")))?;

@@ -9,10 +9,10 @@ use types::planted::{self, Planted};
 
 use super::room::{Room, deleted_bytes, pair_bytes};
 use super::{Context, Stop, refusal};
-use crate::command::{DeleteRangeRequest, KeyValue, PutRequest};
+use crate::command::{DeleteRangeRequest, KeyValue, LINKED_FORMAT, PutRequest};
 use crate::outcome::{Deleted, Done, Event, EventKind, Events, Put, Refusal, RefusalKind};
 use crate::record::key::{self, UserRange};
-use crate::record::kv::{self, Namespace, Pair, Version};
+use crate::record::kv::{self, Namespace, Pair, Place};
 use crate::record::{Space, decode, encode};
 use crate::view::{View, ViewError};
 
@@ -37,6 +37,8 @@ pub(super) struct Write<'c, 'v> {
 /// A key that is about to be deleted.
 struct Doomed {
     key: Bytes,
+    /// Of its last put.
+    place: Place,
     lease: i64,
     size_bytes: u64,
     /// Of its head.
@@ -77,10 +79,15 @@ impl<'c, 'v> Write<'c, 'v> {
         bytes.map(|bytes| decode("a head", bytes)).transpose()
     }
 
+    /// What a change says of the put before it. A build that does not know of that would come to other records.
+    fn link(&self, previous: Option<Place>) -> Option<Place> {
+        previous.filter(|_| self.context.state.format >= LINKED_FORMAT)
+    }
+
     /// Writes a key.
     pub fn put(&mut self, request: &PutRequest) -> Result<Put, Stop> {
         let place = key::head(self.space, &request.key);
-        let before = self.head(&place)?.map(|pair| pair.kv);
+        let (previous, before) = self.head(&place)?.map(|pair| (pair.place(), pair.kv)).unzip();
         let told = request.prev_kv && !planted::is(Planted::PreviousForgotten);
         let prev_kv = before.as_ref().filter(|_| told).cloned();
         if let Some(told) = &prev_kv {
@@ -111,6 +118,7 @@ impl<'c, 'v> Write<'c, 'v> {
             kv,
             sub: self.events.len() as u32,
             delete: false,
+            previous: self.link(previous),
         };
         let encoded = encode(&pair);
         self.context.overlay.put(place, encoded.clone())?;
@@ -141,6 +149,7 @@ impl<'c, 'v> Write<'c, 'v> {
             kv,
             sub: self.events.len() as u32,
             delete: true,
+            previous: self.link(Some(doomed.place)),
         };
         let encoded = encode(&pair);
         self.numbers.keys -= 1;
@@ -175,20 +184,22 @@ impl<'c, 'v> Write<'c, 'v> {
         let (mut met, mut met_bytes, cut) = (Vec::new(), self.previous_bytes, self.cut);
         let overlay = &self.context.overlay;
         each_head(self.context, self.space, range, &mut |place, value| {
-            let kv = decode::<Pair>("a head", Bytes::copy_from_slice(value))?.kv;
+            let pair: Pair = decode("a head", Bytes::copy_from_slice(value))?;
+            let kv = &pair.kv;
             changes.take(deleted_bytes(&kv.key))?;
             if asked {
-                answer.take(pair_bytes(&kv))?;
+                answer.take(pair_bytes(kv))?;
             }
-            met_bytes += bytes_of(&kv);
+            met_bytes += bytes_of(kv);
             let needed = asked || (!cut && met_bytes <= limits::WATCH_PREVIOUS_BYTES);
             met.push(Doomed {
                 // A copy: the key as decoded would keep the whole record.
                 key: Bytes::copy_from_slice(&kv.key),
+                place: pair.place(),
                 lease: kv.lease,
-                size_bytes: bytes_of(&kv),
+                size_bytes: bytes_of(kv),
                 hash: overlay.hash_of(place, value),
-                before: needed.then_some(kv),
+                before: needed.then_some(pair.kv),
             });
             Ok(ControlFlow::Continue(()))
         })?;
@@ -239,10 +250,7 @@ impl<'c, 'v> Write<'c, 'v> {
         prev_kv: Option<KeyValue>,
     ) -> Result<(), ViewError> {
         let revision = pair.kv.mod_revision;
-        let version = Version {
-            sub: pair.sub,
-            delete: pair.delete,
-        };
+        let version = pair.version();
         let overlay = &self.context.overlay;
         overlay.insert(key::version(self.space, &pair.kv.key, revision), encode(&version))?;
         overlay.insert(key::log(self.space, revision, pair.sub), encoded)?;

@@ -154,6 +154,7 @@ fn check(
         let sound = kv.key > before
             && kv.key.len() <= limits::KEY_BYTES
             && !pair.delete
+            && pair.previous.is_none()
             && (1..=numbers.revision).contains(&kv.mod_revision)
             && places.insert(place)
             && context.overlay.get(&key::head(space, &kv.key))?.is_none()

@@ -477,6 +477,7 @@ fn a_watch_at_the_compact_revision_sees_its_deletion() {
 /// Counts the records that scans meet, and the bytes of all values read.
 struct Counting<'a> {
     view: &'a MemView,
+    scans: std::cell::Cell<usize>,
     met: std::cell::Cell<usize>,
     value_bytes: std::cell::Cell<usize>,
 }
@@ -485,6 +486,7 @@ impl Counting<'_> {
     fn new(view: &MemView) -> Counting<'_> {
         Counting {
             view,
+            scans: std::cell::Cell::default(),
             met: std::cell::Cell::default(),
             value_bytes: std::cell::Cell::default(),
         }
@@ -500,6 +502,7 @@ impl View for Counting<'_> {
     }
 
     fn scan(&self, from: &[u8], to: &[u8], reverse: bool, visit: Visit<'_>) -> Result<(), ViewError> {
+        self.scans.set(self.scans.get() + 1);
         self.view.scan(from, to, reverse, &mut |key, value| {
             self.met.set(self.met.get() + 1);
             self.value_bytes.set(self.value_bytes.get() + value.len());

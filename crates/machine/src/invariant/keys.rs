@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::{Faults, family};
 use crate::record::key::{self, Kind};
-use crate::record::kv::{self, Namespace, Pair, Version};
+use crate::record::kv::{self, Namespace, Pair, Place, Version};
 use crate::record::{Space, decode};
 use crate::view::{View, ViewError};
 
@@ -72,18 +72,21 @@ fn log(
             (pair.kv.mod_revision, pair.sub) == at && at.0 <= numbers.revision,
             || format!("{space:?}: log record {at:?} says {pair:?}"),
         );
-        let indexed = versions.get(&pair.kv.key).is_some_and(|versions| {
-            versions.contains(&(
-                at.0,
-                Version {
-                    sub: at.1,
-                    delete: pair.delete,
-                },
-            ))
-        });
+        let of_key = versions.get(&pair.kv.key).map_or(&[][..], Vec::as_slice);
+        let version = Version {
+            sub: at.1,
+            delete: pair.delete,
+        };
+        let indexed = of_key.contains(&(at.0, version));
         faults.unless(indexed, || {
             format!("{space:?}: log record {at:?} of {:?} has no version", pair.kv.key)
         });
+        let before = of_key.iter().rfind(|(revision, _)| *revision < at.0);
+        if let (Some(named), Some(&(revision, Version { sub, .. }))) = (pair.previous, before) {
+            faults.unless(named == Place { revision, sub }, || {
+                format!("{space:?}: log record {at:?} follows {revision}/{sub}, and names {named:?}")
+            });
+        }
         log.insert(at, pair);
     }
     faults.unless(total == numbers.total_bytes, || {

@@ -134,6 +134,15 @@ fn a_log_record_elsewhere_than_it_says_is_noticed() {
 }
 
 #[test]
+fn a_change_that_names_another_than_the_one_before_is_noticed() {
+    let sound = replica().view;
+    // "a" was written at 2 and 4, "b" at 3.
+    let mut pair = kv::logged(&sound, SPACE, 4, 0).expect("readable");
+    pair.previous = Some(kv::Place { revision: 3, sub: 0 });
+    check(&sound, key::log(SPACE, 4, 0), encode(&pair), "follows 2/0");
+}
+
+#[test]
 fn a_head_of_another_key_or_of_a_deletion_is_noticed() {
     let sound = replica().view;
     let head = kv::head(&sound, SPACE, b"b").expect("readable").expect("there");

@@ -6,7 +6,7 @@
 //! log      revision, sub       -> Pair        what happened
 //! ```
 //! Invariant: each version has its log record and the other way round; each head equals its newest version, which
-//! is no tombstone (`invariant::check`).
+//! is no tombstone; what a pair names as previous is the version before it, if one is left (`invariant::check`).
 
 use std::ops::ControlFlow;
 
@@ -165,9 +165,40 @@ pub struct Pair {
     /// Whether the key was deleted.
     #[prost(bool, tag = "3")]
     pub delete: bool,
+    /// The put that it has replaced or deleted, which may have been compacted since. `None` of a new key, and of what was restored
+    /// or was written by a cluster older than [`types::epoch::LINKED_HISTORY_SINCE`].
+    #[prost(message, optional, tag = "4")]
+    pub previous: Option<Place>,
+}
+
+/// Where in the log something has happened.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Place {
+    /// Its revision.
+    #[prost(int64, tag = "1")]
+    pub revision: i64,
+    /// Its place within that.
+    #[prost(uint32, tag = "2")]
+    pub sub: u32,
 }
 
 impl Pair {
+    /// Where it has happened.
+    pub fn place(&self) -> Place {
+        Place {
+            revision: self.kv.mod_revision,
+            sub: self.sub,
+        }
+    }
+
+    /// What the record of its version holds.
+    pub(crate) fn version(&self) -> Version {
+        Version {
+            sub: self.sub,
+            delete: self.delete,
+        }
+    }
+
     /// What it counts against the quota.
     pub fn size_bytes(&self) -> u64 {
         (self.kv.key.len() + self.kv.value.len()) as u64

@@ -6,6 +6,7 @@ mod host;
 mod read;
 mod slots;
 
+use types::epoch::ClusterVersion;
 use types::limits;
 
 use crate::command::NamespaceSettings;
@@ -391,4 +392,11 @@ pub struct ClusterMap {
     pub slots: SlotMap,
     /// Ascending by id.
     pub hosts: Vec<Host>,
+}
+
+impl ClusterMap {
+    /// The format that every node understands; 0 of a map that has no cluster yet.
+    pub fn version(&self) -> ClusterVersion {
+        ClusterVersion(self.cluster.as_ref().map_or(0, |cluster| cluster.version))
+    }
 }

@@ -14,7 +14,7 @@ use crate::view::{View, ViewError};
 /// Clock, position and hash.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct State {
-    /// [`crate::command::BATCH_FORMAT`] of the newest batch applied.
+    /// The newest format among the batches applied: see [`crate::command::batch_format`].
     #[prost(uint32, tag = "1")]
     pub format: u32,
     /// The machine's clock.

@@ -80,7 +80,9 @@ impl SpaceCopy {
                 (leases, next)
             }
             Next::Pairs(from) => {
-                let (pairs, more) = some::<Pair>(view, from, self.source, Kind::Head)?;
+                let (mut pairs, more) = some::<Pair>(view, from, self.source, Kind::Head)?;
+                // History stays behind.
+                pairs.iter_mut().for_each(|pair| pair.previous = None);
                 let leases = Vec::new();
                 let next = more.map_or_else(|| Next::Deadlines(first(Kind::Lease)), Next::Pairs);
                 (RestoreStep::Fill(RestoreFill { leases, pairs }), next)

@@ -4,15 +4,18 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use machine::command::BATCH_FORMAT;
+use machine::record::state;
 use proto::peer::{JoinReply, JoinRequest, Kind};
 use raft::{RequestError, RequestHandler};
 use tokio::sync::mpsc;
 use tonic::Status;
+use types::epoch::{CLUSTER_VERSION_OLDEST, ClusterVersion};
 use types::{NodeId, PartitionId};
 
 use crate::kit::*;
 
-/// Tells all that it was asked; in a stream, part by part.
+/// Tells all that it was asked; in a stream, part by part. Its cluster was never upgraded.
 struct Tells;
 
 fn told(from: NodeId, kind: Kind, partition: PartitionId, body: &Bytes) -> String {
@@ -54,6 +57,26 @@ impl RequestHandler for Tells {
 
     async fn join(&self, request: JoinRequest) -> Result<JoinReply, Status> {
         Refuse.join(request).await
+    }
+
+    fn cluster_version(&self) -> ClusterVersion {
+        CLUSTER_VERSION_OLDEST
+    }
+}
+
+/// An older node would stop at a newer one.
+#[tokio::test]
+async fn entries_have_the_format_that_all_nodes_understand() {
+    let hosts: [(Arc<dyn RequestHandler>, u32); 2] = [(Arc::new(Tells), 1), (Arc::new(Refuse), BATCH_FORMAT)];
+    for (host, format) in hosts {
+        let setup = Setup {
+            host,
+            ..Setup::default()
+        };
+        let cluster = Cluster::made(1, setup).await;
+        cluster.form(&[1]).await;
+        cluster.put_surely("key", "1").await;
+        assert_eq!(state::read(&*cluster.replica(1).view()).unwrap().format, format);
     }
 }
 

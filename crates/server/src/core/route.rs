@@ -258,8 +258,8 @@ impl Core {
         if since <= CLUSTER_VERSION_OLDEST {
             return Ok(());
         }
-        let version = self.map().cluster.as_ref().map_or(0, |cluster| cluster.version);
-        if since.0 > version {
+        let version = self.map().version();
+        if since > version {
             let text = format!("this needs version {since} on every node, the cluster is at {version}");
             return Err(Failed::Final(ServerError::Unavailable { text }));
         }

@@ -14,6 +14,7 @@ use proto::peer::{self, Kind};
 use storage::Incoming;
 use tokio::sync::mpsc;
 use tonic::Status;
+use types::epoch::ClusterVersion;
 use types::{NodeId, PartitionId, ReplicaId, limits};
 
 use super::attempt::Failed;
@@ -104,6 +105,11 @@ impl raft::RequestHandler for Handler {
     async fn join(&self, request: peer::JoinRequest) -> Result<peer::JoinReply, Status> {
         let core = self.core()?;
         crate::join::admit(&core, request).await
+    }
+
+    fn cluster_version(&self) -> ClusterVersion {
+        let core = self.core.upgrade();
+        core.map_or(ClusterVersion::default(), |core| core.map().version())
     }
 
     fn offer(&self, partition: PartitionId) -> Option<raft::Offer> {

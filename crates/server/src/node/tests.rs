@@ -84,6 +84,9 @@ async fn one_node_serves_and_keeps_its_state() {
         .expect("started again");
     let got = etcd(&node).await.get("a", None).await.expect("read");
     assert_eq!(got.kvs()[0].value(), b"1");
+    let home = node.core().key_space("default").expect("known").partition;
+    let state = machine::record::state::read(&*node.core().replica(home).expect("here").view());
+    assert_eq!(state.expect("read").format, machine::command::BATCH_FORMAT);
     let metrics = node.core().metrics().render(node.core());
     assert!(
         metrics.contains("holdfast_partition_applied{partition=\"0\"}"),

@@ -112,8 +112,7 @@ async fn one_round(core: &Arc<Core>, here: &Arc<Snapshotter>, memory: &mut Memor
     let limits = limits(here);
     let mut plan = plan_snapshots(input, &limits);
     let mut publish = std::mem::take(&mut plan.publish);
-    let version = map.cluster.as_ref().map_or(0, |cluster| cluster.version);
-    publish.extend(publish::awaited(&snapshots.jobs, version));
+    publish.extend(publish::awaited(&snapshots.jobs, map.version().0));
     let mut changes = plan.changes();
     if schedules_now {
         memory.schedules_at = Some(Instant::now());

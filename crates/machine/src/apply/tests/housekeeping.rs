@@ -1,6 +1,9 @@
 //! What the leader does on its own: compaction in steps, samples of revisions, ending sessions; and drawing lease ids.
 
+use types::epoch::ClusterVersion;
+
 use super::*;
+use crate::command::batch_format;
 use crate::record::session::IDLE_UNIT_MS;
 
 fn step(replica: &mut Replica, records: u32) -> (bool, u64) {
@@ -22,6 +25,53 @@ fn a_step_tells_how_much_it_removed() {
     // Three versions before the deletion, and the deletion.
     assert_eq!(step(&mut replica, 100), (false, 4));
     assert_eq!(step(&mut replica, 100), (false, 0));
+}
+
+/// Two keys, each written thrice; then the second is deleted. Half of it in batches of each format.
+fn written(formats: [u32; 2]) -> Replica {
+    let mut replica = Replica::default();
+    let both = || txn(vec![op(put("a", "v", 0)), op(put("b", "v", 0))]);
+    for (format, last) in formats.into_iter().zip([both(), delete("b", b"")]) {
+        replica.format = Some(format);
+        replica.done(both());
+        replica.done(last);
+    }
+    replica
+}
+
+/// Replicas of an older build would have other records. A leader that has not heard of the upgrade does not take it back.
+#[test]
+fn changes_name_the_one_before_from_the_first_batch_of_that_format_on() {
+    let (old, new) = (batch_format(ClusterVersion(7)), batch_format(ClusterVersion(8)));
+    for (formats, expected) in [
+        ([old, old], [None, None, None, None]),
+        ([old, new], [None, None, Some((3, 1)), Some((4, 1))]),
+        ([new, old], [None, Some((2, 1)), Some((3, 1)), Some((4, 1))]),
+    ] {
+        let replica = written(formats);
+        let named = [(2, 1), (3, 1), (4, 1), (5, 0)].map(|(revision, sub)| {
+            let pair = record::kv::logged(&replica.view, SPACE, revision, sub).expect("there");
+            pair.previous.map(|place| (place.revision, place.sub))
+        });
+        assert_eq!(named, expected, "{formats:?}");
+    }
+}
+
+/// A search costs a seek in every table of a store.
+#[test]
+fn a_step_searches_only_for_what_is_not_named() {
+    for (formats, searches) in [([1, 1], 5), ([1, 2], 2), ([2, 2], 0)] {
+        let mut replica = written(formats);
+        replica.done(Body::Compact(Compact { revision: 5 }));
+        let view = Counting::new(&replica.view);
+        let batch = Batch {
+            commands: vec![command(SPACE, Body::CompactStep(CompactStep { records: 0 }))],
+            ..Default::default()
+        };
+        crate::apply(&view, Stamp::default(), &batch).expect("memory never fails");
+        assert_eq!(view.scans.get(), 1 + searches, "{formats:?}");
+        assert_eq!(step(&mut replica, 0), (false, 5));
+    }
 }
 
 /// However large what is compacted: here, thrice what one step may read, and the small records that end it.

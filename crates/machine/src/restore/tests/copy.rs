@@ -299,7 +299,11 @@ fn what_does_not_agree_is_refused_as_a_whole() {
             ..KeyValue::default()
         },
         sub,
-        delete: false,
+        ..Pair::default()
+    };
+    let linked = Pair {
+        previous: Some(pair("a", 2, 0, 0).place()),
+        ..pair("z", 9, 0, 0)
     };
     let deleted = Pair {
         delete: true,
@@ -329,6 +333,7 @@ fn what_does_not_agree_is_refused_as_a_whole() {
         vec![pair("c", i64::MAX, 0, 0)],
         vec![pair("c", 3, 0, 4)],
         vec![pair("c", 3, 0, 0), deleted],
+        vec![linked],
     ] {
         let step = fill(2, pairs, Vec::new());
         assert_eq!(take(&mut machine, &step), Some(RefusalKind::Invalid), "{step:?}");
