@@ -23,6 +23,33 @@ pub enum Signal {
     Continue,
 }
 
+/// Processor time of the whole machine since its start, in ticks.
+#[derive(Debug, Clone, Copy)]
+pub struct MachineTime {
+    all: u64,
+    /// In which a virtual machine wanted to run, and its host ran something else.
+    stolen: u64,
+}
+
+impl MachineTime {
+    /// As it is now.
+    pub fn now() -> anyhow::Result<MachineTime> {
+        let stat = std::fs::read_to_string("/proc/stat").context("read /proc/stat")?;
+        // What follows the stolen time is counted in the first two already.
+        let numbers = stat.split_whitespace().skip(1).take(8).map(str::parse);
+        let ticks: Vec<u64> = numbers.collect::<Result<_, _>>().context("read /proc/stat")?;
+        Ok(MachineTime {
+            all: ticks.iter().sum(),
+            stolen: *ticks.last().context("/proc/stat is empty")?,
+        })
+    }
+
+    /// Of all time since `earlier`.
+    pub fn stolen_percent(self, earlier: MachineTime) -> f64 {
+        (self.stolen - earlier.stolen) as f64 * 100.0 / (self.all - earlier.all).max(1) as f64
+    }
+}
+
 /// Sends a signal.
 pub fn signal(pid: u32, signal: Signal) -> anyhow::Result<()> {
     let name = match signal {

@@ -20,6 +20,7 @@ use types::Slot;
 use super::{Namespace, each};
 use crate::kv::Connection;
 use crate::load::{self, Load, Measured, Operation};
+use crate::process::MachineTime;
 use crate::report::{self, Row, Target, medians};
 use crate::say;
 use crate::system::{Setup, System};
@@ -95,6 +96,8 @@ struct Noticed {
     beside: Measured,
     /// That the work took.
     seconds: f64,
+    /// Of the processors' time during the round. At half of the peak a few percent weigh more than the work.
+    stolen_percent: f64,
 }
 
 impl Noticed {
@@ -107,6 +110,7 @@ impl Noticed {
         earlier: &[Noticed],
         work: impl Future<Output = anyhow::Result<T>>,
     ) -> anyhow::Result<(T, Noticed)> {
+        let machine = MachineTime::now()?;
         let without = async |length| {
             settle(system, rate).await?;
             let nothing = async { sleep(length).await };
@@ -129,8 +133,9 @@ impl Noticed {
         };
         let errors = [beside.errors, alone.errors];
         ensure!(errors == [0, 0], "{errors:?} puts failed beside it, and without");
+        let stolen_percent = MachineTime::now()?.stolen_percent(machine);
         say(format!(
-            "  {rate:.0} puts/s for {took:.1?}: p50 {:.1} and p99 {:.1} ms beside it, {:.1} and {:.1} ms without",
+            "  {rate:.0} puts/s for {took:.1?}: p50 {:.1} and p99 {:.1} ms beside it, {:.1} and {:.1} ms without; {stolen_percent:.1} % stolen",
             beside.p50_ms, beside.p99_ms, alone.p50_ms, alone.p99_ms
         ));
         let seconds = took.as_secs_f64();
@@ -140,6 +145,7 @@ impl Noticed {
                 alone,
                 beside,
                 seconds,
+                stolen_percent,
             },
         ))
     }
@@ -163,6 +169,12 @@ impl Noticed {
                 "",
                 |of| of.beside.p99_ms / of.alone.p99_ms,
                 Target::AtMost(1.5),
+            ),
+            of(
+                "processor time that the host took away meanwhile",
+                "%",
+                |of| of.stolen_percent,
+                Target::None,
             ),
         ]
     }
