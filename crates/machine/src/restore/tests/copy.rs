@@ -49,6 +49,20 @@ fn records(machine: &Machine, space: Space) -> Vec<(Kind, Vec<(Bytes, Bytes)>)> 
     kinds.map(of).into()
 }
 
+/// The same of a copy, whose pairs name no change before them: history stays behind.
+fn copied(machine: &Machine) -> Vec<(Kind, Vec<(Bytes, Bytes)>)> {
+    let mut all = records(machine, SPACE);
+    let of_pairs = all
+        .iter_mut()
+        .filter(|(kind, _)| matches!(kind, Kind::Head | Kind::Log));
+    for (_, value) in of_pairs.flat_map(|(_, records)| records) {
+        let mut pair: Pair = crate::record::decode("a pair", value.clone()).expect("readable");
+        pair.previous = None;
+        *value = crate::record::encode(&pair);
+    }
+    all
+}
+
 /// Leases with what is left of them.
 fn left(machine: &Machine, space: Space) -> Vec<(i64, i64, u64)> {
     let clock_ms = state::read(&machine.view).expect("memory never fails").clock_ms;
@@ -177,7 +191,7 @@ proptest! {
         let (held, revision) = (left(&source, SPACE), numbers(&target).revision);
         let mut expected = restored(source);
         compact(&mut expected);
-        prop_assert_eq!(records(&target, TARGET), records(&expected, SPACE));
+        prop_assert_eq!(records(&target, TARGET), copied(&expected));
         prop_assert_eq!(left(&target, TARGET), held);
         let reply = target.reply(command(TARGET, put("k", "next", 0)));
         prop_assert_eq!((reply.revision, revision > REVISIONS as i64), (revision + 1, true));
