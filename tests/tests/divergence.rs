@@ -106,9 +106,9 @@ async fn differing(nodes: usize) -> Result<(Cluster, u64)> {
 #[tokio::test(flavor = "multi_thread")]
 async fn no_snapshot_is_taken_of_a_replica_that_differs() -> Result<()> {
     let (cluster, _) = differing(2).await?;
-    cluster.holdfast(0, &["partitions", "transfer", "1", "--to", "1"])?;
-    // Not before it has caught up, and has opened the repository.
+    // Not before it has caught up, and has opened the repository; nor while it leads, as it may after any election.
     until("it is asked, and refuses", LIMIT, || async {
+        cluster.holdfast(0, &["partitions", "transfer", "1", "--to", "1"])?;
         cluster.holdfast(0, &["snapshot", "create", "--wait"])?;
         let refused = cluster.log(1)?.contains("its records do not have the hash");
         Ok(refused.then_some(()))
