@@ -13,6 +13,7 @@ mod log;
 mod mirror;
 mod open;
 mod options;
+mod pace;
 mod reclaim;
 mod rest;
 mod state;

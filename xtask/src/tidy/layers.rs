@@ -96,6 +96,11 @@ const RESERVED: &[(&str, &[&str], &str)] = &[
     ("openraft", &["raft"], "use what crate `raft` offers"),
     ("rocksdb", &["storage"], "use the traits of crate `storage`"),
     (
+        "librocksdb-sys",
+        &["storage"],
+        "use the traits of crate `storage`",
+    ),
+    (
         "anyhow",
         &["cli", "sim", "bench", "tests", "jepsen", "xtask"],
         "name the failed operation with thiserror",

@@ -10,6 +10,7 @@ use rocksdb::{
 };
 
 use super::hot::Budget;
+use super::pace::Pace;
 use crate::lock::{self, DirLock};
 use crate::{Done, Finish, Owner, damaged};
 
@@ -38,6 +39,17 @@ pub const STATE_FILES: usize = 64;
 /// Than the threads that serve. Where processors are short, a compaction gets a tenth of one: requests go first, and it still keeps
 /// up with what they write. With less, tables could pile up until writes stand still (docs/rfc/0067).
 const COMPACTIONS_NICER: i32 = 10;
+
+/// Tables in level 0 of a partition that begin a compaction, however small they are.
+const SMALL_TABLES: i32 = 16;
+
+/// Some 25 MB a second, in pieces shorter than a request (docs/rfc/0068).
+pub(super) const PACE: Pace = Pace {
+    piece_bytes: 32 << 10,
+    rest_micros: 1000,
+    most_tables: SMALL_TABLES as u64 + 1,
+    most_due_bytes: 512 << 20,
+};
 
 /// Called at each [`Step`], on the thread that does the work. An error counts as the disk's, a pause as a slow disk.
 pub type Probe = Arc<dyn Fn(Step) -> io::Result<()> + Send + Sync>;
@@ -106,6 +118,7 @@ impl Options {
         db.set_paranoid_checks(true);
         // Else a whole table goes to the disk at its end, and syncs of the log wait behind it.
         db.set_bytes_per_sync(512 << 10);
+        PACE.set(&mut db);
         db
     }
 
@@ -190,7 +203,7 @@ impl Shared {
         db.set_error_if_exists(create);
         db.set_write_buffer_size(self.options.state_buffer_bytes);
         db.set_max_write_buffer_number(3);
-        db.set_level_zero_file_num_compaction_trigger(16);
+        db.set_level_zero_file_num_compaction_trigger(SMALL_TABLES);
         db.set_max_bytes_for_level_base(128 << 20);
         db.set_level_zero_slowdown_writes_trigger(28);
         db.set_arena_block_size(64 << 10);

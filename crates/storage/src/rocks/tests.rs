@@ -3,6 +3,7 @@
 mod crash;
 mod damage;
 mod image;
+mod pace;
 mod refuse;
 mod space;
 
@@ -11,6 +12,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::channel;
+use std::thread;
+use std::time::Duration;
 
 use bytes::Bytes;
 use machine::Change;
@@ -83,6 +86,16 @@ fn copy_tree(from: &Path, to: &Path) {
             }
         }
     }
+}
+
+fn wait_for(what: &str, so: impl Fn() -> bool) {
+    for _ in 0..600 {
+        if so() {
+            return;
+        }
+        thread::park_timeout(Duration::from_millis(100));
+    }
+    panic!("{what}: still not so after a minute");
 }
 
 fn no_fatal() -> Fatal {

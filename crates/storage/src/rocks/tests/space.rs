@@ -1,8 +1,6 @@
 //! What was removed is off the disk once it is reclaimed. Directories are measured, not what RocksDB says of them.
 
 use std::collections::BTreeSet;
-use std::thread;
-use std::time::Duration;
 
 use machine::View;
 use types::PartitionId;
@@ -58,16 +56,6 @@ fn taken(dir: &Path) -> u64 {
             false => fs::metadata(path).map_or(0, |found| found.len()),
         })
         .sum()
-}
-
-fn wait_for(what: &str, so: impl Fn() -> bool) {
-    for _ in 0..600 {
-        if so() {
-            return;
-        }
-        thread::park_timeout(Duration::from_millis(100));
-    }
-    panic!("{what}: still not so after a minute");
 }
 
 #[test]
