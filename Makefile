@@ -1,23 +1,25 @@
-# Everything a person or a machine runs here. `make` alone lists the targets.
+# Run `make` to list the targets.
 #
-# What users run is linked as a whole (profile dist, docs/rfc/0049); tests and tools are built as cargo's release. One target
-# folder serves all checkouts on a machine, and RocksDB, by far the slowest dependency, is compiled once per machine.
-# Every cargo call takes the whole workspace: a narrower choice of packages can change the features of dependencies, and
-# cargo would compile them a second time. (xtask cannot.)
+# Development and tests share cargo's dev profile. What is shipped or benchmarked uses profile dist, with link-time
+# optimisation. Every cargo call selects the whole workspace, because a narrower selection changes the features of
+# dependencies and would compile them again; cargo still builds only what the requested binary or test needs.
 
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 
-# The last is where Debian has nginx.
+# Debian installs nginx in /usr/sbin.
 export PATH := $(HOME)/.cargo/bin:$(PATH):/usr/sbin
 export CARGO_TARGET_DIR ?= $(HOME)/.cache/holdfast/target
 
-CARGO := cargo
+CARGO := scripts/cargo.sh
 BIN := $(CARGO_TARGET_DIR)/dist/holdfast
-TESTED := $(CARGO_TARGET_DIR)/release/holdfast
+DEV := $(CARGO_TARGET_DIR)/debug
 TOOLS := $(dir $(CARGO_TARGET_DIR))tools/bin
+
+# Selecting these keeps the features of dependencies unchanged: see tests/workspace-features.
+BINARY_PACKAGES := -p workspace-features -p holdfast -p bench -p xtask -p examples
 
 NODES ?= 3
 PARTITIONS ?= 16
@@ -30,7 +32,7 @@ RUNS ?= 1000000
 ROUNDS ?= 20
 SHARD ?= 0/20
 
-.PHONY: help run demo build install check fix test test-rust test-compose test-chaos sim sim-messages planted chaos soak second-opinion recovery fuzz-targets mutants bench image deps deps-test clean-data
+.PHONY: $(shell sed -n 's/^\([a-z-]*\):.*/\1/p' Makefile)
 
 help: ## list the targets
 	@echo "usage: make TARGET"
@@ -39,92 +41,152 @@ help: ## list the targets
 	@echo "variables: NODES=$(NODES) PARTITIONS=$(PARTITIONS) DATA_DIR=$(DATA_DIR) BASE_PORT=$(BASE_PORT) SEEDS=$(SEEDS) JOBS=$(JOBS) RUNS=$(RUNS) ROUNDS=$(ROUNDS) TIME=$(TIME) TARGETS=$(TARGETS) SHARD=$(SHARD)"
 	@echo "           CARGO_TARGET_DIR=$(CARGO_TARGET_DIR)"
 
-run: build ## build, then run a cluster of three controllers here, in the foreground (Ctrl-C stops it)
-	exec $(BIN) dev --nodes $(NODES) --partitions $(PARTITIONS) --data-dir $(DATA_DIR) --base-port $(BASE_PORT)
+dev: deps ## build the binary for development: $(CARGO_TARGET_DIR)/debug/holdfast
+	$(CARGO) build --locked --workspace --bin holdfast
 
-demo: deps ## the life of a service in a minute or two: it grows, is updated, and most of what it stands on is killed
-	$(CARGO) build --release --locked --workspace --bins
-	HOLDFAST_BIN=$(TESTED) $(CARGO_TARGET_DIR)/release/demo
+run: dev ## run three controllers on this machine in the foreground; Ctrl-C stops them
+	exec $(DEV)/holdfast dev --nodes $(NODES) --partitions $(PARTITIONS) --data-dir $(DATA_DIR) --base-port $(BASE_PORT)
 
-build: deps ## build the program: $(CARGO_TARGET_DIR)/dist/holdfast
+demo: deps ## scale and update a service while controllers, agents and instances are killed (about two minutes)
+	$(CARGO) build --locked --workspace --bin holdfast --bin demo --bin example-hello
+	HOLDFAST_BIN=$(DEV)/holdfast $(DEV)/demo
+
+demo-redis: dev ## run Redis under load through a failover, an update and a restore, and count the lost writes
+	@scripts/install-deps.sh redis
+	HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat:tests/integration python3 tests/integration/recipes/demo_redis.py
+
+build: deps ## build the optimised binary: $(CARGO_TARGET_DIR)/dist/holdfast
 	$(CARGO) build --profile dist --locked --workspace --bin holdfast
 
-install: build ## copy the program to PREFIX/bin (default /usr/local)
+install: build ## copy the optimised binary to PREFIX/bin (default /usr/local)
 	install -D -m 0755 $(BIN) $(or $(PREFIX),/usr/local)/bin/holdfast
 
-check: deps ## format, lints, documentation, layout, licences; changes nothing
+dist: build ## build a tarball and a Debian package in $(CARGO_TARGET_DIR)/packages
+	scripts/dist.sh $(BIN) $(CARGO_TARGET_DIR)/packages
+
+reference: dev ## regenerate docs/reference from the code
+	scripts/reference/pages.py $(DEV)/holdfast
+
+image: build ## build the container image holdfast:latest
+	scripts/image.sh $(BIN)
+
+unit: ## run the unit tests of one crate: CRATE=orchestrator [FILTER=name]
+	$(CARGO) test --locked --lib -p $(or $(CRATE),$(error set CRATE)) $(BINARY_PACKAGES) -- $(FILTER)
+
+lint: deps ## check formatting, clippy lints and the repository's layout
 	$(CARGO) fmt --all -- --check
-	$(CARGO) clippy --release --locked --workspace --all-targets -- -D warnings
-	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --release --locked --workspace --no-deps
-	$(CARGO) run --quiet --release --locked -p xtask -- tidy
+	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
+	$(CARGO) build --locked --workspace --bin xtask
+	CARGO_MANIFEST_DIR=$(CURDIR)/xtask $(DEV)/xtask tidy
+
+check: deps-test lint dev ## run the lints, then check rustdoc, Python, docs/reference and licences; changes nothing
+	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --workspace --no-deps
+	scripts/check-python.sh
+	scripts/reference/pages.py --check $(DEV)/holdfast
 	@if $(CARGO) deny --version >/dev/null 2>&1; then $(CARGO) deny --offline check; \
 	else echo "skipped: cargo deny (not installed; cargo install cargo-deny)"; fi
 
-fix: deps ## format and apply the lints' suggestions
+fix: deps ## format the code and apply clippy's suggestions
 	$(CARGO) fmt --all
-	$(CARGO) clippy --release --workspace --all-targets --fix --allow-dirty --allow-staged -- -D warnings
+	$(CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged -- -D warnings
 	$(CARGO) fmt --all
+	scripts/check-python.sh --fix
 
-test: deps-test check test-rust test-compose test-chaos ## check, then every test; needs nothing but this machine
+quick: lint ## run the lints, the fast unit tests and a smoke test
+	scripts/test-rust.sh quick
 
-test-rust: deps-test ## unit tests, and black-box tests of the program
+test: deps-test check test-rust test-compat test-manual test-compose test-chaos ## run all checks and tests, except those of test-integration
+
+test-rust: deps-test ## run the unit, end-to-end and documentation tests
 	scripts/test-rust.sh
+	$(CARGO) test --locked --workspace --doc
 
-test-compose: ## the compose file, for real: three containers, one killed, one crashed (skipped without a Docker daemon)
-	@scripts/test-compose.sh $(TESTED)
+test-compat: deps-test ## check that the data, names and client programs of the release still work
+	$(CARGO) build --locked --workspace --bin holdfast --bin released-client
+	HOLDFAST_BIN=$(DEV)/holdfast python3 -m unittest discover -s tests/compat
 
-test-chaos: ## half a minute of chaos: real processes that lose unsynced writes and are killed (skipped without root and FUSE)
+test-manual: deps-test dev ## run the commands of the README's tour and of the getting-started page
+	HOLDFAST_BIN=$(DEV)/holdfast python3 -m unittest discover -s tests/manual
+
+test-integration: test-upgrade test-install test-etcd-programs test-recipes test-failover ## run the suites that take many minutes
+
+test-etcd-programs: dev ## run kube-apiserver and Patroni on three controllers and kill the leader
+	@scripts/install-deps.sh integration
+	PATH="$$PATH:$(TOOLS):$$(printf '%s:' /usr/lib/postgresql/*/bin)/usr/bin" HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat \
+	python3 -m unittest discover -v -s tests/integration
+
+test-failover: dev ## fail over the Redis and PostgreSQL recipes a few times each and look for lost writes; needs root
+	@scripts/install-deps.sh chaos recipes
+	HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=jepsen python3 -m unittest discover -v -s jepsen/failover/tests
+
+test-recipes: dev ## run examples/recipes with real Redis and PostgreSQL servers: [FILTER=name]
+	@scripts/install-deps.sh recipes
+	PATH="$$PATH:$$(printf '%s:' /usr/lib/postgresql/*/bin)/usr/bin" HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat:tests/integration \
+	python3 -m unittest discover -v -s tests/integration/recipes $(if $(FILTER),-k $(FILTER))
+
+test-upgrade: deps-test dev ## upgrade a cluster from the release under load; builds the release once
+	scripts/test-upgrade.sh $(DEV)/holdfast
+
+test-install: deps-test build ## install from the packages, git and wheels outside the checkout
+	scripts/test-install.sh $(BIN)
+
+test-compose: ## run docker-compose.yml and kill its containers (skipped without a Docker daemon)
+	@scripts/test-compose.sh $(DEV)/holdfast
+
+test-chaos: ## kill real processes and drop their unsynced writes for 30 s (skipped without root and FUSE)
 	@if [ "$$(id -u)" = 0 ] && [ -e /dev/fuse ] && [ -e /dev/net/tun ]; then \
 	scripts/install-deps.sh chaos && \
 	JEPSEN_NO_BUILD=1 jepsen/run --workload kv,register,set --nemesis power,kill --nodes 3 --time 30s --rate 20; \
 	else scripts/skip.sh "chaos test" "needs root, /dev/fuse and /dev/net/tun"; fi
 
-sim: deps ## simulate many clusters under faults: SEEDS=0..200, JOBS=2
-	$(CARGO) build --release --locked --workspace --bins
-	$(CARGO_TARGET_DIR)/release/fuzz --seeds $(SEEDS) --jobs $(JOBS)
+sim: deps ## simulate clusters under faults: SEEDS=0..200 JOBS=2
+	$(CARGO) build --release --locked --workspace --bin sim
+	$(CARGO_TARGET_DIR)/release/sim --seeds $(SEEDS) --jobs $(JOBS)
 
-sim-messages: deps ## the same of Raft alone, without gRPC: ten times as much time for each of SEEDS, and faster
-	$(CARGO) build --release --locked --workspace --bins
-	$(CARGO_TARGET_DIR)/release/fuzz --messages --seeds $(SEEDS) --jobs $(JOBS)
+sim-messages: deps ## simulate Raft alone, without gRPC, for ten times as long per seed
+	$(CARGO) build --release --locked --workspace --bin sim
+	$(CARGO_TARGET_DIR)/release/sim --messages --seeds $(SEEDS) --jobs $(JOBS)
 
-planted: deps ## plant each known fault in turn and see the simulation find it within 500 seeds (a build of its own)
-	scripts/planted.sh
+injected-bugs: deps ## inject each known bug and check that the simulator finds it within 500 seeds
+	scripts/injected-bugs.sh
 
-fuzz-targets: deps ## fuzz with coverage: RUNS=1000000 each, or TIME=seconds each; TARGETS="commands ..." (all)
+fuzz-targets: deps ## run coverage-guided fuzzing: RUNS=1000000 or TIME=seconds per target, TARGETS="commands ..."
 	RUNS=$(if $(TIME),-1,$(RUNS)) SECONDS_EACH=$(or $(TIME),0) JOBS=$(JOBS) scripts/fuzz.sh $(TARGETS)
 
-mutants: ## mutate CRATES (all that have tests of their own), SHARD=0/20 of each; needs cargo-mutants (docs/mutation.md)
+mutants: ## run mutation tests on SHARD=0/20 of CRATES; needs cargo-mutants
 	SHARD=$(SHARD) scripts/mutants.sh $(CRATES)
 
-chaos: ## real processes under every kind of fault for TIME (5m); needs root
+chaos: ## inject every kind of fault into real processes for TIME (5m); needs root
 	jepsen/run --workload all --nemesis mixed --time $(or $(TIME),5m)
 
-second-opinion: ## judge a million histories of registers with porcupine-rs beside our own judge; it is built apart
-	$(CARGO) fmt --manifest-path crates/checker/second-opinion/Cargo.toml -- --check
-	$(CARGO) test --release --locked --manifest-path crates/checker/second-opinion/Cargo.toml
+chaos-failover: dev ## fail over the Redis and PostgreSQL recipes FAILOVERS (100) times each and look for lost writes; needs root
+	@scripts/install-deps.sh chaos recipes
+	status=0; for recipe in redis postgres; do \
+	jepsen/run-failover chaos $$recipe --holdfast $(DEV)/holdfast --failovers $(or $(FAILOVERS),100) || status=$$?; done; exit $$status
 
-soak: second-opinion ## chaos for TIME (60m), in slices; the second opinion before, and after it 50 million inputs for each fuzz target
+second-opinion: ## compare our linearizability checker with porcupine-rs on a million histories
+	$(CARGO) fmt --manifest-path tests/checker/second-opinion/Cargo.toml -- --check
+	$(CARGO) test --release --locked --manifest-path tests/checker/second-opinion/Cargo.toml
+
+soak: second-opinion ## run chaos for TIME (60m), then 50 million inputs per fuzz target
 	status=0; jepsen/run soak --workload all --nemesis mixed --time $(or $(TIME),60m) || status=$$?; \
 	FUZZ_EXECUTIONS=$(or $(FUZZ_EXECUTIONS),50000000) $(CARGO) test --release --locked --workspace --test million || status=$$?; \
 	exit $$status
 
-recovery: ## how long writes and reads pause after one fault, ROUNDS=20 of each, with 1 and with 64 partitions, written in part and all; needs root
+recovery: ## measure how long requests pause after each kind of fault: ROUNDS=20; needs root
 	status=0; for load in "--partitions 1" "--partitions 64" "--partitions 64 --probers 64 --every 20"; do \
 	jepsen/run recovery $$load --rounds $(ROUNDS) || status=$$?; done; exit $$status
 
-bench: build deps-test ## measure against etcd on this machine, for two hours, or ONLY=snapshots,idle,...; writes docs/benchmarks.md
-	@scripts/install-deps.sh bench
+bench: build deps-test ## benchmark against etcd (two hours, or ONLY=snapshots,idle,...) and write docs/benchmarks.md
+	@scripts/install-deps.sh bench chaos recipes
 	$(CARGO) build --release --locked --workspace --bin bench
 	$(CARGO_TARGET_DIR)/release/bench --holdfast $(BIN) --s3 $(TOOLS)/s3s-fs --etcd $(TOOLS)/etcd-3.5.1 --etcd etcd \
 	--out docs/benchmarks.md $(if $(ONLY),--only $(ONLY))
 
-image: build ## build the container image holdfast:latest
-	scripts/image.sh $(BIN)
-
-deps: ## install what building needs and is missing
+deps: ## install missing build dependencies
 	@scripts/install-deps.sh build
 
-deps-test: ## install what testing needs and is missing
+deps-test: ## install missing test dependencies
 	@scripts/install-deps.sh build test
 
 clean-data: ## delete the cluster that `make run` keeps in DATA_DIR

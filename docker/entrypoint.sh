@@ -1,12 +1,13 @@
 #!/bin/bash
-# Starts one controller in a container. With `serve` (the default), the first node of a new cluster is initialised
-# once, and what is not set is set to what suits a container. A file mounted at /etc/holdfast/holdfast.toml is used
-# as it is instead. Anything else goes to the program: `docker run holdfast status --endpoints host:2379`.
+# Entry point of the image. `serve` (the default) starts a controller with defaults that suit a container, and creates
+# a cluster on the first start unless HOLDFAST_JOIN is set. If /etc/holdfast/holdfast.toml is mounted, it replaces
+# those defaults and no cluster is created. Other commands are passed to the binary:
+# `docker run holdfast status --endpoints host:2379`.
 #
-#   HOLDFAST_NODE_NAME    this node's name, and the host name others reach it by (default: the container's)
-#   HOLDFAST_JOIN         peer addresses to join at, with commas; empty: this node founds the cluster
-#   HOLDFAST_PARTITIONS   partitions of a new cluster (default 16)
-#   HOLDFAST_…            every other setting, by name: raft.heartbeat_ms is HOLDFAST_RAFT_HEARTBEAT_MS
+#   HOLDFAST_NODE_NAME    the node's name and advertised host name (default: the container's host name)
+#   HOLDFAST_JOIN         comma-separated peer addresses of the cluster to join
+#   HOLDFAST_PARTITIONS   number of partitions of a new cluster (default 16)
+#   HOLDFAST_SECTION_KEY  any other setting: raft.heartbeat_ms is HOLDFAST_RAFT_HEARTBEAT_MS
 set -euo pipefail
 
 if [ "${1:-serve}" != serve ]; then

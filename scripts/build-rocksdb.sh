@@ -1,10 +1,12 @@
 #!/usr/bin/env bash
-# Compiles RocksDB, once per machine and version, and prints the folder that holds librocksdb.a.
+# Compiles RocksDB once per machine and version, and prints the directory that contains librocksdb.a.
 #
-# The sources are those that Cargo fetched with the crate `librocksdb-sys`. That crate would compile its 343 files one by
-# one and read the same headers each time: 35 to 55 minutes on two cores. Here they are compiled as a few large units, as
-# RocksDB's own `make unity.a` does: 3 minutes, and Cargo's profiles, features and target folders no longer matter to it.
-# The checkout's .cargo/config.toml, written here and not committed, tells Cargo where the result is.
+# The sources come from crate `librocksdb-sys`. That crate compiles 343 files separately, which takes 35 to 55 minutes on
+# two cores. This script compiles them as a few large units, like RocksDB's `make unity.a`, in 3 to 7 minutes, and the
+# result does not depend on Cargo's profiles, features or target directories.
+#
+# scripts/cargo.sh passes the result to Cargo. For plain `cargo`, this script also writes .cargo/config.toml, but only if
+# that file is missing or holds nothing except what this script wrote.
 # Usage: scripts/build-rocksdb.sh
 set -euo pipefail
 
@@ -12,7 +14,7 @@ cd "$(dirname "$0")/.."
 export PATH="$HOME/.cargo/bin:$PATH"
 units=12
 
-# The folder of a crate's sources, from the manifests that Cargo.lock chooses.
+# Finds the source directories of the crate versions in Cargo.lock.
 metadata=$(cargo metadata --format-version 1 --locked)
 sources_of() { grep -o "\"manifest_path\":\"[^\"]*/$1-[0-9][^\"]*/Cargo.toml\"" <<<"$metadata" | head -n 1 | sed 's/.*:"\(.*\)\/Cargo.toml"/\1/'; }
 sys=$(sources_of librocksdb-sys)
@@ -26,7 +28,7 @@ flags=(
     -DOS_LINUX -DROCKSDB_PLATFORM_POSIX -DROCKSDB_LIB_IO_POSIX -DROCKSDB_SCHED_GETCPU_PRESENT
     -DROCKSDB_AUXV_GETAUXVAL_PRESENT -DROCKSDB_FALLOCATE_PRESENT -DROCKSDB_RANGESYNC_PRESENT
 )
-# Checksums by the processor: any of the last fifteen years has this, and without it they are computed in software.
+# Enables hardware checksums, which every CPU of the last fifteen years supports.
 case $(uname -m) in
     x86_64) flags+=(-march=x86-64-v2 -mpclmul) ;;
     aarch64) flags+=(-march=armv8-a+crc+aes+crypto) ;;
@@ -40,7 +42,7 @@ compile() {
     work=$out.$$
     trap 'rm -rf "$work"' EXIT
     mkdir -p "$work"
-    echo "build-rocksdb: compiling ${sys##*/} into $out, with $(nproc) processors: some minutes" >&2
+    echo "build-rocksdb: compiling ${sys##*/} into $out, on $(nproc) CPUs; this takes several minutes" >&2
     sed 's/^ *//; /^$/d; /util\/build_version.cc/d' "$sys/rocksdb_lib_sources.txt" >"$work/sources"
     split --number="l/$units" --numeric-suffixes --additional-suffix=.cc "$work/sources" "$work/unit-"
     sed -i 's/.*/#include "&"/' "$work"/unit-*.cc
@@ -48,15 +50,22 @@ compile() {
     printf '%s\0' "$work"/*.cc | xargs -0 -P "$(nproc)" -I '{}' clang++ "${flags[@]}" -c '{}' -o '{}.o'
     ar crs "$work/librocksdb.a" "$work"/*.o
     rm "$work"/*.cc "$work"/*.o "$work/sources"
-    # Whoever else compiled it meanwhile has the same.
+    # A concurrent build may have finished first, with the same result.
     mv -T "$work" "$out" 2>/dev/null || [ -e "$out/librocksdb.a" ]
 }
 [ -e "$out/librocksdb.a" ] || compile
 
 config=.cargo/config.toml
-wanted="# Written by scripts/build-rocksdb.sh: RocksDB is compiled once per machine.
-[env]
+header="# Written by scripts/build-rocksdb.sh: RocksDB is compiled once per machine."
+settings="[env]
 ROCKSDB_LIB_DIR = \"$out\"
 ROCKSDB_STATIC = \"1\""
-[ "$(cat $config 2>/dev/null)" = "$wanted" ] || echo "$wanted" >$config
+generated() { [ "$(sed 's/^ROCKSDB_LIB_DIR = .*//' $config)" = "$header"$'\n[env]\n\nROCKSDB_STATIC = "1"' ]; }
+if ! grep -qsF "\"$out\"" $config; then
+    if [ ! -e $config ] || generated; then
+        printf '%s\n%s\n' "$header" "$settings" >$config
+    elif [ -t 1 ]; then
+        printf 'build-rocksdb: %s is yours and was left alone. For plain cargo, add:\n%s\n' $config "$settings" >&2
+    fi
+fi
 echo "$out"

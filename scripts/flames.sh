@@ -1,50 +1,51 @@
 #!/usr/bin/env bash
-# Where the time of Holdfast's nodes goes under the loads of `bench`: a flame graph of each, and a table of shares.
-# Usage: scripts/flames.sh HOLDFAST BENCH FOLDER [further arguments for bench, as --load put --clients 256]
-# ONLY=lasting, or other parts of bench, instead of loads, restart and failover.
-# Needs perf, and inferno (`cargo install inferno`). Writes FOLDER/*.svg, and the shares to FOLDER/shares.md.
+# Profiles the CPU time of Holdfast's nodes under the `bench` workloads. Writes one flame graph per workload to
+# DIRECTORY/*.svg, and each component's share of the time to DIRECTORY/shares.md.
+# Usage: scripts/flames.sh HOLDFAST BENCH DIRECTORY [arguments for bench, such as --load put --clients 256]
+#   ONLY=lasting   the parts of bench to run (default: throughput,restart,failover)
+# Needs perf and inferno (`cargo install inferno`).
 set -euo pipefail
 
-holdfast=$1 bench=$2 folder=$3
+holdfast=$1 bench=$2 directory=$3
 shift 3
 export PATH="$HOME/.cargo/bin:$PATH"
 for tool in perf inferno-collapse-perf inferno-flamegraph; do
-    command -v $tool >/dev/null || { echo "flames: $tool is missing: see the head of $0" >&2; exit 1; }
+    command -v $tool >/dev/null || { echo "flames: $tool is not installed; see the comment at the top of $0" >&2; exit 1; }
 done
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-mkdir -p "$folder"
+mkdir -p "$directory"
 
 "$bench" --holdfast "$holdfast" --only "${ONLY:-throughput,restart,failover}" --event killed --rounds 1 --profile "$work" --data-dir "$work" "$@" >/dev/null
 
-# A stack counts for the innermost frame that says whose work it is.
+# Each stack is attributed to the component of its innermost recognised frame.
 shares='
-function whose(frame) {
-    if (frame ~ /storage::rocks::writer/) return "the log, written and synced"
+function component(frame) {
+    if (frame ~ /storage::rocks::writer/) return "log writes and fsync"
     if (frame ~ /DBImpl::Open/) return "opening databases"
-    if (frame ~ /apply_entry/) return "applying"
-    if (frame ~ /Query|query|::read::/) return "reading"
-    if (frame ~ /h2::|hyper|tonic|node::wire/) return "HTTP/2 and gRPC, of clients and of nodes"
-    if (frame ~ /raft::(peer|network)/) return "messages between nodes"
-    if (frame ~ /openraft/) return "the core of Raft"
-    if (frame ~ /server::|raft::/) return "the way of a request"
-    if (frame ~ /park|epoll_wait|schedule/) return "falling asleep and waking up"
-    if (frame ~ /rocksdb::.*(Flush|Compact)/) return "flushing and compacting"
+    if (frame ~ /apply_entry/) return "applying entries"
+    if (frame ~ /Query|query|::read::/) return "reads"
+    if (frame ~ /h2::|hyper|tonic|client_port::/) return "HTTP/2 and gRPC, for clients and peers"
+    if (frame ~ /raft::(peer|network)/) return "peer messages"
+    if (frame ~ /openraft/) return "Raft core"
+    if (frame ~ /node::|etcd::|watch::|raft::/) return "request path"
+    if (frame ~ /park|epoll_wait|schedule/) return "thread parking and wake-ups"
+    if (frame ~ /rocksdb::.*(Flush|Compact)/) return "RocksDB flushes and compactions"
     return ""
 }
 {
     count = $NF; sub(/ [0-9]+$/, ""); frames = split($0, frame, ";"); all += count; found = ""
-    for (i = frames; i > 0 && found == ""; i--) found = whose(frame[i])
-    sum[found == "" ? "all else" : found] += count
+    for (i = frames; i > 0 && found == ""; i--) found = component(frame[i])
+    sum[found == "" ? "other" : found] += count
 }
 END { for (name in sum) printf "| %s | %.0f %% |\n", name, 100 * sum[name] / all }'
 
-: >"$folder/shares.md"
+: >"$directory/shares.md"
 for recorded in "$work"/*.perf; do
     name=$(basename "$recorded" .perf)
     perf script --no-inline -i "$recorded" 2>/dev/null | inferno-collapse-perf >"$work/stacks"
-    # Names are long: types and arguments say little here, and would be most of the file.
+    # Strip generic parameters and arguments from frame names. They add little and would dominate the file size.
     sed -E -i 's/::\{\{closure\}\}//g; s/\([^;]*\)//g; s/<[^;<>]*>//g; s/<[^;<>]*>//g' "$work/stacks"
-    inferno-flamegraph --title "$name" --minwidth 1.5 "$work/stacks" >"$folder/$name.svg"
-    { echo "## $name"; echo; echo "| | |"; echo "|---|---:|"; awk "$shares" "$work/stacks" | sort -t'|' -k3 -rn; echo; } >>"$folder/shares.md"
+    inferno-flamegraph --title "$name" --minwidth 1.5 "$work/stacks" >"$directory/$name.svg"
+    { echo "## $name"; echo; echo "| | |"; echo "|---|---:|"; awk "$shares" "$work/stacks" | sort -t'|' -k3 -rn; echo; } >>"$directory/shares.md"
 done

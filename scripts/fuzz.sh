@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Guided fuzzing: builds the targets with coverage, then runs each over what is kept in crates/fuzzing, for RUNS executions
-# or SECONDS_EACH seconds. What it finds goes to crates/fuzzing/found/TARGET; what reached new code stays under the target
-# folder, for the next run.
+# Runs coverage-guided fuzzing. Each target starts from the inputs in tests/fuzz and runs for RUNS executions or
+# SECONDS_EACH seconds. Failing inputs are written to tests/fuzz/found/TARGET. Inputs that reached new code are kept
+# in cargo's target directory for the next run.
 #
-# usage: scripts/fuzz.sh [TARGET...]         RUNS=1000000 SECONDS_EACH=0 JOBS=2
+# Usage: scripts/fuzz.sh [TARGET...]         RUNS=1000000 SECONDS_EACH=0 JOBS=2
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -11,11 +11,11 @@ cd "$(dirname "$0")/.."
 export CARGO_TARGET_DIR
 : "${RUNS:=1000000}" "${SECONDS_EACH:=0}" "${JOBS:=2}"
 work=$CARGO_TARGET_DIR/fuzz
-# A `--bin` of the whole workspace: a narrower choice of packages would change features, and compile RocksDB again.
+# Select the whole workspace, because a narrower selection would change features and recompile RocksDB.
 RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/rustc-guided.sh \
-    cargo build --release --locked --workspace --bin fuzz-targets
+    scripts/cargo.sh build --release --locked --workspace --bin fuzz-targets
 mkdir -p "$work"
-# The next ordinary build puts its own there.
+# Copy the instrumented binary, because the next ordinary build overwrites it.
 cp "$CARGO_TARGET_DIR/release/fuzz-targets" "$work/fuzz-targets"
 FUZZ_SEEDS=$work/seeds "$work/fuzz-targets" -runs=1 >"$work/seeds.log" 2>&1
 
@@ -25,10 +25,10 @@ if [ ${#targets[@]} -eq 0 ]; then
 fi
 
 run() {
-    local target=$1 reached=$work/reached/$1 found=crates/fuzzing/found/$1 log=$work/$1.log status=0
+    local target=$1 reached=$work/reached/$1 found=tests/fuzz/found/$1 log=$work/$1.log status=0
     mkdir -p "$reached"
     local inputs=("$reached" "$work/seeds/$target")
-    for kept in crates/fuzzing/corpus/$target "$found"; do
+    for kept in tests/fuzz/corpus/$target "$found"; do
         if [ -d "$kept" ]; then inputs+=("$kept"); fi
     done
     mkdir -p "$found"

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# rustc for the workspace's crates in a build for guided fuzzing: with LLVM's coverage pass, which counts what is reached and
-# what is compared, and with overflow checks. Set as RUSTC_WORKSPACE_WRAPPER, so that crates from elsewhere, above all
-# RocksDB, stay as they are: the flags are in none of their fingerprints.
+# A rustc wrapper for coverage-guided fuzzing. It adds LLVM's edge coverage and comparison tracing, and overflow checks.
+# As RUSTC_WORKSPACE_WRAPPER it affects only the workspace's crates, so dependencies such as RocksDB keep their
+# fingerprints and are not rebuilt.
 set -euo pipefail
 
 rustc=$1

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Says that a test is skipped, and for lack of what; fails where none may be: HOLDFAST_NO_SKIP=1.
-# Usage: scripts/skip.sh TEST LACKS
+# Reports that a test is skipped, with the reason. With HOLDFAST_NO_SKIP=1, it fails instead.
+# Usage: scripts/skip.sh TEST REASON
 set -euo pipefail
 
 if [ "${HOLDFAST_NO_SKIP:-}" = 1 ]; then
-    echo "FAILED: $1 ($2), and HOLDFAST_NO_SKIP=1 lets no test be skipped" >&2
+    echo "FAILED: $1 cannot run ($2), and HOLDFAST_NO_SKIP=1 forbids skipping it" >&2
     exit 1
 fi
 echo "skipped: $1 ($2)"

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Tests docker-compose.yml with the real engine: builds the image, starts three controllers, writes through each,
-# kills one container, writes on, brings it back and finds it caught up; then crashes a controller's process
-# inside its container and sees it come back by itself. Leaves nothing behind. Every wait has a deadline and ends
-# as soon as its condition holds.
+# Tests the image and docker-compose.yml. Starts three controllers and writes through each. Kills a container, keeps
+# writing, restarts it and checks that it catches up. Then kills a controller process and checks that Docker restarts
+# it. Finally starts the profile `demo` and sends requests to its service.
+# Removes its containers and volumes on exit.
 # Usage: scripts/test-compose.sh PATH/TO/holdfast
 set -euo pipefail
 
@@ -12,12 +12,14 @@ cd "$root"
 if ! docker info >/dev/null 2>&1; then
     socket=/var/run/docker.sock
     if python3 -c "import socket; socket.socket(socket.AF_UNIX).connect('$socket')" 2>/dev/null; then
-        exec "$root/scripts/skip.sh" "compose test" "a Docker daemon listens at $socket, and \`docker info\` fails"
+        exec "$root/scripts/skip.sh" "compose test" "a Docker daemon listens at $socket, but \`docker info\` fails"
     fi
-    echo "skipped: compose test (there is no Docker daemon here)"
+    echo "skipped: compose test (no Docker daemon)"
     exit 0
 fi
-"$root/scripts/install-deps.sh" test image
+# The group `test` also compiles an S3 server, which this test does not use.
+{ command -v etcdctl && command -v python3; } >/dev/null || "$root/scripts/install-deps.sh" test
+"$root/scripts/install-deps.sh" image
 
 project=holdfast-test-$$
 export HOLDFAST_IMAGE=holdfast:test COMPOSE_PROJECT_NAME=$project ETCDCTL_API=3
@@ -28,7 +30,7 @@ say() { echo "compose test [$SECONDS s]: $*"; }
 finish() {
     local status=$?
     if [ $status -ne 0 ]; then
-        say "FAILED; the containers' state and last words:"
+        say "FAILED; container status and recent logs:"
         "${compose[@]}" ps || true
         "${compose[@]}" logs --no-color --tail=200 2>&1 | grep -v openraft:: | tail -60 | cut -c1-300 || true
     fi
@@ -49,18 +51,18 @@ PY
 }
 
 read -r HOLDFAST_PORT_1 HOLDFAST_PORT_2 HOLDFAST_PORT_3 \
-    HOLDFAST_HTTP_PORT_1 HOLDFAST_HTTP_PORT_2 HOLDFAST_HTTP_PORT_3 <<<"$(free_ports 6)"
-export HOLDFAST_PORT_1 HOLDFAST_PORT_2 HOLDFAST_PORT_3
+    HOLDFAST_HTTP_PORT_1 HOLDFAST_HTTP_PORT_2 HOLDFAST_HTTP_PORT_3 HOLDFAST_LB_PORT <<<"$(free_ports 7)"
+export HOLDFAST_PORT_1 HOLDFAST_PORT_2 HOLDFAST_PORT_3 HOLDFAST_LB_PORT
 export HOLDFAST_HTTP_PORT_1 HOLDFAST_HTTP_PORT_2 HOLDFAST_HTTP_PORT_3
 endpoint=([1]=127.0.0.1:$HOLDFAST_PORT_1 [2]=127.0.0.1:$HOLDFAST_PORT_2 [3]=127.0.0.1:$HOLDFAST_PORT_3)
 
-# wait_for SECONDS WHAT COMMAND...: until the command succeeds; its last output is shown if it never does.
+# wait_for SECONDS CONDITION COMMAND...: retries the command until it succeeds; prints its last output on timeout.
 wait_for() {
     local limit=$((SECONDS + $1)) what=$2 output
     shift 2
     until output=$("$@" 2>&1); do
         if [ "$SECONDS" -ge "$limit" ]; then
-            say "waited in vain for $what: ${output:-no output}"
+            say "timed out waiting until $what: ${output:-no output}"
             return 1
         fi
         read -r -t 0.2 <> <(:) || true
@@ -77,7 +79,7 @@ healthy() {
 }
 stopped() { [ "$(state "$1" '{{.State.Running}}')" = false ]; }
 restarted_since() { [ "$(state "$1" '{{.RestartCount}}')" -gt "$2" ]; }
-put() { # NODE KEY: the same value each time, so that a retry of an unknown outcome is harmless
+put() { # NODE KEY: idempotent, so it is safe to retry after an unknown outcome
     etcdctl --endpoints "${endpoint[$1]}" --command-timeout=3s put "$2" "value of $2" >/dev/null
 }
 keys_seen() { # NODE CONSISTENCY
@@ -103,7 +105,7 @@ write_through() { # NODE TAG COUNT
     say "wrote $3 keys through node $1"
 }
 
-# Every wanted replica of every partition is there and not behind.
+# Every partition has all its replicas, and none lags.
 caught_up() {
     "$binary" partitions -o json --endpoints "${endpoint[1]}" | python3 -c '
 import json, sys
@@ -118,7 +120,7 @@ for p in partitions:
 '
 }
 
-# The key space hashes alike on all three at the newest revision.
+# All three nodes report the same key-value hash at the latest revision.
 same_hash() {
     local hashes
     hashes=$(etcdctl --endpoints "${endpoint[1]},${endpoint[2]},${endpoint[3]}" --command-timeout=5s \
@@ -126,26 +128,40 @@ same_hash() {
     [ "$(wc -l <<<"$hashes")" = 1 ] || { echo "hashes differ: $hashes"; return 1; }
 }
 
+# The load balancer passes a request to an instance on this agent.
+served_by() {
+    local response
+    response=$(python3 -c '
+import http.client, sys
+connection = http.client.HTTPConnection("127.0.0.1", int(sys.argv[1]), timeout=5)
+connection.request("GET", "/")
+print(connection.getresponse().read().decode())' "$HOLDFAST_LB_PORT" 2>&1)
+    [[ $response == "Hello from instance "*" on $1" ]] || { echo "$response"; return 1; }
+}
+
 say "building the image"
 "$root/scripts/image.sh" "$binary" "$HOLDFAST_IMAGE"
+docker run --rm --network none --entrypoint grep "$HOLDFAST_IMAGE" -q 'BEGIN CERTIFICATE' /etc/ssl/certs/ca-certificates.crt \
+    || { say "the image has no CA certificates, which S3 needs"; exit 1; }
+say "the image has CA certificates"
 "${compose[@]}" up -d 2>&1 | sed 's/^/    /'
 for n in 1 2 3; do wait_for 120 "node $n is healthy" healthy $n; done
-wait_for 60 "every partition has three replicas, none behind" caught_up
+wait_for 60 "every partition has three replicas, none lagging" caught_up
 
 for n in 1 2 3; do write_through $n "first-$n" 20; done
 for n in 1 2 3; do wait_for 10 "node $n reads all $total keys" sees $n $total l; done
 
 docker kill "$(container 2)" >/dev/null
-wait_for 10 "node 2 is dead" stopped 2
+wait_for 10 "node 2 has stopped" stopped 2
 write_through 1 second-1 50
 write_through 3 second-3 50
 wait_for 10 "node 1 reads all $total keys" sees 1 $total l
 
 docker start "$(container 2)" >/dev/null
 wait_for 60 "node 2 is healthy again" healthy 2
-wait_for 60 "node 2 has caught up: it has all $total keys itself" sees 2 $total s
-wait_for 60 "no replica is behind" caught_up
-wait_for 30 "the three hash alike" same_hash
+wait_for 60 "node 2 has all $total keys locally" sees 2 $total s
+wait_for 60 "no replica lags" caught_up
+wait_for 30 "all nodes report the same hash" same_hash
 
 restarts=$(state 3 '{{.RestartCount}}')
 docker exec "$(container 3)" bash -c '
@@ -153,10 +169,14 @@ docker exec "$(container 3)" bash -c '
         if [ "$(cat "$p/comm" 2>/dev/null)" = holdfast ]; then kill -9 "${p#/proc/}"; exit; fi
     done
     echo "no process named holdfast" >&2; exit 1' || true
-wait_for 60 "node 3 crashed, and the engine started it again" restarted_since 3 "$restarts"
+wait_for 60 "Docker has restarted node 3" restarted_since 3 "$restarts"
 write_through 1 third-1 20
 wait_for 60 "node 3 is healthy again" healthy 3
 write_through 3 third-3 20
-wait_for 60 "node 3 has all $total keys itself" sees 3 $total s
-wait_for 60 "no replica is behind" caught_up
-wait_for 30 "the three hash alike" same_hash
+wait_for 60 "node 3 has all $total keys locally" sees 3 $total s
+wait_for 60 "no replica lags" caught_up
+wait_for 30 "all nodes report the same hash" same_hash
+
+export COMPOSE_PROFILES=demo
+"${compose[@]}" up -d 2>&1 | sed 's/^/    /'
+for agent in agent-1 agent-2; do wait_for 120 "the demo service responds from $agent" served_by $agent; done

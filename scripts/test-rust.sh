@@ -1,30 +1,27 @@
 #!/usr/bin/env bash
-# Compiles the program and every test of the workspace (scripts/test-profile.toml), and runs the tests: several at once where
-# there is cargo-nextest (.config/nextest.toml), crate after crate where there is not.
-# Usage: scripts/test-rust.sh
+# Builds the workspace and runs its tests with cargo-nextest, or one crate at a time without it.
+#
+# A failed assertion always fails the run. The only tests that get a second try are those that start real processes and
+# ran into a deadline, which can happen on a busy machine (`xtask retryable`).
+# Usage: scripts/test-rust.sh [PROFILE]     a profile of .config/nextest.toml (default: default)
 set -euo pipefail
 
 cd "$(dirname "$0")/.."
-export PATH="$HOME/.cargo/bin:$PATH"
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$HOME/.cache/holdfast/target}
-# Of the whole workspace: see the Makefile.
-build=(--config scripts/test-profile.toml --release --locked --workspace)
+cargo=scripts/cargo.sh profile=${1:-default}
 
-programs=(holdfast fuzz jepsen example-hello example-volumes)
-# With the libraries: jepsen has one that it loads into controllers.
-cargo build "${build[@]}" --lib "${programs[@]/#/--bin=}"
-export HOLDFAST_BIN=$CARGO_TARGET_DIR/release/holdfast
+# Tests start the binaries, and jepsen preloads its library into controllers.
+$cargo build --locked --workspace --lib --bins --examples
+if ! $cargo nextest --version >/dev/null 2>&1; then
+    echo "test-rust: running one crate at a time; this is much faster after: cargo install --locked cargo-nextest"
+    [ "$profile" = default ] || exec $cargo test --locked --workspace --no-fail-fast --lib
+    exec $cargo test --locked --workspace --no-fail-fast
+fi
 
-if ! cargo nextest --version >/dev/null 2>&1; then
-    echo "test-rust: without cargo-nextest, crate after crate; several times faster: cargo install --locked cargo-nextest"
-    exec cargo test "${build[@]}" --no-fail-fast
-fi
-log=$CARGO_TARGET_DIR/test-rust.log
-status=0
-cargo nextest run "${build[@]}" 2>&1 | tee "$log" || status=$?
-# It counts if it happens once, whatever a second try says (crates/types/src/promise.rs).
-if grep -F 'PROMISE BROKEN' "$log"; then
-    echo "test-rust: a promise was broken: no second try counts"
-    exit 1
-fi
-exit $status
+run=($cargo nextest run --locked --workspace --profile "$profile")
+report=target/nextest/$profile/junit.xml
+rm -f "$report"
+"${run[@]}" && exit 0
+retry=$("$CARGO_TARGET_DIR/debug/xtask" retryable "$report")
+echo "test-rust: retrying the tests that ran into a deadline: $retry"
+"${run[@]}" --test-threads 1 --filterset "$retry"

@@ -1,9 +1,9 @@
-//! Compiles `src/rocks/pace.cc` against the headers of the RocksDB that is linked.
+//! Compiles `src/rocks/compaction_throttle.cc` against the headers of the RocksDB that is linked.
 
 use std::env::{self, VarError};
 use std::path::Path;
 
-const SOURCE: &str = "src/rocks/pace.cc";
+const SOURCE: &str = "src/rocks/compaction_throttle.cc";
 
 fn main() -> Result<(), VarError> {
     println!("cargo::rerun-if-changed={SOURCE}");
@@ -15,6 +15,6 @@ fn main() -> Result<(), VarError> {
         .debug(false)
         .include(headers)
         .file(SOURCE)
-        .compile("pace");
+        .compile("compaction_throttle");
     Ok(())
 }

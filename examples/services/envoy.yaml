@@ -1,4 +1,4 @@
-# Envoy in place of `holdfast lb`: it asks the controllers of `make run` where the instances of service `web` are.
+# Envoy instead of `holdfast lb`. It discovers the endpoints of service `web` from the controllers of `make run`.
 #   envoy -c examples/services/envoy.yaml
 node: { id: envoy, cluster: envoy }
 static_resources:
@@ -18,7 +18,7 @@ static_resources:
                         - match: { prefix: / }
                           route:
                             cluster: web
-                            # Only what no instance has begun to answer.
+                            # Retry only requests that no instance has started to process.
                             retry_policy:
                               retry_on: connect-failure,refused-stream,reset-before-request
                               num_retries: 3
@@ -49,7 +49,7 @@ static_resources:
         envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
           "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions
           explicit_http_config:
-            # A controller that is cut off is left after so long.
+            # Keep-alive pings detect an unreachable controller, so that Envoy fails over.
             http2_protocol_options: { connection_keepalive: { interval: 5s, timeout: 3s } }
       load_assignment:
         cluster_name: controllers

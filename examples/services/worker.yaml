@@ -1,4 +1,4 @@
-# Workers that follow a queue: none at night, and none while it is empty.
+# Workers that scale with the length of a queue. None run at night or while the queue is empty.
 name: resize
 namespace: pictures
 command: [/opt/pictures/bin/resize, --queue, $QUEUE]
@@ -11,7 +11,7 @@ instances:
   min: 0
   max: 20
   target:
-    own:
+    custom:
       queue: 100
 restart:
   max: 10

@@ -1,4 +1,4 @@
-//! One controller: the real program, on its own host, which may be killed, stopped, and started again.
+//! One controller: the real `holdfast` process on its own host, which can be killed, paused and restarted.
 
 use std::fs::File;
 use std::os::unix::process::ExitStatusExt;
@@ -9,81 +9,81 @@ use anyhow::{Context, Result};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::clock::WallClock;
+use crate::crash_window::CrashWindow;
 use crate::disk::Disk;
-use crate::excuse::Excuse;
 use crate::hosts::Hosts;
-use crate::shape::Shape;
+use crate::shape::ClusterShape;
 use crate::system;
 
-/// Ports of every controller, each on its own host.
+/// Every controller listens on the same ports, because each has its own host.
 pub const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
 const HTTP_PORT: u16 = 2381;
-/// Free bytes below which a controller refuses writes: its disk is small.
+/// Free space below which a controller rejects writes. It is low because the test disks are small.
 pub const RESERVE_BYTES: u64 = 64 << 20;
 
-/// What a controller exits with when it cannot keep a promise any more (`server::host`). Nobody asks it for that.
-const FATAL: i32 = 70;
+/// Exit code of a controller that has hit a fatal error. It never results from a requested shutdown.
+const FATAL_EXIT_CODE: i32 = 70;
 
-/// The end of a process that was not killed.
+/// The exit of a process that the harness did not kill.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct End {
-    /// How it ended.
+pub struct ProcessExit {
+    /// The exit status.
     pub status: ExitStatus,
-    /// Whether it was asked to stop, and did no more than that.
+    /// Whether the process was asked to stop and exited without crashing.
     pub planned: bool,
 }
 
-impl End {
-    fn new(status: ExitStatus, stopping: bool) -> End {
-        let in_order = match status.code() {
-            Some(code) => code != FATAL,
-            // It may not have come to where it takes signals.
+impl ProcessExit {
+    fn new(status: ExitStatus, stopping: bool) -> ProcessExit {
+        let graceful = match status.code() {
+            Some(code) => code != FATAL_EXIT_CODE,
+            // SIGTERM may arrive before the process has installed its signal handler.
             None => status.signal() == Some(libc::SIGTERM),
         };
-        End {
+        ProcessExit {
             status,
-            planned: stopping && in_order,
+            planned: stopping && graceful,
         }
     }
 }
 
-/// One controller.
+/// A controller process with its disk, clock and fault state.
 pub struct Controller {
-    /// Its number, from 1: that of its host.
+    /// Host number, starting at 1.
     pub id: u64,
-    /// Its node id: the same at first, and another one after each loss of its data.
+    /// Node id. It starts out equal to `id` and changes with each wipe.
     pub node: u64,
-    /// Its disk.
+    /// The fault-injecting disk that holds the data directory.
     pub disk: Disk,
-    /// Its wall clock.
+    /// The adjustable wall clock.
     pub clock: WallClock,
-    /// Where its output goes.
+    /// File that receives stdout and stderr.
     pub log: PathBuf,
-    /// URL of where it puts snapshots; empty: nowhere.
+    /// URL of the snapshot repository, or empty for none.
     pub repository: String,
-    /// The cluster that it belongs to.
-    pub shape: Shape,
-    /// Its process stands still.
+    /// Settings shared by the whole cluster.
+    pub shape: ClusterShape,
+    /// Whether the process is stopped by SIGSTOP.
     pub paused: bool,
-    /// Kept down on purpose by so many faults.
+    /// Number of active faults that keep the process down.
     pub held_down: u32,
-    /// It was asked to stop.
+    /// Whether the process was sent SIGTERM.
     pub stopping: bool,
-    /// Whether its process may end by itself.
-    pub excuse: Excuse,
-    /// Something is wrong with its disk.
-    pub disk_hurt: bool,
+    /// Tracks when a crash of the process is expected.
+    pub crash_window: CrashWindow,
+    /// Whether a disk fault is active.
+    pub disk_faulty: bool,
     binary: PathBuf,
     join: Vec<String>,
     address: String,
     child: Option<Child>,
-    /// Ends that nobody has been told of yet.
-    ends: Vec<End>,
+    /// Exits not yet returned by [`Controller::take_exits`].
+    exits: Vec<ProcessExit>,
 }
 
 impl Controller {
-    /// The controller at a position of a cluster of these hosts' addresses.
+    /// Creates the controller at `position`, given the addresses of all hosts. Does not start it.
     pub fn new(
         position: usize,
         addresses: &[String],
@@ -91,7 +91,7 @@ impl Controller {
         logs: &Path,
         disk: Disk,
         clock: WallClock,
-        shape: Shape,
+        shape: ClusterShape,
     ) -> Self {
         let join = addresses.iter().enumerate().filter(|(at, _)| *at != position);
         let join = join.map(|(_, address)| format!("{address}:{PEER_PORT}"));
@@ -106,33 +106,33 @@ impl Controller {
             paused: false,
             held_down: 0,
             stopping: false,
-            excuse: Excuse::default(),
-            disk_hurt: false,
+            crash_window: CrashWindow::default(),
+            disk_faulty: false,
             binary: binary.to_owned(),
             join: join.collect(),
             address: addresses[position].clone(),
             child: None,
-            ends: Vec::new(),
+            exits: Vec::new(),
         }
     }
 
-    /// `host:port` for clients.
+    /// Client address (`host:port`).
     pub fn endpoint(&self) -> String {
         format!("{}:{CLIENT_PORT}", self.address)
     }
 
     /// Whether there is a process.
-    pub fn runs(&self) -> bool {
+    pub fn is_running(&self) -> bool {
         self.child.is_some()
     }
 
     /// Whether there is a process that is not paused.
-    pub fn works(&self) -> bool {
-        self.runs() && !self.paused
+    pub fn is_active(&self) -> bool {
+        self.is_running() && !self.paused
     }
 
-    /// Makes this one the first of a new cluster.
-    pub fn found(&self, partitions: u32) -> Result<()> {
+    /// Initializes the data directory as the first node of a new cluster.
+    pub fn init_cluster(&self, partitions: u32) -> Result<()> {
         let binary = self.binary.to_string_lossy();
         let data = self.disk.data().to_string_lossy().into_owned();
         let partitions = partitions.to_string();
@@ -143,10 +143,10 @@ impl Controller {
         .map(drop)
     }
 
-    /// Starts the process, if there is none any more.
+    /// Starts the process unless it is already running.
     pub fn start(&mut self) -> Result<()> {
         self.reap()?;
-        if self.runs() {
+        if self.is_running() {
             return Ok(());
         }
         let log = File::options().create(true).append(true).open(&self.log)?;
@@ -169,16 +169,16 @@ impl Controller {
                 self.shape.fetch_bytes_min.to_string(),
             ),
             ("LOG_FORMAT", "json".to_owned()),
-            ("LOG_LEVEL", "info,openraft=warn,server::request=debug".to_owned()),
+            ("LOG_LEVEL", "info,openraft=warn,node::request=debug".to_owned()),
         ];
         for (name, value) in settings {
             command.env(format!("HOLDFAST_{name}"), value);
         }
-        // Whoever has an identity, as the first one has from the beginning, does not look at it.
+        // A node that already has an identity, as the first one does from the start, ignores this setting.
         if !self.join.is_empty() {
             command.env("HOLDFAST_JOIN", self.join.join(","));
         }
-        command.envs(self.clock.variables());
+        command.envs(self.clock.env_vars());
         let child = command
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
@@ -191,67 +191,66 @@ impl Controller {
         Ok(())
     }
 
-    /// The process ends at once. Its exit status; `None` if there was none, or it had ended before.
+    /// Sends SIGKILL and returns the exit status, or `None` if there was no process or it had already exited.
     pub fn kill(&mut self) -> Result<Option<ExitStatus>> {
         let Some(mut child) = self.child.take() else {
             return Ok(None);
         };
         self.paused = false;
-        child.kill().context("kill -9")?;
-        let status = child.wait().context("wait for a killed process")?;
+        child.kill().context("cannot send SIGKILL to a controller")?;
+        let status = child.wait().context("cannot wait for a killed controller")?;
         if status.signal() == Some(libc::SIGKILL) {
             return Ok(Some(status));
         }
-        self.ends.push(End::new(status, self.stopping));
+        self.exits.push(ProcessExit::new(status, self.stopping));
         Ok(None)
     }
 
     /// Sends a signal, if there is a process.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         match &self.child {
-            Some(child) => {
-                kill_process(Pid::from_child(child), signal).with_context(|| format!("signal {signal:?}"))
-            }
+            Some(child) => kill_process(Pid::from_child(child), signal)
+                .with_context(|| format!("cannot send {signal:?}")),
             None => Ok(()),
         }
     }
 
-    /// Looks whether the process has ended by itself, or by a signal that let it end; how, if it has just been found so.
+    /// Reaps the process if it has exited. Returns the exit status only from the call that reaps it.
     pub fn reap(&mut self) -> Result<Option<ExitStatus>> {
         let Some(child) = &mut self.child else {
             return Ok(None);
         };
-        let status = child.try_wait().context("look after a process")?;
+        let status = child.try_wait().context("cannot poll a controller process")?;
         if let Some(status) = status {
             self.child = None;
             self.paused = false;
-            self.ends.push(End::new(status, self.stopping));
+            self.exits.push(ProcessExit::new(status, self.stopping));
         }
         Ok(status)
     }
 
-    /// Every end since the last call, whoever found it.
-    pub fn ended(&mut self) -> Result<Vec<End>> {
+    /// Returns all exits since the last call, including those that other methods reaped.
+    pub fn take_exits(&mut self) -> Result<Vec<ProcessExit>> {
         self.reap()?;
-        Ok(std::mem::take(&mut self.ends))
+        Ok(std::mem::take(&mut self.exits))
     }
 
-    /// The state of the process as the kernel tells it: `T` if it stands still.
+    /// The process state from `/proc`: `T` if it is stopped.
     pub fn state(&self) -> Option<char> {
         let child = self.child.as_ref()?;
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", child.id())).ok()?;
         stat.rsplit_once(") ")?.1.chars().next()
     }
 
-    /// Kills the process and keeps it down until [`Controller::let_up`]. As [`Controller::kill`].
-    pub fn put_down(&mut self) -> Result<Option<ExitStatus>> {
+    /// Like [`Controller::kill`], and keeps the process down until [`Controller::release`].
+    pub fn hold_down(&mut self) -> Result<Option<ExitStatus>> {
         let status = self.kill()?;
         self.held_down += 1;
         Ok(status)
     }
 
     /// Starts the process again, unless another fault keeps it down.
-    pub fn let_up(&mut self) -> Result<()> {
+    pub fn release(&mut self) -> Result<()> {
         self.held_down = self.held_down.saturating_sub(1);
         match self.held_down {
             0 => self.start(),
@@ -271,18 +270,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_was_asked_for_is_planned() {
+    fn only_requested_exits_are_planned() {
         let exited = |code: i32| ExitStatus::from_raw(code << 8);
         for (status, planned) in [
             (exited(0), true),
-            // It did not stop in time, or not before it had started.
+            // The shutdown timed out, or was requested during startup.
             (exited(1), true),
-            (exited(FATAL), false),
+            (exited(FATAL_EXIT_CODE), false),
             (ExitStatus::from_raw(libc::SIGTERM), true),
             (ExitStatus::from_raw(libc::SIGSEGV), false),
         ] {
-            assert_eq!(End::new(status, true).planned, planned, "{status}");
-            assert!(!End::new(status, false).planned, "{status}");
+            assert_eq!(ProcessExit::new(status, true).planned, planned, "{status}");
+            assert!(!ProcessExit::new(status, false).planned, "{status}");
         }
     }
 }

@@ -1,5 +1,6 @@
-//! Cuts: each host drops, or answers with a reset, what comes from certain others. By nftables, in the host's own
-//! namespace, so that one direction of a link can be cut without the other.
+//! Network partitions ("cuts"). Each host drops or resets the packets from selected peers. The nftables rules
+//! live in the receiver's namespace, so each direction of a link can be cut independently, and their counters
+//! show whether a cut affected any packet.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -10,45 +11,48 @@ use serde_json::Value;
 use crate::fabric;
 use crate::system;
 
-/// What happens to packets that are not let in.
+/// What happens to a blocked packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Way {
-    /// They vanish.
+pub enum CutAction {
+    /// It is dropped silently.
     Drop,
-    /// Their sender's connection is reset.
+    /// The sender receives a TCP reset.
     Reset,
 }
 
-/// A direction of a link: from one port to another.
+/// A directed link between two fabric ports: `(from, to)`.
 pub type Link = (usize, usize);
 
-/// Every link of one port, of so many, in both directions.
-pub fn off(one: usize, ports: usize) -> Vec<Link> {
+/// All links to and from port `one`.
+pub fn all_links(one: usize, ports: usize) -> Vec<Link> {
     let others = (0..ports).filter(|other| *other != one);
     others.flat_map(|other| [(one, other), (other, one)]).collect()
 }
 
-/// What one port sends to so many.
-pub fn mute(one: usize, ports: usize) -> Vec<Link> {
-    off(one, ports)
+/// All links from port `one`.
+pub fn outbound_links(one: usize, ports: usize) -> Vec<Link> {
+    all_links(one, ports)
         .into_iter()
         .filter(|(from, _)| *from == one)
         .collect()
 }
 
-/// What so many ports send to one.
-pub fn deaf(one: usize, ports: usize) -> Vec<Link> {
-    off(one, ports).into_iter().filter(|(_, to)| *to == one).collect()
+/// All links to port `one`.
+pub fn inbound_links(one: usize, ports: usize) -> Vec<Link> {
+    all_links(one, ports)
+        .into_iter()
+        .filter(|(_, to)| *to == one)
+        .collect()
 }
 
-/// All cuts there are now. Each may be wanted several times, and ends with the last.
+/// The active cuts. They are reference-counted, because overlapping faults may cut the same link.
 #[derive(Debug)]
 pub struct Cuts {
-    spaces: Vec<String>,
-    wanted: BTreeMap<(Link, Way), u32>,
+    namespaces: Vec<String>,
+    ref_counts: BTreeMap<(Link, CutAction), u32>,
 }
 
-/// What is laid once in each namespace.
+/// The nftables table, counters and chain that are created once in each namespace.
 const TABLE: &str = "add table inet chaos
 add counter inet chaos dropped
 add counter inet chaos refused
@@ -56,76 +60,79 @@ add chain inet chaos input { type filter hook input priority 0; policy accept; }
 ";
 
 impl Cuts {
-    /// Lays the tables into the namespaces of these hosts, by port.
-    pub fn new(spaces: Vec<String>) -> Result<Cuts> {
-        for space in &spaces {
-            nft(space, TABLE)?;
+    /// Creates the table in each network namespace. `namespaces` is indexed by port.
+    pub fn new(namespaces: Vec<String>) -> Result<Cuts> {
+        for namespace in &namespaces {
+            nft(namespace, TABLE)?;
         }
         Ok(Cuts {
-            spaces,
-            wanted: BTreeMap::new(),
+            namespaces,
+            ref_counts: BTreeMap::new(),
         })
     }
 
-    /// Begins cuts.
-    pub fn begin(&mut self, links: &[Link], way: Way) -> Result<()> {
+    /// Cuts these links.
+    pub fn begin(&mut self, links: &[Link], action_kind: CutAction) -> Result<()> {
         for link in links {
-            *self.wanted.entry((*link, way)).or_default() += 1;
+            *self.ref_counts.entry((*link, action_kind)).or_default() += 1;
         }
-        self.lay(links)
+        self.apply_rules(links)
     }
 
-    /// Ends them, where nobody else wants them.
-    pub fn end(&mut self, links: &[Link], way: Way) -> Result<()> {
+    /// Releases these cuts. A link heals when no other fault holds it.
+    pub fn end(&mut self, links: &[Link], action_kind: CutAction) -> Result<()> {
         for link in links {
-            let count = self.wanted.entry((*link, way)).or_default();
+            let count = self.ref_counts.entry((*link, action_kind)).or_default();
             *count = count.saturating_sub(1);
         }
-        self.wanted.retain(|_, count| *count > 0);
-        self.lay(links)
+        self.ref_counts.retain(|_, count| *count > 0);
+        self.apply_rules(links)
     }
 
-    /// Ends all there are, whoever wants them.
+    /// Heals all links, regardless of reference counts.
     pub fn end_all(&mut self) -> Result<()> {
-        let links: Vec<Link> = self.wanted.keys().map(|(link, _)| *link).collect();
-        self.wanted.clear();
-        self.lay(&links)
+        let links: Vec<Link> = self.ref_counts.keys().map(|(link, _)| *link).collect();
+        self.ref_counts.clear();
+        self.apply_rules(&links)
     }
 
-    /// Packets that all hosts have refused so far.
-    pub fn refused(&self) -> Result<u64> {
-        let mut sum = 0;
-        for space in &self.spaces {
-            let listed = system::run("nsenter", &[&net(space), "nft", "-j", "list", "counters"])?;
-            let listed: Value = serde_json::from_str(&listed).context("nft's list of counters")?;
+    /// Total number of packets that all hosts have dropped or rejected so far.
+    pub fn blocked_packets(&self) -> Result<u64> {
+        let mut total = 0;
+        for namespace in &self.namespaces {
+            let listed = system::run(
+                "nsenter",
+                &[&netns_flag(namespace), "nft", "-j", "list", "counters"],
+            )?;
+            let listed: Value = serde_json::from_str(&listed).context("cannot parse the nft counters")?;
             let counters = listed["nftables"].as_array().into_iter().flatten();
-            sum += counters
+            total += counters
                 .filter_map(|entry| entry["counter"]["packets"].as_u64())
                 .sum::<u64>();
         }
-        Ok(sum)
+        Ok(total)
     }
 
-    fn lay(&self, changed: &[Link]) -> Result<()> {
+    fn apply_rules(&self, changed: &[Link]) -> Result<()> {
         let mut hosts: Vec<usize> = changed.iter().map(|(_, to)| *to).collect();
         hosts.sort_unstable();
         hosts.dedup();
         for host in hosts {
-            let here = self.wanted.keys().filter(|((_, to), _)| *to == host);
-            let here = here.map(|((from, _), way)| (*from, *way));
-            nft(&self.spaces[host], &rules(here))?;
+            let inbound = self.ref_counts.keys().filter(|((_, to), _)| *to == host);
+            let inbound = inbound.map(|((from, _), action_kind)| (*from, *action_kind));
+            nft(&self.namespaces[host], &rules(inbound))?;
         }
         Ok(())
     }
 }
 
-/// The rules of one host, in place of those before.
-fn rules(refused: impl Iterator<Item = (usize, Way)>) -> String {
+/// Renders the nft script that replaces one host's rules.
+fn rules(blocked: impl Iterator<Item = (usize, CutAction)>) -> String {
     let mut text = String::from("flush chain inet chaos input\n");
-    for (from, way) in refused {
-        let action = match way {
-            Way::Drop => "counter name dropped drop",
-            Way::Reset => "meta l4proto tcp counter name refused reject with tcp reset",
+    for (from, action_kind) in blocked {
+        let action = match action_kind {
+            CutAction::Drop => "counter name dropped drop",
+            CutAction::Reset => "meta l4proto tcp counter name refused reject with tcp reset",
         };
         let _ = writeln!(
             text,
@@ -136,13 +143,13 @@ fn rules(refused: impl Iterator<Item = (usize, Way)>) -> String {
     text
 }
 
-/// How nsenter is told of a namespace.
-pub fn net(space: &str) -> String {
-    format!("--net={space}")
+/// The `nsenter` flag that selects a network namespace.
+pub fn netns_flag(namespace: &str) -> String {
+    format!("--net={namespace}")
 }
 
-fn nft(space: &str, text: &str) -> Result<()> {
-    system::feed("nsenter", &[&net(space), "nft", "-f", "-"], text).map(drop)
+fn nft(namespace: &str, text: &str) -> Result<()> {
+    system::run_with_input("nsenter", &[&netns_flag(namespace), "nft", "-f", "-"], text).map(drop)
 }
 
 #[cfg(test)]
@@ -150,8 +157,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rules_name_who_is_refused_and_how() {
-        let text = rules([(1, Way::Drop), (2, Way::Reset)].into_iter());
+    fn rules_contain_source_and_action() {
+        let text = rules([(1, CutAction::Drop), (2, CutAction::Reset)].into_iter());
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(
             lines,

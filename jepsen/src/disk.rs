@@ -1,16 +1,16 @@
-//! The disk of one controller: small, in memory, gone with the run. Behind what the controller sees stands a file system
-//! of our own, which loses what was not synced, fails, dawdles and flips bits when told to.
+//! The disk of one controller: a FUSE file system over a size-limited tmpfs that disappears with the run. On
+//! request it loses unsynced writes, returns I/O errors, delays syncs or flips bits.
 //!
 //! ```text
-//! node-N/          a file system in memory, of a limited size
-//!        data/     what the controller sees: FUSE
-//!        behind/   what is there
-//!        kept/     what was removed or replaced, until that is synced
-//!        ballast   fills the disk
+//! node-N/          size-limited tmpfs
+//!        data/     FUSE mount that the controller uses
+//!        behind/   backing files
+//!        kept/     removed or replaced files, retained until that change is synced
+//!        ballast   file that fills the disk
 //! ```
 
+pub mod faults;
 mod files;
-pub mod trouble;
 mod undo;
 mod wire;
 
@@ -27,97 +27,99 @@ use rustix::io::Errno;
 use rustix::mount::{MountFlags, mount};
 
 use crate::system;
-use files::Files;
-use trouble::Trouble;
-use wire::{REQUEST, Reply, Request};
-use workload::numbers::Numbers;
+use faults::DiskFaults;
+use files::FaultyFs;
+use wire::{MAX_REQUEST_BYTES, Reply, Request};
+use workload::random::RandomStream;
 
-/// Threads of a disk: one that dawdles over a sync does not hold up the others.
+/// FUSE threads per disk. There are several so that a delayed sync does not block other requests.
 const THREADS: usize = 3;
 
-/// A disk is filled at once but for so much, and then bit by bit: others write meanwhile.
-const COARSE: u64 = 4 << 20;
-/// The bits.
-const FINE: usize = 64 << 10;
+/// Filling allocates all but this many bytes in one call and the rest in steps, because the controller writes
+/// concurrently.
+const FILL_MARGIN_BYTES: u64 = 4 << 20;
+/// Size of each of those steps.
+const FILL_STEP_BYTES: usize = 64 << 10;
 
-/// A disk.
+/// A fault-injecting disk.
 #[derive(Debug)]
 pub struct Disk {
     dir: PathBuf,
     data: PathBuf,
-    files: Arc<Files>,
+    files: Arc<FaultyFs>,
 }
 
 impl Disk {
-    /// Makes the disk of a node, of so many bytes, below a folder.
-    pub fn new(below: &Path, node: u64, seed: u64, bytes: u64) -> Result<Disk> {
-        let dir = below.join(format!("node-{node}"));
-        std::fs::create_dir_all(&dir).context("cannot make a folder for a disk")?;
+    /// Creates and mounts a node's disk of size `bytes` under `parent`.
+    pub fn new(parent: &Path, node: u64, seed: u64, bytes: u64) -> Result<Disk> {
+        let dir = parent.join(format!("node-{node}"));
+        std::fs::create_dir_all(&dir).context("cannot create the disk directory")?;
         let size = format!("size={bytes},mode=0755");
         system::run(
             "mount",
             &["-t", "tmpfs", "-o", &size, "tmpfs", &dir.to_string_lossy()],
         )?;
         let [data, behind, kept] = ["data", "behind", "kept"].map(|name| dir.join(name));
-        for made in [&data, &behind, &kept] {
-            std::fs::create_dir(made).context("cannot make a folder on a disk")?;
+        for subdir in [&data, &behind, &kept] {
+            std::fs::create_dir(subdir).context("cannot create a directory on the disk")?;
         }
-        let files = Arc::new(Files::new(behind, kept, Trouble::new(seed, node)));
+        let files = Arc::new(FaultyFs::new(behind, kept, DiskFaults::new(seed, node)));
         serve(&files, &data)?;
         Ok(Disk { dir, data, files })
     }
 
-    /// The folder that the controller is given.
+    /// The controller's data directory.
     pub fn data(&self) -> &Path {
         &self.data
     }
 
-    /// Loses what was not synced. The process that wrote it is dead. Returns how many writes and changes of names.
-    pub fn lose_power(&self, numbers: &mut Numbers) -> (u64, u64) {
+    /// Simulates a power loss by discarding unsynced changes. The controller must be dead. Returns the
+    /// numbers of lost writes and lost directory changes.
+    pub fn lose_power(&self, numbers: &mut RandomStream) -> (u64, u64) {
         self.files.lose_power(numbers)
     }
 
-    /// Loses everything, and says how many bytes that were. The process that wrote them is dead.
+    /// Deletes all files and returns the number of bytes freed. The controller must be dead.
     pub fn wipe(&self) -> Result<u64> {
         let before = self.free()?;
         self.files.wipe().context("cannot wipe a disk")?;
         Ok(self.free()?.saturating_sub(before))
     }
 
-    /// Works again.
+    /// Accepts writes again after a power loss.
     pub fn regain_power(&self) {
         self.files.regain_power();
     }
 
-    /// Changes what goes wrong, or looks at it.
-    pub fn trouble<T>(&self, change: impl FnOnce(&mut Trouble) -> T) -> T {
-        change(&mut self.files.trouble.lock())
+    /// Reads or changes the disk's fault settings and counters.
+    pub fn with_faults<T>(&self, change: impl FnOnce(&mut DiskFaults) -> T) -> T {
+        change(&mut self.files.faults.lock())
     }
 
-    /// From now on each sync takes so much longer. How many did so far.
+    /// Delays every later sync by `each`. Returns the number of syncs delayed so far.
     pub fn slow_down(&self, each: Duration) -> u64 {
-        self.trouble(|trouble| {
-            trouble.slow = each;
-            trouble.count.slow
+        self.with_faults(|faults| {
+            faults.sync_delay = each;
+            faults.count.slow
         })
     }
 
-    /// Fills the disk but for so many bytes.
+    /// Fills the disk until at most `spare` bytes are free.
     pub fn fill(&self, spare: u64) -> Result<()> {
         let free = self.free()?;
         let mut file = File::create(self.ballast()).context("cannot fill a disk")?;
-        let most = free.saturating_sub(spare + COARSE);
-        if most > 0 {
-            let whole = rustix::fs::FallocateFlags::empty();
-            match rustix::fs::fallocate(&file, whole, 0, most) {
-                // What was free is no more: bit by bit, then.
+        let bulk = free.saturating_sub(spare + FILL_MARGIN_BYTES);
+        if bulk > 0 {
+            let flags = rustix::fs::FallocateFlags::empty();
+            match rustix::fs::fallocate(&file, flags, 0, bulk) {
+                // The controller used some of the space first. The loop below fills the rest.
                 Ok(()) | Err(Errno::NOSPC) => {}
                 Err(error) => return Err(error).context("cannot fill a disk"),
             }
             file.seek(SeekFrom::End(0)).context("cannot fill a disk")?;
         }
         while self.free()? > spare {
-            match file.write_all(&[0; FINE]) {
+            match file.write_all(&[0; FILL_STEP_BYTES]) {
                 Err(error) if error.kind() == ErrorKind::StorageFull => break,
                 written => written.context("cannot fill a disk")?,
             }
@@ -125,16 +127,18 @@ impl Disk {
         Ok(())
     }
 
-    /// Bytes that are left.
+    /// Free space in bytes.
     pub fn free(&self) -> Result<u64> {
-        let space = rustix::fs::statvfs(&self.dir).context("cannot look at a disk")?;
+        let space = rustix::fs::statvfs(&self.dir).context("cannot stat a disk")?;
         Ok(space.f_bavail * space.f_frsize)
     }
 
-    /// Takes the ballast away.
-    pub fn empty(&self) -> Result<()> {
+    /// Removes the ballast file.
+    pub fn remove_ballast(&self) -> Result<()> {
         match std::fs::remove_file(self.ballast()) {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(error).context("cannot empty a disk"),
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                Err(error).context("cannot remove the ballast")
+            }
             _ => Ok(()),
         }
     }
@@ -144,15 +148,15 @@ impl Disk {
     }
 }
 
-/// Mounts the files and serves them until the mount is gone, which is when this process ends.
-fn serve(files: &Arc<Files>, at: &Path) -> Result<()> {
+/// Mounts the FUSE file system and serves it until the mount disappears at process exit.
+fn serve(files: &Arc<FaultyFs>, at: &Path) -> Result<()> {
     let device = File::options().read(true).write(true).open("/dev/fuse");
-    let device = Arc::new(device.context("/dev/fuse is needed")?);
+    let device = Arc::new(device.context("cannot open /dev/fuse")?);
     let data = format!(
         "fd={},rootmode=40000,user_id=0,group_id=0,allow_other",
         device.as_raw_fd()
     );
-    let data = CString::new(data).context("mount options")?;
+    let data = CString::new(data).context("invalid mount options")?;
     mount(
         "holdfast-disk",
         at,
@@ -165,15 +169,15 @@ fn serve(files: &Arc<Files>, at: &Path) -> Result<()> {
         let (files, device) = (files.clone(), device.clone());
         std::thread::Builder::new()
             .name("disk".into())
-            .spawn(move || attend(&files, &device))
-            .context("cannot start a disk")?;
+            .spawn(move || serve_requests(&files, &device))
+            .context("cannot spawn a FUSE thread")?;
     }
     Ok(())
 }
 
-/// One request after the other.
-fn attend(files: &Files, device: &File) {
-    let mut bytes = vec![0; REQUEST];
+/// Serves FUSE requests one at a time until the device is closed.
+fn serve_requests(files: &FaultyFs, device: &File) {
+    let mut bytes = vec![0; MAX_REQUEST_BYTES];
     loop {
         let length = match (&*device).read(&mut bytes) {
             Ok(length) => length,
@@ -181,15 +185,15 @@ fn attend(files: &Files, device: &File) {
             Err(error) if matches!(error.kind(), ErrorKind::Interrupted | ErrorKind::NotFound) => continue,
             Err(_) => return,
         };
-        let Some((head, request)) = Request::new(&bytes[..length]) else {
+        let Some((header, request)) = Request::new(&bytes[..length]) else {
             return;
         };
-        let message = match files.answer(head, request) {
+        let message = match files.handle_request(header, request) {
             Ok(None) => continue,
-            Ok(Some(reply)) => reply.message(head.unique, 0),
-            Err(error) => Reply::done().message(head.unique, error.raw_os_error().unwrap_or(libc::EIO)),
+            Ok(Some(reply)) => reply.message(header.unique, 0),
+            Err(error) => Reply::done().message(header.unique, error.raw_os_error().unwrap_or(libc::EIO)),
         };
-        // Whoever asked may be gone by now.
+        // The write fails if the requesting process has died.
         let _ = (&*device).write(&message);
     }
 }

@@ -1,7 +1,9 @@
-//! The packet fabric: a thread that holds the TUN device of each host and carries packets between them, each link by its
-//! own rule. It stands in for netem, which many kernels lack, and follows a seed.
+//! The packet fabric: one thread that owns every host's TUN device and forwards packets between them,
+//! applying a separate rule to each link. It replaces netem, which many kernels lack, and its random
+//! decisions are seeded.
 //!
-//! Must never: change a packet. Cuts are none of its business: hosts drop by themselves what is cut (`cuts`).
+//! The fabric never modifies a packet. It does not implement network partitions either: the receiving hosts
+//! drop those packets (see `cuts`).
 
 pub mod link;
 pub mod tun;
@@ -19,23 +21,23 @@ use env::{Clock, SystemClock};
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use link::{Count, Link, Rule};
+use link::{Link, PacketCounts, Rule};
 
-/// Bytes of a packet at most, as on most networks.
+/// Maximum packet size, as on Ethernet.
 pub const MTU: usize = 1500;
-/// Packets taken from one host before the next has its turn.
+/// Packets read from one host before moving on to the next.
 const BATCH: usize = 64;
-/// How long the thread waits before it looks whether it is to end.
-const LOOK: Duration = Duration::from_millis(100);
+/// Longest time the thread blocks before it checks the stop flag.
+const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The port that a packet is for: `10.77.0.N` is port `N - 1`.
+/// The destination port of a packet: address `10.77.0.N` is port `N - 1`.
 pub fn port_of(packet: &[u8]) -> Option<usize> {
     let address = packet.get(16..20)?;
     let v4 = packet[0] >> 4 == 4;
     (v4 && address[..3] == NET && address[3] > 0).then(|| usize::from(address[3]) - 1)
 }
 
-/// The first bytes of all addresses.
+/// The /24 prefix of all addresses.
 const NET: [u8; 3] = [10, 77, 0];
 
 /// The address of a port.
@@ -48,7 +50,7 @@ struct State {
     links: Vec<Link>,
 }
 
-/// The handle. Packets stop when it is dropped.
+/// Handle to the fabric. Dropping it stops the forwarding thread.
 pub struct Fabric {
     ports: usize,
     state: Arc<Mutex<State>>,
@@ -57,7 +59,7 @@ pub struct Fabric {
 }
 
 impl Fabric {
-    /// Carries packets between these devices, the first of which is port 0.
+    /// Starts forwarding between `devices`, which are indexed by port.
     pub fn start(seed: u64, devices: Vec<File>) -> io::Result<Fabric> {
         let ports = devices.len();
         let links = (0..ports * ports).map(|at| Link::new(seed, at / ports, at % ports));
@@ -66,17 +68,17 @@ impl Fabric {
             links: links.collect(),
         }));
         let stop = Arc::new(AtomicBool::new(false));
-        let carrier = Carrier {
+        let forwarder = Forwarder {
             devices,
             state: state.clone(),
             stop: stop.clone(),
             clock: SystemClock::default(),
-            waiting: BinaryHeap::new(),
-            number: 0,
+            delayed: BinaryHeap::new(),
+            sequence: 0,
         };
         let thread = std::thread::Builder::new()
             .name("fabric".into())
-            .spawn(move || carrier.run())?;
+            .spawn(move || forwarder.run())?;
         Ok(Fabric {
             ports,
             state,
@@ -90,16 +92,19 @@ impl Fabric {
         self.state.lock().rules[from * self.ports + to] = rule;
     }
 
-    /// What all links have done so far.
-    pub fn total(&self) -> Count {
+    /// Packet counters summed over all links.
+    pub fn total(&self) -> PacketCounts {
         let state = self.state.lock();
-        state.links.iter().fold(Count::default(), |sum, link| Count {
-            passed: sum.passed + link.count.passed,
-            lost: sum.lost + link.count.lost,
-            twice: sum.twice + link.count.twice,
-            held: sum.held + link.count.held,
-            delayed: sum.delayed + link.count.delayed,
-        })
+        state
+            .links
+            .iter()
+            .fold(PacketCounts::default(), |sum, link| PacketCounts {
+                passed: sum.passed + link.count.passed,
+                lost: sum.lost + link.count.lost,
+                duplicated: sum.duplicated + link.count.duplicated,
+                reordered: sum.reordered + link.count.reordered,
+                delayed: sum.delayed + link.count.delayed,
+            })
     }
 }
 
@@ -112,19 +117,19 @@ impl Drop for Fabric {
     }
 }
 
-/// When, in which order among equals, to which port, what.
-type Waiting = Reverse<(u64, u64, usize, Vec<u8>)>;
+/// A delayed packet: delivery time, sequence number to break ties, destination port and bytes.
+type DelayedPacket = Reverse<(u64, u64, usize, Vec<u8>)>;
 
-struct Carrier {
+struct Forwarder {
     devices: Vec<File>,
     state: Arc<Mutex<State>>,
     stop: Arc<AtomicBool>,
     clock: SystemClock,
-    waiting: BinaryHeap<Waiting>,
-    number: u64,
+    delayed: BinaryHeap<DelayedPacket>,
+    sequence: u64,
 }
 
-impl Carrier {
+impl Forwarder {
     fn run(mut self) {
         let mut packet = vec![0; MTU + 100];
         while !self.stop.load(Ordering::Relaxed) {
@@ -133,10 +138,10 @@ impl Carrier {
                     let Ok(bytes) = (&self.devices[from]).read(&mut packet) else {
                         break;
                     };
-                    self.carry(from, &packet[..bytes]);
+                    self.forward(from, &packet[..bytes]);
                 }
             }
-            self.deliver();
+            self.deliver_due();
         }
     }
 
@@ -144,13 +149,13 @@ impl Carrier {
         self.clock.now().as_micros() as u64
     }
 
-    /// Ports with something to read, at the latest when something is due.
+    /// Returns the readable ports, blocking at most until the next delayed packet is due.
     fn readable(&self) -> Vec<usize> {
-        let wait = match self.waiting.peek() {
+        let wait = match self.delayed.peek() {
             Some(Reverse((due_us, ..))) => {
-                Duration::from_micros(due_us.saturating_sub(self.now_us())).min(LOOK)
+                Duration::from_micros(due_us.saturating_sub(self.now_us())).min(STOP_CHECK_INTERVAL)
             }
-            None => LOOK,
+            None => STOP_CHECK_INTERVAL,
         };
         let limit = Timespec {
             tv_sec: 0,
@@ -171,42 +176,42 @@ impl Carrier {
             .collect()
     }
 
-    fn carry(&mut self, from: usize, packet: &[u8]) {
+    fn forward(&mut self, from: usize, packet: &[u8]) {
         let Some(to) = port_of(packet).filter(|to| *to < self.devices.len()) else {
             return;
         };
         let now_us = self.now_us();
-        let fate = {
+        let delivery = {
             let mut state = self.state.lock();
             let at = from * self.devices.len() + to;
             let rule = state.rules[at];
             state.links[at].decide(&rule, packet.len(), now_us)
         };
-        for due_us in [fate.first_us, fate.second_us].into_iter().flatten() {
+        for due_us in [delivery.first_us, delivery.second_us].into_iter().flatten() {
             if due_us <= now_us {
-                self.hand_over(to, packet);
+                self.write_packet(to, packet);
                 continue;
             }
-            self.number += 1;
-            self.waiting
-                .push(Reverse((due_us, self.number, to, packet.to_vec())));
+            self.sequence += 1;
+            self.delayed
+                .push(Reverse((due_us, self.sequence, to, packet.to_vec())));
         }
     }
 
-    fn deliver(&mut self) {
+    fn deliver_due(&mut self) {
         let now_us = self.now_us();
-        while let Some(Reverse((due_us, ..))) = self.waiting.peek() {
+        while let Some(Reverse((due_us, ..))) = self.delayed.peek() {
             if *due_us > now_us {
                 return;
             }
-            if let Some(Reverse((_, _, to, packet))) = self.waiting.pop() {
-                self.hand_over(to, &packet);
+            if let Some(Reverse((_, _, to, packet))) = self.delayed.pop() {
+                self.write_packet(to, &packet);
             }
         }
     }
 
-    /// A host that cannot take a packet loses it, as on any network.
-    fn hand_over(&self, to: usize, packet: &[u8]) {
+    /// Delivers a packet. If the host's queue is full, the packet is dropped, as on a real network.
+    fn write_packet(&self, to: usize, packet: &[u8]) {
         let _ = (&self.devices[to]).write(packet);
     }
 }
@@ -216,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_lead_to_ports() {
+    fn maps_addresses_to_ports() {
         let mut packet = [0_u8; 40];
         packet[0] = 0x45;
         packet[16..20].copy_from_slice(&[10, 77, 0, 3]);

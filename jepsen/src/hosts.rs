@@ -1,5 +1,6 @@
-//! The hosts: a network namespace for each controller, a TUN device in each, and one here for the clients, all on the
-//! fabric. They are in namespaces of this process and vanish with it.
+//! The simulated hosts. Each controller gets a network namespace with a TUN device, the clients get a device
+//! in this process's namespace, and the fabric connects them all. Everything disappears when this process
+//! exits.
 
 use anyhow::{Context, Result};
 
@@ -8,41 +9,41 @@ use crate::fabric::link::Rule;
 use crate::fabric::{self, Fabric, MTU, tun};
 use crate::system::{ip, run};
 
-/// Packets that a host may send ahead of the fabric.
-const QUEUE: u32 = 5000;
-/// What names the namespace of this process.
-const HERE: &str = "/proc/self/ns/net";
+/// Length of a host's transmit queue, in packets.
+const TX_QUEUE_PACKETS: u32 = 5000;
+/// Path of this process's network namespace.
+const OWN_NETNS: &str = "/proc/self/ns/net";
 
-/// All hosts. Port `n` is that of node `n + 1`; the last is the clients'.
+/// All hosts. Port `n` belongs to node `n + 1`, and the last port to the clients.
 pub struct Hosts {
-    /// What carries their packets.
+    /// Forwards packets between the hosts.
     pub fabric: Fabric,
-    /// What they refuse.
+    /// The active network partitions.
     pub cuts: Cuts,
     nodes: usize,
 }
 
 impl Hosts {
-    /// Makes hosts for so many nodes.
+    /// Creates the hosts and connects them.
     pub fn new(seed: u64, nodes: usize) -> Result<Hosts> {
         ip("link set lo up")?;
         let mut devices = Vec::new();
-        let mut spaces = Vec::new();
+        let mut namespaces = Vec::new();
         for port in 0..nodes {
-            let (space, device) = (format!("n{}", port + 1), format!("hf{}", port + 1));
-            devices.push(tun::open(&device).context("cannot make a TUN device")?);
-            ip(&format!("netns add {space}"))?;
-            ip(&format!("link set {device} netns {space}"))?;
-            ip(&format!("-n {space} link set lo up"))?;
-            plug(&format!("-n {space}"), &device, port)?;
-            spaces.push(format!("/run/netns/{space}"));
+            let (namespace, device) = (format!("n{}", port + 1), format!("hf{}", port + 1));
+            devices.push(tun::open(&device).context("cannot create a TUN device")?);
+            ip(&format!("netns add {namespace}"))?;
+            ip(&format!("link set {device} netns {namespace}"))?;
+            ip(&format!("-n {namespace} link set lo up"))?;
+            configure_device(&format!("-n {namespace}"), &device, port)?;
+            namespaces.push(format!("/run/netns/{namespace}"));
         }
-        devices.push(tun::open("hf0").context("cannot make a TUN device")?);
-        plug("", "hf0", nodes)?;
-        spaces.push(HERE.to_owned());
+        devices.push(tun::open("hf0").context("cannot create a TUN device")?);
+        configure_device("", "hf0", nodes)?;
+        namespaces.push(OWN_NETNS.to_owned());
         Ok(Hosts {
             fabric: Fabric::start(seed, devices).context("cannot start the fabric")?,
-            cuts: Cuts::new(spaces)?,
+            cuts: Cuts::new(namespaces)?,
             nodes,
         })
     }
@@ -57,12 +58,12 @@ impl Hosts {
         self.nodes
     }
 
-    /// The words that run a program on the host of node `position + 1`.
+    /// The command prefix that runs a program on the host of node `position + 1`.
     pub fn enter(position: usize) -> [String; 2] {
         ["nsenter".into(), format!("--net=/run/netns/n{}", position + 1)]
     }
 
-    /// Sets the same rule for these directions of links.
+    /// Applies `rule` to each of these directed links.
     pub fn set(&self, links: &[(usize, usize)], rule: Rule) {
         for (from, to) in links {
             self.fabric.set(*from, *to, rule);
@@ -70,23 +71,23 @@ impl Hosts {
     }
 }
 
-fn plug(space: &str, device: &str, port: usize) -> Result<()> {
+fn configure_device(namespace: &str, device: &str, port: usize) -> Result<()> {
     ip(&format!(
-        "{space} addr add {}/24 dev {device}",
+        "{namespace} addr add {}/24 dev {device}",
         fabric::address(port)
     ))?;
     ip(&format!(
-        "{space} link set {device} mtu {MTU} txqueuelen {QUEUE} up"
+        "{namespace} link set {device} mtu {MTU} txqueuelen {TX_QUEUE_PACKETS} up"
     ))
 }
 
-/// What is missing on this machine, if anything is.
+/// Checks that this machine has the required tools and devices.
 pub fn check() -> Result<()> {
     for program in ["ip", "nft", "nsenter", "unshare"] {
         run(program, &["--version"])
             .or_else(|_| run(program, &["-V"]))
-            .with_context(|| format!("{program} is needed: scripts/install-deps.sh chaos"))?;
+            .with_context(|| format!("{program} is required: run scripts/install-deps.sh chaos"))?;
     }
-    std::fs::metadata("/dev/net/tun").context("/dev/net/tun is needed")?;
+    std::fs::metadata("/dev/net/tun").context("/dev/net/tun is required")?;
     Ok(())
 }

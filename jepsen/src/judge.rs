@@ -1,5 +1,5 @@
-//! Judging: of a run that has just ended and of one that was kept, the same way. What was seen is all in the store; so what
-//! is judged again gives the same verdict.
+//! Checks the histories of a run, either right after it or later from its result directory. That directory
+//! holds all the evidence, so checking again gives the same verdict.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -12,101 +12,106 @@ use checker::page::{Background, Band};
 use clap::Args;
 use env::{Clock, SystemClock};
 use serde::de::DeserializeOwned;
-use workload::{Finding, Workload, kept};
+use workload::{Finding, Workload, artifacts};
 
-use crate::ground::Format;
-use crate::leaders::Led;
+use crate::common::Format;
+use crate::leaders::LeaderPeriod;
+use crate::outage;
 use crate::page;
 use crate::report::Judgement;
-use crate::silence;
-use crate::torment::Fault;
-use crate::verdict::{Evidence, Judged, Verdict};
+use crate::scheduler::Fault;
+use crate::verdict::{Evidence, Verdict, WorkloadResult};
 
-/// Where a run's folder has its histories.
+/// Subdirectory of a run that holds the histories.
 pub const HISTORIES: &str = "histories";
-/// What of the evidence no history tells.
+/// File with the evidence that is not part of any history.
 pub const EVIDENCE: &str = "evidence.json";
-/// Who led what.
+/// File with the observed leaders.
 pub const LEADERS: &str = "leaders.jsonl";
-/// Which partition each workload asks.
+/// File that maps each workload to its partition.
 pub const PARTITIONS: &str = "partitions.json";
-/// What was done to the cluster.
+/// File with the injected faults.
 pub const FAULTS: &str = "faults.jsonl";
 
-/// A workload whose judge has spoken.
-pub struct Found {
+/// A workload whose history has been checked.
+pub struct CheckedWorkload {
     /// The workload.
     pub workload: Arc<dyn Workload>,
-    /// What was wrong.
+    /// The checker's findings.
     pub findings: Vec<Finding>,
-    judged_ms: u64,
+    check_ms: u64,
 }
 
-impl Found {
-    /// Judges a workload.
-    pub fn of(workload: Arc<dyn Workload>, clock: &dyn Clock) -> Found {
+impl CheckedWorkload {
+    /// Checks a workload's history.
+    pub fn check(workload: Arc<dyn Workload>, clock: &dyn Clock) -> CheckedWorkload {
         let from = clock.now();
-        let findings = workload.record().judge();
-        Found {
+        let findings = workload.recorder().check();
+        CheckedWorkload {
             workload,
             findings,
-            judged_ms: (clock.now() - from).as_millis() as u64,
+            check_ms: (clock.now() - from).as_millis() as u64,
         }
     }
 
-    /// What the verdict goes by.
-    pub fn judged(&self) -> Judged {
-        let tally = self.workload.record().tally();
-        Judged {
+    /// Summarizes the result for the verdict.
+    pub fn summary(&self) -> WorkloadResult {
+        let tally = self.workload.recorder().tally();
+        WorkloadResult {
             ok: tally.ok,
             failed: tally.failed,
             unknown: tally.unknown,
             findings: self.findings.iter().map(|finding| finding.text.clone()).collect(),
-            judged_ms: self.judged_ms,
+            check_ms: self.check_ms,
         }
     }
 }
 
-/// What the verdict goes by, of all workloads.
-pub fn judged(found: &[Found]) -> BTreeMap<String, Judged> {
-    let all = found.iter();
-    all.map(|found| (found.workload.name().to_owned(), found.judged()))
+/// Summarizes the results of all workloads, by name.
+pub fn summarize_workloads(checked: &[CheckedWorkload]) -> BTreeMap<String, WorkloadResult> {
+    let all = checked.iter();
+    all.map(|checked| (checked.workload.name().to_owned(), checked.summary()))
         .collect()
 }
 
-/// When what a workload asked was answered, in nanoseconds, in order.
-pub fn answers(workload: &dyn Workload) -> Result<Vec<u64>> {
-    let lines = workload.record().lines(workload.name());
-    Ok(silence::answers(&lines.context("cannot encode a history")?))
+/// Sorted response times of a workload's operations, in nanoseconds.
+pub fn response_times_ns(workload: &dyn Workload) -> Result<Vec<u64>> {
+    let lines = workload.recorder().to_json_lines(workload.name());
+    Ok(outage::response_times_ns(
+        &lines.context("cannot encode a history")?,
+    ))
 }
 
-/// What goes behind the operations of a run.
+/// The faults and leaders that are drawn behind the operations on a timeline page.
 #[derive(Debug, Default)]
-pub struct Scene {
-    /// What was done to the cluster.
+pub struct Timeline {
+    /// The injected faults.
     pub faults: Vec<Fault>,
-    /// Who led what.
-    pub led: Vec<Led>,
-    /// Which partition each workload asks.
+    /// The observed leaders.
+    pub leaders: Vec<LeaderPeriod>,
+    /// The partition that each workload uses.
     pub partitions: BTreeMap<String, u32>,
 }
 
-impl Scene {
-    /// Of a run that was kept; what it does not have is not drawn.
-    fn kept(dir: &Path) -> Result<Scene> {
-        Ok(Scene {
-            faults: lines(&dir.join(FAULTS))?,
-            led: lines(&dir.join(LEADERS))?,
-            partitions: whole(&dir.join(PARTITIONS))?.unwrap_or_default(),
+impl Timeline {
+    /// Loads the timeline of a saved run. Missing files are treated as empty.
+    fn load(dir: &Path) -> Result<Timeline> {
+        Ok(Timeline {
+            faults: read_json_lines(&dir.join(FAULTS))?,
+            leaders: read_json_lines(&dir.join(LEADERS))?,
+            partitions: read_json(&dir.join(PARTITIONS))?.unwrap_or_default(),
         })
     }
 
-    fn behind(&self, workload: &str) -> Background {
+    fn background(&self, workload: &str) -> Background {
         let partition = self.partitions.get(workload);
-        let leaders = self.led.iter().filter(|led| Some(&led.partition) == partition);
+        let leaders = self
+            .leaders
+            .iter()
+            .filter(|period| Some(&period.partition) == partition);
         Background {
             faults: self.faults.iter().map(band).collect(),
-            leaders: leaders.map(Led::band).collect(),
+            leaders: leaders.map(LeaderPeriod::band).collect(),
         }
     }
 }
@@ -119,28 +124,30 @@ fn band(fault: &Fault) -> Band {
     }
 }
 
-/// Draws how a run went, and each key that was found wrong.
-pub fn draw(dir: &Path, title: &str, found: &[Found], scene: &Scene) -> Result<()> {
+/// Renders the overview page of a run, and a page for each key with a finding.
+pub fn draw(dir: &Path, title: &str, checked: &[CheckedWorkload], timeline: &Timeline) -> Result<()> {
     let pages = dir.join("pages");
-    std::fs::create_dir_all(&pages).with_context(|| format!("cannot make {}", pages.display()))?;
+    std::fs::create_dir_all(&pages).with_context(|| format!("cannot create {}", pages.display()))?;
     let mut all = BTreeMap::new();
-    for found in found {
-        let name = found.workload.name();
-        all.insert(name.to_owned(), answers(&*found.workload)?);
-        kept::draw(&pages, &*found.workload, &found.findings, &|_| scene.behind(name))
-            .with_context(|| format!("cannot draw what {name} found"))?;
+    for checked in checked {
+        let name = checked.workload.name();
+        all.insert(name.to_owned(), response_times_ns(&*checked.workload)?);
+        artifacts::draw(&pages, &*checked.workload, &checked.findings, &|_| {
+            timeline.background(name)
+        })
+        .with_context(|| format!("cannot render the findings of {name}"))?;
     }
-    let overview = page::overview(&all, &scene.faults, title);
+    let overview = page::overview(&all, &timeline.faults, title);
     std::fs::write(pages.join("overview.html"), overview).context("cannot write the overview")
 }
 
-/// Judges kept histories again.
+/// Checks saved histories again.
 #[derive(Debug, Clone, Args)]
-pub struct Again {
-    /// Folders of runs, or histories: NAME.jsonl, NAME.edn.
+pub struct Recheck {
+    /// Result directories of runs, or history files (NAME.jsonl, NAME.edn).
     #[arg(required = true)]
     paths: Vec<PathBuf>,
-    /// Draw the pages of each folder anew, too.
+    /// Also regenerate the HTML pages of each directory.
     #[arg(long)]
     pages: bool,
     /// How to print the verdicts.
@@ -148,12 +155,12 @@ pub struct Again {
     output: Format,
 }
 
-impl Again {
-    /// Judges, and prints each verdict. The exit status is the worst of them.
-    pub fn all(&self) -> Result<u8> {
+impl Recheck {
+    /// Checks each path and prints its verdict. Returns the exit status of the worst verdict.
+    pub fn run(&self) -> Result<u8> {
         let mut worst = Verdict::Passed;
         for path in &self.paths {
-            let judgement = again(path, self.pages)?;
+            let judgement = check_saved(path, self.pages)?;
             match self.output {
                 Format::Text => println!("{}{:?}: {}", judgement.text(), judgement.verdict, path.display()),
                 Format::Json => println!("{}", serde_json::to_string_pretty(&judgement)?),
@@ -164,48 +171,48 @@ impl Again {
     }
 }
 
-/// Judges a folder or a file again.
-fn again(path: &Path, pages: bool) -> Result<Judgement> {
+/// Checks a saved result directory or history file.
+fn check_saved(path: &Path, pages: bool) -> Result<Judgement> {
     let clock = SystemClock::default();
-    let mut found = Vec::new();
+    let mut checked = Vec::new();
     for file in histories(path)? {
-        let workload = kept::load(&file).map_err(|text| anyhow!(text))?;
-        found.push(Found::of(workload, &clock));
+        let workload = artifacts::load(&file).map_err(|text| anyhow!(text))?;
+        checked.push(CheckedWorkload::check(workload, &clock));
     }
-    ensure!(!found.is_empty(), "{}: no history is there", path.display());
-    let kept: Option<Evidence> = whole(&path.join(EVIDENCE))?;
-    let mut evidence = kept.unwrap_or_default();
-    let judged = judged(&found);
+    ensure!(!checked.is_empty(), "{}: no history found", path.display());
+    let saved: Option<Evidence> = read_json(&path.join(EVIDENCE))?;
+    let mut evidence = saved.unwrap_or_default();
+    let judged = summarize_workloads(&checked);
     for name in evidence.workloads.keys() {
-        let there = judged.contains_key(name);
-        ensure!(there, "{}: the history of {name} is missing", path.display());
+        let present = judged.contains_key(name);
+        ensure!(present, "{}: the history of {name} is missing", path.display());
     }
     evidence.workloads = judged;
-    let judgement = Judgement::of(&evidence);
+    let judgement = Judgement::from_evidence(&evidence);
     if pages && path.is_dir() {
         let title = format!("{:?}: {}", judgement.verdict, path.display());
-        draw(path, &title, &found, &Scene::kept(path)?)?;
+        draw(path, &title, &checked, &Timeline::load(path)?)?;
     }
     Ok(judgement)
 }
 
-/// The histories of a run's folder, of a folder of the simulation's, or the one that is named.
+/// Lists the histories in a result directory of this harness or of the simulator. A file stands for itself.
 fn histories(path: &Path) -> Result<Vec<PathBuf>> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
     }
-    let below = path.join(HISTORIES);
-    let dir = if below.is_dir() { &below } else { path };
+    let subdir = path.join(HISTORIES);
+    let dir = if subdir.is_dir() { &subdir } else { path };
     let mut files = Vec::new();
     for entry in std::fs::read_dir(dir).with_context(|| format!("cannot list {}", dir.display()))? {
         let file = entry
             .with_context(|| format!("cannot list {}", dir.display()))?
             .path();
-        // The others in EDN are the same ones.
-        let is_ours = file
+        // The EDN files are copies of the same histories.
+        let is_history = file
             .file_name()
             .is_none_or(|name| name != FAULTS && name != LEADERS);
-        if is_ours && file.extension().is_some_and(|it| it == "jsonl") {
+        if is_history && file.extension().is_some_and(|it| it == "jsonl") {
             files.push(file);
         }
     }
@@ -213,8 +220,8 @@ fn histories(path: &Path) -> Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// Something kept as JSON, if it was.
-fn whole<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
+/// Reads a JSON file, or returns `None` if it does not exist.
+fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
     if !path.is_file() {
         return Ok(None);
     }
@@ -224,15 +231,15 @@ fn whole<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
         .map(Some)
 }
 
-/// Things kept as JSON lines, if they were.
-fn lines<T: DeserializeOwned>(path: &Path) -> Result<Vec<T>> {
+/// Reads a JSON Lines file, or returns no items if it does not exist.
+fn read_json_lines<T: DeserializeOwned>(path: &Path) -> Result<Vec<T>> {
     if !path.is_file() {
         return Ok(Vec::new());
     }
-    let wrong = || format!("cannot read {}", path.display());
-    let file = BufReader::new(File::open(path).with_context(wrong)?);
+    let error_context = || format!("cannot read {}", path.display());
+    let file = BufReader::new(File::open(path).with_context(error_context)?);
     let read = (1..).zip(file.lines()).map(|(number, line)| {
-        serde_json::from_str(&line.with_context(wrong)?)
+        serde_json::from_str(&line.with_context(error_context)?)
             .with_context(|| format!("{}: line {number}", path.display()))
     });
     read.collect()

@@ -1,4 +1,4 @@
-//! Who led each partition, and when: asked for as long as a run lasts, for the pages of what went wrong.
+//! Polls the leader of each partition throughout a run, for display on the pages of findings.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,38 +6,38 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use checker::page::Band;
-use client::{Client, Options};
 use env::Clock;
+use holdfast_client::{Client, Options};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
 use types::Slot;
 use workload::Workload;
 
-/// The partition that knows of the cluster.
+/// Id of the meta partition.
 const META: u32 = 0;
-/// Between two questions.
-const LOOK: Duration = Duration::from_millis(250);
-/// A question without an answer for so long is asked again.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// Time between polls.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Timeout of one poll.
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// One line of `leaders.jsonl`: somebody led a partition, as far as it was seen.
+/// One line of `leaders.jsonl`: the period in which a node was observed as a partition's leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Led {
+pub struct LeaderPeriod {
     /// The partition.
     pub partition: u32,
-    /// The node.
+    /// The leader's node id.
     pub node: u64,
-    /// In this term.
+    /// The Raft term.
     pub term: u64,
-    /// First seen: since the run began, as the histories count.
+    /// First observation, on the same clock as the histories.
     pub from_ms: u64,
-    /// Last seen.
+    /// Last observation.
     pub to_ms: u64,
 }
 
-impl Led {
-    /// To be drawn.
+impl LeaderPeriod {
+    /// Converts the period to a band on a timeline page.
     pub fn band(&self) -> Band {
         Band {
             from_ns: self.from_ms * 1_000_000,
@@ -47,21 +47,21 @@ impl Led {
     }
 }
 
-/// What was seen, by partition, term and node: the first time, and the last. More than one may believe at a time that it
-/// leads.
+/// First and last observation of each `(partition, term, node)`. The periods can overlap, because a deposed
+/// leader may still believe that it leads.
 #[derive(Debug, Default)]
-struct Seen(BTreeMap<(u32, u64, u64), (u64, u64)>);
+struct LeaderObservations(BTreeMap<(u32, u64, u64), (u64, u64)>);
 
-impl Seen {
+impl LeaderObservations {
     fn add(&mut self, now: Duration, partition: u32, term: u64, node: u64) {
         let now_ms = now.as_millis() as u64;
         let span = self.0.entry((partition, term, node)).or_insert((now_ms, now_ms));
         *span = (span.0.min(now_ms), span.1.max(now_ms));
     }
 
-    fn all(&self) -> Vec<Led> {
+    fn all(&self) -> Vec<LeaderPeriod> {
         let all = self.0.iter();
-        all.map(|((partition, term, node), (from_ms, to_ms))| Led {
+        all.map(|((partition, term, node), (from_ms, to_ms))| LeaderPeriod {
             partition: *partition,
             node: *node,
             term: *term,
@@ -72,40 +72,42 @@ impl Seen {
     }
 }
 
-/// Asks until it is dropped.
-pub struct Leaders {
+/// Polls for leaders until it is dropped.
+pub struct LeaderMonitor {
     client: Client,
-    seen: Arc<Mutex<Seen>>,
-    asking: Vec<JoinHandle<()>>,
+    observed: Arc<Mutex<LeaderObservations>>,
+    pollers: Vec<JoinHandle<()>>,
 }
 
-impl Leaders {
-    /// Begins to ask these controllers, each for itself: one that is cut off sees something else than the others.
-    pub fn watch(endpoints: &[String], clock: Arc<dyn Clock>) -> Result<Leaders> {
-        let client =
-            |endpoints: &[String]| Client::new(endpoints, Options::default()).context("cannot ask who leads");
-        let seen = Arc::new(Mutex::new(Seen::default()));
-        let asking = endpoints.iter().map(|endpoint| {
+impl LeaderMonitor {
+    /// Starts polling each controller separately, because an isolated one has a different view than the
+    /// others.
+    pub fn watch(endpoints: &[String], clock: Arc<dyn Clock>) -> Result<LeaderMonitor> {
+        let client = |endpoints: &[String]| {
+            Client::new(endpoints, Options::default()).context("cannot create a client")
+        };
+        let observed = Arc::new(Mutex::new(LeaderObservations::default()));
+        let pollers = endpoints.iter().map(|endpoint| {
             let one = client(std::slice::from_ref(endpoint))?;
-            Ok(tokio::spawn(ask(one, clock.clone(), seen.clone())))
+            Ok(tokio::spawn(poll_leaders(one, clock.clone(), observed.clone())))
         });
-        Ok(Leaders {
+        Ok(LeaderMonitor {
             client: client(endpoints)?,
-            asking: asking.collect::<Result<_>>()?,
-            seen,
+            pollers: pollers.collect::<Result<_>>()?,
+            observed,
         })
     }
 
-    /// All that was seen so far.
-    pub fn seen(&self) -> Vec<Led> {
-        self.seen.lock().all()
+    /// All leaders observed so far.
+    pub fn observed(&self) -> Vec<LeaderPeriod> {
+        self.observed.lock().all()
     }
 
-    /// The partition that each workload asks.
+    /// Looks up the partition that each workload uses.
     pub async fn partitions(&self, workloads: &[Arc<dyn Workload>]) -> Result<BTreeMap<String, u32>> {
-        let map = self.client.map().await.context("cannot ask for the map")?;
+        let map = self.client.map().await.context("cannot fetch the cluster map")?;
         let partition = |workload: &Arc<dyn Workload>| {
-            if workload.is_about_the_cluster() {
+            if workload.uses_meta_partition() {
                 return Some(META);
             }
             let slot = u32::from(Slot::of_namespace(workload.namespace()).0);
@@ -120,23 +122,23 @@ impl Leaders {
     }
 }
 
-impl Drop for Leaders {
+impl Drop for LeaderMonitor {
     fn drop(&mut self) {
-        self.asking.iter().for_each(JoinHandle::abort);
+        self.pollers.iter().for_each(JoinHandle::abort);
     }
 }
 
-async fn ask(client: Client, clock: Arc<dyn Clock>, seen: Arc<Mutex<Seen>>) {
+async fn poll_leaders(client: Client, clock: Arc<dyn Clock>, observed: Arc<Mutex<LeaderObservations>>) {
     loop {
-        // Whoever cannot say now is asked again.
-        if let Ok(Ok(partitions)) = tokio::time::timeout(PATIENCE, client.partitions(&[])).await {
+        // Errors are expected under faults. The next poll retries.
+        if let Ok(Ok(partitions)) = tokio::time::timeout(POLL_TIMEOUT, client.partitions(&[])).await {
             let now = clock.now();
-            let mut seen = seen.lock();
+            let mut observed = observed.lock();
             for partition in partitions.iter().filter(|it| it.leader_node != 0) {
-                seen.add(now, partition.id, partition.term, partition.leader_node);
+                observed.add(now, partition.id, partition.term, partition.leader_node);
             }
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -145,39 +147,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_leader_is_one_band_as_long_as_anybody_sees_it() {
-        let mut seen = Seen::default();
-        let looks = [
+    fn observations_of_one_leader_merge_into_one_band() {
+        let mut observed = LeaderObservations::default();
+        let observations = [
             (100, 1, 5, 1),
             (100, 2, 4, 3),
             (350, 1, 5, 1),
             (900, 1, 6, 2),
-            // The one that was deposed does not know it yet.
+            // The deposed leader has not noticed yet.
             (1100, 1, 5, 1),
             (1300, 1, 6, 2),
             (1300, 2, 4, 3),
         ];
-        for (ms, partition, term, node) in looks {
-            seen.add(Duration::from_millis(ms), partition, term, node);
+        for (ms, partition, term, node) in observations {
+            observed.add(Duration::from_millis(ms), partition, term, node);
         }
-        let found: Vec<String> = seen
+        let found: Vec<String> = observed
             .all()
             .iter()
-            .map(|led| format!("{} {:?}", led.partition, led.band()))
+            .map(|period| format!("{} {:?}", period.partition, period.band()))
             .collect();
         let band = |from_ms: u64, to_ms: u64, text: &str| Band {
             from_ns: from_ms * 1_000_000,
             to_ns: to_ms * 1_000_000,
             text: text.to_owned(),
         };
-        let wanted = [
+        let expected = [
             (1, band(100, 1100, "node 1 led in term 5")),
             (1, band(900, 1300, "node 2 led in term 6")),
             (2, band(100, 1300, "node 3 led in term 4")),
         ];
         assert_eq!(
             found,
-            wanted.map(|(partition, band)| format!("{partition} {band:?}"))
+            expected.map(|(partition, band)| format!("{partition} {band:?}"))
         );
     }
 }

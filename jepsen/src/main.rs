@@ -1,36 +1,40 @@
-//! Chaos on real processes: controllers on hosts of their own, faults from a seed, clients whose histories are judged.
+//! Chaos tests against real processes. Each controller runs on its own simulated host while seeded faults are
+//! injected, and the clients' histories are checked afterwards.
 //!
-//! Must never: touch the network, the mounts or the processes of the machine it runs on. Everything is in namespaces
+//! A seed reproduces the cluster settings and the random choices, but not the timing of the processes. Use
+//! the simulator for exact replay.
+//!
+//! The harness never touches the machine's own network, mounts or processes. Everything lives in namespaces
 //! that end with the run.
 
 mod clock;
 mod cluster;
+mod common;
 mod controller;
+mod convergence;
+mod crash_window;
 mod cuts;
 mod disk;
-mod excuse;
 mod fabric;
-mod ground;
 mod hosts;
-mod inside;
+mod isolation;
 mod judge;
 mod leaders;
 mod nemesis;
 mod options;
+mod outage;
 mod page;
 mod recovery;
 mod report;
 mod repository;
 mod restored;
 mod run;
-mod settled;
+mod scheduler;
 mod shape;
-mod silence;
 mod soak;
-mod spread;
+mod stats;
 mod store;
 mod system;
-mod torment;
 mod verdict;
 
 use std::io::Write;
@@ -39,16 +43,16 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::{Parser, Subcommand};
 
-use ground::Format;
+use common::Format;
 use options::Options;
 use recovery::Recovery;
 use report::Report;
 
-/// What a harness that failed exits with.
-const HARNESS: u8 = 3;
+/// Exit status when the harness itself fails.
+const HARNESS_FAILED_STATUS: u8 = 3;
 
-/// Holdfast under chaos: real processes, each on a host of its own, hurt from a seed while clients work; what the clients
-/// saw is judged.
+/// Chaos tests for Holdfast: runs real processes on separate simulated hosts, injects seeded faults under
+/// client load, and checks the client histories.
 #[derive(Debug, Parser)]
 #[command(
     name = "jepsen",
@@ -56,28 +60,28 @@ const HARNESS: u8 = 3;
 Examples:
   jepsen/run --workload register --nemesis cut --time 60s
   jepsen/run --workload kv,bank --nemesis kill,pause --time 5m --seed 7
-  jepsen/run                                       everything mixed, for a minute
+  jepsen/run                                       all workloads and faults for one minute
   jepsen/run recovery --fault kill --rounds 50     how long writes and reads pause after a leader is killed
-  jepsen/run judge jepsen/store/latest             what a run left, judged again
+  jepsen/run judge jepsen/store/latest             check a saved run again
 
-Exit status: 0 passed; 1 a promise was broken, or a goal missed; 2 undecided, or faults or load were not exercised; 3 the harness failed."
+Exit status: 0 passed; 1 a guarantee was violated or a goal missed; 2 undecided, or too few faults or operations; 3 the harness failed."
 )]
 struct Arguments {
     #[command(subcommand)]
-    verb: Verb,
+    verb: Command,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
-    /// One run
+enum Command {
+    /// Run one chaos test
     Run(Box<Options>),
-    /// Many runs one after the other, each with the next seed
+    /// Run many chaos tests in sequence, with consecutive seeds
     Soak(Box<soak::Soak>),
-    /// How long writes and reads pause after one fault, many times over, against the goals
+    /// Measure how long writes and reads pause after a single fault, and compare with the goals
     Recovery(Box<Recovery>),
-    /// Histories that were kept, judged again
-    Judge(judge::Again),
-    /// Clients alone, on a cluster that somebody else hurts and mends (jepsen/compose)
+    /// Check saved histories again
+    Judge(judge::Recheck),
+    /// Run only the clients, against a cluster whose faults are injected externally (jepsen/compose)
     Drive {
         /// host:port of each controller, in the order of their ids
         #[arg(long, value_delimiter = ',', required = true)]
@@ -85,47 +89,47 @@ enum Verb {
         #[command(flatten)]
         options: Box<Options>,
     },
-    /// The workloads and the nemeses there are
+    /// List the workloads and nemeses
     List,
 }
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    let done = match arguments.verb {
-        Verb::Run(options) => one(&options),
-        Verb::Drive { endpoints, options } => {
-            run::drive(&options, endpoints).and_then(|report| tell(&options, &report))
+    let result = match arguments.verb {
+        Command::Run(options) => run_once(&options),
+        Command::Drive { endpoints, options } => {
+            run::drive(&options, endpoints).and_then(|report| print_report(&options, &report))
         }
-        Verb::Judge(again) => again.all(),
-        Verb::Soak(soak) => soak::soak(&soak, soak.run.ground.seed()),
-        Verb::Recovery(recovery) => recover(&recovery),
-        Verb::List => {
+        Command::Judge(recheck) => recheck.run(),
+        Command::Soak(soak) => soak::soak(&soak, soak.run.ground.seed()),
+        Command::Recovery(recovery) => recover(&recovery),
+        Command::List => {
             list();
             Ok(0)
         }
     };
-    match done {
+    match result {
         Ok(status) => ExitCode::from(status),
         Err(error) => {
             eprintln!("jepsen: {error:#}");
-            ExitCode::from(HARNESS)
+            ExitCode::from(HARNESS_FAILED_STATUS)
         }
     }
 }
 
-fn one(options: &Options) -> Result<u8> {
-    inside::enter()?;
+fn run_once(options: &Options) -> Result<u8> {
+    isolation::enter()?;
     hosts::check()?;
-    tell(options, &run::run(options)?)
+    print_report(options, &run::run(options)?)
 }
 
 fn recover(options: &Recovery) -> Result<u8> {
-    inside::enter()?;
+    isolation::enter()?;
     hosts::check()?;
     recovery::recovery(options)
 }
 
-fn tell(options: &Options, report: &Report) -> Result<u8> {
+fn print_report(options: &Options, report: &Report) -> Result<u8> {
     match options.ground.output {
         Format::Text => print!("{}", report.text()),
         Format::Json => println!("{}", serde_json::to_string_pretty(report)?),
@@ -136,8 +140,8 @@ fn tell(options: &Options, report: &Report) -> Result<u8> {
 fn list() {
     let mut text = format!("workloads: {}\nnemeses:\n", workload::NAMES.join(" "));
     for kind in nemesis::all() {
-        text += &format!("  {:<10} {}\n", kind.name(), kind.about());
+        text += &format!("  {:<10} {}\n", kind.name(), kind.description());
     }
-    // Whoever reads may have read enough.
+    // Ignore a closed pipe, as with `| head`.
     let _ = std::io::stdout().write_all(text.as_bytes());
 }

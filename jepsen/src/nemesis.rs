@@ -1,14 +1,14 @@
-//! What is done to a cluster, one file each. To add one: write the file, and name it in [`all`].
+//! The kinds of fault, one file each. To add one, write the file and register it in [`all`].
 //!
-//! A fault begins, lasts for a while, and is mended. Several may last at a time. When it is mended it says what proves
-//! that it was there: a fault that nobody noticed was none.
+//! A fault is injected, stays active for a while and is then healed. Several can be active concurrently.
+//! Healing returns evidence that the fault had an effect, because a fault without any effect tests nothing.
 
 use std::time::Duration;
 
 use anyhow::Result;
 
 use crate::cluster::Cluster;
-use workload::numbers::Numbers;
+use workload::random::RandomStream;
 
 mod clock;
 mod cut;
@@ -24,66 +24,66 @@ mod wipe;
 
 /// One kind of fault.
 pub trait Nemesis {
-    /// A word, for the command line, the plan and the count.
+    /// The name used on the command line and in reports.
     fn name(&self) -> &'static str;
-    /// One line for people.
-    fn about(&self) -> &'static str;
-    /// Whether a node may lose replicas by it for good. With three of each, one at a time can be borne: no other begins before
-    /// all is in order again.
-    fn loses(&self) -> bool {
+    /// A one-line description for `jepsen list`.
+    fn description(&self) -> &'static str;
+    /// Whether the fault can make a node lose replicas permanently. Three replicas tolerate one such loss, so
+    /// the next fault of this sort waits until the cluster has converged.
+    fn loses_replicas(&self) -> bool {
         false
     }
-    /// Begins it; `None` if there is nothing that it could be done to now.
-    fn begin(&self, cluster: &mut Cluster, numbers: &mut Numbers) -> Result<Option<Begun>>;
+    /// Injects the fault. Returns `None` if there is currently no suitable target.
+    fn inject(&self, cluster: &mut Cluster, numbers: &mut RandomStream) -> Result<Option<ActiveFault>>;
 }
 
-/// What proves that a fault was there.
-pub type Seen = Option<String>;
+/// Evidence that a fault had an effect, or `None` if no effect was observed.
+pub type EffectEvidence = Option<String>;
 
-/// Ends a fault, and says how it was seen.
-pub type Mend = Box<dyn FnOnce(&mut Cluster) -> Result<Seen>>;
+/// Heals a fault and returns evidence of its effect.
+pub type HealFn = Box<dyn FnOnce(&mut Cluster) -> Result<EffectEvidence>>;
 
-/// A fault that lasts.
-pub struct Begun {
-    /// For how long.
-    pub lasts: Duration,
-    /// What it is.
+/// A fault that has been injected and not yet healed.
+pub struct ActiveFault {
+    /// How long it stays active.
+    pub duration: Duration,
+    /// Description for reports. Target nodes appear in square brackets, which `outage` relies on.
     pub text: String,
-    /// Ends it, and says how it was seen.
-    pub mend: Mend,
+    /// Heals the fault.
+    pub heal: HealFn,
 }
 
-impl Begun {
-    /// A fault of so many milliseconds.
+impl ActiveFault {
+    /// Creates a fault that stays active for `duration_ms`.
     pub fn new(
-        lasts_ms: u64,
+        duration_ms: u64,
         text: impl Into<String>,
-        mend: impl FnOnce(&mut Cluster) -> Result<Seen> + 'static,
-    ) -> Option<Begun> {
-        Some(Begun {
-            lasts: Duration::from_millis(lasts_ms),
+        heal: impl FnOnce(&mut Cluster) -> Result<EffectEvidence> + 'static,
+    ) -> Option<ActiveFault> {
+        Some(ActiveFault {
+            duration: Duration::from_millis(duration_ms),
             text: text.into(),
-            mend: Box::new(mend),
+            heal: Box::new(heal),
         })
     }
 }
 
-/// All of them.
+/// All kinds of fault.
 pub fn all() -> Vec<Box<dyn Nemesis>> {
     vec![
         Box::new(clock::Clock),
         Box::new(cut::Cut),
         Box::new(cut::Reset),
-        Box::new(disk::Disks::Slow),
-        Box::new(disk::Disks::Failing),
-        Box::new(disk::Disks::Flipping),
-        Box::new(disk::Disks::Full),
+        Box::new(disk::DiskNemesis::Slow),
+        Box::new(disk::DiskNemesis::Failing),
+        Box::new(disk::DiskNemesis::Flipping),
+        Box::new(disk::DiskNemesis::Full),
         Box::new(kill::Kill),
-        Box::new(link::Links::Slow),
-        Box::new(link::Links::Lossy),
-        Box::new(link::Links::Doubling),
-        Box::new(link::Links::Shuffling),
-        Box::new(link::Links::Narrow),
+        Box::new(link::LinkNemesis::Slow),
+        Box::new(link::LinkNemesis::Lossy),
+        Box::new(link::LinkNemesis::Duplicating),
+        Box::new(link::LinkNemesis::Reordering),
+        Box::new(link::LinkNemesis::RateLimited),
         Box::new(members::Members),
         Box::new(pause::Pause),
         Box::new(power::Power),
@@ -93,16 +93,13 @@ pub fn all() -> Vec<Box<dyn Nemesis>> {
     ]
 }
 
-/// One of these positions: half the time the leader of some partition, if it is among them.
-fn target(cluster: &Cluster, numbers: &mut Numbers, among: &[usize]) -> Option<usize> {
+/// Picks a position from `among`. Half of the time it prefers the leader of a random partition.
+fn target(cluster: &Cluster, rng: &mut RandomStream, among: &[usize]) -> Option<usize> {
     if among.is_empty() {
         return None;
     }
-    let any = *numbers.pick(among);
-    let (wants_leader, partition) = (
-        numbers.once_in(2),
-        numbers.below(u64::from(cluster.partitions) + 1),
-    );
+    let any = *rng.pick(among);
+    let (wants_leader, partition) = (rng.once_in(2), rng.below(u64::from(cluster.partitions) + 1));
     let leader = wants_leader.then(|| cluster.leader(partition as u32)).flatten();
     Some(leader.filter(|leader| among.contains(leader)).unwrap_or(any))
 }

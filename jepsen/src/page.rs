@@ -1,10 +1,10 @@
-//! A page for people: how the run went, with its faults behind. What was found wrong has pages of its own
-//! (`workload::kept`).
+//! The HTML overview of a run: throughput over time, with the faults. Findings get their own pages from the
+//! `workload` crate.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use crate::torment::Fault;
+use crate::scheduler::Fault;
 
 const NS_IN_S: u64 = 1_000_000_000;
 const WIDTH: f64 = 1600.0;
@@ -14,9 +14,9 @@ const COLOURS: [&str; 8] = [
     "#1b6ca8", "#b3541e", "#3a7d3a", "#7a3e9d", "#a83250", "#4a4a4a", "#8a7a00", "#008a8a",
 ];
 
-/// Draws the answers of each second by workload, given when each came in nanoseconds, and the faults by kind.
-pub fn overview(answers: &BTreeMap<String, Vec<u64>>, faults: &[Fault], verdict: &str) -> String {
-    let rates: BTreeMap<&String, Vec<u64>> = answers
+/// Renders responses per second by workload, and the faults by kind. Response times are in nanoseconds.
+pub fn overview(response_times: &BTreeMap<String, Vec<u64>>, faults: &[Fault], verdict: &str) -> String {
+    let rates: BTreeMap<&String, Vec<u64>> = response_times
         .iter()
         .map(|(name, times)| (name, per_second(times)))
         .collect();
@@ -43,7 +43,7 @@ pub fn overview(answers: &BTreeMap<String, Vec<u64>>, faults: &[Fault], verdict:
             "<rect x=\"{from:.1}\" y=\"{}\" width=\"{:.1}\" height=\"11\" fill=\"{}\"><title>{} ({} to {} ms): {}</title></rect>",
             HEIGHT + LANE * lane as f64,
             (to - from).max(2.0),
-            if fault.seen.is_some() {
+            if fault.evidence.is_some() {
                 "#e0a030"
             } else {
                 "#dddddd"
@@ -51,7 +51,7 @@ pub fn overview(answers: &BTreeMap<String, Vec<u64>>, faults: &[Fault], verdict:
             escape(&fault.text),
             fault.from_ms,
             fault.to_ms,
-            escape(fault.seen.as_deref().unwrap_or("not seen"))
+            escape(fault.evidence.as_deref().unwrap_or("no effect observed"))
         );
     }
     for (lane, kind) in kinds.iter().enumerate() {
@@ -80,7 +80,7 @@ pub fn overview(answers: &BTreeMap<String, Vec<u64>>, faults: &[Fault], verdict:
     }
     let _ = writeln!(
         page,
-        "<text x=\"100\" y=\"10\">{highest} answers a second; {seconds} s</text>"
+        "<text x=\"100\" y=\"10\">{highest} responses per second; {seconds} s</text>"
     );
     page.push_str("</svg>\n</body></html>\n");
     page
@@ -109,25 +109,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_overview_shows_answers_and_faults() {
+    fn overview_shows_responses_and_faults() {
         let times = vec![1_500_000_000; 3];
         let fault = Fault {
             from_ms: 100,
             to_ms: 900,
             kind: "cut".into(),
             text: "cut 1>2 & more".into(),
-            seen: Some("9 packets".into()),
+            evidence: Some("9 packets".into()),
         };
         let page = overview(&[("kv".to_owned(), times)].into(), &[fault], "Passed");
-        for wanted in [
-            "3 answers a second; 2 s",
+        for expected in [
+            "3 responses per second; 2 s",
             "cut 1&gt;2 &amp; more",
             "9 packets",
             ">kv<",
         ] {
             assert!(
-                page.replace("1>2", "1&gt;2").contains(wanted),
-                "{wanted} is missing in {page}"
+                page.replace("1>2", "1&gt;2").contains(expected),
+                "{expected} is missing in {page}"
             );
         }
     }

@@ -1,12 +1,11 @@
-//! A wrong date for one process: this library is loaded into a controller (LD_PRELOAD) and shifts what the wall clock
-//! tells by a number of seconds that stands in a file, which the harness may change at any moment. The monotonic clock is
-//! left alone.
+//! An `LD_PRELOAD` library that skews a controller's wall clock. It adds an offset in seconds, read from a
+//! memory-mapped file that the harness can change at any time. The monotonic clock is unaffected.
 //!
-//! libfaketime cannot do it here: it asks for memory when it is first asked for the time, and the program's allocator
-//! asks for the time when it is first asked for memory.
+//! libfaketime would deadlock here: it allocates on the first clock read, and the controller's allocator
+//! reads the clock on the first allocation.
 //!
-//! Must never: ask for memory, or lock anything.
-#![allow(unsafe_code, reason = "stands in for functions of the C library")]
+//! For the same reason, this library must never allocate or take a lock.
+#![allow(unsafe_code, reason = "interposes libc functions")]
 
 use std::ffi::{CStr, c_int, c_void};
 use std::ptr;
@@ -14,33 +13,33 @@ use std::sync::atomic::{AtomicI64, AtomicPtr, Ordering};
 
 use libc::{clockid_t, pthread_cond_t, pthread_mutex_t, time_t, timespec, timeval};
 
-/// Names the file: eight bytes, seconds, of this machine's order.
-const FILE: &CStr = c"JEPSEN_CLOCK";
+/// Environment variable with the path of the offset file, which holds a native-endian `i64` of seconds.
+const OFFSET_FILE_ENV: &CStr = c"JEPSEN_CLOCK";
 
-/// Where the file is in memory, once it is.
+/// Address of the mapped offset, or null before the first use.
 static SHIFT: AtomicPtr<AtomicI64> = AtomicPtr::new(ptr::null_mut());
-/// What stands there if there is no file.
-static NONE: AtomicI64 = AtomicI64::new(0);
-/// The C library's own wait.
-static WAIT: AtomicPtr<c_void> = AtomicPtr::new(ptr::null_mut());
+/// The zero offset that is used if the file cannot be mapped.
+static ZERO_OFFSET: AtomicI64 = AtomicI64::new(0);
+/// The real `pthread_cond_timedwait` of libc.
+static REAL_TIMEDWAIT: AtomicPtr<c_void> = AtomicPtr::new(ptr::null_mut());
 
-/// By how many seconds the wall clock is wrong.
+/// The current offset in seconds.
 fn shift_s() -> i64 {
     let mut shift = SHIFT.load(Ordering::Acquire);
     if shift.is_null() {
         shift = map();
         SHIFT.store(shift, Ordering::Release);
     }
-    // SAFETY: `map` returns a place that stays for the life of the process.
+    // SAFETY: `map` returns a pointer that is valid for the lifetime of the process.
     unsafe { (*shift).load(Ordering::Relaxed) }
 }
 
-/// Two threads may both do this: then one mapping is left over.
+/// Maps the offset file. If two threads race here, one mapping is leaked.
 fn map() -> *mut AtomicI64 {
-    let none = ptr::addr_of!(NONE).cast_mut();
-    // SAFETY: the name is a C string; the mapping is of a file of eight bytes at least, which is never cut short.
+    let none = ptr::addr_of!(ZERO_OFFSET).cast_mut();
+    // SAFETY: the name is a C string, and the mapped file has at least eight bytes and is never truncated.
     unsafe {
-        let path = libc::getenv(FILE.as_ptr());
+        let path = libc::getenv(OFFSET_FILE_ENV.as_ptr());
         if path.is_null() {
             return none;
         }
@@ -55,42 +54,42 @@ fn map() -> *mut AtomicI64 {
 }
 
 /// # Safety
-/// As the C library's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn clock_gettime(clock: clockid_t, at: *mut timespec) -> c_int {
-    // SAFETY: the caller's pointer goes on to the kernel, and is good if the kernel has taken it.
+    // SAFETY: the caller's pointer is dereferenced only after the kernel has accepted it.
     unsafe {
-        let done = libc::syscall(libc::SYS_clock_gettime, clock, at) as c_int;
-        if done == 0 && (clock == libc::CLOCK_REALTIME || clock == libc::CLOCK_REALTIME_COARSE) {
+        let result = libc::syscall(libc::SYS_clock_gettime, clock, at) as c_int;
+        if result == 0 && (clock == libc::CLOCK_REALTIME || clock == libc::CLOCK_REALTIME_COARSE) {
             (*at).tv_sec += shift_s();
         }
-        done
+        result
     }
 }
 
 /// # Safety
-/// As the C library's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn gettimeofday(at: *mut timeval, zone: *mut c_void) -> c_int {
-    // SAFETY: as above.
+    // SAFETY: the caller's pointer is dereferenced only if it is not null and the kernel has accepted it.
     unsafe {
-        let done = libc::syscall(libc::SYS_gettimeofday, at, zone) as c_int;
-        if done == 0 && !at.is_null() {
+        let result = libc::syscall(libc::SYS_gettimeofday, at, zone) as c_int;
+        if result == 0 && !at.is_null() {
             (*at).tv_sec += shift_s();
         }
-        done
+        result
     }
 }
 
 /// # Safety
-/// As the C library's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn time(at: *mut time_t) -> time_t {
     let mut now = timespec {
         tv_sec: 0,
         tv_nsec: 0,
     };
-    // SAFETY: `now` is ours, and `at` is the caller's, or null.
+    // SAFETY: `now` is a local, and the caller guarantees that `at` is valid or null.
     unsafe {
         clock_gettime(libc::CLOCK_REALTIME, &raw mut now);
         if !at.is_null() {
@@ -100,11 +99,11 @@ pub unsafe extern "C" fn time(at: *mut time_t) -> time_t {
     now.tv_sec
 }
 
-/// A wait until a time of the wall clock, which the kernel counts by the right one. Whoever waits by the monotonic clock
-/// here would wait wrongly; RocksDB, the only one who calls this, does not.
+/// Converts the skewed deadline back to real time, which the kernel uses. This would be wrong for a condition
+/// variable on the monotonic clock, but the only caller, RocksDB, uses the wall clock.
 ///
 /// # Safety
-/// As the C library's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn pthread_cond_timedwait(
     condition: *mut pthread_cond_t,
@@ -112,16 +111,16 @@ pub unsafe extern "C" fn pthread_cond_timedwait(
     until: *const timespec,
 ) -> c_int {
     type Wait = unsafe extern "C" fn(*mut pthread_cond_t, *mut pthread_mutex_t, *const timespec) -> c_int;
-    let mut wait = WAIT.load(Ordering::Acquire);
-    // SAFETY: the name is that of a function of this type, and the C library that has it is never unloaded.
+    let mut wait = REAL_TIMEDWAIT.load(Ordering::Acquire);
+    // SAFETY: the symbol has this function type, and libc is never unloaded.
     unsafe {
         if wait.is_null() {
             wait = libc::dlsym(libc::RTLD_NEXT, c"pthread_cond_timedwait".as_ptr());
-            WAIT.store(wait, Ordering::Release);
+            REAL_TIMEDWAIT.store(wait, Ordering::Release);
         }
         let wait: Wait = std::mem::transmute(wait);
-        let mut right = *until;
-        right.tv_sec -= shift_s();
-        wait(condition, mutex, &raw const right)
+        let mut real_deadline = *until;
+        real_deadline.tv_sec -= shift_s();
+        wait(condition, mutex, &raw const real_deadline)
     }
 }

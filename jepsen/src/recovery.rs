@@ -1,12 +1,12 @@
-//! How long writes and reads pause after one fault, many times over: faults of one kind, one after the other and each alone,
-//! on a cluster that is in order, while partitions are written and read without rest.
+//! Measures how long writes and reads pause after a single fault. Each round injects one fault into a
+//! converged cluster while probers continuously write and read its partitions.
 //!
 //! ```text
-//!  order    probers begin   strike             answers are back     mend            order
-//!    |----------|--- usual ---|------- pause -------|-- watched --|---- mending ----|--|
+//!  converged   probers start     inject    responses resume     heal           converged
+//!      |-------------|-- baseline --|-- pause --|--- observe ----|--- healing ----|--|
 //! ```
 //!
-//! Must never: count for a fault what another one did.
+//! Faults never overlap, so that no pause is attributed to the wrong fault.
 
 mod fault;
 mod prober;
@@ -18,121 +18,125 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::Args;
-use client::{Client, NewNamespace};
 use env::SystemClock;
+use holdfast_client::{Client, NewNamespace};
 use serde::Serialize;
-use workload::numbers::Numbers;
+use workload::random::RandomStream;
 
-use crate::HARNESS;
+use crate::HARNESS_FAILED_STATUS;
 use crate::cluster::Cluster;
-use crate::ground::{Format, Ground};
+use crate::common::{CommonOptions, Format};
+use crate::convergence;
 use crate::options::duration;
-use crate::run::{FORMING, attend};
-use crate::settled;
-use crate::shape::Shape;
+use crate::run::{FORMATION_TIMEOUT, block_on_interruptible};
+use crate::shape::ClusterShape;
 use crate::store::{Lines, Store};
 use fault::Fault;
-use prober::Pace;
-use round::{Place, Round, Sample};
+use prober::ProbeTiming;
+use round::{Round, Sample, Testbed};
 use table::Row;
 
-/// Puts each second that all probers together try, unless something else is asked for. As many reads come on top.
-const PUTS: u64 = 800;
-/// Shortest time between two requests of a prober.
-const EVERY_MS: u64 = 5;
+/// Default total rate of puts per second over all probers. Reads are sent at the same rate in addition.
+const DEFAULT_PUTS_PER_SECOND: u64 = 800;
+/// Default lower bound of the interval between a prober's requests.
+const MIN_INTERVAL_MS: u64 = 5;
 
-/// Many single faults.
+/// Options of a recovery measurement.
 #[derive(Debug, Clone, Args)]
 #[command(after_help = "\
 Examples:
   jepsen/run recovery                                  every fault 20 times, one partition
   jepsen/run recovery --partitions 64 --fault kill,cut --rounds 50
 
-A pause is the longest gap between two acknowledged puts, or two answered linearizable reads, of one partition, of which a
-part lies between the strike and the mending (of restart and move: and the time when all is in order again). Usual: the
-longest gap in the two seconds before the strike. Requests go through the nodes that are not struck; in restart and move
-through all. A struck node that still answers (mute, deaf, pause, slow-disk) is read as well: an answer older than what was
-acknowledged before the question is a broken promise, whoever gives it. `nothing` is for comparison: no fault, the same
-questions. Goals, which puts and reads of both sides must meet:
+A pause is the longest gap between two acknowledged puts, or two linearizable reads, of one partition that overlaps the time
+from injection to healing (for restart and move: to convergence). The baseline is the longest gap in the two seconds before
+injection. Requests go to the unaffected nodes; for restart and move, to all nodes. A target that can still respond (mute,
+deaf, pause, slow-disk) is read too. A read from any node that is older than a previously acknowledged put is a violation.
+`nothing` is the control: the same requests without a fault. Goals, for puts and reads of every partition, whether or not
+the target leads it:
   kill                           p50 at most 150 ms, p99 at most 500 ms
   cut, mute, deaf, pause, power  at most 4 s
-  slow-disk                      at most 5 s; after 10 s, p99 of an answer at most twice as long as before
+  slow-disk                      at most 5 s; after 10 s, p99 latency at most twice the baseline
   restart, move                  at most 100 ms, and no failed request
 
-Exit status: 0 all goals met; 1 a goal missed, or a promise broken; 2 a fault was not seen to have an effect, or the goal is
-below what is usual on this machine; 3 the harness failed.")]
+Exit status: 0 all goals met; 1 a goal was missed or a guarantee violated; 2 a fault had no observed effect, or this
+machine's baseline already exceeds the goal; 3 the harness failed.")]
 pub struct Recovery {
-    /// What is done to a node that leads.
+    /// Faults to inject into a node that leads partitions.
     #[arg(long, value_enum, value_delimiter = ',', default_values_t = Fault::all())]
     pub fault: Vec<Fault>,
-    /// How often each is done.
+    /// Rounds per fault.
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub rounds: u32,
-    /// Partitions beside the meta partition.
+    /// Number of partitions, excluding the meta partition.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub partitions: u32,
-    /// Partitions that are written and read meanwhile, at most; half of them are led by the node that is struck. All groups take
-    /// part in what happens to a node, and more probers only keep the machine busy.
+    /// Maximum number of partitions to write and read, half of them led by the target node. All Raft groups
+    /// go through the fault regardless, so more probers only add load.
     #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub probers: u32,
-    /// Milliseconds between two requests of a prober. Default: 5, or as many as keep all of them at 800 puts a second, and as
-    /// many reads.
+    /// Milliseconds between a prober's requests. Default: 5, or more if needed to keep the total at 800 puts
+    /// and 800 reads per second.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=1000))]
     pub every: Option<u64>,
-    /// How long a request may take before it has failed.
+    /// Request timeout.
     #[arg(long, default_value = "1s", value_parser = duration)]
     pub deadline: Duration,
-    /// What it all stands on.
+    /// Options shared by all kinds of run.
     #[command(flatten)]
-    pub ground: Ground,
+    pub ground: CommonOptions,
 }
 
-/// The summary.
+/// The summary of a recovery measurement.
 #[derive(Debug, Clone, Serialize)]
 struct Report {
-    again: String,
+    #[serde(rename = "again")]
+    reproduce_command: String,
     nodes: u64,
     partitions: u32,
     probed: u32,
     rounds: u32,
-    every_ms: u64,
+    #[serde(rename = "every_ms")]
+    interval_ms: u64,
     rows: Vec<Row>,
     #[serde(flatten)]
-    told: Told,
+    problems: Problems,
     store: String,
 }
 
-/// What is told besides the pauses.
+/// Problems that are reported in addition to the pauses.
 #[derive(Debug, Clone, Default, Serialize)]
-struct Told {
-    /// Promises that were broken.
-    broken: Vec<String>,
-    /// Faults that were not seen to have an effect.
-    unseen: Vec<String>,
-    /// What the harness could not do.
+struct Problems {
+    /// Violated guarantees.
+    #[serde(rename = "broken")]
+    violations: Vec<String>,
+    /// Faults that had no observed effect.
+    #[serde(rename = "unseen")]
+    ineffective_faults: Vec<String>,
+    /// Errors of the harness itself.
     failed: Vec<String>,
 }
 
-/// What rounds have left so far.
+/// Results of the rounds so far.
 #[derive(Default)]
-struct Gathered {
+struct RoundResults {
     samples: Vec<Sample>,
-    told: Told,
+    problems: Problems,
 }
 
-/// Runs it all. The exit status. There is a summary of what was done, whatever ended it.
+/// Runs the measurement and returns the exit status. Writes a summary even if the rounds end early.
 pub fn recovery(options: &Recovery) -> Result<u8> {
     let seed = options.ground.seed();
     let binary = options.ground.binary()?;
-    let store = options.ground.store(seed, &options.again(seed))?;
-    let (ground, shape) = (&options.ground, Shape::usual(&options.ground));
-    let cluster = Cluster::start(ground, shape, options.partitions, seed, &binary, &store, false)?;
-    let mut gathered = Gathered::default();
-    if let Err(error) = attend(options.all(seed, cluster, &store, &mut gathered)) {
-        gathered.told.failed.push(format!("{error:#}"));
+    let store = options.ground.store(seed, &options.reproduce_command(seed))?;
+    let (common, shape) = (&options.ground, ClusterShape::with_defaults(&options.ground));
+    let cluster = Cluster::start(common, shape, options.partitions, seed, &binary, &store, false)?;
+    let mut results = RoundResults::default();
+    if let Err(error) = block_on_interruptible(options.run_faults(seed, cluster, &store, &mut results)) {
+        results.problems.failed.push(format!("{error:#}"));
     }
-    gathered.told.broken.extend(store.panics()?);
-    let report = options.report(seed, &store, gathered);
+    results.problems.violations.extend(store.panics()?);
+    let report = options.report(seed, &store, results);
     store.json("recovery.json", &report)?;
     store.write("summary.txt", &report.text())?;
     match options.ground.output {
@@ -143,7 +147,7 @@ pub fn recovery(options: &Recovery) -> Result<u8> {
 }
 
 impl Recovery {
-    fn again(&self, seed: u64) -> String {
+    fn reproduce_command(&self, seed: u64) -> String {
         let faults: Vec<String> = self.fault.iter().map(|fault| fault.name()).collect();
         format!(
             "jepsen/run recovery --fault {} --rounds {} --partitions {} --probers {} --every {} --deadline {}s {}",
@@ -153,116 +157,122 @@ impl Recovery {
             self.probers,
             self.every_ms(),
             self.deadline.as_secs(),
-            self.ground.words(seed).join(" ")
+            self.ground.to_args(seed).join(" ")
         )
     }
 
     fn every_ms(&self) -> u64 {
-        let shared = u64::from(self.partitions.min(self.probers)) * 1000 / PUTS;
-        self.every.unwrap_or_else(|| shared.max(EVERY_MS))
+        let shared = u64::from(self.partitions.min(self.probers)) * 1000 / DEFAULT_PUTS_PER_SECOND;
+        self.every.unwrap_or_else(|| shared.max(MIN_INTERVAL_MS))
     }
 
-    fn report(&self, seed: u64, store: &Store, gathered: Gathered) -> Report {
+    fn report(&self, seed: u64, store: &Store, results: RoundResults) -> Report {
         Report {
-            again: self.again(seed),
-            nodes: Shape::usual(&self.ground).nodes,
+            reproduce_command: self.reproduce_command(seed),
+            nodes: ClusterShape::with_defaults(&self.ground).nodes,
             partitions: self.partitions,
             probed: self.partitions.min(self.probers),
             rounds: self.rounds,
-            every_ms: self.every_ms(),
-            rows: table::rows(&gathered.samples, &mut Numbers::of(seed, "bounds")),
-            told: gathered.told,
+            interval_ms: self.every_ms(),
+            rows: table::rows(&results.samples, &mut RandomStream::named(seed, "bounds")),
+            problems: results.problems,
             store: store.dir().display().to_string(),
         }
     }
 
-    async fn all(&self, seed: u64, cluster: Cluster, store: &Store, gathered: &mut Gathered) -> Result<()> {
-        let mut place = self.place(seed, cluster).await?;
+    async fn run_faults(
+        &self,
+        seed: u64,
+        cluster: Cluster,
+        store: &Store,
+        results: &mut RoundResults,
+    ) -> Result<()> {
+        let mut testbed = self.prepare_testbed(seed, cluster).await?;
         let mut lines = store.lines("rounds.jsonl")?;
         for fault in &self.fault {
             let name = fault.name();
-            let went_well = self.rounds(&mut place, *fault, &mut lines, gathered).await;
-            let went_well = went_well.unwrap_or_else(|error| {
-                gathered.told.failed.push(format!("{name}: {error:#}"));
+            let passed = self.rounds(&mut testbed, *fault, &mut lines, results).await;
+            let passed = passed.unwrap_or_else(|error| {
+                results.problems.failed.push(format!("{name}: {error:#}"));
                 false
             });
-            if !went_well {
-                let restored = place.restore().await;
-                let more = restored.with_context(|| format!("nothing more can be done after {name}"))?;
+            if !passed {
+                let restored = testbed.reset().await;
+                let more = restored.with_context(|| format!("cannot reset the cluster after {name}"))?;
                 let more = more.into_iter().map(|text| format!("{name}: {text}"));
-                gathered.told.broken.extend(more);
+                results.problems.violations.extend(more);
             }
         }
         Ok(())
     }
 
-    /// All rounds of a fault, but none after a promise was broken: what would come after that would say nothing. Whether none
-    /// was.
+    /// Runs the rounds of one fault. Stops at the first violation, because later rounds would be meaningless.
+    /// Returns whether there was no violation.
     async fn rounds(
         &self,
-        place: &mut Place,
+        testbed: &mut Testbed,
         fault: Fault,
         lines: &mut Lines,
-        gathered: &mut Gathered,
+        results: &mut RoundResults,
     ) -> Result<bool> {
-        let (name, mut seen) = (fault.name(), 0);
+        let (name, mut observed) = (fault.name(), 0);
         for number in 0..self.rounds {
-            let round = place.round(fault, number).await;
+            let round = testbed.round(fault, number).await;
             let round = round.with_context(|| format!("round {}", number + 1))?;
-            self.tell(fault, number, &round);
+            self.log_round(fault, number, &round);
             for sample in &round.samples {
                 lines.add(sample)?;
             }
-            gathered.samples.extend(round.samples);
-            seen += u32::from(round.seen.is_some());
-            if !round.broken.is_empty() {
-                let broken = round.broken.into_iter();
-                let broken = broken.map(|text| format!("{name}, round {}: {text}", number + 1));
-                gathered.told.broken.extend(broken);
+            results.samples.extend(round.samples);
+            observed += u32::from(round.evidence.is_some());
+            if !round.violations.is_empty() {
+                let violations = round.violations.into_iter();
+                let violations = violations.map(|text| format!("{name}, round {}: {text}", number + 1));
+                results.problems.violations.extend(violations);
                 return Ok(false);
             }
         }
-        if seen < self.rounds {
-            let text = format!("{name}: seen in {seen} of {} rounds", self.rounds);
-            gathered.told.unseen.push(text);
+        if observed < self.rounds {
+            let text = format!("{name}: effect observed in {observed} of {} rounds", self.rounds);
+            results.problems.ineffective_faults.push(text);
         }
         Ok(true)
     }
 
-    /// A cluster in order, with a key space in each partition.
-    async fn place(&self, seed: u64, mut cluster: Cluster) -> Result<Place> {
+    /// Waits for the cluster to converge and creates one namespace in each partition.
+    async fn prepare_testbed(&self, seed: u64, mut cluster: Cluster) -> Result<Testbed> {
         let clock = Arc::new(SystemClock::default());
-        let formed = settled::wait(&mut cluster, &*clock, FORMING).await;
-        formed.map_err(|missing| anyhow!("no cluster came into being: {missing}"))?;
-        let operator = Client::new(cluster.endpoints(), client::Options::default())?;
-        let places = prober::places(&operator.map().await?.slots, self.partitions);
+        let formed = convergence::wait(&mut cluster, &*clock, FORMATION_TIMEOUT).await;
+        formed.map_err(|reason| anyhow!("the cluster did not form: {reason}"))?;
+        let operator = Client::new(cluster.endpoints(), holdfast_client::Options::default())?;
+        let namespaces = prober::namespace_per_partition(&operator.map().await?.slots, self.partitions);
         ensure!(
-            places.len() == self.partitions as usize,
+            namespaces.len() == self.partitions as usize,
             "{} of {} partitions have slots",
-            places.len(),
+            namespaces.len(),
             self.partitions
         );
-        for (_, name) in &places {
+        for (_, name) in &namespaces {
             operator.put_namespace(NewNamespace::named(name)).await?;
         }
-        let mut place = Place {
+        let mut testbed = Testbed {
             cluster,
             operator,
-            places,
+            namespaces,
             probers: self.probers as usize,
-            pace: Pace {
-                every: Duration::from_millis(self.every_ms()),
-                deadline: self.deadline,
+            timing: ProbeTiming {
+                interval: Duration::from_millis(self.every_ms()),
+                timeout: self.deadline,
             },
             clock,
-            numbers: Numbers::of(seed, "faults"),
-            patience: self.ground.patience,
+            rng: RandomStream::named(seed, "faults"),
+            convergence_timeout: self.ground.patience,
         };
-        place.order().await.map_err(|missing| anyhow!(missing))?;
-        Ok(place)
+        testbed.wait_converged().await.map_err(|reason| anyhow!(reason))?;
+        Ok(testbed)
     }
 
-    fn tell(&self, fault: Fault, number: u32, round: &Round) {
+    fn log_round(&self, fault: Fault, number: u32, round: &Round) {
         let mut text = format!(
             "jepsen: {} {} of {}, node {}",
             fault.name(),
@@ -270,23 +280,23 @@ impl Recovery {
             self.rounds,
             round.node
         );
-        for row in table::rows(&round.samples, &mut Numbers::of(0, "unused")) {
+        for row in table::rows(&round.samples, &mut RandomStream::named(0, "unused")) {
             text += &format!(
-                "; {} {} {}: p50 {:.0} ms, max {:.0} (usual {:.0}, mending {:.0}), {} failed",
+                "; {} {} {}: p50 {:.0} ms, max {:.0} (baseline {:.0}, healing {:.0}), {} failed",
                 row.samples,
-                row.ask.name(),
+                row.op.name(),
                 row.side(),
                 row.pause.p50_ms,
                 row.pause.max_ms,
-                row.usual.max_ms,
-                row.mending.max_ms,
+                row.baseline.max_ms,
+                row.healing.max_ms,
                 row.failures()
             );
         }
-        let seen = round.seen.as_deref().unwrap_or("NOT SEEN");
+        let evidence = round.evidence.as_deref().unwrap_or("NO EFFECT OBSERVED");
         eprintln!(
-            "{text}; in order after {:.1} s; {seen}",
-            round.order.as_secs_f64()
+            "{text}; converged after {:.1} s; {evidence}",
+            round.convergence_time.as_secs_f64()
         );
     }
 }
@@ -294,12 +304,12 @@ impl Recovery {
 impl Report {
     fn status(&self) -> u8 {
         let missed = self.rows.iter().any(|row| !row.missed.is_empty());
-        let unclear = self.rows.iter().any(|row| !row.unclear.is_empty());
-        if missed || !self.told.broken.is_empty() {
+        let inconclusive = self.rows.iter().any(|row| !row.inconclusive.is_empty());
+        if missed || !self.problems.violations.is_empty() {
             1
-        } else if !self.told.failed.is_empty() {
-            HARNESS
-        } else if unclear || !self.told.unseen.is_empty() {
+        } else if !self.problems.failed.is_empty() {
+            HARNESS_FAILED_STATUS
+        } else if inconclusive || !self.problems.ineffective_faults.is_empty() {
             2
         } else {
             0
@@ -308,25 +318,25 @@ impl Report {
 
     fn text(&self) -> String {
         let mut text = format!(
-            "{} controllers, {} partitions, a put and a read each {} ms in {} of them\n",
-            self.nodes, self.partitions, self.every_ms, self.probed
+            "{} controllers, {} partitions, one put and one read every {} ms in {} of them\n",
+            self.nodes, self.partitions, self.interval_ms, self.probed
         );
         text += &table::text(&self.rows);
-        let Told {
-            broken,
-            unseen,
+        let Problems {
+            violations,
+            ineffective_faults: unobserved,
             failed,
-        } = &self.told;
-        for line in broken.iter().chain(failed).chain(unseen) {
+        } = &self.problems;
+        for line in violations.iter().chain(failed).chain(unobserved) {
             text += &format!("  {line}\n");
         }
         let verdict = match self.status() {
             0 => "All goals met",
             1 => "Missed",
-            HARNESS => "Failed",
+            HARNESS_FAILED_STATUS => "Failed",
             _ => "Inconclusive",
         };
-        text += &format!("{verdict}; again: {}\n", self.again);
+        text += &format!("{verdict}; reproduce with: {}\n", self.reproduce_command);
         text
     }
 }
@@ -336,35 +346,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_broken_promise_weighs_more_than_a_harness_that_failed() {
-        let status = |broken: &[&str], unseen: &[&str], failed: &[&str]| {
+    fn violation_outranks_harness_failure() {
+        let status = |violations: &[&str], unobserved: &[&str], failed: &[&str]| {
             let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect();
             let report = Report {
-                again: String::new(),
+                reproduce_command: String::new(),
                 nodes: 3,
                 partitions: 1,
                 probed: 1,
                 rounds: 1,
-                every_ms: 5,
+                interval_ms: 5,
                 rows: Vec::new(),
-                told: Told {
-                    broken: texts(broken),
-                    unseen: texts(unseen),
+                problems: Problems {
+                    violations: texts(violations),
+                    ineffective_faults: texts(unobserved),
                     failed: texts(failed),
                 },
                 store: String::new(),
             };
             let text = report.text();
-            let mut told = broken.iter().chain(unseen).chain(failed);
-            assert!(told.all(|line| text.contains(line)), "{text}");
+            let mut problems = violations.iter().chain(unobserved).chain(failed);
+            assert!(problems.all(|line| text.contains(line)), "{text}");
             report.status()
         };
         assert_eq!(status(&[], &[], &[]), 0);
-        assert_eq!(status(&[], &["kill: seen in 0 of 1 rounds"], &[]), 2);
+        assert_eq!(status(&[], &["kill: observed in 0 of 1 rounds"], &[]), 2);
         assert_eq!(
-            status(&[], &["kill: seen in 0 of 1 rounds"], &["cannot run nft"]),
+            status(&[], &["kill: observed in 0 of 1 rounds"], &["cannot run nft"]),
             3
         );
-        assert_eq!(status(&["no order"], &[], &["cannot run nft"]), 1);
+        assert_eq!(status(&["not converged"], &[], &["cannot run nft"]), 1);
     }
 }

@@ -1,5 +1,5 @@
-//! The folder that all controllers put snapshots into: a file system in memory of its own, gone with the run, which can be full
-//! or refuse to be written.
+//! The snapshot repository that all controllers share. It is a separate tmpfs, so it can be made full or
+//! read-only, and it disappears with the run.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,15 +10,15 @@ use object_store::local::LocalFileSystem;
 use parking_lot::Mutex;
 use storage::rocks::{Options, Partitions};
 use types::ClusterId;
-use workload::snapshots::Published;
+use workload::snapshots::RepositoryAccess;
 
-use crate::restored::Restored;
+use crate::restored::RestoredCluster;
 use crate::system;
 
-/// Where what was published is opened in the end: memory too.
-const OPENED: &str = "/run/opened";
+/// Directory, also on tmpfs, where published snapshots are opened for the final check.
+const OPENED_SNAPSHOTS_DIR: &str = "/run/opened";
 
-/// The folder.
+/// The repository directory.
 #[derive(Debug)]
 pub struct Repository {
     dir: PathBuf,
@@ -26,10 +26,10 @@ pub struct Repository {
 }
 
 impl Repository {
-    /// Makes it below another one, with room for so much.
-    pub fn new(below: &Path, bytes: u64) -> Result<Repository> {
-        let dir = below.join("repository");
-        std::fs::create_dir_all(&dir).context("cannot make a folder for snapshots")?;
+    /// Mounts a repository of size `bytes` under `parent`.
+    pub fn new(parent: &Path, bytes: u64) -> Result<Repository> {
+        let dir = parent.join("repository");
+        std::fs::create_dir_all(&dir).context("cannot create the repository directory")?;
         let size = format!("size={bytes},mode=0755");
         system::run(
             "mount",
@@ -38,20 +38,21 @@ impl Repository {
         Ok(Repository { dir, bytes })
     }
 
-    /// As controllers are told of it.
+    /// The URL to configure in controllers.
     pub fn url(&self) -> String {
         format!("file://{}", self.dir.display())
     }
 
-    /// What was published, to be read without them. `binary` makes another cluster of it, whose output goes to `log`.
-    pub fn published(&self, env: &Env, binary: PathBuf, log: PathBuf) -> Result<Published> {
+    /// Gives workloads direct access to the published snapshots. `binary` is used to restore a cluster from
+    /// them, and that cluster's output goes to `log`.
+    pub fn published(&self, env: &Env, binary: PathBuf, log: PathBuf) -> Result<RepositoryAccess> {
         let store = LocalFileSystem::new_with_prefix(&self.dir).context("cannot open the repository")?;
-        let stores = Partitions::open(Path::new(OPENED), Options::default());
+        let stores = Partitions::open(Path::new(OPENED_SNAPSHOTS_DIR), Options::default());
         let settings = snapshot::Config::default();
-        Ok(Published {
-            repository: snapshot::Repository::over(Arc::new(store), &settings, ClusterId(0), env),
-            stores: stores.context("cannot open states")?,
-            reviver: Arc::new(Restored {
+        Ok(RepositoryAccess {
+            repository: snapshot::Repository::with_store(Arc::new(store), &settings, ClusterId(0), env),
+            stores: stores.context("cannot open the partition stores")?,
+            restorer: Arc::new(RestoredCluster {
                 binary,
                 url: self.url(),
                 log,
@@ -60,26 +61,26 @@ impl Repository {
         })
     }
 
-    /// Nothing can be written there any more.
-    pub fn refuse(&self) -> Result<()> {
+    /// Makes the repository read-only.
+    pub fn make_read_only(&self) -> Result<()> {
         self.remount("ro")
     }
 
-    /// There is hardly any room.
+    /// Shrinks the repository until almost no space is free.
     pub fn fill(&self) -> Result<()> {
-        let space = rustix::fs::statvfs(&self.dir).context("cannot look at the repository")?;
-        // A little more than what is there: others write meanwhile.
+        let space = rustix::fs::statvfs(&self.dir).context("cannot stat the repository")?;
+        // Leave a margin, because the controllers write concurrently.
         let used = (space.f_blocks - space.f_bfree) * space.f_frsize + (256 << 10);
         self.remount(&format!("size={used}"))
     }
 
-    /// All is well again.
-    pub fn mend(&self) -> Result<()> {
+    /// Makes the repository writable and restores its size.
+    pub fn heal(&self) -> Result<()> {
         self.remount(&format!("rw,size={}", self.bytes))
     }
 
-    fn remount(&self, how: &str) -> Result<()> {
-        let how = format!("remount,{how}");
-        system::run("mount", &["-o", &how, &self.dir.to_string_lossy()]).map(drop)
+    fn remount(&self, options: &str) -> Result<()> {
+        let options = format!("remount,{options}");
+        system::run("mount", &["-o", &options, &self.dir.to_string_lossy()]).map(drop)
     }
 }

@@ -1,4 +1,5 @@
-//! Another cluster, made of a set that the tested one has published: one controller beside the clients, to which nothing is done.
+//! Restores a second cluster from a snapshot set of the cluster under test. It has one controller, runs in
+//! the clients' network namespace and gets no faults.
 
 use std::fs::File;
 use std::io::ErrorKind;
@@ -8,56 +9,67 @@ use std::process::{Child, Command, Stdio};
 use anyhow::{Context, Result};
 use async_trait::async_trait;
 use parking_lot::Mutex;
-use workload::snapshots::Reviver;
+use workload::snapshots::ClusterRestorer;
 
 use crate::controller::CLIENT_PORT;
 use crate::system;
 
-/// Its state: memory, gone with the run.
-const DATA: &str = "/run/restored";
+/// Data directory of the restored cluster, on tmpfs.
+const DATA_DIR: &str = "/run/restored";
 
-/// Seconds that it may take.
-const LONGEST: &str = "60";
+/// Seconds after which `holdfast restore` is killed.
+const RESTORE_TIMEOUT_S: &str = "60";
 
-/// Makes it.
-pub struct Restored {
-    /// The program under test.
+/// Restores and runs a cluster from a snapshot set.
+pub struct RestoredCluster {
+    /// The binary under test.
     pub binary: PathBuf,
-    /// Of the repository.
+    /// URL of the snapshot repository.
     pub url: String,
-    /// Where its output goes.
+    /// File that receives the restored controller's output.
     pub log: PathBuf,
-    /// The one that was made last.
+    /// The most recently started controller.
     pub process: Mutex<Option<Child>>,
 }
 
 #[async_trait]
-impl Reviver for Restored {
-    async fn revive(&self, set: u64) -> Result<String, String> {
+impl ClusterRestorer for RestoredCluster {
+    async fn restore_cluster(&self, set: u64) -> Result<String, String> {
         tokio::task::block_in_place(|| self.begin(set)).map_err(|error| format!("{error:#}"))
     }
 
-    async fn end(&self) {
-        // The run ends it in any case.
+    async fn stop_cluster(&self) {
+        // If this fails, the process still dies with the run's PID namespace.
         let _ = tokio::task::block_in_place(|| self.kill());
     }
 }
 
-impl Restored {
+impl RestoredCluster {
     fn begin(&self, set: u64) -> Result<String> {
         self.kill()?;
-        match std::fs::remove_dir_all(DATA) {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(error).context(DATA)?,
+        match std::fs::remove_dir_all(DATA_DIR) {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(error).context(DATA_DIR)?,
             _ => {}
         }
         let set = set.to_string();
         let binary = self.binary.to_string_lossy();
-        let restore = ["restore", "--from", &self.url, "--set", &set, "--data-dir", DATA];
-        system::run("timeout", &[&[LONGEST, &*binary], &restore[..]].concat())?;
+        let restore = [
+            "restore",
+            "--from",
+            &self.url,
+            "--set",
+            &set,
+            "--data-dir",
+            DATA_DIR,
+        ];
+        system::run(
+            "timeout",
+            &[&[RESTORE_TIMEOUT_S, &*binary], &restore[..]].concat(),
+        )?;
         let endpoint = format!("127.0.0.1:{CLIENT_PORT}");
         let log = File::options().create(true).append(true).open(&self.log)?;
         let process = Command::new(&self.binary)
-            .args(["serve", "--data-dir", DATA, "--listen-client", &endpoint])
+            .args(["serve", "--data-dir", DATA_DIR, "--listen-client", &endpoint])
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)
@@ -67,15 +79,18 @@ impl Restored {
     }
 
     fn kill(&self) -> Result<()> {
-        let Some(mut before) = self.process.lock().take() else {
+        let Some(mut previous) = self.process.lock().take() else {
             return Ok(());
         };
-        before.kill().context("cannot kill a restored cluster")?;
-        before.wait().map(drop).context("cannot bury a restored cluster")
+        previous.kill().context("cannot kill a restored cluster")?;
+        previous
+            .wait()
+            .map(drop)
+            .context("cannot reap a restored cluster")
     }
 }
 
-impl Drop for Restored {
+impl Drop for RestoredCluster {
     fn drop(&mut self) {
         let _ = self.kill();
     }

@@ -1,7 +1,7 @@
-//! What a run goes through: a cluster comes into being, faults come while clients work, everything is mended and must
-//! come to order, and what the clients saw is judged.
+//! The phases of a chaos run: form a cluster, inject faults while clients run, heal everything, wait for
+//! convergence, and check the histories.
 
-mod ending;
+mod shutdown;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,64 +12,64 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use env::{Blocking, Env, SeededRng, SystemClock, TcpNet};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use workload::{Client, Site, Workload, space};
+use workload::{Client, ClientContext, Workload, space};
 
 use crate::cluster::Cluster;
-use crate::judge::{self, Found, Scene};
-use crate::leaders::Leaders;
+use crate::convergence;
+use crate::judge::{self, CheckedWorkload, Timeline};
+use crate::leaders::LeaderMonitor;
 use crate::nemesis::{self, Nemesis};
 use crate::options::Options;
-use crate::report::{Report, Seen, Times};
+use crate::outage;
+use crate::report::{Report, RunStats, Times};
 use crate::repository::Repository;
-use crate::settled;
-use crate::shape::Shape;
-use crate::silence;
+use crate::scheduler::{Fault, FaultScheduler};
+use crate::shape::ClusterShape;
 use crate::store::Store;
-use crate::torment::{Fault, Torment};
 use crate::verdict::Evidence;
 
-/// Between two looks at what is due.
-const TURN: Duration = Duration::from_millis(50);
-/// Between two lines of progress.
-const TELL: Duration = Duration::from_secs(5);
-/// How long a new cluster may take.
-pub const FORMING: Duration = Duration::from_secs(90);
-/// Before the first fault.
-const QUIET: Duration = Duration::from_secs(2);
-/// Work for some time after everything is mended.
-const AFTERWARDS: Duration = Duration::from_secs(3);
+/// Interval at which the fault scheduler runs.
+const TICK_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval between progress lines.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a new cluster may take to form.
+pub const FORMATION_TIMEOUT: Duration = Duration::from_secs(90);
+/// How long clients run before the first fault.
+const FIRST_FAULT_DELAY: Duration = Duration::from_secs(2);
+/// How long clients keep running after convergence.
+const POST_CONVERGENCE_DURATION: Duration = Duration::from_secs(3);
 
 /// The workload that takes snapshots.
 const SNAPSHOTS: &str = "snapshots";
 /// The workload that moves replicas and drains nodes.
 const MOVES: &str = "moves";
-/// Replicas of each partition, where there are enough nodes.
+/// Replicas per partition, given enough nodes.
 const REPLICAS: u64 = 3;
 
-/// A run that is going on.
+/// The state of a run in progress.
 struct Run {
     options: Options,
     seed: u64,
-    /// The command that does it again.
-    again: String,
+    /// The command that reproduces the run.
+    reproduce_command: String,
     store: Store,
-    site: Site,
+    site: ClientContext,
     workloads: Vec<Arc<dyn Workload>>,
     clients: u64,
-    broken: Vec<String>,
+    violations: Vec<String>,
 }
 
-/// Runs it all. An error is the harness's own.
+/// Performs one run. An error means that the harness failed. Violations are part of the report.
 pub fn run(options: &Options) -> Result<Report> {
     let seed = options.ground.seed();
     options.workloads().map_err(|text| anyhow!(text))?;
-    let shape = Shape::drawn(&options.ground, seed);
+    let shape = ClusterShape::from_seed(&options.ground, seed);
     let kinds = kinds(options, &shape)?;
     let binary = options.ground.binary()?;
-    let again = options.again(seed);
-    let store = options.ground.store(seed, &again)?;
+    let command = options.reproduce_command(seed);
+    let store = options.ground.store(seed, &command)?;
     eprintln!("jepsen: {shape}");
-    let bent_clocks = kinds.iter().any(|kind| kind.name() == "clock");
+    let skew_clocks = kinds.iter().any(|kind| kind.name() == "clock");
     let cluster = Cluster::start(
         &options.ground,
         shape,
@@ -77,69 +77,70 @@ pub fn run(options: &Options) -> Result<Report> {
         seed,
         &binary,
         &store,
-        bent_clocks,
+        skew_clocks,
     )?;
     let run = Run::new(
         options,
-        (seed, again),
+        (seed, command),
         store,
         cluster.endpoints(),
         Some(&cluster.repository),
     )?;
-    attend(run.all(cluster, shape, kinds))
+    block_on_interruptible(run.run_with_faults(cluster, shape, kinds))
 }
 
-/// The same workloads on a cluster that somebody else hurts and mends: `endpoints` name its controllers.
+/// Runs the workloads against an external cluster at `endpoints`, whose faults the caller injects.
 pub fn drive(options: &Options, endpoints: Vec<String>) -> Result<Report> {
     let seed = options.ground.seed();
     let (time, workloads) = (options.time.as_secs(), options.workload.join(","));
-    let again = format!("SEED={seed} jepsen/compose {time} {workloads}");
-    let store = options.ground.store(seed, &again)?;
-    attend(Run::new(options, (seed, again), store, endpoints, None)?.alone())
+    let command = format!("SEED={seed} jepsen/compose {time} {workloads}");
+    let store = options.ground.store(seed, &command)?;
+    block_on_interruptible(Run::new(options, (seed, command), store, endpoints, None)?.run_clients_only())
 }
 
-/// Faults are brought by this thread, which may wait for other programs; clients work on the others.
-pub fn attend<T>(run: impl Future<Output = Result<T>>) -> Result<T> {
+/// Runs a future to completion or until Ctrl-C. The calling thread injects the faults and may block on
+/// subprocesses, while the clients run on the worker threads.
+pub fn block_on_interruptible<T>(run: impl Future<Output = Result<T>>) -> Result<T> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build()
         .context("cannot start a runtime")?;
-    let done = runtime.block_on(async {
+    let result = runtime.block_on(async {
         tokio::select! {
-            done = run => done,
+            result = run => result,
             _ = tokio::signal::ctrl_c() => bail!("interrupted"),
         }
     });
     runtime.shutdown_timeout(Duration::from_secs(1));
-    done
+    result
 }
 
-fn kinds(options: &Options, shape: &Shape) -> Result<Vec<Box<dyn Nemesis>>> {
+fn kinds(options: &Options, shape: &ClusterShape) -> Result<Vec<Box<dyn Nemesis>>> {
     let mut kinds = nemesis::all();
     let known: Vec<&str> = kinds.iter().map(|kind| kind.name()).collect();
-    let wanted = options.nemeses(&known).map_err(|text| anyhow!(text))?;
-    kinds.retain(|kind| wanted.iter().any(|name| name == kind.name()));
-    // Without snapshots nobody could notice, and a fault that nobody noticed was none.
+    let selected = options.nemeses(&known).map_err(|text| anyhow!(text))?;
+    kinds.retain(|kind| selected.iter().any(|name| name == kind.name()));
+    // Without the snapshots workload, a repository fault can have no observable effect.
     let workloads = options.workloads().map_err(|text| anyhow!(text))?;
-    let has = |wanted: &str| workloads.iter().any(|name| name == wanted);
+    let has = |selected: &str| workloads.iter().any(|name| name == selected);
     kinds.retain(|kind| has(SNAPSHOTS) || kind.name() != "repository");
-    // A node that is drained may leave partitions with fewer replicas, and then none can be spared.
+    // A drain can leave partitions with fewer replicas, and then losing one is not survivable.
     let spare = shape.nodes >= REPLICAS && !has(MOVES);
-    kinds.retain(|kind| spare || !kind.loses());
+    kinds.retain(|kind| spare || !kind.loses_replicas());
     Ok(kinds)
 }
 
 impl Run {
     fn new(
         options: &Options,
-        (seed, again): (u64, String),
+        (seed, command): (u64, String),
         store: Store,
         endpoints: Vec<String>,
         repository: Option<&Repository>,
     ) -> Result<Run> {
         let mut names = options.workloads().map_err(|text| anyhow!(text))?;
-        // What is published must be read in the end.
+        // The snapshots workload needs access to the repository for its final check.
         names.retain(|name| name != SNAPSHOTS || repository.is_some());
         let env = Env {
             clock: Arc::new(SystemClock::default()),
@@ -154,145 +155,150 @@ impl Run {
         Ok(Run {
             options: options.clone(),
             seed,
-            again,
+            reproduce_command: command,
             store,
-            site: Site {
-                calm: false,
+            site: ClientContext {
+                fault_free: false,
                 env,
                 endpoints,
-                leisure: 1,
+                think_time_factor: 1,
                 stop: Arc::new(AtomicBool::new(false)),
-                published: published.transpose()?,
+                snapshots: published.transpose()?,
             },
             workloads: names.iter().filter_map(|name| workload::named(name)).collect(),
             clients: 0,
-            broken: Vec::new(),
+            violations: Vec::new(),
         })
     }
 
-    /// Clients alone, for the time that was asked for.
-    async fn alone(mut self) -> Result<Report> {
-        let leaders = Leaders::watch(&self.site.endpoints, self.site.env.clock.clone())?;
-        let mut working = self.begin().await?;
-        let began = self.now();
+    /// Runs only the clients, for the configured time.
+    async fn run_clients_only(mut self) -> Result<Report> {
+        let leaders = LeaderMonitor::watch(&self.site.endpoints, self.site.env.clock.clone())?;
+        let mut clients = self.start_clients().await?;
+        let start = self.now();
         tokio::time::sleep(self.options.time).await;
-        self.stop(&mut working).await?;
+        self.stop(&mut clients).await?;
         let stopped = self.now();
-        let found = self.judge().await?;
+        let checked = self.check_workloads().await?;
         let evidence = Evidence {
             rate: self.options.rate,
-            seconds: (stopped - began).as_secs_f64(),
-            broken: std::mem::take(&mut self.broken),
+            seconds: (stopped - start).as_secs_f64(),
+            violations: std::mem::take(&mut self.violations),
             ..Evidence::default()
         };
         let times = Times {
-            worked: stopped - began,
-            order: Duration::ZERO,
+            load: stopped - start,
+            convergence: Duration::ZERO,
         };
-        let scene = self.scene(Vec::new(), &leaders).await;
-        self.conclude(evidence, times, Seen::default(), (&found, &scene))
+        let timeline = self.timeline(Vec::new(), &leaders).await;
+        self.conclude(evidence, times, RunStats::default(), (&checked, &timeline))
     }
 
-    /// Prepares the workloads and lets their clients begin.
-    async fn begin(&mut self) -> Result<JoinSet<()>> {
-        let mut working = JoinSet::new();
+    /// Prepares the workloads and starts their clients.
+    async fn start_clients(&mut self) -> Result<JoinSet<()>> {
+        let mut clients = JoinSet::new();
         for workload in self.workloads.clone() {
             self.prepare(&workload).await?;
             for _ in 0..self.options.clients {
                 let (client, workload) = (self.client(), workload.clone());
-                working.spawn(async move { workload.work(client).await });
+                clients.spawn(async move { workload.work(client).await });
             }
         }
-        Ok(working)
+        Ok(clients)
     }
 
-    async fn all(
+    async fn run_with_faults(
         mut self,
         mut cluster: Cluster,
-        shape: Shape,
+        shape: ClusterShape,
         kinds: Vec<Box<dyn Nemesis>>,
     ) -> Result<Report> {
-        let formed = self.in_order(&mut cluster, FORMING).await;
-        formed.map_err(|missing| anyhow!("no cluster came into being: {missing}"))?;
-        let leaders = Leaders::watch(&cluster.endpoints(), self.site.env.clock.clone())?;
-        let mut working = self.begin().await?;
-        let began = self.now();
+        let formed = self.wait_converged(&mut cluster, FORMATION_TIMEOUT).await;
+        formed.map_err(|reason| anyhow!("the cluster did not form: {reason}"))?;
+        let leaders = LeaderMonitor::watch(&cluster.endpoints(), self.site.env.clock.clone())?;
+        let mut clients = self.start_clients().await?;
+        let start = self.now();
         let gap_ms = (self.options.gap[0], self.options.gap[1]);
         let lines = self.store.lines(judge::FAULTS)?;
-        let mut torment = Torment::new(kinds, self.seed, gap_ms, began + QUIET, lines);
-        self.torment(&mut cluster, &mut torment, began).await?;
-        let mended = self.now();
-        self.order_again(&mut cluster, &mut torment).await?;
-        let ordered = self.now();
-        tokio::time::sleep(AFTERWARDS).await;
-        self.stop(&mut working).await?;
+        let mut scheduler = FaultScheduler::new(kinds, self.seed, gap_ms, start + FIRST_FAULT_DELAY, lines);
+        self.inject_faults(&mut cluster, &mut scheduler, start).await?;
+        let healed = self.now();
+        self.wait_reconverged(&mut cluster, &mut scheduler).await?;
+        let converged = self.now();
+        tokio::time::sleep(POST_CONVERGENCE_DURATION).await;
+        self.stop(&mut clients).await?;
         let stopped = self.now();
-        torment.look_after(&mut cluster, stopped)?;
-        if self.broken.is_empty() {
-            self.compare(&mut cluster).await;
+        scheduler.reap_and_restart(&mut cluster, stopped)?;
+        if self.violations.is_empty() {
+            self.check_consistency(&mut cluster).await;
         }
-        let found = self.judge().await?;
-        torment.look_after(&mut cluster, self.now())?;
-        self.broken.append(&mut torment.odd_ends);
-        self.broken.extend(self.store.panics()?);
+        let checked = self.check_workloads().await?;
+        scheduler.reap_and_restart(&mut cluster, self.now())?;
+        self.violations.append(&mut scheduler.unexpected_exits);
+        self.violations.extend(self.store.panics()?);
         let states = self.store.states()?;
-        let lost = torment.count.get("wipe").is_some_and(|count| count.seen > 0);
-        let missing = (lost && states.installed == 0)
-            .then(|| "wipe: a node lost its data, and no replica was sent a whole state".to_owned());
+        let lost = scheduler
+            .count
+            .get("wipe")
+            .is_some_and(|count| count.effective > 0);
+        let reason = (lost && states.installed == 0)
+            .then(|| "wipe: a node lost its data, but no full state transfer followed".to_owned());
         let evidence = Evidence {
             workloads: BTreeMap::new(),
-            faults: torment
+            faults: scheduler
                 .count
                 .iter()
                 .map(|(kind, count)| ((*kind).to_owned(), *count))
                 .collect(),
             rate: self.options.rate,
-            seconds: (stopped - began).as_secs_f64(),
-            broken: std::mem::take(&mut self.broken),
-            missing: missing.into_iter().collect(),
+            seconds: (stopped - start).as_secs_f64(),
+            violations: std::mem::take(&mut self.violations),
+            missing: reason.into_iter().collect(),
         };
         let times = Times {
-            worked: stopped - began,
-            order: ordered - mended,
+            load: stopped - start,
+            convergence: converged - healed,
         };
-        let answers = found.iter().map(|found| judge::answers(&*found.workload));
-        let answers = answers.collect::<Result<Vec<_>>>()?;
-        let seen = Seen {
+        let response_times = checked
+            .iter()
+            .map(|checked| judge::response_times_ns(&*checked.workload));
+        let response_times = response_times.collect::<Result<Vec<_>>>()?;
+        let stats = RunStats {
             shape: Some(shape),
             states,
             packets: cluster.hosts.fabric.total(),
-            silences: silence::after(&torment.faults, &answers),
+            outages: outage::after_faults(&scheduler.faults, &response_times),
         };
-        let scene = self.scene(torment.faults, &leaders).await;
+        let timeline = self.timeline(scheduler.faults, &leaders).await;
         drop((leaders, cluster));
-        self.conclude(evidence, times, seen, (&found, &scene))
+        self.conclude(evidence, times, stats, (&checked, &timeline))
     }
 
-    /// What was behind everything. Who led which workload's partition is not known if nobody can be asked.
-    async fn scene(&self, faults: Vec<Fault>, leaders: &Leaders) -> Scene {
-        Scene {
+    /// Collects the timeline. If the cluster is unreachable, the workloads' partitions stay unknown.
+    async fn timeline(&self, faults: Vec<Fault>, leaders: &LeaderMonitor) -> Timeline {
+        Timeline {
             faults,
-            led: leaders.seen(),
+            leaders: leaders.observed(),
             partitions: leaders.partitions(&self.workloads).await.unwrap_or_default(),
         }
     }
 
-    /// The verdict, kept with all that it goes by.
+    /// Derives the verdict and saves it with all evidence and pages.
     fn conclude(
         &self,
         mut evidence: Evidence,
         times: Times,
-        seen: Seen,
-        (found, scene): (&[Found], &Scene),
+        stats: RunStats,
+        (checked, timeline): (&[CheckedWorkload], &Timeline),
     ) -> Result<Report> {
-        evidence.workloads = judge::judged(found);
-        let report = Report::new(&self.again, self.seed, &evidence, times, seen);
+        evidence.workloads = judge::summarize_workloads(checked);
+        let report = Report::new(&self.reproduce_command, self.seed, &evidence, times, stats);
         self.store.json(judge::EVIDENCE, &evidence)?;
         let mut lines = self.store.lines(judge::LEADERS)?;
-        scene.led.iter().try_for_each(|led| lines.add(led))?;
-        self.store.json(judge::PARTITIONS, &scene.partitions)?;
-        report.keep(&self.store)?;
-        judge::draw(self.store.dir(), &report.title(), found, scene)?;
+        timeline.leaders.iter().try_for_each(|period| lines.add(period))?;
+        self.store.json(judge::PARTITIONS, &timeline.partitions)?;
+        report.save(&self.store)?;
+        judge::draw(self.store.dir(), &report.title(), checked, timeline)?;
         Ok(report)
     }
 
@@ -304,63 +310,73 @@ impl Run {
         self.clients += 1;
         Client {
             id: self.clients,
-            site: self.site.clone(),
+            context: self.site.clone(),
         }
     }
 
-    /// Faults come until the time is over; then everything is mended.
-    async fn torment(&self, cluster: &mut Cluster, torment: &mut Torment, began: Duration) -> Result<()> {
-        let end = began + self.options.time;
-        let mut told = began;
+    /// Injects faults until the configured time is over, then heals all of them.
+    async fn inject_faults(
+        &self,
+        cluster: &mut Cluster,
+        scheduler: &mut FaultScheduler,
+        start: Duration,
+    ) -> Result<()> {
+        let end = start + self.options.time;
+        let mut last_report = start;
         while self.now() < end {
-            torment.turn(cluster, self.now())?;
-            if self.now() >= told + TELL {
-                told = self.now();
-                self.tell(cluster, torment, end - told.min(end), told - began);
+            scheduler.tick(cluster, self.now())?;
+            if self.now() >= last_report + PROGRESS_INTERVAL {
+                last_report = self.now();
+                self.log_progress(
+                    cluster,
+                    scheduler,
+                    end - last_report.min(end),
+                    last_report - start,
+                );
             }
-            tokio::time::sleep(TURN).await;
+            tokio::time::sleep(TICK_INTERVAL).await;
         }
-        torment.end(cluster, self.now())?;
+        scheduler.heal_all(cluster, self.now())?;
         for controller in &mut cluster.controllers {
             controller.held_down = 0;
-            controller.excuse.mend_all(Instant::now());
-            controller.disk_hurt = false;
+            controller.crash_window.heal_all(Instant::now());
+            controller.disk_faulty = false;
             controller.start()?;
         }
         Ok(())
     }
 
-    fn tell(&self, cluster: &Cluster, torment: &Torment, left: Duration, worked: Duration) {
+    fn log_progress(&self, cluster: &Cluster, scheduler: &FaultScheduler, left: Duration, elapsed: Duration) {
         let (mut ok, mut unknown) = (0, 0);
         for workload in &self.workloads {
-            let tally = workload.record().tally();
+            let tally = workload.recorder().tally();
             ok += tally.ok;
             unknown += tally.unknown;
         }
         eprintln!(
-            "jepsen: {:4} s left, {ok} answered ({:.0}/s), {unknown} unknown, {} packets, {} of {} nodes run, {} faults, \
-             the last: {}",
+            "jepsen: {:4} s left, {ok} ok ({:.0}/s), {unknown} unknown, {} packets, {} of {} nodes up, \
+             {} faults, latest: {}",
             left.as_secs(),
-            ok as f64 / worked.as_secs_f64(),
+            ok as f64 / elapsed.as_secs_f64(),
             cluster.hosts.fabric.total().passed,
-            cluster.working().len(),
+            cluster.active().len(),
             cluster.controllers.len(),
-            torment.begun(),
-            torment.last,
+            scheduler.injected(),
+            scheduler.last,
         );
     }
 
-    async fn in_order(&self, cluster: &mut Cluster, limit: Duration) -> Result<(), String> {
-        settled::wait(cluster, &*self.site.env.clock, limit).await
+    async fn wait_converged(&self, cluster: &mut Cluster, limit: Duration) -> Result<(), String> {
+        convergence::wait(cluster, &*self.site.env.clock, limit).await
     }
 
     async fn prepare(&mut self, workload: &Arc<dyn Workload>) -> Result<()> {
         let client = self.client();
-        let end = self.now() + FORMING;
+        let end = self.now() + FORMATION_TIMEOUT;
         loop {
             let node = client.any_node();
-            let made = space::make(&client, node, workload.namespace()).await;
-            let error = match made {
+            let created = space::create(&client, node, workload.namespace()).await;
+            let error = match created {
                 Ok(()) => match workload.prepare(&client).await {
                     Ok(()) => return Ok(()),
                     Err(error) => error,
@@ -369,7 +385,7 @@ impl Run {
             };
             ensure!(
                 self.now() < end,
-                "{} cannot be prepared: {error}",
+                "cannot prepare workload {}: {error}",
                 workload.name()
             );
             tokio::time::sleep(Duration::from_millis(200)).await;

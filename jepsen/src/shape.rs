@@ -1,68 +1,69 @@
-//! What kind of cluster a run has. The seed decides, so that many runs see many kinds; the command line has the last word.
+//! The size and settings of the cluster in a run. They are derived from the seed, so that many runs cover
+//! many configurations. Command-line flags override them.
 
 use std::fmt;
 
 use serde::Serialize;
 use types::limits;
-use workload::numbers::Numbers;
+use workload::random::RandomStream;
 
-use crate::ground::Ground;
+use crate::common::CommonOptions;
 
-/// A cluster, before it is there.
+/// The size and settings of a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-pub struct Shape {
-    /// Controllers.
+pub struct ClusterShape {
+    /// Number of controllers.
     pub nodes: u64,
-    /// Applied entries of a replica after which its log is cut.
+    /// Applied entries after which a replica's log is truncated.
     pub log_entries: u64,
-    /// Entries that are left in it then.
+    /// Entries retained by a truncation.
     pub log_entries_kept: u64,
-    /// Smallest state that a replica gets from the repository.
+    /// Minimum size of a state that a replica fetches from the repository.
     pub fetch_bytes_min: u64,
 }
 
-impl Shape {
-    /// Three nodes with the program's own settings, but for what was asked for.
-    pub fn usual(ground: &Ground) -> Shape {
-        Shape {
+impl ClusterShape {
+    /// Three nodes with the product's default settings, subject to command-line overrides.
+    pub fn with_defaults(common: &CommonOptions) -> ClusterShape {
+        ClusterShape {
             nodes: 3,
             log_entries: limits::LOG_ENTRIES_BEFORE_PURGE,
             log_entries_kept: limits::LOG_ENTRIES_KEPT,
             fetch_bytes_min: limits::FETCH_BYTES_MIN,
         }
-        .asked_for(ground)
+        .with_overrides(common)
     }
 
-    /// What a seed decides, but for what was asked for.
-    pub fn drawn(ground: &Ground, seed: u64) -> Shape {
-        let mut numbers = Numbers::of(seed, "shape");
-        // With five, replicas change nodes. Logs are so short that states are sent whole in every run, to whoever was away or has
-        // lost its data.
-        let nodes = *numbers.pick(&[3, 5]);
-        let log_entries = *numbers.pick(&[50, 100, 300]);
-        Shape {
+    /// Settings derived from the seed, subject to command-line overrides.
+    pub fn from_seed(common: &CommonOptions, seed: u64) -> ClusterShape {
+        let mut rng = RandomStream::named(seed, "shape");
+        // Five nodes let replicas move. The logs are short enough that every run needs full state transfers
+        // to nodes that were down or wiped.
+        let nodes = *rng.pick(&[3, 5]);
+        let log_entries = *rng.pick(&[50, 100, 300]);
+        ClusterShape {
             nodes,
             log_entries,
-            log_entries_kept: *numbers.pick(&[0, log_entries / 5]),
-            fetch_bytes_min: *numbers.pick(&[0, limits::FETCH_BYTES_MIN]),
+            log_entries_kept: *rng.pick(&[0, log_entries / 5]),
+            fetch_bytes_min: *rng.pick(&[0, limits::FETCH_BYTES_MIN]),
         }
-        .asked_for(ground)
+        .with_overrides(common)
     }
 
-    fn asked_for(self, ground: &Ground) -> Shape {
-        let log_entries = ground.log_entries.unwrap_or(self.log_entries);
-        Shape {
-            nodes: ground.nodes.unwrap_or(self.nodes),
+    fn with_overrides(self, common: &CommonOptions) -> ClusterShape {
+        let log_entries = common.log_entries.unwrap_or(self.log_entries);
+        ClusterShape {
+            nodes: common.nodes.unwrap_or(self.nodes),
             log_entries,
             log_entries_kept: self.log_entries_kept.min(log_entries / 5),
-            fetch_bytes_min: ground.fetch_bytes_min.unwrap_or(self.fetch_bytes_min),
+            fetch_bytes_min: common.fetch_bytes_min.unwrap_or(self.fetch_bytes_min),
         }
     }
 }
 
-impl fmt::Display for Shape {
+impl fmt::Display for ClusterShape {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Shape {
+        let ClusterShape {
             nodes,
             log_entries,
             log_entries_kept,
@@ -70,8 +71,8 @@ impl fmt::Display for Shape {
         } = self;
         write!(
             f,
-            "{nodes} nodes, logs cut after {log_entries} entries to {log_entries_kept}, states of {fetch_bytes_min} bytes \
-             and more from the repository"
+            "{nodes} nodes, logs truncated after {log_entries} entries to {log_entries_kept}, states of \
+             {fetch_bytes_min} bytes or more fetched from the repository"
         )
     }
 }
@@ -87,43 +88,52 @@ mod tests {
     #[derive(Parser)]
     struct Arguments {
         #[command(flatten)]
-        ground: Ground,
+        common_options: CommonOptions,
     }
 
-    fn ground(words: &[&str]) -> Ground {
-        Arguments::parse_from([&["test"], words].concat()).ground
+    fn common_options(args: &[&str]) -> CommonOptions {
+        Arguments::parse_from([&["test"], args].concat()).common_options
     }
 
     #[test]
-    fn seeds_see_every_kind_and_the_command_line_has_the_last_word() {
-        let free = ground(&[]);
-        let drawn: Vec<Shape> = (0..100).map(|seed| Shape::drawn(&free, seed)).collect();
-        let kinds = |of: fn(&Shape) -> u64| drawn.iter().map(of).collect::<BTreeSet<u64>>().len();
+    fn seeds_cover_all_settings_and_flags_override_them() {
+        let defaults = common_options(&[]);
+        let shapes: Vec<ClusterShape> = (0..100)
+            .map(|seed| ClusterShape::from_seed(&defaults, seed))
+            .collect();
+        let kinds =
+            |field: fn(&ClusterShape) -> u64| shapes.iter().map(field).collect::<BTreeSet<u64>>().len();
         assert_eq!(kinds(|shape| shape.nodes), 2);
         assert_eq!(kinds(|shape| shape.log_entries), 3);
         assert_eq!(kinds(|shape| shape.fetch_bytes_min), 2);
         assert!(
-            drawn
+            shapes
                 .iter()
                 .all(|shape| shape.log_entries_kept < shape.log_entries)
         );
-        assert_eq!(Shape::drawn(&free, 7), Shape::drawn(&free, 7));
+        assert_eq!(
+            ClusterShape::from_seed(&defaults, 7),
+            ClusterShape::from_seed(&defaults, 7)
+        );
 
-        let asked = ground(&["--nodes", "4", "--log-entries", "10", "--fetch-bytes-min", "5"]);
+        let overridden = common_options(&["--nodes", "4", "--log-entries", "10", "--fetch-bytes-min", "5"]);
         for shape in (0..20)
-            .map(|seed| Shape::drawn(&asked, seed))
-            .chain([Shape::usual(&asked)])
+            .map(|seed| ClusterShape::from_seed(&overridden, seed))
+            .chain([ClusterShape::with_defaults(&overridden)])
         {
             assert_eq!(
                 (shape.nodes, shape.log_entries, shape.fetch_bytes_min),
                 (4, 10, 5)
             );
-            assert!(shape.log_entries_kept < 10, "a controller would refuse it");
+            assert!(shape.log_entries_kept < 10, "a controller would reject it");
         }
-        // A run that is done again is told what the first one was told, and no more.
-        assert!(!free.words(7).contains(&"--nodes".to_owned()));
-        let again = asked.words(7);
-        let again: Vec<&str> = again.iter().map(String::as_str).collect();
-        assert_eq!(Shape::drawn(&ground(&again), 7), Shape::drawn(&asked, 7));
+        // The reproduction command contains exactly the overrides of the original run.
+        assert!(!defaults.to_args(7).contains(&"--nodes".to_owned()));
+        let args = overridden.to_args(7);
+        let args: Vec<&str> = args.iter().map(String::as_str).collect();
+        assert_eq!(
+            ClusterShape::from_seed(&common_options(&args), 7),
+            ClusterShape::from_seed(&overridden, 7)
+        );
     }
 }

@@ -1,17 +1,17 @@
-//! Where a run leaves what it saw: a folder for each, and a link to the latest.
+//! The result directory of a run, and the link to the latest one.
 //!
 //! ```text
-//! STORE/TIME-SEED/plan.txt          what was asked for
-//!                 faults.jsonl      each fault: when, what, on whom, how it was seen
-//!                 leaders.jsonl     who led which partition, and when
-//!                 partitions.json   which partition each workload asks
-//!                 histories/W.jsonl what clients of workload W saw; W.edn: the same as Jepsen writes it
-//!                 logs/node-N.log   what the controllers said
-//!                 pages/            how it went, and each key that was found wrong
-//!                 evidence.json     what the verdict goes by besides the histories
+//! STORE/TIME-SEED/plan.txt          command that reproduces the run
+//!                 faults.jsonl      each fault: time, kind, target and observed effect
+//!                 leaders.jsonl     leaders of each partition over time
+//!                 partitions.json   the partition that each workload uses
+//!                 histories/W.jsonl client history of workload W; W.edn is the same in Jepsen's format
+//!                 logs/node-N.log   controller logs
+//!                 pages/            HTML overview, and a page for each key with a finding
+//!                 evidence.json     inputs to the verdict other than the histories
 //!                 summary.json, summary.txt
-//!                 rounds.jsonl, recovery.json  of `recovery`: each pause that was measured, and what they come to
-//! STORE/latest                      the last one
+//!                 rounds.jsonl, recovery.json  `recovery` only: all samples, and their summary
+//! STORE/latest                      symlink to the latest run
 //! ```
 
 use std::fs::{File, OpenOptions};
@@ -23,33 +23,35 @@ use serde::Serialize;
 
 use crate::judge::HISTORIES;
 
-/// What a controller says, in JSON, when a replica has a whole state from elsewhere.
-const INSTALLED: &str = "\"state installed\"";
-/// What it says besides if that came from the repository.
-const FETCHED: &str = "\"state fetched from the repository\"";
+/// The message, as a JSON string, that a controller logs when a replica installs a full state.
+const INSTALLED_MESSAGE: &str = "\"state installed\"";
+/// The additional message that it logs if the state came from the repository.
+const FETCHED_MESSAGE: &str = "\"state fetched from the repository\"";
 
-/// Whole states that came to replicas, instead of the entries that they lacked.
+/// Counts of full state transfers, which replace log replay for replicas that are too far behind.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
-pub struct States {
-    /// All of them.
+pub struct StateTransfers {
+    /// All transfers.
     pub installed: usize,
-    /// Those that came from the repository.
+    /// Transfers from the repository.
     pub fetched: usize,
 }
 
-/// The folder of one run.
+/// The result directory of one run.
 #[derive(Debug, Clone)]
 pub struct Store {
     dir: PathBuf,
 }
 
 impl Store {
-    /// Makes the folder of a run.
-    pub fn new(below: &Path, name: &str) -> Result<Store> {
-        std::fs::create_dir_all(below).with_context(|| format!("cannot make {}", below.display()))?;
-        let below = below.canonicalize().context("cannot find the store")?;
+    /// Creates the directory `name` under `parent` and points `latest` at it.
+    pub fn new(parent: &Path, name: &str) -> Result<Store> {
+        std::fs::create_dir_all(parent).with_context(|| format!("cannot create {}", parent.display()))?;
+        let parent = parent
+            .canonicalize()
+            .context("cannot resolve the result directory")?;
         let store = Store {
-            dir: below.join(name),
+            dir: parent.join(name),
         };
         for dir in [
             store.logs(),
@@ -57,27 +59,27 @@ impl Store {
             store.dir.join(HISTORIES),
             store.dir.join("pages"),
         ] {
-            std::fs::create_dir_all(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
+            std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
         }
-        let next = below.join(".latest");
+        let next = parent.join(".latest");
         let _ = std::fs::remove_file(&next);
         std::os::unix::fs::symlink(name, &next)
-            .and_then(|()| std::fs::rename(&next, below.join("latest")))
+            .and_then(|()| std::fs::rename(&next, parent.join("latest")))
             .context("cannot link the latest run")?;
         Ok(store)
     }
 
-    /// Its path.
+    /// Path of the directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Where controllers' output goes.
+    /// Directory of the controller logs.
     pub fn logs(&self) -> PathBuf {
         self.dir.join("logs")
     }
 
-    /// Where their disks are, while the run lasts.
+    /// Directory in which the disks are mounted during the run.
     pub fn disks(&self) -> PathBuf {
         self.dir.join("disks")
     }
@@ -87,27 +89,29 @@ impl Store {
         std::fs::write(self.dir.join(name), text).with_context(|| format!("cannot write {name}"))
     }
 
-    /// Writes something as JSON.
-    pub fn json(&self, name: &str, what: &impl Serialize) -> Result<()> {
-        let mut text = serde_json::to_string_pretty(what).with_context(|| format!("cannot encode {name}"))?;
+    /// Writes a JSON file.
+    pub fn json(&self, name: &str, value: &impl Serialize) -> Result<()> {
+        let mut text =
+            serde_json::to_string_pretty(value).with_context(|| format!("cannot encode {name}"))?;
         text.push('\n');
         self.write(name, &text)
     }
 
-    /// Lines of the controllers' logs that tell of a panic.
+    /// Lines of the controller logs that report a panic.
     pub fn panics(&self) -> Result<Vec<String>> {
-        self.lines_with("panicked")
+        // The first is the text of the binary's panic hook, and the second that of a panic before it is installed.
+        Ok([self.lines_with("panic at ")?, self.lines_with("panicked")?].concat())
     }
 
-    /// What the controllers' logs tell of whole states.
-    pub fn states(&self) -> Result<States> {
-        Ok(States {
-            installed: self.lines_with(INSTALLED)?.len(),
-            fetched: self.lines_with(FETCHED)?.len(),
+    /// Counts the full state transfers in the controller logs.
+    pub fn states(&self) -> Result<StateTransfers> {
+        Ok(StateTransfers {
+            installed: self.lines_with(INSTALLED_MESSAGE)?.len(),
+            fetched: self.lines_with(FETCHED_MESSAGE)?.len(),
         })
     }
 
-    fn lines_with(&self, part: &str) -> Result<Vec<String>> {
+    fn lines_with(&self, needle: &str) -> Result<Vec<String>> {
         let mut found = Vec::new();
         for entry in std::fs::read_dir(self.logs()).context("cannot list the logs")? {
             let path = entry.context("cannot list the logs")?.path();
@@ -118,13 +122,13 @@ impl Store {
                 .unwrap_or_default()
                 .to_string_lossy()
                 .into_owned();
-            let lines = text.lines().filter(|line| line.contains(part));
+            let lines = text.lines().filter(|line| line.contains(needle));
             found.extend(lines.map(|line| format!("{name}: {line}")));
         }
         Ok(found)
     }
 
-    /// A file to which lines are added.
+    /// Opens a JSON Lines file for appending.
     pub fn lines(&self, name: &str) -> Result<Lines> {
         let path = self.dir.join(name);
         let file = OpenOptions::new().create(true).append(true).open(path);
@@ -132,14 +136,14 @@ impl Store {
     }
 }
 
-/// A file of JSON lines.
+/// An append-only JSON Lines file.
 #[derive(Debug)]
 pub struct Lines(File);
 
 impl Lines {
-    /// Adds one.
-    pub fn add(&mut self, what: &impl Serialize) -> Result<()> {
-        let mut line = serde_json::to_vec(what).context("cannot encode a line")?;
+    /// Appends one value.
+    pub fn add(&mut self, value: &impl Serialize) -> Result<()> {
+        let mut line = serde_json::to_vec(value).context("cannot encode a line")?;
         line.push(b'\n');
         self.0.write_all(&line).context("cannot write a line")
     }

@@ -1,4 +1,4 @@
-//! Other programs: run to their end, with what they said if they fail.
+//! Runs subprocesses to completion. On failure, the error includes the command line and its stderr.
 
 use std::io::Write;
 use std::process::{Command, Stdio};
@@ -7,11 +7,11 @@ use anyhow::{Context, Result, ensure};
 
 /// Runs a program and returns its standard output.
 pub fn run(program: &str, arguments: &[&str]) -> Result<String> {
-    feed(program, arguments, "")
+    run_with_input(program, arguments, "")
 }
 
-/// The same with something to read.
-pub fn feed(program: &str, arguments: &[&str], input: &str) -> Result<String> {
+/// Like [`run`], with `input` on standard input.
+pub fn run_with_input(program: &str, arguments: &[&str], input: &str) -> Result<String> {
     let line = || format!("{program} {}", arguments.join(" "));
     let mut child = Command::new(program)
         .args(arguments)
@@ -23,19 +23,19 @@ pub fn feed(program: &str, arguments: &[&str], input: &str) -> Result<String> {
     if let Some(mut stdin) = child.stdin.take() {
         stdin.write_all(input.as_bytes()).with_context(line)?;
     }
-    let said = child.wait_with_output().with_context(line)?;
+    let output = child.wait_with_output().with_context(line)?;
     ensure!(
-        said.status.success(),
+        output.status.success(),
         "{}: {}: {}",
         line(),
-        said.status,
-        String::from_utf8_lossy(&said.stderr).trim()
+        output.status,
+        String::from_utf8_lossy(&output.stderr).trim()
     );
-    Ok(String::from_utf8_lossy(&said.stdout).into_owned())
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Runs `ip` with these words.
-pub fn ip(words: &str) -> Result<()> {
-    let arguments: Vec<&str> = words.split_whitespace().collect();
+/// Runs `ip` with whitespace-separated arguments.
+pub fn ip(command: &str) -> Result<()> {
+    let arguments: Vec<&str> = command.split_whitespace().collect();
     run("ip", &arguments).map(drop)
 }

@@ -1,28 +1,29 @@
-//! The rule of a run: what was violated, what is undecided, and what was not exercised all fail it.
+//! The verdict of a run. It passes only if nothing was violated, every checker reached a decision, and every
+//! fault and workload was exercised.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::torment::Count;
+use crate::scheduler::FaultCounts;
 
-/// Answers that a workload must have had for its history to say anything.
-const ENOUGH: u64 = 10;
+/// Minimum number of successful operations for a workload's history to be meaningful.
+const MIN_OPERATIONS: u64 = 10;
 
-/// What came of a run. Each is worse than those before it, but that a harness that failed shows nothing at all.
+/// The outcome of a run, ordered from best to worst. A harness failure has no verdict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Verdict {
-    /// Everything was exercised, and every promise kept.
+    /// Everything was exercised and all guarantees held.
     Passed,
-    /// The run shows too little, or a judge could not decide.
+    /// The run exercised too little, or a checker could not decide.
     Inconclusive,
-    /// A promise was broken.
+    /// A guarantee was violated.
     Violated,
 }
 
 impl Verdict {
-    /// The exit status. 3 is a harness that failed.
+    /// The exit status. Status 3 is reserved for harness failures.
     pub fn status(self) -> u8 {
         match self {
             Verdict::Passed => 0,
@@ -32,78 +33,80 @@ impl Verdict {
     }
 }
 
-/// What one workload did and what its judge found.
+/// Operation counts and checker findings of one workload.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Judged {
-    /// Answered.
+pub struct WorkloadResult {
+    /// Successful operations.
     pub ok: u64,
-    /// Refused.
+    /// Operations that definitely failed.
     pub failed: u64,
-    /// Of unknown fate.
+    /// Operations with an unknown outcome.
     pub unknown: u64,
-    /// What was wrong.
+    /// The checker's findings.
     pub findings: Vec<String>,
-    /// How long the judge took.
-    pub judged_ms: u64,
+    /// How long the checker took.
+    #[serde(rename = "judged_ms")]
+    pub check_ms: u64,
 }
 
-/// Everything that is judged.
+/// All inputs to the verdict.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Evidence {
-    /// By workload.
-    pub workloads: BTreeMap<String, Judged>,
-    /// By kind of fault.
-    pub faults: BTreeMap<String, Count>,
-    /// Answers wanted each second.
+    /// Results by workload.
+    pub workloads: BTreeMap<String, WorkloadResult>,
+    /// Counters by kind of fault.
+    pub faults: BTreeMap<String, FaultCounts>,
+    /// Required successful operations per second.
     pub rate: f64,
-    /// How long clients worked.
+    /// How long the clients ran.
     pub seconds: f64,
-    /// Promises broken that no workload judges: a panic, an end, an order that did not come.
-    pub broken: Vec<String>,
-    /// What the faults should have led to, and did not.
+    /// Violations outside any workload: a panic, an unexpected exit, or a failure to converge.
+    #[serde(rename = "broken")]
+    pub violations: Vec<String>,
+    /// Expected consequences of faults that were not observed.
     #[serde(default)]
     pub missing: Vec<String>,
 }
 
-/// The verdict, with every reason.
-pub fn judge(evidence: &Evidence) -> (Verdict, Vec<String>) {
+/// Returns the verdict and all reasons for it.
+pub fn evaluate(evidence: &Evidence) -> (Verdict, Vec<String>) {
     let mut reasons: Vec<(Verdict, String)> = Vec::new();
-    for text in &evidence.broken {
+    for text in &evidence.violations {
         reasons.push((Verdict::Violated, text.clone()));
     }
     for text in &evidence.missing {
         reasons.push((Verdict::Inconclusive, text.clone()));
     }
-    for (name, judged) in &evidence.workloads {
-        for text in &judged.findings {
+    for (name, result) in &evidence.workloads {
+        for text in &result.findings {
             let verdict = match text.contains("undecided: ") {
                 true => Verdict::Inconclusive,
                 false => Verdict::Violated,
             };
             reasons.push((verdict, format!("{name}: {text}")));
         }
-        if judged.ok < ENOUGH {
+        if result.ok < MIN_OPERATIONS {
             let text = format!(
-                "{name}: {} operations answered, {ENOUGH} at least are wanted",
-                judged.ok
+                "{name}: {} successful operations, at least {MIN_OPERATIONS} required",
+                result.ok
             );
             reasons.push((Verdict::Inconclusive, text));
         }
     }
     for (kind, count) in &evidence.faults {
-        if count.seen == 0 {
+        if count.effective == 0 {
             let text = format!(
-                "{kind}: begun {} times, and never seen to have an effect",
-                count.begun
+                "{kind}: injected {} times without an observed effect",
+                count.injected
             );
             reasons.push((Verdict::Inconclusive, text));
         }
     }
-    let answered: u64 = evidence.workloads.values().map(|judged| judged.ok).sum();
-    let rate = answered as f64 / evidence.seconds.max(0.001);
+    let succeeded: u64 = evidence.workloads.values().map(|result| result.ok).sum();
+    let rate = succeeded as f64 / evidence.seconds.max(0.001);
     if rate < evidence.rate {
         let text = format!(
-            "{rate:.0} operations answered a second, {} at least are wanted",
+            "{rate:.0} successful operations per second, at least {} required",
             evidence.rate
         );
         reasons.push((Verdict::Inconclusive, text));
@@ -118,33 +121,46 @@ mod tests {
     use super::*;
 
     fn good() -> Evidence {
-        let judged = Judged {
+        let result = WorkloadResult {
             ok: 5000,
-            ..Judged::default()
+            ..WorkloadResult::default()
         };
         Evidence {
-            workloads: [("kv".to_owned(), judged)].into(),
-            faults: [("kill".to_owned(), Count { begun: 3, seen: 2 })].into(),
+            workloads: [("kv".to_owned(), result)].into(),
+            faults: [(
+                "kill".to_owned(),
+                FaultCounts {
+                    injected: 3,
+                    effective: 2,
+                },
+            )]
+            .into(),
             rate: 100.0,
             seconds: 10.0,
-            broken: Vec::new(),
+            violations: Vec::new(),
             missing: Vec::new(),
         }
     }
 
     #[test]
-    fn what_is_violated_undecided_or_not_exercised_fails() {
+    fn violated_undecided_or_unexercised_runs_fail() {
         type Change = fn(&mut Evidence);
         let found = |evidence: &mut Evidence, text: &str| {
-            let kv = evidence.workloads.get_mut("kv").expect("there");
+            let kv = evidence.workloads.get_mut("kv").expect("kv workload");
             kv.findings.push(text.to_owned());
         };
         let cases: [(&str, Change, Verdict); 8] = [
-            ("all well", |_| {}, Verdict::Passed),
+            ("healthy", |_| {}, Verdict::Passed),
             (
-                "a fault never seen",
+                "fault without effect",
                 |it| {
-                    it.faults.insert("kill".into(), Count { begun: 3, seen: 0 });
+                    it.faults.insert(
+                        "kill".into(),
+                        FaultCounts {
+                            injected: 3,
+                            effective: 0,
+                        },
+                    );
                 },
                 Verdict::Inconclusive,
             ),
@@ -155,21 +171,25 @@ mod tests {
                 Verdict::Inconclusive,
             ),
             (
-                "nothing came of it",
+                "missing consequence",
                 |it| it.missing.push("no state".into()),
                 Verdict::Inconclusive,
             ),
-            ("broken", |it| it.broken.push("panic".into()), Verdict::Violated),
             (
-                "broken and slow",
+                "violation",
+                |it| it.violations.push("panic".into()),
+                Verdict::Violated,
+            ),
+            (
+                "violation and too slow",
                 |it| {
-                    it.broken.push("panic".into());
+                    it.violations.push("panic".into());
                     it.seconds = 60.0;
                 },
                 Verdict::Violated,
             ),
             (
-                "no rate wanted",
+                "no required rate",
                 |it| {
                     it.seconds = 60.0;
                     it.rate = 0.0;
@@ -177,16 +197,16 @@ mod tests {
                 Verdict::Passed,
             ),
         ];
-        for (what, change, wanted) in cases {
+        for (case, change, expected) in cases {
             let mut evidence = good();
             change(&mut evidence);
-            assert_eq!(judge(&evidence).0, wanted, "{what}");
+            assert_eq!(evaluate(&evidence).0, expected, "{case}");
         }
         let mut evidence = good();
         found(&mut evidence, "r3: undecided: too many steps");
-        assert_eq!(judge(&evidence).0, Verdict::Inconclusive);
-        found(&mut evidence, "a read went back");
-        let (verdict, reasons) = judge(&evidence);
+        assert_eq!(evaluate(&evidence).0, Verdict::Inconclusive);
+        found(&mut evidence, "stale read");
+        let (verdict, reasons) = evaluate(&evidence);
         assert_eq!((verdict, reasons.len()), (Verdict::Violated, 2));
     }
 }

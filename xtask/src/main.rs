@@ -1,8 +1,9 @@
-//! Repository automation. `cargo run --release -p xtask -- tidy` checks what neither rustc nor clippy can:
-//! the crate layers, the sizes of files and functions, the words, and what must not be in the tree.
+//! Repository automation. `cargo run -p xtask -- tidy` checks what rustc and clippy cannot: crate layers, the
+//! sizes of files and functions, naming, and banned constructs.
 //!
-//! Must never edit anything: it reports, and a person (or `make fix`) changes.
+//! It only reports problems and never edits a file.
 
+mod retry;
 mod tidy;
 
 use std::path::PathBuf;
@@ -20,15 +21,26 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Task {
-    /// Check the layout and the house style; prints each fault with file, line and what to do instead.
+    /// Check the repository's layout and style, and print each violation with its location and a fix.
     Tidy,
-    /// Print the layer table: each crate and what it may depend on.
+    /// Print the layer table: each crate and its allowed dependencies.
     Layers,
+    /// Print a nextest filter of the failed tests in a JUnit report; fail unless all of them may be retried.
+    Retryable {
+        /// The path of the JUnit report.
+        junit: PathBuf,
+    },
 }
 
 fn main() -> anyhow::Result<ExitCode> {
     match Arguments::parse().task {
         Task::Tidy => tidy::run(&root()?),
+        Task::Retryable { junit } => {
+            let report = std::fs::read_to_string(&junit);
+            let report = report.with_context(|| format!("failed to read {}", junit.display()))?;
+            println!("{}", retry::filter(&report)?);
+            Ok(ExitCode::SUCCESS)
+        }
         Task::Layers => {
             tidy::layers::print();
             Ok(ExitCode::SUCCESS)
@@ -36,10 +48,14 @@ fn main() -> anyhow::Result<ExitCode> {
     }
 }
 
-/// The root of the repository: the folder above this crate's. Cargo says where that is, and not the compiler: checkouts
-/// that share a target folder share this program too.
+/// Returns the repository root, the parent of this crate's directory. The path is read at run time, because
+/// checkouts that share a target directory also share this binary.
 fn root() -> anyhow::Result<PathBuf> {
-    let here = std::env::var_os("CARGO_MANIFEST_DIR").context("run this by `cargo run -p xtask`")?;
-    let here = PathBuf::from(here);
-    Ok(here.parent().context("xtask has no parent folder")?.to_path_buf())
+    let manifest_dir = std::env::var_os("CARGO_MANIFEST_DIR")
+        .context("CARGO_MANIFEST_DIR is not set; use `cargo run -p xtask`")?;
+    let manifest_dir = PathBuf::from(manifest_dir);
+    Ok(manifest_dir
+        .parent()
+        .context("CARGO_MANIFEST_DIR has no parent directory")?
+        .to_path_buf())
 }

@@ -1,7 +1,8 @@
-//! Runs every check over the tracked files and prints what it found. Each check is a function from text to
-//! findings, so that each can be tested on a few lines of made-up code.
+//! Runs all checks over the repository's files and prints the findings. Each check is a function from text to
+//! findings, so that it can be tested on a short snippet.
 
 mod bans;
+mod cycles;
 mod finding;
 mod header;
 pub mod layers;
@@ -24,6 +25,7 @@ pub fn run(root: &Path) -> anyhow::Result<ExitCode> {
     let files = source::tracked(root)?;
     let mut findings = layers::check(root)?;
     let mut rust_files = 0;
+    let mut imports = cycles::Imports::default();
     for path in &files {
         findings.extend(words::check_path(path));
         findings.extend(header::check_path(path));
@@ -33,16 +35,17 @@ pub fn run(root: &Path) -> anyhow::Result<ExitCode> {
         findings.extend(paths::check(path, &text));
         if path.ends_with(".rs") {
             rust_files += 1;
-            findings.extend(check_rust(path, &text));
+            findings.extend(check_rust(path, &text, &mut imports));
         }
     }
+    findings.extend(imports.check());
     findings.sort();
     for finding in &findings {
         println!("{finding}");
     }
     if findings.is_empty() {
         println!(
-            "tidy: {} files ({rust_files} of Rust), nothing to say",
+            "tidy: {} files checked ({rust_files} Rust), no findings",
             files.len()
         );
         Ok(ExitCode::SUCCESS)
@@ -52,11 +55,12 @@ pub fn run(root: &Path) -> anyhow::Result<ExitCode> {
     }
 }
 
-/// Every check of one Rust file.
-fn check_rust(path: &str, text: &str) -> Vec<Finding> {
+/// Runs the checks that apply to one Rust file.
+fn check_rust(path: &str, text: &str, imports: &mut cycles::Imports) -> Vec<Finding> {
     let mut findings = header::check_text(path, text);
     match Source::parse(path, text) {
         Ok(source) => {
+            imports.add(&source);
             findings.extend(size::check(&source));
             findings.extend(words::check(&source));
             findings.extend(bans::check(&source));
@@ -64,8 +68,8 @@ fn check_rust(path: &str, text: &str) -> Vec<Finding> {
         Err(error) => findings.push(Finding::new(
             path,
             error.span().start().line,
-            format!("cannot be parsed: {error}"),
-            "make it compile first",
+            format!("failed to parse: {error}"),
+            "correct the syntax error",
         )),
     }
     findings

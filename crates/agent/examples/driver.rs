@@ -1,12 +1,14 @@
-//! A driver in one file, to begin one of your own from: `example-driver ADDRESS FOLDER`. It serves `holdfast.driver.v1.Driver`, and runs
-//! processes. All that it remembers is files, so it can be killed at any moment.
+//! A single-file driver to use as a template: `example-driver ADDRESS DIR`.
+//!
+//! It serves `holdfast.driver.v1.Driver` and runs local processes. All its state is in files, so it can be
+//! killed at any time.
 //!
 //! ```text
-//! FOLDER/epoch             the highest that was seen
-//! FOLDER/SPACE-ID/NUMBER/  a start
-//!                    log   what it says; locked as long as anybody can write to it, which is as long as it runs
-//!                    pid   its process group
-//!                    end   how it ended, or why it was not started
+//! DIR/epoch             the highest agent epoch seen
+//! DIR/SPACE-ID/NUMBER/  one start of an instance
+//!                 log   its output; locked while any process has it open, which shows that it is running
+//!                 pid   its process group id
+//!                 end   how it exited, or why it failed to start
 //! ```
 
 use std::error::Error;
@@ -27,24 +29,24 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status, async_trait};
 
-/// Between looks at what is to begin or to end.
-const LOOK: Duration = Duration::from_millis(10);
-/// A shell that looks after one start: it says who it is, runs the program, and says how that ended.
-const KEEPER: &str =
+/// Interval between checks on a process that is starting or stopping.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Shell wrapper that supervises one start: records its pid, runs the program and records the exit status.
+const WRAPPER_SCRIPT: &str =
     r#"command -v "$1" >/dev/null || exit; echo $$ >"$0/pid"; "$@"; echo "exit status $?" >"$0/end""#;
-/// What `end` says of a program that is not there.
+/// Content of `end` if the program does not exist.
 const NOT_STARTED: &str = "there is no such program";
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [address, root] = arguments.as_slice() else {
-        return Err("usage: example-driver ADDRESS FOLDER".into());
+        return Err("usage: example-driver ADDRESS DIR".into());
     };
     fs::create_dir_all(root)?;
-    let driver = Folders {
+    let driver = FileDriver {
         root: fs::canonicalize(root)?,
-        alone: Mutex::default(),
+        launch_lock: Mutex::default(),
     };
     let listen = env::Env::production().net.listen(address).await?;
     println!("{}", listen.local_address());
@@ -52,46 +54,48 @@ async fn main() -> Result<(), Box<dyn Error>> {
     Ok(server.serve_with_incoming(env::Incoming::new(listen)).await?)
 }
 
-struct Folders {
+struct FileDriver {
     root: PathBuf,
-    /// Held while something is started: nobody looks at half a start.
-    alone: Mutex<()>,
+    /// Held during a launch, so that no call observes a partially created start.
+    launch_lock: Mutex<()>,
 }
 
 #[async_trait]
-impl Driver for Folders {
+impl Driver for FileDriver {
     async fn launch(&self, request: Request<LaunchRequest>) -> Result<Response<Process>, Status> {
         let request = request.into_inner();
-        let _alone = self.alone.lock().await;
-        self.check(request.call.as_ref())?;
+        let _guard = self.launch_lock.lock().await;
+        self.check_epoch(request.call.as_ref())?;
         let start = request
             .start
-            .ok_or_else(|| Status::invalid_argument("no start"))?;
+            .ok_or_else(|| Status::invalid_argument("`start` is required"))?;
         let home = self.home(&start);
         let last = last(&home)?;
-        let runs = last < start.number && is_held(&home.join(last.to_string()));
+        let runs = last < start.number && is_running(&home.join(last.to_string()));
         if last > start.number || runs {
-            return Err(Status::failed_precondition(format!("there is start {last}")));
+            return Err(Status::failed_precondition(format!(
+                "start {last} is newer or still running"
+            )));
         }
-        let folder = home.join(start.number.to_string());
+        let dir = home.join(start.number.to_string());
         if last < start.number {
-            // From here on it was made, whatever comes.
-            fs::create_dir_all(&folder)?;
-            run(&folder, &request).await?;
+            // Once the directory exists, the start counts as launched, whatever happens next.
+            fs::create_dir_all(&dir)?;
+            run(&dir, &request).await?;
         }
-        Ok(Response::new(process(start, &folder)))
+        Ok(Response::new(process(start, &dir)))
     }
 
     async fn stop(&self, request: Request<StopRequest>) -> Result<Response<StopResponse>, Status> {
         let request = request.into_inner();
-        self.check(request.call.as_ref())?;
+        self.check_epoch(request.call.as_ref())?;
         let start = request
             .start
-            .ok_or_else(|| Status::invalid_argument("no start"))?;
+            .ok_or_else(|| Status::invalid_argument("`start` is required"))?;
         let home = self.home(&start);
         let last = last(&home)?;
         if last <= start.number {
-            end(
+            terminate(
                 &home.join(last.to_string()),
                 Duration::from_millis(request.grace_ms),
             )
@@ -104,8 +108,8 @@ impl Driver for Folders {
     }
 
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
-        let _alone = self.alone.lock().await;
-        self.check(request.into_inner().call.as_ref())?;
+        let _guard = self.launch_lock.lock().await;
+        self.check_epoch(request.into_inner().call.as_ref())?;
         let mut processes = Vec::new();
         for entry in fs::read_dir(&self.root)? {
             let home = entry?.path();
@@ -127,37 +131,41 @@ impl Driver for Folders {
             };
             processes.push(process(start, &home.join(number.to_string())));
         }
-        Ok(Response::new(ListResponse { processes }))
+        Ok(Response::new(ListResponse {
+            processes,
+            // This driver ignores `user`, the limits and `stop_signal`.
+            supports_options: false,
+        }))
     }
 }
 
-impl Folders {
+impl FileDriver {
     fn home(&self, start: &Start) -> PathBuf {
         self.root.join(format!("{}-{}", start.space, start.instance))
     }
 
-    /// Refuses what an agent sent that is dead by now.
-    fn check(&self, call: Option<&Call>) -> Result<(), Status> {
+    /// Fences off calls from an earlier agent process.
+    fn check_epoch(&self, call: Option<&Call>) -> Result<(), Status> {
         let path = self.root.join("epoch");
         let epoch = call.map_or(0, |call| call.epoch);
-        let seen = fs::read_to_string(&path)
+        let current = fs::read_to_string(&path)
             .ok()
             .and_then(|text| text.parse().ok())
             .unwrap_or(0);
-        if epoch < seen {
+        if epoch < current {
             return Err(Status::failed_precondition(format!(
-                "epoch {epoch} is over, it is {seen}"
+                "stale agent epoch {epoch}; the current epoch is {current}"
             )));
         }
-        if epoch > seen {
-            let half = path.with_extension("new");
-            fs::write(&half, epoch.to_string()).and_then(|()| fs::rename(&half, &path))?;
+        if epoch > current {
+            let temporary = path.with_extension("new");
+            fs::write(&temporary, epoch.to_string()).and_then(|()| fs::rename(&temporary, &path))?;
         }
         Ok(())
     }
 }
 
-/// The newest start of an instance; 0: there is none.
+/// Returns an instance's latest start number, or 0 if there is none.
 fn last(home: &Path) -> Result<u64, Status> {
     let entries = match fs::read_dir(home) {
         Ok(entries) => entries,
@@ -168,69 +176,74 @@ fn last(home: &Path) -> Result<u64, Status> {
     Ok(numbers.max().unwrap_or(0))
 }
 
-async fn run(folder: &Path, request: &LaunchRequest) -> Result<(), Status> {
-    let log = File::create(folder.join("log"))?;
+async fn run(dir: &Path, request: &LaunchRequest) -> Result<(), Status> {
+    let log = File::create(dir.join("log"))?;
     flock(&log, FlockOperation::NonBlockingLockExclusive).map_err(std::io::Error::from)?;
     let mut command = Command::new("/bin/sh");
-    command.args(["-c", KEEPER]).arg(folder).args(&request.command);
+    command
+        .args(["-c", WRAPPER_SCRIPT])
+        .arg(dir)
+        .args(&request.command);
     command
         .env_clear()
         .envs(&request.environment)
         .current_dir(&request.directory)
         .process_group(0);
     command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-    let mut keeper = command.spawn()?;
-    // What it was given holds the lock too.
+    let mut wrapper = command.spawn()?;
+    // The command still owns copies of the log descriptor, which would keep it locked.
     drop(command);
-    while pid(folder).is_none() {
-        if keeper.try_wait()?.is_some() {
-            return Ok(fs::write(folder.join("end"), NOT_STARTED)?);
+    while pid(dir).is_none() {
+        if wrapper.try_wait()?.is_some() {
+            return Ok(fs::write(dir.join("end"), NOT_STARTED)?);
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-async fn end(folder: &Path, grace: Duration) {
-    let killed = Instant::now() + grace;
-    let mut asked = false;
-    while is_held(folder) {
-        let signal = match Instant::now() >= killed {
+async fn terminate(dir: &Path, grace: Duration) {
+    let kill_at = Instant::now() + grace;
+    let mut signalled = false;
+    while is_running(dir) {
+        let signal = match Instant::now() >= kill_at {
             true => Some(Signal::KILL),
-            false => (!asked).then_some(Signal::TERM),
+            false => (!signalled).then_some(Signal::TERM),
         };
-        if let (Some(signal), Some(pid)) = (signal, pid(folder)) {
-            // If there is no such group any more, the lock says so next.
+        if let (Some(signal), Some(pid)) = (signal, pid(dir)) {
+            // If the group has already exited, the next lock check detects that.
             let _ = kill_process_group(pid, signal);
-            asked = true;
+            signalled = true;
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-fn pid(folder: &Path) -> Option<Pid> {
-    let text = fs::read_to_string(folder.join("pid")).ok()?;
+fn pid(dir: &Path) -> Option<Pid> {
+    let text = fs::read_to_string(dir.join("pid")).ok()?;
     Pid::from_raw(text.trim().parse().ok()?)
 }
 
-fn is_held(folder: &Path) -> bool {
-    let log = File::open(folder.join("log"));
+fn is_running(dir: &Path) -> bool {
+    let log = File::open(dir.join("log"));
     log.is_ok_and(|log| flock(log, FlockOperation::NonBlockingLockShared).is_err())
 }
 
-fn process(start: Start, folder: &Path) -> Process {
-    let end = || fs::read_to_string(folder.join("end"));
-    let (state, text) = match is_held(folder) {
+fn process(start: Start, dir: &Path) -> Process {
+    let end = || fs::read_to_string(dir.join("end"));
+    let (state, text) = match is_running(dir) {
         true => (State::Running, String::new()),
         false => match end() {
             Ok(text) if text == NOT_STARTED => (State::NotStarted, text),
             Ok(text) => (State::Ended, text.trim().to_owned()),
-            Err(_) => (State::Ended, "it was killed".to_owned()),
+            Err(_) => (State::Ended, "killed by a signal".to_owned()),
         },
     };
     Process {
         start: Some(start),
         state: state.into(),
         text,
+        // The agent finds the connections of local processes itself.
+        idle: None,
     }
 }

@@ -1,17 +1,30 @@
-//! The loop of an agent: takes in what is new, then acts on it. The only place that changes what is known, and that begins anything.
+//! The agent's event loop. It is the only code that mutates the agent's state or starts operations.
+//!
+//! Each iteration applies a batch of events (`events`), then reconciles affected services (`reconcile`).
+//! Driver calls run as background jobs (`job`) and report back as events, with at most one in flight per
+//! instance.
+//!
+//! Drivers are also polled for their instances, and a poll can race with a job. Polls and jobs are therefore
+//! stamped with the iteration counter, and a poll result is ignored for any instance whose job began or ended
+//! after the poll was sent.
 
-mod act;
+mod admission;
+mod context;
+mod events;
 mod job;
-mod note;
-mod tell;
+mod reconcile;
+mod report;
+mod setup;
+mod volumes;
+mod watchers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Client, Options};
 use env::Env;
-use proto::driver::{Call, ListRequest, Process};
+use holdfast_client::{Client, Options};
+use proto::driver::{Call, Draining, ListRequest, ListResponse, Start};
 use proto::v1::HostHello;
 use proto::v1::to_host::What;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -20,75 +33,120 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tonic::{Request, Status};
 use types::limits::HOST_LAUNCHES;
 
+use crate::backup::Transfer;
+use crate::command_runner::{CommandRunner, ProcessRunner};
 use crate::config::Config;
 use crate::drivers::{self, Drivers};
-use crate::environment::Surroundings;
+use crate::environment::{GPU, HostEnvironment};
 use crate::error::Error;
-use crate::exec::{Exec, Logs};
-use crate::links::{Facts, Links};
-use crate::service::Service;
-use crate::start::Start;
-use crate::step::{Has, Step};
-use crate::store::{Found, Store};
-use crate::task::Task;
+use crate::group::GroupStatus;
+use crate::links::{AttachedVolumes, ControllerLinks, StatusReports};
+use crate::monitor::Monitor;
+use crate::probe::Readiness;
+use crate::service::{Instance, Service};
+use crate::start::StartId;
+use crate::step::{ObservedState, Step};
+use crate::store::{LoadedState, Store};
+use crate::task::ScopedTask;
+use setup::Setups;
+use volumes::{Measurement, Target, Volumes};
+use watchers::Watchers;
 
-/// Events that wait, and that are taken in together.
-const EVENTS: usize = 256;
-/// Starts that are under way when the agent is stopped have so long: the next one would have to guess what became of them.
-const STOP_PATIENCE: Duration = Duration::from_secs(5);
+/// Capacity of the event queue, and the maximum number of events handled in one iteration.
+const EVENT_QUEUE_SIZE: usize = 256;
+/// How long shutdown waits for in-flight launches. The next agent could not tell how an interrupted launch
+/// ended.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Pause after a step that failed.
-const RETRY: Duration = Duration::from_secs(2);
+/// Delay before a failed step is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// How long an instance drains before it can count as idle. Load balancers learn of the drain independently
+/// of the agent, and may still be sending it requests.
+const MIN_DRAIN: Duration = Duration::from_secs(1);
+/// The value of `HostHello.protocol`.
+const PROTOCOL: u32 = 1;
 
-/// Space and instance.
-type Key = (u32, u64);
+/// The service's key space and the instance id.
+type InstanceKey = (u32, u64);
 
-/// What can be new. Closed list.
+/// An input to the event loop.
 pub enum Event {
-    /// A controller of a cluster says something.
-    Told { cluster: u64, what: What },
-    /// A driver was asked in turn `asked`, and says what it has.
-    Heard {
+    /// A message from a controller of `cluster`.
+    Controller { cluster: u64, what: What },
+    /// The result of a driver poll that was sent in iteration `poll_iteration`.
+    Polled {
         driver: String,
-        asked: u64,
-        processes: Result<Vec<Process>, Status>,
+        poll_iteration: u64,
+        listed: Result<ListResponse, Status>,
     },
-    /// A step is over. The error says that nobody knows what became of it.
-    Done {
-        key: Key,
+    /// A step has finished. An error means that its outcome is unknown.
+    StepFinished {
+        key: InstanceKey,
         step: Step,
-        outcome: Result<Has, String>,
+        outcome: Result<ObservedState, String>,
     },
-    /// A probe's answer changes.
-    Ready { key: Key, start: Start, ready: bool },
+    /// An instance's readiness has changed.
+    ReadinessChanged {
+        key: InstanceKey,
+        start: StartId,
+        ready: Readiness,
+    },
+    /// An instance's role, task or files have changed.
+    GroupChanged {
+        key: InstanceKey,
+        start: StartId,
+        status: Box<GroupStatus>,
+    },
+    /// The setup for the launch spec with this digest has finished.
+    SetupFinished {
+        space: u32,
+        digest: u64,
+        outcome: Result<(), String>,
+    },
+    /// An attempt to erase a directory has finished.
+    ErasureFinished {
+        space: u32,
+        target: Target,
+        is_erased: bool,
+    },
+    /// Data directories have been measured.
+    Measured {
+        space: u32,
+        measurements: Vec<Measurement>,
+    },
 }
 
-/// What is known of an instance beside what is on disk.
-struct Live {
-    has: Has,
-    /// A step is under way.
+/// The state of an instance that is kept only in memory.
+struct RuntimeState {
+    observed: ObservedState,
+    /// Whether a step is in flight.
     is_busy: bool,
-    /// The turn in which the last one began or ended: what a driver was asked before that says nothing.
-    changed: u64,
-    /// The start that this agent has made, and no one before it.
-    made: Option<Start>,
-    /// What its probe says, once that is known.
-    ready: Option<bool>,
-    probe: Option<(Start, Task)>,
-    /// Something failed: nothing is tried before.
-    rests_until: Option<Instant>,
+    /// The iteration in which the last step began or ended. Polls sent before this iteration are stale.
+    changed_iteration: u64,
+    /// The start that this agent process launched, as opposed to one inherited from an earlier process.
+    launched: Option<StartId>,
+    /// The start for which resources are reserved, until its launch has finished.
+    admitted: Option<StartId>,
+    watchers: Option<Watchers>,
+    draining_since: Option<Instant>,
+    /// Whether the driver has found no connections on the port that is being drained.
+    is_idle: bool,
+    /// Set after a failed step. No step is attempted before this time.
+    retry_at: Option<Instant>,
 }
 
-impl Default for Live {
-    fn default() -> Live {
-        Live {
-            has: Has::Unknown,
+impl Default for RuntimeState {
+    fn default() -> RuntimeState {
+        RuntimeState {
+            observed: ObservedState::Unknown,
             is_busy: false,
-            changed: 0,
-            made: None,
-            ready: None,
-            probe: None,
-            rests_until: None,
+            changed_iteration: 0,
+            launched: None,
+            admitted: None,
+            watchers: None,
+            draining_since: None,
+            is_idle: false,
+            retry_at: None,
         }
     }
 }
@@ -97,96 +155,123 @@ struct Agent {
     config: Config,
     env: Env,
     store: Store,
-    around: Surroundings,
-    /// Start of the agent: drivers refuse what an earlier one has sent.
+    host_environment: HostEnvironment,
+    /// The host's id.
+    uid: u64,
+    monitor: Monitor,
+    /// Fencing token for drivers, incremented at each agent startup. Drivers reject calls with a lower epoch.
     epoch: u64,
     drivers: Drivers,
+    /// For each driver whose first poll has finished, its `supports_options` once a poll has succeeded.
+    driver_options: BTreeMap<String, Option<bool>>,
+    runner: Arc<dyn CommandRunner>,
+    transfer: Transfer,
+    setups: Setups,
+    volumes: Volumes,
+    attached_volumes: AttachedVolumes,
     services: BTreeMap<u32, Service>,
-    live: BTreeMap<Key, Live>,
-    /// Services to look at.
-    touched: BTreeSet<u32>,
-    /// Services that are not on disk as they are here.
+    runtime: BTreeMap<InstanceKey, RuntimeState>,
+    /// Services that need a reconcile pass.
+    dirty: BTreeSet<u32>,
+    /// Services with changes that are not yet persisted.
     unsaved: BTreeSet<u32>,
-    /// Since when there are instances here of services that nobody has ordered.
-    strange: BTreeMap<u32, Instant>,
-    /// Drivers that are being asked.
-    asked: BTreeSet<String>,
-    turn: u64,
-    /// The turn in which an instance was last removed: whoever was asked before that may still name it.
-    removed: u64,
+    /// Services that have instances here but no assignments, and when they were first found.
+    orphaned: BTreeMap<u32, Instant>,
+    /// Drivers with a poll in flight.
+    polling: BTreeSet<String>,
+    iteration: u64,
+    /// The last iteration in which an instance was removed. Earlier polls may still list that instance.
+    removed_iteration: u64,
     launches: Arc<Semaphore>,
     jobs: JoinSet<()>,
     events: mpsc::Sender<Event>,
-    facts: watch::Sender<Facts>,
+    reports: watch::Sender<StatusReports>,
 }
 
-/// Runs an agent until `stop`. Instances go on after that.
+/// Runs an agent until `stop` completes. Instances keep running afterwards.
 pub async fn run(config: Config, env: Env, stop: impl Future<Output = ()>) -> Result<(), Error> {
-    run_over(config, env, None, stop).await
+    run_inner(config, env, None, None, Monitor::default(), stop).await
 }
 
-/// The same with these drivers alone, by name.
+/// Like [`run`], and makes metrics and readiness available through `monitor`, which must be unused.
+pub async fn run_monitored(
+    config: Config,
+    env: Env,
+    monitor: Monitor,
+    stop: impl Future<Output = ()>,
+) -> Result<(), Error> {
+    run_inner(config, env, None, None, monitor, stop).await
+}
+
+/// Like [`run`], but uses only the given drivers.
 pub async fn run_with(
     config: Config,
     env: Env,
     drivers: Drivers,
     stop: impl Future<Output = ()>,
 ) -> Result<(), Error> {
-    run_over(config, env, Some(drivers), stop).await
+    run_inner(config, env, Some(drivers), None, Monitor::default(), stop).await
 }
 
-async fn run_over(
+/// Like [`run_with`], and runs role probes, hooks and `setup` through `runner`.
+pub async fn run_with_runner(
+    config: Config,
+    env: Env,
+    drivers: Drivers,
+    runner: Arc<dyn CommandRunner>,
+    stop: impl Future<Output = ()>,
+) -> Result<(), Error> {
+    run_inner(config, env, Some(drivers), Some(runner), Monitor::default(), stop).await
+}
+
+async fn run_inner(
     config: Config,
     env: Env,
     drivers: Option<Drivers>,
+    runner: Option<Arc<dyn CommandRunner>>,
+    monitor: Monitor,
     stop: impl Future<Output = ()>,
 ) -> Result<(), Error> {
-    let faults = config.faults();
-    if !faults.is_empty() {
-        return Err(Error::Config(faults));
+    let errors = config.validate();
+    if !errors.is_empty() {
+        return Err(Error::Config(errors));
     }
-    let config = config.measured();
-    // Only to refuse addresses that cannot be any.
+    let config = config.with_detected_capacity();
+    // The client is built only to validate the addresses.
     Client::new(&config.controllers, Options::default()).map_err(Error::Controllers)?;
     let controllers = config.controllers.clone();
-    let (store, found) = Store::open(&config.data_dir, &env)?;
-    let (events, incoming) = mpsc::channel(EVENTS);
-    let (facts, told) = watch::channel(Facts::new());
-    let links = Links {
-        hello: hello(&config, found.host.uid),
-        facts: told,
-        events: events.clone(),
-        data_dir: config.data_dir.clone(),
-        env: env.clone(),
-    };
+    let (store, loaded) = Store::open(&config.data_dir, &env)?;
+    let (events, incoming) = mpsc::channel(EVENT_QUEUE_SIZE);
+    let (facts, reports_rx) = watch::channel(StatusReports::new());
+    monitor.reports.get_or_init(|| reports_rx.clone());
     let drivers = match drivers {
         Some(drivers) => drivers,
-        None => usual(&config, &store, found.host.uid, &env)?,
+        None => drivers::builtin(&config, &store.exec(), loaded.host.uid, &env)?,
     };
-    let agent = Agent::new(config, env, store, found, drivers, (events, facts));
-    let _links = Task::spawn(links.keep(controllers));
-    agent.work(incoming, stop).await;
+    let runner = runner.unwrap_or_else(|| Arc::new(ProcessRunner(env.clone())));
+    let agent = Agent::new(
+        config,
+        env,
+        store,
+        loaded,
+        drivers,
+        runner,
+        monitor,
+        (events, facts),
+    );
+    let links = ControllerLinks {
+        hello: agent.hello(),
+        reports: reports_rx,
+        events: agent.events.clone(),
+        data_dir: agent.config.data_dir.clone(),
+        attached_volumes: agent.attached_volumes.clone(),
+        env: agent.env.clone(),
+        monitor: agent.monitor.clone(),
+        fallbacks: Arc::default(),
+    };
+    let _links = ScopedTask::spawn(links.run(controllers));
+    agent.event_loop(incoming, stop).await;
     Ok(())
-}
-
-/// `exec`, and what the settings name.
-fn usual(config: &Config, store: &Store, uid: u64, env: &Env) -> Result<Drivers, Error> {
-    let logs = Logs {
-        bytes: config.log_bytes,
-        kept: config.logs,
-    };
-    let exec = Exec::open(&store.exec(), uid, logs, env)?;
-    drivers::all(exec, &config.drivers)
-}
-
-fn hello(config: &Config, uid: u64) -> HostHello {
-    HostHello {
-        name: config.name.clone(),
-        uid,
-        labels: config.labels.clone(),
-        cpu_milli: config.cpu_milli,
-        memory_bytes: config.memory_bytes,
-    }
 }
 
 impl Agent {
@@ -194,90 +279,160 @@ impl Agent {
         config: Config,
         env: Env,
         store: Store,
-        found: Found,
+        loaded: LoadedState,
         drivers: Drivers,
-        (events, facts): (mpsc::Sender<Event>, watch::Sender<Facts>),
+        runner: Arc<dyn CommandRunner>,
+        monitor: Monitor,
+        (events, facts): (mpsc::Sender<Event>, watch::Sender<StatusReports>),
     ) -> Agent {
-        let strange = found.services.iter().filter(|(_, service)| !service.is_ordered());
-        let strange = strange.map(|(space, _)| (*space, Instant::now())).collect();
+        let orphaned = loaded
+            .services
+            .iter()
+            .filter(|(_, service)| !service.is_assigned());
+        let orphaned = orphaned.map(|(space, _)| (*space, Instant::now())).collect();
         let inherited = config.inherit.iter();
         let inherited = inherited.filter_map(|name| Some((name.clone(), std::env::var(name).ok()?)));
         Agent {
-            around: Surroundings {
+            host_environment: HostEnvironment {
                 inherited: inherited.collect(),
                 host: config.name.clone(),
                 address: config.address.clone(),
+                has_gpus: config.devices.contains_key(GPU),
             },
+            transfer: Transfer::new(config.controllers.clone(), env.clone()),
             config,
             env,
             store,
-            epoch: found.host.starts,
+            uid: loaded.host.uid,
+            monitor,
+            epoch: loaded.host.starts,
             drivers,
-            services: found.services,
-            live: BTreeMap::new(),
-            touched: BTreeSet::new(),
+            driver_options: BTreeMap::new(),
+            runner,
+            setups: Setups::default(),
+            volumes: Volumes::default(),
+            attached_volumes: AttachedVolumes::default(),
+            services: loaded.services,
+            runtime: BTreeMap::new(),
+            dirty: BTreeSet::new(),
             unsaved: BTreeSet::new(),
-            strange,
-            asked: BTreeSet::new(),
-            turn: 0,
-            removed: 0,
+            orphaned,
+            polling: BTreeSet::new(),
+            iteration: 0,
+            removed_iteration: 0,
             launches: Arc::new(Semaphore::new(HOST_LAUNCHES)),
             jobs: JoinSet::new(),
             events,
-            facts,
+            reports: facts,
         }
     }
 
-    async fn work(mut self, mut incoming: mpsc::Receiver<Event>, stop: impl Future<Output = ()>) {
-        let mut looks = interval(self.config.look);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut news = Vec::new();
+    async fn event_loop(mut self, mut incoming: mpsc::Receiver<Event>, stop: impl Future<Output = ()>) {
+        let mut polls = interval(self.config.poll_interval);
+        polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut batch = Vec::new();
         tokio::pin!(stop);
         loop {
             tokio::select! {
                 biased;
                 () = &mut stop => break,
-                _ = looks.tick() => self.ask(),
-                _ = incoming.recv_many(&mut news, EVENTS) => {
-                    self.turn += 1;
-                    news.drain(..).for_each(|event| self.note(event));
-                    self.act().await;
+                _ = polls.tick() => self.poll_drivers(),
+                _ = incoming.recv_many(&mut batch, EVENT_QUEUE_SIZE) => {
+                    self.iteration += 1;
+                    batch.drain(..).for_each(|event| self.handle_event(event));
+                    self.reconcile().await;
                 }
             }
         }
-        let under_way = self.launches.acquire_many(HOST_LAUNCHES as u32);
-        if timeout(STOP_PATIENCE, under_way).await.is_err() {
-            tracing::warn!("stopped while instances were being started");
+        let in_flight = self.launches.acquire_many(HOST_LAUNCHES as u32);
+        if timeout(SHUTDOWN_TIMEOUT, in_flight).await.is_err() {
+            tracing::warn!("shutting down with launches still in flight");
         }
     }
 
-    /// Asks each driver what it has, unless it has not answered yet.
-    fn ask(&mut self) {
-        self.turn += 1;
-        while let Some(over) = self.jobs.try_join_next() {
-            // Its instance would wait for it for ever.
-            over.expect("no step panics");
+    /// Polls each driver for its instances, unless its previous poll is still in flight.
+    fn poll_drivers(&mut self) {
+        self.iteration += 1;
+        while let Some(finished) = self.jobs.try_join_next() {
+            // After a panic, the job's instance would stay busy forever.
+            finished.expect("a driver job panicked");
         }
-        for (name, driver) in &self.drivers {
-            if !self.asked.insert(name.clone()) {
+        let mut draining = self.draining();
+        for (name, driver) in self.drivers.clone() {
+            if !self.polling.insert(name.clone()) {
                 continue;
             }
-            let (name, driver, events, asked) =
-                (name.clone(), driver.clone(), self.events.clone(), self.turn);
-            let call = Some(Call {
-                operation: format!("look-{asked}"),
-                epoch: self.epoch,
-            });
-            self.jobs.spawn(async move {
-                let answer = driver.list(Request::new(ListRequest { call })).await;
-                let event = Event::Heard {
+            let poll_iteration = self.iteration;
+            let request = ListRequest {
+                call: Some(Call {
+                    operation: format!("look-{poll_iteration}"),
+                    epoch: self.epoch,
+                }),
+                draining: draining.remove(&name).unwrap_or_default(),
+            };
+            self.spawn_job(async move {
+                let response = driver.list(Request::new(request)).await;
+                Event::Polled {
                     driver: name,
-                    asked,
-                    processes: answer.map(|answer| answer.into_inner().processes),
-                };
-                // Nobody listens once the agent is stopped.
-                let _ = events.send(event).await;
+                    poll_iteration,
+                    listed: response.map(tonic::Response::into_inner),
+                }
             });
+        }
+    }
+
+    /// Returns the starts that have been draining for long enough to be idle, by driver.
+    fn draining(&mut self) -> BTreeMap<String, Vec<Draining>> {
+        let mut all: BTreeMap<String, Vec<Draining>> = BTreeMap::new();
+        for ((space, id), live) in &mut self.runtime {
+            let instance = self
+                .services
+                .get(space)
+                .and_then(|service| service.instances.get(id));
+            let port = instance.and_then(Instance::drain_port);
+            let (Some(instance), Some(port), ObservedState::Running(start)) =
+                (instance, port, &live.observed)
+            else {
+                live.draining_since = None;
+                continue;
+            };
+            if live.draining_since.get_or_insert_with(Instant::now).elapsed() >= MIN_DRAIN {
+                let start = Some(Start {
+                    space: *space,
+                    instance: *id,
+                    number: start.0,
+                });
+                all.entry(instance.driver.clone())
+                    .or_default()
+                    .push(Draining { start, port });
+            }
+        }
+        all
+    }
+
+    /// Runs `job` in the background, and passes its result to the event loop.
+    fn spawn_job(&mut self, job: impl Future<Output = Event> + Send + 'static) {
+        let events = self.events.clone();
+        self.jobs.spawn(async move {
+            // Fails only if the agent has stopped.
+            let _ = events.send(job.await).await;
+        });
+    }
+
+    fn instance(&self, (space, id): InstanceKey) -> Option<&Instance> {
+        self.services.get(&space)?.instances.get(&id)
+    }
+
+    fn hello(&self) -> HostHello {
+        HostHello {
+            name: self.config.name.clone(),
+            uid: self.uid,
+            labels: self.config.labels.clone(),
+            cpu_milli: self.config.cpu_milli,
+            memory_bytes: self.config.memory_bytes,
+            protocol: PROTOCOL,
+            devices: self.config.devices.clone(),
+            drivers: self.drivers.keys().cloned().collect(),
         }
     }
 }

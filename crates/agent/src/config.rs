@@ -1,45 +1,55 @@
-//! Settings of an agent.
+//! Agent configuration.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Everything that can be set. [`Config::default`] lacks what has no default: `name`, `data_dir`, `controllers`.
+/// Agent configuration. `name`, `data_dir` and `controllers` are required; [`Config::default`] leaves them
+/// empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// Name of the host, for people and in `HOLDFAST_HOST`. No other host of the cluster has it.
+    /// Host name, unique within the cluster. Shown to operators and passed to instances as `HOLDFAST_HOST`.
     pub name: String,
-    /// What services can ask of a host, and spread by: `zone=a`.
+    /// Labels that services can select hosts by and spread across, such as `zone=a`.
     pub labels: BTreeMap<String, String>,
-    /// Thousandths of processors for instances. 0, the default: all that the host has.
+    /// CPU available to instances, in millicores. Default: 0, meaning all of the host's CPUs.
     pub cpu_milli: u64,
-    /// Memory for instances. 0, the default: all that the host has.
+    /// Memory available to instances. Default: 0, meaning all of the host's memory.
     pub memory_bytes: u64,
-    /// What lasts: who this host is, what runs here, the instances' own folders and logs. No two agents can have the same one, and one
-    /// that is lost is another host's.
+    /// Number of devices of each kind, such as `gpu`. Those of one kind are numbered from 0.
+    pub devices: BTreeMap<String, u32>,
+    /// Directory for the host's identity, its assignments, and the instances' data and logs. Agents cannot
+    /// share one. An agent that loses it becomes a new host.
     pub data_dir: PathBuf,
-    /// Controllers, as `host:port` of their client ports. Any one that answers names the others; more of them help at a start while
-    /// some are down.
+    /// Controller client addresses, as `host:port`. The agent discovers the rest from any one that responds.
+    /// Listing several lets it start while some are down.
     pub controllers: Vec<String>,
-    /// Where load balancers and clients reach this host's instances, without a port. Default `127.0.0.1`, which is right for a cluster
-    /// on one machine only.
+    /// Address, without a port, at which load balancers and clients reach this host's instances. Default:
+    /// `127.0.0.1`, which suits only a single-machine cluster.
     pub address: String,
-    /// Ports that instances get when their service does not fix one. Default 20000 to 29999: below those that Linux gives to outgoing
-    /// connections, which might be in use when an instance comes back to its own.
+    /// Range for dynamically allocated instance ports. Default: 20000 to 29999. That is below Linux's
+    /// ephemeral range, so an outgoing connection cannot take the port of an instance that is restarting.
     pub ports: Range<u32>,
-    /// Variables of the agent's own environment that instances have too. Default `PATH`, `HOME`, `USER`, `LANG`, `TZ`, `TMPDIR`.
+    /// Environment variables that instances inherit from the agent. Default: `PATH`, `HOME`, `USER`, `LANG`,
+    /// `TZ`, `TMPDIR`.
     pub inherit: Vec<String>,
-    /// Drivers beside `exec`, by name: `host:port`, or `unix:/a/socket`, where `holdfast.driver.v1.Driver` is served.
+    /// External drivers by name. Each address (`host:port` or `unix:/a/socket`) must serve
+    /// `holdfast.driver.v1.Driver`.
     pub drivers: BTreeMap<String, String>,
-    /// Size at which an instance's log is put aside, in bytes. Default 16 MiB.
+    /// Path of the Docker Engine's socket, which enables the `docker` driver. Default: none, because the
+    /// driver gives every service root access to the host.
+    pub docker: Option<String>,
+    /// Whether each instance gets a cgroup below the agent's own, if the host allows it. Default: true.
+    pub cgroups: bool,
+    /// Size at which an instance's log is rotated. Default: 16 MiB.
     pub log_bytes: u64,
-    /// Logs put aside that are kept for each instance. Default 4.
-    pub logs: u32,
-    /// How often drivers are asked what runs. Shorter: an end is noticed sooner, and costs more. Default 500 ms.
-    pub look: Duration,
-    /// How long instances that nobody ever ordered here go on: controllers may know of them, and have not been heard yet. Default one
-    /// minute.
+    /// Number of rotated logs kept per instance. Default: 4.
+    pub rotated_logs: u32,
+    /// How often drivers are polled. A shorter interval detects exits sooner and costs more. Default: 500 ms.
+    pub poll_interval: Duration,
+    /// How long instances of a service without assignments keep running. A controller that has not been
+    /// reached yet may still claim them. Default: one minute.
     pub orphan_grace: Duration,
 }
 
@@ -51,44 +61,54 @@ impl Default for Config {
             labels: BTreeMap::new(),
             cpu_milli: 0,
             memory_bytes: 0,
+            devices: BTreeMap::new(),
             data_dir: PathBuf::new(),
             controllers: Vec::new(),
             address: "127.0.0.1".to_owned(),
             ports: 20_000..30_000,
             inherit: inherit.map(str::to_owned).to_vec(),
             drivers: BTreeMap::new(),
+            docker: None,
+            cgroups: true,
             log_bytes: 16 * 1024 * 1024,
-            logs: 4,
-            look: Duration::from_millis(500),
+            rotated_logs: 4,
+            poll_interval: Duration::from_millis(500),
             orphan_grace: Duration::from_secs(60),
         }
     }
 }
 
 impl Config {
-    /// All that is wrong.
-    pub fn faults(&self) -> Vec<String> {
+    /// Returns all validation errors.
+    pub fn validate(&self) -> Vec<String> {
         let checks = [
-            (!self.name.is_empty(), "name is missing"),
-            (!self.data_dir.as_os_str().is_empty(), "data_dir is missing"),
-            (!self.controllers.is_empty(), "controllers are missing"),
-            (!self.address.is_empty(), "address is empty"),
+            (!self.name.is_empty(), "name is required"),
+            (!self.data_dir.as_os_str().is_empty(), "data_dir is required"),
+            (
+                !self.controllers.is_empty(),
+                "at least one controller is required",
+            ),
+            (!self.address.is_empty(), "address must not be empty"),
             (
                 !self.ports.is_empty() && self.ports.end <= 65_536,
-                "ports are no range of ports",
+                "ports must be a non-empty range that ends at or below 65536",
             ),
             (
                 !self.drivers.contains_key("exec"),
-                "driver exec is the agent's own",
+                "driver name `exec` is reserved for the built-in driver",
             ),
-            (!self.look.is_zero(), "look is 0"),
+            (
+                self.docker.is_none() || !self.drivers.contains_key("docker"),
+                "an external driver is called `docker`, and the built-in one is enabled too",
+            ),
+            (!self.poll_interval.is_zero(), "poll_interval must not be zero"),
         ];
-        let wrong = checks.iter().filter(|(holds, _)| !holds);
-        wrong.map(|(_, text)| (*text).to_owned()).collect()
+        let invalid = checks.iter().filter(|(holds, _)| !holds);
+        invalid.map(|(_, text)| (*text).to_owned()).collect()
     }
 
-    /// With the host's capacity where none was set.
-    pub(crate) fn measured(mut self) -> Config {
+    /// Fills in the host's CPU and memory capacity where it was not configured.
+    pub(crate) fn with_detected_capacity(mut self) -> Config {
         if self.cpu_milli == 0 {
             self.cpu_milli =
                 std::thread::available_parallelism().map_or(1, |count| count.get() as u64) * 1000;
@@ -101,7 +121,7 @@ impl Config {
     }
 }
 
-/// `MemTotal:  16337504 kB`
+/// Parses the `MemTotal:  16337504 kB` line of `/proc/meminfo`.
 fn memory_bytes(text: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     let kilobytes: u64 = line.split_whitespace().next()?.parse().ok()?;
@@ -113,31 +133,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_faults_are_told_at_once() {
-        let faults = Config::default().faults();
+    fn all_validation_errors_are_reported_together() {
+        let errors = Config::default().validate();
         assert_eq!(
-            faults,
+            errors,
             [
-                "name is missing",
-                "data_dir is missing",
-                "controllers are missing"
+                "name is required",
+                "data_dir is required",
+                "at least one controller is required"
             ]
         );
-        let ready = Config {
+        let valid = Config {
             name: "a".into(),
             data_dir: "d".into(),
             controllers: vec!["127.0.0.1:2379".into()],
             ..Config::default()
         };
-        assert_eq!(ready.faults(), [""; 0]);
-        let wrong = Config {
+        assert_eq!(valid.validate(), [""; 0]);
+        let invalid = Config {
             ports: 60_000..70_000,
             drivers: BTreeMap::from([("exec".into(), "here:1".into())]),
-            look: Duration::ZERO,
-            ..ready.clone()
+            poll_interval: Duration::ZERO,
+            ..valid.clone()
         };
-        assert_eq!(wrong.faults().len(), 3, "{:?}", wrong.faults());
-        let measured = ready.measured();
+        assert_eq!(invalid.validate().len(), 3, "{:?}", invalid.validate());
+        let measured = valid.with_detected_capacity();
         assert!(
             measured.cpu_milli >= 1000 && measured.memory_bytes > 1024 * 1024,
             "{measured:?}"

@@ -1,10 +1,12 @@
-//! Who can be asked to start something: `exec`, and programs of other people, over gRPC.
+//! The set of drivers: the built-in `exec` and `docker` drivers, and external drivers reached over gRPC.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use env::{Blocking, Env};
 use proto::driver::driver_client::DriverClient;
 use proto::driver::driver_server::Driver;
 use proto::driver::{LaunchRequest, ListRequest, ListResponse, Process, State, StopRequest, StopResponse};
@@ -12,49 +14,69 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status};
 use types::limits::SERVICE_TEXT_BYTES;
 
+use crate::config::Config;
+use crate::docker::DockerDriver;
 use crate::error::Error;
-use crate::exec::Exec;
-use crate::start::Start;
-use crate::step::Has;
+use crate::exec::{ExecDriver, LogRotation, sockets};
+use crate::start::StartId;
+use crate::step::ObservedState;
 
-/// A driver that is gone without a word is noticed after so long.
-const KEEP_ALIVE: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval between HTTP/2 pings while a call is silent. By default, a gRPC server closes the connection of a
+/// client that pings more often than every five minutes, or without a call in flight.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(6 * 60);
+const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time limit for `List`, which detects an unresponsive driver. A launch or a stop may take any time.
+const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// By name.
+/// Drivers by name.
 pub type Drivers = BTreeMap<String, Arc<dyn Driver>>;
 
-/// `exec`, and those that are served somewhere. Nothing is dialled yet.
-pub fn all(exec: Exec, others: &BTreeMap<String, String>) -> Result<Drivers, Error> {
+/// Opens the built-in drivers, and adds the external ones without connecting to them yet. The `docker` driver
+/// keeps its state next to `exec_dir`.
+pub fn builtin(config: &Config, exec_dir: &Path, uid: u64, env: &Env) -> Result<Drivers, Error> {
+    let logs = LogRotation {
+        bytes: config.log_bytes,
+        kept: config.rotated_logs,
+    };
+    let exec = ExecDriver::open(exec_dir, uid, logs, config.cgroups, env)?;
     let mut drivers: Drivers = BTreeMap::from([("exec".to_owned(), Arc::new(exec) as Arc<dyn Driver>)]);
-    for (name, address) in others {
-        drivers.insert(name.clone(), Arc::new(Remote::at(address)?));
+    if let Some(socket) = &config.docker {
+        let docker = DockerDriver::open(&exec_dir.with_file_name("docker"), socket, uid, config, env)?;
+        drivers.insert("docker".to_owned(), Arc::new(docker));
+    }
+    for (name, address) in &config.drivers {
+        drivers.insert(name.clone(), Arc::new(RemoteDriver::new(address)?));
     }
     Ok(drivers)
 }
 
-/// A driver that is served somewhere.
-pub struct Remote(DriverClient<Channel>);
+/// A gRPC client for an external driver.
+pub struct RemoteDriver(DriverClient<Channel>);
 
-impl Remote {
-    /// At `host:port`, or `unix:/a/socket`. It is dialled when it is needed, and again after a break.
-    pub fn at(address: &str) -> Result<Remote, Error> {
-        let uri = match address.starts_with("unix:") {
-            true => address.to_owned(),
-            false => format!("http://{address}"),
-        };
-        let wrong = |error| Error::Config(vec![format!("no driver can be at {address:?}: {error}")]);
-        let endpoint = Endpoint::from_shared(uri)
-            .map_err(wrong)?
-            .connect_timeout(KEEP_ALIVE);
-        let endpoint = endpoint
-            .http2_keep_alive_interval(KEEP_ALIVE)
-            .keep_alive_timeout(KEEP_ALIVE);
-        Ok(Remote(DriverClient::new(endpoint.connect_lazy())))
+impl RemoteDriver {
+    /// Creates a client for `host:port` or `unix:/a/socket`. It connects lazily and reconnects after a
+    /// failure.
+    pub fn new(address: &str) -> Result<RemoteDriver, Error> {
+        Ok(RemoteDriver(DriverClient::new(endpoint(address)?.connect_lazy())))
     }
 }
 
+fn endpoint(address: &str) -> Result<Endpoint, Error> {
+    let uri = match address.starts_with("unix:") {
+        true => address.to_owned(),
+        false => format!("http://{address}"),
+    };
+    let invalid = |error| Error::Config(vec![format!("invalid driver address {address:?}: {error}")]);
+    Ok(Endpoint::from_shared(uri)
+        .map_err(invalid)?
+        .connect_timeout(CONNECT_TIMEOUT)
+        .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
+        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT))
+}
+
 #[async_trait]
-impl Driver for Remote {
+impl Driver for RemoteDriver {
     async fn launch(&self, request: Request<LaunchRequest>) -> Result<Response<Process>, Status> {
         self.0.clone().launch(request).await
     }
@@ -64,24 +86,72 @@ impl Driver for Remote {
     }
 
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
-        self.0.clone().list(request).await
+        let draining = request.get_ref().draining.clone();
+        let listed = tokio::time::timeout(LIST_TIMEOUT, self.0.clone().list(request)).await;
+        let mut response = listed
+            .map_err(|_| Status::deadline_exceeded(format!("no response within {LIST_TIMEOUT:?}")))??;
+        if draining.is_empty() {
+            return Ok(response);
+        }
+        let filled = Blocking::Pool.run(move || {
+            sockets::fill_idle(&mut response.get_mut().processes, &draining);
+            response
+        });
+        Ok(filled.await?)
     }
 }
 
-/// What a driver says of an instance, which is named by space and number.
-pub fn read(process: Process) -> Option<((u32, u64), Has)> {
+/// Converts a driver's report into the instance's key (key space and id) and its observed state.
+pub fn parse_process(process: Process) -> Option<((u32, u64), ObservedState)> {
     let state = process.state();
     let start = process.start?;
     let mut text = process.text;
     text.truncate(text.floor_char_boundary(SERVICE_TEXT_BYTES));
-    let number = Start(start.number);
-    let has = match state {
-        State::Running => Has::Running(number),
-        State::Ended | State::NotStarted => Has::Over {
+    let number = StartId(start.number);
+    let observed = match state {
+        State::Running => ObservedState::Running(number),
+        State::Ended | State::NotStarted => ObservedState::Finished {
             start: number,
-            ran: state == State::Ended,
+            has_run: state == State::Ended,
             text,
         },
     };
-    Some(((start.space, start.instance), has))
+    Some(((start.space, start.instance), observed))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::time::Instant;
+
+    #[tokio::test(start_paused = true)]
+    async fn silent_call_is_not_pinged_within_five_minutes() {
+        const SETTINGS: u8 = 4;
+        const PING: u8 = 6;
+        let (client, mut server) = tokio::io::duplex(4096);
+        let connector = env::OneShotConnector::new(env::Connection::new(client, "driver"));
+        let channel = endpoint("127.0.0.1:1")
+            .expect("valid")
+            .connect_with_connector_lazy(connector);
+        let driver = RemoteDriver(DriverClient::new(channel));
+        let started = Instant::now();
+        tokio::spawn(async move { driver.stop(Request::new(StopRequest::default())).await });
+        server.read_exact(&mut [0; 24]).await.expect("the preface");
+        server
+            .write_all(&[0, 0, 0, SETTINGS, 0, 0, 0, 0, 0])
+            .await
+            .expect("written");
+        let mut header = [0; 9];
+        while header[3] != PING {
+            server.read_exact(&mut header).await.expect("a frame");
+            let mut payload = vec![0; usize::from(u16::from_be_bytes([header[1], header[2]]))];
+            server.read_exact(&mut payload).await.expect("its payload");
+        }
+        assert!(
+            started.elapsed() > Duration::from_secs(300),
+            "{:?}",
+            started.elapsed()
+        );
+    }
 }

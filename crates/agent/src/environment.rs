@@ -1,92 +1,118 @@
-//! What an instance is told at its start: its environment, and variables of that in its command.
+//! An instance's environment variables.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
+use crate::expand::expand_value;
+use crate::group::files::{FILES, TOPOLOGY};
+use crate::group::topology::Topology;
 use crate::service::{Instance, Service};
+use crate::store::InstancePaths;
 
-/// Variables by name.
+/// The kind of device that CUDA programs select through `CUDA_VISIBLE_DEVICES`.
+pub const GPU: &str = "gpu";
+
+/// Environment variables by name.
 pub type Environment = BTreeMap<String, String>;
 
-/// What is the same for all instances here.
+/// The part of the environment that all instances on this host share.
 #[derive(Clone, Debug, Default)]
-pub struct Surroundings {
-    /// What they have of the agent's own.
+pub struct HostEnvironment {
+    /// Variables inherited from the agent.
     pub inherited: Environment,
     /// Name of the host.
     pub host: String,
-    /// Where others reach it.
+    /// Address at which others reach the host.
     pub address: String,
+    /// Whether the host declares GPUs, which instances must then request.
+    pub has_gpus: bool,
 }
 
-/// The environment of an instance. What the service says itself goes before all else.
+/// Converts the name of a port or a kind of device for use in a variable's name.
+pub fn variable_suffix(name: &str) -> String {
+    name.to_uppercase().replace(['-', '.'], "_")
+}
+
+/// Builds an instance's environment. Variables from the service definition override all others, and
+/// their values can refer to those in this table.
 ///
-/// | variable | |
+/// | Variable | Value |
 /// |---|---|
-/// | `PORT_NAME` | each port by its name, in upper case, with `_` for `-` |
+/// | `PORT_NAME` | each named port; the name is upper-cased, with `_` for `-` |
 /// | `PORT` | the first port |
-/// | `HOLDFAST_NAMESPACE`, `HOLDFAST_SERVICE` | the service |
-/// | `HOLDFAST_INSTANCE` | the instance's number: no other one of the service ever has it |
-/// | `HOLDFAST_ORDINAL` | its place among the instances |
-/// | `HOLDFAST_INCARNATION` | which of its starts this is |
+/// | `HOLDFAST_NAMESPACE`, `HOLDFAST_SERVICE` | the service's namespace and name |
+/// | `HOLDFAST_INSTANCE` | the instance id, never reused within the service |
+/// | `HOLDFAST_ORDINAL` | the instance's ordinal |
+/// | `HOLDFAST_INCARNATION` | the instance's start count |
 /// | `HOLDFAST_VERSION` | the service's version |
-/// | `HOLDFAST_HOST`, `HOLDFAST_ADDRESS` | the host's name, and where others reach it |
-/// | `HOLDFAST_DATA` | a folder that stays from start to start |
-pub fn environment(around: &Surroundings, service: &Service, instance: &Instance, data: &str) -> Environment {
-    let mut all = around.inherited.clone();
-    let Some(order) = &instance.order else { return all };
-    let mut set = |name: &str, value: String| all.insert(name.to_owned(), value);
+/// | `HOLDFAST_HOST`, `HOLDFAST_ADDRESS` | the host's name and advertised address |
+/// | `HOLDFAST_DATA` | a directory that persists across restarts of the instance |
+/// | `HOLDFAST_SHARED` | a directory that the service's instances on this host share |
+/// | `HOLDFAST_DEVICES_KIND` | the indices of the instance's devices, separated by commas |
+/// | `CUDA_VISIBLE_DEVICES` | the same for the kind `gpu`, on a host that declares it |
+/// | `HOLDFAST_TERM`, `HOLDFAST_FILES`, `HOLDFAST_TOPOLOGY` | in a group, with [`Topology::variables`] |
+pub fn environment(
+    host: &HostEnvironment,
+    service: &Service,
+    instance: &Instance,
+    paths: &InstancePaths,
+    topology: Option<&Topology>,
+) -> Environment {
+    let mut variables = host.inherited.clone();
+    let Some(order) = &instance.assignment else {
+        return variables;
+    };
+    variables.extend(topology.into_iter().flat_map(Topology::variables));
+    let text = |path: PathBuf| path.to_string_lossy().into_owned();
+    let mut set = |name: &str, value: String| variables.insert(name.to_owned(), value);
     set("HOLDFAST_NAMESPACE", service.namespace.clone());
     set("HOLDFAST_SERVICE", service.name.clone());
     set("HOLDFAST_INSTANCE", order.instance.to_string());
     set("HOLDFAST_ORDINAL", order.ordinal.to_string());
     set("HOLDFAST_INCARNATION", order.incarnation.to_string());
     set("HOLDFAST_VERSION", order.version.to_string());
-    set("HOLDFAST_HOST", around.host.clone());
-    set("HOLDFAST_ADDRESS", around.address.clone());
-    set("HOLDFAST_DATA", data.to_owned());
+    set("HOLDFAST_HOST", host.host.clone());
+    set("HOLDFAST_ADDRESS", host.address.clone());
+    set("HOLDFAST_DATA", text(paths.data()));
+    set("HOLDFAST_SHARED", text(paths.shared.clone()));
+    if let Some(group) = &order.group {
+        set("HOLDFAST_TERM", group.term.to_string());
+        set("HOLDFAST_FILES", text(paths.group().join(FILES)));
+        set("HOLDFAST_TOPOLOGY", text(paths.group().join(TOPOLOGY)));
+    }
+    let indices = |kind: &str| {
+        let devices = instance.devices.iter().filter(|device| device.kind == kind);
+        devices
+            .map(|device| device.index.to_string())
+            .collect::<Vec<_>>()
+            .join(",")
+    };
+    for device in &instance.devices {
+        set(
+            &format!("HOLDFAST_DEVICES_{}", variable_suffix(&device.kind)),
+            indices(&device.kind),
+        );
+    }
+    if host.has_gpus {
+        set("CUDA_VISIBLE_DEVICES", indices(GPU));
+    }
     let launch = order.launch.iter();
     for (n, port) in launch.clone().flat_map(|launch| &launch.ports).enumerate() {
         let number = instance.ports.get(&port.name).copied().unwrap_or(port.port);
         if n == 0 {
             set("PORT", number.to_string());
         }
-        let name = port.name.to_uppercase().replace('-', "_");
-        set(&format!("PORT_{name}"), number.to_string());
+        set(
+            &format!("PORT_{}", variable_suffix(&port.name)),
+            number.to_string(),
+        );
     }
-    all.extend(launch.flat_map(|launch| launch.environment.clone()));
-    all
-}
-
-/// A program and its arguments, with `$NAME` and `${NAME}` replaced. Names that the environment does not have stay: they may be a
-/// shell's.
-pub fn replaced(command: &[String], environment: &Environment) -> Vec<String> {
-    command.iter().map(|part| replace(part, environment)).collect()
-}
-
-fn replace(text: &str, environment: &Environment) -> String {
-    let mut replaced = String::new();
-    let mut rest = text;
-    while let Some(at) = rest.find('$') {
-        replaced.push_str(&rest[..at]);
-        rest = &rest[at..];
-        let (name, length) = name(&rest[1..]);
-        match environment.get(name) {
-            Some(value) => replaced.push_str(value),
-            None => replaced.push_str(&rest[..=length]),
-        }
-        rest = &rest[1 + length..];
-    }
-    replaced + rest
-}
-
-/// The name that stands behind a `$`, and how long it is with its braces.
-fn name(text: &str) -> (&str, usize) {
-    if let Some((name, _)) = text.strip_prefix('{').and_then(|inner| inner.split_once('}')) {
-        return (name, name.len() + 2);
-    }
-    let end = text.find(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-    let name = &text[..end.unwrap_or(text.len())];
-    (name, name.len())
+    let defined = launch.flat_map(|launch| &launch.environment);
+    let defined: Environment = defined
+        .map(|(name, value)| (name.clone(), expand_value(value, &variables)))
+        .collect();
+    variables.extend(defined);
+    variables
 }
 
 #[cfg(test)]
@@ -95,31 +121,17 @@ mod tests {
     use proto::v1::{Launch, Order, Port};
 
     #[test]
-    fn variables_are_replaced_and_others_are_the_shells() {
-        let environment = [("PORT", "80"), ("A_1", "x$PORT")];
-        let environment = environment.map(|(name, value)| (name.to_owned(), value.to_owned()));
-        let environment = Environment::from(environment);
-        for (text, wanted) in [
-            ("", ""),
-            ("--port=$PORT", "--port=80"),
-            ("${PORT}0 $PORT0 $PORT.", "800 $PORT0 80."),
-            ("$A_1", "x$PORT"),
-            ("$HOME ${HOME} $$ $ ${ ${PORT", "$HOME ${HOME} $$ $ ${ ${PORT"),
-            ("ü$PORTü", "ü80ü"),
-        ] {
-            assert_eq!(replace(text, &environment), wanted, "{text}");
-        }
-    }
-
-    #[test]
-    fn an_instance_knows_its_ports_and_the_service_has_the_last_word() {
+    fn environment_has_ports_and_service_variables_take_precedence() {
         let port = |name: &str, port| Port {
             name: name.into(),
             port,
         };
         let launch = Launch {
             ports: vec![port("web-ui", 0), port("admin", 99)],
-            environment: Environment::from([("HOLDFAST_HOST".into(), "mine".into())]),
+            environment: Environment::from([
+                ("HOLDFAST_HOST".into(), "mine".into()),
+                ("DB".into(), "${HOLDFAST_DATA}/db".into()),
+            ]),
             ..Launch::default()
         };
         let order = Order {
@@ -129,15 +141,19 @@ mod tests {
             ..Order::default()
         };
         let instance = Instance {
-            order: Some(order),
+            assignment: Some(order),
             ports: BTreeMap::from([("web-ui".into(), 20001), ("admin".into(), 99)]),
             ..Instance::default()
         };
-        let around = Surroundings {
+        let host = HostEnvironment {
             inherited: Environment::from([("PATH".into(), "/bin".into())]),
-            ..Surroundings::default()
+            ..HostEnvironment::default()
         };
-        let all = environment(&around, &Service::default(), &instance, "/data");
+        let paths = InstancePaths {
+            home: "/".into(),
+            ..InstancePaths::default()
+        };
+        let variables = environment(&host, &Service::default(), &instance, &paths, None);
         for (name, value) in [
             ("PATH", "/bin"),
             ("PORT", "20001"),
@@ -147,8 +163,9 @@ mod tests {
             ("HOLDFAST_ORDINAL", "2"),
             ("HOLDFAST_DATA", "/data"),
             ("HOLDFAST_HOST", "mine"),
+            ("DB", "/data/db"),
         ] {
-            assert_eq!(all.get(name).map(String::as_str), Some(value), "{name}");
+            assert_eq!(variables.get(name).map(String::as_str), Some(value), "{name}");
         }
     }
 }

@@ -1,22 +1,23 @@
-//! Why an agent cannot run.
+//! Errors that prevent the agent from running.
 
 use std::path::PathBuf;
 
 use crate::files::FileError;
 
-/// Named by what failed.
+/// A fatal agent error.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Settings, with all that is wrong with them.
+    /// The configuration is invalid. Holds all validation errors.
     #[error("{}", .0.join("; "))]
     Config(Vec<String>),
-    /// Another agent has the data directory.
+    /// Another agent has locked the data directory.
     #[error("data directory {} is in use by another agent", .0.display())]
     InUse(PathBuf),
-    /// Its data directory. Nothing is done without it: instances could be started twice.
+    /// The data directory is unusable. The agent cannot run without it, because it might start instances
+    /// twice.
     #[error(transparent)]
     File(#[from] FileError),
-    /// No controller can ever be asked.
-    #[error("cannot ask controllers")]
-    Controllers(#[source] client::Error),
+    /// The controller addresses are invalid.
+    #[error("invalid controller addresses")]
+    Controllers(#[source] holdfast_client::Error),
 }

@@ -1,19 +1,28 @@
-//! Driver `exec`: instances are processes of this host, each in a process group of its own. They are children of the agent that started
-//! them, and go on without it; the next one knows them by number and time of birth, and by a mark in their environment.
+//! The `exec` driver: runs each instance as a local process in its own process group and, if the host
+//! allows it, its own cgroup.
+//!
+//! Instances are children of the agent that started them, and they outlive it. The next agent recognizes them
+//! by pid and start time, and by a marker variable in their environment.
 //!
 //! ```text
-//! exec/epoch               the highest epoch that was seen
-//! exec/instances/SPACE-ID  the last start of an instance
+//! exec/epoch               the highest agent epoch seen
+//! exec/instances/SPACE-ID  the latest start of an instance
 //! ```
-//! Invariant: a start is written down before it is made. So it is made once; and one that was cut off between the two is found by its
-//! mark, or has ended. `suite` checks it.
+//!
+//! Invariant: a start is persisted before its process is spawned, so it is launched at most once. If the
+//! agent dies between the two, the process is either found by its marker or treated as exited. The
+//! conformance `suite` checks this.
 
+mod cgroup;
+pub(crate) mod limits;
 pub(crate) mod log;
-mod mark;
-mod record;
+pub(crate) mod marker;
+pub(crate) mod record;
 mod slot;
-mod spawn;
-mod table;
+pub(crate) mod sockets;
+pub(crate) mod spawn;
+pub(crate) mod table;
+pub(crate) mod user;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -24,81 +33,98 @@ use async_trait::async_trait;
 use env::{Blocking, Env};
 use parking_lot::Mutex;
 use proto::driver::driver_server::Driver;
-use proto::driver::{
-    Call, LaunchRequest, ListRequest, ListResponse, Process, Start, StopRequest, StopResponse,
-};
+use proto::driver::{LaunchRequest, ListRequest, ListResponse, Process, Start, StopRequest, StopResponse};
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 
 use crate::files::{self, FileError};
-pub use log::Logs;
-use mark::Mark;
-use record::{Epoch, Record};
-use slot::Slot;
+pub use log::LogRotation;
+use marker::ProcessMarker;
+use record::{EpochFence, StartRecord, persist_error};
+use slot::InstanceSlot;
 
-/// Between looks for processes that no record explains.
-const SWEEP: Duration = Duration::from_secs(30);
-/// Between looks at one that is to end.
-const STOP_LOOK: Duration = Duration::from_millis(50);
-/// What is still there so long after it was killed hangs in the kernel. The agent asks again.
-const KILL_PATIENCE: Duration = Duration::from_secs(30);
+/// Interval between scans for marked processes that no record accounts for.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
+/// Interval between checks on a stopping instance.
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// A process that survives SIGKILL for this long is stuck in the kernel. The stop fails and the agent retries
+/// it.
+const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Space and instance.
-type Key = (u32, u64);
+/// The service's key space and the instance id.
+type InstanceKey = (u32, u64);
 
-/// The driver. Clones are the same one.
+/// The built-in process driver. Clones share their state.
 #[derive(Clone)]
-pub struct Exec {
-    shared: Arc<Shared>,
+pub struct ExecDriver {
+    shared: Arc<ExecState>,
     blocking: Blocking,
 }
 
-/// What all starts have to do with.
-struct Shared {
-    folder: PathBuf,
-    /// Whose processes these are.
+/// State shared by all clones of the driver.
+struct ExecState {
+    dir: PathBuf,
+    /// Identifies this agent in process markers.
     owner: String,
-    /// Numbers of processes mean something within one boot only.
-    boot: String,
-    logs: Logs,
-    epoch: Mutex<u64>,
-    /// Invariant: locked before a slot, never after one.
-    slots: Mutex<BTreeMap<Key, Arc<Mutex<Slot>>>>,
+    /// The kernel's boot id. Pids are meaningful only within one boot.
+    boot_id: String,
+    logs: LogRotation,
+    /// The cgroup below which instances get theirs.
+    parent_cgroup: Option<PathBuf>,
+    /// Whether the configuration allows cgroups.
+    has_cgroups: bool,
+    epoch: EpochFence,
+    /// Lock order: this map before any slot.
+    slots: Mutex<BTreeMap<InstanceKey, Arc<Mutex<InstanceSlot>>>>,
     swept: Mutex<Instant>,
 }
 
-impl Exec {
-    /// Takes up what runs already. `owner` is the agent's, and no other one's on this host.
-    pub fn open(folder: &Path, owner: u64, logs: Logs, env: &Env) -> Result<Exec, FileError> {
-        let records = files::read_all::<Record>(&folder.join("instances"))?;
-        let epoch = files::read::<Epoch>(&folder.join("epoch"))?.unwrap_or_default();
-        let slot = |record: Record| {
+impl ExecDriver {
+    /// Opens the driver and adopts instances that are already running. `owner` must be unique among the
+    /// agents on this host. With `cgroups`, instances get a cgroup if the host allows it.
+    pub fn open(
+        dir: &Path,
+        owner: u64,
+        logs: LogRotation,
+        cgroups: bool,
+        env: &Env,
+    ) -> Result<ExecDriver, FileError> {
+        let records = files::read_all::<StartRecord>(&dir.join("instances"))?;
+        let slot = |record: StartRecord| {
             (
                 (record.space, record.instance),
-                Arc::new(Mutex::new(Slot::from(record))),
+                Arc::new(Mutex::new(InstanceSlot::from(record))),
             )
         };
-        let shared = Shared {
-            folder: folder.to_owned(),
-            owner: format!("{owner:016x}"),
-            boot: table::boot(),
+        let parent_cgroup = cgroup::writable_parents().into_iter().find(|_| cgroups);
+        match &parent_cgroup {
+            Some(parent) => tracing::info!(parent = %parent.display(), "each instance gets a cgroup"),
+            None => tracing::info!("not using cgroups; instances are tracked by process group and marker"),
+        }
+        let shared = ExecState {
+            dir: dir.to_owned(),
+            owner: marker::owner(owner),
+            boot_id: table::boot_id(),
             logs,
-            epoch: Mutex::new(epoch.epoch),
+            parent_cgroup,
+            has_cgroups: cgroups,
+            epoch: EpochFence::open(dir)?,
             slots: Mutex::new(records.into_iter().map(|(_, record)| slot(record)).collect()),
             swept: Mutex::new(Instant::now()),
         };
         shared.sweep();
-        Ok(Exec {
+        shared.remove_stale_cgroups();
+        Ok(ExecDriver {
             shared: Arc::new(shared),
             blocking: env.blocking,
         })
     }
 
-    /// Does what takes a disk or a look at all processes.
+    /// Runs blocking work: disk I/O or a scan of the process table.
     async fn run<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Shared) -> T + Send + 'static,
+        work: impl FnOnce(&ExecState) -> T + Send + 'static,
     ) -> Result<T, Status> {
         let shared = self.shared.clone();
         let done = self.blocking.run(move || work(&shared)).await;
@@ -107,7 +133,7 @@ impl Exec {
 }
 
 #[async_trait]
-impl Driver for Exec {
+impl Driver for ExecDriver {
     async fn launch(&self, request: Request<LaunchRequest>) -> Result<Response<Process>, Status> {
         let request = request.into_inner();
         self.run(move |shared| shared.launch(&request))
@@ -122,20 +148,23 @@ impl Driver for Exec {
             grace_ms,
             forget,
         } = request.into_inner();
-        let start = start.ok_or_else(|| Status::invalid_argument("no start is named"))?;
-        self.run(move |shared| shared.check(call.as_ref())).await??;
-        let killed = Instant::now() + Duration::from_millis(grace_ms);
-        let given_up = killed + KILL_PATIENCE;
+        let start = start.ok_or_else(|| Status::invalid_argument("`start` is required"))?;
+        self.run(move |shared| shared.epoch.check(call.as_ref()))
+            .await??;
+        let kill_at = Instant::now() + Duration::from_millis(grace_ms);
+        let deadline = kill_at + KILL_TIMEOUT;
         let mut signal = Some(Signal::TERM);
         while !self
-            .run(move |shared| shared.end(&start, signal, given_up))
+            .run(move |shared| shared.try_stop(&start, signal, deadline))
             .await?
         {
-            if Instant::now() > given_up {
-                return Err(Status::deadline_exceeded("it was killed, and is still there"));
+            if Instant::now() > deadline {
+                return Err(Status::deadline_exceeded(
+                    "instance is still running after SIGKILL",
+                ));
             }
-            sleep(STOP_LOOK).await;
-            signal = (Instant::now() >= killed).then_some(Signal::KILL);
+            sleep(STOP_POLL_INTERVAL).await;
+            signal = (Instant::now() >= kill_at).then_some(Signal::KILL);
         }
         if forget {
             self.run(move |shared| shared.forget(&start)).await??;
@@ -144,67 +173,77 @@ impl Driver for Exec {
     }
 
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
-        let call = request.into_inner().call;
+        let ListRequest { call, draining } = request.into_inner();
         let processes = self.run(move |shared| {
-            shared.check(call.as_ref())?;
-            Ok::<_, Status>(shared.list())
+            shared.epoch.check(call.as_ref())?;
+            let mut processes = shared.list();
+            sockets::fill_idle(&mut processes, &draining);
+            Ok::<_, Status>(processes)
         });
-        let processes = processes.await??;
-        Ok(Response::new(ListResponse { processes }))
+        Ok(Response::new(ListResponse {
+            processes: processes.await??,
+            supports_options: true,
+        }))
     }
 }
 
-impl Shared {
-    /// Refuses what an agent sent that is dead by now.
-    fn check(&self, call: Option<&Call>) -> Result<(), Status> {
-        let asked = call.map_or(0, |call| call.epoch);
-        let mut epoch = self.epoch.lock();
-        if asked < *epoch {
-            return Err(Status::failed_precondition(format!(
-                "epoch {asked} is over, it is {epoch} now"
-            )));
-        }
-        if asked > *epoch {
-            files::write(&self.folder.join("epoch"), &Epoch { epoch: asked }).map_err(unsaved)?;
-            *epoch = asked;
-        }
-        Ok(())
+impl ExecState {
+    fn path(&self, (space, instance): InstanceKey) -> PathBuf {
+        self.dir.join("instances").join(format!("{space}-{instance}"))
     }
 
-    fn path(&self, (space, instance): Key) -> PathBuf {
-        self.folder.join("instances").join(format!("{space}-{instance}"))
+    fn cgroup_name(&self, mark: &ProcessMarker) -> String {
+        format!("holdfast-{}-{mark}", self.owner)
     }
 
-    fn slot(&self, key: Key) -> Arc<Mutex<Slot>> {
+    /// Removes this agent's empty cgroups that no running start uses.
+    fn remove_stale_cgroups(&self) {
+        let slots = self.slots.lock();
+        let records = slots.values().map(|slot| slot.lock().record.clone());
+        let running = records.filter(StartRecord::is_running);
+        let used: Vec<String> = running.map(|record| self.cgroup_name(&record.marker())).collect();
+        let prefix = format!("holdfast-{}-", self.owner);
+        let parents = limits::CONTROLLERS.into_iter().filter_map(cgroup::own);
+        let parents = parents.chain(self.parent_cgroup.clone());
+        for path in parents.flat_map(|parent| cgroup::children(&parent)) {
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
+            if name.starts_with(&prefix) && !used.iter().any(|used| *used == name) {
+                // Fails if the cgroup still has processes.
+                let _ = cgroup::remove(&path);
+            }
+        }
+    }
+
+    /// Returns the directory for a start's cgroup, or an empty string if cgroups are not used.
+    fn cgroup(&self, mark: &ProcessMarker) -> String {
+        let name = self.cgroup_name(mark);
+        let path = self.parent_cgroup.as_ref().map(|parent| parent.join(name));
+        path.unwrap_or_default().to_string_lossy().into_owned()
+    }
+
+    fn slot(&self, key: InstanceKey) -> Arc<Mutex<InstanceSlot>> {
         self.slots.lock().entry(key).or_default().clone()
     }
 
     fn launch(&self, request: &LaunchRequest) -> Result<Process, Status> {
-        self.check(request.call.as_ref())?;
+        self.epoch.check(request.call.as_ref())?;
         let start = request
             .start
-            .ok_or_else(|| Status::invalid_argument("no start is named"))?;
+            .ok_or_else(|| Status::invalid_argument("`start` is required"))?;
         let slot = self.slot((start.space, start.instance));
         let mut slot = slot.lock();
-        slot.look(self);
-        let last = slot.record.number;
-        if last == start.number {
-            return Ok(slot.record.process());
+        slot.poll(self);
+        if !slot.record.is_repeated_by(&start)? {
+            slot.launch(self, &start, request).map_err(persist_error)?;
         }
-        if last > start.number || slot.record.runs() {
-            let is = if slot.record.runs() { "runs" } else { "was made" };
-            let text = format!("start {last} {is}, {} cannot be made", start.number);
-            return Err(Status::failed_precondition(text));
-        }
-        slot.launch(self, &start, request).map_err(unsaved)?;
         Ok(slot.record.process())
     }
 
-    /// Whether nothing of it runs any more, nor of those before it. If something does, it gets the signal.
-    fn end(&self, start: &Start, signal: Option<Signal>, given_up: Instant) -> bool {
+    /// Returns true once nothing of this start or an earlier one is running. Otherwise sends `signal`.
+    fn try_stop(&self, start: &Start, signal: Option<Signal>, deadline: Instant) -> bool {
         let slot = self.slot((start.space, start.instance));
         let mut slot = slot.lock();
-        slot.record.number > start.number || slot.end(self, signal, given_up)
+        slot.record.number > start.number || slot.try_stop(self, signal, deadline)
     }
 
     fn forget(&self, start: &Start) -> Result<(), Status> {
@@ -212,27 +251,27 @@ impl Shared {
         let slot = self.slot(key);
         let mut slot = slot.lock();
         if slot.record.number <= start.number {
-            files::remove(&self.path(key)).map_err(unsaved)?;
-            *slot = Slot::default();
+            files::remove(&self.path(key)).map_err(persist_error)?;
+            *slot = InstanceSlot::default();
         }
         Ok(())
     }
 
     fn list(&self) -> Vec<Process> {
-        let is_due = self.swept.lock().elapsed() > SWEEP;
+        let is_due = self.swept.lock().elapsed() > SWEEP_INTERVAL;
         if is_due {
             self.sweep();
         }
-        let slots: Vec<Arc<Mutex<Slot>>> = {
+        let slots: Vec<Arc<Mutex<InstanceSlot>>> = {
             let mut slots = self.slots.lock();
-            // Forgotten ones that nobody has in hand.
+            // Drop empty slots that no call is using.
             slots.retain(|_, slot| Arc::strong_count(slot) > 1 || slot.lock().record.number != 0);
             slots.values().cloned().collect()
         };
         let mut processes = Vec::new();
         for slot in slots {
             let mut slot = slot.lock();
-            slot.look(self);
+            slot.poll(self);
             if slot.record.number != 0 {
                 processes.push(slot.record.process());
             }
@@ -240,23 +279,19 @@ impl Shared {
         processes
     }
 
-    /// Finds processes that bear our mark and are no start that runs: what was begun just before an agent died, and what is left of
-    /// starts that are over.
+    /// Scans for processes that have our marker but are not a recorded running start. Adopts those spawned
+    /// just before an agent died, and kills leftovers of finished starts.
     fn sweep(&self) {
-        let mut marked: Vec<(Mark, table::Stat)> = table::all()
+        let mut marked: Vec<(ProcessMarker, table::ProcessStat)> = table::all()
             .into_iter()
-            .filter_map(|stat| Some((Mark::of(stat.pid, &self.owner)?, stat)))
+            .filter_map(|stat| Some((ProcessMarker::of_process(stat.pid, &self.owner)?, stat)))
             .collect();
-        // The first of a group is the instance.
-        marked.sort_by_key(|(_, stat)| (!stat.leads(), stat.born));
+        // Visit group leaders first: the leader is the instance's main process.
+        marked.sort_by_key(|(_, stat)| (!stat.is_group_leader(), stat.start_time));
         for (mark, stat) in marked {
             let slot = self.slot((mark.space, mark.instance));
-            slot.lock().found(self, &mark, &stat);
+            slot.lock().adopt_or_kill(self, &mark, &stat);
         }
         *self.swept.lock() = Instant::now();
     }
-}
-
-fn unsaved(error: FileError) -> Status {
-    Status::unavailable(client::chain(&error))
 }

@@ -1,4 +1,4 @@
-//! Small files that are there whole or not at all, whenever the power goes.
+//! Small checksummed files that are replaced atomically, even across a power failure.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -7,71 +7,75 @@ use std::path::{Path, PathBuf};
 use prost::Message;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// What one begins with: the hash of the rest.
+/// Length of the checksum at the start of each file.
 const HASH_BYTES: usize = 8;
-/// Ending of one that is being written.
-const HALF: &str = "new";
+/// Extension of a file that is still being written.
+const TEMP_EXTENSION: &str = "new";
 
-/// Why a file cannot be used.
+/// Failure to read or write one of the agent's files.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
-    /// The disk.
-    #[error("cannot {doing} {}", path.display())]
+    /// An I/O operation failed.
+    #[error("cannot {operation} {}", path.display())]
     Io {
-        /// What was tried.
-        doing: &'static str,
-        /// On what.
+        /// The operation, as a verb.
+        operation: &'static str,
+        /// The file or directory.
         path: PathBuf,
-        /// Why not.
+        /// The underlying cause.
         source: io::Error,
     },
-    /// It is not as it was written.
-    #[error("{} is damaged", .0.display())]
-    Damaged(PathBuf),
+    /// The file fails its checksum or cannot be decoded.
+    #[error("{} is corrupt", .0.display())]
+    Corrupt(PathBuf),
 }
 
-/// Names what failed.
-pub fn failed(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> FileError + use<> {
+/// Returns a function that adds the operation and the path to an I/O error.
+pub fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> FileError + use<> {
     let path = path.to_owned();
-    move |source| FileError::Io { doing, path, source }
+    move |source| FileError::Io {
+        operation,
+        path,
+        source,
+    }
 }
 
-/// Writes a message durably, in place of what was there.
+/// Atomically and durably writes a message to `path`.
 pub fn write(path: &Path, message: &impl Message) -> Result<(), FileError> {
     let body = message.encode_to_vec();
-    let half = path.with_extension(HALF);
-    let written = File::create(&half).and_then(|mut file| {
+    let temporary = path.with_extension(TEMP_EXTENSION);
+    let written = File::create(&temporary).and_then(|mut file| {
         file.write_all(&xxh3_64(&body).to_le_bytes())?;
         file.write_all(&body)?;
         file.sync_all()
     });
     written
-        .and_then(|()| fs::rename(&half, path))
-        .map_err(failed("write", path))?;
-    sync_folder(path)
+        .and_then(|()| fs::rename(&temporary, path))
+        .map_err(io_error("write", path))?;
+    sync_parent(path)
 }
 
-/// Reads a message, if there is one.
+/// Reads a message. Returns `None` if the file does not exist.
 pub fn read<M: Message + Default>(path: &Path) -> Result<Option<M>, FileError> {
     let bytes = match fs::read(path) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(failed("read", path)(error)),
+        Err(error) => return Err(io_error("read", path)(error)),
     };
-    let damaged = || FileError::Damaged(path.to_owned());
-    let (hash, body) = bytes.split_first_chunk::<HASH_BYTES>().ok_or_else(damaged)?;
+    let corrupt = || FileError::Corrupt(path.to_owned());
+    let (hash, body) = bytes.split_first_chunk::<HASH_BYTES>().ok_or_else(corrupt)?;
     if u64::from_le_bytes(*hash) != xxh3_64(body) {
-        return Err(damaged());
+        return Err(corrupt());
     }
-    M::decode(body).map(Some).map_err(|_| damaged())
+    M::decode(body).map(Some).map_err(|_| corrupt())
 }
 
-/// All messages of a folder, by file name. The folder is made if it is not there.
-pub fn read_all<M: Message + Default>(folder: &Path) -> Result<Vec<(String, M)>, FileError> {
-    fs::create_dir_all(folder).map_err(failed("create", folder))?;
+/// Reads all messages in a directory, with their file names. Creates the directory if it is missing.
+pub fn read_all<M: Message + Default>(dir: &Path) -> Result<Vec<(String, M)>, FileError> {
+    fs::create_dir_all(dir).map_err(io_error("create", dir))?;
     let mut all = Vec::new();
-    for entry in fs::read_dir(folder).map_err(failed("read", folder))? {
-        let path = entry.map_err(failed("read", folder))?.path();
+    for entry in fs::read_dir(dir).map_err(io_error("read", dir))? {
+        let path = entry.map_err(io_error("read", dir))?.path();
         let name = path
             .file_name()
             .and_then(|name| name.to_str())
@@ -85,20 +89,20 @@ pub fn read_all<M: Message + Default>(folder: &Path) -> Result<Vec<(String, M)>,
     Ok(all)
 }
 
-/// Removes a file, durably. One that is not there is no error.
+/// Durably removes a file if it exists.
 pub fn remove(path: &Path) -> Result<(), FileError> {
     match fs::remove_file(path) {
-        Ok(()) => sync_folder(path),
+        Ok(()) => sync_parent(path),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(failed("remove", path)(error)),
+        Err(error) => Err(io_error("remove", path)(error)),
     }
 }
 
-fn sync_folder(path: &Path) -> Result<(), FileError> {
-    let folder = path.parent().unwrap_or(path);
-    File::open(folder)
-        .and_then(|folder| folder.sync_all())
-        .map_err(failed("sync", folder))
+fn sync_parent(path: &Path) -> Result<(), FileError> {
+    let dir = path.parent().unwrap_or(path);
+    File::open(dir)
+        .and_then(|dir| dir.sync_all())
+        .map_err(io_error("sync", dir))
 }
 
 #[cfg(test)]
@@ -107,31 +111,35 @@ mod tests {
     use proto::v1::Port;
 
     #[test]
-    fn a_file_is_whole_or_damaged() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("7");
+    fn file_is_intact_or_reported_as_corrupt() {
+        let dir = tempfile::tempdir().expect("temp dir");
+        let path = dir.path().join("7");
         let port = |port| Port {
             name: "http".into(),
             port,
         };
-        assert!(read::<Port>(&path).expect("nothing wrong").is_none());
+        assert!(
+            read::<Port>(&path)
+                .expect("a missing file is not an error")
+                .is_none()
+        );
         write(&path, &port(1)).expect("written");
         write(&path, &port(2)).expect("written");
-        fs::write(folder.path().join("8.new"), "half").expect("written");
+        fs::write(dir.path().join("8.new"), "half").expect("written");
         assert_eq!(
-            read_all::<Port>(folder.path()).expect("read"),
+            read_all::<Port>(dir.path()).expect("read"),
             [("7".to_owned(), port(2))]
         );
-        let whole = fs::read(&path).expect("read");
-        for length in 0..whole.len() {
-            fs::write(&path, &whole[..length]).expect("written");
+        let intact = fs::read(&path).expect("read");
+        for length in 0..intact.len() {
+            fs::write(&path, &intact[..length]).expect("written");
             assert!(
-                matches!(read::<Port>(&path), Err(FileError::Damaged(_))),
-                "cut to {length}"
+                matches!(read::<Port>(&path), Err(FileError::Corrupt(_))),
+                "truncated to {length}"
             );
         }
         remove(&path).expect("removed");
-        remove(&path).expect("it is gone already");
-        assert!(read_all::<Port>(folder.path()).expect("read").is_empty());
+        remove(&path).expect("removal is idempotent");
+        assert!(read_all::<Port>(dir.path()).expect("read").is_empty());
     }
 }

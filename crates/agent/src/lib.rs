@@ -1,4 +1,4 @@
-//! The agent of a host: runs the instances that controllers order here, and says how they are.
+//! The host agent: runs the instances that controllers assign to this host and reports their status.
 //!
 //! ```no_run
 //! # async fn start() -> Result<(), agent::Error> {
@@ -8,45 +8,68 @@
 //!     controllers: vec!["127.0.0.1:2379".into()],
 //!     ..agent::Config::default()
 //! };
-//! agent::run(config, env::Env::production(), async { /* until a signal comes */ }).await
+//! agent::run(config, env::Env::production(), async { /* wait for a shutdown signal */ }).await
 //! # }
 //! ```
 //!
-//! **Levels.** A controller says everything that this host is to have of a service, each time; the agent says how all of it is, each time
-//! that this changes. What was lost on the way is made up for by what comes next. What to do follows from the two alone (`step`), so an
-//! agent that was killed goes on where it was.
+//! **Level-triggered.** Every message from a controller carries the host's complete assignments for a
+//! service, and every status report covers all of that service's instances. A lost message is therefore
+//! superseded by the next. The next step depends only on the desired and the observed state (`step`), so an
+//! agent that was killed resumes where it stopped.
 //!
-//! **Fences.** Orders name the cluster's restore, their owner's epoch and the service's generation. Older ones are refused (`service`).
+//! **Fencing.** Assignments carry a fencing token: the cluster's restore epoch, the service owner's epoch and
+//! the service's generation. Assignments with a stale token are rejected (`service`).
 //!
-//! **Once.** Each start has a number that only grows. It is on disk before a driver hears of it, and a driver makes each start once.
+//! **At most once.** Each start of an instance has a monotonically increasing id. The id is persisted before
+//! a driver sees it, and a driver launches each id at most once.
 //!
-//! **Away.** Without controllers everything stays as it was ordered last. Instances go on without the agent, too: under systemd it needs
-//! `KillMode=process`. How one ends that was started by an agent before this one, nobody is told.
+//! **Data outlives assignments.** Omitting an instance only stops it. Its directory is retained and reported
+//! until a controller names it for erasure or deletes the service (`agent::volumes`).
 //!
-//! Drivers start and stop instances. `exec` runs processes; others are programs that serve `holdfast.driver.v1` and keep to what
-//! [`suite`] checks.
+//! **Roles are desired state.** For a member of a group, the agent probes the role, runs hooks until the
+//! probe agrees with the assignment, and keeps the topology and rendered files up to date (`group`).
+//!
+//! **Static stability.** Without controllers, the agent keeps its last assignments. Instances also outlive
+//! the agent, so a systemd unit needs `KillMode=process`. The exit status of an instance started by an
+//! earlier agent process is not available.
+//!
+//! Drivers start and stop instances. The built-in `exec` driver runs local processes. External drivers serve
+//! `holdfast.driver.v1` and must pass the conformance [`suite`].
 
 mod agent;
+mod backup;
+mod command;
+mod command_runner;
 mod config;
+mod devices;
+mod docker;
 mod drivers;
 mod environment;
 mod error;
 mod exec;
-mod fact;
+mod expand;
 mod files;
+mod group;
 mod links;
+mod monitor;
 mod ports;
 mod probe;
 mod service;
 mod start;
+mod status;
 mod step;
 mod store;
 pub mod suite;
 mod task;
+mod volume;
 
-pub use agent::{run, run_with};
+pub use agent::{run, run_monitored, run_with, run_with_runner};
+pub use command::CommandSpec;
+pub use command_runner::{CommandRunner, OutputSink};
 pub use config::Config;
-pub use drivers::{Drivers, Remote};
+pub use docker::DockerDriver;
+pub use drivers::{Drivers, RemoteDriver};
 pub use error::Error;
-pub use exec::{Exec, Logs};
+pub use exec::{ExecDriver, LogRotation};
 pub use files::FileError;
+pub use monitor::Monitor;

@@ -1,198 +1,391 @@
-//! Streams to controllers, one to each: any of them may lead the partition of a service that has instances here.
+//! Streams to the controllers. The agent keeps one to each, because any controller may become the leader for
+//! a service with instances on this host.
+//!
+//! A controller's advertised address may be unreachable from here, for example from outside a container
+//! network. The agent then falls back to the configured endpoint that leads to the same node. It never has
+//! two streams to one controller, because the second would close the first.
+//!
+//! Each stream carries a heartbeat. A controller tells the agent of a deleted service in response to a report
+//! about it, so reports that would otherwise never change are repeated.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Client, ErrorKind, Options, v1};
 use env::Env;
-use proto::v1::from_host::What as Said;
-use proto::v1::to_host::What as Told;
-use proto::v1::{FromHost, HostFacts, HostHello};
+use holdfast_client::{Backoff, Client, ErrorKind, Options, v1};
+use parking_lot::Mutex;
+use prometheus_client::metrics::gauge::Gauge;
+use proto::v1::from_host::What as Outbound;
+use proto::v1::to_host::What as Inbound;
+use proto::v1::{FromHost, HostFacts, HostHello, ProcessState};
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::{Channel, Endpoint};
+use types::limits::HOST_HEARTBEAT_MS;
 
 use crate::agent::Event;
-use crate::exec::log::piece;
+use crate::exec::log::read_chunk;
+use crate::monitor::Monitor;
 use crate::store::home;
-use crate::task::Task;
+use crate::task::ScopedTask;
 
-/// Pauses before a controller that could not be reached is tried again: doubled, up to the longest.
-const PAUSE_MIN: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(3);
+/// Bounds of the exponential backoff between reconnection attempts.
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(3);
+/// Time limit for checking which node a fallback endpoint leads to.
+const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval and timeout of HTTP/2 pings. A controller closes a silent stream, and during a network partition
+/// only a ping reveals that. Otherwise the agent would wait for TCP's next retransmission after it heals.
+const PING_INTERVAL: Duration = Duration::from_secs(2);
+const PING_TIMEOUT: Duration = Duration::from_secs(4);
+/// Interval at which the report of a service without running instances is repeated.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Pieces of logs that a controller may wait for at one time, and bytes of each.
-const LOGS_ASKED: usize = 64;
-const LOG_BYTES: u64 = 256 * 1024;
+/// Maximum number of pending log reads per controller, and the maximum size of each.
+const MAX_PENDING_LOG_READS: usize = 64;
+const LOG_CHUNK_BYTES: u64 = 256 * 1024;
 
-/// How all instances are, by the number of their service.
-pub type Facts = BTreeMap<u32, Arc<HostFacts>>;
+/// The current status report of each service, by key space.
+pub type StatusReports = BTreeMap<u32, Arc<HostFacts>>;
 
-/// What each stream needs.
+/// The last report sent on a stream, by key space. `None` if it must be sent again.
+type SentReports = BTreeMap<u32, Option<Arc<HostFacts>>>;
+
+/// The directory of each instance that does not use its own, by key space and instance id.
+pub type AttachedVolumes = Arc<Mutex<BTreeMap<(u32, u64), u64>>>;
+
+/// State shared by all controller streams.
 #[derive(Clone)]
-pub struct Links {
+pub struct ControllerLinks {
     pub hello: HostHello,
-    pub facts: watch::Receiver<Facts>,
+    pub reports: watch::Receiver<StatusReports>,
     pub events: mpsc::Sender<Event>,
-    /// Where instances have their folders.
+    /// The agent's data directory, which holds the instances' logs.
     pub data_dir: PathBuf,
+    pub attached_volumes: AttachedVolumes,
     pub env: Env,
+    pub monitor: Monitor,
+    /// For an advertised address, the node's id and a configured endpoint that leads to it.
+    pub fallbacks: Arc<Mutex<BTreeMap<String, (u64, String)>>>,
 }
 
-impl Links {
-    /// Keeps a stream to each controller of the map, and to `controllers` until there is one.
-    pub async fn keep(self, controllers: Vec<String>) {
+/// Counts a stream as attached until dropped.
+struct Attachment(Gauge);
+
+impl Attachment {
+    fn begin(attached: &Gauge) -> Attachment {
+        attached.inc();
+        Attachment(attached.clone())
+    }
+}
+
+impl Drop for Attachment {
+    fn drop(&mut self) {
+        self.0.dec();
+    }
+}
+
+/// Connects through the agent's environment, so that tests can replace the network.
+#[derive(Debug)]
+pub struct EnvDialer(pub Env);
+
+#[async_trait::async_trait]
+impl holdfast_client::Dialer for EnvDialer {
+    async fn dial(&self, endpoint: &Endpoint, timeout: Duration) -> Result<Channel, tonic::transport::Error> {
+        let connector = env::Connector::new(self.0.net.clone(), timeout);
+        let endpoint = endpoint
+            .clone()
+            .http2_keep_alive_interval(PING_INTERVAL)
+            .keep_alive_timeout(PING_TIMEOUT);
+        endpoint.connect_with_connector(connector).await
+    }
+}
+
+impl ControllerLinks {
+    /// Maintains a stream to every controller in the cluster map. Uses `controllers` until a map is
+    /// available.
+    pub async fn run(self, controllers: Vec<String>) {
         let mut links = BTreeMap::new();
         loop {
             if let Err(error) = self.follow_map(&controllers, &mut links).await {
-                tracing::debug!(%error, "no controller tells the map");
+                tracing::debug!(%error, "failed to watch the cluster map");
             }
             if links.is_empty() {
-                self.follow(&mut links, controllers.iter().cloned().collect());
+                self.sync_links(&mut links, controllers.iter().cloned().collect());
             }
-            sleep(PAUSE_MAX).await;
+            sleep(BACKOFF_MAX).await;
         }
     }
 
-    /// Until nobody tells it any more.
+    /// Keeps `links` in sync with the cluster map until the watch fails.
     async fn follow_map(
         &self,
         controllers: &[String],
-        links: &mut BTreeMap<String, Task>,
-    ) -> Result<(), client::Error> {
+        links: &mut BTreeMap<String, ScopedTask>,
+    ) -> Result<(), holdfast_client::Error> {
         let mut map = self.client(controllers)?.watch_map();
+        let mut nodes = BTreeMap::new();
+        let mut lookups = Vec::new();
         loop {
-            let map = map.next().await?;
-            self.follow(links, addresses(&map));
+            let latest = advertised_addresses(&map.next().await?);
+            if latest == nodes {
+                continue;
+            }
+            nodes = latest;
+            self.sync_links(links, nodes.values().cloned().collect());
+            self.fallbacks
+                .lock()
+                .retain(|address, (id, _)| nodes.get(id) == Some(address));
+            let others = controllers
+                .iter()
+                .filter(|given| !nodes.values().any(|address| address == *given));
+            let look_up =
+                |given: &String| ScopedTask::spawn(self.clone().add_fallback(given.clone(), nodes.clone()));
+            lookups.clear();
+            lookups.extend(others.map(look_up));
         }
     }
 
-    fn follow(&self, links: &mut BTreeMap<String, Task>, controllers: BTreeSet<String>) {
+    /// Finds out which of `nodes` a configured endpoint leads to, and records it as that node's fallback.
+    async fn add_fallback(self, endpoint: String, nodes: BTreeMap<u64, String>) {
+        let Ok(client) = self.client(&[&endpoint]) else {
+            return;
+        };
+        let id = loop {
+            match client.status().await {
+                Ok(status) => break status.node_id,
+                Err(_) => sleep(BACKOFF_MAX).await,
+            }
+        };
+        if let Some(address) = nodes.get(&id) {
+            self.fallbacks.lock().insert(address.clone(), (id, endpoint));
+        }
+    }
+
+    fn sync_links(&self, links: &mut BTreeMap<String, ScopedTask>, controllers: BTreeSet<String>) {
+        self.monitor.controllers.set(controllers.len() as i64);
         links.retain(|address, _| controllers.contains(address));
         for address in controllers {
-            let link = || Task::spawn(self.clone().link(address.clone()));
+            let link = || ScopedTask::spawn(self.clone().run_link(address.clone()));
             links.entry(address.clone()).or_insert_with(link);
         }
     }
 
-    /// A new one for each attempt. A client stays with the cluster that answered it first, and an agent goes over to one that was
-    /// restored from that: the fences of its orders say which is newer.
-    fn client<E: AsRef<str>>(&self, controllers: &[E]) -> Result<Client, client::Error> {
+    /// Creates a new client for each attempt. A client pins the first cluster that responds, but the agent
+    /// must be able to switch to a cluster restored from it. Fencing tokens decide which cluster's
+    /// assignments are newer.
+    fn client<E: AsRef<str>>(&self, controllers: &[E]) -> Result<Client, holdfast_client::Error> {
         let options = Options {
-            env: Some(self.env.clone()),
+            env: Some(Arc::new(EnvDialer(self.env.clone()))),
             ..Options::default()
         };
         Client::new(controllers, options)
     }
 
-    async fn link(self, address: String) {
-        let out_of_reach = [ErrorKind::Unavailable, ErrorKind::Unknown, ErrorKind::Retry];
-        let mut pause = PAUSE_MIN;
+    async fn run_link(self, address: String) {
+        let unreachable_kinds = [ErrorKind::Unavailable, ErrorKind::Unknown, ErrorKind::Retry];
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
+        let mut last_error = String::new();
         loop {
-            let begun = Instant::now();
-            match self.talk(&address).await {
-                Ok(()) => tracing::info!(controller = address, "the controller has ended the stream"),
-                Err(error) if out_of_reach.contains(&error.kind) => {
-                    tracing::debug!(controller = address, %error, "no stream to the controller");
+            let started = Instant::now();
+            let served = match self.client(&[&address]) {
+                Ok(client) => self.serve_stream(&client, &address).await,
+                Err(error) => Err(error),
+            };
+            if started.elapsed() > BACKOFF_MAX {
+                last_error.clear();
+            }
+            match served {
+                Ok(()) => tracing::info!(controller = address, "controller closed the stream"),
+                Err(error) if unreachable_kinds.contains(&error.kind) => {
+                    if std::mem::replace(&mut last_error, error.to_string()) != last_error {
+                        tracing::warn!(
+                            controller = address,
+                            %error,
+                            "cannot reach a controller; if it has another address from here, add that to --endpoints"
+                        );
+                    }
+                    self.serve_fallback(&address).await;
                 }
                 Err(error) => {
-                    tracing::warn!(controller = address, %error, "the controller does not take this host");
+                    tracing::warn!(controller = address, %error, "controller rejected this host");
                 }
             }
-            if begun.elapsed() > PAUSE_MAX {
-                pause = PAUSE_MIN;
+            if started.elapsed() > BACKOFF_MAX {
+                backoff.reset();
             }
-            let pause_ms = pause.as_millis() as u64;
-            sleep(Duration::from_millis(
-                self.env.rng.between(pause_ms / 2, pause_ms),
-            ))
-            .await;
-            pause = (pause * 2).min(PAUSE_MAX);
+            sleep(backoff.next_delay_with(self.env.rng.next_u64())).await;
         }
     }
 
-    /// Until the stream ends. Facts are taken as they are when there is room for them, so a slow controller is told less often, and
-    /// nothing that is old.
-    async fn talk(&self, address: &str) -> Result<(), client::Error> {
-        let (say, said) = mpsc::channel(1);
+    /// Serves one stream through the fallback for an advertised address, if there is one.
+    async fn serve_fallback(&self, advertised: &str) {
+        let Some((id, endpoint)) = self.fallbacks.lock().get(advertised).cloned() else {
+            return;
+        };
+        let Ok(client) = self.client(&[&endpoint]) else {
+            return;
+        };
+        // The endpoint may be a proxy for several controllers, so check where this connection leads.
+        let status = timeout(IDENTIFY_TIMEOUT, client.status()).await;
+        if matches!(status, Ok(Ok(status)) if status.node_id == id)
+            && let Err(error) = self.serve_stream(&client, &endpoint).await
+        {
+            tracing::warn!(controller = endpoint, advertised, %error, "stream to a controller failed");
+        }
+    }
+
+    /// Serves one stream until it ends. A status report is picked only when the stream has capacity, so a
+    /// slow controller receives fewer reports and never a backlog of stale ones.
+    async fn serve_stream(&self, client: &Client, address: &str) -> Result<(), holdfast_client::Error> {
+        let (sender, receiver) = mpsc::channel(1);
         let message = |what| FromHost { what: Some(what) };
-        // There is room for it.
-        let _ = say.try_send(message(Said::Hello(self.hello.clone())));
-        let mut stream = self.client(&[address])?.attach(ReceiverStream::new(said)).await?;
-        let mut facts = self.facts.clone();
-        let mut told = Facts::new();
+        // Cannot fail: the channel is empty.
+        let _ = sender.try_send(message(Outbound::Hello(self.hello.clone())));
+        let mut stream = client.attach_host(ReceiverStream::new(receiver)).await?;
+        let _attachment = Attachment::begin(&self.monitor.controllers_attached);
+        let mut reports = self.reports.clone();
+        let mut sent = SentReports::new();
+        let [mut heartbeats, mut repeats] =
+            [Duration::from_millis(HOST_HEARTBEAT_MS), REPEAT_INTERVAL].map(interval);
+        heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        repeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        repeats.reset();
         let mut cluster = 0;
-        let mut asked: VecDeque<v1::ReadLog> = VecDeque::new();
+        let mut log_reads: VecDeque<v1::ReadLog> = VecDeque::new();
         loop {
-            let news = news(&facts.borrow_and_update(), &told);
+            let update = next_report(&reports.borrow_and_update(), &sent);
             tokio::select! {
-                answer = stream.next() => match answer?.map(|answer| answer.what) {
+                received = stream.next() => match received?.map(|received| received.what) {
                     None => return Ok(()),
-                    Some(Some(Told::Welcome(welcome))) => {
+                    Some(Some(Inbound::Welcome(welcome))) => {
                         cluster = welcome.cluster_id;
                         tracing::info!(controller = address, host = welcome.host, "attached");
                     }
-                    // It says first who it is.
+                    // Protocol violation: the first message must be the welcome.
                     Some(Some(_)) if cluster == 0 => return Ok(()),
-                    Some(Some(Told::Log(ask))) if asked.len() < LOGS_ASKED => asked.push_back(ask),
-                    // Whoever waits asks again.
-                    Some(Some(Told::Log(_))) => {}
-                    Some(Some(what)) => {
-                        // Nobody listens any more: the agent stops.
-                        let _ = self.events.send(Event::Told { cluster, what }).await;
+                    Some(Some(Inbound::Log(request))) if log_reads.len() < MAX_PENDING_LOG_READS => {
+                        log_reads.push_back(request);
                     }
-                    // Of a later build.
+                    // Too many pending reads. The requester will retry.
+                    Some(Some(Inbound::Log(_))) => {}
+                    Some(Some(what)) => {
+                        // Fails only if the agent has stopped.
+                        let _ = self.events.send(Event::Controller { cluster, what }).await;
+                    }
+                    // A message type from a newer version.
                     Some(None) => {}
                 },
-                room = say.reserve(), if news.is_some() => {
-                    let (Ok(room), Some(news)) = (room, news) else { return Ok(()) };
-                    room.send(message(Said::Facts((*news).clone())));
-                    told.insert(news.space, news);
+                permit = sender.reserve(), if update.is_some() => {
+                    let (Ok(permit), Some(update)) = (permit, update) else { return Ok(()) };
+                    permit.send(message(Outbound::Facts((*update).clone())));
+                    sent.insert(update.space, Some(update));
                 }
-                room = say.reserve(), if news.is_none() && !asked.is_empty() => {
-                    let (Ok(room), Some(ask)) = (room, asked.pop_front()) else { return Ok(()) };
-                    room.send(message(Said::Log(self.read_log(ask).await)));
+                permit = sender.reserve(), if update.is_none() && !log_reads.is_empty() => {
+                    let (Ok(permit), Some(request)) = (permit, log_reads.pop_front()) else { return Ok(()) };
+                    permit.send(message(Outbound::Log(self.read_log(request).await)));
                 }
-                Ok(()) = facts.changed(), if news.is_none() => {}
+                Ok(()) = reports.changed(), if update.is_none() => {}
+                // If the channel is full, the message in it serves as the heartbeat.
+                _ = heartbeats.tick() => drop(sender.try_send(FromHost::default())),
+                _ = repeats.tick() => repeat_idle_reports(&reports.borrow(), &mut sent),
             }
         }
     }
 
-    async fn read_log(&self, ask: v1::ReadLog) -> v1::LogPiece {
-        let home = home(&self.data_dir, ask.space, ask.instance);
-        let read = move || piece(&home, ask.from, LOG_BYTES);
+    async fn read_log(&self, request: v1::ReadLog) -> v1::LogPiece {
+        let volume = self
+            .attached_volumes
+            .lock()
+            .get(&(request.space, request.instance))
+            .copied();
+        let home = home(&self.data_dir, request.space, volume.unwrap_or(request.instance));
+        let read = move || read_chunk(&home, request.from, LOG_CHUNK_BYTES);
         let (from, text) = match self.env.blocking.run(read).await.flatten() {
             Ok(read) => read,
-            Err(error) => (0, format!("its host cannot read it: {error}\n").into_bytes()),
+            Err(error) => (
+                0,
+                format!("the agent cannot read the instance's log: {error}\n").into_bytes(),
+            ),
         };
         v1::LogPiece {
             from,
             text,
-            ask: ask.ask,
+            ask: request.ask,
         }
     }
 }
 
-/// What is to be told next: of a service that is not as it was told, or that is here no more.
-fn news(facts: &Facts, told: &Facts) -> Option<Arc<HostFacts>> {
-    let changed = facts
+/// Returns the next report to send: one that differs from the last sent, or an empty one for a service that
+/// has left this host.
+fn next_report(reports: &StatusReports, sent: &SentReports) -> Option<Arc<HostFacts>> {
+    let changed = reports
         .iter()
-        .find(|(space, facts)| told.get(space) != Some(*facts));
-    if let Some((_, facts)) = changed {
-        return Some(facts.clone());
+        .find(|(space, report)| sent.get(space).and_then(Option::as_ref) != Some(*report));
+    if let Some((_, report)) = changed {
+        return Some(report.clone());
     }
-    let is_gone = |was: &&Arc<HostFacts>| !was.instances.is_empty() && !facts.contains_key(&was.space);
-    let gone = told.values().find(is_gone)?;
-    Some(Arc::new(HostFacts {
-        space: gone.space,
-        ..HostFacts::default()
-    }))
+    let mut removed = sent.iter().filter(|(space, _)| !reports.contains_key(space));
+    removed.find_map(|(space, previous)| {
+        let empty = HostFacts {
+            space: *space,
+            ..HostFacts::default()
+        };
+        (previous.as_deref() != Some(&empty)).then(|| Arc::new(empty))
+    })
 }
 
-fn addresses(map: &v1::Map) -> BTreeSet<String> {
+/// Marks the reports without a running instance as unsent. Their services may have been deleted since.
+fn repeat_idle_reports(reports: &StatusReports, sent: &mut SentReports) {
+    for (space, report) in reports {
+        if report
+            .instances
+            .iter()
+            .all(|instance| instance.state() != ProcessState::ProcessRunning)
+        {
+            sent.insert(*space, None);
+        }
+    }
+}
+
+/// Returns the controllers' client addresses by node id.
+fn advertised_addresses(map: &v1::Map) -> BTreeMap<u64, String> {
     let nodes = map.nodes.iter().filter(|node| node.state != "removed");
-    let addresses = nodes.map(|node| node.client_address.clone());
-    addresses.filter(|address| !address.is_empty()).collect()
+    let addresses = nodes.map(|node| (node.id, node.client_address.clone()));
+    addresses.filter(|(_, address)| !address.is_empty()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the number of directories in each report that a stream sends now.
+    fn drain(reports: &StatusReports, sent: &mut SentReports) -> Vec<usize> {
+        let send = || {
+            let report = next_report(reports, sent)?;
+            sent.insert(report.space, Some(report.clone()));
+            Some(report.directories.len())
+        };
+        std::iter::from_fn(send).collect()
+    }
+
+    #[test]
+    fn report_of_directories_is_repeated_and_ends_with_an_empty_one() {
+        let report = HostFacts {
+            space: 7,
+            directories: vec![v1::DirectoryStatus::default()],
+            ..HostFacts::default()
+        };
+        let (mut reports, mut sent) = (StatusReports::from([(7, Arc::new(report))]), SentReports::new());
+        assert_eq!(drain(&reports, &mut sent), [1]);
+        repeat_idle_reports(&reports, &mut sent);
+        assert_eq!(drain(&reports, &mut sent), [1]);
+        reports.clear();
+        assert_eq!(drain(&reports, &mut sent), [0]);
+        repeat_idle_reports(&reports, &mut sent);
+        assert_eq!(drain(&reports, &mut sent), [0; 0]);
+    }
 }

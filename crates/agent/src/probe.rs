@@ -1,41 +1,68 @@
-//! Whether an instance is ready: asks it again and again, and says when that changes.
+//! Readiness probes: checks an instance periodically and reports changes.
 
-mod ask;
+mod check;
 mod streak;
 
 use std::time::Duration;
 
 use env::Env;
+use prometheus_client::metrics::counter::Counter;
 use proto::v1::Probe;
-use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+use types::limits::SERVICE_TEXT_BYTES;
 
-pub use ask::Target;
+pub use check::ProbeTarget;
 use streak::Streak;
 
-/// Asks for ever. `begins`: the instance was started just now, so it has its time before the first question, and counts as not ready.
-/// Else it may have been ready for long, and nothing is said before that is known.
-pub async fn watch<T>(env: Env, probe: Probe, target: Target, begins: bool, tell: impl Fn(bool) -> T)
-where
+/// Minimum time between two reports that differ only in the reason, which may include a timestamp.
+const REASON_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Whether an instance is ready. The error is the reason why it is not, or empty before the first check.
+pub type Readiness = Result<(), String>;
+
+/// Probes an instance forever, and calls `report` whenever its readiness or the reason changes.
+///
+/// If `just_started`, the instance begins as not ready and gets its initial delay. Otherwise it may have been
+/// ready for a long time, so nothing is reported until the probe reaches a verdict.
+pub async fn watch<T>(
+    env: Env,
+    probe: Probe,
+    target: ProbeTarget,
+    just_started: bool,
+    failures: Counter,
+    report: impl Fn(Readiness) -> T,
+) where
     T: Future<Output = ()>,
 {
     let limit = Duration::from_millis(probe.timeout_ms.max(1));
-    let mut streak = Streak::new(&probe, begins);
-    if begins {
+    let mut streak = Streak::new(&probe, just_started);
+    if just_started {
         sleep(Duration::from_millis(probe.initial_delay_ms)).await;
     }
-    let mut turns = interval(Duration::from_millis(probe.period_ms.max(1)));
-    turns.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticks = interval(Duration::from_millis(probe.period_ms.max(1)));
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut reported: Option<(Readiness, Instant)> = None;
     loop {
-        turns.tick().await;
-        let answer = match timeout(limit, ask::ask(&env, &probe, &target, limit)).await {
-            Ok(answer) => answer,
-            Err(_) => Err("no answer in time".to_owned()),
-        };
-        if let Err(why) = &answer {
-            tracing::debug!(instance = %target.name, why, "a probe failed");
+        ticks.tick().await;
+        let mut result = check::run(&env, &probe, &target, limit).await;
+        if let Err(reason) = &mut result {
+            reason.truncate(reason.floor_char_boundary(SERVICE_TEXT_BYTES));
+            failures.inc();
         }
-        if let Some(ready) = streak.note(answer.is_ok()) {
-            tell(ready).await;
+        let has_changed = streak.record(result.is_ok()).is_some();
+        let has_new_reason = result.is_err()
+            && streak.is_not_ready()
+            && reported
+                .as_ref()
+                .is_none_or(|(last, at)| *last != result && at.elapsed() >= REASON_INTERVAL);
+        if !has_changed && !has_new_reason {
+            continue;
         }
+        match &result {
+            Ok(()) => tracing::info!(instance = target.name, "instance is ready"),
+            Err(reason) => tracing::info!(instance = target.name, reason, "instance is not ready"),
+        }
+        reported = Some((result.clone(), Instant::now()));
+        report(result).await;
     }
 }

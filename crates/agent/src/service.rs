@@ -1,150 +1,289 @@
-//! What this host keeps of a service: what it was last told to have, and what it has promised since. Pure; `store` writes it down
-//! before anything is done about it.
+//! A service's desired state on this host, and the fencing of updates to it.
 //!
-//! Orders are levels: each message names everything. What an older one says is refused, whoever sends it.
+//! The agent has a stream to every controller, so assignments can arrive late, twice, from a deposed leader,
+//! or from a cluster that has since been restored. Acting on stale assignments would stop or duplicate
+//! instances.
+//!
+//! Each message therefore carries the complete assignments and a fencing token, `(restore_epoch, owner_epoch,
+//! generation)`, compared lexicographically. The agent stores the highest token per service and rejects lower
+//! ones, whichever controller sends them.
+//!
+//! Invariants:
+//!
+//! - The stored token never decreases.
+//! - A message is applied atomically or not at all, and applying it twice changes nothing.
+//! - A deleted service leaves a tombstone with the highest token of its restore epoch, so that a delayed
+//!   message cannot resurrect it.
+//! - Omitting an instance never erases data. Only a message that names the directory does, or the deletion of
+//!   the service by the cluster that assigned it.
+//!
+//! This module is pure. `store` persists its state before the agent acts on it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use proto::v1::{Fence, HostOrders, Order};
-use types::planted::{self, Planted};
+use proto::v1::{Fence, GroupView, HostOrders, Launch, Order};
+use types::injected_bug::{self, InjectedBug};
 
-use crate::start::Start;
+use crate::devices::Device;
+use crate::start::StartId;
 
-/// One service.
+/// The persisted state of one service on this host.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Service {
-    /// Whose orders these are; 0: there never were any.
+    /// The cluster that sent the assignments, or 0 if none were ever received.
     #[prost(uint64, tag = "1")]
     pub cluster: u64,
     #[prost(string, tag = "2")]
     pub namespace: String,
     #[prost(string, tag = "3")]
     pub name: String,
-    /// Of the newest orders.
+    /// Fencing token of the latest assignments.
     #[prost(message, required, tag = "4")]
     pub fence: Fence,
-    /// By number: those that are to be here, and those that still are.
+    /// Instances by id: those assigned to this host, and unassigned ones that have not been removed yet.
     #[prost(btree_map = "uint64, message", tag = "5")]
     pub instances: BTreeMap<u64, Instance>,
+    /// Data directories by id: those of the instances, and retained ones.
+    #[prost(btree_map = "uint64, message", tag = "6")]
+    pub directories: BTreeMap<u64, Directory>,
+    /// The directories that the latest assignments say to erase.
+    #[prost(uint64, repeated, tag = "7")]
+    pub erase: Vec<u64>,
+    /// The groups that the instances see.
+    #[prost(message, repeated, tag = "8")]
+    pub groups: Vec<GroupView>,
+    /// Whether the service's shared directory may exist.
+    #[prost(bool, tag = "9")]
+    pub has_shared: bool,
 }
 
-/// One instance.
+/// The last instance that was assigned to a data directory. All fields are empty if that is unknown.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Directory {
+    #[prost(uint32, tag = "1")]
+    pub ordinal: u32,
+    #[prost(string, tag = "2")]
+    pub component: String,
+    #[prost(uint32, tag = "3")]
+    pub shard: u32,
+}
+
+/// The persisted state of one instance.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Instance {
-    /// None: it is to go, with its data.
+    /// The assignment. `None` means that the instance must be stopped and removed.
     #[prost(message, optional, tag = "1")]
-    pub order: Option<Order>,
-    /// The start that is ordered, or was. See [`Start`].
+    pub assignment: Option<Order>,
+    /// The start that is or was last assigned. See [`StartId`].
     #[prost(uint64, tag = "2")]
     pub start: u64,
-    /// Who has it, or had it last; empty: nobody was ever asked to start it.
+    /// The driver that has or last had the instance. Empty if it was never handed to a driver.
     #[prost(string, tag = "3")]
     pub driver: String,
-    /// By name. They are its own until it goes.
+    /// Allocated ports by name. They stay reserved until the instance is removed.
     #[prost(btree_map = "string, uint32", tag = "4")]
     pub ports: BTreeMap<String, u32>,
+    /// The `Order.volume` of the latest start.
+    #[prost(uint64, tag = "5")]
+    pub volume: u64,
+    /// The devices of the latest start. They are free once it no longer runs.
+    #[prost(message, repeated, tag = "6")]
+    pub devices: Vec<Device>,
+    /// Whether hooks or role probes may have run, which must not outlive the instance.
+    #[prost(bool, tag = "7")]
+    pub has_commands: bool,
 }
 
-/// Why orders are not followed.
+/// Why assignments were rejected.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refused {
-    /// Something newer is known.
-    #[error("they are older than those that this host has")]
-    Older,
-    /// Another cluster numbers its services alike. To obey would remove what the first one has here.
-    #[error("this number is that of service {0} here: are the controllers those of another cluster?")]
-    Other(String),
-    /// A part is missing, or cannot be.
-    #[error("they are malformed: {0}")]
+pub enum AssignmentError {
+    /// The fencing token is lower than the stored one.
+    #[error("stale fencing token: this host has newer assignments")]
+    Stale,
+    /// Another cluster uses the same key space for a different service. Applying its assignments would remove
+    /// the existing service's instances.
+    #[error("key space is in use by service {0}; check that all controllers are in the same cluster")]
+    OtherService(String),
+    /// A required field is missing or invalid.
+    #[error("malformed assignments: {0}")]
     Malformed(&'static str),
 }
 
 impl Service {
-    /// Takes new orders for the old ones, all or none.
-    pub fn take(&mut self, cluster: u64, told: HostOrders) -> Result<(), Refused> {
-        let fence = told.fence.ok_or(Refused::Malformed("no fence"))?;
-        if place(&fence) < place(&self.fence) && !planted::is(Planted::FenceIgnored) {
-            return Err(Refused::Older);
+    /// Atomically replaces the assignments.
+    pub fn apply(&mut self, cluster: u64, message: HostOrders) -> Result<(), AssignmentError> {
+        let fence = message
+            .fence
+            .ok_or(AssignmentError::Malformed("missing fencing token"))?;
+        if fence_key(&fence) < fence_key(&self.fence) && !injected_bug::is_enabled(InjectedBug::FenceIgnored)
+        {
+            return Err(AssignmentError::Stale);
         }
-        if self.is_ordered() && (&self.namespace, &self.name) != (&told.namespace, &told.name) {
-            return Err(Refused::Other(format!("{}/{}", self.namespace, self.name)));
+        if self.is_assigned() && (&self.namespace, &self.name) != (&message.namespace, &message.name) {
+            return Err(AssignmentError::OtherService(format!(
+                "{}/{}",
+                self.namespace, self.name
+            )));
         }
-        let mut orders = BTreeMap::new();
-        for order in told.orders {
-            let start = Start::new(fence.restore_epoch, order.incarnation);
-            let start = start.ok_or(Refused::Malformed("an incarnation that cannot be"))?;
-            if order.launch.is_none() {
-                return Err(Refused::Malformed("nothing to launch"));
+        let mut assignments = BTreeMap::new();
+        for assignment in message.orders {
+            let start = StartId::new(fence.restore_epoch, assignment.incarnation);
+            let start = start.ok_or(AssignmentError::Malformed("invalid incarnation"))?;
+            if assignment.launch.is_none() {
+                return Err(AssignmentError::Malformed("missing launch spec"));
             }
-            orders.insert(order.instance, (start, order));
+            assignments.insert(assignment.instance, (start, assignment));
         }
         for (id, instance) in &mut self.instances {
-            if !orders.contains_key(id) {
-                instance.order = None;
+            if !assignments.contains_key(id) {
+                instance.assignment = None;
             }
         }
-        for (id, (start, order)) in orders {
-            self.instances.entry(id).or_default().take(start, order);
+        for (id, (start, assignment)) in assignments {
+            self.instances.entry(id).or_default().assign(start, assignment);
         }
+        self.track_directories();
+        (self.erase, self.groups) = (message.erase, message.groups);
         (self.cluster, self.fence) = (cluster, fence);
-        (self.namespace, self.name) = (told.namespace, told.name);
+        (self.namespace, self.name) = (message.namespace, message.name);
         Ok(())
     }
 
-    /// The service is gone for good. No order can be newer than this, but those of a cluster that was restored from a time before.
-    pub fn forget(&mut self, cluster: u64) {
-        self.cluster = cluster;
+    /// Marks the service as deleted. Only assignments from a later restore epoch can override this, as sent
+    /// by a cluster restored from before the deletion.
+    pub fn mark_deleted(&mut self) {
+        (self.erase, self.groups) = (Vec::new(), Vec::new());
         (self.fence.owner_epoch, self.fence.generation) = (u64::MAX, u64::MAX);
         for instance in self.instances.values_mut() {
-            instance.order = None;
+            instance.assignment = None;
         }
     }
 
-    /// Whether it is gone, and nothing of it is left here.
-    pub fn is_gone(&self) -> bool {
-        self.fence.generation == u64::MAX && self.instances.is_empty()
+    /// Returns whether the cluster that assigned the service has deleted it. Older agents also left
+    /// tombstones for services of unknown origin, which have no name.
+    pub fn is_deleted(&self) -> bool {
+        self.fence.generation == u64::MAX && !self.name.is_empty()
     }
 
-    /// Thousandths of processors and bytes of memory of those that are to run.
-    pub fn promised(&self) -> (u64, u64) {
-        let orders = self
+    /// Returns whether the service is deleted and nothing of it is left on the host.
+    pub fn is_tombstone(&self) -> bool {
+        self.fence.generation == u64::MAX
+            && self.instances.is_empty()
+            && self.directories.is_empty()
+            && !self.has_shared
+    }
+
+    /// Records the directory of each instance, and who uses it.
+    pub fn track_directories(&mut self) {
+        for (id, instance) in &self.instances {
+            self.directories.entry(instance.directory(*id)).or_default();
+            if let Some((order, id)) = instance.assignment.as_ref().zip(instance.assigned_directory()) {
+                let group = order.group.as_ref();
+                let directory = Directory {
+                    ordinal: order.ordinal,
+                    component: group.map(|group| group.component.clone()).unwrap_or_default(),
+                    shard: group.map_or(0, |group| group.shard),
+                };
+                self.directories.insert(id, directory);
+            }
+        }
+    }
+
+    /// Returns the directories that an instance is assigned to or may still be running in.
+    pub fn used_directories(&self) -> BTreeSet<u64> {
+        let each = self.instances.iter();
+        let used =
+            each.flat_map(|(id, instance)| [Some(instance.directory(*id)), instance.assigned_directory()]);
+        used.flatten().collect()
+    }
+
+    /// Returns whether a directory must be erased once no instance uses it.
+    pub fn must_erase(&self, id: u64) -> bool {
+        self.is_deleted()
+            || self.erase.contains(&id)
+            || injected_bug::is_enabled(InjectedBug::ErasedByOmission)
+    }
+
+    /// Returns the directories that were to be erased and no longer exist.
+    pub fn erased(&self) -> Vec<u64> {
+        let ids = self.erase.iter().copied();
+        ids.filter(|id| !self.directories.contains_key(id)).collect()
+    }
+
+    /// Returns the CPU millicores and memory bytes requested by the instances that should be running.
+    pub fn requested_resources(&self) -> (u64, u64) {
+        let assignments = self
             .instances
             .values()
-            .filter_map(|instance| instance.order.as_ref());
-        let launches = orders
-            .filter(|order| order.runs)
-            .filter_map(|order| order.launch.as_ref());
+            .filter_map(|instance| instance.assignment.as_ref());
+        let launches = assignments
+            .filter(|assignment| assignment.runs)
+            .filter_map(|assignment| assignment.launch.as_ref());
         launches.fold((0, 0), |(cpu_milli, memory_bytes), launch| {
             let cpu_milli = launch.cpu_milli.saturating_add(cpu_milli);
             (cpu_milli, launch.memory_bytes.saturating_add(memory_bytes))
         })
     }
 
-    /// Whether anybody ever said what this host is to have of it.
-    pub fn is_ordered(&self) -> bool {
+    /// Returns whether this host has ever received assignments for the service.
+    pub fn is_assigned(&self) -> bool {
         self.cluster != 0
     }
 }
 
 impl Instance {
-    fn take(&mut self, start: Start, order: Order) {
-        if !self.goes_on(start, &order) {
-            self.start = start.0;
-        }
-        self.order = Some(order);
+    /// Returns the assigned launch spec.
+    pub fn launch(&self) -> Option<&Launch> {
+        self.assignment.as_ref()?.launch.as_ref()
     }
 
-    /// Whether the ordered start is the one that is known already. A restored cluster may have given the same number to another
-    /// one: then it is the same only if it was ordered to the end, from the same launch.
-    fn goes_on(&self, start: Start, order: &Order) -> bool {
-        let known = Start(self.start);
-        let same = |old: &Order| old.launch == order.launch;
+    /// Returns the directory of the latest start of this instance, whose id is `id`.
+    pub fn directory(&self, id: u64) -> u64 {
+        if self.volume == 0 { id } else { self.volume }
+    }
+
+    /// Returns the directory of the assigned start.
+    pub fn assigned_directory(&self) -> Option<u64> {
+        let order = self.assignment.as_ref()?;
+        Some(if order.volume == 0 {
+            order.instance
+        } else {
+            order.volume
+        })
+    }
+
+    /// Returns the port whose connections are being drained.
+    pub fn drain_port(&self) -> Option<u32> {
+        let name = &self.assignment.as_ref()?.drain_port;
+        self.ports.get(name).copied().filter(|_| !name.is_empty())
+    }
+
+    fn assign(&mut self, start: StartId, assignment: Order) {
+        let is_same_start = self.is_same_start(start, &assignment);
+        if !is_same_start {
+            self.start = start.0;
+        }
+        // A different start that may still be running keeps its directory until the next launch.
+        if self.driver.is_empty() || (is_same_start && self.assignment.is_none()) {
+            self.volume = assignment.volume;
+        }
+        let group = assignment.group.as_ref();
+        self.has_commands |= group.is_some_and(|group| group.roles.is_some() || !group.hooks.is_empty());
+        self.assignment = Some(assignment);
+    }
+
+    /// Returns whether the assigned start is the one already recorded. A restored cluster may reuse an
+    /// incarnation for a different start. Across a restore, the start is the same only if the instance is
+    /// still assigned and its launch spec and volume are unchanged.
+    fn is_same_start(&self, start: StartId, assignment: &Order) -> bool {
+        let known = StartId(self.start);
+        let same = |old: &Order| old.launch == assignment.launch && old.volume == assignment.volume;
         known.incarnation() == start.incarnation()
-            && (known.restore_epoch() == start.restore_epoch() || self.order.as_ref().is_some_and(same))
+            && (known.restore_epoch() == start.restore_epoch() || self.assignment.as_ref().is_some_and(same))
     }
 }
 
-fn place(fence: &Fence) -> (u64, u64, u64) {
+fn fence_key(fence: &Fence) -> (u64, u64, u64) {
     (fence.restore_epoch, fence.owner_epoch, fence.generation)
 }
 

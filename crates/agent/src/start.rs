@@ -1,34 +1,35 @@
-//! Numbers of starts.
+//! Start ids, which order the starts of an instance.
 
 use std::fmt;
 
-/// One start of an instance, as drivers know it: later ones are higher. The epoch of the cluster's restores stands before the
-/// incarnation, since a restored cluster counts on from an older state.
+/// Identifies one start of an instance to drivers. Later starts have higher ids. The high 32 bits hold the
+/// cluster's restore epoch and the low 32 bits the incarnation, because a restored cluster resumes counting
+/// incarnations from an older value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Start(pub u64);
+pub struct StartId(pub u64);
 
-impl Start {
-    /// `None` if it cannot be one: incarnations are counted from 1.
-    pub fn new(restore_epoch: u64, incarnation: u64) -> Option<Start> {
+impl StartId {
+    /// Returns `None` if either part exceeds 32 bits or the incarnation is 0. Incarnations start at 1.
+    pub fn new(restore_epoch: u64, incarnation: u64) -> Option<StartId> {
         let (epoch, incarnation) = (
             u32::try_from(restore_epoch).ok()?,
             u32::try_from(incarnation).ok()?,
         );
-        (incarnation != 0).then_some(Start(u64::from(epoch) << 32 | u64::from(incarnation)))
+        (incarnation != 0).then_some(StartId(u64::from(epoch) << 32 | u64::from(incarnation)))
     }
 
-    /// As controllers count.
+    /// Returns the incarnation, as controllers count it.
     pub fn incarnation(self) -> u64 {
         self.0 & u64::from(u32::MAX)
     }
 
-    /// Under which it was ordered.
+    /// Returns the restore epoch in which the start was assigned.
     pub fn restore_epoch(self) -> u64 {
         self.0 >> 32
     }
 }
 
-impl fmt::Display for Start {
+impl fmt::Display for StartId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.restore_epoch(), self.incarnation())
     }

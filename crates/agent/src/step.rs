@@ -1,86 +1,125 @@
-//! What is to be done next about one instance: a pure function of what is ordered and what there is. So a restarted agent, which
-//! remembers no plan, goes on where the one before it was.
+//! The step function: decides the next action for one instance.
+//!
+//! The agent can be killed at any point, and the response to a driver call can be lost. So the agent keeps no
+//! plan. [`next`] is a pure function of the persisted assignment and the state that the driver reports, and
+//! it is evaluated again after every step. Crash recovery needs no separate code path.
+//!
+//! ```text
+//! unassigned:       running or finished -> Stop and forget;  absent -> Remove
+//! should not run:   running -> Stop
+//! should run:       older start running -> Stop;  older start finished, or absent -> Launch
+//! ```
+//!
+//! Invariants, provided that drivers honor their contract:
+//!
+//! - No action is taken while the observed state is unknown.
+//! - A start is launched only while no other start of the instance is running.
+//! - Each start is launched at most once. Restarting an exited instance is the controller's decision.
+//! - An instance's record is removed only after its driver has forgotten it.
+//!
+//! The property test in `tests` checks these under delayed assignments, lost responses and agent restarts.
 
 use crate::service::Instance;
-use crate::start::Start;
+use crate::start::StartId;
 
-/// What a driver has of an instance.
+/// The state of an instance as observed through its driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Has {
-    /// It was not heard since something was asked of it.
+pub enum ObservedState {
+    /// The driver has not been polled since the agent started or since a call to it failed.
     Unknown,
-    /// It was never asked to start one, or has forgotten it.
-    Nothing,
-    /// It runs.
-    Running(Start),
-    /// It does not run any more, or never did.
-    Over {
-        /// The last one.
-        start: Start,
+    /// The driver was never asked to start the instance, or has forgotten it.
+    Absent,
+    /// This start is running.
+    Running(StartId),
+    /// The instance has exited or failed to start.
+    Finished {
+        /// The latest start.
+        start: StartId,
         /// Whether it ever ran.
-        ran: bool,
-        /// How it ended, or why it was not started.
+        has_run: bool,
+        /// How it exited, or why it failed to start.
         text: String,
     },
-    /// It was not even tried here.
-    Refused {
-        /// This start.
-        start: Start,
-        /// Why not.
+    /// The agent rejected the launch without calling the driver.
+    Rejected {
+        /// The rejected start.
+        start: StartId,
+        /// The reason.
         text: String,
     },
 }
 
-impl Has {
-    /// The last start, if there was one.
-    pub fn start(&self) -> Option<Start> {
+impl ObservedState {
+    /// Returns the latest start, if there is one.
+    pub fn start(&self) -> Option<StartId> {
         match self {
-            Has::Unknown | Has::Nothing => None,
-            Has::Running(start) | Has::Over { start, .. } | Has::Refused { start, .. } => Some(*start),
+            ObservedState::Unknown | ObservedState::Absent => None,
+            ObservedState::Running(start)
+            | ObservedState::Finished { start, .. }
+            | ObservedState::Rejected { start, .. } => Some(*start),
+        }
+    }
+
+    /// Applies what a driver lists. A start that ended without reaching the driver stays ended, although the
+    /// driver still lists an earlier one or none.
+    pub fn update(&mut self, listed: ObservedState) {
+        let never_ran = matches!(
+            self,
+            ObservedState::Rejected { .. } | ObservedState::Finished { has_run: false, .. }
+        );
+        if !never_ran || listed.start() >= self.start() || matches!(listed, ObservedState::Running(_)) {
+            *self = listed;
         }
     }
 }
 
-/// One thing to do.
+/// The next action for an instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// All is as it is to be, or something must be heard first.
+    /// Nothing to do: the instance is in its desired state, or more information is needed.
     Wait,
-    /// Make the ordered start.
+    /// Launch the assigned start.
     Launch,
-    /// End what runs. `forget`: its driver can drop what it has of it.
+    /// Stop the instance.
     Stop {
-        /// See there.
+        /// Whether the driver should also delete its record of the instance.
         forget: bool,
     },
-    /// Nothing has it any more: its folder and its record go.
+    /// Drop the instance's record and retain its data. No driver has it any longer.
     Remove,
 }
 
-/// Invariant: a start is made only while nothing runs, and only once, as long as drivers keep to their contract. Checked by
-/// `tests`.
-pub fn next(instance: &Instance, has: &Has) -> Step {
-    let Some(order) = &instance.order else {
-        return match has {
-            Has::Unknown => Step::Wait,
-            Has::Nothing | Has::Refused { .. } => Step::Remove,
-            Has::Running(_) | Has::Over { .. } => Step::Stop { forget: true },
+/// Returns the step that moves an instance from its observed state towards its assignment.
+pub fn next(instance: &Instance, observed: &ObservedState) -> Step {
+    let Some(order) = &instance.assignment else {
+        return match observed {
+            ObservedState::Unknown => Step::Wait,
+            ObservedState::Absent => Step::Remove,
+            // After a rejected start, the driver may still have an earlier one.
+            ObservedState::Running(_) | ObservedState::Finished { .. } | ObservedState::Rejected { .. } => {
+                Step::Stop { forget: true }
+            }
         };
     };
-    let wanted = Start(instance.start);
+    let desired = StartId(instance.start);
     let driver = order.launch.as_ref().map_or("", |launch| &launch.driver);
-    let elsewhere = !instance.driver.is_empty() && instance.driver != driver;
-    match has {
-        Has::Unknown => Step::Wait,
-        // The record of newer orders was lost. They come again.
-        _ if has.start().is_some_and(|start| start > wanted) => Step::Wait,
-        Has::Running(start) if *start == wanted && order.runs => Step::Wait,
-        Has::Running(_) => Step::Stop { forget: false },
+    let driver_changed = !instance.driver.is_empty() && instance.driver != driver;
+    match observed {
+        ObservedState::Unknown => Step::Wait,
+        // The driver has a newer start, so newer assignments were lost. The controller will resend them.
+        _ if observed.start().is_some_and(|start| start > desired) => Step::Wait,
+        ObservedState::Running(start) if *start == desired && order.runs => Step::Wait,
+        ObservedState::Running(_) => Step::Stop { forget: false },
         _ if !order.runs => Step::Wait,
-        // Started once is started for good, and refused once is known to whoever ordered it.
-        _ if has.start() == Some(wanted) => Step::Wait,
-        Has::Over { .. } if elsewhere => Step::Stop { forget: true },
-        Has::Nothing | Has::Over { .. } | Has::Refused { .. } => Step::Launch,
+        // Never launch a start twice. If it finished or was rejected, the controller learns that from the
+        // status report.
+        _ if observed.start() == Some(desired) => Step::Wait,
+        ObservedState::Finished { .. } | ObservedState::Rejected { .. } if driver_changed => {
+            Step::Stop { forget: true }
+        }
+        ObservedState::Absent | ObservedState::Finished { .. } | ObservedState::Rejected { .. } => {
+            Step::Launch
+        }
     }
 }
 

@@ -1,14 +1,18 @@
-//! The agent's data directory, locked while it runs.
+//! The agent's data directory, which is locked while the agent runs.
 //!
 //! ```text
 //! DATA/LOCK               held by the running agent
-//! DATA/host               who it is, and how often it was started; raised before anything is asked of a driver
-//! DATA/services/SPACE     one service: its newest orders, ports, who has its instances
-//! DATA/exec/              what driver `exec` remembers
-//! DATA/instances/SPACE-ID the instance's own: `log`, and `data`, where it runs
+//! DATA/host               host id and startup count; incremented before any driver call
+//! DATA/services/SPACE     one service: its latest assignments, and its instances' ports and drivers
+//! DATA/exec/              state of the `exec` driver
+//! DATA/instances/SPACE-ID an instance's directory: `log`, the working directory `data`, and in a group also
+//!                         `group` and `backup`; ID is the instance that created it
+//! DATA/shared/SPACE       the directory that a service's instances share
+//! DATA/setups/SPACE/      one file for each `setup` that has succeeded
 //! ```
-//! Invariant: a service is written down before anything is done about it, so that a restarted agent knows of all that it has begun.
-//! `agent::Agent::advance` is the one place that acts.
+//!
+//! Invariant: a service is persisted before the agent acts on it, so a restarted agent knows about every
+//! operation it started. `Agent::reconcile` is the only place that acts.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -18,48 +22,118 @@ use env::{Blocking, Env};
 use rustix::fs::{FlockOperation, flock};
 
 use crate::error::Error;
-use crate::files::{self, FileError, failed};
+use crate::files::{self, FileError, io_error};
 use crate::service::Service;
 
-/// Who a data directory is.
+/// Name of the data directory within an instance's directory.
+pub const DATA: &str = "data";
+
+/// The directories of one instance.
+#[derive(Clone, Debug, Default)]
+pub struct InstancePaths {
+    pub home: PathBuf,
+    pub shared: PathBuf,
+}
+
+impl InstancePaths {
+    /// Returns the directory for the instance's own data.
+    pub fn data(&self) -> PathBuf {
+        self.home.join(DATA)
+    }
+
+    /// Returns the directory of the topology and the rendered files.
+    pub fn group(&self) -> PathBuf {
+        self.home.join("group")
+    }
+
+    /// Returns the directory of the file that `dump` writes and `load` reads.
+    pub fn backup(&self) -> PathBuf {
+        self.home.join("backup")
+    }
+}
+
+/// The persistent identity of a host.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct Host {
-    /// Chosen at random when the directory was made.
+    /// Chosen at random when the data directory is created.
     #[prost(uint64, tag = "1")]
     pub uid: u64,
-    /// Starts of the agent.
+    /// Number of agent startups. Used as the epoch in driver calls.
     #[prost(uint64, tag = "2")]
     pub starts: u64,
 }
 
-/// The directory.
+/// A locked data directory.
 pub struct Store {
-    folder: PathBuf,
+    dir: PathBuf,
     blocking: Blocking,
-    _lock: File,
+    lock: File,
 }
 
-/// What was found in it.
-pub struct Found {
+/// The state loaded from the data directory at startup.
+pub struct LoadedState {
     pub host: Host,
     pub services: BTreeMap<u32, Service>,
 }
 
-/// See [`Store::home`].
-pub fn home(folder: &Path, space: u32, instance: u64) -> PathBuf {
-    folder.join("instances").join(format!("{space}-{instance}"))
+/// Returns the instance directory with this id.
+pub fn home(dir: &Path, space: u32, id: u64) -> PathBuf {
+    dir.join("instances").join(format!("{space}-{id}"))
+}
+
+/// Adds the directories on disk to the records of their services. A record may be lost, or be from an agent
+/// that did not list directories.
+fn find_directories(dir: &Path, services: &mut BTreeMap<u32, Service>) -> Result<(), FileError> {
+    services.values_mut().for_each(Service::track_directories);
+    for name in names(&dir.join("instances"))? {
+        let parsed = name
+            .split_once('-')
+            .and_then(|(space, id)| space.parse().ok().zip(id.parse().ok()));
+        if let Some((space, id)) = parsed {
+            services
+                .entry(space)
+                .or_default()
+                .directories
+                .entry(id)
+                .or_default();
+        }
+    }
+    for space in names(&dir.join("shared"))?
+        .iter()
+        .filter_map(|name| name.parse().ok())
+    {
+        services.entry(space).or_default().has_shared = true;
+    }
+    Ok(())
+}
+
+/// Lists a directory, which is created if it is missing.
+fn names(dir: &Path) -> Result<Vec<String>, FileError> {
+    let entries = fs::create_dir_all(dir).and_then(|()| fs::read_dir(dir));
+    let names = entries.and_then(|entries| {
+        let names = entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
+        names.collect()
+    });
+    names.map_err(io_error("read", dir))
+}
+
+impl Drop for Store {
+    fn drop(&mut self) {
+        // Closing the file is not enough while a child that has just been forked still shares it.
+        let _ = flock(&self.lock, FlockOperation::Unlock);
+    }
 }
 
 impl Store {
-    /// Locks the directory, which is made if it is not there, and counts one more start.
-    pub fn open(folder: &Path, env: &Env) -> Result<(Store, Found), Error> {
-        fs::create_dir_all(folder).map_err(failed("create", folder))?;
-        // Processes are known by it, wherever the next agent is started from.
-        let folder = folder.canonicalize().map_err(failed("find", folder))?;
-        let path = folder.join("LOCK");
-        let lock = File::create(&path).map_err(failed("create", &path))?;
-        flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|_| Error::InUse(folder.clone()))?;
-        let path = folder.join("host");
+    /// Creates the directory if needed, locks it, and increments the startup count.
+    pub fn open(dir: &Path, env: &Env) -> Result<(Store, LoadedState), Error> {
+        fs::create_dir_all(dir).map_err(io_error("create", dir))?;
+        // Instance records hold this path, so it must not depend on the next agent's working directory.
+        let dir = dir.canonicalize().map_err(io_error("resolve", dir))?;
+        let path = dir.join("LOCK");
+        let lock = File::create(&path).map_err(io_error("create", &path))?;
+        flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|_| Error::InUse(dir.clone()))?;
+        let path = dir.join("host");
         let mut host: Host = files::read(&path)?.unwrap_or_default();
         if host.uid == 0 {
             host.uid = env.rng.nonzero();
@@ -67,42 +141,53 @@ impl Store {
         host.starts += 1;
         files::write(&path, &host)?;
         let mut services = BTreeMap::new();
-        let kept = folder.join("services");
-        for (name, service) in files::read_all(&kept)? {
-            let space = name.parse().map_err(|_| FileError::Damaged(kept.join(&name)))?;
+        let services_dir = dir.join("services");
+        for (name, service) in files::read_all(&services_dir)? {
+            let space = name
+                .parse()
+                .map_err(|_| FileError::Corrupt(services_dir.join(&name)))?;
             services.insert(space, service);
         }
+        find_directories(&dir, &mut services)?;
         let store = Store {
-            folder,
+            dir,
             blocking: env.blocking,
-            _lock: lock,
+            lock,
         };
-        Ok((store, Found { host, services }))
+        Ok((store, LoadedState { host, services }))
     }
 
-    /// The folder that driver `exec` has.
+    /// Returns the `exec` driver's directory.
     pub fn exec(&self) -> PathBuf {
-        self.folder.join("exec")
+        self.dir.join("exec")
     }
 
-    /// The folder that is an instance's own.
-    pub fn home(&self, space: u32, instance: u64) -> PathBuf {
-        home(&self.folder, space, instance)
+    /// Returns the paths of an instance that uses the directory with this id.
+    pub fn paths(&self, space: u32, id: u64) -> InstancePaths {
+        InstancePaths {
+            home: home(&self.dir, space, id),
+            shared: self.dir.join("shared").join(space.to_string()),
+        }
     }
 
-    /// Writes a service down.
+    /// Returns the directory that records a service's successful setups.
+    pub fn setups(&self, space: u32) -> PathBuf {
+        self.dir.join("setups").join(space.to_string())
+    }
+
+    /// Persists a service.
     pub async fn save(&self, space: u32, service: &Service) -> Result<(), FileError> {
         let (path, service) = (self.path(space), service.clone());
         self.run(&path, move |path| files::write(path, &service)).await
     }
 
-    /// Drops what is known of a service.
+    /// Deletes a service's record.
     pub async fn remove(&self, space: u32) -> Result<(), FileError> {
         self.run(&self.path(space), files::remove).await
     }
 
     fn path(&self, space: u32) -> PathBuf {
-        self.folder.join("services").join(space.to_string())
+        self.dir.join("services").join(space.to_string())
     }
 
     async fn run(
@@ -110,8 +195,8 @@ impl Store {
         path: &Path,
         work: impl FnOnce(&Path) -> Result<(), FileError> + Send + 'static,
     ) -> Result<(), FileError> {
-        let there = path.to_owned();
-        let done = self.blocking.run(move || work(&there)).await;
-        done.map_err(failed("write", path))?
+        let owned_path = path.to_owned();
+        let done = self.blocking.run(move || work(&owned_path)).await;
+        done.map_err(io_error("write", path))?
     }
 }

@@ -1,18 +1,18 @@
-//! A task that ends with whoever holds it.
+//! A task that is tied to the lifetime of its handle.
 
 use tokio::task::JoinHandle;
 
-/// See above.
-pub struct Task(JoinHandle<()>);
+/// A spawned task that is aborted on drop.
+pub struct ScopedTask(JoinHandle<()>);
 
-impl Task {
-    /// Begins it.
-    pub fn spawn(work: impl Future<Output = ()> + Send + 'static) -> Task {
-        Task(tokio::spawn(work))
+impl ScopedTask {
+    /// Spawns `work` on the current runtime.
+    pub fn spawn(work: impl Future<Output = ()> + Send + 'static) -> ScopedTask {
+        ScopedTask(tokio::spawn(work))
     }
 }
 
-impl Drop for Task {
+impl Drop for ScopedTask {
     fn drop(&mut self) {
         self.0.abort();
     }

@@ -1,113 +1,110 @@
-//! Client of a Holdfast cluster: every call of `holdfast.v1`, over any number of controllers, with failover, deadlines,
-//! retries that never do a write twice, and errors named by what to do next.
+//! The released name of crate `holdfast-client`, with its `etcd` feature enabled. New programs should depend on
+//! `holdfast-client`.
 //!
-//! ```no_run
-//! # async fn run() -> Result<(), client::Error> {
-//! let cluster = client::Client::new(["127.0.0.1:2379", "127.0.0.1:2389"], client::Options::default())?;
-//! println!("{} of {} partitions lead", cluster.status().await?.partitions_with_leader, 17);
-//! let namespace = cluster.put_namespace(client::NewNamespace::named("team-a")).await?;
-//! // Keys are spoken to with the etcd client, on the same port.
-//! let mut kv = cluster.kv(&namespace.name).await?;
-//! kv.put("greeting", "hello", None).await.expect("stored");
-//! // A service is named by its namespace and its name.
-//! let web = client::ServiceName::new("team-a", "web");
-//! cluster.scale_service(&web, Some(3)).await?;
-//! let mut changes = cluster.watch_service(&web).await?;
-//! while let Some(view) = changes.next().await? {
-//!     println!("{} instances", view.instances.len());
-//! }
-//! # Ok(()) }
-//! ```
-//!
-//! **Writes.** The client opens a session with the first write. Each write carries the session's `client_id` and a
-//! `seq`; a retry repeats both, so the cluster answers with what the first one did. Writes of one [`Client`] go one
-//! after another; make another client for writes side by side.
-//!
-//! **One cluster.** A client follows the cluster whose answer came first. Another one at the same addresses, such as one
-//! that was restored from its snapshots, refuses it with [`ErrorKind::Refused`] and names both: whoever wants to go on there
-//! makes another client, and looks at what is there.
-//!
-//! **Time.** A call ends by [`Options::timeout`]. A write whose time is up before an answer came ends with
-//! [`ErrorKind::Unknown`]: it may or may not have been done.
+//! The only difference is [`Options::env`], which takes an [`env::Env`] here. The items that take options are
+//! therefore wrapped, and all others are re-exported.
 
-mod call;
-mod error;
-mod follow;
-mod host;
-mod kv;
-mod lent;
-mod name;
-mod retry;
-mod route;
-mod session;
-mod stream;
-
-pub use call::NewNamespace;
-pub use call::services::{EndpointStream, ServiceStream};
-pub use call::snapshots::{
-    NamespaceRestoreStream, NewSnapshot, PruneStream, SnapshotJobStream, VerifyStream,
-};
-pub use error::{Error, ErrorKind, chain, unless_missing};
-pub use host::HostStream;
-pub use kv::connect_kv;
-pub use name::ServiceName;
-/// Metadata of requests and answers.
-pub use proto::metadata;
-/// The messages of `holdfast.v1`.
-pub use proto::v1;
-pub use route::{Options, Spread};
-pub use stream::{Answers, MapStream, ProgressStream};
-pub use types::{NodeId, PartitionId, ReplicaId, SnapshotJobId, SnapshotSetId};
-
-use route::Route;
-use session::Sessions;
+use std::ops::Deref;
 use std::sync::Arc;
+use std::time::Duration;
 
-/// A handle to one cluster. Cheap to clone; clones share connections and the session.
+use tonic::transport::{Channel, Endpoint};
+
+pub use holdfast_client::*;
+
+/// See [`holdfast_client::Options`].
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// The time limit for one request, including its retries.
+    pub timeout: Duration,
+    /// The time limit for connecting to one endpoint.
+    pub connect_timeout: Duration,
+    /// The time limit for one attempt.
+    pub attempt_timeout: Duration,
+    /// How the endpoint for a request is selected.
+    pub spread: Spread,
+    /// The index of the endpoint to try first.
+    pub first: usize,
+    /// The environment whose network opens the connections. Default: TCP.
+    pub env: Option<env::Env>,
+}
+
+impl Default for Options {
+    fn default() -> Options {
+        let defaults = holdfast_client::Options::default();
+        Options {
+            timeout: defaults.timeout,
+            connect_timeout: defaults.connect_timeout,
+            attempt_timeout: defaults.attempt_timeout,
+            spread: defaults.spread,
+            first: defaults.first,
+            env: None,
+        }
+    }
+}
+
+impl From<Options> for holdfast_client::Options {
+    fn from(options: Options) -> holdfast_client::Options {
+        holdfast_client::Options {
+            timeout: options.timeout,
+            connect_timeout: options.connect_timeout,
+            attempt_timeout: options.attempt_timeout,
+            spread: options.spread,
+            first: options.first,
+            env: options.env.map(|env| Arc::new(EnvDialer(env)) as Arc<dyn Dialer>),
+        }
+    }
+}
+
+#[derive(Debug)]
+struct EnvDialer(env::Env);
+
+#[tonic::async_trait]
+impl Dialer for EnvDialer {
+    async fn dial(&self, endpoint: &Endpoint, timeout: Duration) -> Result<Channel, tonic::transport::Error> {
+        let connector = env::Connector::new(self.0.net.clone(), timeout);
+        endpoint.connect_with_connector(connector).await
+    }
+}
+
+/// A [`holdfast_client::Client`] that is created with this crate's [`Options`].
 #[derive(Clone)]
-pub struct Client {
-    inner: Arc<Inner>,
-}
-
-struct Inner {
-    route: Route,
-    sessions: Sessions,
-}
+pub struct Client(holdfast_client::Client);
 
 impl Client {
-    /// A client of the cluster behind `endpoints` (`host:port`, or `http://host:port`). Nothing is dialled yet.
+    /// See [`holdfast_client::Client::new`].
     pub fn new<E: AsRef<str>>(
         endpoints: impl IntoIterator<Item = E>,
         options: Options,
     ) -> Result<Client, Error> {
-        Ok(Client::over(Route::new(endpoints, options)?))
+        holdfast_client::Client::new(endpoints, options.into()).map(Client)
     }
 
-    fn over(route: Route) -> Client {
-        Client {
-            inner: Arc::new(Inner {
-                route,
-                sessions: Sessions::default(),
-            }),
-        }
+    /// See [`holdfast_client::Client::for_endpoint`].
+    pub fn for_endpoint(&self, endpoint: &str) -> Result<Client, Error> {
+        self.0.for_endpoint(endpoint).map(Client)
     }
 
-    /// The endpoints, as `host:port`.
-    pub fn endpoints(&self) -> Vec<String> {
-        self.inner.route.names()
-    }
-
-    /// A client of the same options that speaks to one endpoint alone, to ask a certain node.
+    /// Deprecated name of [`Client::for_endpoint`].
+    #[deprecated(since = "0.1.0", note = "use `for_endpoint`")]
     pub fn only(&self, endpoint: &str) -> Result<Client, Error> {
-        let route = &self.inner.route;
-        Ok(Client::over(route.beside([endpoint], route.options().clone())?))
+        self.for_endpoint(endpoint)
     }
+}
 
-    /// An etcd client of one namespace (`default` is etcd's own behaviour) over the same endpoints: keys,
-    /// transactions, leases, watches, locks, elections.
-    pub async fn kv(&self, namespace: &str) -> Result<etcd_client::Client, Error> {
-        let route = &self.inner.route;
-        let options = kv::in_turn(route.options().clone());
-        kv::connect(route.beside(route.names(), options)?, namespace).await
+impl Deref for Client {
+    type Target = holdfast_client::Client;
+
+    fn deref(&self) -> &holdfast_client::Client {
+        &self.0
     }
+}
+
+/// See [`holdfast_client::connect_kv`].
+pub async fn connect_kv<E: AsRef<str>>(
+    endpoints: impl IntoIterator<Item = E>,
+    namespace: &str,
+    options: Options,
+) -> Result<etcd_client::Client, Error> {
+    holdfast_client::connect_kv(endpoints, namespace, options.into()).await
 }

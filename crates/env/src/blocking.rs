@@ -1,23 +1,24 @@
-//! Where work is done that keeps its thread: reads of a disk, long scans.
+//! Runs blocking work, such as disk reads and long scans.
 
 use std::io;
 
-/// Who does such work.
+/// Where blocking work runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Blocking {
-    /// Threads that are kept for it: those that carry heartbeats go on meanwhile.
+    /// On tokio's blocking thread pool, so that the threads that handle heartbeats are not delayed.
     Pool,
-    /// The caller's own thread. For a simulation, which has only that one, and whose time stands still meanwhile.
+    /// On the calling thread. The simulator uses this: it has one thread, and virtual time does not advance
+    /// during the work.
     Inline,
 }
 
 impl Blocking {
-    /// Does `work`. The error is that it panicked.
+    /// Runs `work`. Returns an error if it panics on the pool.
     pub async fn run<T: Send + 'static>(self, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
         match self {
             Blocking::Pool => match tokio::task::spawn_blocking(work).await {
-                Ok(done) => Ok(done),
-                // The runtime is being taken down, and this task with it.
+                Ok(result) => Ok(result),
+                // The runtime is shutting down and will drop this task too.
                 Err(stopped) if stopped.is_cancelled() => std::future::pending().await,
                 Err(panicked) => Err(io::Error::other(panicked)),
             },
@@ -34,11 +35,11 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn both_do_it_and_only_one_leaves_the_thread() {
-        let here = std::thread::current().id();
-        let there = || std::thread::current().id();
-        assert_ne!(Blocking::Pool.run(there).await.unwrap(), here);
-        assert_eq!(Blocking::Inline.run(there).await.unwrap(), here);
+    async fn pool_uses_another_thread_and_inline_does_not() {
+        let caller = std::thread::current().id();
+        let thread_id = || std::thread::current().id();
+        assert_ne!(Blocking::Pool.run(thread_id).await.unwrap(), caller);
+        assert_eq!(Blocking::Inline.run(thread_id).await.unwrap(), caller);
         let error = Blocking::Pool.run(|| panic!("on purpose")).await.unwrap_err();
         assert!(error.to_string().contains("on purpose"), "{error}");
     }

@@ -1,12 +1,12 @@
-//! Clocks. Monotonic time decides; wall time is only recorded for people.
+//! Clocks. Decisions use monotonic time; wall time is only recorded and displayed.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// Where time comes from.
+/// A source of monotonic and wall time.
 pub trait Clock: Send + Sync + 'static {
     /// Monotonic time since an arbitrary start.
     fn now(&self) -> Duration;
-    /// Milliseconds since the Unix epoch. May jump; never decides anything.
+    /// Milliseconds since the Unix epoch. This clock may jump, so no decision may depend on it.
     fn wall_ms(&self) -> u64;
 
     /// [`Clock::now`] in milliseconds.

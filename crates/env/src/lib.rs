@@ -1,5 +1,8 @@
-//! The seam to the outside: clock, randomness, network, and threads for work that blocks. Built once in `main` (or in the simulator) and passed
-//! down; nothing else reads a wall clock, asks for entropy or opens a socket.
+//! The seam for everything nondeterministic: the clock, randomness, the network and threads for blocking
+//! work.
+//!
+//! An [`Env`] is built once, in `main` or by the simulator, and passed down. No other crate reads the wall
+//! clock, draws entropy or opens a socket directly.
 
 #![allow(clippy::disallowed_methods, reason = "this crate is the seam that wraps them")]
 
@@ -12,24 +15,26 @@ use std::sync::Arc;
 
 pub use blocking::Blocking;
 pub use clock::{Clock, SystemClock};
-pub use net::{Bound, Connection, Connector, Incoming, Listen, Net, Once, Remote, TcpNet};
+pub use net::{
+    BoundSocket, Connection, Connector, Incoming, Net, NetListener, OneShotConnector, RemoteAddress, TcpNet,
+};
 pub use rng::{Rng, SeededRng};
 
-/// What a process needs from outside itself. Cheap to clone.
+/// A process's interfaces to the outside world. Cloning is cheap.
 #[derive(Clone)]
 pub struct Env {
-    /// Time.
+    /// The source of time.
     pub clock: Arc<dyn Clock>,
-    /// Randomness.
+    /// The source of randomness.
     pub rng: Arc<dyn Rng>,
-    /// Connections.
+    /// The network.
     pub net: Arc<dyn Net>,
-    /// Where work is done that keeps its thread.
+    /// Where blocking work runs.
     pub blocking: Blocking,
 }
 
 impl Env {
-    /// The real thing: system clock, seed from the system's entropy, TCP.
+    /// Returns the production environment: the system clock, a generator seeded by the OS, and TCP.
     pub fn production() -> Env {
         Env {
             clock: Arc::new(SystemClock::default()),

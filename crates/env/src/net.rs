@@ -1,5 +1,5 @@
-//! Connections: what tonic's connector and server take, over TCP here and over a simulated network in the
-//! simulator. Never resolves, retries or pools: callers decide that.
+//! The network interface, its TCP implementation, and adapters for tonic's connector and server. The
+//! simulator provides another implementation. Retries and connection pooling are left to callers.
 
 use std::future::Future;
 use std::io;
@@ -11,18 +11,19 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use hyper_util::rt::TokioIo;
+use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tonic::transport::server::Connected;
 
-/// Connections that wait to be accepted.
+/// Length of a listening socket's accept queue.
 const BACKLOG: u32 = 1024;
 
 /// Any two-way byte stream.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Io for T {}
 
-/// One connection, whoever made it.
+/// An inbound or outbound connection.
 pub struct Connection {
     io: Box<dyn Io>,
     remote: Arc<str>,
@@ -79,93 +80,98 @@ impl AsyncWrite for Connection {
     }
 }
 
-/// What a tonic service sees of the other end.
+/// The remote address of a connection, as tonic services receive it.
 #[derive(Debug, Clone)]
-pub struct Remote(pub Arc<str>);
+pub struct RemoteAddress(pub Arc<str>);
 
 impl Connected for Connection {
-    type ConnectInfo = Remote;
+    type ConnectInfo = RemoteAddress;
 
-    fn connect_info(&self) -> Remote {
-        Remote(self.remote.clone())
+    fn connect_info(&self) -> RemoteAddress {
+        RemoteAddress(self.remote.clone())
     }
 }
 
-/// Makes and takes connections.
+/// Opens and accepts connections.
 #[async_trait]
 pub trait Net: Send + Sync + 'static {
-    /// Connects to `host:port`, giving up with [`io::ErrorKind::TimedOut`]. A refused connection must be told
-    /// as [`io::ErrorKind::ConnectionRefused`]: it is evidence.
-    async fn connect(&self, address: &str, limit: Duration) -> io::Result<Connection>;
-    /// Listens on `host:port` (port 0: any).
-    async fn listen(&self, address: &str) -> io::Result<Box<dyn Listen>>;
-    /// Takes `host:port` (port 0: any) and refuses connections until it is told to listen: they would wait for somebody
-    /// who cannot serve them yet. A network that knows no such thing listens at once.
-    async fn bind(&self, address: &str) -> io::Result<Box<dyn Bound>> {
-        Ok(Box::new(Listening(self.listen(address).await?)))
+    /// Connects to `host:port`, or fails with [`io::ErrorKind::TimedOut`] after `timeout`. A refused
+    /// connection must be reported as [`io::ErrorKind::ConnectionRefused`], because the failure detector
+    /// relies on it.
+    async fn connect(&self, address: &str, timeout: Duration) -> io::Result<Connection>;
+    /// Listens on `host:port`. Port 0 selects a free port.
+    async fn listen(&self, address: &str) -> io::Result<Box<dyn NetListener>>;
+    /// Binds `host:port` without listening, so that connections are refused instead of queueing for a server
+    /// that is not ready. Port 0 selects a free port. The default implementation listens immediately.
+    async fn bind(&self, address: &str) -> io::Result<Box<dyn BoundSocket>> {
+        Ok(Box::new(AlreadyListening(self.listen(address).await?)))
     }
 }
 
-/// A port that is taken.
+/// A socket that is bound but not yet listening.
 #[async_trait]
-pub trait Bound: Send + 'static {
-    /// Where it is, with the true port.
+pub trait BoundSocket: Send + 'static {
+    /// The bound address, with the actual port.
     fn local_address(&self) -> String;
-    /// Takes connections from now on.
-    async fn listen(self: Box<Self>) -> io::Result<Box<dyn Listen>>;
+    /// Starts accepting connections.
+    async fn listen(self: Box<Self>) -> io::Result<Box<dyn NetListener>>;
 }
 
-/// One that listens already.
-struct Listening(Box<dyn Listen>);
+/// Presents a listener as a [`BoundSocket`], for networks that cannot bind without listening.
+struct AlreadyListening(Box<dyn NetListener>);
 
 #[async_trait]
-impl Bound for Listening {
+impl BoundSocket for AlreadyListening {
     fn local_address(&self) -> String {
         self.0.local_address()
     }
 
-    async fn listen(self: Box<Self>) -> io::Result<Box<dyn Listen>> {
+    async fn listen(self: Box<Self>) -> io::Result<Box<dyn NetListener>> {
         Ok(self.0)
     }
 }
 
-/// A bound listener.
+/// A listening socket.
 #[async_trait]
-pub trait Listen: Send + 'static {
-    /// The next connection.
+pub trait NetListener: Send + 'static {
+    /// Waits for the next connection.
     async fn accept(&mut self) -> io::Result<Connection>;
-    /// Where it listens, with the true port.
+    /// The bound address, with the actual port.
     fn local_address(&self) -> String;
 }
 
-/// The real network. Nagle's algorithm is off: every message is flushed whole.
+/// The real network. Nagle's algorithm is disabled, because callers write complete messages.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct TcpNet;
 
 #[async_trait]
 impl Net for TcpNet {
-    async fn connect(&self, address: &str, limit: Duration) -> io::Result<Connection> {
-        let stream = match tokio::time::timeout(limit, TcpStream::connect(address)).await {
+    async fn connect(&self, address: &str, timeout: Duration) -> io::Result<Connection> {
+        let stream = match tokio::time::timeout(timeout, TcpStream::connect(address)).await {
             Ok(stream) => stream?,
-            Err(_) => return Err(io::Error::new(io::ErrorKind::TimedOut, "no answer in time")),
+            Err(_) => return Err(io::Error::new(io::ErrorKind::TimedOut, "connection timed out")),
         };
         stream.set_nodelay(true)?;
+        // Detects a vanished host within about 20 s, also where the protocol forbids frequent pings.
+        let probes = TcpKeepalive::new().with_time(Duration::from_secs(10));
+        let probes = probes.with_interval(Duration::from_secs(3)).with_retries(3);
+        SockRef::from(&stream).set_tcp_keepalive(&probes)?;
         Ok(Connection::new(stream, address))
     }
 
-    async fn listen(&self, address: &str) -> io::Result<Box<dyn Listen>> {
-        Ok(Box::new(TcpListen(TcpListener::bind(address).await?)))
+    async fn listen(&self, address: &str) -> io::Result<Box<dyn NetListener>> {
+        Ok(Box::new(TcpNetListener(TcpListener::bind(address).await?)))
     }
 
-    async fn bind(&self, address: &str) -> io::Result<Box<dyn Bound>> {
-        let mut failed = io::Error::new(io::ErrorKind::NotFound, "there is no such address");
+    async fn bind(&self, address: &str) -> io::Result<Box<dyn BoundSocket>> {
+        let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the host name resolves to no address");
         for address in tokio::net::lookup_host(address).await? {
             match bind(address) {
-                Ok(socket) => return Ok(Box::new(TcpBound(socket))),
-                Err(error) => failed = error,
+                Ok(socket) => return Ok(Box::new(TcpBoundSocket(socket))),
+                Err(error) => last_error = error,
             }
         }
-        Err(failed)
+        Err(last_error)
     }
 }
 
@@ -174,33 +180,35 @@ fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
         SocketAddr::V6(_) => TcpSocket::new_v6()?,
     };
-    // As a listener does: what is left of connections of before is in nobody's way.
+    // As in `TcpListener::bind`: connections in TIME_WAIT must not prevent a restart.
     socket.set_reuseaddr(true)?;
+    // Accepted connections inherit this. HTTP/1.1 has no pings that would reveal a vanished client.
+    socket.set_keepalive(true)?;
     socket.bind(address)?;
     Ok(socket)
 }
 
-struct TcpBound(TcpSocket);
+struct TcpBoundSocket(TcpSocket);
 
 #[async_trait]
-impl Bound for TcpBound {
+impl BoundSocket for TcpBoundSocket {
     fn local_address(&self) -> String {
-        told(self.0.local_addr())
+        format_address(self.0.local_addr())
     }
 
-    async fn listen(self: Box<Self>) -> io::Result<Box<dyn Listen>> {
-        Ok(Box::new(TcpListen(self.0.listen(BACKLOG)?)))
+    async fn listen(self: Box<Self>) -> io::Result<Box<dyn NetListener>> {
+        Ok(Box::new(TcpNetListener(self.0.listen(BACKLOG)?)))
     }
 }
 
-fn told(address: io::Result<SocketAddr>) -> String {
+fn format_address(address: io::Result<SocketAddr>) -> String {
     address.map_or_else(|error| error.to_string(), |address| address.to_string())
 }
 
-struct TcpListen(TcpListener);
+struct TcpNetListener(TcpListener);
 
 #[async_trait]
-impl Listen for TcpListen {
+impl NetListener for TcpNetListener {
     async fn accept(&mut self) -> io::Result<Connection> {
         let (stream, remote) = self.0.accept().await?;
         stream.set_nodelay(true)?;
@@ -208,27 +216,27 @@ impl Listen for TcpListen {
     }
 
     fn local_address(&self) -> String {
-        told(self.0.local_addr())
+        format_address(self.0.local_addr())
     }
 }
 
-type Accepting = Pin<Box<dyn Future<Output = (Box<dyn Listen>, io::Result<Connection>)> + Send>>;
+type AcceptFuture = Pin<Box<dyn Future<Output = (Box<dyn NetListener>, io::Result<Connection>)> + Send>>;
 
-/// A listener as the stream that tonic's server takes. Errors of a single accept are passed over; when the process
-/// has run out of descriptors it waits a little.
+/// Adapts a listener to the stream of connections that tonic's server expects. Accept errors are skipped
+/// after a short delay, which avoids a busy loop when the process is out of file descriptors.
 pub struct Incoming {
-    accepting: Accepting,
+    accepting: AcceptFuture,
 }
 
 impl Incoming {
-    /// Takes over a listener.
-    pub fn new(listen: Box<dyn Listen>) -> Incoming {
+    /// Wraps a listener.
+    pub fn new(listen: Box<dyn NetListener>) -> Incoming {
         Incoming {
             accepting: Incoming::accept(listen),
         }
     }
 
-    fn accept(mut listen: Box<dyn Listen>) -> Accepting {
+    fn accept(mut listen: Box<dyn NetListener>) -> AcceptFuture {
         Box::pin(async move {
             let connection = listen.accept().await;
             if connection.is_err() {
@@ -255,7 +263,7 @@ impl tokio_stream::Stream for Incoming {
     }
 }
 
-/// The connector that tonic's `Endpoint::connect_with_connector` takes.
+/// A connector for tonic's `Endpoint::connect_with_connector`.
 #[derive(Clone)]
 pub struct Connector {
     net: Arc<dyn Net>,
@@ -263,7 +271,7 @@ pub struct Connector {
 }
 
 impl Connector {
-    /// Connects over `net`, each attempt within `limit`.
+    /// Creates a connector that uses `net` and limits each attempt to `limit`.
     pub fn new(net: Arc<dyn Net>, limit: Duration) -> Connector {
         Connector { net, limit }
     }
@@ -290,18 +298,18 @@ impl tower::Service<tonic::transport::Uri> for Connector {
     }
 }
 
-/// A connector that hands out one connection made before, once: for channels that must not reconnect by themselves.
+/// A connector that yields one existing connection and then fails, for channels that must not reconnect.
 #[derive(Clone)]
-pub struct Once(Arc<std::sync::Mutex<Option<Connection>>>);
+pub struct OneShotConnector(Arc<std::sync::Mutex<Option<Connection>>>);
 
-impl Once {
-    /// Hands out `connection`.
-    pub fn new(connection: Connection) -> Once {
-        Once(Arc::new(std::sync::Mutex::new(Some(connection))))
+impl OneShotConnector {
+    /// Creates a connector that yields `connection`.
+    pub fn new(connection: Connection) -> OneShotConnector {
+        OneShotConnector(Arc::new(std::sync::Mutex::new(Some(connection))))
     }
 }
 
-impl tower::Service<tonic::transport::Uri> for Once {
+impl tower::Service<tonic::transport::Uri> for OneShotConnector {
     type Response = TokioIo<Connection>;
     type Error = io::Error;
     type Future = std::future::Ready<io::Result<TokioIo<Connection>>>;
@@ -330,7 +338,7 @@ mod tests {
     use tokio_stream::StreamExt;
 
     #[tokio::test]
-    async fn a_port_that_is_taken_refuses_until_it_listens() {
+    async fn bound_port_refuses_connections_until_it_listens() {
         let bound = TcpNet.bind("localhost:0").await.expect("a free port");
         let address = bound.local_address();
         let connect = || TcpNet.connect(&address, Duration::from_secs(1));
@@ -338,7 +346,7 @@ mod tests {
         assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
         let _listen = bound.listen().await.expect("listens");
         connect().await.expect("connects");
-        let taken = TcpNet.bind(&address).await.err().expect("somebody listens there");
+        let taken = TcpNet.bind(&address).await.err().expect("the address is in use");
         assert_eq!(taken.kind(), io::ErrorKind::AddrInUse);
     }
 

@@ -1,4 +1,4 @@
-//! Randomness: one seeded generator, so that a run can be repeated.
+//! Randomness. A process has one seeded generator, so that a run can be reproduced.
 
 use std::sync::Mutex;
 
@@ -7,10 +7,10 @@ use rand::{Rng as _, SeedableRng};
 
 /// A source of random numbers.
 pub trait Rng: Send + Sync + 'static {
-    /// The next number.
+    /// Returns the next random number.
     fn next_u64(&self) -> u64;
 
-    /// A number in `low..high`; `low` if that is empty.
+    /// Returns a number in `low..high`, or `low` if the range is empty.
     fn between(&self, low: u64, high: u64) -> u64 {
         if high <= low {
             low
@@ -19,7 +19,7 @@ pub trait Rng: Send + Sync + 'static {
         }
     }
 
-    /// The next number that is not 0, for ids where 0 means none.
+    /// Returns a nonzero number, for ids in which 0 means "none".
     fn nonzero(&self) -> u64 {
         loop {
             let next = self.next_u64();
@@ -30,17 +30,17 @@ pub trait Rng: Send + Sync + 'static {
     }
 }
 
-/// A generator that repeats itself for the same seed.
+/// A generator that produces the same sequence for the same seed.
 #[derive(Debug)]
 pub struct SeededRng(Mutex<StdRng>);
 
 impl SeededRng {
-    /// Repeatable.
+    /// Creates a deterministic generator.
     pub fn new(seed: u64) -> SeededRng {
         SeededRng(Mutex::new(StdRng::seed_from_u64(seed)))
     }
 
-    /// Seeded by the system's entropy.
+    /// Creates a generator seeded by the operating system.
     pub fn from_system() -> SeededRng {
         SeededRng(Mutex::new(StdRng::from_os_rng()))
     }
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seeds_repeat_and_ranges_hold() {
+    fn same_seed_gives_same_numbers_within_range() {
         let (a, b) = (SeededRng::new(7), SeededRng::new(7));
         for _ in 0..1000 {
             let n = a.between(20, 50);

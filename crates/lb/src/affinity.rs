@@ -1,51 +1,56 @@
-//! What ties requests to an instance: a header, or a cookie, which clients that have none are given.
+//! Session affinity by header or by cookie. Clients without the cookie are issued one.
 
-use client::v1;
+use holdfast_client::v1;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::balance::Rule;
+use crate::balance::Algorithm;
 
-/// How instances are chosen, as the service says it.
+/// The service's balancing policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Policy {
-    /// Whatever the request.
-    Any(Rule),
-    /// By a header. Requests without it go wherever there is least to do.
+pub enum BalancePolicy {
+    /// The same algorithm for every request.
+    Any(Algorithm),
+    /// Affinity by a header. Requests without it go to the least loaded instance.
     Header(HeaderName),
-    /// By a cookie.
+    /// Affinity by a cookie.
     Cookie(String),
 }
 
-impl Policy {
-    /// Reads the service's rules. Affinity to nothing that is understood is none.
-    pub fn of(traffic: &v1::Traffic) -> Policy {
+impl BalancePolicy {
+    /// Parses the service's traffic settings. An unrecognized affinity falls back to least load.
+    pub fn from_traffic(traffic: &v1::Traffic) -> BalancePolicy {
         match traffic.balance() {
-            v1::Balance::LeastLoad => Policy::Any(Rule::LeastLoad),
-            v1::Balance::RoundRobin => Policy::Any(Rule::RoundRobin),
-            v1::Balance::TwoChoices => Policy::Any(Rule::TwoChoices),
+            v1::Balance::LeastLoad => BalancePolicy::Any(Algorithm::LeastLoad),
+            v1::Balance::RoundRobin => BalancePolicy::Any(Algorithm::RoundRobin),
+            v1::Balance::TwoChoices => BalancePolicy::Any(Algorithm::TwoChoices),
             v1::Balance::Affinity => match traffic.affinity.split_once(':') {
-                Some(("header", name)) => name.parse().map_or(Policy::Any(Rule::LeastLoad), Policy::Header),
-                Some(("cookie", name)) => Policy::Cookie(name.to_owned()),
-                _ => Policy::Any(Rule::LeastLoad),
+                Some(("header", name)) => name
+                    .parse()
+                    .map_or(BalancePolicy::Any(Algorithm::LeastLoad), BalancePolicy::Header),
+                Some(("cookie", name)) => BalancePolicy::Cookie(name.to_owned()),
+                _ => BalancePolicy::Any(Algorithm::LeastLoad),
             },
         }
     }
 
-    /// Where a request with these headers goes, and the cookie that its client is to be given. `fresh` is a new cookie's value.
-    pub fn rule(&self, headers: &HeaderMap, fresh: impl FnOnce() -> u64) -> (Rule, Option<Cookie>) {
+    /// Returns the algorithm for a request and the cookie to issue, if any. `fresh` generates the value of a
+    /// new cookie.
+    pub fn algorithm(&self, headers: &HeaderMap, fresh: impl FnOnce() -> u64) -> (Algorithm, Option<Cookie>) {
         match self {
-            Policy::Any(rule) => (*rule, None),
-            Policy::Header(name) => {
+            BalancePolicy::Any(rule) => (*rule, None),
+            BalancePolicy::Header(name) => {
                 let value = headers.get(name);
-                let rule = value.map_or(Rule::LeastLoad, |value| Rule::Affinity(xxh3_64(value.as_bytes())));
+                let rule = value.map_or(Algorithm::LeastLoad, |value| {
+                    Algorithm::Affinity(xxh3_64(value.as_bytes()))
+                });
                 (rule, None)
             }
-            Policy::Cookie(name) => match cookie(headers, name) {
-                Some(value) => (Rule::Affinity(xxh3_64(value)), None),
+            BalancePolicy::Cookie(name) => match cookie(headers, name) {
+                Some(value) => (Algorithm::Affinity(xxh3_64(value)), None),
                 None => {
                     let value = format!("{:016x}", fresh());
-                    let rule = Rule::Affinity(xxh3_64(value.as_bytes()));
+                    let rule = Algorithm::Affinity(xxh3_64(value.as_bytes()));
                     (
                         rule,
                         Some(Cookie {
@@ -59,7 +64,7 @@ impl Policy {
     }
 }
 
-/// A cookie to be given.
+/// An affinity cookie to issue to the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cookie {
     name: String,
@@ -67,15 +72,15 @@ pub struct Cookie {
 }
 
 impl Cookie {
-    /// Adds it to an answer, unless the instance gives the client one of that name itself.
-    pub fn give(&self, answer: &mut HeaderMap) {
-        let given = answer.get_all(header::SET_COOKIE).into_iter();
-        let by_instance = given
-            .filter_map(|line| pair(line.as_bytes()))
+    /// Adds a `Set-Cookie` header to a response, unless the instance already sets a cookie with this name.
+    pub fn add_to(&self, response: &mut HeaderMap) {
+        let existing = response.get_all(header::SET_COOKIE).into_iter();
+        let by_instance = existing
+            .filter_map(|line| parse_cookie(line.as_bytes()))
             .any(|(name, _)| name == self.name.as_bytes());
         let line = format!("{}={}; Path=/; HttpOnly; SameSite=Lax", self.name, self.value);
         if let (false, Ok(line)) = (by_instance, HeaderValue::from_str(&line)) {
-            answer.append(header::SET_COOKIE, line);
+            response.append(header::SET_COOKIE, line);
         }
     }
 }
@@ -84,14 +89,14 @@ fn cookie<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h [u8]> {
     let lines = headers.get_all(header::COOKIE).into_iter();
     let mut pairs = lines
         .flat_map(|line| line.as_bytes().split(|byte| *byte == b';'))
-        .filter_map(pair);
+        .filter_map(parse_cookie);
     pairs
-        .find(|(known, _)| *known == name.as_bytes())
+        .find(|(cookie_name, _)| *cookie_name == name.as_bytes())
         .map(|(_, value)| value)
 }
 
-/// Name and value, at the beginning of a cookie's line.
-fn pair(line: &[u8]) -> Option<(&[u8], &[u8])> {
+/// Parses the leading `name=value` of a cookie.
+fn parse_cookie(line: &[u8]) -> Option<(&[u8], &[u8])> {
     let first = line.split(|byte| *byte == b';').next()?;
     let middle = first.iter().position(|byte| *byte == b'=')?;
     Some((first[..middle].trim_ascii(), first[middle + 1..].trim_ascii()))
@@ -101,8 +106,8 @@ fn pair(line: &[u8]) -> Option<(&[u8], &[u8])> {
 mod tests {
     use super::*;
 
-    fn policy(affinity: &str) -> Policy {
-        Policy::of(&v1::Traffic {
+    fn policy(affinity: &str) -> BalancePolicy {
+        BalancePolicy::from_traffic(&v1::Traffic {
             balance: v1::Balance::Affinity.into(),
             affinity: affinity.to_owned(),
             ..Default::default()
@@ -117,42 +122,47 @@ mod tests {
     }
 
     #[test]
-    fn the_same_header_goes_to_the_same_place() {
+    fn same_header_value_maps_to_the_same_key() {
         let policy = policy("header:X-User");
-        let rule =
-            |lines: &[&'static str]| policy.rule(&headers(HeaderName::from_static("x-user"), lines), || 7);
-        assert_eq!(rule(&["ann"]), (Rule::Affinity(xxh3_64(b"ann")), None));
-        assert_eq!(rule(&[]), (Rule::LeastLoad, None));
-        assert_eq!(self::policy("X-User"), Policy::Any(Rule::LeastLoad));
+        let rule = |lines: &[&'static str]| {
+            policy.algorithm(&headers(HeaderName::from_static("x-user"), lines), || 7)
+        };
+        assert_eq!(rule(&["ann"]), (Algorithm::Affinity(xxh3_64(b"ann")), None));
+        assert_eq!(rule(&[]), (Algorithm::LeastLoad, None));
+        assert_eq!(self::policy("X-User"), BalancePolicy::Any(Algorithm::LeastLoad));
     }
 
     #[test]
-    fn a_client_without_the_cookie_is_given_one_that_leads_back() {
+    fn issued_cookie_maps_to_the_same_key() {
         let policy = policy("cookie:at");
-        let (rule, cookie) = policy.rule(&headers(header::COOKIE, &["a=b; att=1", "c"]), || 0x1f);
-        let mut answer = HeaderMap::new();
-        cookie.expect("a new one").give(&mut answer);
-        let line = answer[header::SET_COOKIE].to_str().expect("text").to_owned();
+        let (rule, cookie) = policy.algorithm(&headers(header::COOKIE, &["a=b; att=1", "c"]), || 0x1f);
+        let mut response = HeaderMap::new();
+        cookie.expect("a cookie is issued").add_to(&mut response);
+        let line = response[header::SET_COOKIE].to_str().expect("text").to_owned();
         assert_eq!(line, "at=000000000000001f; Path=/; HttpOnly; SameSite=Lax");
-        for again in [
+        for lines_with_cookie in [
             &["at=000000000000001f"][..],
             &["a=b", "c=d; at = 000000000000001f ;e=f"],
         ] {
-            assert_eq!(policy.rule(&headers(header::COOKIE, again), || 8), (rule, None));
+            assert_eq!(
+                policy.algorithm(&headers(header::COOKIE, lines_with_cookie), || 8),
+                (rule, None)
+            );
         }
     }
 
     #[test]
-    fn an_instance_that_gives_such_a_cookie_itself_is_left_to_it() {
-        let (_, cookie) = policy("cookie:at").rule(&HeaderMap::new(), || 1);
-        let cookie = cookie.expect("a new one");
-        for (given, lines) in [("at=mine; Path=/", 1), ("other=at=1", 2)] {
-            let mut answer = HeaderMap::from_iter([(header::SET_COOKIE, HeaderValue::from_static(given))]);
-            cookie.give(&mut answer);
+    fn cookie_set_by_the_instance_takes_precedence() {
+        let (_, cookie) = policy("cookie:at").algorithm(&HeaderMap::new(), || 1);
+        let cookie = cookie.expect("a cookie is issued");
+        for (existing, lines) in [("at=mine; Path=/", 1), ("other=at=1", 2)] {
+            let mut response =
+                HeaderMap::from_iter([(header::SET_COOKIE, HeaderValue::from_static(existing))]);
+            cookie.add_to(&mut response);
             assert_eq!(
-                answer.get_all(header::SET_COOKIE).iter().count(),
+                response.get_all(header::SET_COOKIE).iter().count(),
                 lines,
-                "{given}"
+                "{existing}"
             );
         }
     }

@@ -1,5 +1,5 @@
-//! What is passed on: contents of requests to instances, and of answers to clients, piece by piece, trailers too. Only of
-//! requests that are to be finished once anything is kept.
+//! Request and response bodies. They are streamed frame by frame, including trailers. Only journaled requests
+//! are buffered.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -8,90 +8,96 @@ use bytes::Bytes;
 use http_body_util::Full;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 
-use crate::connections::Line;
-use crate::load::UnderWay;
+use crate::connections::ConnectionHandle;
+use crate::load::InFlightGuard;
 
 type Polled = Poll<Option<Result<Frame<Bytes>, hyper::Error>>>;
 
-/// The content of a request on its way to an instance.
+/// The body of a request to an instance.
 #[derive(Debug)]
-pub enum Upload {
-    /// There is none: it can be sent again.
-    None,
-    /// What the client sends, as it comes.
-    Passed(Incoming),
-    /// All of it.
-    Kept(Full<Bytes>),
+pub enum RequestBody {
+    /// No body, so the request can be resent.
+    Empty,
+    /// Streamed from the client.
+    Streamed(Incoming),
+    /// Fully buffered.
+    Buffered(Full<Bytes>),
 }
 
-impl Upload {
-    /// Whatever the client sends.
-    pub fn of(body: Incoming) -> Upload {
+impl RequestBody {
+    /// Wraps the client's request body.
+    pub fn new(body: Incoming) -> RequestBody {
         match body.is_end_stream() {
-            true => Upload::None,
-            false => Upload::Passed(body),
+            true => RequestBody::Empty,
+            false => RequestBody::Streamed(body),
         }
     }
 }
 
-impl Body for Upload {
+impl Body for RequestBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
         match &mut *self {
-            Upload::None => Poll::Ready(None),
-            Upload::Passed(body) => Pin::new(body).poll_frame(cx),
-            Upload::Kept(body) => Pin::new(body).poll_frame(cx).map_err(|never| match never {}),
+            RequestBody::Empty => Poll::Ready(None),
+            RequestBody::Streamed(body) => Pin::new(body).poll_frame(cx),
+            RequestBody::Buffered(body) => Pin::new(body).poll_frame(cx).map_err(|never| match never {}),
         }
     }
 
     fn is_end_stream(&self) -> bool {
         match self {
-            Upload::None => true,
-            Upload::Passed(body) => body.is_end_stream(),
-            Upload::Kept(body) => body.is_end_stream(),
+            RequestBody::Empty => true,
+            RequestBody::Streamed(body) => body.is_end_stream(),
+            RequestBody::Buffered(body) => body.is_end_stream(),
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            Upload::None => SizeHint::with_exact(0),
-            Upload::Passed(body) => body.size_hint(),
-            Upload::Kept(body) => body.size_hint(),
+            RequestBody::Empty => SizeHint::with_exact(0),
+            RequestBody::Streamed(body) => body.size_hint(),
+            RequestBody::Buffered(body) => body.size_hint(),
         }
     }
 }
 
-/// The content of an instance's answer. The request is under way until this is dropped.
-pub struct Answer {
-    /// Read already, and passed on first.
+/// The body of an instance's response. The request counts as in flight until this is dropped.
+pub struct UpstreamBody {
+    /// Data that was already read and is yielded first.
     front: Option<Bytes>,
     body: Incoming,
-    over: bool,
-    line: Option<Line>,
-    _under_way: (UnderWay, Option<UnderWay>),
+    finished: bool,
+    connection: Option<ConnectionHandle>,
+    _in_flight: (InFlightGuard, Option<InFlightGuard>),
 }
 
-impl Answer {
-    /// What comes over `line`, counted as under way `there`, by the instance, and `here`, by the load balancer.
-    pub fn new(body: Incoming, line: Line, there: UnderWay, here: Option<UnderWay>) -> Answer {
-        Answer {
+impl UpstreamBody {
+    /// Wraps a body that arrives on `connection`. The guards count the request as in flight at the instance
+    /// and at the load balancer.
+    pub fn new(
+        body: Incoming,
+        connection: ConnectionHandle,
+        at_instance: InFlightGuard,
+        at_balancer: Option<InFlightGuard>,
+    ) -> UpstreamBody {
+        UpstreamBody {
             front: None,
             body,
-            over: false,
-            line: Some(line),
-            _under_way: (there, here),
+            finished: false,
+            connection: Some(connection),
+            _in_flight: (at_instance, at_balancer),
         }
     }
 
-    /// What was read of it is to be passed on all the same.
+    /// Pushes back data that was already read, so that it is still forwarded.
     pub fn put_back(&mut self, front: Bytes) {
         self.front = Some(front);
     }
 }
 
-impl Body for Answer {
+impl Body for UpstreamBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
@@ -100,7 +106,7 @@ impl Body for Answer {
             return Poll::Ready(Some(Ok(Frame::data(front))));
         }
         let polled = Pin::new(&mut self.body).poll_frame(cx);
-        self.over |= matches!(polled, Poll::Ready(None));
+        self.finished |= matches!(polled, Poll::Ready(None));
         polled
     }
 
@@ -113,68 +119,68 @@ impl Body for Answer {
             self.body.size_hint(),
             self.front.as_ref().map_or(0, Bytes::len) as u64,
         );
-        let mut whole = SizeHint::new();
-        whole.set_lower(rest.lower() + front);
+        let mut total = SizeHint::new();
+        total.set_lower(rest.lower() + front);
         if let Some(upper) = rest.upper() {
-            whole.set_upper(upper + front);
+            total.set_upper(upper + front);
         }
-        whole
+        total
     }
 }
 
-impl Drop for Answer {
+impl Drop for UpstreamBody {
     fn drop(&mut self) {
-        // A connection with the rest of an answer on it is of no use to anybody.
-        if (self.over || self.body.is_end_stream())
-            && let Some(line) = self.line.take()
+        // A connection with an unread response cannot be reused.
+        if (self.finished || self.body.is_end_stream())
+            && let Some(connection) = self.connection.take()
         {
-            line.give_back();
+            connection.release();
         }
     }
 }
 
-/// What a client gets.
-pub enum Reply {
-    /// An instance's answer.
-    Passed(Answer),
-    /// Words of the load balancer, or an answer that it has read whole.
-    Own(Full<Bytes>),
+/// The body of a response to a client.
+pub enum ResponseBody {
+    /// Streamed from an instance.
+    Streamed(UpstreamBody),
+    /// A message from the load balancer, or a fully buffered response.
+    Buffered(Full<Bytes>),
 }
 
-impl Reply {
-    /// Words of the load balancer.
-    pub fn own(text: String) -> Reply {
-        Reply::kept(Bytes::from(text))
+impl ResponseBody {
+    /// Creates a body from a message of the load balancer.
+    pub fn text(text: String) -> ResponseBody {
+        ResponseBody::buffered(Bytes::from(text))
     }
 
-    /// An answer that is here, whole.
-    pub fn kept(content: Bytes) -> Reply {
-        Reply::Own(Full::new(content))
+    /// Creates a body from a fully buffered response.
+    pub fn buffered(content: Bytes) -> ResponseBody {
+        ResponseBody::Buffered(Full::new(content))
     }
 }
 
-impl Body for Reply {
+impl Body for ResponseBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
         match &mut *self {
-            Reply::Passed(answer) => Pin::new(answer).poll_frame(cx),
-            Reply::Own(text) => Pin::new(text).poll_frame(cx).map_err(|never| match never {}),
+            ResponseBody::Streamed(upstream) => Pin::new(upstream).poll_frame(cx),
+            ResponseBody::Buffered(text) => Pin::new(text).poll_frame(cx).map_err(|never| match never {}),
         }
     }
 
     fn is_end_stream(&self) -> bool {
         match self {
-            Reply::Passed(answer) => answer.is_end_stream(),
-            Reply::Own(text) => text.is_end_stream(),
+            ResponseBody::Streamed(upstream) => upstream.is_end_stream(),
+            ResponseBody::Buffered(text) => text.is_end_stream(),
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            Reply::Passed(answer) => answer.size_hint(),
-            Reply::Own(text) => text.size_hint(),
+            ResponseBody::Streamed(upstream) => upstream.size_hint(),
+            ResponseBody::Buffered(text) => text.size_hint(),
         }
     }
 }

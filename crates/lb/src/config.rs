@@ -1,87 +1,117 @@
-//! What a load balancer is told when it starts, and why it may not.
+//! Load balancer configuration and startup errors.
 
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Client, Options, ServiceName};
+use env::{Connector, Env};
+use holdfast_client::{Client, Dialer, Options, ServiceName, Spread};
+use tonic::transport::{Channel, Endpoint};
 
-/// Settings of one load balancer. Whatever else there is to say, how instances are chosen, where to listen, how long requests
-/// wait, is part of the service (`traffic` in its specification): it changes while this one runs, and all of the service's load
-/// balancers follow.
+/// Configuration of one load balancer.
+///
+/// The balancing policy, listen addresses and hold limits are in the `traffic` section of the service
+/// definition instead. They can change at runtime and apply to all of the service's load balancers.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Where the service is; empty: `default`.
+    /// The service's namespace. Empty means `default`.
     pub namespace: String,
-    /// The name of the service whose requests it takes.
+    /// Name of the service to balance.
     pub service: String,
-    /// Where it listens, `host:port`, instead of where the service says. With port 0 it takes a free one, and takes that one
-    /// again when it comes back.
+    /// HTTP listen address (`host:port`) that overrides the service's. Port 0 picks a free port, which is
+    /// reused after a restart.
     pub listen: Option<String>,
-    /// Controllers, `host:port`. One that answers is enough; more are for when some do not.
+    /// Address (`host:port`) on which to serve the service's DNS zone, over UDP and TCP.
+    pub dns: Option<String>,
+    /// Controller addresses, as `host:port`. One is enough; more provide failover.
     pub controllers: Vec<String>,
-    /// A folder of its own for its copy of the endpoints, from which it serves before any controller answers. It may be lost:
-    /// controllers know the rest.
+    /// Private directory for the endpoint cache, which lets the load balancer serve before any controller
+    /// responds. Losing it is harmless.
     pub data_dir: PathBuf,
-    /// The zone it is in, as instances' hosts are labelled. Instances there are preferred while they are not much busier.
-    /// Empty: all are alike.
+    /// The load balancer's zone, as in host labels. Instances in this zone are preferred unless they are much
+    /// busier. Empty means no preference.
     pub zone: String,
-    /// Who it is when it reports load. No other load balancer of the service may have the same name.
+    /// Name used in load reports. Must be unique among the service's load balancers.
     pub name: String,
 }
 
-/// Why it does not run.
+/// Failure to start the load balancer.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A setting is wrong.
-    #[error("{setting}: {why}")]
+    /// A setting is invalid.
+    #[error("{setting}: {reason}")]
     Setting {
-        /// Its name in [`Config`].
+        /// The field's name in [`Config`].
         setting: &'static str,
-        /// What is wrong with it.
-        why: String,
+        /// Why it is invalid.
+        reason: String,
     },
-    /// The folder cannot be used.
-    #[error("cannot use the folder {}", path.display())]
-    Folder {
+    /// The data directory cannot be created.
+    #[error("cannot create data directory {}", path.display())]
+    DataDir {
         /// [`Config::data_dir`].
         path: PathBuf,
-        /// What the system says.
+        /// The underlying cause.
         source: io::Error,
     },
-    /// The port is taken, or not to be had. Only of [`Config::listen`]: where the service says is tried until it works.
+    /// [`Config::listen`] or [`Config::dns`] cannot be bound. Addresses from the service definition are
+    /// retried instead.
     #[error("cannot listen on {address}")]
     Listen {
-        /// Where.
+        /// The listen address.
         address: String,
-        /// What the system says.
+        /// The underlying cause.
         source: io::Error,
     },
 }
 
-/// Longest that one controller is waited for before the next one is asked.
-const CONNECT: Duration = Duration::from_millis(300);
+/// How long to wait for a connection to one controller before trying the next.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
+/// Interval and timeout of HTTP/2 pings. A controller that vanishes together with a primary must be replaced
+/// before the failover completes, which the client's default of 5 seconds each does not achieve.
+const PING_INTERVAL: Duration = Duration::from_secs(1);
+const PING_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// Connects to controllers with frequent pings.
+#[derive(Debug)]
+struct ControllerDialer(Env);
+
+#[tonic::async_trait]
+impl Dialer for ControllerDialer {
+    async fn dial(&self, endpoint: &Endpoint, timeout: Duration) -> Result<Channel, tonic::transport::Error> {
+        let endpoint = endpoint
+            .clone()
+            .http2_keep_alive_interval(PING_INTERVAL)
+            .keep_alive_timeout(PING_TIMEOUT);
+        endpoint
+            .connect_with_connector(Connector::new(self.0.net.clone(), timeout))
+            .await
+    }
+}
 
 impl Config {
-    /// The service, with its namespace.
+    /// Returns the service's qualified name.
     pub(crate) fn service(&self) -> ServiceName {
         ServiceName::new(&self.namespace, &self.service)
     }
 
-    /// A client of the controllers, if all settings are right. `first` says which one is asked first.
-    pub(crate) fn client(&self, first: usize) -> Result<Client, Error> {
-        let wrong = |setting, why: String| Error::Setting { setting, why };
+    /// Validates the settings and creates a controller client. `first` selects the controller to try first.
+    pub(crate) fn client(&self, env: &Env, first: usize, spread: Spread) -> Result<Client, Error> {
+        let invalid = |setting, reason: String| Error::Setting { setting, reason };
         for (setting, value) in [("service", &self.service), ("name", &self.name)] {
             if value.is_empty() {
-                return Err(wrong(setting, "must not be empty".to_owned()));
+                return Err(invalid(setting, "must not be empty".to_owned()));
             }
         }
         let options = Options {
-            connect_timeout: CONNECT,
+            connect_timeout: CONNECT_TIMEOUT,
             first,
+            spread,
+            env: Some(Arc::new(ControllerDialer(env.clone()))),
             ..Options::default()
         };
-        Client::new(&self.controllers, options).map_err(|error| wrong("controllers", error.message))
+        Client::new(&self.controllers, options).map_err(|error| invalid("controllers", error.message))
     }
 }
 
@@ -90,36 +120,41 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_that_are_wrong_are_named() {
-        let right = Config {
+    fn errors_name_the_invalid_setting() {
+        let valid = Config {
             namespace: String::new(),
             service: "web".to_owned(),
             listen: None,
+            dns: None,
             controllers: vec!["127.0.0.1:2379".to_owned()],
             data_dir: PathBuf::new(),
             zone: String::new(),
             name: "lb-1".to_owned(),
         };
-        assert!(right.client(5).is_ok());
-        assert_eq!(right.service().namespace, "default");
+        assert!(valid.client(&Env::production(), 5, Spread::Sticky).is_ok());
+        assert_eq!(valid.service().namespace, "default");
         let nameless = Config {
             name: String::new(),
-            ..right.clone()
+            ..valid.clone()
         };
-        let alone = Config {
+        let no_controllers = Config {
             controllers: Vec::new(),
-            ..right.clone()
+            ..valid.clone()
         };
-        let lost = Config {
+        let bad_address = Config {
             controllers: vec!["nowhere".to_owned()],
-            ..right
+            ..valid
         };
         for (config, setting) in [
             (nameless, "name: "),
-            (alone, "controllers: "),
-            (lost, "controllers: "),
+            (no_controllers, "controllers: "),
+            (bad_address, "controllers: "),
         ] {
-            let error = config.client(0).err().expect("refused").to_string();
+            let error = config
+                .client(&Env::production(), 0, Spread::Sticky)
+                .err()
+                .expect("refused")
+                .to_string();
             assert!(error.starts_with(setting), "{error}");
         }
     }

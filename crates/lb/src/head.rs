@@ -1,15 +1,19 @@
-//! Heads of requests and answers: what a proxy leaves out, what it adds, and over which protocol an instance is asked.
+//! Validates and rewrites request and response heads: removes hop-by-hop headers, adds forwarding headers and
+//! selects the upstream protocol.
 
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
-use hyper::{Response, Uri, Version};
+use hyper::http::uri::Authority;
+use hyper::{Method, Response, StatusCode, Uri, Version};
+
+use crate::rejection::Rejection;
 
 static FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 static FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
-/// What concerns one connection alone (RFC 9110, 7.6.1). `expect` is among them, since this side answers it: the client is told
-/// to go on as soon as an instance reads.
-static OF_ONE_CONNECTION: [HeaderName; 8] = [
+/// Hop-by-hop headers (RFC 9110, section 7.6.1). `expect` is included because the load balancer handles it:
+/// the client gets `100 Continue` as soon as there is a connection to an instance.
+static HOP_BY_HOP: [HeaderName; 8] = [
     header::CONNECTION,
     header::EXPECT,
     header::TE,
@@ -20,32 +24,117 @@ static OF_ONE_CONNECTION: [HeaderName; 8] = [
     HeaderName::from_static("proxy-connection"),
 ];
 
-/// Whether it is a gRPC call, which instances take over HTTP/2 alone.
+/// Rejects a request that must not be forwarded. hyper has checked its syntax and framing.
+pub fn check_request(head: &Parts) -> Result<(), Rejection> {
+    if head.method == Method::CONNECT {
+        return Err(Rejection::ConnectUnsupported);
+    }
+    // RFC 9112, section 3.2.
+    let mut hosts = head.headers.get_all(header::HOST).into_iter();
+    let is_valid =
+        |host: &[u8]| host.is_empty() || (!host.contains(&b'@') && Authority::try_from(host).is_ok());
+    let has_valid_host = match (hosts.next(), hosts.next()) {
+        (None, _) => head.version != Version::HTTP_11,
+        (Some(host), None) => is_valid(host.as_bytes()),
+        (Some(_), Some(_)) => false,
+    };
+    if !has_valid_host {
+        return Err(Rejection::BadRequest(
+            "the request must have exactly one valid Host header",
+        ));
+    }
+    if head.uri.authority().is_some() && head.uri.scheme().is_none() {
+        return Err(Rejection::BadRequest(
+            "the request target must be a path or a URL",
+        ));
+    }
+    if has_unsupported_coding(&head.headers) {
+        return Err(Rejection::UnsupportedCoding);
+    }
+    match max_forwards(head) {
+        Some(0) if head.method == Method::OPTIONS => Err(Rejection::LastHopOptions),
+        Some(0) => Err(Rejection::LastHopTrace),
+        _ => Ok(()),
+    }
+}
+
+/// Rejects a response that the client would misread. `may_upgrade` is whether the request offered an upgrade.
+pub fn check_response<B>(response: &Response<B>, may_upgrade: bool) -> Result<(), Rejection> {
+    if response.status() == StatusCode::SWITCHING_PROTOCOLS && !may_upgrade {
+        return Err(Rejection::BadResponse(
+            "the instance switched protocols without a request to upgrade",
+        ));
+    }
+    match has_unsupported_coding(response.headers()) {
+        true => Err(Rejection::BadResponse(
+            "the instance used a transfer coding other than chunked",
+        )),
+        false => Ok(()),
+    }
+}
+
+/// hyper decodes only `chunked`, once. Forwarding any other coding without its header would corrupt the body.
+fn has_unsupported_coding(headers: &HeaderMap) -> bool {
+    let mut codings = tokens(headers, header::TRANSFER_ENCODING)
+        .filter(|coding| !coding.is_empty() && !coding.eq_ignore_ascii_case("identity"));
+    codings
+        .next()
+        .is_some_and(|first| !first.eq_ignore_ascii_case("chunked"))
+        || codings.next().is_some()
+}
+
+/// Returns the hop limit, for the methods to which it applies (RFC 9110, section 7.6.2).
+fn max_forwards(head: &Parts) -> Option<u64> {
+    if !matches!(head.method, Method::OPTIONS | Method::TRACE) {
+        return None;
+    }
+    head.headers
+        .get(header::MAX_FORWARDS)?
+        .to_str()
+        .ok()?
+        .parse()
+        .ok()
+}
+
+/// Returns whether the request is a gRPC call, which must be forwarded over HTTP/2.
 pub fn is_grpc(head: &Parts) -> bool {
     let kind = head.headers.get(header::CONTENT_TYPE);
     let rest = kind.and_then(|kind| kind.as_bytes().strip_prefix(b"application/grpc"));
-    // `application/grpc-web` is for proxies that translate; instances that take it do so over HTTP/1.1 too.
+    // `application/grpc-web` is meant for translating proxies, and instances that accept it do so over
+    // HTTP/1.1 too.
     head.version == Version::HTTP_2 && rest.is_some_and(|rest| !rest.starts_with(b"-"))
 }
 
-/// The protocol that a client wants to go on with, as WebSocket is begun; `h2c` is left to those who ask in the first place.
+/// Returns the protocol of an upgrade, such as WebSocket. Upgrades to `h2c` are ignored: cleartext HTTP/2
+/// requires prior knowledge.
 pub fn upgrade(headers: &HeaderMap) -> Option<HeaderValue> {
-    let wanted = headers.get(header::UPGRADE)?;
-    let asked = tokens(headers, header::CONNECTION).any(|token| token.eq_ignore_ascii_case("upgrade"));
-    (asked && !wanted.as_bytes().eq_ignore_ascii_case(b"h2c")).then(|| wanted.clone())
+    let protocol = headers.get(header::UPGRADE)?;
+    let requested = tokens(headers, header::CONNECTION).any(|token| token.eq_ignore_ascii_case("upgrade"));
+    (requested && !protocol.as_bytes().eq_ignore_ascii_case(b"h2c")).then(|| protocol.clone())
 }
 
-/// Makes a client's request one to an instance. `peer` is the client's address.
+/// Rewrites a client's request for an instance. `peer` is the client's address.
 pub fn to_instance(head: &mut Parts, peer: &HeaderValue, upgrade: Option<HeaderValue>) {
     let trailers = tokens(&head.headers, header::TE).any(|token| token.eq_ignore_ascii_case("trailers"));
-    leave_out(&mut head.headers);
+    remove_hop_by_hop(&mut head.headers);
     if trailers {
         head.headers
             .insert(header::TE, HeaderValue::from_static("trailers"));
     }
     if let Some(protocol) = upgrade {
-        go_on_with(&mut head.headers, protocol);
+        set_upgrade(&mut head.headers, protocol);
     }
+    if let Some(hops) = max_forwards(head) {
+        head.headers
+            .insert(header::MAX_FORWARDS, hops.saturating_sub(1).into());
+    }
+    // RFC 9110, section 7.6.3.
+    let via = match head.version {
+        Version::HTTP_10 => "1.0 holdfast",
+        Version::HTTP_2 => "2 holdfast",
+        _ => "1.1 holdfast",
+    };
+    head.headers.append(header::VIA, HeaderValue::from_static(via));
     let peers = match head.headers.contains_key(&FORWARDED_FOR) {
         true => tokens(&head.headers, FORWARDED_FOR.clone())
             .chain(peer.to_str())
@@ -62,9 +151,17 @@ pub fn to_instance(head: &mut Parts, peer: &HeaderValue, upgrade: Option<HeaderV
     if is_grpc(head) {
         return;
     }
+    if head.version == Version::HTTP_2 {
+        join_cookies(&mut head.headers);
+    }
+    if trailers {
+        // RFC 9110, section 10.1.4.
+        head.headers
+            .append(header::CONNECTION, HeaderValue::from_static("te"));
+    }
     head.version = Version::HTTP_11;
     if let Some(authority) = head.uri.authority() {
-        // What is asked for by a whole address has its host there (RFC 9112, 3.2.2).
+        // For an absolute-form target, the host comes from the URI (RFC 9112, section 3.2.2).
         let host = authority.as_str().rsplit('@').next().unwrap_or_default();
         if let Ok(host) = HeaderValue::from_str(host) {
             head.headers.insert(header::HOST, host);
@@ -75,45 +172,66 @@ pub fn to_instance(head: &mut Parts, peer: &HeaderValue, upgrade: Option<HeaderV
             .cloned()
             .map_or_else(Uri::default, Uri::from);
     }
-    // Each request of HTTP/1.1 has one, also that of a client of HTTP/1.0 which gave none: servers refuse it otherwise.
-    let nowhere = || HeaderValue::from_static("");
-    head.headers.entry(header::HOST).or_insert_with(nowhere);
+    // HTTP/1.1 servers reject a request without `Host`, which an HTTP/1.0 client may have omitted.
+    let empty = || HeaderValue::from_static("");
+    head.headers.entry(header::HOST).or_insert_with(empty);
 }
 
-/// Makes an instance's answer one to a client. One that goes on with another protocol says so.
-pub fn to_client<B>(answer: &mut Response<B>, upgrade: Option<HeaderValue>) {
-    // Each connection speaks for itself: an instance of HTTP/1.0 does not end the client's.
-    *answer.version_mut() = Version::HTTP_11;
-    leave_out(answer.headers_mut());
-    if let Some(protocol) = upgrade {
-        go_on_with(answer.headers_mut(), protocol);
+/// HTTP/2 may send each cookie in its own field, but HTTP/1.1 allows only one (RFC 9113, section 8.2.3).
+fn join_cookies(headers: &mut HeaderMap) {
+    let cookies: Vec<&[u8]> = headers
+        .get_all(header::COOKIE)
+        .iter()
+        .map(HeaderValue::as_bytes)
+        .collect();
+    if cookies.len() > 1
+        && let Ok(joined) = HeaderValue::from_bytes(&cookies.join(&b"; "[..]))
+    {
+        headers.insert(header::COOKIE, joined);
     }
 }
 
-fn go_on_with(headers: &mut HeaderMap, protocol: HeaderValue) {
+/// Rewrites the headers of an interim response for the client.
+pub fn to_client_interim(headers: &mut HeaderMap) {
+    remove_hop_by_hop(headers);
+    headers.remove(header::CONTENT_LENGTH);
+}
+
+/// Rewrites an instance's response for the client. `upgrade` is the protocol being switched to, if any.
+pub fn to_client<B>(response: &mut Response<B>, upgrade: Option<HeaderValue>) {
+    // The version is per hop. An HTTP/1.0 instance must not cause the client's connection to close.
+    *response.version_mut() = Version::HTTP_11;
+    remove_hop_by_hop(response.headers_mut());
+    if let Some(protocol) = upgrade {
+        set_upgrade(response.headers_mut(), protocol);
+    }
+}
+
+fn set_upgrade(headers: &mut HeaderMap, protocol: HeaderValue) {
     headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
     headers.insert(header::UPGRADE, protocol);
 }
 
-fn leave_out(headers: &mut HeaderMap) {
+fn remove_hop_by_hop(headers: &mut HeaderMap) {
     if headers.contains_key(header::CONNECTION) {
         let named: Vec<HeaderName> = tokens(headers, header::CONNECTION)
             .filter_map(|token| token.parse().ok())
-            // Nobody has these left out, by which the message is understood.
+            // `Connection` must not be able to strip the headers that route and frame the message.
             .filter(|name| *name != header::HOST && *name != header::CONTENT_LENGTH)
             .collect();
         named.iter().for_each(|name| drop(headers.remove(name)));
     }
     if headers.contains_key(header::TRANSFER_ENCODING) {
-        // Of two lengths this one does not count (RFC 9112, 6.3), and must not mislead the next one who reads.
+        // `Transfer-Encoding` overrides `Content-Length` (RFC 9112, section 6.3), which must not mislead the
+        // next hop.
         headers.remove(header::CONTENT_LENGTH);
     }
-    for name in &OF_ONE_CONNECTION {
+    for name in &HOP_BY_HOP {
         headers.remove(name);
     }
 }
 
-/// The elements of a list, which may stand in several lines.
+/// Returns the elements of a comma-separated header, which may span several header lines.
 fn tokens(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
     let lines = headers.get_all(name).into_iter();
     lines
@@ -135,20 +253,20 @@ mod tests {
         request.body(()).expect("well formed").into_parts().0
     }
 
-    /// What an instance is asked, sorted.
-    fn asked(mut head: Parts) -> (Version, String, Vec<String>) {
+    /// Returns the version, target and sorted headers that an instance would receive.
+    fn forwarded(mut head: Parts) -> (Version, String, Vec<String>) {
         let upgrade = upgrade(&head.headers);
         to_instance(&mut head, &HeaderValue::from_static("10.0.0.9"), upgrade);
         let text =
             |(name, value): (&HeaderName, &HeaderValue)| format!("{name}: {}", value.to_str().expect("text"));
         let mut lines: Vec<String> = head.headers.iter().map(text).collect();
-        lines.retain(|line| line != "x-forwarded-proto: http");
+        lines.retain(|line| line != "x-forwarded-proto: http" && !line.starts_with("via: "));
         lines.sort();
         (head.version, head.uri.to_string(), lines)
     }
 
     #[test]
-    fn what_concerns_the_connection_stays_there() {
+    fn hop_by_hop_headers_are_removed() {
         let sent = [
             ("host", "a"),
             ("connection", "close, X-Mine"),
@@ -163,21 +281,21 @@ mod tests {
             ("transfer-encoding", "chunked"),
         ];
         let passed = ["host: a", "x-forwarded-for: 10.0.0.1, 10.0.0.9"];
-        let (version, uri, lines) = asked(head(Version::HTTP_10, "/a?b", &sent));
+        let (version, uri, lines) = forwarded(head(Version::HTTP_10, "/a?b", &sent));
         assert_eq!((version, uri.as_str()), (Version::HTTP_11, "/a?b"));
         assert_eq!(lines, passed);
     }
 
     #[test]
-    fn a_host_is_where_the_protocol_has_it() {
+    fn host_is_placed_as_the_protocol_requires() {
         let lines = ["host: a:80", "x-forwarded-for: 10.0.0.9"];
         for (version, uri) in [
             (Version::HTTP_11, "http://me@a:80/b?c"),
             (Version::HTTP_2, "http://a:80/b?c"),
         ] {
-            let asked = asked(head(version, uri, &[]));
+            let actual = forwarded(head(version, uri, &[]));
             assert_eq!(
-                asked,
+                actual,
                 (
                     Version::HTTP_11,
                     "/b?c".to_owned(),
@@ -185,9 +303,9 @@ mod tests {
                 )
             );
         }
-        assert_eq!(asked(head(Version::HTTP_10, "/", &[])).2[0], "host: ");
+        assert_eq!(forwarded(head(Version::HTTP_10, "/", &[])).2[0], "host: ");
         let call = [("content-type", "application/grpc+proto"), ("te", "trailers")];
-        let (version, uri, lines) = asked(head(Version::HTTP_2, "http://a/s/m", &call));
+        let (version, uri, lines) = forwarded(head(Version::HTTP_2, "http://a/s/m", &call));
         assert_eq!((version, uri.as_str()), (Version::HTTP_2, "http://a/s/m"));
         assert_eq!(
             lines,
@@ -200,15 +318,15 @@ mod tests {
     }
 
     #[test]
-    fn only_who_asks_for_another_protocol_gets_it() {
-        for (connection, wanted, passed) in [
+    fn only_valid_upgrades_are_forwarded() {
+        for (connection, protocol, passed) in [
             ("Upgrade", "websocket", true),
             ("keep-alive, upgrade", "websocket", true),
             ("keep-alive", "websocket", false),
             ("upgrade, http2-settings", "h2c", false),
         ] {
-            let sent = [("connection", connection), ("host", "a"), ("upgrade", wanted)];
-            let (_, _, lines) = asked(head(Version::HTTP_11, "/", &sent));
+            let sent = [("connection", connection), ("host", "a"), ("upgrade", protocol)];
+            let (_, _, lines) = forwarded(head(Version::HTTP_11, "/", &sent));
             let passed = if passed {
                 vec!["connection: upgrade", "host: a", "upgrade: websocket"]
             } else {

@@ -1,119 +1,131 @@
-//! Which instances get nothing for a while, because of what became of requests there. Nobody asks them: controllers know
-//! best, and this only bridges the time until they do.
+//! Passive health checking (outlier detection): temporarily ejects instances whose requests fail.
+//!
+//! The load balancer sends no probes. Controllers are the authority on health, and ejection only covers the
+//! time until they react.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 
-/// What went wrong at an instance.
+/// How a request to an instance failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fault {
-    /// No connection: nobody is there.
+pub enum FailureKind {
+    /// No connection could be established.
     Unreachable,
-    /// It broke off before it answered, or answered that it cannot.
-    Broken,
+    /// The connection broke before the response, or the response was 502, 503 or 504.
+    Failed,
 }
 
-/// Faults in a row after which it is passed over. Without a connection one is enough.
-const FAULTS: u32 = 3;
-/// How long it is passed over at first; twice as long with each further fault.
-const OUT_MS: u64 = 1000;
-/// Doublings at most.
-const DOUBLINGS: u32 = 3;
+/// Consecutive failures that eject an instance. A single connection failure also does.
+const FAILURE_THRESHOLD: u32 = 3;
+/// Duration of the first ejection. It doubles with each further failure.
+const BASE_EJECTION_MS: u64 = 1000;
+/// Maximum number of times that the ejection duration doubles.
+const MAX_DOUBLINGS: u32 = 3;
 
-/// What is remembered of one instance.
+/// The failure history of one instance.
 #[derive(Debug, Default)]
 pub struct Health {
-    faults: AtomicU32,
-    out_until_ms: AtomicU64,
+    failures: AtomicU32,
+    ejected_until_ms: AtomicU64,
 }
 
 impl Health {
-    /// Whether it is passed over.
-    pub fn is_out(&self, now_ms: u64) -> bool {
-        self.out_until_ms.load(Relaxed) > now_ms
+    /// Returns whether the instance is currently ejected.
+    pub fn is_ejected(&self, now_ms: u64) -> bool {
+        self.ejected_until_ms.load(Relaxed) > now_ms
     }
 
-    /// It answered.
-    pub fn well(&self) {
-        // Written only where it changes something: all threads read it with each request.
-        if self.faults.load(Relaxed) != 0 {
-            self.faults.store(0, Relaxed);
+    /// Records a successful response.
+    pub fn record_success(&self) {
+        // Checking first avoids writing a cache line that all threads read on every request.
+        if self.failures.load(Relaxed) != 0 {
+            self.failures.store(0, Relaxed);
         }
     }
 
-    /// It did not. `others` says how many of how many instances are passed over already. Tells whether this one is now.
-    pub fn failed(&self, fault: Fault, now_ms: u64, others: impl FnOnce() -> (usize, usize)) -> bool {
-        // What was on its way together fails together, and counts once.
-        if self.is_out(now_ms) {
+    /// Records a failure and returns whether it ejects the instance. `counts` returns the number of ejected
+    /// instances and the total.
+    pub fn record_failure(
+        &self,
+        fault: FailureKind,
+        now_ms: u64,
+        counts: impl FnOnce() -> (usize, usize),
+    ) -> bool {
+        // Requests that were in flight together fail together, and count as one failure.
+        if self.is_ejected(now_ms) {
             return false;
         }
-        let known = self.faults.load(Relaxed);
-        let faults = match fault {
-            Fault::Unreachable => known.max(FAULTS - 1) + 1,
-            Fault::Broken => known + 1,
+        let previous = self.failures.load(Relaxed);
+        let failures = match fault {
+            FailureKind::Unreachable => previous.max(FAILURE_THRESHOLD - 1) + 1,
+            FailureKind::Failed => previous + 1,
         };
-        self.faults.store(faults.min(FAULTS + DOUBLINGS), Relaxed);
-        if faults < FAULTS {
+        self.failures
+            .store(failures.min(FAILURE_THRESHOLD + MAX_DOUBLINGS), Relaxed);
+        if failures < FAILURE_THRESHOLD {
             return false;
         }
-        let (out, all) = others();
-        let goes = may_go(fault, out, all);
-        if goes {
-            let doublings = (faults - FAULTS).min(DOUBLINGS);
-            self.out_until_ms.store(now_ms + (OUT_MS << doublings), Relaxed);
+        let (ejected, total) = counts();
+        let ejects = may_eject(fault, ejected, total);
+        if ejects {
+            let doublings = (failures - FAILURE_THRESHOLD).min(MAX_DOUBLINGS);
+            self.ejected_until_ms
+                .store(now_ms + (BASE_EJECTION_MS << doublings), Relaxed);
         }
-        goes
+        ejects
     }
 }
 
-/// Whether one more may be passed over, where `out` of `all` are. Never all; and where instances are there but fail, at most
-/// half: the reason may well be the requests, or what all of them depend on.
-fn may_go(fault: Fault, out: usize, all: usize) -> bool {
+/// Returns whether another instance may be ejected. At least one always remains. If instances are reachable
+/// but failing, at most half are ejected, because the cause may be the requests or a shared dependency.
+fn may_eject(fault: FailureKind, ejected: usize, total: usize) -> bool {
     match fault {
-        Fault::Unreachable => out + 1 < all,
-        Fault::Broken => (out + 1) * 2 <= all,
+        FailureKind::Unreachable => ejected + 1 < total,
+        FailureKind::Failed => (ejected + 1) * 2 <= total,
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use Fault::{Broken, Unreachable};
+    use FailureKind::{Failed, Unreachable};
 
     #[test]
-    fn it_takes_a_few_faults_in_a_row_or_nobody_there() {
+    fn ejects_after_consecutive_failures_or_one_failed_connect() {
         let health = Health::default();
-        let fails = |fault, now_ms| health.failed(fault, now_ms, || (0, 10));
-        assert!(!fails(Broken, 0) && !fails(Broken, 0));
-        health.well();
-        assert!(!fails(Broken, 0) && !fails(Broken, 0) && fails(Broken, 0));
-        assert!(health.is_out(999) && !health.is_out(1000));
-        health.well();
+        let fails = |fault, now_ms| health.record_failure(fault, now_ms, || (0, 10));
+        assert!(!fails(Failed, 0) && !fails(Failed, 0));
+        health.record_success();
+        assert!(!fails(Failed, 0) && !fails(Failed, 0) && fails(Failed, 0));
+        assert!(health.is_ejected(999) && !health.is_ejected(1000));
+        health.record_success();
         assert!(fails(Unreachable, 2000));
     }
 
     #[test]
-    fn each_time_is_twice_as_long_up_to_a_bound() {
+    fn ejection_time_doubles_up_to_a_limit() {
         let health = Health::default();
         let mut now_ms = 1;
         for out_ms in [1000, 2000, 4000, 8000, 8000, 8000] {
-            assert!(health.failed(Unreachable, now_ms, || (0, 10)));
-            // Those that were on their way with it.
-            assert!(!health.failed(Unreachable, now_ms, || (0, 10)));
-            assert!(health.is_out(now_ms + out_ms - 1) && !health.is_out(now_ms + out_ms));
+            assert!(health.record_failure(Unreachable, now_ms, || (0, 10)));
+            // A request that was in flight at the same time.
+            assert!(!health.record_failure(Unreachable, now_ms, || (0, 10)));
+            assert!(health.is_ejected(now_ms + out_ms - 1) && !health.is_ejected(now_ms + out_ms));
             now_ms += out_ms;
         }
     }
 
     #[test]
-    fn never_all_are_passed_over() {
-        for all in 0..9 {
-            for fault in [Unreachable, Broken] {
-                let out = (0..all).take_while(|out| may_go(fault, *out, all)).count();
-                let most = match fault {
-                    Unreachable => all.saturating_sub(1),
-                    Broken => all / 2,
+    fn never_ejects_all_instances() {
+        for total in 0..9 {
+            for fault in [Unreachable, Failed] {
+                let ejected = (0..total)
+                    .take_while(|ejected| may_eject(fault, *ejected, total))
+                    .count();
+                let expected = match fault {
+                    Unreachable => total.saturating_sub(1),
+                    Failed => total / 2,
                 };
-                assert_eq!(out, most, "{fault:?} of {all}");
+                assert_eq!(ejected, expected, "{fault:?} of {total}");
             }
         }
     }

@@ -1,70 +1,86 @@
-//! Requests that wait because no instance can be had: the first one is being started, or all of them are just being replaced.
+//! Holds requests and TCP connections while no instance is available, for example during a scale-up from
+//! zero or a failover.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use holdfast_client::Backoff;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use crate::load::UnderWay;
-use crate::refusal::Refusal;
-use crate::table::Table;
+use crate::load::InFlightGuard;
+use crate::rejection::Rejection;
+use crate::table::RoutingTable;
 
-/// Pause before instances that took no connection are tried again; doubled up to [`PAUSE_MAX`].
-const PAUSE_MIN: Duration = Duration::from_millis(25);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// Bounds of the exponential backoff before unreachable instances are tried again.
+const BACKOFF_MIN: Duration = Duration::from_millis(25);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// One request that is held.
-pub struct Hold {
-    until: Instant,
-    time: Duration,
-    pause: Duration,
-    _place: UnderWay,
+/// A request that is waiting for an instance.
+pub struct HeldRequest {
+    deadline: Instant,
+    timeout: Duration,
+    backoff: Backoff,
+    _guard: InFlightGuard,
 }
 
-impl Hold {
-    /// Holds one more, if the service wants it so. `held` counts them.
-    pub fn begin(held: &Arc<AtomicU32>, table: &Table) -> Result<Hold, Refusal> {
-        let (most, time) = table.held;
-        let place = UnderWay::begin(held);
-        if held.load(Relaxed) > most {
-            return Err(Refusal::Held(most));
+impl HeldRequest {
+    /// Starts holding a request unless the service's limit is reached. `held` counts the held requests.
+    pub fn begin(held: &Arc<AtomicU32>, table: &RoutingTable) -> Result<HeldRequest, Rejection> {
+        let (limit, time) = table.held;
+        let guard = InFlightGuard::begin(held);
+        if held.load(Relaxed) > limit {
+            return Err(Rejection::TooManyHeld(limit));
         }
-        Ok(Hold {
-            until: Instant::now() + time,
-            time,
-            pause: PAUSE_MIN,
-            _place: place,
+        Ok(HeldRequest {
+            deadline: Instant::now() + time,
+            timeout: time,
+            backoff: Backoff::new(BACKOFF_MIN, BACKOFF_MAX),
+            _guard: guard,
         })
     }
 
-    /// Waits until there is another table than `seen`, or, if that has instances, until they may be worth another try.
+    /// Waits until the table differs from `current` or, if `current` has ready instances, until the backoff
+    /// expires.
     pub async fn wait(
         &mut self,
-        tables: &watch::Sender<Arc<Table>>,
-        seen: &Arc<Table>,
+        tables: &watch::Sender<Arc<RoutingTable>>,
+        current: &Arc<RoutingTable>,
         stop: &CancellationToken,
-    ) -> Result<Arc<Table>, Refusal> {
-        let mut news = tables.subscribe();
-        // It may have come before anybody listened.
-        if Arc::ptr_eq(&news.borrow(), seen) {
-            let again = match seen.ready.is_empty() {
-                true => self.until,
-                false => self.until.min(Instant::now() + self.pause),
-            };
-            self.pause = (self.pause * 2).min(PAUSE_MAX);
-            tokio::select! {
-                _ = news.changed() => {}
-                () = sleep_until(again) => {}
-                () = stop.cancelled() => return Err(Refusal::Stopping),
-            }
+    ) -> Result<Arc<RoutingTable>, Rejection> {
+        let mut updates = tables.subscribe();
+        // The table may have changed before the subscription.
+        if !Arc::ptr_eq(&updates.borrow(), current) {
+            updates.mark_changed();
         }
-        if Instant::now() >= self.until {
-            return Err(Refusal::None(self.time));
+        self.pause(updates.changed(), !current.ready.is_empty(), stop)
+            .await?;
+        Ok(updates.borrow().clone())
+    }
+
+    /// Waits until the endpoints have `changed` or, if there are instances to try again, until the backoff
+    /// expires.
+    pub async fn pause(
+        &mut self,
+        changed: impl Future,
+        has_instances: bool,
+        stop: &CancellationToken,
+    ) -> Result<(), Rejection> {
+        let wake_at = match has_instances {
+            true => self.deadline.min(Instant::now() + self.backoff.next_delay()),
+            false => self.deadline,
+        };
+        tokio::select! {
+            _ = changed => {}
+            () = sleep_until(wake_at) => {}
+            () = stop.cancelled() => return Err(Rejection::Stopping),
         }
-        Ok(news.borrow().clone())
+        match Instant::now() < self.deadline {
+            true => Ok(()),
+            false => Err(Rejection::NoInstance(self.timeout)),
+        }
     }
 }

@@ -1,31 +1,32 @@
-//! One start of one instance: where it is, what is under way there, and how it fares. Who comes after it at the same address is
-//! another one, and has nothing of this.
+//! One incarnation of an instance: its address, in-flight requests and health. A successor at the same
+//! address is a separate entry and inherits none of this state.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 
-use client::v1;
+use holdfast_client::v1;
 
-use crate::balance::{Candidate, WHOLE};
-use crate::connections::Connections;
+use crate::balance::{self, Candidate};
+use crate::connections::ConnectionPool;
 use crate::health::Health;
-use crate::load::UnderWay;
+use crate::load::InFlightGuard;
 
-/// Which one it is. The service may have its requests go to another port while it runs: that is another one here.
+/// Identifies an incarnation. The address is included because the service can switch traffic to another port
+/// of a running instance.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Start {
-    /// The instance's number in the service.
+pub struct InstanceKey {
+    /// The instance id within the service.
     pub id: u64,
     incarnation: u64,
     /// `host:port`.
     pub address: String,
 }
 
-impl Start {
-    /// The one that is told of.
-    pub fn of(endpoint: &v1::Endpoint) -> Start {
-        Start {
+impl InstanceKey {
+    /// Returns the key of an endpoint.
+    pub fn from_endpoint(endpoint: &v1::Endpoint) -> InstanceKey {
+        InstanceKey {
             id: endpoint.instance,
             incarnation: endpoint.incarnation,
             address: endpoint.address.clone(),
@@ -33,58 +34,51 @@ impl Start {
     }
 }
 
-/// See the module.
+/// An instance that requests can be forwarded to.
 pub struct Instance {
-    /// Which one.
-    pub start: Start,
-    near: bool,
-    /// In percent. It changes while the instance runs.
+    /// Its identity and address.
+    pub key: InstanceKey,
+    is_local: bool,
+    /// Traffic weight in percent. May change while the instance is running.
     weight: AtomicU32,
-    under_way: Arc<AtomicU32>,
-    /// Whether it is passed over.
+    in_flight: Arc<AtomicU32>,
+    /// Its failure history and ejection state.
     pub health: Health,
-    /// To it.
-    pub connections: Connections,
+    /// Its connection pool.
+    pub connections: ConnectionPool,
 }
 
 impl Instance {
-    /// One that is new here. `zone` is the load balancer's own; where either has none, all are near.
+    /// Creates the entry for a new endpoint. `zone` is the load balancer's zone.
     pub fn new(endpoint: &v1::Endpoint, zone: &str) -> Instance {
         Instance {
-            start: Start::of(endpoint),
-            near: zone.is_empty() || endpoint.zone.is_empty() || endpoint.zone == zone,
-            weight: AtomicU32::new(weight(endpoint)),
-            under_way: Arc::default(),
+            key: InstanceKey::from_endpoint(endpoint),
+            is_local: Candidate::idle(endpoint, zone).is_local,
+            weight: AtomicU32::new(balance::weight(endpoint)),
+            in_flight: Arc::default(),
             health: Health::default(),
-            connections: Connections::default(),
+            connections: ConnectionPool::default(),
         }
     }
 
-    /// What counts when one is chosen.
+    /// Returns the inputs to the balancing algorithm.
     pub fn candidate(&self) -> Candidate {
         Candidate {
-            id: self.start.id,
-            load: self.under_way.load(Relaxed),
-            near: self.near,
+            id: self.key.id,
+            load: self.in_flight.load(Relaxed),
+            is_local: self.is_local,
             weight: self.weight.load(Relaxed),
         }
     }
 
-    /// Takes what else is told of it now.
-    pub fn heed(&self, endpoint: &v1::Endpoint) {
-        self.weight.store(weight(endpoint), Relaxed);
+    /// Applies the endpoint's current weight and draining state.
+    pub fn update(&self, endpoint: &v1::Endpoint) {
+        self.weight.store(balance::weight(endpoint), Relaxed);
+        self.connections.set_draining(endpoint.draining);
     }
 
-    /// Counts a request that is sent here.
-    pub fn begin(&self) -> UnderWay {
-        UnderWay::begin(&self.under_way)
-    }
-}
-
-/// Controllers that know of no weights tell none.
-fn weight(endpoint: &v1::Endpoint) -> u32 {
-    match endpoint.weight {
-        0 => WHOLE,
-        told => told,
+    /// Counts a request as in flight at this instance until the guard is dropped.
+    pub fn begin(&self) -> InFlightGuard {
+        InFlightGuard::begin(&self.in_flight)
     }
 }

@@ -1,16 +1,28 @@
-//! Requests that are finished once. One that has a name (`idempotency-key: 5f3a`) is written down in the cluster before an
-//! instance gets it, and its answer before the client does. Whoever asks again is told the same, by any load balancer; and what
-//! a load balancer left unfinished when it died, another one finishes.
+//! The request journal, which makes requests with an idempotency key complete once.
+//!
+//! A client that loses its connection cannot tell whether its request ran, and its retry may reach another
+//! load balancer. So a request with a key (`idempotency-key: 5f3a`) is stored in the cluster before an
+//! instance receives it, and its response is stored before the client receives it. Any load balancer replays
+//! the response to a retry, and any load balancer finishes the requests of one that died.
 //!
 //! ```text
-//! open/NAME    the request                     until it is answered
-//! claim/NAME   which load balancer is at it    under a lease that ends with that
-//! done/NAME    the answer                      for as long as the service says
+//! open/KEY    the request                      until it has a response
+//! claim/KEY   the load balancer processing it  under a lease that expires if that load balancer dies
+//! done/KEY    the response                     for the service's retention period
 //! ```
-//! They are keys of a namespace that is there for this alone ([`Journal::namespace`]); its quota bounds all of them together.
 //!
-//! An instance that dies may have done what it was asked, and so may one whose load balancer lost its claim: then the request
-//! goes to another one, under the same name, by which the service can tell.
+//! These are ordinary etcd keys in a dedicated namespace ([`Journal::namespace`]), whose quota bounds their
+//! total size. Every transition is one transaction.
+//!
+//! Invariants:
+//!
+//! - A request is not forwarded unless it is stored and claimed. Without a quorum it is rejected.
+//! - Only the holder of the claim can store the response or delete the request.
+//! - A key that is reused for a different method, target or body is rejected.
+//!
+//! Delivery to instances is at least once. An instance may have executed a request before it died, or before
+//! its load balancer lost the claim. The request then goes to another instance with the same key, which the
+//! service can use to deduplicate.
 
 mod message;
 
@@ -18,94 +30,94 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use client::{Client, NewNamespace, ServiceName, v1};
 use etcd_client::{Compare, CompareOp, GetOptions, KeyValue, PutOptions, Txn, TxnOp, TxnOpResponse};
+use holdfast_client::{Client, NewNamespace, ServiceName, v1};
 use hyper::header::{HeaderMap, HeaderName};
 use prost::Message;
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 use types::limits;
 
-use crate::refusal::Refusal;
+use crate::rejection::Rejection;
 
-pub use message::{Answered, Asked};
+pub use message::{StoredRequest, StoredResponse};
 
-/// A load balancer that is gone for so long has lost its claims.
-const CLAIM_SECONDS: i64 = 10;
-/// Pause between looks at what another load balancer does; doubled up to the second.
-const PAUSE: Duration = Duration::from_millis(20);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// How often something is written before it is given up.
-const WRITES: u32 = 3;
-/// History is of no use here.
-const REVISIONS: i64 = 1000;
+/// TTL of the claim lease. A load balancer that fails to renew it for this long loses its claims.
+const CLAIM_TTL_SECONDS: i64 = 10;
+/// Bounds of the exponential backoff while polling a request that is claimed elsewhere.
+const BACKOFF_MIN: Duration = Duration::from_millis(20);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// Attempts per journal write.
+const WRITE_ATTEMPTS: u32 = 3;
+/// Revisions that the namespace retains. The journal never reads history.
+const RETAINED_REVISIONS: i64 = 1000;
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
-/// What the service says about it.
+/// The service's journal settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Rules {
+pub struct JournalConfig {
     header: HeaderName,
     requests: usize,
-    /// Of one request or answer.
+    /// Maximum body size of a request or response.
     pub bytes: usize,
-    keep: Duration,
+    retention: Duration,
 }
 
-impl Rules {
-    /// As controllers tell them, all filled in. A header that cannot be one names nothing.
-    pub fn of(told: &v1::Journal) -> Option<Rules> {
-        Some(Rules {
-            header: told.header.parse().ok()?,
-            requests: told.requests as usize,
-            bytes: told.bytes as usize,
-            keep: Duration::from_millis(told.keep_ms),
+impl JournalConfig {
+    /// Converts settings from a controller, which fills in defaults. `None` if the header name is invalid.
+    pub fn from_proto(settings: &v1::Journal) -> Option<JournalConfig> {
+        Some(JournalConfig {
+            header: settings.header.parse().ok()?,
+            requests: settings.requests as usize,
+            bytes: settings.bytes as usize,
+            retention: Duration::from_millis(settings.keep_ms),
         })
     }
 
-    /// The name of a request, if it has one.
-    pub fn name(&self, headers: &HeaderMap) -> Option<Result<String, Refusal>> {
+    /// Returns the request's idempotency key, if it has one.
+    pub fn key(&self, headers: &HeaderMap) -> Option<Result<String, Rejection>> {
         let text = headers.get(&self.header)?.to_str().unwrap_or_default();
-        let fits = (1..=limits::JOURNAL_NAME_BYTES).contains(&text.len());
+        let fits = (1..=limits::JOURNAL_KEY_BYTES).contains(&text.len());
         Some(if fits {
             Ok(text.to_owned())
         } else {
-            Err(Refusal::Name)
+            Err(Rejection::InvalidKey)
         })
     }
 }
 
-/// See the module.
+/// The request journal of one service, as used by one load balancer.
 pub struct Journal {
     client: Client,
     service: ServiceName,
-    /// Who claims: this load balancer since its start.
-    me: String,
-    /// What it is at.
+    /// The value of this process's claims.
+    owner: String,
+    /// Idempotency keys that this process is working on.
     busy: Mutex<BTreeSet<String>>,
-    line: tokio::sync::Mutex<Option<Line>>,
+    session: tokio::sync::Mutex<Option<JournalSession>>,
 }
 
-/// The way to the namespace.
+/// A client of the journal's namespace, and the leases to write with.
 #[derive(Clone)]
-struct Line {
+struct JournalSession {
     kv: etcd_client::Client,
-    /// Lease of the claims.
-    claims: i64,
-    /// Lease of all else, and until when it is given to anything new.
-    rest: i64,
-    until: Instant,
+    /// The lease for claims.
+    claim_lease: i64,
+    /// The lease for requests and responses. New writes use it until `rotate_at`.
+    retention_lease: i64,
+    rotate_at: Instant,
 }
 
-/// What becomes of a request that is about to be sent.
-pub enum Begun {
-    /// It is to be sent, by whoever has this.
-    Ours(Claim),
-    /// It was answered.
-    Answered(Answered),
+/// The result of registering a request.
+pub enum Registration {
+    /// The caller holds the claim and must forward the request.
+    Claimed(Claim),
+    /// The request already has a stored response.
+    Completed(StoredResponse),
 }
 
-/// A request that this load balancer is at.
+/// This load balancer's exclusive right to process a request.
 pub struct Claim {
     journal: Arc<Journal>,
     name: String,
@@ -117,89 +129,97 @@ impl Drop for Claim {
     }
 }
 
-/// What the cluster has under a name.
-enum Found {
-    Ours,
-    Answered(Answered),
-    /// Somebody else is at it.
-    Taken,
-    /// The name is another request's.
-    Other,
+/// The journal's state for an idempotency key.
+enum KeyState {
+    Claimed,
+    Completed(StoredResponse),
+    /// Another load balancer holds the claim.
+    ClaimedElsewhere,
+    /// The key belongs to a different request.
+    Mismatch,
 }
 
 fn key(kind: &str, name: &str) -> String {
     format!("{kind}/{name}")
 }
 
+/// Extracts the idempotency key from an `open/` key. The idempotency key may itself start with `open/`.
+fn open_request_name(key: &str) -> Option<&str> {
+    key.strip_prefix("open/")
+}
+
 fn is_absent(key: String) -> Compare {
     Compare::create_revision(key, CompareOp::Equal, 0)
 }
 
-fn is_there(key: String) -> Compare {
+fn is_present(key: String) -> Compare {
     Compare::create_revision(key, CompareOp::Greater, 0)
 }
 
-fn under(lease: i64) -> Option<PutOptions> {
+fn with_lease(lease: i64) -> Option<PutOptions> {
     Some(PutOptions::new().with_lease(lease))
 }
 
 impl Journal {
-    /// Of a service. `me` is nobody else, nor this load balancer before its last start.
-    pub fn new(client: Client, service: ServiceName, me: String) -> Journal {
+    /// `owner` must be unique among all load balancer processes, including earlier runs of this one.
+    pub fn new(client: Client, service: ServiceName, owner: String) -> Journal {
         Journal {
             client,
             service,
-            me,
+            owner,
             busy: Mutex::default(),
-            line: tokio::sync::Mutex::default(),
+            session: tokio::sync::Mutex::default(),
         }
     }
 
-    /// Where it is written.
+    /// Returns the namespace that holds the journal.
     fn namespace(&self) -> String {
-        types::id::journal(&self.service.namespace, &self.service.name)
+        types::id::journal_namespace(&self.service.namespace, &self.service.name)
     }
 
     fn busy(&self) -> std::sync::MutexGuard<'_, BTreeSet<String>> {
         self.busy.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Writes a request down, unless it is there; waits for its answer while another load balancer is at it, for so long.
+    /// Stores and claims a request, or returns its stored response. If it is being processed elsewhere, waits
+    /// up to `max_wait` for the response.
     pub async fn begin(
         self: &Arc<Self>,
-        rules: &Rules,
+        rules: &JournalConfig,
         name: &str,
-        asked: &Asked,
-        patience: Duration,
-    ) -> Result<Begun, Refusal> {
-        let (limit, mut pause) = (Instant::now() + patience, PAUSE);
+        request: &StoredRequest,
+        max_wait: Duration,
+    ) -> Result<Registration, Rejection> {
+        let deadline = Instant::now() + max_wait;
+        let mut backoff = holdfast_client::Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         loop {
             if let Some(claim) = self.claim(rules, name)? {
-                match self.look(rules, name, asked).await {
-                    Ok(Found::Ours) => return Ok(Begun::Ours(claim)),
-                    Ok(Found::Answered(answered)) if answered.lost => return Err(Refusal::Lost),
-                    Ok(Found::Answered(answered)) => return Ok(Begun::Answered(answered)),
-                    Ok(Found::Other) => return Err(Refusal::Other),
-                    Ok(Found::Taken) => {}
+                match self.register(rules, name, request).await {
+                    Ok(KeyState::Claimed) => return Ok(Registration::Claimed(claim)),
+                    Ok(KeyState::Completed(stored)) if stored.body_omitted => {
+                        return Err(Rejection::ResponseNotStored);
+                    }
+                    Ok(KeyState::Completed(stored)) => return Ok(Registration::Completed(stored)),
+                    Ok(KeyState::Mismatch) => return Err(Rejection::KeyReused),
+                    Ok(KeyState::ClaimedElsewhere) => {}
                     Err(error) => {
-                        tracing::warn!(%error, "cannot write down a request: it is refused");
-                        return Err(Refusal::Unwritten);
+                        tracing::warn!(%error, "failed to journal request; rejecting it");
+                        return Err(Rejection::JournalUnavailable);
                     }
                 }
             }
-            if Instant::now() >= limit {
-                return Err(Refusal::UnderWay);
+            if Instant::now() >= deadline {
+                return Err(Rejection::InProgress);
             }
-            sleep(pause).await;
-            pause = (pause * 2).min(PAUSE_MAX);
+            sleep(backoff.next_delay()).await;
         }
     }
 
-    /// The right to be at it, among the requests of this load balancer; `None`: another one is.
-    fn claim(self: &Arc<Self>, rules: &Rules, name: &str) -> Result<Option<Claim>, Refusal> {
+    /// Reserves a key within this process. Returns `None` if a concurrent request holds it.
+    fn claim(self: &Arc<Self>, rules: &JournalConfig, name: &str) -> Result<Option<Claim>, Rejection> {
         let mut busy = self.busy();
         if busy.len() >= rules.requests && !busy.contains(name) {
-            return Err(Refusal::Unfinished(rules.requests));
+            return Err(Rejection::TooManyUnfinished(rules.requests));
         }
         Ok(busy.insert(name.to_owned()).then(|| Claim {
             journal: self.clone(),
@@ -207,175 +227,203 @@ impl Journal {
         }))
     }
 
-    /// Writes a request down, or says what is there. What may have been written already is found to be ours.
-    async fn look(&self, rules: &Rules, name: &str, asked: &Asked) -> Result<Found, Error> {
+    /// Stores and claims a request, or reports the key's state. Safe to retry: if an attempt with an unknown
+    /// outcome succeeded, the next one finds its own claim.
+    async fn register(
+        &self,
+        rules: &JournalConfig,
+        name: &str,
+        request: &StoredRequest,
+    ) -> Result<KeyState, Error> {
         let mut last = None;
-        for _ in 0..WRITES {
-            match self.look_once(rules, name, asked).await {
+        for _ in 0..WRITE_ATTEMPTS {
+            match self.try_register(rules, name, request).await {
                 Ok(found) => return Ok(found),
-                Err(error) => last = Some(self.mind(error).await),
+                Err(error) => last = Some(self.check_lease_error(error).await),
             }
         }
-        Err(last.unwrap_or_else(|| "never tried".into()))
+        Err(last.unwrap_or_else(|| "no journal write was attempted".into()))
     }
 
-    async fn look_once(&self, rules: &Rules, name: &str, asked: &Asked) -> Result<Found, Error> {
-        let mut line = self.line(rules).await?;
+    async fn try_register(
+        &self,
+        rules: &JournalConfig,
+        name: &str,
+        request: &StoredRequest,
+    ) -> Result<KeyState, Error> {
+        let mut session = self.session(rules).await?;
         let [open, claim, done] = ["open", "claim", "done"].map(|kind| key(kind, name));
         let write = [
-            TxnOp::put(open.clone(), asked.encode_to_vec(), under(line.rest)),
-            TxnOp::put(claim.clone(), self.me.clone(), under(line.claims)),
+            TxnOp::put(
+                open.clone(),
+                request.encode_to_vec(),
+                with_lease(session.retention_lease),
+            ),
+            TxnOp::put(claim.clone(), self.owner.clone(), with_lease(session.claim_lease)),
         ];
         let read = [&open, &claim, &done].map(|key| TxnOp::get(key.clone(), None));
         let txn = Txn::new()
             .when([is_absent(open), is_absent(done)])
             .and_then(write)
             .or_else(read);
-        let answer = line.kv.txn(txn).await?;
-        if answer.succeeded() {
-            return Ok(Found::Ours);
+        let response = session.kv.txn(txn).await?;
+        if response.succeeded() {
+            return Ok(KeyState::Claimed);
         }
-        let mut found = answer.op_responses().into_iter().map(first);
+        let mut found = response.op_responses().into_iter().map(first_kv);
         let (open, claim, done) = (
             found.next().flatten(),
             found.next().flatten(),
             found.next().flatten(),
         );
         if let Some(done) = done {
-            let answered = Answered::decode(done.value())?;
-            let same = answered.sum == asked.sum();
+            let stored = StoredResponse::decode(done.value())?;
+            let same = stored.fingerprint == request.fingerprint();
             return Ok(if same {
-                Found::Answered(answered)
+                KeyState::Completed(stored)
             } else {
-                Found::Other
+                KeyState::Mismatch
             });
         }
         if let Some(open) = open
-            && Asked::decode(open.value())?.sum() != asked.sum()
+            && StoredRequest::decode(open.value())?.fingerprint() != request.fingerprint()
         {
-            return Ok(Found::Other);
+            return Ok(KeyState::Mismatch);
         }
-        let seen = match claim {
-            Some(claim) if claim.value() != self.me.as_bytes() => return Ok(Found::Taken),
+        let revision = match claim {
+            Some(claim) if claim.value() != self.owner.as_bytes() => return Ok(KeyState::ClaimedElsewhere),
             Some(claim) => claim.mod_revision(),
             None => 0,
         };
-        let taken = self.take(&mut line, name, seen).await?;
-        Ok(taken.map_or(Found::Taken, |_| Found::Ours))
+        let taken = self.take_claim(&mut session, name, revision).await?;
+        Ok(taken.map_or(KeyState::ClaimedElsewhere, |_| KeyState::Claimed))
     }
 
-    /// Claims an open request whose claim is as it was `seen`; 0: there was none.
-    async fn take(&self, line: &mut Line, name: &str, seen: i64) -> Result<Option<Asked>, Error> {
+    /// Claims an open request if the claim's mod revision is still `revision`, where 0 means unclaimed.
+    async fn take_claim(
+        &self,
+        session: &mut JournalSession,
+        name: &str,
+        revision: i64,
+    ) -> Result<Option<StoredRequest>, Error> {
         let [open, claim] = ["open", "claim"].map(|kind| key(kind, name));
-        let unchanged = Compare::mod_revision(claim.clone(), CompareOp::Equal, seen);
-        let txn = Txn::new().when([is_there(open.clone()), unchanged]).and_then([
-            TxnOp::put(claim, self.me.clone(), under(line.claims)),
+        let unchanged = Compare::mod_revision(claim.clone(), CompareOp::Equal, revision);
+        let txn = Txn::new().when([is_present(open.clone()), unchanged]).and_then([
+            TxnOp::put(claim, self.owner.clone(), with_lease(session.claim_lease)),
             TxnOp::get(open, None),
         ]);
-        let answer = line.kv.txn(txn).await?;
-        let open = answer.op_responses().into_iter().filter_map(first).next();
+        let response = session.kv.txn(txn).await?;
+        let open = response.op_responses().into_iter().filter_map(first_kv).next();
         Ok(match open {
-            Some(open) if answer.succeeded() => Some(Asked::decode(open.value())?),
+            Some(open) if response.succeeded() => Some(StoredRequest::decode(open.value())?),
             _ => None,
         })
     }
 
-    /// Requests that nobody is at any more, and now this load balancer is.
-    pub async fn orphans(self: &Arc<Self>, rules: &Rules) -> Result<Vec<(Claim, Asked)>, Error> {
-        let mut line = self.line(rules).await?;
+    /// Claims and returns the open requests that no load balancer is processing.
+    pub async fn claim_orphans(
+        self: &Arc<Self>,
+        rules: &JournalConfig,
+    ) -> Result<Vec<(Claim, StoredRequest)>, Error> {
+        let mut session = self.session(rules).await?;
         let all = GetOptions::new().with_prefix();
-        let open = line.kv.get("open/", Some(all.clone().with_keys_only())).await?;
+        let open = session
+            .kv
+            .get("open/", Some(all.clone().with_keys_only()))
+            .await?;
         let mut found = Vec::new();
         if open.kvs().is_empty() {
             return Ok(found);
         }
-        // Later than the list of requests: one that was finished in between has neither, and is not taken.
-        let claims = line.kv.get("claim/", Some(all)).await?;
+        // Read claims after requests. A request that finished in between looks unclaimed, but claiming it
+        // fails because it is no longer open.
+        let claims = session.kv.get("claim/", Some(all)).await?;
         let claims: BTreeMap<&[u8], &KeyValue> =
             claims.kvs().iter().map(|claim| (claim.key(), claim)).collect();
         for open in open.kvs() {
-            let name = open.key_str()?.trim_start_matches("open/").to_owned();
-            let seen = match claims.get(key("claim", &name).as_bytes()) {
-                Some(claim) if claim.value() != self.me.as_bytes() => continue,
-                // Of a request that was refused, since nobody knew that it had been written down.
+            let name = open_request_name(open.key_str()?).ok_or("journal key has no `open/` prefix")?;
+            let revision = match claims.get(key("claim", name).as_bytes()) {
+                Some(claim) if claim.value() != self.owner.as_bytes() => continue,
+                // Our own claim may be left from a request that was rejected after a write with an unknown
+                // outcome.
                 Some(claim) => claim.mod_revision(),
                 None => 0,
             };
-            let Ok(Some(claim)) = self.claim(rules, &name) else {
+            let Ok(Some(claim)) = self.claim(rules, name) else {
                 continue;
             };
-            if let Some(asked) = self.take(&mut line, &name, seen).await? {
-                found.push((claim, asked));
+            if let Some(request) = self.take_claim(&mut session, name, revision).await? {
+                found.push((claim, request));
             }
         }
         Ok(found)
     }
 
-    /// Holds this load balancer's claims.
+    /// Renews the lease on this load balancer's claims.
     pub async fn keep_alive(&self) {
-        let line = self.line.lock().await.clone();
-        if let Some(mut line) = line
-            && let Err(error) = line.kv.lease_keep_alive(line.claims).await
+        let session = self.session.lock().await.clone();
+        if let Some(mut session) = session
+            && let Err(error) = session.kv.lease_keep_alive(session.claim_lease).await
         {
-            tracing::warn!(%error, "others may finish requests that are under way here");
-            self.mind(error.into()).await;
+            tracing::warn!(%error, "failed to renew journal claims; requests may run twice");
+            self.check_lease_error(error.into()).await;
         }
     }
 
-    /// The way there, with leases for what is written now.
-    async fn line(&self, rules: &Rules) -> Result<Line, Error> {
-        let mut line = self.line.lock().await;
+    /// Returns the session, connecting or rotating the retention lease as needed.
+    async fn session(&self, rules: &JournalConfig) -> Result<JournalSession, Error> {
+        let mut session = self.session.lock().await;
         let now = Instant::now();
-        if let Some(line) = line.as_ref().filter(|line| now < line.until) {
-            return Ok(line.clone());
+        if let Some(session) = session.as_ref().filter(|session| now < session.rotate_at) {
+            return Ok(session.clone());
         }
-        let (mut kv, claims) = match line.as_ref() {
-            Some(line) => (line.kv.clone(), line.claims),
+        let (mut kv, claims) = match session.as_ref() {
+            Some(session) => (session.kv.clone(), session.claim_lease),
             None => {
                 let mut kv = self.connect(rules).await?;
-                let claims = kv.lease_grant(CLAIM_SECONDS, None).await?.id();
+                let claims = kv.lease_grant(CLAIM_TTL_SECONDS, None).await?.id();
                 (kv, claims)
             }
         };
-        // Many share one: it is given to new ones for a quarter of the time that they are kept at least.
-        let share = rules.keep / 4;
-        let seconds = (rules.keep + share).as_secs().max(1);
-        let rest = kv.lease_grant(seconds as i64, None).await?.id();
-        let until = now + share;
-        Ok(line
-            .insert(Line {
+        // Entries share a lease. It is used for a quarter of the retention period, and its TTL is longer by
+        // that much, so that every entry is kept for at least the full period.
+        let period = rules.retention / 4;
+        let seconds = (rules.retention + period).as_secs().max(1);
+        let retention = kv.lease_grant(seconds as i64, None).await?.id();
+        Ok(session
+            .insert(JournalSession {
                 kv,
-                claims,
-                rest,
-                until,
+                claim_lease: claims,
+                retention_lease: retention,
+                rotate_at: now + period,
             })
             .clone())
     }
 
-    async fn connect(&self, rules: &Rules) -> Result<etcd_client::Client, Error> {
+    async fn connect(&self, rules: &JournalConfig) -> Result<etcd_client::Client, Error> {
         let namespace = self.namespace();
         let new = NewNamespace {
             name: namespace.clone(),
-            // Each may be there as a request and as an answer.
+            // Each entry may exist as both a request and a response.
             quota_bytes: 2 * (rules.requests * rules.bytes) as u64,
-            retain_revisions: REVISIONS,
+            retain_revisions: RETAINED_REVISIONS,
             ..NewNamespace::default()
         };
         self.client.put_namespace(new).await?;
         Ok(self.client.kv(&namespace).await?)
     }
 
-    /// Has new leases made if these are gone. After any other error they stay: with them, requests that are under way here would
-    /// lose their claims, and be done twice.
-    async fn mind(&self, error: Error) -> Error {
-        if error.downcast_ref().is_some_and(is_without_lease) {
-            *self.line.lock().await = None;
+    /// Discards the session if a lease has expired. Other errors keep it, because dropping the claim lease
+    /// would release the claims of in-flight requests and cause them to run twice.
+    async fn check_lease_error(&self, error: Error) -> Error {
+        if error.downcast_ref().is_some_and(is_lease_lost) {
+            *self.session.lock().await = None;
         }
         error
     }
 }
 
-fn is_without_lease(error: &etcd_client::Error) -> bool {
+fn is_lease_lost(error: &etcd_client::Error) -> bool {
     match error {
         etcd_client::Error::LeaseKeepAliveError(_) => true,
         etcd_client::Error::GRpcStatus(status) => status.code() == Code::NotFound,
@@ -383,63 +431,81 @@ fn is_without_lease(error: &etcd_client::Error) -> bool {
     }
 }
 
-fn first(answer: TxnOpResponse) -> Option<KeyValue> {
-    match answer {
+fn first_kv(response: TxnOpResponse) -> Option<KeyValue> {
+    match response {
         TxnOpResponse::Get(mut got) => got.take_kvs().into_iter().next(),
         _ => None,
     }
 }
 
 impl Claim {
-    /// Writes down how it ended. Whoever lost the claim meanwhile changes nothing. An answer for which there is no room is
-    /// forgotten with its request: left open, that would be done again and again.
-    pub async fn answered(self, rules: &Rules, answered: &Answered) {
+    /// Stores the response, unless the claim has been lost. If it cannot be stored, for example over quota,
+    /// the request is deleted too. Left open, it would be executed repeatedly.
+    pub async fn complete(self, rules: &JournalConfig, stored: &StoredResponse) {
         let [open, claim, done] = ["open", "claim", "done"].map(|kind| key(kind, &self.name));
-        let write = |line: &Line| {
+        let write = |session: &JournalSession| {
             vec![
-                TxnOp::put(done.clone(), answered.encode_to_vec(), under(line.rest)),
+                TxnOp::put(
+                    done.clone(),
+                    stored.encode_to_vec(),
+                    with_lease(session.retention_lease),
+                ),
                 TxnOp::delete(open.clone(), None),
                 TxnOp::delete(claim.clone(), None),
             ]
         };
-        if !self.end(rules, write).await {
-            self.forget(rules).await;
+        if !self.write_if_held(rules, write).await {
+            self.discard(rules).await;
         }
     }
 
-    /// It was not done, or nobody can say: who asks again begins anew.
-    pub async fn forget(self, rules: &Rules) {
-        let gone = ["open", "claim"].map(|kind| TxnOp::delete(key(kind, &self.name), None));
-        self.end(rules, |_| gone.to_vec()).await;
+    /// Deletes a request that was not executed or whose outcome is unknown. A retry starts from scratch.
+    pub async fn discard(self, rules: &JournalConfig) {
+        let deletion = ["open", "claim"].map(|kind| TxnOp::delete(key(kind, &self.name), None));
+        self.write_if_held(rules, |_| deletion.to_vec()).await;
     }
 
-    /// Another load balancer is to do it.
-    pub async fn leave(self, rules: &Rules) {
-        let gone = TxnOp::delete(key("claim", &self.name), None);
-        self.end(rules, |_| vec![gone.clone()]).await;
+    /// Releases the claim, so that another load balancer finishes the request.
+    pub async fn release(self, rules: &JournalConfig) {
+        let deletion = TxnOp::delete(key("claim", &self.name), None);
+        self.write_if_held(rules, |_| vec![deletion.clone()]).await;
     }
 
-    /// Whether it could be written.
-    async fn end(&self, rules: &Rules, write: impl Fn(&Line) -> Vec<TxnOp>) -> bool {
+    /// Applies `write` if the claim is still held. Returns false if every attempt failed with an error.
+    async fn write_if_held(
+        &self,
+        rules: &JournalConfig,
+        write: impl Fn(&JournalSession) -> Vec<TxnOp>,
+    ) -> bool {
         let journal = &self.journal;
-        let mine = Compare::value(key("claim", &self.name), CompareOp::Equal, journal.me.clone());
+        let is_held = Compare::value(key("claim", &self.name), CompareOp::Equal, journal.owner.clone());
         let mut last = None;
-        for _ in 0..WRITES {
+        for _ in 0..WRITE_ATTEMPTS {
             let written = async {
-                let mut line = journal.line(rules).await?;
-                let txn = Txn::new().when([mine.clone()]).and_then(write(&line));
-                Ok::<_, Error>(line.kv.txn(txn).await?)
+                let mut session = journal.session(rules).await?;
+                let txn = Txn::new().when([is_held.clone()]).and_then(write(&session));
+                Ok::<_, Error>(session.kv.txn(txn).await?)
             };
             match written.await {
                 Ok(_) => return true,
-                Err(error) => last = Some(journal.mind(error).await),
+                Err(error) => last = Some(journal.check_lease_error(error).await),
             }
         }
         let error = last.map_or_else(String::new, |error| error.to_string());
-        tracing::warn!(
-            error,
-            "cannot write down how a request ended: it may be done again"
-        );
+        tracing::warn!(error, "failed to journal request outcome; it may run again");
         false
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn open_prefix_is_stripped_once() {
+        for name in ["5f3a", "open/5f3a", "open/open/5f3a", "open/"] {
+            assert_eq!(open_request_name(&key("open", name)), Some(name));
+        }
+        assert_eq!(open_request_name(&key("claim", "5f3a")), None);
     }
 }

@@ -1,194 +1,187 @@
-//! The load balancer of one service: takes its requests (HTTP/1.1, HTTP/2 without TLS, gRPC, WebSocket) and passes them to its
-//! instances, which it asks over HTTP/1.1, and over HTTP/2 where the request is a gRPC call.
+//! The load balancer of one service. It accepts HTTP/1.1, cleartext HTTP/2, gRPC and WebSocket, and forwards
+//! to the service's instances over HTTP/1.1, or over HTTP/2 for gRPC. It also forwards TCP connections by
+//! role (`tcp`) and serves the endpoints as DNS records (`dns`), both from the index in `groups`.
 //!
 //! ```text
-//! controllers --- endpoints, as they change --> known -- table --+        copy on disk: read at the start
-//!                                                                |
-//! client -- doors -- proxy: which instance (table, balance, health) -- connections -- instance
-//!                      |     none: hold            it failed: again elsewhere, if that is safe
-//!                      +-- load: reported to the autoscaler
+//! controllers -- endpoint changes --> cache --> table       (the cache is on disk and read at startup)
+//!                                                 |
+//! client --> listeners --> proxy: pick an instance (table, balance, health) --> connections --> instance
+//!                            |    none available: hold;  failed: retry elsewhere if that is safe
+//!                            +--> load: reported to the autoscaler
 //! ```
-//! Controllers decide which instances there are, and are not needed for anything else: without them it goes on with what it
-//! knows, across restarts of its own. It holds no request and no answer, only passes them on, but for those that are to be
-//! finished once (`journal`); start reading at `proxy`.
+//!
+//! Controllers are needed only to learn about endpoint changes. Without them the load balancer keeps using
+//! the last known endpoints, even across its own restarts. Requests and responses are streamed, except for
+//! those with an idempotency key, which are stored in the cluster (`journal`). Start reading at `proxy`.
 
 mod affinity;
 mod balance;
 mod body;
 mod budget;
+mod cache;
+mod client_socket;
 mod config;
 mod connections;
-mod doors;
+mod dns;
+mod groups;
 mod head;
 mod health;
 mod hold;
+mod idempotent;
 mod instance;
+mod instance_socket;
 mod journal;
-mod known;
+mod listeners;
 mod load;
-mod once;
+mod monitor;
+mod open_files;
 mod proxy;
-mod refusal;
+mod rejection;
 mod table;
+mod tcp;
 mod tunnel;
+mod watcher;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Client, ServiceName, v1};
 use env::Env;
+use holdfast_client::Spread;
+use prost::Message;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 pub use config::{Config, Error};
+pub use monitor::Monitor;
 
-use doors::Doors;
+use cache::{CacheFile, EndpointCache};
 use journal::Journal;
-use known::{Known, OnDisk};
-use load::Reporter;
+use listeners::Listeners;
+use load::LoadReporter;
 use proxy::Proxy;
-use table::Table;
+use table::RoutingTable;
+use watcher::EndpointWatcher;
 
-/// Pause before controllers are asked again, after none has answered.
-const PAUSE: Duration = Duration::from_secs(1);
+/// Delay before retrying a cache write, and the longest pause between two writes.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Maximum time for which TCP connections continue during shutdown. A database client never closes its own.
+const TCP_DRAIN: Duration = Duration::from_secs(5);
+/// Interval at which idle connections are closed and removed instances are evicted.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Serves until `stop` is there. Then it takes no more connections, and ends when all requests have their answers, or after the
-/// service's time for that (`traffic.drain_ms`).
+/// Serves until `stop` completes. It then stops accepting connections and drains in-flight requests for at
+/// most the service's `traffic.drain_ms`.
 pub async fn run(config: Config, env: Env, stop: impl Future<Output = ()>) -> Result<(), Error> {
-    let client = config.client(env.rng.next_u64() as usize)?;
+    run_monitored(config, env, Monitor::default(), stop).await
+}
+
+/// Like [`run`], and makes metrics and readiness available through `monitor`, which must be unused.
+pub async fn run_monitored(
+    config: Config,
+    env: Env,
+    monitor: Monitor,
+    stop: impl Future<Output = ()>,
+) -> Result<(), Error> {
+    let first = env.rng.next_u64() as usize;
+    let client = config.client(&env, first, Spread::Sticky)?;
+    // However a watch ends, the next one goes to another controller: this one may be cut off from its peers.
+    let watch_client = config.client(&env, first, Spread::RoundRobin)?;
     let service = config.service();
-    let copy = OnDisk::in_folder(&config.data_dir).map_err(|source| Error::Folder {
+    let cache_file = CacheFile::in_dir(&config.data_dir).map_err(|source| Error::DataDir {
         path: config.data_dir.clone(),
         source,
     })?;
-    let known = copy.read(&format!("{}/{}", service.namespace, service.name));
-    let table = Table::new(&known.told, None, &config.zone, env.clock.now_ms());
-    let known = watch::Sender::new(known);
-    let me = format!("{}:{:016x}", config.name, env.rng.next_u64());
-    let journal = Journal::new(client.clone(), service.clone(), me);
+    let cache = cache_file.read(&format!("{}/{}", service.namespace, service.name));
+    let table = RoutingTable::new(&cache.latest, None, &config.zone, env.clock.now_ms());
+    let cache = watch::Sender::new(cache);
+    let owner = format!("{}:{:016x}", config.name, env.rng.next_u64());
+    let journal = Journal::new(client.clone(), service.clone(), owner);
     let proxy = Arc::new(Proxy::new(env.clone(), table, journal, env.rng.next_u64()));
-    let _stops = proxy.stop.clone().drop_guard();
+    proxy.groups.apply(&cache.borrow().latest);
+    monitor.0.get_or_init(|| proxy.clone());
+    let _stop_on_drop = proxy.stop.clone().drop_guard();
+    let _close_on_drop = proxy.groups.closed.clone().drop_guard();
 
-    let mut doors = Doors::new(proxy.clone(), known.clone(), config.listen.clone());
-    if let Some(address) = config.listen {
-        let opened = doors.open(&address).await;
-        opened.map_err(|source| Error::Listen { address, source })?;
-    }
-    let reporter = Reporter {
+    let mut listeners = Listeners::new(proxy.clone(), cache.clone(), config.zone.clone());
+    listeners.open_configured(&config).await?;
+    let reporter = LoadReporter {
         client: client.clone(),
         service: service.clone(),
         name: config.name,
         env: env.clone(),
     };
-    let learner = Learner {
-        known: known.clone(),
+    let watcher = EndpointWatcher {
+        cache: cache.clone(),
         zone: config.zone,
         proxy: proxy.clone(),
     };
-    // They end with this function.
+    // These tasks are aborted when this function returns.
     let mut tasks = JoinSet::new();
-    tasks.spawn(doors.follow());
-    tasks.spawn(keep(copy, known.subscribe(), env));
-    tasks.spawn(forget(proxy.clone()));
-    tasks.spawn(proxy.clone().finish_others());
+    tasks.spawn(listeners.follow());
+    tasks.spawn(persist_cache(cache_file, cache.subscribe(), env));
+    tasks.spawn(sweep(proxy.clone()));
+    tasks.spawn(proxy.clone().finish_orphans());
     tasks.spawn({
         let proxy = proxy.clone();
         async move { reporter.run(&proxy.load).await }
     });
-    tasks.spawn(async move { learner.follow(&client, &service).await });
+    tasks.spawn(async move { watcher.follow(&watch_client, &service).await });
 
     stop.await;
-    let drain = proxy.table.borrow().drain;
-    proxy.stop.cancel();
-    proxy.guests.close();
-    if timeout(drain, proxy.guests.wait()).await.is_err() {
-        tracing::warn!(
-            left = proxy.guests.len(),
-            "ends before all requests have their answers"
-        );
-    }
+    drain(&proxy).await;
     Ok(())
 }
 
-/// Writes down what is known, each time that it changes.
-async fn keep(copy: OnDisk, mut known: watch::Receiver<Known>, env: Env) {
-    while known.changed().await.is_ok() {
-        let now = known.borrow_and_update().clone();
-        let copy = copy.clone();
-        let written = env.blocking.run(move || copy.write(&now)).await;
-        if let Err(error) = written.and_then(|written| written) {
-            tracing::warn!(%error, "cannot write down the endpoints: after a restart, requests wait for a controller");
-            known.mark_changed();
-            sleep(PAUSE).await;
-        }
+/// Stops accepting connections, and waits for the open ones for a limited time.
+async fn drain(proxy: &Proxy) {
+    let drain = proxy.table.borrow().drain;
+    proxy.stop.cancel();
+    proxy.tasks.close();
+    let tcp_drain = drain.min(TCP_DRAIN);
+    if timeout(tcp_drain, proxy.tasks.wait()).await.is_ok() {
+        return;
+    }
+    proxy.groups.closed.cancel();
+    if timeout(drain - tcp_drain, proxy.tasks.wait()).await.is_err() {
+        tracing::warn!(
+            left = proxy.tasks.len(),
+            "drain timed out; exiting with requests in flight"
+        );
     }
 }
 
-/// Lets go of instances that are gone for good.
-async fn forget(proxy: Arc<Proxy>) {
+/// Writes the endpoint cache to disk whenever it changes.
+async fn persist_cache(cache_file: CacheFile, mut cache: watch::Receiver<EndpointCache>, env: Env) {
+    while cache.changed().await.is_ok() {
+        let started = Instant::now();
+        let content = cache.borrow_and_update().encode_to_vec();
+        // Encoding a large service takes milliseconds, during which no change can be applied.
+        let pause = RETRY_DELAY.min(started.elapsed() * 50);
+        let cache_file = cache_file.clone();
+        let written = env.blocking.run(move || cache_file.write(&content)).await;
+        if let Err(error) = written.and_then(|written| written) {
+            tracing::warn!(%error, "failed to save endpoints; a restart will need a controller");
+            cache.mark_changed();
+            sleep(RETRY_DELAY).await;
+        }
+        sleep(pause).await;
+    }
+}
+
+/// Periodically closes idle connections, and evicts instances that were removed long enough ago.
+async fn sweep(proxy: Arc<Proxy>) {
     loop {
-        sleep(PAUSE).await;
+        sleep(SWEEP_INTERVAL).await;
+        let table = proxy.table.borrow().clone();
+        table.close_idle_connections();
         let now_ms = proxy.env.clock.now_ms();
         proxy.table.send_if_modified(|table| {
-            if table.has_lost(now_ms) {
-                Arc::make_mut(table).forget(now_ms);
+            if table.has_expired(now_ms) {
+                Arc::make_mut(table).evict_expired(now_ms);
             }
-            // Nobody waits for that.
+            // Do not notify: held requests cannot benefit from an eviction.
             false
         });
     }
-}
-
-/// Takes in what controllers tell.
-struct Learner {
-    known: watch::Sender<Known>,
-    zone: String,
-    proxy: Arc<Proxy>,
-}
-
-impl Learner {
-    async fn follow(&self, client: &Client, service: &ServiceName) {
-        let mut said = String::new();
-        let mut stream = loop {
-            match client.watch_endpoints(service).await {
-                Ok(stream) => break stream,
-                Err(error) => complain(&error, &mut said).await,
-            }
-        };
-        loop {
-            match stream.next().await {
-                Ok(Some(change)) => {
-                    said.clear();
-                    self.learn(change);
-                }
-                Ok(None) => sleep(PAUSE).await,
-                Err(error) => complain(&error, &mut said).await,
-            }
-        }
-    }
-
-    fn learn(&self, change: v1::EndpointsChange) {
-        if !self.known.send_if_modified(|known| known.learn(change)) {
-            return;
-        }
-        let told = self.known.borrow().told.clone();
-        let now_ms = self.proxy.env.clock.now_ms();
-        self.proxy.table.send_modify(|table| {
-            *table = Arc::new(Table::new(&told, Some(table), &self.zone, now_ms));
-        });
-    }
-}
-
-/// Says once what is wrong, and waits a little.
-async fn complain(error: &client::Error, said: &mut String) {
-    let text = error.to_string();
-    if *said != text {
-        tracing::warn!(
-            error = text,
-            "no news of endpoints: goes on with those that it knows"
-        );
-        *said = text;
-    }
-    sleep(PAUSE).await;
 }

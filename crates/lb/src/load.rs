@@ -1,56 +1,62 @@
-//! What passes through, counted, and told to the service's autoscaler.
+//! Counts requests and reports the load to the service's autoscaler.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use client::{Client, ServiceName, v1};
 use env::Env;
+use holdfast_client::{Client, ServiceName, v1};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
 use types::limits;
 
-/// One request that is under way, for as long as this lives.
+/// Counts one request as in flight until dropped.
 #[derive(Debug)]
-pub struct UnderWay(Arc<AtomicU32>);
+pub struct InFlightGuard(Arc<AtomicU32>);
 
-impl UnderWay {
-    /// Counts one.
-    pub fn begin(count: &Arc<AtomicU32>) -> UnderWay {
+impl InFlightGuard {
+    /// Increments `count` until the guard is dropped.
+    pub fn begin(count: &Arc<AtomicU32>) -> InFlightGuard {
         count.fetch_add(1, Relaxed);
-        UnderWay(count.clone())
+        InFlightGuard(count.clone())
     }
 }
 
-impl Drop for UnderWay {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Relaxed);
     }
 }
 
-/// Everything that is counted, since the beginning.
+/// Request counters since startup.
 #[derive(Default)]
-pub struct Load {
-    under_way: Arc<AtomicU32>,
+pub struct LoadCounters {
+    in_flight: Arc<AtomicU32>,
     requests: AtomicU64,
     answered: AtomicU64,
     latency_us: AtomicU64,
-    /// Somebody waits for a first instance: the autoscaler is told at once.
-    pub wakes: Notify,
+    /// Notified when a request is held with no ready instance. Triggers an immediate report, to scale up from
+    /// zero.
+    pub report_now: Notify,
 }
 
-impl Load {
-    /// A request has come; `None`: there are too many.
-    pub fn begin(&self) -> Option<UnderWay> {
+impl LoadCounters {
+    /// Counts a new request. Returns `None` if too many are in flight.
+    pub fn begin(&self) -> Option<InFlightGuard> {
         self.requests.fetch_add(1, Relaxed);
-        let one = UnderWay::begin(&self.under_way);
-        (self.under_way.load(Relaxed) <= limits::LB_REQUESTS).then_some(one)
+        let guard = InFlightGuard::begin(&self.in_flight);
+        (self.in_flight.load(Relaxed) <= limits::LB_REQUESTS).then_some(guard)
     }
 
-    /// An instance has begun to answer, so long after it was asked.
-    pub fn answered(&self, after: Duration) {
+    /// Returns the number of requests in flight or queued.
+    pub fn in_flight(&self) -> u32 {
+        self.in_flight.load(Relaxed)
+    }
+
+    /// Records the time from sending a request to receiving the response head.
+    pub fn answered(&self, latency: Duration) {
         self.answered.fetch_add(1, Relaxed);
-        self.latency_us.fetch_add(after.as_micros() as u64, Relaxed);
+        self.latency_us.fetch_add(latency.as_micros() as u64, Relaxed);
     }
 
     fn totals(&self) -> Totals {
@@ -69,23 +75,24 @@ struct Totals {
     latency_us: u64,
 }
 
-/// What was told of the totals. Controllers count in pieces of [`limits::LOAD_BUCKET_MS`], and a second report within one takes
-/// the place of the first: it has to tell everything again that belongs there.
+/// Tracks how much of the totals has been reported. Controllers aggregate in buckets of
+/// [`limits::LOAD_BUCKET_MS`]. A second report in a bucket replaces the first, so it must repeat everything
+/// that belongs to that bucket.
 #[derive(Debug, Default)]
-struct Told {
-    /// Totals that earlier pieces have.
+struct ReportCursor {
+    /// Totals already attributed to earlier buckets.
     before: Totals,
-    /// Totals at the last report, and the piece that it went to.
+    /// Totals at the last acknowledged report.
     last: Totals,
-    piece: u64,
+    bucket: u64,
 }
 
-impl Told {
-    /// What belongs to a piece now.
-    fn news(&mut self, totals: Totals, piece: u64) -> Totals {
-        if piece != self.piece {
+impl ReportCursor {
+    /// Returns the counts to report for `bucket`.
+    fn pending(&mut self, totals: Totals, bucket: u64) -> Totals {
+        if bucket != self.bucket {
             self.before = self.last;
-            self.piece = piece;
+            self.bucket = bucket;
         }
         Totals {
             requests: totals.requests - self.before.requests,
@@ -94,90 +101,91 @@ impl Told {
         }
     }
 
-    /// It has arrived.
-    fn arrived(&mut self, totals: Totals) {
+    /// Records that a report based on `totals` was acknowledged.
+    fn acknowledge(&mut self, totals: Totals) {
         self.last = totals;
     }
 }
 
-/// Reports without anything in them after which there are no more until something comes.
-const EMPTY_REPORTS: u32 = 6;
-/// Reports after which the partition's clock is asked for again.
-const REPORTS_PER_LOOK: u32 = 60;
-/// Least time between two reports.
-const PAUSE: Duration = Duration::from_secs(1);
+/// After this many consecutive empty reports, reporting pauses until there is traffic.
+const MAX_EMPTY_REPORTS: u32 = 6;
+/// Number of reports between two readings of the partition's clock.
+const REPORTS_PER_CLOCK_SYNC: u32 = 60;
+/// Minimum time between two reports.
+const MIN_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Reports load for as long as it is polled.
-pub struct Reporter {
-    /// Of the controllers.
+/// Sends periodic load reports to the controllers.
+pub struct LoadReporter {
+    /// Client for the controllers.
     pub client: Client,
-    /// Which service.
+    /// The service to report on.
     pub service: ServiceName,
     /// See [`crate::Config::name`].
     pub name: String,
-    /// For its clock.
+    /// Provides the clock.
     pub env: Env,
 }
 
-impl Reporter {
-    /// See [`Reporter`].
-    pub async fn run(self, load: &Load) {
-        let mut told = Told::default();
-        let (mut ahead_ms, mut looks_in, mut empty) = (0, 0_u32, 0_u32);
+impl LoadReporter {
+    /// Reports load until the future is dropped.
+    pub async fn run(self, load: &LoadCounters) {
+        let mut cursor = ReportCursor::default();
+        let (mut ahead_ms, mut until_clock_sync, mut empty) = (0, 0_u32, 0_u32);
         loop {
-            if looks_in == 0 {
-                // Without it reports fall into pieces by chance, and a few are lost.
-                (ahead_ms, looks_in) = match self.ahead_ms().await {
-                    Some(ahead_ms) => (ahead_ms, REPORTS_PER_LOOK),
+            if until_clock_sync == 0 {
+                // Without the clock offset, reports would not align with buckets, and some would be
+                // overwritten.
+                (ahead_ms, until_clock_sync) = match self.ahead_ms().await {
+                    Some(ahead_ms) => (ahead_ms, REPORTS_PER_CLOCK_SYNC),
                     None => (ahead_ms, 1),
                 };
             }
             let now_ms = self.env.clock.now_ms().wrapping_add(ahead_ms);
             tokio::select! {
                 () = sleep_until(Instant::now() + until_middle(now_ms)) => {}
-                () = load.wakes.notified() => {}
+                () = load.report_now.notified() => {}
             }
             let now_ms = self.env.clock.now_ms().wrapping_add(ahead_ms);
             let totals = load.totals();
-            let news = told.news(totals, now_ms / limits::LOAD_BUCKET_MS);
-            let in_flight = u64::from(load.under_way.load(Relaxed));
-            empty = if news == Totals::default() && in_flight == 0 {
+            let counts = cursor.pending(totals, now_ms / limits::LOAD_BUCKET_MS);
+            let in_flight = u64::from(load.in_flight.load(Relaxed));
+            empty = if counts == Totals::default() && in_flight == 0 {
                 empty + 1
             } else {
                 0
             };
-            if empty <= EMPTY_REPORTS && self.tell(news, in_flight).await {
-                told.arrived(totals);
+            if empty <= MAX_EMPTY_REPORTS && self.send(counts, in_flight).await {
+                cursor.acknowledge(totals);
             }
-            looks_in -= 1;
-            sleep(PAUSE).await;
+            until_clock_sync -= 1;
+            sleep(MIN_REPORT_INTERVAL).await;
         }
     }
 
-    /// How far the clock of the service's partition is ahead of ours.
+    /// Returns how far the clock of the service's partition is ahead of the local clock.
     async fn ahead_ms(&self) -> Option<u64> {
         let view = self.client.service(&self.service).await.ok()?;
         Some(view.now_ms.wrapping_sub(self.env.clock.now_ms()))
     }
 
-    async fn tell(&self, news: Totals, in_flight: u64) -> bool {
+    async fn send(&self, counts: Totals, in_flight: u64) -> bool {
         let report = v1::LoadReport {
             reporter: self.name.clone(),
-            requests: news.requests,
+            requests: counts.requests,
             in_flight,
-            latency_us: news.latency_us,
-            answered: news.answered,
+            latency_us: counts.latency_us,
+            answered: counts.answered,
             own: Default::default(),
         };
-        let told = self.client.report_load(&self.service, report).await;
-        if let Err(error) = &told {
-            tracing::debug!(%error, "cannot report load");
+        let result = self.client.report_load(&self.service, report).await;
+        if let Err(error) = &result {
+            tracing::debug!(%error, "failed to report load");
         }
-        told.is_ok()
+        result.is_ok()
     }
 }
 
-/// From the middle of a piece to that of the next one: clocks may differ by half of one.
+/// Returns the time until the middle of a bucket. Reporting there tolerates half a bucket of clock skew.
 fn until_middle(now_ms: u64) -> Duration {
     let middle_ms = limits::LOAD_BUCKET_MS / 2;
     let since_ms = (now_ms + middle_ms) % limits::LOAD_BUCKET_MS;
@@ -196,45 +204,45 @@ mod tests {
     }
 
     #[test]
-    fn each_request_is_told_in_one_piece_alone() {
-        let mut told = Told::default();
-        for (total, piece, arrives, news) in [
+    fn each_request_is_reported_in_one_bucket() {
+        let mut cursor = ReportCursor::default();
+        for (total, bucket, arrives, counts) in [
             (5, 1, true, 5),
-            // Again in the same piece: with what was there.
+            // A second report in the same bucket includes the first.
             (8, 1, true, 8),
             (9, 2, true, 1),
-            // Lost on the way.
+            // This report is lost.
             (10, 3, false, 1),
             (14, 4, true, 5),
             (14, 5, true, 0),
         ] {
             assert_eq!(
-                told.news(requests(total), piece),
-                requests(news),
-                "{total} in {piece}"
+                cursor.pending(requests(total), bucket),
+                requests(counts),
+                "{total} in {bucket}"
             );
             if arrives {
-                told.arrived(requests(total));
+                cursor.acknowledge(requests(total));
             }
         }
     }
 
     #[test]
-    fn reports_go_out_in_the_middle() {
+    fn reports_are_sent_mid_bucket() {
         for (now_ms, until_ms) in [(0, 5000), (4999, 1), (5000, 10_000), (5001, 9999), (19_000, 6000)] {
             assert_eq!(until_middle(now_ms).as_millis(), until_ms, "{now_ms}");
         }
     }
 
     #[test]
-    fn too_many_requests_are_refused_and_leave_no_trace() {
-        let load = Load::default();
+    fn rejected_requests_do_not_leak_in_flight_counts() {
+        let load = LoadCounters::default();
         let all: Vec<_> = (0..limits::LB_REQUESTS)
-            .map(|_| load.begin().expect("room"))
+            .map(|_| load.begin().expect("below the limit"))
             .collect();
         assert!(load.begin().is_none());
         drop(all);
-        assert_eq!(load.under_way.load(Relaxed), 0);
+        assert_eq!(load.in_flight.load(Relaxed), 0);
         assert!(load.begin().is_some());
     }
 }

@@ -1,267 +1,378 @@
-//! The way of one request: to an instance, to another one if the first cannot have had it or may have it twice, and into the
-//! waiting line while there is none. What was never sent goes on to every instance, once each before it waits; what may have
-//! arrived is sent once more at most, and only while the budget lasts.
+//! The request path: picks an instance, forwards the request and retries when that is safe.
+//!
+//! Instances can die before controllers notice, and a blind retry could execute a request twice. What happens
+//! after a failure therefore depends on whether the request could have arrived:
+//!
+//! | Failure | Action |
+//! |---|---|
+//! | Never sent (no connection, or a closed one) | Try each other instance once, then hold and start over |
+//! | May have arrived; idempotent method and no body | Retry once on a new connection, within the budget |
+//! | May have arrived; any other request | Respond with 502: the outcome is unknown |
+//!
+//! A request counts as never sent only if no connection was made or hyper returns it unwritten. Bodies are
+//! streamed and cannot be replayed. While no instance is available, requests are held within the service's
+//! limits. Requests with an idempotency key take the path in `idempotent` instead.
+//!
+//! An instance may close an idle connection just as a request is written to it, which looks like a request
+//! that may have arrived. A request that cannot be retried therefore avoids connections that have been idle
+//! long enough for a keep-alive timeout to expire.
 
+use std::error::Error;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
 
 use env::Env;
-use hyper::body::Incoming;
-use hyper::header::HeaderValue;
+use hyper::body::{Body, Incoming};
+use hyper::header::{self, HeaderValue};
 use hyper::http::request::Parts;
-use hyper::{Method, Request, Response, StatusCode};
+use hyper::upgrade::OnUpgrade;
+use hyper::{Method, Request, Response, StatusCode, Version};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::affinity::Cookie;
-use crate::balance::{self, Rule};
-use crate::body::{Answer, Reply, Upload};
-use crate::budget::Budget;
-use crate::connections::{Failure, Line};
+use crate::balance::{self, Algorithm};
+use crate::body::{RequestBody, ResponseBody, UpstreamBody};
+use crate::budget::RetryBudget;
+use crate::connections::{ConnectionHandle, IDLE_TIMEOUT, SendError};
+use crate::groups::Groups;
 use crate::head;
-use crate::health::Fault;
-use crate::hold::Hold;
+use crate::health::FailureKind;
+use crate::hold::HeldRequest;
 use crate::instance::Instance;
 use crate::journal::Journal;
-use crate::load::{Load, UnderWay};
-use crate::refusal::Refusal;
-use crate::table::Table;
+use crate::load::{InFlightGuard, LoadCounters};
+use crate::monitor::Metrics;
+use crate::open_files::{self, WarningLimiter};
+use crate::rejection::Rejection;
+use crate::table::RoutingTable;
 use crate::tunnel;
 
-/// Passes requests on.
+/// How long a connection may have been idle to carry a request that cannot be retried. Servers' keep-alive
+/// timeouts are at least a second.
+const UNREPEATABLE_MAX_IDLE: Duration = Duration::from_millis(100);
+
+/// Forwards client requests to instances.
 pub struct Proxy {
-    /// For its clock and its network.
+    /// Provides the clock and the network.
     pub env: Env,
-    /// Where requests can go.
-    pub table: watch::Sender<Arc<Table>>,
-    /// What passes.
-    pub load: Load,
-    /// Ends when the load balancer is to end.
+    /// The current routing table.
+    pub table: watch::Sender<Arc<RoutingTable>>,
+    /// The endpoints of all components, for TCP listeners and DNS.
+    pub groups: Groups,
+    /// Request counters.
+    pub load: LoadCounters,
+    /// Cancelled when the load balancer starts shutting down.
     pub stop: CancellationToken,
-    /// Everything that serves clients.
-    pub guests: TaskTracker,
-    /// Requests that are to be finished once.
+    /// Tasks that serve clients. Shutdown waits for them.
+    pub tasks: TaskTracker,
+    /// The journal of requests with an idempotency key.
     pub journal: Arc<Journal>,
+    /// Counters for monitoring.
+    pub metrics: Metrics,
+    /// Number of requests that are waiting for an instance.
+    pub held: Arc<AtomicU32>,
     turn: AtomicU64,
-    budget: Budget,
-    held: Arc<AtomicU32>,
+    budget: RetryBudget,
+    open_file_warnings: WarningLimiter,
 }
 
-/// What matters of a request on its way.
-struct Asked {
-    rule: Rule,
+/// How a request is routed and whether it can be retried.
+struct RoutingPlan {
+    algorithm: Algorithm,
     grpc: bool,
-    /// Its head, if it may be sent twice: what it does is done once then, and there is nothing else to it.
-    again: Option<Parts>,
+    /// A copy of the request head if it is safe to send twice: the method is idempotent and there is no body.
+    retry_head: Option<Parts>,
+    /// How long a reused HTTP/1.1 connection may have been idle.
+    max_idle: Duration,
 }
 
-/// What an instance said, and what came of being asked.
-pub struct Told {
-    /// The instance's answer.
+/// An instance's response and the resources that it holds.
+pub struct UpstreamResponse {
+    /// The response, with its body still unread.
     pub response: Response<Incoming>,
-    /// What it comes over.
-    pub line: Line,
+    /// The connection that carries it.
+    pub connection: ConnectionHandle,
     instance: Arc<Instance>,
-    /// Counted by the instance.
-    pub under_way: UnderWay,
+    /// Counts the request as in flight at the instance.
+    pub in_flight: InFlightGuard,
 }
 
 impl Proxy {
-    /// One that knows `table`. `first` differs from that of other load balancers, so that they do not all begin with the same
-    /// instance.
-    pub fn new(env: Env, table: Table, journal: Journal, first: u64) -> Proxy {
+    /// Creates a proxy. `seed` should differ between load balancers, so that they do not all start with the
+    /// same instance.
+    pub fn new(env: Env, table: RoutingTable, journal: Journal, seed: u64) -> Proxy {
         Proxy {
             env,
             table: watch::Sender::new(Arc::new(table)),
-            load: Load::default(),
+            groups: Groups::default(),
+            load: LoadCounters::default(),
             stop: CancellationToken::new(),
-            guests: TaskTracker::new(),
+            tasks: TaskTracker::new(),
             journal: Arc::new(journal),
-            // Not so high that it would ever begin again.
-            turn: AtomicU64::new(first >> 1),
-            budget: Budget::default(),
+            // Halved, so that the counter never wraps around.
+            turn: AtomicU64::new(seed >> 1),
+            budget: RetryBudget::default(),
             held: Arc::default(),
+            metrics: Metrics::default(),
+            open_file_warnings: WarningLimiter::default(),
         }
     }
 
-    /// Answers a client's request. `peer` is its address.
-    pub async fn answer(
+    /// Returns the counter that rotates the choice of instance.
+    fn next_turn(&self) -> u64 {
+        self.turn.fetch_add(1, Relaxed)
+    }
+
+    /// Handles a client's request. `peer` is the client's address.
+    pub async fn handle(
         self: &Arc<Self>,
         peer: &HeaderValue,
-        mut request: Request<Incoming>,
-    ) -> Response<Reply> {
-        let Some(under_way) = self.load.begin() else {
-            return Refusal::Busy.answer(false);
-        };
-        if request.method() == Method::CONNECT {
-            return Refusal::Proxy.answer(false);
-        }
-        self.budget.earn();
-        let protocol = head::upgrade(request.headers());
-        let client = protocol.is_some().then(|| hyper::upgrade::on(&mut request));
-        let (mut head, body) = request.into_parts();
+        request: Request<Incoming>,
+    ) -> Response<ResponseBody> {
+        let (head, body) = request.into_parts();
+        let (grpc, is_head) = (head::is_grpc(&head), head.method == Method::HEAD);
+        let response = self
+            .try_handle(peer, head, body)
+            .await
+            .unwrap_or_else(|rejection| {
+                self.metrics.record_rejection(rejection);
+                // hyper omits the body of a response to HEAD only over HTTP/1.
+                rejection.into_response(grpc).map(|body| match is_head {
+                    true => ResponseBody::text(String::new()),
+                    false => body,
+                })
+            });
+        self.metrics.record_response(response.status());
+        response
+    }
+
+    async fn try_handle(
+        self: &Arc<Self>,
+        peer: &HeaderValue,
+        mut head: Parts,
+        body: Incoming,
+    ) -> Result<Response<ResponseBody>, Rejection> {
+        let in_flight = self.load.begin().ok_or(Rejection::Overloaded)?;
+        head::check_request(&head)?;
+        self.budget.deposit();
+        // An upgrade in an HTTP/1.0 request must be ignored (RFC 9110, section 7.8).
+        let protocol = head::upgrade(&head.headers).filter(|_| head.version == Version::HTTP_11);
+        let client = head
+            .extensions
+            .remove::<OnUpgrade>()
+            .filter(|_| protocol.is_some());
         let grpc = head::is_grpc(&head);
         let table = self.table.borrow().clone();
-        let (rule, cookie) = self.rule(&table, &head);
+        let (algorithm, cookie) = self.algorithm(&table, &head);
         head::to_instance(&mut head, peer, protocol);
         let rules = table.journal.as_ref().filter(|_| !grpc && client.is_none());
-        if let Some((rules, name)) = rules.and_then(|rules| Some((rules, rules.name(&head.headers)?))) {
-            let answer = match name {
-                Ok(name) => {
-                    self.answer_once(&name, rules.clone(), (head, body), under_way)
-                        .await
-                }
-                Err(refusal) => Err(refusal),
-            };
-            return answer.unwrap_or_else(|refusal| refusal.answer(false));
+        if let Some((rules, key)) = rules.and_then(|rules| Some((rules, rules.key(&head.headers)?))) {
+            return self
+                .handle_idempotent(&key?, rules.clone(), (head, body), in_flight)
+                .await;
         }
-        let body = Upload::of(body);
-        let repeatable = head.method.is_idempotent() && matches!(body, Upload::None) && client.is_none();
-        let again = repeatable.then(|| head.clone());
-        let asked = Asked { rule, grpc, again };
-        let mut told = match self.ask(table, asked, Request::from_parts(head, body)).await {
-            Ok(told) => told,
-            Err(refusal) => return refusal.answer(grpc),
+        let body = RequestBody::new(body);
+        if !grpc && body.size_hint().exact().is_none() {
+            // Without this header, hyper assumes that a GET or HEAD of unknown length has no body.
+            head.headers
+                .insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
+        }
+        let repeatable =
+            head.method.is_idempotent() && matches!(body, RequestBody::Empty) && client.is_none();
+        let plan = RoutingPlan {
+            algorithm,
+            grpc,
+            retry_head: repeatable.then(|| head.clone()),
+            max_idle: if repeatable {
+                IDLE_TIMEOUT
+            } else {
+                UNREPEATABLE_MAX_IDLE
+            },
         };
-        let goes_on = told.response.status() == StatusCode::SWITCHING_PROTOCOLS;
-        let protocol = goes_on.then(|| head::upgrade(told.response.headers())).flatten();
-        head::to_client(&mut told.response, protocol);
+        let mut upstream = self.forward(table, plan, Request::from_parts(head, body)).await?;
+        head::check_response(&upstream.response, client.is_some())?;
+        let upgraded = upstream.response.status() == StatusCode::SWITCHING_PROTOCOLS;
+        let protocol = upgraded
+            .then(|| head::upgrade(upstream.response.headers()))
+            .flatten();
+        head::to_client(&mut upstream.response, protocol);
         if let Some(cookie) = cookie {
-            cookie.give(told.response.headers_mut());
+            cookie.add_to(upstream.response.headers_mut());
         }
-        if let (true, Some(client)) = (goes_on, client) {
-            let instance = hyper::upgrade::on(&mut told.response);
+        if let (true, Some(client)) = (upgraded, client) {
+            let instance = hyper::upgrade::on(&mut upstream.response);
             let joined =
-                self.guests
-                    .track_future(tunnel::join(client, instance, [told.under_way, under_way]));
-            told.instance.connections.run(joined);
-            return told.response.map(|_| Reply::own(String::new()));
+                self.tasks
+                    .track_future(tunnel::join(client, instance, [upstream.in_flight, in_flight]));
+            upstream.instance.connections.spawn(joined);
+            return Ok(upstream.response.map(|_| ResponseBody::text(String::new())));
         }
-        told.response
-            .map(|body| Reply::Passed(Answer::new(body, told.line, told.under_way, Some(under_way))))
+        let (connection, at_instance) = (upstream.connection, upstream.in_flight);
+        let stream = |body| UpstreamBody::new(body, connection, at_instance, Some(in_flight));
+        Ok(upstream.response.map(stream).map(ResponseBody::Streamed))
     }
 
-    /// Where a request goes, and the cookie that its client is to be given.
-    fn rule(&self, table: &Table, head: &Parts) -> (Rule, Option<Cookie>) {
-        let fresh = || balance::mix(self.turn.fetch_add(1, Relaxed));
-        table.policy.rule(&head.headers, fresh)
+    /// Returns the balancing algorithm for a request and the affinity cookie to issue, if any.
+    fn algorithm(&self, table: &RoutingTable, head: &Parts) -> (Algorithm, Option<Cookie>) {
+        let fresh = || balance::mix(self.next_turn());
+        table.policy.algorithm(&head.headers, fresh)
     }
 
-    /// Sends a request that is ready for instances to one of them. Once: what breaks off is [`Refusal::Broken`].
-    pub async fn ask_any(&self, request: Request<Upload>) -> Result<Told, Refusal> {
+    /// Sends an already rewritten request to an instance, at most once. A failure after sending is
+    /// [`Rejection::Aborted`].
+    pub async fn forward_once(&self, request: Request<RequestBody>) -> Result<UpstreamResponse, Rejection> {
         let table = self.table.borrow().clone();
         let (head, body) = request.into_parts();
-        let asked = Asked {
-            rule: self.rule(&table, &head).0,
+        let plan = RoutingPlan {
+            algorithm: self.algorithm(&table, &head).0,
             grpc: false,
-            again: None,
+            retry_head: None,
+            max_idle: UNREPEATABLE_MAX_IDLE,
         };
-        self.ask(table, asked, Request::from_parts(head, body)).await
+        let upstream = self.forward(table, plan, Request::from_parts(head, body)).await?;
+        head::check_response(&upstream.response, false)?;
+        Ok(upstream)
     }
 
-    /// Asks one instance after another, as far as that is safe.
-    async fn ask(
+    /// Tries one instance after another for as long as that is safe.
+    async fn forward(
         &self,
-        mut table: Arc<Table>,
-        mut asked: Asked,
-        mut request: Request<Upload>,
-    ) -> Result<Told, Refusal> {
+        mut table: Arc<RoutingTable>,
+        mut plan: RoutingPlan,
+        mut request: Request<RequestBody>,
+    ) -> Result<UpstreamResponse, Rejection> {
         let mut tried = Vec::new();
         let mut hold = None;
         loop {
-            let Some(instance) = self.pick(&table, asked.rule, &tried) else {
+            let Some(instance) = self.pick(&table, plan.algorithm, &tried) else {
                 let hold = match &mut hold {
                     Some(hold) => hold,
-                    None => hold.insert(Hold::begin(&self.held, &table)?),
+                    None => hold.insert(HeldRequest::begin(&self.held, &table)?),
                 };
                 if table.ready.is_empty() {
-                    self.load.wakes.notify_one();
+                    self.load.report_now.notify_one();
                 }
                 table = hold.wait(&self.table, &table, &self.stop).await?;
                 tried.clear();
                 continue;
             };
-            let failure = match self.send(&instance, asked.grpc, request).await {
-                Ok(told) => return Ok(told),
+            let failure = match self.send(&instance, &plan, request).await {
+                Ok(upstream) => return Ok(upstream),
                 Err(failure) => failure,
             };
-            tried.push(instance.start.id);
+            tried.push(instance.key.id);
             request = match failure {
-                Failure::Unsent(request, error) => {
-                    self.failed(&table, &instance, Fault::Unreachable, &error);
+                SendError::Unsent(request, error) => {
+                    match open_files::is_exhausted(&error) {
+                        true => self.record_open_file_error(&error),
+                        false => self.record_failure(&table, &instance, FailureKind::Unreachable, &error),
+                    }
                     *request
                 }
-                Failure::Unclear(error) => {
-                    // Otherwise it was the client that broke off.
-                    if !error.is_user() {
-                        self.failed(&table, &instance, Fault::Broken, &error);
-                    }
-                    // Once: a request that breaks two instances gets no third one.
-                    let head = asked.again.take().ok_or(Refusal::Broken)?;
+                SendError::MaybeSent(error) if is_client_error(&error) => {
+                    return Err(Rejection::BadRequest(
+                        "the request body is incomplete or malformed",
+                    ));
+                }
+                SendError::MaybeSent(error) => {
+                    self.record_failure(&table, &instance, FailureKind::Failed, &error);
+                    // Retry only once, so that a request that crashes instances cannot reach a third.
+                    let head = plan.retry_head.take().ok_or(Rejection::Aborted)?;
                     if !self.budget.spend() {
-                        return Err(Refusal::Broken);
+                        return Err(Rejection::Aborted);
                     }
-                    Request::from_parts(head, Upload::None)
+                    self.metrics.retries.inc();
+                    // Other idle connections may be about to close too.
+                    plan.max_idle = Duration::ZERO;
+                    Request::from_parts(head, RequestBody::Empty)
                 }
             };
         }
     }
 
-    /// The instance that the request goes to: one that is passed over only if there is no other; none if all were tried.
-    fn pick(&self, table: &Table, rule: Rule, tried: &[u64]) -> Option<Arc<Instance>> {
-        let (number, now_ms) = (self.turn.fetch_add(1, Relaxed), self.env.clock.now_ms());
-        let choose = |desperate: bool| {
-            balance::choose(rule, table.ready.len(), number, |place| {
-                let instance = &table.ready[place];
-                let able = desperate || !instance.health.is_out(now_ms);
-                (able && !tried.contains(&instance.start.id)).then(|| instance.candidate())
+    /// Picks an instance that has not been tried yet. An ejected instance is used only if there is no other.
+    fn pick(&self, table: &RoutingTable, rule: Algorithm, tried: &[u64]) -> Option<Arc<Instance>> {
+        let (number, now_ms) = (self.next_turn(), self.env.clock.now_ms());
+        let choose = |include_ejected: bool| {
+            balance::choose(rule, table.ready.len(), number, |index| {
+                let instance = &table.ready[index];
+                let eligible = include_ejected || !instance.health.is_ejected(now_ms);
+                (eligible && !tried.contains(&instance.key.id)).then(|| instance.candidate())
             })
         };
-        let place = choose(false).or_else(|| choose(true))?;
-        Some(table.ready[place].clone())
+        let index = choose(false).or_else(|| choose(true))?;
+        Some(table.ready[index].clone())
     }
 
     async fn send(
         &self,
         instance: &Arc<Instance>,
-        grpc: bool,
-        request: Request<Upload>,
-    ) -> Result<Told, Failure> {
-        let under_way = instance.begin();
-        let begun = self.env.clock.now();
-        let (connections, address) = (&instance.connections, &instance.start.address);
-        let (response, line) = match grpc {
-            true => connections.send_shared(&self.env, address, request).await?,
-            false => connections.send(&self.env, address, request).await?,
+        plan: &RoutingPlan,
+        request: Request<RequestBody>,
+    ) -> Result<UpstreamResponse, SendError> {
+        let in_flight = instance.begin();
+        let started = self.env.clock.now();
+        let (connections, address) = (&instance.connections, &instance.key.address);
+        let (response, connection) = match plan.grpc {
+            true => connections.send_http2(&self.env, address, request).await?,
+            false => {
+                connections
+                    .send_http1(&self.env, address, plan.max_idle, request)
+                    .await?
+            }
         };
-        self.load.answered(self.env.clock.now() - begun);
+        let latency = self.env.clock.now() - started;
+        self.load.answered(latency);
+        self.metrics.response_seconds.observe(latency.as_secs_f64());
         match response.status() {
-            // It answers, and says that it cannot.
+            // The response is forwarded, but counts as a failure of the instance.
             StatusCode::BAD_GATEWAY | StatusCode::SERVICE_UNAVAILABLE | StatusCode::GATEWAY_TIMEOUT => {
                 let table = self.table.borrow().clone();
-                self.failed(&table, instance, Fault::Broken, &response.status());
+                self.record_failure(&table, instance, FailureKind::Failed, &response.status());
             }
-            _ => instance.health.well(),
+            _ => instance.health.record_success(),
         }
-        Ok(Told {
+        Ok(UpstreamResponse {
             response,
-            line,
+            connection,
             instance: instance.clone(),
-            under_way,
+            in_flight,
         })
     }
 
-    fn failed(&self, table: &Table, instance: &Instance, fault: Fault, reason: &dyn std::fmt::Display) {
-        let now_ms = self.env.clock.now_ms();
-        let others = || {
-            let out = table.ready.iter().filter(|other| other.health.is_out(now_ms));
-            (out.count(), table.ready.len())
-        };
-        if instance.health.failed(fault, now_ms, others) {
-            let (id, address) = (instance.start.id, &instance.start.address);
-            tracing::warn!(instance = id, address, %reason, "an instance fails, and gets nothing for a while");
+    /// Counts and logs a failure to accept or open a connection for lack of file descriptors.
+    pub fn record_open_file_error(&self, error: &std::io::Error) {
+        self.metrics.open_file_errors.inc();
+        if self.open_file_warnings.allow(self.env.clock.now_ms()) {
+            tracing::warn!(%error, "reached the open file limit; raise it with ulimit -n or LimitNOFILE");
         }
     }
+
+    fn record_failure(
+        &self,
+        table: &RoutingTable,
+        instance: &Instance,
+        fault: FailureKind,
+        reason: &dyn std::fmt::Display,
+    ) {
+        let now_ms = self.env.clock.now_ms();
+        let counts = || {
+            let ejected = table.ready.iter().filter(|other| other.health.is_ejected(now_ms));
+            (ejected.count(), table.ready.len())
+        };
+        if instance.health.record_failure(fault, now_ms, counts) {
+            self.metrics.ejections.inc();
+            let (id, address) = (instance.key.id, &instance.key.address);
+            tracing::warn!(instance = id, address, %reason, "temporarily ejecting failing instance");
+        }
+    }
+}
+
+/// Returns whether sending failed because the body could not be read from the client.
+fn is_client_error(error: &hyper::Error) -> bool {
+    error.is_user() && error.source().is_some_and(|cause| cause.is::<hyper::Error>())
 }

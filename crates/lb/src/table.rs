@@ -1,108 +1,143 @@
-//! Where requests can go now. Each change makes a new table; instances that stay are the same in both, with their connections.
+//! The routing table for HTTP. Each endpoint change builds a new table. Instances that remain are shared with
+//! the old table and keep their connections.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::v1;
+use holdfast_client::v1;
 
-use crate::affinity::Policy;
-use crate::instance::{Instance, Start};
-use crate::journal::Rules;
+use crate::affinity::BalancePolicy;
+use crate::instance::{Instance, InstanceKey};
+use crate::journal::JournalConfig;
 
-/// Of a service that does not say it, or is not known yet: as controllers fill it in.
-const HELD: u32 = 1000;
-const HELD_MS: u64 = 60 * 1000;
-const DRAIN_MS: u64 = 10 * 1000;
-/// An instance that is not told of any more may still answer what it has, and may come back. After so long nobody is there.
-const GONE_MS: u64 = 60 * 1000;
+/// Defaults for a service that is not known yet or omits these settings. They match the controllers'
+/// defaults.
+const DEFAULT_QUEUE_SIZE: u32 = 1000;
+const DEFAULT_QUEUE_TIMEOUT_MS: u64 = 60 * 1000;
+const DEFAULT_DRAIN_MS: u64 = 5 * 60 * 1000;
+/// How long a removed instance is kept, unless the drain timeout is longer. Until then it can finish its
+/// requests, and may reappear.
+const EVICT_AFTER_MS: u64 = 60 * 1000;
 
-/// See the module.
+/// A snapshot of the service's instances and traffic settings.
 #[derive(Clone)]
-pub struct Table {
-    /// Those that take requests.
+pub struct RoutingTable {
+    /// Revision of the endpoints, or 0 if none have ever been received.
+    pub revision: i64,
+    /// Instances that accept new requests.
     pub ready: Vec<Arc<Instance>>,
-    /// Those that finish what they have.
-    draining: Vec<Arc<Instance>>,
-    /// Those that are not told of any more, and since when.
-    gone: Vec<(u64, Arc<Instance>)>,
-    /// How one is chosen.
-    pub policy: Policy,
-    /// Where to listen, `host:port`.
-    pub listen: Vec<String>,
-    /// Requests that are held at most while no instance can be had, and for how long.
+    /// Instances that only finish their in-flight requests.
+    pub draining: Vec<Arc<Instance>>,
+    /// Instances that controllers no longer list, with the time of their removal.
+    removed: Vec<(u64, Arc<Instance>)>,
+    /// The balancing policy.
+    pub policy: BalancePolicy,
+    /// The service's settings. Tables share them until they change.
+    pub traffic: Arc<v1::Traffic>,
+    /// How many requests may be held while no instance is available, and for how long.
     pub held: (u32, Duration),
-    /// How long requests may go on when somebody is to end.
+    /// How long in-flight requests may continue during shutdown.
     pub drain: Duration,
-    /// Of requests that are to be finished once, if there are any.
-    pub journal: Option<Rules>,
+    /// Journal settings, if the service has a request journal.
+    pub journal: Option<JournalConfig>,
 }
 
-impl Table {
-    /// What controllers told, on from the table `before`.
-    pub fn new(told: &v1::EndpointsChange, before: Option<&Table>, zone: &str, now_ms: u64) -> Table {
-        let mut known = before.map(Table::instances).unwrap_or_default();
-        let mut find = |endpoint: &v1::Endpoint| match known.remove(&Start::of(endpoint)) {
-            Some((_, instance)) => {
-                instance.heed(endpoint);
-                instance
-            }
-            None => Arc::new(Instance::new(endpoint, zone)),
+impl RoutingTable {
+    /// Builds a table from a full list, or from a delta that keeps the traffic settings. Reuses the instances
+    /// of `previous`.
+    pub fn new(
+        change: &v1::EndpointsChange,
+        previous: Option<&RoutingTable>,
+        zone: &str,
+        now_ms: u64,
+    ) -> RoutingTable {
+        let traffic = match (&change.traffic, previous) {
+            (None, Some(previous)) => previous.traffic.clone(),
+            (traffic, _) => Arc::new(traffic.clone().unwrap_or_default()),
         };
-        let (mut ready, mut draining) = (Vec::new(), Vec::new());
-        for endpoint in &told.endpoints {
+        let listed = change.endpoints.iter().map(|endpoint| &endpoint.instance);
+        let changed: BTreeSet<&u64> = listed.chain(&change.gone).collect();
+        let (mut ready, mut draining, mut removed) = (Vec::new(), Vec::new(), Vec::new());
+        // The instances that the change may list again, with the time of their removal.
+        let mut existing = BTreeMap::new();
+        let mut is_kept = |since_ms, instance: &Arc<Instance>| {
+            let is_changed = change.whole || changed.contains(&instance.key.id);
+            if is_changed {
+                existing.insert(instance.key.clone(), (since_ms, instance.clone()));
+            }
+            !is_changed
+        };
+        if let Some(previous) = previous {
+            ready.extend(previous.ready.iter().filter(|one| is_kept(now_ms, one)).cloned());
+            let (old_draining, old_removed) = (previous.draining.iter(), previous.removed.iter());
+            draining.extend(old_draining.filter(|one| is_kept(now_ms, one)).cloned());
+            removed.extend(old_removed.filter(|(since, one)| is_kept(*since, one)).cloned());
+        }
+        for endpoint in change
+            .endpoints
+            .iter()
+            .filter(|one| one.component == traffic.component)
+        {
+            let instance = match existing.remove(&InstanceKey::from_endpoint(endpoint)) {
+                Some((_, instance)) => instance,
+                None => Arc::new(Instance::new(endpoint, zone)),
+            };
+            instance.update(endpoint);
             let list = if endpoint.draining {
                 &mut draining
             } else {
                 &mut ready
             };
-            list.push(find(endpoint));
+            list.push(instance);
         }
-        let traffic = told.traffic.clone().unwrap_or_default();
+        for (since_ms, instance) in existing.into_values() {
+            instance.connections.set_draining(true);
+            removed.push((since_ms, instance));
+        }
         let or = |value: u64, default| if value == 0 { default } else { value };
-        Table {
+        RoutingTable {
+            revision: change.revision,
             ready,
             draining,
-            gone: known
-                .into_values()
-                .map(|(since, instance)| (since.unwrap_or(now_ms), instance))
-                .collect(),
-            policy: Policy::of(&traffic),
+            removed,
+            policy: BalancePolicy::from_traffic(&traffic),
             held: (
-                or(traffic.held.into(), HELD.into()) as u32,
-                Duration::from_millis(or(traffic.held_ms, HELD_MS)),
+                or(traffic.held.into(), DEFAULT_QUEUE_SIZE.into()) as u32,
+                Duration::from_millis(or(traffic.held_ms, DEFAULT_QUEUE_TIMEOUT_MS)),
             ),
-            drain: Duration::from_millis(traffic.drain_ms.unwrap_or(DRAIN_MS)),
-            journal: traffic.journal.as_ref().and_then(Rules::of),
-            listen: traffic.listen,
+            drain: Duration::from_millis(traffic.drain_ms.unwrap_or(DEFAULT_DRAIN_MS)),
+            journal: traffic.journal.as_ref().and_then(JournalConfig::from_proto),
+            traffic,
         }
     }
 
-    /// All of them; of those that are gone, since when.
-    fn instances(&self) -> BTreeMap<Start, (Option<u64>, Arc<Instance>)> {
-        let here = self
-            .ready
-            .iter()
-            .chain(&self.draining)
-            .map(|instance| (None, instance.clone()));
-        let gone = self
-            .gone
-            .iter()
-            .map(|(since, instance)| (Some(*since), instance.clone()));
-        here.chain(gone)
-            .map(|known| (known.1.start.clone(), known))
-            .collect()
+    /// Closes expired connections, and any that raced with the start of a drain.
+    pub fn close_idle_connections(&self) {
+        self.ready.iter().for_each(|one| one.connections.close_expired());
+        let removed = self.removed.iter().map(|(_, instance)| instance);
+        let stopping = self.draining.iter().chain(removed);
+        stopping.for_each(|one| one.connections.set_draining(true));
     }
 
-    /// Whether instances are gone for good.
-    pub fn has_lost(&self, now_ms: u64) -> bool {
-        self.gone.iter().any(|(since, _)| now_ms >= since + GONE_MS)
+    fn evict_after_ms(&self) -> u64 {
+        EVICT_AFTER_MS.max(self.drain.as_millis() as u64)
     }
 
-    /// Ends what is still under way at those.
-    pub fn forget(&mut self, now_ms: u64) {
-        let lost = self.gone.extract_if(.., |(since, _)| now_ms >= *since + GONE_MS);
-        lost.for_each(|(_, instance)| instance.connections.cut());
+    /// Returns whether any removed instance is due for eviction.
+    pub fn has_expired(&self, now_ms: u64) -> bool {
+        self.removed
+            .iter()
+            .any(|(since, _)| now_ms.saturating_sub(*since) >= self.evict_after_ms())
+    }
+
+    /// Evicts the expired instances and aborts their connections.
+    pub fn evict_expired(&mut self, now_ms: u64) {
+        let after_ms = self.evict_after_ms();
+        let expired = self
+            .removed
+            .extract_if(.., |(since, _)| now_ms.saturating_sub(*since) >= after_ms);
+        expired.for_each(|(_, instance)| instance.connections.abort_all());
     }
 }
 
@@ -110,7 +145,7 @@ impl Table {
 mod tests {
     use super::*;
 
-    fn told(endpoints: &[(u64, u64, bool)]) -> v1::EndpointsChange {
+    fn change(endpoints: &[(u64, u64, bool)]) -> v1::EndpointsChange {
         let endpoint = |(instance, incarnation, draining): &(u64, u64, bool)| v1::Endpoint {
             instance: *instance,
             incarnation: *incarnation,
@@ -118,44 +153,80 @@ mod tests {
             ..Default::default()
         };
         v1::EndpointsChange {
+            whole: true,
             endpoints: endpoints.iter().map(endpoint).collect(),
+            traffic: Some(v1::Traffic {
+                drain_ms: Some(0),
+                ..Default::default()
+            }),
             ..Default::default()
         }
     }
 
-    fn ready(table: &Table) -> Vec<(u64, u32)> {
+    fn ready(table: &RoutingTable) -> Vec<(u64, u32)> {
         table
             .ready
             .iter()
-            .map(|instance| (instance.start.id, instance.candidate().load))
+            .map(|instance| (instance.key.id, instance.candidate().load))
             .collect()
     }
 
     #[test]
-    fn an_instance_stays_the_same_until_it_is_started_again() {
-        let first = Table::new(&told(&[(1, 1, false), (2, 1, false)]), None, "", 0);
-        let _under_way: Vec<_> = first.ready.iter().map(|instance| instance.begin()).collect();
-        let drains = Table::new(&told(&[(1, 1, true), (2, 2, false)]), Some(&first), "", 0);
+    fn instance_state_is_kept_per_incarnation() {
+        let first = RoutingTable::new(&change(&[(1, 1, false), (2, 1, false)]), None, "", 0);
+        let _in_flight: Vec<_> = first.ready.iter().map(|instance| instance.begin()).collect();
+        let drains = RoutingTable::new(&change(&[(1, 1, true), (2, 2, false)]), Some(&first), "", 0);
         assert_eq!(ready(&drains), [(2, 0)]);
-        let back = Table::new(&told(&[(1, 1, false), (2, 1, false)]), Some(&drains), "", 0);
-        assert_eq!(ready(&back), [(1, 1), (2, 1)]);
+        let restored = RoutingTable::new(&change(&[(1, 1, false), (2, 1, false)]), Some(&drains), "", 0);
+        assert_eq!(ready(&restored), [(1, 1), (2, 1)]);
     }
 
     #[test]
-    fn one_that_is_gone_may_come_back_for_a_while() {
-        let mut table = Table::new(&told(&[(1, 1, false)]), None, "", 0);
-        let _under_way = table.ready[0].begin();
-        for (now_ms, forgotten) in [
+    fn delta_changes_only_the_listed_instances() {
+        let first = RoutingTable::new(
+            &change(&[(1, 1, false), (2, 1, false), (3, 1, false)]),
+            None,
+            "",
+            0,
+        );
+        let _in_flight = first.ready[0].begin();
+        let mut delta = change(&[(2, 1, true), (4, 1, false), (5, 1, false)]);
+        (delta.whole, delta.traffic, delta.gone) = (false, None, vec![3]);
+        delta.endpoints[2].component = "not-http".to_owned();
+        let table = RoutingTable::new(&delta, Some(&first), "", 0);
+        assert_eq!(ready(&table), [(1, 1), (4, 0)]);
+        assert_eq!((table.draining[0].key.id, table.removed[0].1.key.id), (2, 3));
+        assert!(Arc::ptr_eq(&table.traffic, &first.traffic));
+    }
+
+    #[test]
+    fn removed_instance_keeps_its_connections_for_a_long_drain() {
+        let first = RoutingTable::new(&change(&[(1, 1, false)]), None, "", 0);
+        let mut removed = change(&[]);
+        removed.traffic.get_or_insert_default().drain_ms = Some(5 * EVICT_AFTER_MS);
+        let table = RoutingTable::new(&removed, Some(&first), "", 0);
+        assert!(!table.has_expired(5 * EVICT_AFTER_MS - 1) && table.has_expired(5 * EVICT_AFTER_MS));
+    }
+
+    #[test]
+    fn removed_instance_can_return_until_it_is_evicted() {
+        let mut table = RoutingTable::new(&change(&[(1, 1, false)]), None, "", 0);
+        let _in_flight = table.ready[0].begin();
+        for (now_ms, evicted) in [
             (5, false),
-            (GONE_MS + 4, false),
-            (GONE_MS + 5, true),
-            (GONE_MS + 6, false),
+            (EVICT_AFTER_MS + 4, false),
+            (EVICT_AFTER_MS + 5, true),
+            (EVICT_AFTER_MS + 6, false),
         ] {
-            table = Table::new(&told(&[]), Some(&table), "", now_ms);
-            assert_eq!(table.has_lost(now_ms), forgotten, "{now_ms}");
-            table.forget(now_ms);
-            let back = Table::new(&told(&[(1, 1, false)]), Some(&table), "", now_ms);
-            assert_eq!(ready(&back), [(1, u32::from(now_ms < GONE_MS + 5))], "{now_ms}");
+            table = RoutingTable::new(&change(&[]), Some(&table), "", now_ms);
+            assert_eq!(table.has_expired(now_ms), evicted, "{now_ms}");
+            table.evict_expired(now_ms);
+            let restored = RoutingTable::new(&change(&[(1, 1, false)]), Some(&table), "", now_ms);
+            assert_eq!(
+                ready(&restored),
+                [(1, u32::from(now_ms < EVICT_AFTER_MS + 5))],
+                "{now_ms}"
+            );
         }
     }
 }

@@ -1,13 +1,56 @@
-//! Applies one batch: each command in order, on an overlay; then the changes, the new clock and the new hash.
+//! Applies one batch of commands.
+//!
+//! Commands run in order against an [`Overlay`], so each sees the changes of those before it. `apply` then
+//! returns the accumulated changes, which include the new clock and state hash, for the caller to commit
+//! atomically. Each command passes through these stages:
+//!
+//! ```text
+//! known kind?  ->  valid space?  ->  not deleted?  ->  session  ->  dispatch  ->  cache the reply
+//! else stop        else reject       else reject       a retry gets the cached reply
+//! ```
+//!
+//! # Invariants
+//!
+//! - The outcome depends only on the view, the log position and the batch.
+//! - A rejected command changes nothing except its session. Handlers validate before they write, or roll back
+//!   to an overlay savepoint.
+//! - An unreadable record or an unknown command fails the whole batch. Skipping the command or guessing a
+//!   reply would let replicas diverge.
+//! - The partition clock, revisions and compact revisions never decrease.
+//!
+//! # Strings that are replicated state
+//!
+//! During a rolling upgrade, replicas of different builds apply the same log and must compute the same state
+//! hash. The strings below end up in records, so they must stay byte-identical. Rewording one requires a new
+//! batch format.
+//!
+//! - Every [`Refusal`] message that a `Meta` or `Service` command can return, including those of
+//!   `meta::name_error` and of a specification's validation, because the command's session caches the encoded reply.
+//! - The strings written to service events, service jobs, operations and snapshot failures.
+//! - The `Display` or `Debug` output of every value formatted into those strings, including the variant names
+//!   of the service state enums.
+//!
+//! Controllers reword the unclear ones for display with [`types::stored_text::reword`].
+//!
+//! Controllers propose only `Meta` and `Service` commands in a session. The refusals of key-value, lease,
+//! namespace and restore commands are therefore never stored, and neither are errors ([`ApplyError`],
+//! [`ViewError`]), rejections of queries, rejections issued before `dispatch` or rejections of `SessionOpen`.
+//! All of these may be reworded, except the `etcdserver:` messages, which etcd clients match on, and those that
+//! a service command can return, such as the quota's.
+//!
+//! Proposing another kind of command in a session would make its refusal messages replicated state. That
+//! requires a new cluster version, so that no replica with older wording applies it.
 
 use std::collections::{BTreeMap, btree_map};
 
 use prost::Message;
+use types::injected_bug::{self, InjectedBug};
 use types::limits;
-use types::planted::{self, Planted};
 
-use crate::command::{BATCH_FORMAT, Batch, Body, Command};
-use crate::outcome::{Done, Effect, Empty, Events, Outcome, Refusal, RefusalKind, Reply, Stamp};
+use crate::command::{BATCH_FORMAT, BOUNDED_RANGES_FORMAT, Batch, Body, Command};
+use crate::outcome::{
+    CommandResult, Effect, Empty, Events, LogPosition, Outcome, Refusal, RefusalKind, Reply,
+};
 use crate::overlay::Overlay;
 use crate::record::key::{self, Kind};
 use crate::record::kv::{self, Namespace, Sample};
@@ -15,6 +58,7 @@ use crate::record::state::{self, State};
 use crate::record::{Space, encode};
 use crate::view::{ApplyError, View, ViewError};
 
+pub(crate) mod budget;
 mod compact;
 mod deletion;
 mod kv_write;
@@ -23,39 +67,38 @@ mod meta;
 mod namespace;
 pub(crate) mod range;
 pub(crate) mod restore;
-pub(crate) mod room;
 mod service;
 mod session;
 pub(crate) mod txn;
 
-/// Why a command ends early.
+/// The reason a command did not complete.
 #[derive(Debug)]
-pub(crate) enum Stop {
-    /// A reply like any other; nothing was changed.
+pub(crate) enum CommandError {
+    /// The command was rejected without changing anything. This becomes an ordinary reply.
     Refused(Refusal),
-    /// The batch cannot be applied here.
+    /// This replica cannot apply the batch.
     Failed(ApplyError),
 }
 
-impl From<ViewError> for Stop {
-    fn from(error: ViewError) -> Stop {
-        Stop::Failed(error.into())
+impl From<ViewError> for CommandError {
+    fn from(error: ViewError) -> CommandError {
+        CommandError::Failed(error.into())
     }
 }
 
-impl From<Refusal> for Stop {
-    fn from(refusal: Refusal) -> Stop {
-        Stop::Refused(refusal)
+impl From<Refusal> for CommandError {
+    fn from(refusal: Refusal) -> CommandError {
+        CommandError::Refused(refusal)
     }
 }
 
-/// A refusal without a number.
+/// Builds a refusal without a detail value. Its text may be replicated state; see the module documentation.
 pub(crate) fn refusal(kind: RefusalKind, text: impl Into<String>) -> Refusal {
-    refusal_at(kind, text, 0)
+    refusal_with_detail(kind, text, 0)
 }
 
-/// A refusal with the number its kind speaks of.
-pub(crate) fn refusal_at(kind: RefusalKind, text: impl Into<String>, detail: i64) -> Refusal {
+/// Builds a refusal with a detail value, whose meaning depends on `kind`.
+pub(crate) fn refusal_with_detail(kind: RefusalKind, text: impl Into<String>, detail: i64) -> Refusal {
     Refusal {
         kind: kind as i32,
         text: text.into(),
@@ -63,32 +106,36 @@ pub(crate) fn refusal_at(kind: RefusalKind, text: impl Into<String>, detail: i64
     }
 }
 
-struct Numbers {
-    now: Namespace,
+/// A key space's metadata, cached for the batch and written back once at its end.
+struct CachedMetadata {
+    current: Namespace,
     changed: bool,
-    revised: bool,
+    revision_changed: bool,
 }
 
-/// What the commands of a batch share.
+/// State shared by the commands of one batch.
 pub(crate) struct Context<'v> {
-    /// The records, changes so far included.
+    /// The records, including the batch's changes so far.
     pub overlay: Overlay<'v>,
-    /// Clock, position, session count.
+    /// The partition's clock, log position and session count.
     pub state: State,
-    numbers: BTreeMap<Space, Numbers>,
+    metadata: BTreeMap<Space, CachedMetadata>,
     events: Vec<Events>,
     effects: Vec<Effect>,
-    /// Most that a command may grow to.
-    room_bytes: u64,
-    /// What the commands so far have grown to.
-    grown_bytes: u64,
+    /// The byte budget of a single command; see [`budget`].
+    budget_bytes: u64,
+    /// Budget consumed by the batch's commands so far.
+    used_bytes: u64,
+    /// Whether this is a query, on whose result replicas need not agree.
+    read_only: bool,
 }
 
 impl<'v> Context<'v> {
-    /// For a transaction that only reads.
-    pub fn reading(view: &'v dyn View) -> Result<Context<'v>, ViewError> {
+    /// Creates a context for a read-only transaction, whose result may have up to `budget_bytes`.
+    pub fn read_only(view: &'v dyn View, budget_bytes: u64) -> Result<Context<'v>, ViewError> {
         Ok(Context {
-            room_bytes: limits::READ_BYTES,
+            budget_bytes,
+            read_only: true,
             ..Context::new(view)?
         })
     }
@@ -97,75 +144,85 @@ impl<'v> Context<'v> {
         Ok(Context {
             overlay: Overlay::new(view),
             state: state::read(view)?,
-            numbers: BTreeMap::new(),
+            metadata: BTreeMap::new(),
             events: Vec::new(),
             effects: Vec::new(),
-            room_bytes: limits::GROWN_BYTES,
-            grown_bytes: 0,
+            budget_bytes: limits::WRITE_BUDGET_BYTES,
+            used_bytes: 0,
+            read_only: false,
         })
     }
 
-    /// What the next command may grow to.
-    fn room_bytes(&self) -> u64 {
-        if self.grown_bytes < limits::GROWN_ENTRY_BYTES {
-            self.room_bytes
+    /// The budget for the next command. It shrinks once the batch as a whole has exceeded its limit.
+    fn budget_bytes(&self) -> u64 {
+        if self.used_bytes < limits::ENTRY_BUDGET_BYTES {
+            self.budget_bytes
         } else {
-            limits::GROWN_SMALL_BYTES
+            limits::REDUCED_WRITE_BUDGET_BYTES
         }
     }
 
-    /// The machine's clock.
+    /// How a transaction's ranges are read.
+    pub fn range_options(&self) -> range::RangeOptions {
+        range::RangeOptions {
+            bounded: self.read_only || self.state.format >= BOUNDED_RANGES_FORMAT,
+            count: None,
+        }
+    }
+
+    /// The partition clock.
     pub fn clock_ms(&self) -> u64 {
         self.state.clock_ms
     }
 
-    /// A key space's numbers; [`Context::set_numbers`] makes a change of a copy count.
-    pub fn numbers(&mut self, space: Space) -> Result<&Namespace, ViewError> {
-        let numbers = match self.numbers.entry(space) {
-            btree_map::Entry::Occupied(known) => known.into_mut(),
-            btree_map::Entry::Vacant(place) => {
-                let now = match self.overlay.read(&key::single(space, Kind::Namespace))? {
+    /// Returns a key space's metadata. To change it, pass a modified copy to [`Context::set_metadata`].
+    pub fn metadata(&mut self, space: Space) -> Result<&Namespace, ViewError> {
+        let cached = match self.metadata.entry(space) {
+            btree_map::Entry::Occupied(entry) => entry.into_mut(),
+            btree_map::Entry::Vacant(slot) => {
+                let current = match self.overlay.read(&key::single(space, Kind::Namespace))? {
                     Some(bytes) => crate::record::decode("a namespace record", bytes)?,
                     None => kv::without_record(&self.overlay, space)?,
                 };
-                place.insert(Numbers {
-                    now,
+                slot.insert(CachedMetadata {
+                    current,
                     changed: false,
-                    revised: false,
+                    revision_changed: false,
                 })
             }
         };
-        Ok(&numbers.now)
+        Ok(&cached.current)
     }
 
-    /// Replaces a key space's numbers.
-    pub fn set_numbers(&mut self, space: Space, now: Namespace) {
+    /// Replaces a key space's metadata. Panics if a revision would decrease.
+    pub fn set_metadata(&mut self, space: Space, current: Namespace) {
         let (mut changed, mut revised) = (true, true);
-        if let Some(before) = self.numbers.get(&space) {
-            let old = &before.now;
-            let falls = old.revision > now.revision || old.compact_revision > now.compact_revision;
-            let falls = falls && !planted::is(Planted::RevisionBack);
-            assert!(!falls, "revisions only grow, here from {old:?} to {now:?}");
-            changed = before.changed || *old != now;
-            revised = before.revised || old.revision != now.revision;
+        if let Some(before) = self.metadata.get(&space) {
+            let old = &before.current;
+            let decreased =
+                old.revision > current.revision || old.compact_revision > current.compact_revision;
+            let decreased = decreased && !injected_bug::is_enabled(InjectedBug::RevisionBack);
+            assert!(!decreased, "revisions must not decrease: {old:?} -> {current:?}");
+            changed = before.changed || *old != current;
+            revised = before.revision_changed || old.revision != current.revision;
         }
         assert!(
-            now.compact_revision <= now.revision,
-            "compacted past the current revision: {now:?}"
+            current.compact_revision <= current.revision,
+            "compacted past the current revision: {current:?}"
         );
-        self.numbers.insert(
+        self.metadata.insert(
             space,
-            Numbers {
-                now,
+            CachedMetadata {
+                current,
                 changed,
-                revised,
+                revision_changed: revised,
             },
         );
     }
 
-    /// Removes a key space's numbers.
-    pub fn remove_numbers(&mut self, space: Space) -> Result<(), ViewError> {
-        self.numbers.remove(&space);
+    /// Removes a key space's metadata record.
+    pub fn remove_metadata(&mut self, space: Space) -> Result<(), ViewError> {
+        self.metadata.remove(&space);
         self.overlay.remove(key::single(space, Kind::Namespace))
     }
 
@@ -179,20 +236,20 @@ impl<'v> Context<'v> {
         }
     }
 
-    /// What came of all: the changes, with the new hash of the state.
+    /// Writes back the cached metadata and returns the batch's outcome, including the updated state record.
     pub fn finish(mut self, replies: Vec<Reply>) -> Result<Outcome, ViewError> {
-        for (space, numbers) in std::mem::take(&mut self.numbers) {
-            if numbers.changed {
-                let mut now = numbers.now;
-                if numbers.revised {
-                    self.sample(space, &mut now)?;
+        for (space, cached) in std::mem::take(&mut self.metadata) {
+            if cached.changed {
+                let mut current = cached.current;
+                if cached.revision_changed {
+                    self.sample(space, &mut current)?;
                 }
                 self.overlay
-                    .put(key::single(space, Kind::Namespace), encode(&now))?;
+                    .put(key::single(space, Kind::Namespace), encode(&current))?;
             }
         }
-        let (mut changes, sum) = self.overlay.finish(self.state.sum());
-        self.state.set_sum(sum);
+        let (mut changes, sum) = self.overlay.finish(self.state.records_hash());
+        self.state.set_records_hash(sum);
         changes.push(crate::Change {
             key: state::state_key(),
             value: Some(encode(&self.state)),
@@ -205,18 +262,19 @@ impl<'v> Context<'v> {
         })
     }
 
-    /// Notes which revision is current now, for compaction by age; bounded in number.
-    fn sample(&self, space: Space, numbers: &mut Namespace) -> Result<(), ViewError> {
-        let apart_ms = (numbers.retain_ms() / (kv::SAMPLES as u64 / 2)).max(1000);
+    /// Samples the current revision for retention by age. When the list is full, every other sample is
+    /// dropped.
+    fn sample(&self, space: Space, metadata: &mut Namespace) -> Result<(), ViewError> {
+        let interval_ms = (metadata.retain_ms() / (kv::MAX_SAMPLES as u64 / 2)).max(1000);
         let clock_ms = self.state.clock_ms.max(1);
-        if numbers.sampled_ms != 0 && clock_ms < numbers.sampled_ms.saturating_add(apart_ms) {
+        if metadata.sampled_ms != 0 && clock_ms < metadata.sampled_ms.saturating_add(interval_ms) {
             return Ok(());
         }
         let mut samples = kv::samples(&self.overlay, space)?;
         samples
             .samples
-            .retain(|sample| sample.revision > numbers.compact_revision);
-        if samples.samples.len() >= kv::SAMPLES {
+            .retain(|sample| sample.revision > metadata.compact_revision);
+        if samples.samples.len() >= kv::MAX_SAMPLES {
             let mut keep = false;
             samples.samples.retain(|_| {
                 keep = !keep;
@@ -225,122 +283,135 @@ impl<'v> Context<'v> {
         }
         samples.samples.push(Sample {
             clock_ms,
-            revision: numbers.revision,
+            revision: metadata.revision,
         });
-        numbers.sampled_ms = clock_ms;
+        metadata.sampled_ms = clock_ms;
         self.overlay
             .put(key::single(space, Kind::Samples), kv::encode_samples(&samples))
     }
 }
 
-/// Applies `batch` to `view`. See the crate's documentation.
-pub fn apply(view: &dyn View, stamp: Stamp, batch: &Batch) -> Result<Outcome, ApplyError> {
+/// Applies `batch` to `view` and returns the changes to commit. See the module documentation.
+pub fn apply(view: &dyn View, position: LogPosition, batch: &Batch) -> Result<Outcome, ApplyError> {
     if batch.format > BATCH_FORMAT {
         let text = format!(
-            "batch format {} at log index {}, newest known {BATCH_FORMAT}",
-            batch.format, stamp.index
+            "the batch has format {} (log index {}), but the newest supported format is {BATCH_FORMAT}",
+            batch.format, position.index
         );
         return Err(ApplyError::Unsupported(text));
     }
     let mut context = Context::new(view)?;
     let state = &mut context.state;
     if state.format > BATCH_FORMAT {
-        let text = format!("state of format {}, newest known {BATCH_FORMAT}", state.format);
+        let text = format!(
+            "the state has format {}, but the newest supported format is {BATCH_FORMAT}",
+            state.format
+        );
         return Err(ApplyError::Unsupported(text));
     }
     state.format = state.format.max(batch.format);
     state.clock_ms = state.clock_ms.max(batch.clock_ms);
     state.wall_ms = batch.wall_ms;
-    state.term = stamp.term;
-    state.index = stamp.index;
+    state.term = position.term;
+    state.index = position.index;
     state.written_bytes = state.written_bytes.saturating_add(batch.encoded_len() as u64);
     let mut replies = Vec::with_capacity(batch.commands.len());
     for command in &batch.commands {
-        replies.push(reply(&mut context, stamp, command)?);
+        replies.push(apply_command(&mut context, position, command)?);
     }
     Ok(context.finish(replies)?)
 }
 
-/// One command: its session first, then what it asks.
-fn reply(context: &mut Context<'_>, stamp: Stamp, command: &Command) -> Result<Reply, ApplyError> {
+/// Applies one command, deduplicated through its session.
+fn apply_command(
+    context: &mut Context<'_>,
+    position: LogPosition,
+    command: &Command,
+) -> Result<Reply, ApplyError> {
     let Some(body) = command.body.as_ref().filter(|_| command.is_known()) else {
         return Err(ApplyError::Unsupported(format!(
-            "a command of unknown kind at log index {}",
-            stamp.index
+            "unknown command kind at log index {}",
+            position.index
         )));
     };
     let Some(space) = Space::from_wire(command.slot, command.namespace) else {
         let text = format!(
-            "there is no slot {} with namespace {}",
+            "invalid key space: slot {}, namespace {}",
             command.slot, command.namespace
         );
         return Ok(Reply {
             revision: 0,
-            done: Some(Done::Refused(refusal(RefusalKind::Invalid, text))),
+            result: Some(CommandResult::Refused(refusal(RefusalKind::Invalid, text))),
         });
     };
     if let Some(refusal) = deletion::check(context, space, body)? {
         return Ok(Reply {
             revision: 0,
-            done: Some(Done::Refused(refusal)),
+            result: Some(CommandResult::Refused(refusal)),
         });
     }
     let outcome = session::run(context, space, command, |context| {
-        let done = settle(dispatch(context, space, command.client_id, body))?;
+        let result = refusal_to_result(dispatch(context, space, command.client_id, body))?;
         let revision = match body {
             Body::Meta(_) => meta::map_revision(context)?,
             _ => revision(context, space)?,
         };
         Ok(Reply {
             revision,
-            done: Some(done),
+            result: Some(result),
         })
     })?;
     Ok(outcome)
 }
 
-/// The revision of a key space; 0 of what is none.
+/// The revision of a key space; 0 if `space` is not a key space or was deleted.
 fn revision(context: &mut Context<'_>, space: Space) -> Result<i64, ViewError> {
     if !space.is_key_space() {
         return Ok(0);
     }
-    let numbers = context.numbers(space)?;
-    Ok(if numbers.deleted { 0 } else { numbers.revision })
+    let metadata = context.metadata(space)?;
+    Ok(if metadata.deleted { 0 } else { metadata.revision })
 }
 
-/// A refusal is a reply; everything else that stops a command stops the batch.
-fn settle(result: Result<Done, Stop>) -> Result<Done, ApplyError> {
+/// Turns a rejection into a reply. Any other error fails the batch.
+fn refusal_to_result(result: Result<CommandResult, CommandError>) -> Result<CommandResult, ApplyError> {
     match result {
         Ok(done) => Ok(done),
-        Err(Stop::Refused(refusal)) => Ok(Done::Refused(refusal)),
-        Err(Stop::Failed(error)) => Err(error),
+        Err(CommandError::Refused(refusal)) => Ok(CommandResult::Refused(refusal)),
+        Err(CommandError::Failed(error)) => Err(error),
     }
 }
 
-fn dispatch(context: &mut Context<'_>, space: Space, client_id: u64, body: &Body) -> Result<Done, Stop> {
+/// Runs a command's handler.
+fn dispatch(
+    context: &mut Context<'_>,
+    space: Space,
+    client_id: u64,
+    body: &Body,
+) -> Result<CommandResult, CommandError> {
     let partition_wide = matches!(
         body,
         Body::Tick(_) | Body::SessionOpen(_) | Body::SessionExpire(_) | Body::Meta(_)
     );
     if !partition_wide && !space.is_key_space() {
         let text = format!(
-            "slot {} and namespace {} are no key space",
+            "slot {} and namespace {} do not identify a key space",
             space.slot, space.namespace
         );
         return Err(refusal(RefusalKind::Invalid, text).into());
     }
-    if is_of_clients(body) {
-        let numbers = context.numbers(space)?;
-        restore::check_open(numbers)?;
-        // A service's history is forgotten like any other.
+    if is_client_command(body) {
+        let metadata = context.metadata(space)?;
+        restore::check_open(metadata)?;
+        // Clients cannot write to a service's key space, but its history is compacted like any other.
         if !matches!(body, Body::Compact(_)) {
-            service::check_plain(numbers)?;
+            service::check_not_service(metadata)?;
         }
     }
     match body {
         Body::Put(request) => kv_write::put(context, space, request),
         Body::DeleteRange(request) => kv_write::delete_range(context, space, request),
-        Body::Txn(request) => txn::txn(context, space, request).map(Done::Txn),
+        Body::Txn(request) => txn::txn(context, space, request).map(CommandResult::Txn),
         Body::Compact(request) => compact::compact(context, space, request),
         Body::CompactStep(request) => {
             let records = match request.records as usize {
@@ -354,21 +425,21 @@ fn dispatch(context: &mut Context<'_>, space: Space, client_id: u64, body: &Body
         Body::LeaseKeepAlive(request) => lease::keep_alive(context, space, request.id),
         Body::LeaseExpire(request) => lease::expire(context, space, request),
         Body::NamespaceConfigure(settings) => namespace::configure(context, space, settings),
-        Body::Tick(_) => Ok(Done::Empty(Empty {})),
+        Body::Tick(_) => Ok(CommandResult::Empty(Empty {})),
         Body::SessionOpen(_) => session::open(context, space, client_id),
         Body::SessionExpire(request) => session::expire(context, space, request),
         Body::Meta(command) => meta::meta(context, command),
         Body::Restore(request) => restore::restore(context, space, request),
         Body::NamespaceDelete(_) => deletion::delete(context, space),
         Body::Service(command) => {
-            restore::check_open(context.numbers(space)?)?;
+            restore::check_open(context.metadata(space)?)?;
             service::service(context, space, command)
         }
     }
 }
 
-/// Whether a command does what clients want of a key space, and not the partition's own business.
-fn is_of_clients(body: &Body) -> bool {
+/// Whether a command belongs to the KV or lease API, as opposed to internal maintenance or the service API.
+fn is_client_command(body: &Body) -> bool {
     match body {
         Body::Put(_)
         | Body::DeleteRange(_)

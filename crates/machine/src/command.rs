@@ -1,27 +1,38 @@
-//! What the log carries. These messages are at once the machine's input and its persistent form, so that one
-//! definition cannot drift from the other (docs/rfc/0002). Tags are never reused; fields are only added.
+//! The commands that the Raft log carries.
+//!
+//! The same prost messages are the input of `apply` and its persistent form. There is no conversion that
+//! could drop a field on some replicas. Tags are never reused and fields are only added
+//! (docs/design/state-machine.md).
 
 mod restore;
 
 use bytes::Bytes;
 use types::ClusterVersion;
-use types::epoch::{LINKED_HISTORY_SINCE, NAMESPACE_DELETE_SINCE, NAMESPACE_RESTORE_SINCE};
+use types::epoch::{ALARMS_SINCE, LINKED_HISTORY_SINCE, NAMESPACE_DELETE_SINCE, SERVICE_SESSIONS_SINCE};
 
 use crate::record::meta::Change;
 
-pub use restore::{Restore, RestoreBegin, RestoreFill, RestoreStep, RestoredLease};
+pub use restore::{Restore, RestoreBegin, RestoreFill, RestoreImport, RestoreStep, RestoredLease};
 
-/// The newest format of a [`Batch`] that this build writes; a node that meets a newer one stops.
-pub const BATCH_FORMAT: u32 = 2;
+/// The newest [`Batch`] format that this build writes. A node that reads a newer format stops.
+pub const BATCH_FORMAT: u32 = 3;
 
-/// From the first batch of this format on, a partition's changes of a key name the change before (docs/rfc/0066).
-pub(crate) const LINKED_FORMAT: u32 = 2;
+/// From the first batch of this format on, each put or delete in a partition records the position of the put
+/// it supersedes. Compaction can then find that put with a point read instead of a reverse seek.
+pub(crate) const LINKED_HISTORY_FORMAT: u32 = 2;
 
-/// The newest format of a [`Batch`] that all nodes of a cluster of this version understand.
+/// From the first batch of this format on, a limited range in a transaction is charged only for the key-values
+/// that it returns, and a host that replaces another does not count against the host limit.
+pub(crate) const BOUNDED_RANGES_FORMAT: u32 = 3;
+
+/// Returns the newest [`Batch`] format that every node of a cluster at `version` understands.
 pub fn batch_format(version: ClusterVersion) -> u32 {
-    match version >= LINKED_HISTORY_SINCE {
-        true => LINKED_FORMAT,
-        false => 1,
+    if version >= SERVICE_SESSIONS_SINCE {
+        BOUNDED_RANGES_FORMAT
+    } else if version >= LINKED_HISTORY_SINCE {
+        LINKED_HISTORY_FORMAT
+    } else {
+        1
     }
 }
 
@@ -31,39 +42,39 @@ pub struct Batch {
     /// See [`batch_format`].
     #[prost(uint32, tag = "1")]
     pub format: u32,
-    /// The leader's machine clock, in milliseconds; `apply` clamps it to be monotonic.
+    /// The partition clock as read by the leader, in milliseconds. `apply` never lets it go backwards.
     #[prost(uint64, tag = "2")]
     pub clock_ms: u64,
-    /// Wall clock of the leader, milliseconds since 1970, for people only.
+    /// The leader's wall clock, in milliseconds since the Unix epoch. No timeout depends on it.
     #[prost(uint64, tag = "3")]
     pub wall_ms: u64,
-    /// In order.
+    /// Applied in order.
     #[prost(message, repeated, tag = "4")]
     pub commands: Vec<Command>,
 }
 
-/// One command with who sent it.
+/// A command, with its sender and its target key space.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Command {
-    /// Who asked; `root` until authentication exists.
+    /// The caller's identity. Always `root`, because there is no authentication.
     #[prost(string, tag = "1")]
     pub principal: String,
-    /// Revision of the permissions that admitted it.
+    /// Revision of the permissions under which the command was authorized.
     #[prost(uint64, tag = "2")]
     pub auth_revision: u64,
-    /// Session, or 0 for none.
+    /// Session id, or 0 for a command outside any session.
     #[prost(uint64, tag = "3")]
     pub client_id: u64,
-    /// Number within the session, from 1; a retry repeats it.
+    /// Sequence number within the session, starting at 1. A retry reuses it.
     #[prost(uint64, tag = "4")]
     pub seq: u64,
-    /// Slot of the key space (or [`types::Slot::PARTITION`]).
+    /// Slot of the key space, or [`types::Slot::PARTITION`] for partition-wide commands.
     #[prost(uint32, tag = "5")]
     pub slot: u32,
-    /// Namespace number (0 in partition-wide commands).
+    /// Namespace id, or 0 for partition-wide commands.
     #[prost(uint32, tag = "6")]
     pub namespace: u32,
-    /// What to do.
+    /// `None` means that this build does not know the command's kind. Applying it stops the node.
     #[prost(
         oneof = "Body",
         tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26"
@@ -71,65 +82,66 @@ pub struct Command {
     pub body: Option<Body>,
 }
 
-/// Closed list of commands. `None` in a [`Command`] is a kind this build does not know: the node stops.
+/// The kinds of command.
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub enum Body {
-    /// Write a key.
+    /// Writes a key.
     #[prost(message, tag = "10")]
     Put(PutRequest),
-    /// Delete keys.
+    /// Deletes a key or a range of keys.
     #[prost(message, tag = "11")]
     DeleteRange(DeleteRangeRequest),
-    /// Compare, then one of two lists.
+    /// Evaluates the compares, then runs the success or the failure branch.
     #[prost(message, tag = "12")]
     Txn(TxnRequest),
-    /// Forget revisions below one, logically, at once.
+    /// Makes revisions below the given one unreadable immediately. `CompactStep` removes their records.
     #[prost(message, tag = "13")]
     Compact(Compact),
-    /// Remove some records of compacted revisions; the leader repeats it until nothing remains.
+    /// Removes a bounded number of compacted records. The leader repeats it until none remain.
     #[prost(message, tag = "14")]
     CompactStep(CompactStep),
-    /// New lease; id 0 lets the machine choose.
+    /// Creates a lease. With id 0 the state machine allocates the id.
     #[prost(message, tag = "15")]
     LeaseGrant(LeaseGrant),
-    /// End a lease and delete its keys.
+    /// Revokes a lease and deletes its keys.
     #[prost(message, tag = "16")]
     LeaseRevoke(LeaseId),
-    /// Renew leases.
+    /// Renews a lease.
     #[prost(message, tag = "17")]
     LeaseKeepAlive(LeaseId),
-    /// The leader found this lease past its deadline; ignored if the generation has moved on.
+    /// Expires a lease that the leader found past its deadline. Ignored if the lease was renewed since.
     #[prost(message, tag = "18")]
     LeaseExpire(LeaseExpire),
-    /// Quota and retention of a namespace; creates its records on first use.
+    /// Sets a namespace's quota and retention. Creates its metadata record on first use.
     #[prost(message, tag = "19")]
     NamespaceConfigure(NamespaceSettings),
-    /// Moves the clock.
+    /// Advances the partition clock and does nothing else.
     #[prost(message, tag = "20")]
     Tick(Tick),
-    /// Register `client_id` (in the command) as a session.
+    /// Opens a session for the command's `client_id`.
     #[prost(message, tag = "21")]
     SessionOpen(SessionOpen),
-    /// End sessions that were silent too long.
+    /// Expires idle sessions.
     #[prost(message, tag = "22")]
     SessionExpire(SessionExpire),
-    /// Cluster records; partition 0 only.
+    /// Changes the cluster's metadata. Only for partition 0.
     #[prost(message, tag = "23")]
     Meta(crate::record::meta::MetaCommand),
-    /// Fill a key space from a snapshot, step by step. Since version 3.
+    /// One step of restoring a key space from a snapshot. Requires cluster version 3.
     #[prost(message, tag = "24")]
     Restore(Restore),
-    /// The namespace is gone from the map: its key space is closed for ever, and emptied in steps of compaction. Since
-    /// version 4.
+    /// Permanently closes the key space of a namespace that was removed from the cluster map. `CompactStep`
+    /// then removes its records. Requires cluster version 4.
     #[prost(message, tag = "25")]
     NamespaceDelete(crate::outcome::Empty),
-    /// Of the service whose key space it is. Since version 5.
+    /// Changes the service stored in this key space. Requires cluster version 5.
     #[prost(message, tag = "26")]
     Service(Box<crate::service::ServiceCommand>),
 }
 
 impl Command {
-    /// Whether this build knows what it asks. What is not known must not reach a log: every replica would stop at it.
+    /// Whether this build knows the command's kind. An unknown command must never be proposed, because every
+    /// replica would stop when applying it.
     pub fn is_known(&self) -> bool {
         match &self.body {
             Some(Body::Meta(meta)) => meta.is_known(),
@@ -139,7 +151,7 @@ impl Command {
         }
     }
 
-    /// Whether it goes before all that waits: it keeps a lease alive, ends one that is over, or moves the clock.
+    /// Whether the command is proposed ahead of queued writes, so that overload does not make leases expire.
     pub fn is_urgent(&self) -> bool {
         matches!(
             self.body,
@@ -147,39 +159,39 @@ impl Command {
         )
     }
 
-    /// The version of the cluster from which on it may be logged: before, some node may not know it, and would stop.
-    /// Whoever proposes checks it; `apply` cannot, for there it is too late.
-    pub fn since(&self) -> ClusterVersion {
+    /// The lowest cluster version at which the command may be proposed. Below it, some node may not know the
+    /// command and would stop. The proposer must check this, because by apply time it is too late.
+    pub fn min_cluster_version(&self) -> ClusterVersion {
         match &self.body {
             Some(Body::Meta(meta)) => match &meta.change {
-                Some(Change::Snapshots(command)) => command.since(),
+                Some(Change::Snapshots(command)) => command.min_cluster_version(),
                 Some(Change::DeleteNamespace(_)) => NAMESPACE_DELETE_SINCE,
+                Some(Change::SetAlarm(_) | Change::PinLeader(_)) => ALARMS_SINCE,
                 _ => ClusterVersion(1),
             },
-            Some(Body::Restore(_)) => NAMESPACE_RESTORE_SINCE,
+            Some(Body::Restore(restore)) => restore.min_cluster_version(),
             Some(Body::NamespaceDelete(_)) => NAMESPACE_DELETE_SINCE,
-            Some(Body::Service(service)) => service.since(),
+            Some(Body::Service(_)) if self.client_id != 0 => SERVICE_SESSIONS_SINCE,
+            Some(Body::Service(service)) => service.min_cluster_version(),
             _ => ClusterVersion(1),
         }
     }
 }
 
-/// A key with its value and versions; etcd's `mvccpb.KeyValue`, tags included.
+/// A key with its value and revisions. Wire-compatible with etcd's `mvccpb.KeyValue`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct KeyValue {
-    /// The key.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: Bytes,
-    /// Revision of the last creation.
+    /// Revision at which the key was last created.
     #[prost(int64, tag = "2")]
     pub create_revision: i64,
     /// Revision of the last write.
     #[prost(int64, tag = "3")]
     pub mod_revision: i64,
-    /// Writes since the last creation; 0 in deletions.
+    /// Number of writes since the key was last created; 0 in a tombstone.
     #[prost(int64, tag = "4")]
     pub version: i64,
-    /// The value.
     #[prost(bytes = "bytes", tag = "5")]
     pub value: Bytes,
     /// Attached lease, or 0.
@@ -187,17 +199,18 @@ pub struct KeyValue {
     pub lease: i64,
 }
 
-/// As etcd's `RangeRequest`; enums keep etcd's numbers.
+/// Mirrors etcd's `RangeRequest`. The enum fields use etcd's numeric values.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RangeRequest {
     #[prost(bytes = "bytes", tag = "1")]
     pub key: Bytes,
-    /// Empty: one key. `"\0"`: from `key` on (with key `"\0"`: all).
+    /// Empty selects only `key`. `"\0"` selects all keys from `key` on, which is every key if `key` is
+    /// `"\0"`.
     #[prost(bytes = "bytes", tag = "2")]
     pub range_end: Bytes,
     #[prost(int64, tag = "3")]
     pub limit: i64,
-    /// 0: the newest.
+    /// 0 reads the current revision.
     #[prost(int64, tag = "4")]
     pub revision: i64,
     /// 0 none, 1 ascending, 2 descending.
@@ -222,7 +235,7 @@ pub struct RangeRequest {
     pub max_create_revision: i64,
 }
 
-/// Answer to a range.
+/// Mirrors etcd's `RangeResponse`, without the header.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RangeResponse {
     #[prost(message, repeated, tag = "2")]
@@ -233,7 +246,7 @@ pub struct RangeResponse {
     pub count: i64,
 }
 
-/// As etcd's `PutRequest`.
+/// Mirrors etcd's `PutRequest`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct PutRequest {
     #[prost(bytes = "bytes", tag = "1")]
@@ -250,7 +263,7 @@ pub struct PutRequest {
     pub ignore_lease: bool,
 }
 
-/// As etcd's `DeleteRangeRequest`.
+/// Mirrors etcd's `DeleteRangeRequest`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct DeleteRangeRequest {
     #[prost(bytes = "bytes", tag = "1")]
@@ -261,7 +274,7 @@ pub struct DeleteRangeRequest {
     pub prev_kv: bool,
 }
 
-/// As etcd's `Compare`.
+/// Mirrors etcd's `Compare`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Compare {
     /// 0 equal, 1 greater, 2 less, 3 not equal.
@@ -272,17 +285,17 @@ pub struct Compare {
     pub target: i32,
     #[prost(bytes = "bytes", tag = "3")]
     pub key: Bytes,
-    /// For targets version, create, mod, lease.
+    /// The operand when the target is version, create, mod or lease.
     #[prost(int64, tag = "4")]
     pub number: i64,
-    /// For target value.
+    /// The operand when the target is value.
     #[prost(bytes = "bytes", tag = "7")]
     pub value: Bytes,
     #[prost(bytes = "bytes", tag = "64")]
     pub range_end: Bytes,
 }
 
-/// As etcd's `TxnRequest`.
+/// Mirrors etcd's `TxnRequest`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct TxnRequest {
     #[prost(message, repeated, tag = "1")]
@@ -300,7 +313,7 @@ pub struct RequestOp {
     pub operation: Option<Operation>,
 }
 
-/// Closed list.
+/// The kinds of operation in a transaction.
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub enum Operation {
     #[prost(message, tag = "1")]
@@ -313,19 +326,19 @@ pub enum Operation {
     Txn(TxnRequest),
 }
 
-/// Answer to one operation of a transaction.
+/// The response to one operation of a transaction.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ResponseOp {
-    /// Revision that etcd puts into the header of this operation's answer.
+    /// The revision that etcd puts in the header of this operation's response.
     #[prost(int64, tag = "15")]
     pub revision: i64,
-    #[prost(oneof = "OperationDone", tags = "1, 2, 3, 4")]
-    pub done: Option<OperationDone>,
+    #[prost(oneof = "OperationResult", tags = "1, 2, 3, 4")]
+    pub result: Option<OperationResult>,
 }
 
-/// Closed list.
+/// The result of one operation of a transaction.
 #[derive(Clone, PartialEq, prost::Oneof)]
-pub enum OperationDone {
+pub enum OperationResult {
     #[prost(message, tag = "1")]
     Range(RangeResponse),
     #[prost(message, tag = "2")]
@@ -333,25 +346,25 @@ pub enum OperationDone {
     #[prost(message, tag = "3")]
     Deleted(crate::outcome::Deleted),
     #[prost(message, tag = "4")]
-    Txn(crate::outcome::TxnDone),
+    Txn(crate::outcome::TxnResult),
 }
 
-/// Logical compaction.
+/// See [`Body::Compact`].
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Compact {
     #[prost(int64, tag = "1")]
     pub revision: i64,
 }
 
-/// A bounded part of removing compacted records.
+/// See [`Body::CompactStep`].
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct CompactStep {
-    /// Records to look at, at most.
+    /// Maximum number of records to examine. 0 selects the largest allowed step.
     #[prost(uint32, tag = "1")]
     pub records: u32,
 }
 
-/// New lease.
+/// See [`Body::LeaseGrant`].
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct LeaseGrant {
     #[prost(int64, tag = "1")]
@@ -360,14 +373,14 @@ pub struct LeaseGrant {
     pub ttl_s: i64,
 }
 
-/// A lease.
+/// Identifies a lease.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct LeaseId {
     #[prost(int64, tag = "1")]
     pub id: i64,
 }
 
-/// Expiry of one lease at one generation (raised by each keep-alive).
+/// Expires a lease only if it is still at this generation. Each keep-alive increments the generation.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct LeaseExpire {
     #[prost(int64, tag = "1")]
@@ -376,7 +389,7 @@ pub struct LeaseExpire {
     pub generation: u64,
 }
 
-/// Settings of a namespace as its partition needs them. Zero means the default of `types::limits`.
+/// The settings of a namespace that its partition enforces. Zero selects the default in `types::limits`.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct NamespaceSettings {
     #[prost(uint64, tag = "1")]
@@ -387,24 +400,25 @@ pub struct NamespaceSettings {
     /// Milliseconds of history kept by automatic compaction.
     #[prost(uint64, tag = "3")]
     pub retain_ms: u64,
-    /// In a partition: the generation of the map's record that these are from; older ones than known change nothing.
+    /// Generation of the cluster map record that these settings were copied from. A partition ignores
+    /// settings older than the ones it has.
     #[prost(uint64, tag = "4")]
     pub generation: u64,
 }
 
-/// Moves the clock; carries nothing.
+/// See [`Body::Tick`].
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Tick {}
 
-/// Registers a session.
+/// See [`Body::SessionOpen`].
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct SessionOpen {}
 
-/// Ends sessions silent since before this machine time.
+/// Expires sessions last used before the given time on the partition clock.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct SessionExpire {
     #[prost(uint64, tag = "1")]
-    pub silent_since_ms: u64,
+    pub idle_since_ms: u64,
 }
 
 #[cfg(test)]

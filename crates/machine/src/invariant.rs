@@ -1,5 +1,4 @@
-//! Properties of a whole view, checked by tests, the simulator and `holdfast` tools. Each returns the faults it
-//! found as sentences; none means the records agree.
+//! Consistency checks over all records of a partition, used by tests, the simulator and `holdfast` tools.
 
 use crate::record::{kv, state};
 use crate::view::{View, ViewError};
@@ -12,55 +11,56 @@ mod services;
 mod sessions;
 mod snapshots;
 
-/// Checks everything; at most a few hundred faults are listed.
+/// Checks all invariants and describes each violation, up to a limit of 300. An empty list means that the
+/// records are consistent.
 pub fn check(view: &dyn View) -> Result<Vec<String>, ViewError> {
-    let mut faults = Faults::default();
+    let mut violations = Violations::default();
     let state = state::read(view)?;
-    let sum = state::recompute(view)?;
-    if sum != state.sum() {
-        faults.add(format!(
-            "the state hash is {:032x}, the records give {sum:032x}",
-            state.sum()
+    let hash = state::recompute(view)?;
+    if hash != state.records_hash() {
+        violations.add(format!(
+            "the stored state hash is {:032x}, but the records hash to {hash:032x}",
+            state.records_hash()
         ));
     }
-    let mut sessions = sessions::check(view, crate::record::Space::PARTITION, &mut faults)?;
+    let mut sessions = sessions::check(view, crate::record::Space::PARTITION, &mut violations)?;
     for space in state::namespaces_in(view)? {
-        let numbers = kv::namespace(view, space)?;
-        if numbers.deleted {
-            deleted::check(view, space, &numbers, &mut faults)?;
+        let metadata = kv::namespace(view, space)?;
+        if metadata.deleted {
+            deleted::check(view, space, &metadata, &mut violations)?;
         } else {
-            keys::check(view, space, &mut faults)?;
-            leases::check(view, space, &mut faults)?;
-            services::check(view, space, &mut faults)?;
+            keys::check(view, space, &mut violations)?;
+            leases::check(view, space, &mut violations)?;
+            services::check(view, space, &mut violations)?;
         }
-        sessions += sessions::check(view, space, &mut faults)?;
+        sessions += sessions::check(view, space, &mut violations)?;
     }
     if sessions != state.sessions {
-        faults.add(format!(
-            "{} sessions are counted, {sessions} are there",
+        violations.add(format!(
+            "the session count is {}, but {sessions} sessions exist",
             state.sessions
         ));
     }
-    map::check(view, &mut faults)?;
-    snapshots::check(view, &mut faults)?;
-    Ok(faults.0)
+    map::check(view, &mut violations)?;
+    snapshots::check(view, &mut violations)?;
+    Ok(violations.0)
 }
 
-/// Faults found so far, bounded.
+/// A bounded list of violations.
 #[derive(Default)]
-struct Faults(Vec<String>);
+struct Violations(Vec<String>);
 
-impl Faults {
-    fn add(&mut self, fault: String) {
-        const MOST: usize = 300;
-        if self.0.len() < MOST {
-            self.0.push(fault);
+impl Violations {
+    fn add(&mut self, violation: String) {
+        const MAX_VIOLATIONS: usize = 300;
+        if self.0.len() < MAX_VIOLATIONS {
+            self.0.push(violation);
         }
     }
 
-    fn unless(&mut self, holds: bool, fault: impl FnOnce() -> String) {
-        if !holds {
-            self.add(fault());
+    fn require(&mut self, condition: bool, violation: impl FnOnce() -> String) {
+        if !condition {
+            self.add(violation());
         }
     }
 }

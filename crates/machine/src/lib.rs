@@ -1,13 +1,27 @@
-//! The deterministic state machine of one partition: key spaces with revisions, leases, sessions, and, in
-//! partition 0, the cluster's own records. It decides; it never performs.
+//! The deterministic state machine of one partition: MVCC key spaces, leases, sessions, services and, in
+//! partition 0, the cluster's metadata. It computes changes and leaves all I/O to the caller.
 //!
-//! `apply(view, stamp, batch) -> Outcome` is synchronous and total. A refused command is a reply. The only
-//! error is that `view` could not be read, which the shell treats as damage to this replica.
+//! `apply(view, position, batch) -> Outcome` is synchronous and defined for every input. A rejected command
+//! is not an error: its reply is a [`outcome::Refusal`]. `apply` fails only if `view` cannot be read or the
+//! batch needs a newer build, and the replica then stops.
 //!
-//! Must never: read a clock, draw a random number, do I/O, log, or iterate an unordered map.
+//! This crate must never read a clock, draw a random number, do I/O, log, or iterate an unordered map.
 //!
-//! Invariant: two replicas that applied the same log ids hold the same records and the same state hash
-//! (`record::state`, checked by the consistency checker of `server`).
+//! Invariant: two replicas that have applied the same log entries hold the same records and the same state
+//! hash, even if they run different builds. The consistency check in `server` verifies this. Some message
+//! strings are part of the state and cannot be reworded; the [`mod@apply`] module lists them.
+//!
+//! # Terms
+//!
+//! - **Key space**: the keys, history, leases and sessions of one namespace or one service. It behaves like
+//!   one etcd and has its own sequence of revisions.
+//! - **Partition clock**: a monotonic millisecond counter that advances only through the log. All deadlines
+//!   use it. Wall-clock time is stored separately, for display and for calendar schedules.
+//! - **Cluster map**: the nodes, partitions, namespaces and hosts recorded in partition 0, the meta
+//!   partition.
+//!
+//! Start with [`command`] (the input), [`mod@apply`] (the transition function) and [`record`] (the stored
+//! state). See also docs/design/state-machine.md.
 
 pub mod apply;
 pub mod command;
@@ -21,13 +35,13 @@ pub mod restore;
 pub mod service;
 #[cfg(test)]
 mod testing;
-pub mod touched;
 pub mod view;
+pub mod write_set;
 
 pub use apply::apply;
 pub use command::{Batch, Command};
 pub use memory::MemView;
-pub use outcome::{Change, Effect, Event, EventKind, Events, Outcome, Reply, Stamp};
-pub use query::{Answer, Query, answer};
-pub use touched::Touched;
+pub use outcome::{Change, Effect, Event, EventKind, Events, LogPosition, Outcome, Reply};
+pub use query::{Query, QueryResponse, execute_query};
 pub use view::{ApplyError, View, ViewError};
+pub use write_set::WriteSet;

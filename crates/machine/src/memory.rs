@@ -1,5 +1,5 @@
-//! A view in memory, for tests of every crate and for tools that work on a copy. Not the simulator's store: that
-//! one is in `storage` and models crashes.
+//! An in-memory [`View`] for tests and for tools that work on a copy of the records. The simulator uses a
+//! different store, in `storage`, which also models crashes.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
@@ -9,7 +9,7 @@ use bytes::Bytes;
 use crate::outcome::Change;
 use crate::view::{View, ViewError, Visit};
 
-/// Ordered records.
+/// Records in a sorted map.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MemView {
     records: BTreeMap<Bytes, Bytes>,
@@ -36,17 +36,17 @@ impl MemView {
         self.records.remove(key);
     }
 
-    /// How many records there are.
+    /// Returns the number of records.
     pub fn len(&self) -> usize {
         self.records.len()
     }
 
-    /// Whether there are none.
+    /// Whether the view has no records.
     pub fn is_empty(&self) -> bool {
         self.records.is_empty()
     }
 
-    /// All records, ascending.
+    /// Iterates over all records in key order.
     pub fn iter(&self) -> impl Iterator<Item = (&Bytes, &Bytes)> {
         self.records.iter()
     }
@@ -64,11 +64,11 @@ impl View for MemView {
         let range = self
             .records
             .range::<[u8], _>((Bound::Included(from), Bound::Excluded(to)));
-        let mut see = |(key, value): (&Bytes, &Bytes)| -> ControlFlow<()> { visit(key, value) };
+        let mut visit_entry = |(key, value): (&Bytes, &Bytes)| -> ControlFlow<()> { visit(key, value) };
         let _ = if reverse {
-            range.rev().try_for_each(&mut see)
+            range.rev().try_for_each(&mut visit_entry)
         } else {
-            { range }.try_for_each(&mut see)
+            { range }.try_for_each(&mut visit_entry)
         };
         Ok(())
     }
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn holds_what_was_written_and_not_removed() {
+    fn commit_applies_writes_and_removals() {
         let mut view = MemView::default();
         assert!(view.is_empty());
         let change = |key: &'static str, value: Option<&'static str>| Change {
@@ -89,8 +89,8 @@ mod tests {
         view.commit(&[change("b", Some("1")), change("a", Some("2")), change("b", None)]);
         view.put("c".into(), "3".into());
         assert!(!view.is_empty());
-        let held: Vec<_> = view.iter().map(|(key, value)| (&key[..], &value[..])).collect();
-        assert_eq!(held, [(&b"a"[..], &b"2"[..]), (b"c", b"3")]);
+        let records: Vec<_> = view.iter().map(|(key, value)| (&key[..], &value[..])).collect();
+        assert_eq!(records, [(&b"a"[..], &b"2"[..]), (b"c", b"3")]);
         view.remove(b"a");
         assert_eq!((view.len(), view.get(b"a")), (1, Ok(None)));
     }

@@ -1,19 +1,19 @@
-//! What `apply` returns: changes to commit in one atomic batch, a reply per command, events, effects.
+//! The output of `apply`: changes to commit atomically, one reply per command, watch events and effects.
 
 use bytes::Bytes;
 
 use crate::command::{KeyValue, ResponseOp};
 
-/// Where in the log a batch stands.
+/// The position of a batch in the Raft log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Stamp {
+pub struct LogPosition {
     /// Term of the leader that proposed the entry.
     pub term: u64,
     /// Index of the entry.
     pub index: u64,
 }
 
-/// One record written (`Some`) or removed (`None`).
+/// A record to write (`Some`) or remove (`None`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
     /// Encoded key, slot and namespace first.
@@ -22,45 +22,46 @@ pub struct Change {
     pub value: Option<Bytes>,
 }
 
-/// Put or delete, as etcd's watch events.
+/// The type of a watch event, as in etcd.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EventKind {
     /// The key was written.
     Put,
-    /// The key was deleted; its `kv` has key and mod revision only.
+    /// The key was deleted. The event's `kv` has only the key and the mod revision.
     Delete,
 }
 
-/// One change of one key.
+/// A change to one key.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Event {
     /// Put or delete.
     pub kind: EventKind,
     /// The key after the change.
     pub kv: KeyValue,
-    /// The key before it, if it existed.
+    /// The key before the change, if it existed.
     pub prev_kv: Option<KeyValue>,
 }
 
-/// All events of one revision of one namespace: a watcher gets all or none.
+/// All events of one revision of one namespace. A watcher receives them atomically.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Events {
-    /// Namespace number.
+    /// Namespace id.
     pub namespace: u32,
-    /// The revision they all carry.
+    /// The revision shared by all the events.
     pub revision: i64,
-    /// In order of the operations.
+    /// In the order of the operations.
     pub events: Vec<Event>,
-    /// Whether their previous pairs were left out, being too large: watchers find them in history.
-    pub cut: bool,
+    /// Whether the previous key-values were omitted for size. Watchers must then read this revision from
+    /// history.
+    pub prev_kvs_omitted: bool,
 }
 
-/// What the leader should do next. Hints only: a new leader derives all of them from state.
+/// A hint that the leader has work to do. Hints may be lost: a new leader derives all of them from the state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
-    /// A namespace has compacted revisions whose records are still there.
+    /// A namespace has compacted revisions whose records still have to be removed.
     Compaction {
-        /// Its number.
+        /// Namespace id.
         namespace: u32,
     },
     /// Nodes, partitions or namespaces changed.
@@ -69,83 +70,86 @@ pub enum Effect {
     SnapshotsChanged,
     /// A service changed.
     ServiceChanged {
-        /// Number of its key space.
+        /// Namespace id of the service's key space.
         namespace: u32,
     },
 }
 
-/// Everything one batch did.
+/// The result of applying one batch.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Outcome {
     /// To be committed in order, atomically with the applied log id.
     pub changes: Vec<Change>,
     /// One per command, in order.
     pub replies: Vec<Reply>,
-    /// Per namespace and revision, ascending.
+    /// One entry per namespace and revision, in ascending revision order.
     pub events: Vec<Events>,
-    /// Hints.
+    /// Hints for the leader, without duplicates.
     pub effects: Vec<Effect>,
 }
 
-/// The answer to one command. Persisted in sessions and sent between nodes, hence a message.
+/// The reply to one command. It is a prost message because sessions store it and nodes forward it.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Reply {
     /// The namespace's revision after the command.
     #[prost(int64, tag = "1")]
     pub revision: i64,
-    /// What came of it.
-    #[prost(oneof = "Done", tags = "2, 3, 4, 5, 6, 7, 8, 9")]
-    pub done: Option<Done>,
+    /// Always set by `apply`.
+    #[prost(oneof = "CommandResult", tags = "2, 3, 4, 5, 6, 7, 8, 9")]
+    pub result: Option<CommandResult>,
 }
 
-/// The ways a command ends.
+/// The result of a command.
 #[derive(Clone, PartialEq, prost::Oneof)]
-pub enum Done {
-    /// Nothing to say (tick, compact, configure, …).
+pub enum CommandResult {
+    /// Success without a payload, for example of a tick, a compaction or a settings change.
     #[prost(message, tag = "2")]
     Empty(Empty),
-    /// Refused; nothing changed.
+    /// The command was rejected and changed nothing.
     #[prost(message, tag = "3")]
     Refused(Refusal),
-    /// Put: the previous pair if asked for.
+    /// Result of a put.
     #[prost(message, tag = "4")]
     Put(Put),
-    /// Delete.
+    /// Result of a delete.
     #[prost(message, tag = "5")]
     Deleted(Deleted),
-    /// Transaction.
+    /// Result of a transaction.
     #[prost(message, tag = "6")]
-    Txn(TxnDone),
-    /// Lease granted or kept alive: id, TTL in seconds.
+    Txn(TxnResult),
+    /// Result of a lease grant or keep-alive.
     #[prost(message, tag = "7")]
-    Lease(LeaseDone),
-    /// A step of work is done; `remaining` says whether more is left.
+    Lease(LeaseResult),
+    /// Result of one step of background work.
     #[prost(message, tag = "8")]
-    Step(StepDone),
-    /// An id was allocated by a meta command.
+    Step(StepResult),
+    /// The id that a meta or service command allocated or refers to.
     #[prost(message, tag = "9")]
     Allocated(Allocated),
 }
 
-/// No content.
+/// An empty message.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Empty {}
 
-/// Why a command was refused.
+/// The reason a command or query was rejected.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Refusal {
     /// A [`RefusalKind`].
     #[prost(enumeration = "RefusalKind", tag = "1")]
     pub kind: i32,
-    /// A sentence for people; etcd kinds carry etcd's text in the server.
+    /// Human-readable message. For the etcd kinds, the server sends etcd's own message instead.
+    ///
+    /// For a command in a session, this string is cached in replicated state (see [`mod@crate::apply`]).
     #[prost(string, tag = "2")]
     pub text: String,
-    /// A number the kind speaks of (compact revision, current session seq, …).
+    /// A value whose meaning depends on `kind`, such as the compact revision or a session's last sequence
+    /// number.
     #[prost(int64, tag = "3")]
     pub detail: i64,
 }
 
-/// Closed list of refusals; the server maps each to a gRPC code and text in one file.
+/// The kinds of rejection. The server maps each to a gRPC status code and message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum RefusalKind {
@@ -175,26 +179,26 @@ pub enum RefusalKind {
     Invalid = 11,
     /// The session is unknown or has expired.
     SessionExpired = 12,
-    /// Too many of something; `text` names it.
+    /// A limit was reached; `text` says which.
     LimitReached = 13,
-    /// Something that must not exist yet does.
+    /// The object to be created already exists.
     AlreadyExists = 14,
-    /// A node, partition, namespace or replica that does not exist.
+    /// The node, partition, namespace, replica or other object does not exist.
     NotFound = 15,
     /// The precondition (generation, epoch, state) does not hold; `detail` is the current value.
     Stale = 16,
-    /// The key space is being filled from a snapshot; `detail` is the restore's token.
+    /// The key space is being restored from a snapshot; `detail` is the restore's token.
     Restoring = 17,
-    /// What something cannot become from what it is.
-    IllegalMove = 18,
-    /// Somebody else looks after the service by now; `detail` is the newest epoch.
+    /// The state transition is not allowed.
+    IllegalTransition = 18,
+    /// The caller is not the service's current owner; `detail` is the current owner epoch.
     StaleEpoch = 19,
 }
 
 /// Reply to a put.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Put {
-    /// The pair before, if `prev_kv` was asked for and it existed.
+    /// The previous key-value, if `prev_kv` was requested and the key existed.
     #[prost(message, optional, tag = "1")]
     pub prev_kv: Option<KeyValue>,
 }
@@ -202,18 +206,18 @@ pub struct Put {
 /// Reply to a delete.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Deleted {
-    /// How many keys went.
+    /// Number of keys deleted.
     #[prost(int64, tag = "1")]
     pub deleted: i64,
-    /// The pairs before, if asked for.
+    /// The previous key-values, if requested.
     #[prost(message, repeated, tag = "2")]
     pub prev_kvs: Vec<KeyValue>,
 }
 
 /// Reply to a transaction.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct TxnDone {
-    /// Whether the compares held.
+pub struct TxnResult {
+    /// Whether all compares were true.
     #[prost(bool, tag = "1")]
     pub succeeded: bool,
     /// One per operation of the branch taken.
@@ -223,7 +227,7 @@ pub struct TxnDone {
 
 /// Reply to lease commands.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct LeaseDone {
+pub struct LeaseResult {
     /// Lease id.
     #[prost(int64, tag = "1")]
     pub id: i64,
@@ -234,7 +238,7 @@ pub struct LeaseDone {
 
 /// Reply to a step of background work.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct StepDone {
+pub struct StepResult {
     /// Whether another step is needed.
     #[prost(bool, tag = "1")]
     pub remaining: bool,
@@ -243,13 +247,13 @@ pub struct StepDone {
     pub removed: u64,
 }
 
-/// Reply to an allocating meta command.
+/// Reply to a command that allocates or looks up an id.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Allocated {
-    /// The new node, namespace or replica id.
+    /// The id, for example of a new node, namespace or replica.
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// The generation of the record it is in.
+    /// Generation of the record that contains the id.
     #[prost(uint64, tag = "2")]
     pub generation: u64,
 }

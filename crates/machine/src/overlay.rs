@@ -1,5 +1,9 @@
-//! Reads through changes not yet committed. Each record's value in the view is read at most once. Of one that changes
-//! only the hash is kept, which is what the state hash needs: a batch may remove far more than fits into memory.
+//! A write buffer on top of a [`View`], so that the commands of a batch read each other's uncommitted
+//! changes.
+//!
+//! [`Overlay::read`] caches values, so it fetches each record from the view at most once. For a changed
+//! record the overlay keeps only the hash of the old value. That is all the state hash needs, and a batch may
+//! delete far more data than fits in memory.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -13,34 +17,37 @@ use crate::record::state::RecordHash;
 use crate::view::{View, ViewError, Visit};
 
 enum Entry {
-    /// As in the view.
+    /// An unchanged value cached from the view.
     Read(Option<Bytes>),
-    /// The hash of the record in the view, and its newest value.
-    Written { base: Option<u128>, now: Option<Bytes> },
+    /// A changed record: the hash of its value in the view, and its current value.
+    Written {
+        base: Option<u128>,
+        current: Option<Bytes>,
+    },
 }
 
 impl Entry {
-    fn now(&self) -> &Option<Bytes> {
+    fn current(&self) -> &Option<Bytes> {
         match self {
-            Entry::Read(now) | Entry::Written { now, .. } => now,
+            Entry::Read(current) | Entry::Written { current, .. } => current,
         }
     }
 }
 
-/// What changed, and its entry before if that was a change too.
+/// An undo log entry: the key, and its previous entry if that was also a write.
 type Undo = (Bytes, Option<Entry>);
 
-/// A view with changes on top.
+/// A view plus uncommitted changes.
 pub struct Overlay<'a> {
     view: &'a dyn View,
     entries: RefCell<BTreeMap<Bytes, Entry>>,
     hash: RefCell<RecordHash>,
-    /// Since [`Overlay::mark`].
+    /// Changes since [`Overlay::savepoint`]; `None` while there is no savepoint.
     undo: RefCell<Option<Vec<Undo>>>,
 }
 
 impl<'a> Overlay<'a> {
-    /// No changes yet.
+    /// Creates an overlay without changes.
     pub fn new(view: &'a dyn View) -> Overlay<'a> {
         Overlay {
             view,
@@ -50,18 +57,18 @@ impl<'a> Overlay<'a> {
         }
     }
 
-    /// From here on changes can be taken back, until [`Overlay::keep`].
-    pub fn mark(&self) {
+    /// Starts an undo log. Later changes can be rolled back until [`Overlay::release_savepoint`] is called.
+    pub fn savepoint(&self) {
         *self.undo.borrow_mut() = Some(Vec::new());
     }
 
-    /// The changes since [`Overlay::mark`] stay.
-    pub fn keep(&self) {
+    /// Keeps the changes made since [`Overlay::savepoint`].
+    pub fn release_savepoint(&self) {
         *self.undo.borrow_mut() = None;
     }
 
-    /// Takes back the changes since [`Overlay::mark`].
-    pub fn take_back(&self) {
+    /// Undoes the changes made since [`Overlay::savepoint`].
+    pub fn rollback(&self) {
         let mut entries = self.entries.borrow_mut();
         for (key, before) in self.undo.take().into_iter().flatten().rev() {
             match before {
@@ -71,45 +78,45 @@ impl<'a> Overlay<'a> {
         }
     }
 
-    /// The newest value under `key`.
+    /// Returns the current value of `key` and caches it.
     pub fn read(&self, key: &Bytes) -> Result<Option<Bytes>, ViewError> {
         match self.entries.borrow_mut().entry(key.clone()) {
-            btree_map::Entry::Occupied(known) => Ok(known.get().now().clone()),
-            btree_map::Entry::Vacant(place) => {
+            btree_map::Entry::Occupied(occupied) => Ok(occupied.get().current().clone()),
+            btree_map::Entry::Vacant(slot) => {
                 let base = self.view.get(key)?;
-                place.insert(Entry::Read(base.clone()));
+                slot.insert(Entry::Read(base.clone()));
                 Ok(base)
             }
         }
     }
 
-    /// The hash of a record, for [`Overlay::remove_hashed`].
+    /// Hashes a record, for use with [`Overlay::remove_hashed`].
     pub fn hash_of(&self, key: &[u8], value: &[u8]) -> u128 {
-        self.hash.borrow_mut().of(key, value)
+        self.hash.borrow_mut().hash(key, value)
     }
 
-    /// Writes a record, whatever was there.
+    /// Writes a record, replacing any existing value.
     pub fn put(&self, key: Bytes, value: Bytes) -> Result<(), ViewError> {
         self.change(key, Some(value), |key| self.hash_in_view(key))
     }
 
-    /// Writes a record known to be absent, which saves reading it.
+    /// Writes a record that the caller knows to be absent, which saves a read.
     pub fn insert(&self, key: Bytes, value: Bytes) -> Result<(), ViewError> {
         debug_assert!(self.get(&key)?.is_none(), "inserted record {key:02x?} exists");
         self.change(key, Some(value), |_| Ok(None))
     }
 
-    /// Removes a record, whatever was there.
+    /// Removes a record if it exists.
     pub fn remove(&self, key: Bytes) -> Result<(), ViewError> {
         self.change(key, None, |key| self.hash_in_view(key))
     }
 
-    /// Removes a record whose newest value the caller has read.
+    /// Removes a record whose current value the caller knows, which saves a read.
     pub fn remove_known(&self, key: Bytes, value: Bytes) -> Result<(), ViewError> {
         self.change(key, None, |key| Ok(Some(self.hash_of(key, &value))))
     }
 
-    /// Removes a record whose newest value the caller has read and hashed.
+    /// Removes a record whose current value the caller has already hashed.
     pub fn remove_hashed(&self, key: Bytes, hash: u128) -> Result<(), ViewError> {
         self.change(key, None, |_| Ok(Some(hash)))
     }
@@ -122,70 +129,71 @@ impl<'a> Overlay<'a> {
     fn change(
         &self,
         key: Bytes,
-        now: Option<Bytes>,
+        current: Option<Bytes>,
         base: impl FnOnce(&Bytes) -> Result<Option<u128>, ViewError>,
     ) -> Result<(), ViewError> {
         let mut entries = self.entries.borrow_mut();
         let mut undo = self.undo.borrow_mut();
-        let mut place = match entries.entry(key) {
-            btree_map::Entry::Occupied(known) => known,
-            btree_map::Entry::Vacant(place) => {
-                let base = base(place.key())?;
+        let mut slot = match entries.entry(key) {
+            btree_map::Entry::Occupied(occupied) => occupied,
+            btree_map::Entry::Vacant(slot) => {
+                let base = base(slot.key())?;
                 if let Some(undo) = &mut *undo {
-                    undo.push((place.key().clone(), None));
+                    undo.push((slot.key().clone(), None));
                 }
-                place.insert(Entry::Written { base, now });
+                slot.insert(Entry::Written { base, current });
                 return Ok(());
             }
         };
-        let base = match place.get() {
-            Entry::Read(base) => base.as_ref().map(|value| self.hash_of(place.key(), value)),
+        let base = match slot.get() {
+            Entry::Read(base) => base.as_ref().map(|value| self.hash_of(slot.key(), value)),
             Entry::Written { base, .. } => *base,
         };
-        let before = place.insert(Entry::Written { base, now });
+        let before = slot.insert(Entry::Written { base, current });
         if let Some(undo) = &mut *undo {
-            // What was only read can be read again, and may be large.
+            // A cached read may be large and can be fetched again, so the undo log does not keep it.
             let written = matches!(before, Entry::Written { .. });
-            undo.push((place.key().clone(), written.then_some(before)));
+            undo.push((slot.key().clone(), written.then_some(before)));
         }
         Ok(())
     }
 
-    /// Bytes of all values held.
+    /// Total size of the values held in memory.
     #[cfg(test)]
     pub(crate) fn value_bytes(&self) -> usize {
         let entries = self.entries.borrow();
         entries
             .values()
-            .map(|entry| entry.now().as_ref().map_or(0, Bytes::len))
+            .map(|entry| entry.current().as_ref().map_or(0, Bytes::len))
             .sum()
     }
 
-    /// The changes, in key order, and the state hash moved along from `sum`.
+    /// Returns the changes in key order, and the state hash `sum` updated for them. Writes that leave a
+    /// record unchanged are dropped.
     pub fn finish(self, mut sum: u128) -> (Vec<Change>, u128) {
         let mut hash = self.hash.into_inner();
         let mut changes = Vec::new();
         for (key, entry) in self.entries.into_inner() {
-            let Entry::Written { base, now } = entry else {
+            let Entry::Written { base, current } = entry else {
                 continue;
             };
-            let new = now.as_ref().map(|now| hash.of(&key, now));
+            let new = current.as_ref().map(|current| hash.hash(&key, current));
             if base == new {
                 continue;
             }
             sum = sum.wrapping_sub(base.unwrap_or(0)).wrapping_add(new.unwrap_or(0));
-            changes.push(Change { key, value: now });
+            changes.push(Change { key, value: current });
         }
         (changes, sum)
     }
 
-    /// The first written record of a range, or the last.
+    /// Returns the first changed record in `range`, or the last one if `reverse`.
     fn pending(&self, range: (Bound<&[u8]>, Bound<&[u8]>), reverse: bool) -> Option<Pending> {
         let entries = self.entries.borrow();
         let mut written = entries
             .range::<[u8], _>(range)
             .filter_map(|(key, entry)| match entry {
-                Entry::Written { now, .. } => Some((key, now)),
+                Entry::Written { current, .. } => Some((key, current)),
                 Entry::Read(_) => None,
             });
         let next = if reverse {
@@ -193,17 +201,17 @@ impl<'a> Overlay<'a> {
         } else {
             written.next()
         };
-        next.map(|(key, now)| (key.clone(), now.clone()))
+        next.map(|(key, current)| (key.clone(), current.clone()))
     }
 }
 
-/// A written record and its newest value.
+/// A changed record's key and current value.
 type Pending = (Bytes, Option<Bytes>);
 
 impl View for Overlay<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
         if let Some(entry) = self.entries.borrow().get(key) {
-            return Ok(entry.now().clone());
+            return Ok(entry.current().clone());
         }
         self.view.get(key)
     }
@@ -212,7 +220,8 @@ impl View for Overlay<'_> {
         if from >= to {
             return Ok(());
         }
-        // One record at a time, so that `visit` may read through this overlay; it must not write.
+        // Pending changes are fetched one at a time, so no borrow is held while `visit` runs. It may read
+        // through this overlay, but must not write.
         let after = |last: &Bytes| {
             if reverse {
                 self.pending((Bound::Included(from), Bound::Excluded(last)), true)
@@ -221,23 +230,23 @@ impl View for Overlay<'_> {
             }
         };
         let mut pending = self.pending((Bound::Included(from), Bound::Excluded(to)), reverse);
-        let mut broken = false;
+        let mut stopped = false;
         self.view.scan(from, to, reverse, &mut |key, value| {
-            while let Some((first, now)) = pending.take() {
+            while let Some((first, current)) = pending.take() {
                 let order = if reverse {
                     key.cmp(&first)
                 } else {
                     first.as_ref().cmp(key)
                 };
                 if order.is_gt() {
-                    pending = Some((first, now));
+                    pending = Some((first, current));
                     break;
                 }
                 pending = after(&first);
-                if let Some(now) = &now
-                    && visit(&first, now).is_break()
+                if let Some(current) = &current
+                    && visit(&first, current).is_break()
                 {
-                    broken = true;
+                    stopped = true;
                     return ControlFlow::Break(());
                 }
                 if order.is_eq() {
@@ -245,11 +254,13 @@ impl View for Overlay<'_> {
                 }
             }
             let flow = visit(key, value);
-            broken = flow.is_break();
+            stopped = flow.is_break();
             flow
         })?;
-        while let Some((key, now)) = pending.take().filter(|_| !broken) {
-            broken = now.as_ref().is_some_and(|now| visit(&key, now).is_break());
+        while let Some((key, current)) = pending.take().filter(|_| !stopped) {
+            stopped = current
+                .as_ref()
+                .is_some_and(|current| visit(&key, current).is_break());
             pending = after(&key);
         }
         Ok(())
@@ -262,17 +273,17 @@ mod tests {
     use crate::memory::MemView;
 
     fn keys(view: &dyn View, from: &[u8], to: &[u8], reverse: bool, limit: usize) -> Vec<(Vec<u8>, Vec<u8>)> {
-        let mut seen = Vec::new();
+        let mut visited = Vec::new();
         view.scan(from, to, reverse, &mut |key, value| {
-            seen.push((key.to_vec(), value.to_vec()));
-            if seen.len() == limit {
+            visited.push((key.to_vec(), value.to_vec()));
+            if visited.len() == limit {
                 ControlFlow::Break(())
             } else {
                 ControlFlow::Continue(())
             }
         })
         .expect("memory never fails");
-        seen
+        visited
     }
 
     #[test]

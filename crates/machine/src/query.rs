@@ -1,101 +1,105 @@
-//! Reads: a closed list of questions and their answers, so that any node can pass one on.
+//! Read-only queries and their responses. They are prost messages so that any node can forward them.
 
 use bytes::Bytes;
 
 use crate::command::{KeyValue, RangeRequest, RangeResponse};
 use crate::outcome::Refusal;
 
-mod answer;
+mod count;
+mod execute;
 mod hash;
 mod history;
+mod index;
 
-pub use answer::answer;
+pub use count::RangeCount;
+pub use execute::{QueryOptions, execute_query, execute_query_with};
+pub use index::HistoryIndex;
 
-/// A question about one namespace.
+/// A read-only request to one key space.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Query {
     #[prost(uint32, tag = "1")]
     pub slot: u32,
     #[prost(uint32, tag = "2")]
     pub namespace: u32,
-    #[prost(oneof = "Ask", tags = "3, 4, 5, 6, 7, 8, 9")]
-    pub ask: Option<Ask>,
-    /// The leader's clock when it answers, which runs ahead of the applied one between batches.
+    #[prost(oneof = "QueryKind", tags = "3, 4, 5, 6, 7, 8, 9")]
+    pub kind: Option<QueryKind>,
+    /// The partition clock as read by the leader. Between batches it is ahead of the applied clock.
     #[prost(uint64, tag = "10")]
     pub clock_ms: u64,
 }
 
-/// Closed list.
+/// The kinds of query.
 #[derive(Clone, PartialEq, prost::Oneof)]
-pub enum Ask {
-    /// Keys.
+pub enum QueryKind {
+    /// A range of keys.
     #[prost(message, tag = "3")]
     Range(RangeRequest),
-    /// One lease: granted and remaining time, keys if asked.
+    /// One lease: its granted and remaining TTL, and optionally its keys.
     #[prost(message, tag = "4")]
-    Lease(AskLease),
-    /// All leases.
+    Lease(LeaseQuery),
+    /// The ids of all leases.
     #[prost(message, tag = "5")]
     Leases(crate::outcome::Empty),
-    /// Hash of keys and versions up to a revision (0: newest).
+    /// A hash of the key history up to a revision (0 for the current one).
     #[prost(message, tag = "6")]
-    HashKv(AskRevision),
+    HashKv(HashKvQuery),
     /// Revision, compact revision, counts, bytes, settings.
     #[prost(message, tag = "7")]
     Namespace(crate::outcome::Empty),
-    /// Events of revisions from..=to from history, for watchers; bounded by `limit_bytes`.
+    /// Historical events from a given revision on, for watchers. Bounded by `limit_bytes`.
     #[prost(message, tag = "8")]
-    History(AskHistory),
-    /// A transaction without writes; one with writes is refused (`Invalid`).
+    History(HistoryQuery),
+    /// A read-only transaction. A transaction that writes is rejected as `Invalid`.
     #[prost(message, tag = "9")]
     Txn(crate::command::TxnRequest),
 }
 
-/// One lease.
+/// See [`QueryKind::Lease`].
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct AskLease {
+pub struct LeaseQuery {
     #[prost(int64, tag = "1")]
     pub id: i64,
     #[prost(bool, tag = "2")]
     pub keys: bool,
 }
 
-/// A revision.
+/// See [`QueryKind::HashKv`].
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct AskRevision {
+pub struct HashKvQuery {
     #[prost(int64, tag = "1")]
     pub revision: i64,
 }
 
-/// A stretch of history.
+/// See [`QueryKind::History`].
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct AskHistory {
-    /// First revision wanted.
+pub struct HistoryQuery {
+    /// First revision to return.
     #[prost(int64, tag = "1")]
     pub from: i64,
     #[prost(bytes = "bytes", tag = "2")]
     pub key: Bytes,
     #[prost(bytes = "bytes", tag = "3")]
     pub range_end: Bytes,
-    /// Stops after the revision that exceeds it.
+    /// Soft limit: the response ends after the revision that exceeds it.
     #[prost(uint64, tag = "4")]
     pub limit_bytes: u64,
     #[prost(bool, tag = "5")]
     pub prev_kv: bool,
 }
 
-/// The answer, with the namespace's revision at the point of reading.
+/// The result of a query, with the namespace's revision at the time of the read.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Answer {
+pub struct QueryResponse {
     #[prost(int64, tag = "1")]
     pub revision: i64,
-    #[prost(oneof = "Told", tags = "2, 3, 4, 5, 6, 7, 8, 9")]
-    pub told: Option<Told>,
+    #[prost(oneof = "QueryResult", tags = "2, 3, 4, 5, 6, 7, 8, 9")]
+    pub result: Option<QueryResult>,
 }
 
-/// Closed list.
+/// Result of a read-only query.
 #[derive(Clone, PartialEq, prost::Oneof)]
-pub enum Told {
+pub enum QueryResult {
     #[prost(message, tag = "2")]
     Refused(Refusal),
     #[prost(message, tag = "3")]
@@ -111,15 +115,15 @@ pub enum Told {
     #[prost(message, tag = "8")]
     History(History),
     #[prost(message, tag = "9")]
-    Txn(crate::outcome::TxnDone),
+    Txn(crate::outcome::TxnResult),
 }
 
-/// A lease as seen on the machine's clock; `remaining_ms` is relative to the last applied clock.
+/// A lease. `remaining_ms` is relative to the later of the applied clock and [`Query::clock_ms`].
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct LeaseInfo {
     #[prost(int64, tag = "1")]
     pub id: i64,
-    /// Granted, in seconds; 0 and `remaining_ms` -1000: no such lease.
+    /// Granted TTL in seconds. If the lease does not exist, this is 0 and `remaining_ms` is -1000.
     #[prost(int64, tag = "2")]
     pub granted_s: i64,
     #[prost(int64, tag = "3")]
@@ -128,7 +132,7 @@ pub struct LeaseInfo {
     pub keys: Vec<Bytes>,
 }
 
-/// Lease ids, ascending.
+/// Lease ids, ordered by deadline.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct LeaseList {
     #[prost(int64, repeated, tag = "1")]
@@ -146,7 +150,7 @@ pub struct HashKv {
     pub hash_revision: i64,
 }
 
-/// A namespace's numbers.
+/// A namespace's revisions, usage and settings.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct NamespaceInfo {
     #[prost(int64, tag = "1")]
@@ -161,7 +165,7 @@ pub struct NamespaceInfo {
     /// Bytes of live keys and values.
     #[prost(uint64, tag = "5")]
     pub live_bytes: u64,
-    /// Bytes of all keys and values, history included: what the quota counts.
+    /// Bytes of all keys and values, including history. This counts against the quota.
     #[prost(uint64, tag = "6")]
     pub total_bytes: u64,
     #[prost(uint64, tag = "7")]
@@ -170,17 +174,17 @@ pub struct NamespaceInfo {
     pub settings: Option<crate::command::NamespaceSettings>,
 }
 
-/// Events from history, whole revisions, ascending.
+/// Historical events in ascending order. A revision is never split across responses.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct History {
     #[prost(message, repeated, tag = "1")]
     pub events: Vec<HistoryEvent>,
-    /// The scan saw everything up to and including this revision.
+    /// The last revision that the response covers, whether or not it had matching events.
     #[prost(int64, tag = "2")]
     pub through: i64,
 }
 
-/// One event of history.
+/// One historical event.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct HistoryEvent {
     #[prost(bool, tag = "1")]

@@ -1,5 +1,7 @@
-//! How records are keyed and encoded. Every record is a protobuf message under a key that begins with slot and
-//! namespace, so that a slot can be moved, split off or restored as a range of keys.
+//! The keys and encodings of stored records.
+//!
+//! Every record is a protobuf message under a key that starts with a slot and a namespace id. A slot is
+//! therefore a contiguous key range that can be moved, split off or restored.
 
 use std::ops::ControlFlow;
 
@@ -16,12 +18,12 @@ pub mod session;
 pub mod snapshot;
 pub mod state;
 
-/// A key space, or whatever else is under one slot and namespace number.
+/// The key prefix of a group of records: a key space, or the partition's own records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Space {
-    /// Its slot.
+    /// The hash slot, or [`Slot::PARTITION`].
     pub slot: Slot,
-    /// Its namespace; 0 for partition-wide records.
+    /// The namespace id; 0 for partition-wide records.
     pub namespace: NamespaceId,
 }
 
@@ -32,44 +34,44 @@ impl Space {
         namespace: NamespaceId(0),
     };
 
-    /// The space of slot and namespace.
+    /// Creates a space without validating it.
     pub fn new(slot: Slot, namespace: NamespaceId) -> Space {
         Space { slot, namespace }
     }
 
-    /// As numbers on the wire; `None` if there is no such space. The partition's own records are of no namespace:
-    /// what was written under one there would be found by nobody.
+    /// Validates a slot and a namespace id from the wire. The partition's slot must have namespace 0, because
+    /// no scan would find records stored under any other.
     pub fn from_wire(slot: u32, namespace: u32) -> Option<Space> {
         let slot = Slot(u16::try_from(slot).ok()?);
-        let known = match slot {
+        let valid = match slot {
             Slot::PARTITION => namespace == 0,
             slot => slot.0 < types::id::SLOTS,
         };
-        known.then_some(Space {
+        valid.then_some(Space {
             slot,
             namespace: NamespaceId(namespace),
         })
     }
 
-    /// Whether keys and leases can live here: a slot of the hash space, and a namespace.
+    /// Whether the space can hold keys and leases, which requires a hash slot and a namespace.
     pub fn is_key_space(&self) -> bool {
         self.slot != Slot::PARTITION && self.namespace.0 != 0
     }
 }
 
-/// Decodes a record; damage is the view's.
+/// Decodes a record. `what` names it in the error.
 pub(crate) fn decode<M: prost::Message + Default>(what: &str, bytes: Bytes) -> Result<M, ViewError> {
-    M::decode(bytes).map_err(|error| ViewError::new(format!("{what} is damaged: {error}")))
+    M::decode(bytes).map_err(|error| ViewError::new(format!("cannot decode {what}: {error}")))
 }
 
-/// Reads one of the cluster's records.
+/// Reads one cluster metadata record.
 fn read_one<M: prost::Message + Default>(view: &dyn View, key: Bytes) -> Result<Option<M>, ViewError> {
     view.get(&key)?
         .map(|bytes| decode("a cluster record", bytes))
         .transpose()
 }
 
-/// Reads the cluster's records from the first key to before the second.
+/// Reads the cluster metadata records with `from <= key < to`.
 fn read_all<M: prost::Message + Default>(
     view: &dyn View,
     (from, to): (Bytes, Bytes),

@@ -1,15 +1,22 @@
-//! A cluster that begins with the records of another: what changes in them, partition by partition. The shell has a set of
-//! snapshots at hand; it commits these changes on top of each partition's state.
+//! Rewrites the records of a snapshot set so that they can start a new cluster. The caller commits the
+//! returned changes on top of each partition's restored state.
 //!
-//! Whoever followed the old cluster must not take the new one for it. So what was numbered goes on from far beyond
-//! anything that the old cluster can have given out after its snapshots, and the history in between counts as compacted:
-//! a watcher that resumes is told so. Nodes alone are counted from 1 again, since a node is known by its cluster too.
+//! The old cluster may have kept running after its snapshots, or may still be running, so its clients and
+//! hosts may have seen state that the new cluster lacks. They must not mistake one cluster for the other:
 //!
-//! Sessions keep their answers, and execute nothing new: what a client of the old cluster sends late may have been done there.
+//! - The cluster gets a new id and a higher restore epoch.
+//! - Revisions, ids and generations jump far past anything that the old cluster can have allocated since.
+//!   Only node ids restart at 1, because a node is also identified by its cluster id.
+//! - All earlier history counts as compacted, so a watcher that resumes gets a compaction error.
+//! - Sessions keep their cached replies but execute nothing new, because the old cluster may already have
+//!   executed a late write.
 //!
-//! Must never: change what users wrote. Keys, and leases with the time that is left to them, stay.
+//! Invariant: user data is unchanged. Keys are preserved, and leases keep their remaining TTL.
+//!
+//! [`SpaceCopy`] restores a single key space into a running cluster instead. See docs/design/restore.md.
 
 mod copy;
+mod survivors;
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -17,24 +24,26 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use types::{ClusterId, Incarnation, NodeId, PartitionId, ReplicaId, limits};
 
+use crate::MemView;
 use crate::apply::Context;
 use crate::outcome::Change;
 use crate::record::key::{self, Kind};
 use crate::record::meta::{self, Cluster, ClusterMap, Namespace, Node, NodeState, Partition, Replica};
-use crate::record::snapshot::{self, Numbers};
+use crate::record::snapshot::{self, SnapshotCounters};
 use crate::record::{Space, encode, state};
 use crate::view::{View, ViewError};
 
 pub use copy::SpaceCopy;
+pub use survivors::{key_spaces, reconcile_map};
 
-/// How far revisions go on, and the ids of leases: more than a key space comes to in weeks.
-pub const REVISIONS: u64 = 1_000_000_000;
-/// How far everything else goes on.
-const NUMBERS: u64 = 1_000_000;
-/// The node that begins the cluster.
-const NODE: NodeId = NodeId(1);
+/// How far revisions and the lease id counter jump. A key space needs weeks to advance this far.
+pub const REVISION_JUMP: u64 = 1_000_000_000;
+/// How far other ids, counters and generations jump.
+const ID_JUMP: u64 = 1_000_000;
+/// The first node of the new cluster.
+const FIRST_NODE: NodeId = NodeId(1);
 
-/// A new cluster on one node: its own records, made from the map of the old one.
+/// The metadata of a new single-node cluster, derived from the old cluster's map.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Plan {
     cluster: Cluster,
@@ -44,28 +53,28 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// `map` is of the time when all snapshots were there, so that nothing in them is newer. `None`: there is no cluster in
-    /// it. `id` and `incarnation` are drawn at random.
+    /// Plans a restore. `map` must be at least as new as every snapshot in the set. `id` and `incarnation`
+    /// are random. Returns `None` if `map` has no cluster record.
     pub fn new(map: ClusterMap, id: ClusterId, incarnation: Incarnation) -> Option<Plan> {
         let old = map.cluster?;
-        let first = old.next_replica.saturating_add(NUMBERS);
+        let first = old.next_replica.saturating_add(ID_JUMP);
         let replica = |partition: u32| Replica {
             id: first.saturating_add(u64::from(partition)),
-            node: NODE.0,
+            node: FIRST_NODE.0,
             voter: true,
             founder: false,
             replaces: 0,
         };
         let partitions = map.partitions.iter().map(|partition| Partition {
             id: partition.id,
-            generation: partition.generation.saturating_add(NUMBERS),
+            generation: partition.generation.saturating_add(ID_JUMP),
             replicas: vec![replica(partition.id)],
         });
         Some(Plan {
             partitions: partitions.collect(),
-            // Its addresses are told once it has started, as at each start.
+            // The node registers its addresses when it starts, as on any other start.
             node: Node {
-                id: NODE.0,
+                id: FIRST_NODE.0,
                 incarnation: incarnation.0,
                 state: NodeState::Active as i32,
                 version: old.version,
@@ -75,19 +84,22 @@ impl Plan {
             cluster: Cluster {
                 id: id.0,
                 restore_epoch: old.restore_epoch.saturating_add(1),
-                map_revision: old.map_revision.saturating_add(NUMBERS),
-                next_node: NODE.0 + 1,
+                map_revision: old.map_revision.saturating_add(ID_JUMP),
+                next_node: FIRST_NODE.0 + 1,
                 next_replica: replica(old.partitions).id.saturating_add(1),
                 next_namespace: old.next_namespace.saturating_add(limits::NAMESPACES),
-                last_host: old.last_host.saturating_add(NUMBERS),
+                last_host: old.last_host.saturating_add(ID_JUMP),
+                // Both refer to the old cluster's nodes.
+                alarms: Vec::new(),
+                leader_pins: Vec::new(),
                 ..old
             },
         })
     }
 
-    /// The node that begins the cluster.
+    /// The first node of the new cluster.
     pub fn node(&self) -> NodeId {
-        NODE
+        FIRST_NODE
     }
 
     /// All partitions, each with its only replica.
@@ -99,12 +111,19 @@ impl Plan {
         self.partitions.iter().filter_map(held)
     }
 
-    /// The changes of the meta partition, whose records are in `view`. Sessions, schedules and settings stay; snapshots were
-    /// the old cluster's.
+    /// Returns the records of a data partition whose data is lost. Its last revisions are unknown, so they
+    /// start after those that all earlier cluster restores and one namespace restore can have led to.
+    pub fn lost_partition(&self, mapped: &[Space]) -> Result<Vec<Change>, ViewError> {
+        let jumps = self.cluster.restore_epoch.saturating_add(1);
+        advance(&MemView::default(), mapped, REVISION_JUMP.saturating_mul(jumps))
+    }
+
+    /// Returns the changes for the meta partition, whose records are in `view`. Sessions, schedules and
+    /// settings are kept. The old cluster's snapshot jobs, tasks and latest snapshots are removed.
     pub fn cluster(&self, view: &dyn View) -> Result<Vec<Change>, ViewError> {
-        let context = begun_again(view)?;
+        let context = restore_context(view)?;
         let overlay = &context.overlay;
-        let gone = [
+        let dropped = [
             Kind::Node,
             Kind::Partition,
             Kind::SnapshotJob,
@@ -112,7 +131,7 @@ impl Plan {
             Kind::SnapshotTask,
             Kind::SnapshotLatest,
         ];
-        for kind in gone {
+        for kind in dropped {
             for (key, value) in family(view, kind)? {
                 overlay.remove_known(key, value)?;
             }
@@ -122,31 +141,31 @@ impl Plan {
         for partition in &self.partitions {
             put(Kind::Partition, u64::from(partition.id), encode(partition))?;
         }
-        // What the map does not have any more was deleted after this snapshot.
+        // A namespace that is missing from the map was deleted after this snapshot was taken.
         let kept = |id: u32| self.namespaces.iter().any(|namespace| namespace.id == id);
-        for namespace in meta::namespaces(view)?.iter().filter(|known| !kept(known.id)) {
+        for namespace in meta::namespaces(view)?.iter().filter(|stored| !kept(stored.id)) {
             for kind in [Kind::NamespaceEntry, Kind::SnapshotSchedule] {
                 overlay.remove(key::number(Space::PARTITION, kind, u64::from(namespace.id)))?;
             }
         }
-        // The map has the newer settings. With a newer generation, the partition that holds the keys is told them again,
-        // whatever it had heard by the time of its own snapshot.
+        // The map has the newest settings. Raising the generation makes the leader send them to the data
+        // partition again, whichever settings that partition's snapshot contains.
         for namespace in &self.namespaces {
             let namespace = Namespace {
-                generation: namespace.generation.saturating_add(NUMBERS),
+                generation: namespace.generation.saturating_add(ID_JUMP),
                 ..namespace.clone()
             };
             put(Kind::NamespaceEntry, u64::from(namespace.id), encode(&namespace))?;
         }
-        let old = snapshot::numbers(view)?;
-        let numbers = Numbers {
-            revision: old.revision.saturating_add(NUMBERS),
-            last_job: old.last_job.saturating_add(NUMBERS),
-            last_attempt: old.last_attempt.saturating_add(NUMBERS),
-            last_set: old.last_set.saturating_add(NUMBERS),
+        let old = snapshot::counters(view)?;
+        let counters = SnapshotCounters {
+            revision: old.revision.saturating_add(ID_JUMP),
+            last_job: old.last_job.saturating_add(ID_JUMP),
+            last_attempt: old.last_attempt.saturating_add(ID_JUMP),
+            last_set: old.last_set.saturating_add(ID_JUMP),
             ..old
         };
-        overlay.put(key::single(Space::PARTITION, Kind::Snapshots), encode(&numbers))?;
+        overlay.put(key::single(Space::PARTITION, Kind::Snapshots), encode(&counters))?;
         overlay.put(
             key::single(Space::PARTITION, Kind::Cluster),
             encode(&self.cluster),
@@ -155,14 +174,14 @@ impl Plan {
     }
 }
 
-/// For the changes of a partition, from which on it is another cluster's.
-fn begun_again(view: &dyn View) -> Result<Context<'_>, ViewError> {
+/// Creates a context with the restore count incremented, which fences the existing sessions.
+fn restore_context(view: &dyn View) -> Result<Context<'_>, ViewError> {
     let mut context = Context::new(view)?;
     context.state.restores = context.state.restores.saturating_add(1);
     Ok(context)
 }
 
-/// All records of one of the cluster's families.
+/// Reads all records of one kind in the partition's own space.
 fn family(view: &dyn View, kind: Kind) -> Result<Vec<(Bytes, Bytes)>, ViewError> {
     let (from, to) = key::family(Space::PARTITION, kind);
     let mut found = Vec::new();
@@ -173,18 +192,22 @@ fn family(view: &dyn View, kind: Kind) -> Result<Vec<(Bytes, Bytes)>, ViewError>
     Ok(found)
 }
 
-/// The changes of a partition that holds keys. `mapped` are the key spaces that the map puts there: one without a record may
-/// have been written to after the snapshot, and watched.
+/// Returns the changes for a data partition. `mapped` lists the key spaces that the map assigns to it. Those
+/// without records are included, because they may have been written and watched after the snapshot.
 pub fn keys(view: &dyn View, mapped: &[Space]) -> Result<Vec<Change>, ViewError> {
-    let mut context = begun_again(view)?;
+    advance(view, mapped, REVISION_JUMP)
+}
+
+fn advance(view: &dyn View, mapped: &[Space], jump: u64) -> Result<Vec<Change>, ViewError> {
+    let mut context = restore_context(view)?;
     let mut spaces: BTreeSet<Space> = state::namespaces_in(view)?.into_iter().collect();
     spaces.extend(mapped);
     for space in spaces.into_iter().filter(Space::is_key_space) {
-        let mut numbers = context.numbers(space)?.clone();
-        numbers.revision = numbers.revision.saturating_add(REVISIONS as i64);
-        numbers.lease_draws = numbers.lease_draws.saturating_add(REVISIONS);
-        numbers.compact(numbers.revision);
-        context.set_numbers(space, numbers);
+        let mut metadata = context.metadata(space)?.clone();
+        metadata.revision = metadata.revision.saturating_add_unsigned(jump);
+        metadata.lease_id_counter = metadata.lease_id_counter.saturating_add(jump);
+        metadata.compact(metadata.revision);
+        context.set_metadata(space, metadata);
     }
     Ok(context.finish(Vec::new())?.changes)
 }

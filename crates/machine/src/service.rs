@@ -1,31 +1,49 @@
-//! Services: what each should be, where its instances run, and which change is half done (docs/rfc/0034).
+//! Services: their desired state, their instances and their in-progress operations.
 //!
-//! Who wants something of a service writes it down (`Apply`, `Want`, `Scale`, …). Its *owner*, the leader of its partition
-//! unless the service says otherwise, compares that with what hosts report, and writes down each step before anything is done
-//! about it outside (`Step`). Agents are told what is written, and nothing else.
+//! Users record the desired state (`Apply`, `SetDesired`, `Scale`, ...). The service's *owner* reconciles it
+//! with what hosts report. The owner is the leader of the service's partition, or an external controller if
+//! the spec says so. It commits each `Step` before acting on it, and agents receive only committed state, so
+//! the next owner can resume from the records alone.
 //!
-//! [`crate::apply()`] checks every step: that it comes from the newest owner, was planned from what is there, and makes only moves
-//! that `state` allows.
+//! [`crate::apply()`] checks that every step comes from the current owner, was planned from the current
+//! generation, and makes only transitions that [`state`] allows. See docs/design/services.md.
+//!
+//! The records match the messages in `proto/holdfast/v1/services.proto` tag for tag and use the same field
+//! names.
 
 pub mod command;
-pub mod fault;
+pub mod defaults;
+mod derived;
+pub mod group;
 pub mod job;
 pub mod load;
 pub mod operation;
 pub mod read;
 pub mod record;
+mod records;
 pub mod schedule;
 pub mod spec;
 pub mod state;
+pub mod validation;
+pub mod volume;
+pub mod workload;
 
-pub use command::{Change, ServiceCommand, Step};
-pub use fault::Fault;
+pub use command::{Change, GroupStep, Reconcile, ServiceCommand, Step};
+pub use group::{Group, GroupId};
 pub use job::{Job, JobState};
 pub use load::Load;
 pub use operation::{Operation, OperationState};
 pub use record::{
-    Endpoint, Event, Everything, Family, Instance, Last, Owner, Rollout, Service, Status, Trouble, Version,
-    Wish,
+    Endpoint, Event, Family, HostFailure, IdAllocators, Instance, InstanceIntent, Owner, Rollout, Service,
+    Status, Version,
 };
+pub use records::{ServiceRecords, instance_name};
 pub use spec::Spec;
-pub use state::{Cause, Desired, Health, InstanceState, MISSED, Phase};
+pub use state::{Cause, Desired, Health, InstanceState, MISSING_ON_HOST, Phase};
+pub use validation::ValidationError;
+pub use volume::{Volume, VolumeId};
+
+/// Truncates a message to the stored limit, at a character boundary.
+pub fn truncate_text(text: &str) -> String {
+    text[..text.floor_char_boundary(types::limits::SERVICE_TEXT_BYTES)].to_owned()
+}

@@ -1,10 +1,11 @@
-//! One replica in memory for unit tests: applies bodies, asks queries, checks every invariant after each batch.
+//! An in-memory replica for unit tests. It applies commands, runs queries and checks all invariants after
+//! each batch.
 
 use types::{NamespaceId, Slot};
 
 use crate::command::{BATCH_FORMAT, Batch, Body, Command, PutRequest};
-use crate::outcome::{Done, Outcome, Reply, Stamp};
-use crate::query::{Ask, Query, Told};
+use crate::outcome::{CommandResult, LogPosition, Outcome, Reply};
+use crate::query::{Query, QueryKind, QueryResult};
 use crate::record::Space;
 use crate::{MemView, invariant};
 
@@ -14,14 +15,14 @@ pub const SPACE: Space = Space {
     namespace: NamespaceId(2),
 };
 
-/// A replica.
+/// A replica whose clocks the test sets.
 #[derive(Default)]
 pub struct Replica {
     pub view: MemView,
     pub clock_ms: u64,
     pub wall_ms: u64,
     pub index: u64,
-    /// Of its batches; `None`: the newest.
+    /// The batch format to use; `None` selects the newest.
     pub format: Option<u32>,
     /// What the last batch returned.
     pub outcome: Outcome,
@@ -36,11 +37,11 @@ impl Replica {
             wall_ms: self.wall_ms,
             commands,
         };
-        let stamp = Stamp {
+        let position = LogPosition {
             term: 1,
             index: self.index,
         };
-        self.outcome = crate::apply(&self.view, stamp, &batch).expect("memory never fails");
+        self.outcome = crate::apply(&self.view, position, &batch).expect("memory never fails");
         self.view.commit(&self.outcome.changes);
         assert_eq!(
             invariant::check(&self.view).expect("memory never fails"),
@@ -53,36 +54,38 @@ impl Replica {
         self.batch(vec![command]).remove(0)
     }
 
-    pub fn done(&mut self, body: Body) -> Done {
-        self.reply(command(SPACE, body)).done.expect("always done")
+    pub fn execute(&mut self, body: Body) -> CommandResult {
+        self.reply(command(SPACE, body))
+            .result
+            .expect("a reply has a result")
     }
 
-    /// The refusal's kind, or `None`.
+    /// Applies `body` and returns the kind of refusal, or `None` if it succeeded.
     pub fn refusal(&mut self, body: Body) -> Option<crate::outcome::RefusalKind> {
-        refusal_of(&self.done(body))
+        refusal_of(&self.execute(body))
     }
 
     pub fn put(&mut self, key: &str, value: &str) -> i64 {
         let reply = self.reply(command(SPACE, put(key, value, 0)));
-        assert!(matches!(reply.done, Some(Done::Put(_))), "{reply:?}");
+        assert!(matches!(reply.result, Some(CommandResult::Put(_))), "{reply:?}");
         reply.revision
     }
 
-    pub fn ask(&self, ask: Ask) -> Told {
+    pub fn query(&self, kind: QueryKind) -> QueryResult {
         let query = Query {
             slot: u32::from(SPACE.slot.0),
             namespace: SPACE.namespace.0,
-            ask: Some(ask),
+            kind: Some(kind),
             clock_ms: 0,
         };
-        crate::answer(&self.view, &query)
+        crate::execute_query(&self.view, &query)
             .expect("memory never fails")
-            .told
-            .expect("always told")
+            .result
+            .expect("a response has a result")
     }
 }
 
-/// A command without session.
+/// Builds a command outside any session.
 pub fn command(space: Space, body: Body) -> Command {
     let (slot, namespace) = (u32::from(space.slot.0), space.namespace.0);
     Command {
@@ -104,9 +107,9 @@ pub fn put(key: &str, value: &str, lease: i64) -> Body {
     })
 }
 
-pub fn refusal_of(done: &Done) -> Option<crate::outcome::RefusalKind> {
-    match done {
-        Done::Refused(refusal) => Some(refusal.kind()),
+pub fn refusal_of(result: &CommandResult) -> Option<crate::outcome::RefusalKind> {
+    match result {
+        CommandResult::Refused(refusal) => Some(refusal.kind()),
         _ => None,
     }
 }

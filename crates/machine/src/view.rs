@@ -1,10 +1,11 @@
-//! What the machine may read: an ordered map of records, at one point in time. `storage` implements it.
+//! The state machine's read interface: an ordered map of records at one point in time. `storage` implements
+//! it.
 
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-/// The records could not be read. Never a refusal of a command.
+/// A failure to read the records. This is never a rejection of a command.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("cannot read the partition's records: {text}")]
 pub struct ViewError {
@@ -14,62 +15,63 @@ pub struct ViewError {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
-    Senseless,
-    Unreachable,
-    Damaged,
+    Inconsistent,
+    Io,
+    Corrupt,
 }
 
 impl ViewError {
-    /// They do not make sense: every replica may find the same.
+    /// The records are logically inconsistent or cannot be decoded. Other replicas may have the same problem.
     pub fn new(text: impl Into<String>) -> ViewError {
         ViewError {
             text: text.into(),
-            kind: Kind::Senseless,
+            kind: Kind::Inconsistent,
         }
     }
 
-    /// The disk did not give them, whatever they are. Only a store can tell.
-    pub fn unreachable(text: impl Into<String>) -> ViewError {
+    /// An I/O error prevented the read. Only a store returns this.
+    pub fn io(text: impl Into<String>) -> ViewError {
         ViewError {
             text: text.into(),
-            kind: Kind::Unreachable,
+            kind: Kind::Io,
         }
     }
 
-    /// This copy is not what was written. Only a store can tell.
-    pub fn damaged(text: impl Into<String>) -> ViewError {
+    /// The stored bytes differ from what was written. Only a store returns this.
+    pub fn corrupt(text: impl Into<String>) -> ViewError {
         ViewError {
             text: text.into(),
-            kind: Kind::Damaged,
+            kind: Kind::Corrupt,
         }
     }
 
-    /// Whether this copy is known to be damaged, so that another one may be whole.
-    pub fn is_damage(&self) -> bool {
-        self.kind == Kind::Damaged
+    /// Whether this replica is known to be corrupt, in which case another replica may be intact.
+    pub fn is_corruption(&self) -> bool {
+        self.kind == Kind::Corrupt
     }
 
-    /// Whether the disk failed, so that what is there may be whole.
-    pub fn is_unreachable(&self) -> bool {
-        self.kind == Kind::Unreachable
+    /// Whether the read failed with an I/O error, in which case the stored data may be intact.
+    pub fn is_io(&self) -> bool {
+        self.kind == Kind::Io
     }
 }
 
-/// Why a batch was not applied. Either way the node stops serving the partition: going on would let replicas differ.
+/// A failure to apply a batch. The node stops serving the partition, because continuing would let replicas
+/// diverge.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ApplyError {
     /// The records could not be read.
     #[error(transparent)]
     View(#[from] ViewError),
-    /// The log holds something that only a newer build understands.
-    #[error("this build does not understand the log: {0}")]
+    /// The log or the state requires a newer build.
+    #[error("this build cannot apply the log: {0}; upgrade the node")]
     Unsupported(String),
 }
 
-/// A record met by [`View::scan`]; `Break` ends the scan.
+/// The callback of [`View::scan`], called with each key and value. `Break` ends the scan.
 pub type Visit<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>;
 
-/// Ordered records, bytewise.
+/// Read access to records, ordered bytewise by key.
 pub trait View {
     /// The value stored under `key`.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError>;
@@ -83,12 +85,12 @@ mod tests {
     use super::ViewError;
 
     #[test]
-    fn damage_is_told_from_what_makes_no_sense() {
-        assert!(ViewError::damaged("a block").is_damage());
-        assert!(ViewError::unreachable("a disk").is_unreachable());
-        let senseless = ViewError::new("a record");
-        assert!(!senseless.is_damage() && !senseless.is_unreachable());
-        let said = ViewError::damaged("a block").to_string();
-        assert_eq!(said, "cannot read the partition's records: a block");
+    fn error_kinds_are_distinguished() {
+        assert!(ViewError::corrupt("a block").is_corruption());
+        assert!(ViewError::io("a disk").is_io());
+        let inconsistent = ViewError::new("a record");
+        assert!(!inconsistent.is_corruption() && !inconsistent.is_io());
+        let message = ViewError::corrupt("a block").to_string();
+        assert_eq!(message, "cannot read the partition's records: a block");
     }
 }

@@ -1,5 +1,6 @@
-//! The machine against a simple model: random commands and reads, compaction in steps, sessions that retry, and at
-//! random points a copy of the records, from which a replay of the log must arrive at the same bytes.
+//! Checks the state machine against a reference model, using random commands, reads, compaction steps and
+//! session retries. At random points it checkpoints the records, and replaying the log from there must give
+//! the same bytes.
 
 #[path = "model/reference.rs"]
 mod reference;
@@ -20,10 +21,10 @@ const SPACE: Space = Space {
     namespace: NamespaceId(5),
 };
 
-/// What happens next.
+/// One step of a test run.
 #[derive(Clone, Debug)]
 enum Transition {
-    /// One log entry; the clock moves on by so much.
+    /// One log entry, after advancing the clock by `later_ms`.
     Batch {
         later_ms: u64,
         commands: Vec<Command>,
@@ -31,27 +32,27 @@ enum Transition {
     /// One step of removing compacted records.
     CompactStep(u32),
     Range(RangeRequest),
-    /// The same at the compact revision.
+    /// A range read at the compact revision.
     RangeAtCompact(RangeRequest),
-    /// History from so many revisions back, or from the compact revision if there are not so many.
+    /// History from `back` revisions ago, or from the compact revision if there are not that many.
     History {
         back: i64,
         key: Bytes,
         end: Bytes,
     },
     Lease(i64),
-    /// What the leader's housekeeping does: expire what is due.
+    /// Expires overdue leases, as the leader's housekeeping does.
     ExpireDue,
-    /// Keep a copy to replay from.
+    /// Checkpoints the records.
     Copy,
-    /// Replay from the copy.
+    /// Replays the log from the checkpoint.
     Replay,
 }
 
 #[derive(Clone, Debug)]
 struct Reference {
     model: Model,
-    /// Answers to the last batch.
+    /// The expected replies to the last batch.
     replies: Vec<Reply>,
 }
 
@@ -178,17 +179,17 @@ fn body() -> impl Strategy<Value = Body> {
         1 => (1i64..4, 1u64..4).prop_map(|(id, generation)| Body::LeaseExpire(LeaseExpire { id, generation })),
         1 => Just(Body::Tick(Tick {})),
         3 => Just(Body::SessionOpen(SessionOpen {})),
-        1 => (0u64..200_000).prop_map(|silent_since_ms| Body::SessionExpire(SessionExpire { silent_since_ms })),
+        1 => (0u64..200_000).prop_map(|silent_since_ms| Body::SessionExpire(SessionExpire { idle_since_ms: silent_since_ms })),
     ]
 }
 
 fn command() -> impl Strategy<Value = Command> {
     let seq = prop_oneof![5 => 1u64..5, 1 => 1u64..80];
-    // So seldom that most runs are about what is there.
+    // Rare, so that most runs exercise a live key space.
     let body = prop_oneof![400 => body(), 1 => Just(Body::NamespaceDelete(Empty {}))];
     (body, prop::bool::weighted(0.3), 1u64..3, seq).prop_map(|(body, session, client, seq)| {
-        let about = matches!(body, Body::SessionOpen(_));
-        let client_id = if session || about { client } else { 0 };
+        let opens_session = matches!(body, Body::SessionOpen(_));
+        let client_id = if session || opens_session { client } else { 0 };
         Command {
             principal: "root".into(),
             client_id,
@@ -269,10 +270,10 @@ impl ReferenceStateMachine for Reference {
     }
 }
 
-/// The first batch of the newest format.
+/// Log position of the first batch in the newest format.
 const UPGRADED_AT: usize = 12;
 
-/// A replica: its records, its log, and a copy of earlier records.
+/// A replica with its records, its log and a checkpoint of earlier records.
 #[derive(Default)]
 struct Replica {
     view: MemView,
@@ -283,8 +284,8 @@ struct Replica {
     events: Vec<Events>,
 }
 
-fn stamp(position: usize) -> Stamp {
-    Stamp {
+fn stamp(position: usize) -> LogPosition {
+    LogPosition {
         term: 1,
         index: position as u64 + 1,
     }
@@ -293,7 +294,7 @@ fn stamp(position: usize) -> Stamp {
 impl Replica {
     fn propose(&mut self, commands: Vec<Command>) -> Outcome {
         let batch = Batch {
-            // As in a cluster that is upgraded on the way.
+            // Simulates a cluster that is upgraded during the run.
             format: if self.log.len() < UPGRADED_AT {
                 1
             } else {
@@ -320,38 +321,38 @@ impl Replica {
         self.propose(vec![command]).replies.remove(0)
     }
 
-    fn ask(&self, ask: Ask) -> Told {
+    fn query(&self, request: QueryKind) -> QueryResult {
         let query = Query {
             slot: u32::from(SPACE.slot.0),
             namespace: SPACE.namespace.0,
-            ask: Some(ask),
+            kind: Some(request),
             ..Query::default()
         };
-        machine::answer(&self.view, &query)
+        machine::execute_query(&self.view, &query)
             .expect("memory never fails")
-            .told
-            .expect("always told")
+            .result
+            .expect("a response has a result")
     }
 
     fn check_range(&self, model: &Model, request: RangeRequest) {
-        let told = self.ask(Ask::Range(request.clone()));
+        let result = self.query(QueryKind::Range(request.clone()));
         match model.range(&request) {
-            Ok(expected) => assert_eq!(told, Told::Range(expected)),
-            Err(kind) => assert!(refused_as(&told, kind), "{told:?} instead of {kind:?}"),
+            Ok(expected) => assert_eq!(result, QueryResult::Range(expected)),
+            Err(kind) => assert!(refused_as(&result, kind), "{result:?} instead of {kind:?}"),
         }
     }
 
     fn hash_kv(&self) -> HashKv {
-        match self.ask(Ask::HashKv(AskRevision { revision: 0 })) {
-            Told::HashKv(hash) => hash,
-            other => panic!("asked for a hash, told {other:?}"),
+        match self.query(QueryKind::HashKv(HashKvQuery { revision: 0 })) {
+            QueryResult::HashKv(hash) => hash,
+            other => panic!("expected a hash, got {other:?}"),
         }
     }
 }
 
-/// Texts and numbers of refusals are checked elsewhere.
+/// Clears a refusal's text and detail, which the model does not predict.
 fn blank(mut reply: Reply) -> Reply {
-    if let Some(Done::Refused(refusal)) = &mut reply.done {
+    if let Some(CommandResult::Refused(refusal)) = &mut reply.result {
         *refusal = Refusal {
             kind: refusal.kind,
             ..Default::default()
@@ -360,8 +361,8 @@ fn blank(mut reply: Reply) -> Reply {
     reply
 }
 
-fn refused_as(told: &Told, kind: RefusalKind) -> bool {
-    matches!(told, Told::Refused(refusal) if refusal.kind() == kind)
+fn refused_as(result: &QueryResult, kind: RefusalKind) -> bool {
+    matches!(result, QueryResult::Refused(refusal) if refusal.kind() == kind)
 }
 
 impl StateMachineTest for Replica {
@@ -392,7 +393,7 @@ impl StateMachineTest for Replica {
                 assert_eq!(
                     replica.hash_kv(),
                     before,
-                    "what compaction keeps depends on its progress"
+                    "a compaction step changed the key-value hash"
                 );
             }
             Transition::Range(request) => replica.check_range(model, request),
@@ -411,29 +412,34 @@ impl StateMachineTest for Replica {
                 } else {
                     model.compact.max(1)
                 };
-                let ask = AskHistory {
+                let history_query = HistoryQuery {
                     from,
                     key: key.clone(),
                     range_end: end.clone(),
                     limit_bytes: 30,
                     prev_kv: true,
                 };
-                let told = replica.ask(Ask::History(ask.clone()));
+                let result = replica.query(QueryKind::History(history_query.clone()));
                 match model.history(from, &key, &end) {
-                    Ok(expected) => assert_eq!(read_on(&replica, told, ask, model.revision), expected),
-                    Err(kind) => assert!(refused_as(&told, kind), "{told:?} instead of {kind:?}"),
+                    Ok(expected) => {
+                        assert_eq!(
+                            read_all_history(&replica, result, history_query, model.revision),
+                            expected
+                        )
+                    }
+                    Err(kind) => assert!(refused_as(&result, kind), "{result:?} instead of {kind:?}"),
                 }
             }
             Transition::Lease(id) => {
-                let told = replica.ask(Ask::Lease(AskLease { id, keys: true }));
+                let result = replica.query(QueryKind::Lease(LeaseQuery { id, keys: true }));
                 match model.deleted {
-                    true => assert!(refused_as(&told, RefusalKind::NotFound), "{told:?}"),
-                    false => assert_eq!(told, Told::Lease(model.lease(id))),
+                    true => assert!(refused_as(&result, RefusalKind::NotFound), "{result:?}"),
+                    false => assert_eq!(result, QueryResult::Lease(model.lease(id))),
                 }
             }
             Transition::ExpireDue => {
                 let due =
-                    record::lease::due(&replica.view, replica.clock_ms, 100).expect("memory never fails");
+                    record::lease::expired(&replica.view, replica.clock_ms, 100).expect("memory never fails");
                 for due in due {
                     replica.one(Body::LeaseExpire(LeaseExpire {
                         id: due.id,
@@ -475,34 +481,39 @@ impl StateMachineTest for Replica {
             .collect();
         assert_eq!(events, expected);
         let state = record::state::read(&replica.view).expect("memory never fails");
-        // Those of a deleted key space go in steps.
+        // The sessions of a deleted key space are removed gradually.
         assert!(model.deleted || state.sessions == model.sessions.len() as u64);
     }
 }
 
-/// Reads history on until it has seen `last`.
-fn read_on(replica: &Replica, told: Told, mut ask: AskHistory, last: i64) -> Vec<HistoryEvent> {
-    let (mut told, mut all) = (told, Vec::new());
+/// Pages through history until it has covered revision `last`.
+fn read_all_history(
+    replica: &Replica,
+    result: QueryResult,
+    mut request: HistoryQuery,
+    last: i64,
+) -> Vec<HistoryEvent> {
+    let (mut result, mut all) = (result, Vec::new());
     loop {
-        let Told::History(history) = told else {
-            panic!("asked for history, told {told:?}")
+        let QueryResult::History(history) = result else {
+            panic!("expected history, got {result:?}")
         };
         all.extend(history.events);
         if history.through >= last {
             return all;
         }
         assert!(
-            history.through >= ask.from,
+            history.through >= request.from,
             "history makes no progress at {}",
-            ask.from
+            request.from
         );
-        ask.from = history.through + 1;
-        told = replica.ask(Ask::History(ask.clone()));
+        request.from = history.through + 1;
+        result = replica.query(QueryKind::History(request.clone()));
     }
 }
 
 prop_state_machine! {
-    // 1024, unless PROPTEST_CASES asks for fewer or more than its 256.
+    // Four times proptest's setting: 1024 cases by default, scaled by PROPTEST_CASES.
     #![proptest_config(ProptestConfig { cases: 4 * ProptestConfig::default().cases, failure_persistence: None, ..ProptestConfig::default() })]
     #[test]
     fn the_machine_agrees_with_the_model(sequential 1..60 => Replica);

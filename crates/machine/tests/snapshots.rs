@@ -1,16 +1,16 @@
-//! Snapshot jobs against a simple model: any commands in any order, planned from what is or from what was. Afterwards the same
-//! commands in one log entry must leave the same records.
+//! Checks snapshot jobs against a reference model, using random commands planned from current or stale state.
+//! Applying the same commands as one log entry must then produce the same records.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use machine::command::{BATCH_FORMAT, Batch, Body, Command};
 use machine::record::meta::{self, Bootstrap, MetaCommand, Node};
 use machine::record::snapshot::{
-    self as records, Assign, Assigned, Begin, Change, Fail, Failed, Failure, Finish, JobRef, JobState,
-    Outcome, PartState, Report, Reported, SetLimits, Taken, Wanted,
+    self as records, Assign, AttemptReport, Begin, Change, Fail, Failure, Finish, JobRef, JobState, Outcome,
+    PartState, Report, RequestedPartition, SetLimits, Taken, TaskAssignment, TaskFailure,
 };
 use machine::record::state::state_key;
-use machine::{MemView, Stamp, invariant};
+use machine::{LogPosition, MemView, invariant};
 use proptest::prelude::*;
 use types::{Slot, limits};
 
@@ -18,53 +18,53 @@ const PARTITIONS: u32 = 3;
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    /// The partitions from one to another, from a log index on.
+    /// First partition, last partition, minimum log index, and whether to publish a set.
     Begin(u32, u32, u64, bool),
-    /// A partition to a node; the generation is this far from the task's.
+    /// Partition, node, and the offset from the task's generation.
     Assign(u32, u64, u64),
     Fail(u32, u64),
-    /// A partition, the attempt so many before the last, and the log index of its snapshot.
+    /// Partition, how many attempts before the latest, and the snapshot's log index (`None` for a failure).
     Report(u32, u64, Option<u64>),
-    /// Jobs are counted from the last.
+    /// In this step and the next two, jobs are counted back from the latest.
     Cancel(u64),
     Finish(u64, bool),
-    Forget(u64),
-    /// So many attempts at once.
+    Delete(u64),
+    /// The limit on concurrent attempts.
     Limit(u32),
 }
 
 fn step() -> impl Strategy<Value = Step> {
     let partition = || 0..=PARTITIONS;
-    let off = || prop_oneof![8 => Just(0u64), 1 => Just(1)];
+    let offset = || prop_oneof![8 => Just(0u64), 1 => Just(1)];
     let index = prop::option::weighted(0.5, 0u64..6);
     prop_oneof![
         3 => (partition(), partition(), 0u64..6, any::<bool>())
             .prop_map(|(a, b, index, with_set)| Step::Begin(a.min(b), a.max(b), index, with_set)),
-        8 => (partition(), 1u64..3, off()).prop_map(|(id, node, off)| Step::Assign(id, node, off)),
-        3 => (partition(), off()).prop_map(|(id, off)| Step::Fail(id, off)),
+        8 => (partition(), 1u64..3, offset()).prop_map(|(id, node, offset)| Step::Assign(id, node, offset)),
+        3 => (partition(), offset()).prop_map(|(id, offset)| Step::Fail(id, offset)),
         8 => (partition(), 0u64..4, index).prop_map(|(id, back, index)| Step::Report(id, back, index)),
         1 => (0u64..4).prop_map(Step::Cancel),
         2 => (0u64..4, any::<bool>()).prop_map(|(back, published)| Step::Finish(back, published)),
-        1 => (0u64..4).prop_map(Step::Forget),
+        1 => (0u64..4).prop_map(Step::Delete),
         1 => (0u32..4).prop_map(Step::Limit),
     ]
 }
 
-/// A job, by what its partitions have come to.
+/// A job, described by the state of its partitions.
 #[derive(Clone, Debug, Default)]
 struct Job {
-    /// From which index on, and how often it failed.
-    wants: BTreeMap<u32, (u64, usize)>,
-    over: BTreeMap<u32, PartState>,
+    /// The minimum log index and the failure count of each pending partition.
+    pending: BTreeMap<u32, (u64, usize)>,
+    finished: BTreeMap<u32, PartState>,
     with_set: bool,
     published: Option<bool>,
 }
 
 impl Job {
     fn state(&self) -> JobState {
-        let any = |state| self.over.values().any(|over| *over == state);
+        let any = |state| self.finished.values().any(|finished| *finished == state);
         match self.published {
-            _ if !self.wants.is_empty() => JobState::Running,
+            _ if !self.pending.is_empty() => JobState::Running,
             _ if any(PartState::Cancelled) => JobState::Cancelled,
             _ if any(PartState::Failed) => JobState::Failed,
             Some(true) => JobState::Done,
@@ -81,27 +81,27 @@ struct Model {
     last_job: u64,
     last_attempt: u64,
     running: BTreeMap<u32, u64>,
-    /// Attempts at once; 0: as many as there are partitions.
+    /// The limit on concurrent attempts; 0 for none.
     limit: usize,
-    /// The last attempt before somebody wanted the partition, if somebody does.
+    /// For each partition with a task, the last attempt id allocated before the task was created.
     before: BTreeMap<u32, u64>,
 }
 
 impl Model {
-    fn is_wanted(&self, partition: u32) -> bool {
-        self.jobs.values().any(|job| job.wants.contains_key(&partition))
+    fn is_pending(&self, partition: u32) -> bool {
+        self.jobs.values().any(|job| job.pending.contains_key(&partition))
     }
 
     fn fail(&mut self, partition: u32) {
         self.running.remove(&partition);
         for job in self.jobs.values_mut() {
-            let Some((_, failures)) = job.wants.get_mut(&partition) else {
+            let Some((_, failures)) = job.pending.get_mut(&partition) else {
                 continue;
             };
             *failures += 1;
             if *failures == limits::SNAPSHOT_FAILURES {
-                job.wants.remove(&partition);
-                job.over.insert(partition, PartState::Failed);
+                job.pending.remove(&partition);
+                job.finished.insert(partition, PartState::Failed);
             }
         }
     }
@@ -115,9 +115,9 @@ impl Model {
             return;
         }
         for job in self.jobs.values_mut() {
-            if job.wants.get(&partition).is_some_and(|(min, _)| *min <= index) {
-                job.wants.remove(&partition);
-                job.over.insert(partition, PartState::Taken);
+            if job.pending.get(&partition).is_some_and(|(min, _)| *min <= index) {
+                job.pending.remove(&partition);
+                job.finished.insert(partition, PartState::Taken);
             }
         }
         if self.running.get(&partition) == Some(&attempt) {
@@ -134,25 +134,25 @@ impl Model {
             Step::Begin(first, last, index, with_set) => {
                 self.last_job += 1;
                 let job = Job {
-                    wants: (first..=last).map(|partition| (partition, (index, 0))).collect(),
+                    pending: (first..=last).map(|partition| (partition, (index, 0))).collect(),
                     with_set,
                     ..Job::default()
                 };
                 self.jobs.insert(self.last_job, job);
             }
-            Step::Assign(partition, node, off) => {
-                let has_room = self.limit == 0 || self.running.len() < self.limit;
-                if has_room
-                    && self.is_wanted(partition)
+            Step::Assign(partition, node, offset) => {
+                let below_limit = self.limit == 0 || self.running.len() < self.limit;
+                if below_limit
+                    && self.is_pending(partition)
                     && !self.running.contains_key(&partition)
-                    && (node, off) == (1, 0)
+                    && (node, offset) == (1, 0)
                 {
                     self.last_attempt += 1;
                     self.running.insert(partition, self.last_attempt);
                 }
             }
-            Step::Fail(partition, off) => {
-                if off == 0 {
+            Step::Fail(partition, offset) => {
+                if offset == 0 {
                     self.fail(partition);
                 }
             }
@@ -166,9 +166,9 @@ impl Model {
             }
             Step::Cancel(back) => {
                 if let Some(job) = self.job(back) {
-                    let wants = std::mem::take(&mut job.wants);
-                    job.over
-                        .extend(wants.keys().map(|partition| (*partition, PartState::Cancelled)));
+                    let pending = std::mem::take(&mut job.pending);
+                    job.finished
+                        .extend(pending.keys().map(|partition| (*partition, PartState::Cancelled)));
                 }
             }
             Step::Finish(back, published) => {
@@ -176,15 +176,15 @@ impl Model {
                     job.published = Some(published);
                 }
             }
-            Step::Forget(back) => {
-                if self.job(back).is_some_and(|job| job.state().is_over()) {
+            Step::Delete(back) => {
+                if self.job(back).is_some_and(|job| job.state().is_terminal()) {
                     self.jobs.remove(&(self.last_job - back));
                 }
             }
             Step::Limit(attempts) => self.limit = attempts as usize,
         }
         for partition in 0..=PARTITIONS {
-            if self.is_wanted(partition) {
+            if self.is_pending(partition) {
                 self.before.entry(partition).or_insert(self.last_attempt);
             } else {
                 self.before.remove(&partition);
@@ -209,11 +209,11 @@ impl Replica {
             commands,
             ..Batch::default()
         };
-        let stamp = Stamp {
+        let position = LogPosition {
             term: 1,
             index: self.index,
         };
-        let outcome = machine::apply(&self.view, stamp, &batch).expect("memory never fails");
+        let outcome = machine::apply(&self.view, position, &batch).expect("memory never fails");
         self.view.commit(&outcome.changes);
         assert_eq!(
             invariant::check(&self.view).expect("readable"),
@@ -244,27 +244,27 @@ impl Replica {
         }));
     }
 
-    /// The command that a step is, given what the records say now.
+    /// Builds the command for a step from the current records.
     fn command(&self, step: Step) -> Change {
-        let numbers = records::numbers(&self.view).expect("readable");
-        let generation = |partition, off| {
+        let counters = records::counters(&self.view).expect("readable");
+        let generation = |partition, offset| {
             let task = records::task(&self.view, partition).expect("readable");
-            task.map_or(0, |task| task.generation) + off
+            task.map_or(0, |task| task.generation) + offset
         };
-        let job = |back| numbers.last_job.saturating_sub(back);
+        let job = |back| counters.last_job.saturating_sub(back);
         match step {
             Step::Begin(first, last, min_index, with_set) => {
-                let wanted = (first..=last).map(|partition| Wanted { partition, min_index });
+                let partitions = (first..=last).map(|partition| RequestedPartition { partition, min_index });
                 Change::Begin(Begin {
-                    wanted: wanted.collect(),
+                    partitions: partitions.collect(),
                     with_set,
                     ..Begin::default()
                 })
             }
-            Step::Assign(partition, node, off) => {
-                let assigned = Assigned {
+            Step::Assign(partition, node, offset) => {
+                let assigned = TaskAssignment {
                     partition,
-                    generation: generation(partition, off),
+                    generation: generation(partition, offset),
                     node,
                     min_index: 0,
                 };
@@ -272,10 +272,10 @@ impl Replica {
                     tasks: vec![assigned],
                 })
             }
-            Step::Fail(partition, off) => {
-                let failed = Failed {
+            Step::Fail(partition, offset) => {
+                let failed = TaskFailure {
                     partition,
-                    generation: generation(partition, off),
+                    generation: generation(partition, offset),
                     failure: Failure::default(),
                 };
                 Change::Fail(Fail { tasks: vec![failed] })
@@ -288,9 +288,9 @@ impl Replica {
                         ..Taken::default()
                     })
                 };
-                let reported = Reported {
+                let reported = AttemptReport {
                     partition,
-                    attempt: numbers.last_attempt.saturating_sub(back),
+                    attempt: counters.last_attempt.saturating_sub(back),
                     node: 1,
                     outcome: Some(index.map_or(Outcome::Failure(Failure::default()), taken)),
                 };
@@ -299,7 +299,7 @@ impl Replica {
                 })
             }
             Step::Cancel(back) => Change::Cancel(JobRef { job: job(back) }),
-            Step::Forget(back) => Change::Forget(JobRef { job: job(back) }),
+            Step::Delete(back) => Change::Delete(JobRef { job: job(back) }),
             Step::Limit(attempts) => Change::SetLimits(SetLimits { attempts }),
             Step::Finish(back, published) => Change::Finish(Finish {
                 job: job(back),
@@ -316,12 +316,12 @@ impl Replica {
         assert_eq!(states, expected);
         for (id, job) in &model.jobs {
             let parts = records::parts(&self.view, *id).expect("readable");
-            let over: BTreeMap<_, _> = parts.iter().map(|part| (part.partition, part.state())).collect();
-            assert_eq!(over, job.over, "job {id}");
+            let finished: BTreeMap<_, _> = parts.iter().map(|part| (part.partition, part.state())).collect();
+            assert_eq!(finished, job.finished, "job {id}");
         }
         let tasks = records::tasks(&self.view).expect("readable");
-        let wanted: BTreeSet<u32> = tasks.iter().map(|task| task.partition).collect();
-        assert_eq!(wanted, model.before.keys().copied().collect());
+        let partitions: BTreeSet<u32> = tasks.iter().map(|task| task.partition).collect();
+        assert_eq!(partitions, model.before.keys().copied().collect());
         let running = tasks
             .iter()
             .filter_map(|task| Some((task.partition, task.running?.attempt)));
@@ -337,7 +337,7 @@ proptest! {
         replica.bootstrap();
         for step in steps {
             let begins = matches!(step, Step::Begin(..));
-            let open = model.jobs.values().filter(|job| !job.state().is_over()).count();
+            let open = model.jobs.values().filter(|job| !job.state().is_terminal()).count();
             if begins && open == limits::SNAPSHOT_JOBS_OPEN {
                 continue;
             }

@@ -1,7 +1,11 @@
-//! Which leaders should move so that every node leads about as many partitions as the others.
+//! Leader balancing: greedily picks leadership transfers until all nodes lead about equally many partitions.
 //!
-//! Invariant: a transfer goes only to a caught-up voter on a live, active node that may lead, and each one brings
-//! the counts closer together, or takes a leader off a node that should lead nothing (checked by the property tests).
+//! Invariant: the target of a transfer is a caught-up voter on a live, active node that is eligible to lead.
+//! Each transfer either reduces the imbalance or moves a leader off an ineligible node. Checked in
+//! `balance/tests.rs`.
+//!
+//! While the node to which a partition is pinned can lead it, that node is the only target. The leadership
+//! therefore stays there, and the other partitions make up for it.
 
 #[cfg(test)]
 mod tests;
@@ -11,32 +15,36 @@ use std::collections::BTreeMap;
 use machine::record::meta::{ClusterMap, NodeState, Partition};
 use types::{NodeId, PartitionId, ReplicaId};
 
-use crate::input::{Observed, Policy};
+use crate::input::{ObservedCluster, PlacementPolicy};
 
-/// Hand a partition's leadership over.
+/// A planned transfer of a partition's leadership.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Transfer {
-    /// This one.
+pub struct LeaderTransfer {
+    /// The partition whose leader changes.
     pub partition: PartitionId,
-    /// Led here now.
+    /// The current leader's node.
     pub from: NodeId,
-    /// To be led there.
+    /// The new leader's node.
     pub to: NodeId,
-    /// The replica that takes over.
+    /// The replica on `to` that becomes leader.
     pub replica: ReplicaId,
-    /// For people.
+    /// Explanation shown to the operator.
     pub reason: &'static str,
 }
 
-/// Transfers to do now, at most `policy.transfers`.
-pub fn plan_leaders(map: &ClusterMap, seen: &Observed, policy: &Policy) -> Vec<Transfer> {
+/// Plans at most `policy.transfers` leadership transfers.
+pub fn plan_leaders(
+    map: &ClusterMap,
+    observed: &ObservedCluster,
+    policy: &PlacementPolicy,
+) -> Vec<LeaderTransfer> {
     let mut leaders: BTreeMap<PartitionId, NodeId> = BTreeMap::new();
-    for (id, group) in &seen.partitions {
+    for (id, group) in &observed.partitions {
         if let Some(leader) = group.leader {
             leaders.insert(*id, leader);
         }
     }
-    let mut load = allowed(map, seen);
+    let mut load = eligible_nodes(map, observed);
     for leader in leaders.values() {
         if let Some(count) = load.get_mut(leader) {
             *count += 1;
@@ -44,7 +52,7 @@ pub fn plan_leaders(map: &ClusterMap, seen: &Observed, policy: &Policy) -> Vec<T
     }
     let mut plan = Vec::new();
     while plan.len() < policy.transfers {
-        let Some(transfer) = best(map, seen, &leaders, &load) else {
+        let Some(transfer) = best_transfer(map, observed, policy, &leaders, &load) else {
             break;
         };
         if let Some(count) = load.get_mut(&transfer.from) {
@@ -57,42 +65,45 @@ pub fn plan_leaders(map: &ClusterMap, seen: &Observed, policy: &Policy) -> Vec<T
     plan
 }
 
-/// Nodes that may lead, with zero each.
-fn allowed(map: &ClusterMap, seen: &Observed) -> BTreeMap<NodeId, usize> {
+/// Returns the nodes that are eligible to lead, each with a leader count of zero.
+fn eligible_nodes(map: &ClusterMap, observed: &ObservedCluster) -> BTreeMap<NodeId, usize> {
     map.nodes
         .iter()
         .filter(|node| node.state == NodeState::Active as i32)
         .map(|node| NodeId(node.id))
-        .filter(|node| seen.alive.contains(node) && !seen.avoid_leaders.contains(node))
+        .filter(|node| observed.alive.contains(node) && !observed.avoid_leaders.contains(node))
         .map(|node| (node, 0))
         .collect()
 }
 
-/// The transfer that helps most: off a forbidden node first, then from the fullest to the emptiest.
-fn best(
+/// Picks the most useful transfer: off an ineligible node if possible, otherwise across the largest
+/// difference in leader count.
+fn best_transfer(
     map: &ClusterMap,
-    seen: &Observed,
+    observed: &ObservedCluster,
+    policy: &PlacementPolicy,
     leaders: &BTreeMap<PartitionId, NodeId>,
     load: &BTreeMap<NodeId, usize>,
-) -> Option<Transfer> {
-    let mut best: Option<(usize, Transfer)> = None;
+) -> Option<LeaderTransfer> {
+    let mut best: Option<(usize, LeaderTransfer)> = None;
     for partition in &map.partitions {
         let id = PartitionId(partition.id);
         let Some(from) = leaders.get(&id).copied() else {
             continue;
         };
-        let Some((to, replica)) = target(partition, seen, from, load) else {
+        let pin = map.pinned_leader(partition.id).filter(|_| !policy.ignore_pins);
+        let Some((to, replica)) = transfer_target(partition, observed, from, pin.map(NodeId), load) else {
             continue;
         };
         let (gain, reason) = match load.get(&from) {
-            None => (usize::MAX - load[&to], "its node should lead nothing"),
-            Some(count) if *count >= load[&to] + 2 => (count - load[&to], "leads more than others"),
+            None => (usize::MAX - load[&to], "node is not eligible to lead"),
+            Some(count) if *count >= load[&to] + 2 => (count - load[&to], "leader imbalance"),
             Some(_) => continue,
         };
-        if best.as_ref().is_none_or(|(least, _)| gain > *least) {
+        if best.as_ref().is_none_or(|(best_gain, _)| gain > *best_gain) {
             best = Some((
                 gain,
-                Transfer {
+                LeaderTransfer {
                     partition: id,
                     from,
                     to,
@@ -105,18 +116,22 @@ fn best(
     best.map(|(_, transfer)| transfer)
 }
 
-fn target(
+fn transfer_target(
     partition: &Partition,
-    seen: &Observed,
+    observed: &ObservedCluster,
     from: NodeId,
+    pin: Option<NodeId>,
     load: &BTreeMap<NodeId, usize>,
 ) -> Option<(NodeId, ReplicaId)> {
-    let group = seen.partitions.get(&PartitionId(partition.id))?;
+    if pin == Some(from) && load.contains_key(&from) {
+        return None;
+    }
+    let group = observed.partitions.get(&PartitionId(partition.id))?;
     partition
         .replicas
         .iter()
         .map(|replica| (NodeId(replica.node), ReplicaId(replica.id)))
         .filter(|(node, _)| *node != from && load.contains_key(node))
         .filter(|(_, replica)| group.voters.contains(replica) && group.caught_up.contains(replica))
-        .min_by_key(|(node, _)| (load[node], *node))
+        .min_by_key(|(node, _)| (pin != Some(*node), load[node], *node))
 }

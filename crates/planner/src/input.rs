@@ -1,59 +1,64 @@
-//! What plans are made from, beside the cluster map.
+//! Inputs to the planners other than the cluster map: observed state and policy.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use types::{NodeId, PartitionId, ReplicaId};
 
-/// What was last seen of one partition's group, as told by its leader.
+/// State of a partition's Raft group, as last reported by its leader.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct PartitionSeen {
-    /// The node that leads it.
+pub struct ObservedPartition {
+    /// The leader's node.
     pub leader: Option<NodeId>,
-    /// Replicas that vote, by the leader's membership.
+    /// Voters in the leader's membership configuration.
     pub voters: BTreeSet<ReplicaId>,
-    /// Replicas that only follow.
+    /// Learners in the leader's membership configuration.
     pub learners: BTreeSet<ReplicaId>,
-    /// Members whose log is close to the leader's end, and whose node answers and is not still starting.
+    /// Members whose log is close to the leader's, on a node that is reachable and has finished starting.
     pub caught_up: BTreeSet<ReplicaId>,
 }
 
-/// What was seen of the cluster.
+/// Observed state of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Observed {
-    /// Nodes that answer.
+pub struct ObservedCluster {
+    /// Reachable nodes.
     pub alive: BTreeSet<NodeId>,
-    /// Nodes that should lead nothing for now (disk nearly full or slow, stopping).
+    /// Nodes that should not hold leadership now, because they are shutting down or their disk is slow or
+    /// nearly full.
     pub avoid_leaders: BTreeSet<NodeId>,
-    /// Nodes without room for another replica.
+    /// Nodes without disk space for another replica.
     pub full: BTreeSet<NodeId>,
-    /// By partition; absent: nothing known.
-    pub partitions: BTreeMap<PartitionId, PartitionSeen>,
-    /// Replicas whose node says that they are damaged and gone: to be replaced under a new id.
-    pub broken: BTreeSet<ReplicaId>,
-    /// Partitions that may lose a surplus voter now: it was not put there by a person a moment ago.
-    pub ripe: BTreeSet<PartitionId>,
+    /// State of each partition. A missing entry means unknown.
+    pub partitions: BTreeMap<PartitionId, ObservedPartition>,
+    /// Replicas that their node reports as corrupt and discarded. Each must be replaced under a new id.
+    pub corrupt: BTreeSet<ReplicaId>,
+    /// Partitions whose surplus voter has outlasted its grace period and may be removed. The grace period
+    /// gives an operator who added a voter time to remove another.
+    pub surplus_expired: BTreeSet<PartitionId>,
 }
 
-/// Numbers that steer plans.
+/// Settings for replica placement and leader balancing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Policy {
-    /// Voters wanted per partition, when there are nodes enough.
+pub struct PlacementPolicy {
+    /// Desired voters per partition, if there are enough nodes.
     pub replication_factor: usize,
-    /// Partitions whose replicas may be changing at once.
+    /// Maximum number of partitions whose replicas change concurrently.
     pub changes_in_flight: usize,
-    /// Leaders moved by one plan.
+    /// Maximum number of leadership transfers in one plan.
     pub transfers: usize,
-    /// Only repairs and drains; nothing is moved for balance, no surplus is dropped.
+    /// Restricts placement to repairs and drains: replicas are not rebalanced, and surplus voters stay.
     pub frozen: bool,
+    /// Balances leaders as if none were pinned.
+    pub ignore_pins: bool,
 }
 
-impl Default for Policy {
-    fn default() -> Policy {
-        Policy {
+impl Default for PlacementPolicy {
+    fn default() -> PlacementPolicy {
+        PlacementPolicy {
             replication_factor: types::limits::REPLICATION_FACTOR,
             changes_in_flight: 48,
             transfers: 16,
             frozen: false,
+            ignore_pins: false,
         }
     }
 }

@@ -1,9 +1,13 @@
-//! Pure planning: from the cluster map (what is wanted) and what was observed, to steps. A plan leaves no choice to
-//! whoever carries it out, and each step names the generation it was made from, so that a stale one is refused.
+//! Pure planners for replica placement, leader balancing, Raft membership, snapshot jobs and services.
 //!
-//! Must never: read a clock, draw a random number, do I/O, log, or iterate an unordered map.
+//! Each planner compares desired state with observed state and returns fully specified steps for the caller
+//! to execute. A step that changes replicated state carries the generation it was planned from, so the state
+//! machine rejects it if it is stale.
+//!
+//! This crate must not read a clock, generate random numbers, do I/O, log, or iterate over an unordered map.
 
 pub mod balance;
+pub mod components;
 pub mod input;
 pub mod membership;
 pub mod placement;
@@ -12,11 +16,14 @@ pub mod snapshots;
 #[cfg(test)]
 mod testing;
 
-pub use balance::{Transfer, plan_leaders};
-pub use input::{Observed, PartitionSeen, Policy};
-pub use membership::{Change, Members, next_change};
+pub use balance::{LeaderTransfer, plan_leaders};
+pub use input::{ObservedCluster, ObservedPartition, PlacementPolicy};
+pub use membership::{GroupMembership, MembershipChange, next_change};
 pub use placement::{Step, has_surplus, plan_placement};
 pub use services::{
-    HostSeen, InstanceSeen, Order, Process, ServiceInput, ServiceLimits, ServicePlan, orders, plan_service,
+    Assignment, ObservedHost, ObservedInstance, ProcessStatus, ServiceInput, ServiceLimits, ServicePlan,
+    assignments, plan_service,
 };
-pub use snapshots::{Dispatch, SnapshotInput, SnapshotLimits, SnapshotsSeen, due_snapshots, plan_snapshots};
+pub use snapshots::{
+    ObservedSnapshots, SnapshotInput, SnapshotLimits, SnapshotPlan, due_snapshots, plan_snapshots,
+};

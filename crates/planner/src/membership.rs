@@ -1,11 +1,15 @@
-//! The next single change that moves a group's membership towards what is wanted. Learners first, then all voters in
-//! one joint change, then what is left over goes.
+//! Plans the next single change that moves a Raft group's membership towards the cluster map.
 //!
-//! A node holds one replica of a partition at a time. A member that is not wanted any more, on a node where another one is
-//! wanted, therefore goes first, though the group is smaller meanwhile: the other one cannot begin before.
+//! New replicas join as learners, all voters are then swapped in one joint-consensus change, and leftover
+//! learners are removed last.
 //!
-//! Invariant: a replica votes only after it has caught up, a leader that is to go hands over before it goes, and no change
-//! of voters is begun that leaves a majority of them out of reach.
+//! A node holds one replica of a partition at a time. If an obsolete member occupies the node of a desired
+//! replica, it is removed first, even though that shrinks the group for a while: the new replica cannot start
+//! until then.
+//!
+//! Invariant: a replica is promoted only after it has caught up, a leader transfers leadership before it is
+//! removed, and no voter change starts unless a majority of the new voters is reachable. Checked in
+//! `membership/tests.rs`.
 
 #[cfg(test)]
 mod tests;
@@ -15,136 +19,143 @@ use std::collections::{BTreeMap, BTreeSet};
 use machine::record::meta::Partition;
 use types::{NodeId, ReplicaId};
 
-/// A group as its leader sees it.
+/// A Raft group's membership, as seen by its leader.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Members {
-    /// The leader itself.
-    pub own: ReplicaId,
-    /// Voters, of either set while a change is half done.
+pub struct GroupMembership {
+    /// The leader's own replica.
+    pub leader: ReplicaId,
+    /// Voters. During joint consensus, the union of both configurations.
     pub voters: BTreeSet<ReplicaId>,
-    /// Members that do not vote.
+    /// Non-voting members.
     pub learners: BTreeSet<ReplicaId>,
-    /// Members that are reached, and close to the end of the leader's log.
+    /// Members that are reachable and close to the end of the leader's log.
     pub caught_up: BTreeSet<ReplicaId>,
-    /// A change of voters is half done.
+    /// Whether the group is in joint consensus.
     pub joint: bool,
-    /// Where each member is.
+    /// The node of each member.
     pub nodes: BTreeMap<ReplicaId, NodeId>,
 }
 
-/// What to do next.
+/// The leader's next membership action.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Change {
-    /// Let a new replica follow.
+pub enum MembershipChange {
+    /// Add a replica as a learner.
     AddLearner(ReplicaId, NodeId),
-    /// Make exactly these vote.
+    /// Make exactly these replicas the voters.
     SetVoters(BTreeSet<ReplicaId>),
-    /// Let another one lead, which then goes on.
-    HandOver(ReplicaId),
-    /// Drop a replica that does not vote.
+    /// Transfer leadership to this replica, which continues the change.
+    TransferLeadership(ReplicaId),
+    /// Remove a learner.
     RemoveLearner(ReplicaId),
-    /// Somebody must catch up first.
+    /// Wait for a replica to catch up.
     Wait,
-    /// Nothing is left to do.
+    /// The membership matches the cluster map.
     Done,
 }
 
-/// The next change. `impatient`: some replica has not caught up for long; go on with those that have.
-pub fn next_change(wanted: &Partition, members: &Members, impatient: bool) -> Change {
-    if let Some(change) = clear_the_way(wanted, members) {
+/// Returns the next change. Set `allow_partial` once a replica has lagged for too long, to promote the
+/// replicas that have caught up without waiting for it.
+pub fn next_change(desired: &Partition, members: &GroupMembership, allow_partial: bool) -> MembershipChange {
+    if let Some(change) = remove_blocking_member(desired, members) {
         return change;
     }
-    let known = |id: &ReplicaId| members.voters.contains(id) || members.learners.contains(id);
-    let absent = wanted
+    let is_member = |id: &ReplicaId| members.voters.contains(id) || members.learners.contains(id);
+    let absent = desired
         .replicas
         .iter()
-        .find(|replica| !known(&ReplicaId(replica.id)));
+        .find(|replica| !is_member(&ReplicaId(replica.id)));
     if let Some(replica) = absent {
-        return Change::AddLearner(ReplicaId(replica.id), NodeId(replica.node));
+        return MembershipChange::AddLearner(ReplicaId(replica.id), NodeId(replica.node));
     }
-    let target: BTreeSet<ReplicaId> = wanted
+    let target: BTreeSet<ReplicaId> = desired
         .replicas
         .iter()
         .filter(|replica| replica.voter)
         .map(|replica| ReplicaId(replica.id))
         .collect();
     if members.voters != target || members.joint {
-        return towards(&target, members, impatient);
+        return next_voter_change(&target, members, allow_partial);
     }
-    let wanted_ids: BTreeSet<ReplicaId> = wanted
+    let desired_ids: BTreeSet<ReplicaId> = desired
         .replicas
         .iter()
         .map(|replica| ReplicaId(replica.id))
         .collect();
-    match members.learners.difference(&wanted_ids).next() {
-        Some(surplus) => Change::RemoveLearner(*surplus),
-        None => Change::Done,
+    match members.learners.difference(&desired_ids).next() {
+        Some(surplus) => MembershipChange::RemoveLearner(*surplus),
+        None => MembershipChange::Done,
     }
 }
 
-/// What makes room for a replica that cannot begin, since its node still holds another one of this group.
-fn clear_the_way(wanted: &Partition, members: &Members) -> Option<Change> {
-    let wanted_ids: BTreeSet<ReplicaId> = wanted
+/// Returns the next step in removing an obsolete member that occupies the node of a desired replica.
+fn remove_blocking_member(desired: &Partition, members: &GroupMembership) -> Option<MembershipChange> {
+    let desired_ids: BTreeSet<ReplicaId> = desired
         .replicas
         .iter()
         .map(|replica| ReplicaId(replica.id))
         .collect();
-    let cannot_begin = |id: &ReplicaId| !members.voters.contains(id) && !members.caught_up.contains(id);
-    let waiting: BTreeSet<NodeId> = wanted
+    let not_started = |id: &ReplicaId| !members.voters.contains(id) && !members.caught_up.contains(id);
+    let waiting: BTreeSet<NodeId> = desired
         .replicas
         .iter()
-        .filter(|replica| cannot_begin(&ReplicaId(replica.id)))
+        .filter(|replica| not_started(&ReplicaId(replica.id)))
         .map(|replica| NodeId(replica.node))
         .collect();
-    let mut there = members.nodes.iter();
-    let (id, _) = there.find(|(id, node)| !wanted_ids.contains(id) && waiting.contains(node))?;
+    let mut member_nodes = members.nodes.iter();
+    let (id, _) = member_nodes.find(|(id, node)| !desired_ids.contains(id) && waiting.contains(node))?;
     if members.learners.contains(id) {
-        return Some(Change::RemoveLearner(*id));
+        return Some(MembershipChange::RemoveLearner(*id));
     }
-    let left: BTreeSet<ReplicaId> = members
+    let remaining: BTreeSet<ReplicaId> = members
         .voters
         .iter()
         .filter(|voter| *voter != id)
         .copied()
         .collect();
-    let mut heirs = left.intersection(&members.caught_up);
-    match (members.joint, *id == members.own) {
+    let mut candidates = remaining.intersection(&members.caught_up);
+    match (members.joint, *id == members.leader) {
         (true, _) => None,
-        (false, true) => heirs.next().map(|heir| Change::HandOver(*heir)),
-        (false, false) => Some(set_voters(left, members)),
+        (false, true) => candidates
+            .next()
+            .map(|candidate| MembershipChange::TransferLeadership(*candidate)),
+        (false, false) => Some(set_voters(remaining, members)),
     }
 }
 
-/// Makes these vote, if a majority of them could go on alone. Else the group would stand still from the moment in which the
-/// change is written until one of the missing comes back, though it can write now.
-fn set_voters(voters: BTreeSet<ReplicaId>, members: &Members) -> Change {
+/// Changes the voters if a majority of the new set has caught up. Otherwise appending the change would stall
+/// a group that can currently commit, until a missing replica returned.
+fn set_voters(voters: BTreeSet<ReplicaId>, members: &GroupMembership) -> MembershipChange {
     let up = voters.intersection(&members.caught_up).count();
-    // What is half done already needs that majority anyway.
+    // A joint configuration needs that majority already, so waiting would gain nothing.
     match up > voters.len() / 2 || members.joint {
-        true => Change::SetVoters(voters),
-        false => Change::Wait,
+        true => MembershipChange::SetVoters(voters),
+        false => MembershipChange::Wait,
     }
 }
 
-fn towards(target: &BTreeSet<ReplicaId>, members: &Members, impatient: bool) -> Change {
+fn next_voter_change(
+    target: &BTreeSet<ReplicaId>,
+    members: &GroupMembership,
+    allow_partial: bool,
+) -> MembershipChange {
     if target.is_empty() {
-        return Change::Wait;
+        return MembershipChange::Wait;
     }
     let ready = |id: &ReplicaId| members.voters.contains(id) || members.caught_up.contains(id);
     if target.iter().all(ready) {
-        if target.contains(&members.own) {
+        if target.contains(&members.leader) {
             return set_voters(target.clone(), members);
         }
-        let heir = target
+        let candidate = target
             .iter()
             .find(|id| members.voters.contains(id) && members.caught_up.contains(id));
-        return match heir {
-            Some(heir) if !members.joint => Change::HandOver(*heir),
+        return match candidate {
+            Some(candidate) if !members.joint => MembershipChange::TransferLeadership(*candidate),
             _ => {
-                let voters: BTreeSet<_> = target.iter().copied().chain([members.own]).collect();
-                // All that is missing is somebody who could take over.
+                let voters: BTreeSet<_> = target.iter().copied().chain([members.leader]).collect();
+                // If the voters already match, only a transfer target is missing.
                 match voters == members.voters && !members.joint {
-                    true => Change::Wait,
+                    true => MembershipChange::Wait,
                     false => set_voters(voters, members),
                 }
             }
@@ -156,8 +167,8 @@ fn towards(target: &BTreeSet<ReplicaId>, members: &Members, impatient: bool) -> 
         .chain(target.iter().filter(|id| members.caught_up.contains(id)))
         .copied()
         .collect();
-    if impatient && (partial != members.voters || members.joint) {
+    if allow_partial && (partial != members.voters || members.joint) {
         return set_voters(partial, members);
     }
-    Change::Wait
+    MembershipChange::Wait
 }

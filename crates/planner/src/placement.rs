@@ -1,8 +1,13 @@
-//! Where replicas should be. Adding comes before removing, except that a broken replica goes first, since its node
-//! cannot hold a second one of the same partition.
+//! Replica placement: plans changes to each partition's desired replicas in the cluster map.
 //!
-//! Invariant: no plan puts two replicas of a partition on one node, and none removes the last caught-up voter
-//! (checked by the property tests).
+//! Each partition gets the first repair that applies: remove a corrupt replica, cancel an addition on a
+//! draining node, finish a move, add missing voters, remove surplus voters. Replicas are rebalanced only when
+//! no other change is in flight. Additions precede removals, except that a corrupt replica is removed first,
+//! because its node cannot hold a second replica of the partition. Partition leaders then carry the changes
+//! out through [`crate::membership`].
+//!
+//! Invariant: no plan puts two replicas of a partition on one node or removes the last caught-up voter.
+//! Checked by the property test in `placement/tests.rs`.
 
 #[cfg(test)]
 mod tests;
@@ -12,65 +17,47 @@ use std::collections::{BTreeMap, BTreeSet};
 use machine::record::meta::{ClusterMap, NodeState, Partition, Replica};
 use types::{NodeId, PartitionId, ReplicaId};
 
-use crate::input::{Observed, PartitionSeen, Policy};
+use crate::input::{ObservedCluster, ObservedPartition, PlacementPolicy};
 
-/// One change of the wanted replicas; maps to one meta command.
+/// One change to a partition's desired replicas, proposed as one meta command. `generation` is the
+/// partition's generation that the step was planned from, and `reason` is shown to the operator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// Want a new replica.
+    /// Add a replica on `node`.
     Add {
-        /// Of this partition.
         partition: PartitionId,
-        /// As it was when planned.
         generation: u64,
-        /// There.
         node: NodeId,
-        /// Voting.
         voter: bool,
-        /// For people.
         reason: &'static str,
     },
-    /// Want a replica there in place of the one here.
+    /// Replace the replica on `from` with a new one on `to`.
     Move {
-        /// Of this partition.
         partition: PartitionId,
-        /// As it was when planned.
         generation: u64,
-        /// Here.
         from: NodeId,
-        /// There.
         to: NodeId,
-        /// For people.
         reason: &'static str,
     },
-    /// Want a replica no longer.
+    /// Remove a replica.
     Remove {
-        /// Of this partition.
         partition: PartitionId,
-        /// As it was when planned.
         generation: u64,
-        /// This one.
         replica: ReplicaId,
-        /// For people.
         reason: &'static str,
     },
-    /// Let a replica vote, or only follow.
+    /// Promote a replica to voter, or demote it to learner.
     SetVoter {
-        /// Of this partition.
         partition: PartitionId,
-        /// As it was when planned.
         generation: u64,
-        /// This one.
         replica: ReplicaId,
-        /// Vote?
         voter: bool,
-        /// For people.
         reason: &'static str,
     },
 }
 
 impl Step {
-    /// The partition it changes.
+    /// Returns the partition that the step changes.
     pub fn partition(&self) -> PartitionId {
         match self {
             Step::Add { partition, .. }
@@ -81,43 +68,43 @@ impl Step {
     }
 }
 
-/// The next steps towards the wanted placement; empty when there is nothing to do or all must wait.
-pub fn plan_placement(map: &ClusterMap, seen: &Observed, policy: &Policy) -> Vec<Step> {
-    let mut planning = Planning::new(map, seen, policy);
+/// Plans the next placement steps. The result is empty if nothing is needed or everything must wait.
+pub fn plan_placement(map: &ClusterMap, observed: &ObservedCluster, policy: &PlacementPolicy) -> Vec<Step> {
+    let mut planner = Planning::new(map, observed, policy);
     for partition in &map.partitions {
-        if planning.busy >= policy.changes_in_flight {
+        if planner.in_flight >= policy.changes_in_flight {
             break;
         }
-        let before = planning.steps.len();
+        let before = planner.steps.len();
         if partition.id == PartitionId::META.0 {
-            planning.meta(partition);
+            planner.plan_meta(partition);
         } else {
-            planning.repair(partition);
+            planner.repair(partition);
         }
-        if planning.steps.len() > before {
-            planning.busy += 1;
+        if planner.steps.len() > before {
+            planner.in_flight += 1;
         }
     }
-    if planning.steps.is_empty() && planning.busy == 0 && !policy.frozen {
-        planning.spread();
+    if planner.steps.is_empty() && planner.in_flight == 0 && !policy.frozen {
+        planner.rebalance();
     }
-    planning.steps
+    planner.steps
 }
 
 struct Planning<'a> {
     map: &'a ClusterMap,
-    seen: &'a Observed,
-    policy: &'a Policy,
+    observed: &'a ObservedCluster,
+    policy: &'a PlacementPolicy,
     active: BTreeSet<NodeId>,
-    /// Wanted replicas per active node, the meta partition left out, planned ones counted.
+    /// Desired replicas per active node, including planned changes and excluding the meta partition.
     load: BTreeMap<NodeId, usize>,
-    /// Partitions that are still moving towards what is already wanted, but for those that wait for a node that is gone.
-    busy: usize,
+    /// Partitions with a change in flight, excluding those blocked on a dead node.
+    in_flight: usize,
     steps: Vec<Step>,
 }
 
 impl<'a> Planning<'a> {
-    fn new(map: &'a ClusterMap, seen: &'a Observed, policy: &'a Policy) -> Planning<'a> {
+    fn new(map: &'a ClusterMap, observed: &'a ObservedCluster, policy: &'a PlacementPolicy) -> Planning<'a> {
         let active: BTreeSet<NodeId> = map
             .nodes
             .iter()
@@ -125,7 +112,7 @@ impl<'a> Planning<'a> {
             .map(|node| NodeId(node.id))
             .collect();
         let mut load: BTreeMap<NodeId, usize> = active.iter().map(|node| (*node, 0)).collect();
-        let mut busy = 0;
+        let mut in_flight = 0;
         for partition in &map.partitions {
             if partition.id != PartitionId::META.0 {
                 for replica in &partition.replicas {
@@ -134,21 +121,21 @@ impl<'a> Planning<'a> {
                     }
                 }
             }
-            if let Some(group) = seen.partitions.get(&PartitionId(partition.id))
+            if let Some(group) = observed.partitions.get(&PartitionId(partition.id))
                 && group.leader.is_some()
-                && (!settled(partition, group) || partition.is_moving())
-                && !waits_for_the_dead(partition, group, seen)
+                && (!is_converged(partition, group) || partition.is_moving())
+                && !waits_on_dead_node(partition, group, observed)
             {
-                busy += 1;
+                in_flight += 1;
             }
         }
         Planning {
             map,
-            seen,
+            observed,
             policy,
             active,
             load,
-            busy,
+            in_flight,
             steps: Vec::new(),
         }
     }
@@ -157,46 +144,47 @@ impl<'a> Planning<'a> {
         self.active.contains(&NodeId(replica.node))
     }
 
-    /// The replica that takes this one's place. One on a node that is itself to be emptied takes nobody's.
-    fn heir<'p>(&self, partition: &'p Partition, replica: &Replica) -> Option<&'p Replica> {
-        partition.heir(replica.id).filter(|heir| self.is_active(heir))
+    /// Returns the replica that replaces this one, unless the replacement's node is itself draining.
+    fn replacement<'p>(&self, partition: &'p Partition, replica: &Replica) -> Option<&'p Replica> {
+        partition
+            .replacement_for(replica.id)
+            .filter(|replacement| self.is_active(replacement))
     }
 
-    fn stays(&self, partition: &Partition, replica: &Replica) -> bool {
-        self.is_active(replica) && self.heir(partition, replica).is_none()
+    fn is_retained(&self, partition: &Partition, replica: &Replica) -> bool {
+        self.is_active(replica) && self.replacement(partition, replica).is_none()
     }
 
-    /// The live, active node with the fewest replicas that holds none of this partition and has room.
-    fn candidate(&self, partition: &Partition) -> Option<NodeId> {
+    /// Returns the least loaded live, active node that has space and no replica of this partition.
+    fn least_loaded_node(&self, partition: &Partition) -> Option<NodeId> {
         self.load
             .iter()
-            .filter(|(node, _)| self.seen.alive.contains(node) && !self.seen.full.contains(node))
+            .filter(|(node, _)| self.observed.alive.contains(node) && !self.observed.full.contains(node))
             .filter(|(node, _)| !partition.replicas.iter().any(|replica| replica.node == node.0))
-            // Of several the first: the count alone, which goes up with each one planned, spreads them.
+            // Ties go to the first node. Counts rise as replicas are planned, which spreads them.
             .min_by_key(|(_, count)| **count)
             .map(|(node, _)| *node)
     }
 
-    /// Replaces what is broken, adds what is missing, drops what is too much. One kind of step per call: what
-    /// follows is planned once this one is done.
+    /// Plans one kind of repair for a data partition. The next is planned once this one has completed.
     fn repair(&mut self, partition: &Partition) {
-        let Some(group) = self.seen.partitions.get(&PartitionId(partition.id)) else {
+        let Some(group) = self.observed.partitions.get(&PartitionId(partition.id)) else {
             return;
         };
         if group.leader.is_none() {
             return;
         }
-        let settled = settled(partition, group);
-        if self.remove_broken(partition, group)
-            || self.call_off(partition, group)
-            || (settled && self.end_move(partition, group))
+        let settled = is_converged(partition, group);
+        if self.remove_corrupt(partition, group)
+            || self.cancel_pending_add(partition, group)
+            || (settled && self.finish_move(partition, group))
         {
             return;
         }
         let staying = partition
             .replicas
             .iter()
-            .filter(|replica| replica.voter && self.stays(partition, replica))
+            .filter(|replica| replica.voter && self.is_retained(partition, replica))
             .count();
         let target = self.policy.replication_factor.min(self.active.len());
         if staying < target {
@@ -208,27 +196,28 @@ impl<'a> Planning<'a> {
         }
     }
 
-    /// Drops what is to begin on a node that is leaving, and is no voter yet: it may never catch up.
-    fn call_off(&mut self, partition: &Partition, group: &PartitionSeen) -> bool {
-        let begun = partition
+    /// Removes a replica on a draining node that is not a voter yet, since it may never catch up.
+    fn cancel_pending_add(&mut self, partition: &Partition, group: &ObservedPartition) -> bool {
+        let pending = partition
             .replicas
             .iter()
             .find(|replica| !self.is_active(replica) && !group.voters.contains(&ReplicaId(replica.id)));
-        if let Some(replica) = begun {
-            self.remove(partition, replica, "node is leaving");
+        if let Some(replica) = pending {
+            self.remove(partition, replica, "node is draining");
         }
-        begun.is_some()
+        pending.is_some()
     }
 
-    /// Drops a replica whose heir has caught up. The membership is settled, so the heir votes if it is to.
-    fn end_move(&mut self, partition: &Partition, group: &PartitionSeen) -> bool {
+    /// Removes a replica whose replacement has caught up. Requires a converged membership, so that the
+    /// replacement already votes if it should.
+    fn finish_move(&mut self, partition: &Partition, group: &ObservedPartition) -> bool {
         let replaced = partition.replicas.iter().find(|replica| {
-            self.heir(partition, replica)
-                .is_some_and(|heir| group.caught_up.contains(&ReplicaId(heir.id)))
+            self.replacement(partition, replica)
+                .is_some_and(|replacement| group.caught_up.contains(&ReplicaId(replacement.id)))
         });
         match replaced {
-            Some(replica) if sound_without(group, ReplicaId(replica.id)) => {
-                self.remove(partition, replica, "moved");
+            Some(replica) if has_quorum_without(group, ReplicaId(replica.id)) => {
+                self.remove(partition, replica, "move completed");
                 true
             }
             Some(_) | None => false,
@@ -249,14 +238,14 @@ impl<'a> Planning<'a> {
         });
     }
 
-    fn remove_broken(&mut self, partition: &Partition, group: &PartitionSeen) -> bool {
-        let broken = partition
+    fn remove_corrupt(&mut self, partition: &Partition, group: &ObservedPartition) -> bool {
+        let corrupt = partition
             .replicas
             .iter()
-            .find(|replica| self.seen.broken.contains(&ReplicaId(replica.id)));
-        match broken {
-            Some(replica) if sound_without(group, ReplicaId(replica.id)) => {
-                self.remove(partition, replica, "damaged");
+            .find(|replica| self.observed.corrupt.contains(&ReplicaId(replica.id)));
+        match corrupt {
+            Some(replica) if has_quorum_without(group, ReplicaId(replica.id)) => {
+                self.remove(partition, replica, "replica is corrupt");
                 true
             }
             Some(_) | None => false,
@@ -266,7 +255,7 @@ impl<'a> Planning<'a> {
     fn add_missing(&mut self, partition: &Partition, missing: usize) {
         let mut planned = partition.clone();
         for _ in 0..missing {
-            let Some(node) = self.candidate(&planned) else {
+            let Some(node) = self.least_loaded_node(&planned) else {
                 return;
             };
             self.steps.push(Step::Add {
@@ -276,9 +265,9 @@ impl<'a> Planning<'a> {
                 voter: true,
                 reason: "too few voters",
             });
-            // The machine raises the generation with each change: the second step names what the first leaves.
+            // Each applied change increments the generation, so the next step must expect that.
             planned.generation += 1;
-            // Only where it is counts here.
+            // Only the node matters for choosing the next candidate.
             planned.replicas.push(Replica {
                 node: node.0,
                 ..Replica::default()
@@ -287,51 +276,53 @@ impl<'a> Planning<'a> {
         }
     }
 
-    fn drop_surplus(&mut self, partition: &Partition, group: &PartitionSeen) {
+    fn drop_surplus(&mut self, partition: &Partition, group: &ObservedPartition) {
         let caught_up = partition
             .replicas
             .iter()
-            .filter(|replica| replica.voter && self.stays(partition, replica))
+            .filter(|replica| replica.voter && self.is_retained(partition, replica))
             .filter(|replica| group.caught_up.contains(&ReplicaId(replica.id)))
             .count();
         let target = self.policy.replication_factor.min(self.active.len());
         if caught_up < target {
             return;
         }
-        // One whose node is gone goes before one that lives, if without the latter there were no majority.
-        let sound = |replica: &&Replica| sound_without(group, ReplicaId(replica.id));
-        let mut leaving = partition
+        // Of several draining nodes, a dead one goes first if the live one is needed for quorum.
+        let keeps_quorum = |replica: &&Replica| has_quorum_without(group, ReplicaId(replica.id));
+        let mut draining = partition
             .replicas
             .iter()
             .filter(|replica| !self.is_active(replica));
-        if leaving.clone().next().is_some() {
-            if let Some(replica) = leaving.find(sound) {
-                self.remove(partition, replica, "node is leaving");
+        if draining.clone().next().is_some() {
+            if let Some(replica) = draining.find(keeps_quorum) {
+                self.remove(partition, replica, "node is draining");
             }
             return;
         }
         let surplus = has_surplus(partition, target)
             && !self.policy.frozen
-            && self.seen.ripe.contains(&PartitionId(partition.id));
+            && self.observed.surplus_expired.contains(&PartitionId(partition.id));
         let heaviest = partition
             .replicas
             .iter()
-            .filter(|replica| replica.voter && self.stays(partition, replica))
-            .filter(sound)
+            .filter(|replica| replica.voter && self.is_retained(partition, replica))
+            .filter(keeps_quorum)
             .max_by_key(|replica| (self.load.get(&NodeId(replica.node)).copied(), replica.id));
         if let Some(replica) = heaviest
             && surplus
         {
-            self.remove(partition, replica, "more voters than wanted");
+            self.remove(partition, replica, "too many voters");
         }
     }
 
-    /// Every node follows the meta partition; up to three active ones vote in it.
-    fn meta(&mut self, partition: &Partition) {
-        let Some(group) = self.seen.partitions.get(&PartitionId::META) else {
+    /// Gives every active node a meta replica, and makes up to `replication_factor` of them voters.
+    fn plan_meta(&mut self, partition: &Partition) {
+        let Some(group) = self.observed.partitions.get(&PartitionId::META) else {
             return;
         };
-        if group.leader.is_none() || self.remove_broken(partition, group) || self.demote_new(partition, group)
+        if group.leader.is_none()
+            || self.remove_corrupt(partition, group)
+            || self.demote_pending(partition, group)
         {
             return;
         }
@@ -341,7 +332,7 @@ impl<'a> Planning<'a> {
             .iter()
             .find(|node| !partition.replicas.iter().any(|replica| replica.node == node.0));
         if let Some(node) = absent {
-            let (node, reason) = (*node, "every node follows the meta partition");
+            let (node, reason) = (*node, "node has no meta replica");
             self.steps.push(Step::Add {
                 partition: id,
                 generation,
@@ -358,16 +349,16 @@ impl<'a> Planning<'a> {
             .count();
         let target = self.policy.replication_factor.min(self.active.len());
         if voting < target {
-            let fit: Vec<ReplicaId> = partition
+            let eligible: Vec<ReplicaId> = partition
                 .replicas
                 .iter()
                 .filter(|replica| !replica.voter && self.is_active(replica))
-                .filter(|replica| self.seen.alive.contains(&NodeId(replica.node)))
+                .filter(|replica| self.observed.alive.contains(&NodeId(replica.node)))
                 .map(|replica| ReplicaId(replica.id))
                 .take(target - voting)
                 .collect();
-            for (generation, replica) in (generation..).zip(fit) {
-                let reason = "too few voters of the meta partition";
+            for (generation, replica) in (generation..).zip(eligible) {
+                let reason = "too few meta voters";
                 self.steps.push(Step::SetVoter {
                     partition: id,
                     generation,
@@ -376,37 +367,37 @@ impl<'a> Planning<'a> {
                     reason,
                 });
             }
-        } else if settled(partition, group) {
-            self.demote_leaving(partition, group, target);
+        } else if is_converged(partition, group) {
+            self.demote_draining(partition, group, target);
         }
     }
 
-    /// A voter of the meta partition whose node is leaving only follows, once enough others have caught up.
-    fn demote_leaving(&mut self, partition: &Partition, group: &PartitionSeen, target: usize) {
+    /// Demotes a meta voter on a draining node, once enough other voters have caught up.
+    fn demote_draining(&mut self, partition: &Partition, group: &ObservedPartition, target: usize) {
         let caught_up = partition.replicas.iter().filter(|replica| {
             replica.voter && self.is_active(replica) && group.caught_up.contains(&ReplicaId(replica.id))
         });
-        let leaving = partition
+        let draining = partition
             .replicas
             .iter()
             .filter(|replica| replica.voter && !self.is_active(replica))
-            .find(|replica| sound_without(group, ReplicaId(replica.id)));
-        if let Some(replica) = leaving
+            .find(|replica| has_quorum_without(group, ReplicaId(replica.id)));
+        if let Some(replica) = draining
             && caught_up.count() >= target
         {
             self.demote(partition, replica);
         }
     }
 
-    /// A replica of the meta partition that is to vote, and does not yet, on a node that is leaving: it may never catch up.
-    fn demote_new(&mut self, partition: &Partition, group: &PartitionSeen) -> bool {
-        let begun = partition.replicas.iter().find(|replica| {
+    /// Cancels the pending promotion of a meta replica on a draining node, since it may never catch up.
+    fn demote_pending(&mut self, partition: &Partition, group: &ObservedPartition) -> bool {
+        let pending = partition.replicas.iter().find(|replica| {
             replica.voter && !self.is_active(replica) && !group.voters.contains(&ReplicaId(replica.id))
         });
-        if let Some(replica) = begun {
+        if let Some(replica) = pending {
             self.demote(partition, replica);
         }
-        begun.is_some()
+        pending.is_some()
     }
 
     fn demote(&mut self, partition: &Partition, replica: &Replica) {
@@ -415,22 +406,22 @@ impl<'a> Planning<'a> {
             generation: partition.generation,
             replica: ReplicaId(replica.id),
             voter: false,
-            reason: "node is leaving",
+            reason: "node is draining",
         });
     }
 
-    /// When all is settled: moves replicas from the fullest node to the emptiest.
-    fn spread(&mut self) {
+    /// Moves replicas from the most to the least loaded nodes, using a quarter of `changes_in_flight`.
+    fn rebalance(&mut self) {
         let mut moved = 0;
         for partition in &self.map.partitions {
             if partition.id == PartitionId::META.0 || moved * 4 >= self.policy.changes_in_flight {
                 continue;
             }
-            let known = self.seen.partitions.get(&PartitionId(partition.id));
-            if !known.is_some_and(|group| group.leader.is_some() && settled(partition, group)) {
+            let observed_group = self.observed.partitions.get(&PartitionId(partition.id));
+            if !observed_group.is_some_and(|group| group.leader.is_some() && is_converged(partition, group)) {
                 continue;
             }
-            let Some(to) = self.candidate(partition) else {
+            let Some(to) = self.least_loaded_node(partition) else {
                 continue;
             };
             let from = partition
@@ -456,22 +447,22 @@ impl<'a> Planning<'a> {
                 generation: partition.generation,
                 from: NodeId(from),
                 to,
-                reason: "spread over nodes",
+                reason: "replica imbalance",
             });
         }
     }
 }
 
-/// Whether a replica that is to begin is on a node that does not answer. Nothing goes on there, and nothing is sent: who
-/// waits for it must not keep others from being changed.
-fn waits_for_the_dead(partition: &Partition, group: &PartitionSeen, seen: &Observed) -> bool {
-    let begins = |replica: &&Replica| !group.voters.contains(&ReplicaId(replica.id));
-    let mut begun = partition.replicas.iter().filter(begins);
-    begun.any(|replica| !seen.alive.contains(&NodeId(replica.node)))
+/// Whether a replica that is not a voter yet is on an unreachable node. Such a change transfers no data and
+/// must not block others by counting as in flight.
+fn waits_on_dead_node(partition: &Partition, group: &ObservedPartition, observed: &ObservedCluster) -> bool {
+    let is_pending = |replica: &&Replica| !group.voters.contains(&ReplicaId(replica.id));
+    let mut pending = partition.replicas.iter().filter(is_pending);
+    pending.any(|replica| !observed.alive.contains(&NodeId(replica.node)))
 }
 
-/// Whether a majority of the voters left without a replica has caught up.
-fn sound_without(group: &PartitionSeen, replica: ReplicaId) -> bool {
+/// Whether a majority of the voters other than `replica` has caught up.
+fn has_quorum_without(group: &ObservedPartition, replica: ReplicaId) -> bool {
     let remaining: BTreeSet<_> = group.voters.iter().filter(|voter| **voter != replica).collect();
     let healthy = remaining
         .iter()
@@ -480,20 +471,20 @@ fn sound_without(group: &PartitionSeen, replica: ReplicaId) -> bool {
     healthy > remaining.len() / 2
 }
 
-/// Whether more replicas are to vote than wanted, those left out that are being moved away.
+/// Whether the map has more than `target` voters, not counting those being replaced by a move.
 pub fn has_surplus(partition: &Partition, target: usize) -> bool {
     let voters = partition.replicas.iter().filter(|replica| replica.voter);
     voters
-        .filter(|replica| partition.heir(replica.id).is_none())
+        .filter(|replica| partition.replacement_for(replica.id).is_none())
         .count()
         > target
 }
 
-/// Whether the group's membership is what is wanted.
-pub fn settled(partition: &Partition, group: &PartitionSeen) -> bool {
-    let wanted = |voter: bool| -> BTreeSet<ReplicaId> {
-        let of = partition.replicas.iter().filter(|replica| replica.voter == voter);
-        of.map(|replica| ReplicaId(replica.id)).collect()
+/// Whether the Raft group's voters and learners match the cluster map.
+pub fn is_converged(partition: &Partition, group: &ObservedPartition) -> bool {
+    let desired = |voter: bool| -> BTreeSet<ReplicaId> {
+        let matching = partition.replicas.iter().filter(|replica| replica.voter == voter);
+        matching.map(|replica| ReplicaId(replica.id)).collect()
     };
-    wanted(true) == group.voters && wanted(false) == group.learners
+    desired(true) == group.voters && desired(false) == group.learners
 }

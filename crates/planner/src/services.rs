@@ -1,118 +1,99 @@
-//! What is done next for a service: from its records and what hosts report, one step, which the machine checks. Whoever leads
-//! the service's partition next goes on from the same records, so nothing here remembers anything.
+//! The service reconciler: computes one step from a service's records and its hosts' status reports.
 //!
-//! Rules: what is written comes before what is done, so an instance is started or stopped only once the step that says so is
-//! committed; what is running is never taken for stopped without its host saying so; and what people want goes before what
-//! load asks for.
+//! Leadership of the service's partition can change at any time, so the planner keeps no state between
+//! passes. Counters, timers and rollout progress live in the records, and a new leader continues from them.
+//! The state machine validates each step before applying it.
 //!
-//! - `observe`: what hosts report becomes states.
-//! - `rollout`: instances of another version, or from before a restart, are replaced.
-//! - `count`: as many instances as are wanted.
-//! - `place`: where they run.
-//! - `scale`: how many are wanted.
-//! - `standing`: how the service does.
+//! A pass runs these stages in order, on a working copy of the records. The step is the difference between
+//! that copy and the original.
+//!
+//! 1. `election` decides who is primary, in a group with roles.
+//! 2. `observe` turns host reports and timeouts into instance states.
+//! 3. `scale` decides the desired instance count.
+//! 4. `rollout` replaces instances of another version or from before a restart.
+//! 5. `count` adds and removes instances to match the desired count, and `relocate` moves them between hosts.
+//! 6. `place` assigns pending instances to hosts.
+//! 7. `lifecycle` runs the hooks of a group.
+//! 8. `status` derives the service's phase, health and reason.
+//!
+//! [`crate::components`] runs the same stages for each group of a service with components.
+//!
+//! The stages follow these rules:
+//!
+//! - An instance is started or stopped only after the step that says so is committed.
+//! - An instance changes state at most once per step.
+//! - A running instance is never assumed to have stopped until its host reports it.
+//! - An operator's request takes precedence over the autoscaler.
 
-mod busy;
+mod assignments;
+mod canary;
 mod count;
+mod disruption;
+mod election;
+mod eligibility;
+mod in_flight;
+mod lifecycle;
 mod observe;
-mod orders;
+mod observed;
 mod place;
+mod relocate;
 mod rollout;
 mod scale;
-mod standing;
+mod status;
 #[cfg(test)]
 mod tests;
+pub(crate) mod volumes;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use machine::service::{
-    Cause, Desired, Everything, Instance, InstanceState, Load, Operation, Spec, Status, Step, Wish,
+    Cause, Change, Desired, Group, GroupStep, Instance, InstanceIntent, InstanceState, Load, Operation,
+    Reconcile, ServiceRecords, Spec, Status, Step, Volume, VolumeId, truncate_text,
 };
 
-use busy::Busy;
-pub use orders::{Order, orders};
+use crate::components::Directive;
+pub use assignments::{Assignment, GroupAssignment, assignments, erased_directories};
+use in_flight::InFlightCounts;
+pub use observed::{
+    HostReport, ObservedDirectory, ObservedHost, ObservedInstance, ObservedRole, ObservedTask, ProcessStatus,
+    RoleAction,
+};
+pub(crate) use rollout::{may_roll_back, rollout_operation};
 
-/// Before it is asked again whether a host can start or stop more: of other services nobody says when theirs have.
-const TURN_MS: u64 = 1000;
+/// Delay before rechecking a host that is at its start or stop limit. Polling is needed because a service is
+/// not notified when other services' instances finish starting or stopping.
+const HOST_LIMIT_RECHECK_MS: u64 = 1000;
 
-/// What a host was last heard to say.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub struct HostSeen {
-    /// As it was started with.
-    pub labels: BTreeMap<String, String>,
-    /// Thousandths of a processor that nothing has asked for.
-    pub free_cpu_milli: u64,
-    /// Bytes of memory that nothing has asked for.
-    pub free_memory_bytes: u64,
-    /// Instances, of all services, that it is starting.
-    pub starting: usize,
-    /// Instances, of all services, that it is stopping.
-    pub stopping: usize,
-    /// Nothing was heard of it for longer than it should take.
-    pub silent: bool,
-    /// Whoever plans has just begun, and nobody can say yet whether it is there.
-    pub awaited: bool,
-    /// It takes no new instances, and those that it has go elsewhere.
-    pub leaving: bool,
-}
-
-/// What a host says of one instance, once it has taken in the newest that it was told.
-#[derive(Debug, Clone, PartialEq)]
-pub struct InstanceSeen {
-    /// The start that this is about.
-    pub incarnation: u64,
-    /// What became of it.
-    pub process: Process,
-    /// Where it listens, by the port's name.
-    pub addresses: BTreeMap<String, String>,
-}
-
-/// What there is of an instance on its host.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Process {
-    /// It runs; whether it answers its probe.
-    Running {
-        /// Without a probe: true.
-        ready: bool,
-    },
-    /// It could not be started, and why.
-    NotStarted(String),
-    /// Its host has begun nothing, and why: another one may take it.
-    Refused(String),
-    /// It ended by itself, and how.
-    Ended(String),
-    /// Nothing runs, as its host was told.
-    Stopped,
-}
-
-/// What a plan is made from.
+/// Inputs to [`plan_service`].
 #[derive(Debug, Clone, Copy)]
 pub struct ServiceInput<'a> {
     /// All records of the service.
-    pub all: &'a Everything,
-    /// Hosts that the cluster knows.
-    pub hosts: &'a BTreeMap<u64, HostSeen>,
-    /// By instance. Missing: nothing is known now.
-    pub seen: &'a BTreeMap<u64, InstanceSeen>,
-    /// The machine's clock.
+    pub records: &'a ServiceRecords,
+    /// The registered hosts, by id.
+    pub hosts: &'a BTreeMap<u64, ObservedHost>,
+    /// Reports by instance id. A missing entry means unknown.
+    pub reports: &'a BTreeMap<u64, ObservedInstance>,
+    /// The partition clock.
     pub now_ms: u64,
-    /// The wall clock: for downtime and schedules, which people plan by it.
+    /// The wall clock, used for downtime windows and scaling schedules.
     pub wall_ms: u64,
 }
 
-/// Numbers that steer plans of services.
+/// Concurrency limits and timeouts for starting and stopping instances.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ServiceLimits {
-    /// Instances of one service that are being started at once.
+    /// Maximum concurrent starts per service.
     pub starting: usize,
-    /// Instances, of all services, that one host is starting at once.
+    /// Maximum concurrent starts per host, across all services.
     pub starting_on_host: usize,
-    /// Instances of one service that are being stopped at once, unless all are to stop.
+    /// Maximum concurrent stops per service. Does not apply when all instances are stopping.
     pub stopping: usize,
-    /// Instances, of all services, that one host is stopping at once.
+    /// Maximum concurrent stops per host, across all services.
     pub stopping_on_host: usize,
-    /// How long a host may take to begin with a start, in milliseconds. Some fetch much before.
-    pub launching_ms: u64,
+    /// Time that a host has to launch an instance, in milliseconds. It must allow for large downloads.
+    pub launch_timeout_ms: u64,
+    /// Whether the cluster version allows volume records.
+    pub volumes: bool,
 }
 
 impl Default for ServiceLimits {
@@ -122,108 +103,234 @@ impl Default for ServiceLimits {
             starting_on_host: 16,
             stopping: 64,
             stopping_on_host: 16,
-            launching_ms: 10 * 60 * 1000,
+            launch_timeout_ms: 10 * 60 * 1000,
+            volumes: true,
         }
     }
 }
 
-/// What comes of planning.
+/// Result of [`plan_service`].
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ServicePlan {
-    /// To be proposed as it is; none: nothing is to be done now. Its epoch is the caller's to fill in.
+    /// The step to propose, or `None` if there is nothing to do now. The caller sets its owner epoch.
     pub step: Option<Step>,
-    /// Machine clock at which to plan again though nothing was heard.
+    /// Partition clock time at which to plan again, even if no report arrives.
     pub wake_ms: Option<u64>,
+    /// Changes to groups. Like the following two fields, they are committed together with `step`.
+    pub groups: Vec<GroupStep>,
+    /// New and changed volume records.
+    pub volumes: Vec<Volume>,
+    /// Volume records to delete.
+    pub removed_volumes: Vec<VolumeId>,
+    /// Whether a scheduled backup is due.
+    pub starts_backup: bool,
+    /// The backup operation whose parts have all been uploaded, and that is waiting for its manifest.
+    pub finished_backup: Option<u64>,
 }
 
-/// Whether controllers look after a service. One of another owner is theirs once it is to go and has nothing any more: until then
-/// only that owner knows what there is of it outside.
-pub fn is_looked_after(all: &Everything) -> bool {
-    let is_left = || {
+impl ServicePlan {
+    /// Takes the command to propose, if there is one.
+    pub fn take_change(&mut self) -> Option<Change> {
+        let step = self.step.take()?;
+        Some(match self.has_extras() {
+            false => Change::Step(step),
+            true => Change::Reconcile(Box::new(self.reconcile(step))),
+        })
+    }
+
+    /// Like [`ServicePlan::take_change`], in the form that a service with components requires.
+    pub fn take_reconcile(&mut self) -> Option<Reconcile> {
+        self.step.take().map(|step| self.reconcile(step))
+    }
+
+    fn reconcile(&mut self, step: Step) -> Reconcile {
+        Reconcile {
+            step,
+            groups: std::mem::take(&mut self.groups),
+            volumes: std::mem::take(&mut self.volumes),
+            removed_volumes: std::mem::take(&mut self.removed_volumes),
+        }
+    }
+
+    fn has_extras(&self) -> bool {
+        !self.groups.is_empty() || !self.volumes.is_empty() || !self.removed_volumes.is_empty()
+    }
+
+    /// Schedules another pass no later than `at_ms`.
+    pub(crate) fn wake(&mut self, at_ms: u64) {
+        self.wake_ms = Some(self.wake_ms.map_or(at_ms, |existing| existing.min(at_ms)));
+    }
+
+    /// Sets the step, unless it and the rest of the plan change nothing.
+    pub(crate) fn with_step(mut self, all: &ServiceRecords, step: Step) -> ServicePlan {
+        self.step = (step != Step::default() || self.has_extras()).then(|| Step {
+            epoch: all.service.owner.as_ref().map_or(0, |owner| owner.epoch),
+            generation: all.service.generation,
+            ..step
+        });
+        self
+    }
+}
+
+/// Whether the built-in reconciler manages this service. It takes over an external service only once that is
+/// deleted and has no instances or open operations. Until then, only the external controller knows which
+/// resources exist.
+pub fn is_managed(all: &ServiceRecords) -> bool {
+    let is_finalized = || {
         let operations = all.operations.iter();
         all.service.desired() == Desired::Deleted
             && all.instances.is_empty()
             && operations
                 .into_iter()
-                .all(|operation| operation.state().is_over())
+                .all(|operation| operation.state().is_terminal())
     };
-    all.spec().is_some_and(|spec| !spec.external || is_left())
+    all.spec().is_some_and(|spec| !spec.external || is_finalized())
 }
 
-/// The next step of a service. Those that controllers do not look after have none.
+/// Plans the next step of a service. The plan is empty for a service that is not [`is_managed`].
 pub fn plan_service(input: ServiceInput<'_>, limits: &ServiceLimits) -> ServicePlan {
-    let Some(spec) = input.all.spec().filter(|_| is_looked_after(input.all)) else {
+    let Some(spec) = input.records.spec().filter(|_| is_managed(input.records)) else {
         return ServicePlan::default();
     };
-    let mut planning = Planning::new(input, limits, spec);
-    planning.observe();
-    planning.scale();
-    planning.roll_out();
-    planning.count();
-    planning.place();
-    planning.forget();
-    planning.stand();
-    planning.finish()
+    let mut planner = ServicePlanner::new(input, limits, spec);
+    planner.run();
+    let (step, mut plan) = planner.finish();
+    if limits.volumes {
+        volumes::plan_volumes(input.records, input.hosts, input.now_ms, &mut plan);
+    }
+    plan.with_step(input.records, step)
 }
 
-/// What is to be with all instances.
+/// Plans one group. `input.records` presents it as a service of its own. The result has no step, and at most one
+/// entry in `groups`.
+pub(crate) fn plan_group(
+    input: ServiceInput<'_>,
+    limits: &ServiceLimits,
+    group: &Group,
+    directive: &Directive,
+) -> ServicePlan {
+    let Some(spec) = input.records.spec() else {
+        return ServicePlan::default();
+    };
+    let mut planner = ServicePlanner::new(input, limits, spec);
+    (planner.group, planner.directive) = (group.clone(), Some(directive));
+    planner.run();
+    let next = Group {
+        status: planner.status.clone(),
+        version: directive.version,
+        restarts: directive.restarts,
+        ..std::mem::take(&mut planner.group)
+    };
+    let (step, mut plan) = planner.finish();
+    if next != *group || !step.instances.is_empty() || !step.removed.is_empty() {
+        plan.groups.push(GroupStep {
+            group: next,
+            instances: step.instances,
+            removed: step.removed,
+        });
+    }
+    plan
+}
+
+/// The desired state of the service's instances as a whole.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Aim {
-    /// So many run.
+enum Goal {
+    /// Run this many instances.
     Run(usize),
-    /// None does, and all stay.
-    Rest,
-    /// All go.
-    Go,
+    /// Stop all instances, but keep their records and data.
+    Pause,
+    /// Stop and delete all instances.
+    Delete,
 }
 
-struct Planning<'a> {
+struct ServicePlanner<'a> {
     input: ServiceInput<'a>,
     limits: &'a ServiceLimits,
-    /// What is wanted.
+    /// The desired version's specification.
     spec: &'a Spec,
-    /// All instances as they will be.
+    /// Working copy of the existing instances, by id.
     instances: BTreeMap<u64, Instance>,
-    /// New ones, which have no number yet.
+    /// New instances. The state machine assigns their ids.
     added: Vec<Instance>,
     removed: Vec<u64>,
-    /// Those that hosts are told to stop.
-    stopping: Busy,
+    /// Stops in flight, including those planned in this pass.
+    stopping: InFlightCounts,
     status: Status,
     operations: Vec<Operation>,
     load: Load,
-    /// Back to this version; 0: no.
-    back_to: u64,
-    wake_ms: Option<u64>,
+    /// The version to roll back to, or 0 for none.
+    rollback_to: u64,
+    /// Working copy of the group. Unused for a service without components.
+    group: Group,
+    /// What the rest of the service allows the group to do. `None` for a service without components.
+    directive: Option<&'a Directive>,
+    /// Instances whose removal is waiting only for their hooks.
+    cleared: BTreeSet<u64>,
+    /// What prevents progress, if that is more important than the state of any one instance.
+    blocked: Option<String>,
+    /// The wake-up time and the changes to volumes.
+    plan: ServicePlan,
 }
 
-impl<'a> Planning<'a> {
-    fn new(input: ServiceInput<'a>, limits: &'a ServiceLimits, spec: &'a Spec) -> Planning<'a> {
-        let instances = input.all.instances.iter();
-        let stopping = instances.clone().filter(|known| is_being_stopped(known));
-        Planning {
+impl<'a> ServicePlanner<'a> {
+    fn new(input: ServiceInput<'a>, limits: &'a ServiceLimits, spec: &'a Spec) -> ServicePlanner<'a> {
+        let instances = input.records.instances.iter();
+        let stopping = instances.clone().filter(|existing| is_being_stopped(existing));
+        ServicePlanner {
             input,
             limits,
             spec,
-            stopping: Busy::new(stopping, input.hosts, |host| host.stopping),
-            instances: instances.map(|known| (known.id, known.clone())).collect(),
+            stopping: InFlightCounts::new(stopping, input.hosts, |host| host.stopping),
+            instances: instances
+                .map(|existing| (existing.id, existing.clone()))
+                .collect(),
             added: Vec::new(),
             removed: Vec::new(),
-            status: input.all.service.status.clone(),
+            status: input.records.service.status.clone(),
             operations: Vec::new(),
-            load: input.all.load.clone(),
-            back_to: 0,
-            wake_ms: None,
+            load: input.records.load.clone(),
+            rollback_to: 0,
+            group: Group::default(),
+            directive: None,
+            cleared: BTreeSet::new(),
+            blocked: None,
+            plan: ServicePlan::default(),
         }
     }
 
-    /// Plans again at this time at the latest.
-    fn wake(&mut self, at_ms: u64) {
-        self.wake_ms = Some(self.wake_ms.map_or(at_ms, |known| known.min(at_ms)));
+    fn run(&mut self) {
+        self.elect();
+        self.observe();
+        self.scale();
+        self.roll_out();
+        self.reconcile_count();
+        self.place();
+        self.run_hooks();
+        self.delete_finished();
+        self.label_roles();
+        self.share_canary_traffic();
+        self.update_status();
     }
 
-    /// Whether so long has passed since then; if not, looks again when it has.
-    fn passed(&mut self, since_ms: u64, duration_ms: u64) -> bool {
+    /// Schedules another pass no later than `at_ms`.
+    fn wake(&mut self, at_ms: u64) {
+        self.plan.wake(at_ms);
+    }
+
+    /// Changes an instance in the working copy.
+    fn edit(&mut self, id: u64, change: impl FnOnce(&mut Instance)) {
+        self.instances.entry(id).and_modify(change);
+    }
+
+    /// The instances that count towards the desired number.
+    fn holders(&self) -> impl Iterator<Item = &Instance> + Clone {
+        self.instances
+            .values()
+            .filter(|instance| instance.holds_ordinal())
+    }
+
+    /// Whether `duration_ms` has elapsed since `since_ms`. If not, schedules a pass for that time.
+    fn has_elapsed(&mut self, since_ms: u64, duration_ms: u64) -> bool {
         let at_ms = since_ms.saturating_add(duration_ms);
         if at_ms <= self.input.now_ms {
             return true;
@@ -232,45 +339,46 @@ impl<'a> Planning<'a> {
         false
     }
 
-    fn aim(&self) -> Aim {
-        match self.input.all.service.desired() {
-            Desired::Deleted => Aim::Go,
-            Desired::Paused => Aim::Rest,
-            Desired::Running if self.spec.rests(self.input.wall_ms) => Aim::Rest,
-            Desired::Running => Aim::Run(self.status.instances as usize),
+    fn goal(&self) -> Goal {
+        match self.input.records.service.desired() {
+            Desired::Deleted => Goal::Delete,
+            Desired::Paused => Goal::Pause,
+            Desired::Running if self.spec.in_downtime(self.input.wall_ms) => Goal::Pause,
+            Desired::Running => Goal::Run(self.status.instances as usize),
         }
     }
 
-    /// Of so many wanted instances, those that nobody has put offline.
-    fn to_be_ready(&self, wanted: usize) -> usize {
-        let is_offline = |instance: &&Instance| instance.has_place() && instance.wish() == Wish::Offline;
-        wanted.saturating_sub(self.instances.values().filter(is_offline).count())
+    /// Returns how many of the desired instances should be ready, which excludes those put offline.
+    fn expected_ready(&self, desired: usize) -> usize {
+        let is_offline =
+            |instance: &&Instance| instance.holds_ordinal() && instance.intent() == InstanceIntent::Offline;
+        desired.saturating_sub(self.instances.values().filter(is_offline).count())
     }
 
-    /// Moves an instance on, once in each step: what follows from that comes with the next step, when this one is written. Its
-    /// record's time is the machine's to set.
-    fn become_state(&mut self, id: u64, state: InstanceState, cause: Cause, text: &str) {
+    /// Changes an instance's state, unless it has already changed in this step. Further transitions wait
+    /// until this step is committed. The state machine sets the stored `since_ms`.
+    fn transition(&mut self, id: u64, state: InstanceState, cause: Cause, text: &str) {
         let now_ms = self.input.now_ms;
-        let has_moved = self.has_moved(id);
+        let has_moved = self.has_transitioned(id);
         let Some(instance) = self.instances.get_mut(&id).filter(|_| !has_moved) else {
             return;
         };
         instance.set_state(state);
         instance.set_cause(cause);
-        text.clone_into(&mut instance.text);
+        instance.text = truncate_text(text);
         instance.since_ms = now_ms;
         if is_being_stopped(instance) {
             self.stopping.add(instance.host);
         }
     }
 
-    fn has_moved(&self, id: u64) -> bool {
-        let known = self.input.all.instances.iter().find(|known| known.id == id);
+    fn has_transitioned(&self, id: u64) -> bool {
+        let existing = self.input.records.instance(id);
         let state = self.instances.get(&id).map(Instance::state);
-        known.map(Instance::state) != state
+        existing.map(Instance::state) != state
     }
 
-    /// Has an instance stop: what takes requests finishes them first.
+    /// Begins stopping an instance. One that serves requests is drained first.
     fn stop(&mut self, id: u64, text: &str) {
         use InstanceState::*;
         let Some(instance) = self.instances.get(&id) else {
@@ -278,95 +386,88 @@ impl<'a> Planning<'a> {
         };
         let next = match instance.state() {
             Ready => Draining,
-            // Somebody may still be talking to it.
-            Lost if self.is_heard(instance.host) => Draining,
+            // Clients may still be connected to it.
+            Lost if self.is_reachable(instance.host) => Draining,
             Provisioning | Starting | NotReady | Quarantined => Terminating,
             Pending | Draining | Terminating | Offline | Failed | Lost => return,
         };
         let (state, host) = (instance.state(), instance.host);
-        if next == Terminating && !self.may_stop(host) {
+        if !self.may_disrupt(id) || (next == Terminating && !self.may_stop(host)) {
             return;
         }
         if state == Quarantined {
-            // Another one has its place.
+            // It has already been replaced, so it must not start again.
             self.instances
                 .entry(id)
-                .and_modify(|kept| kept.set_wish(Wish::Gone));
+                .and_modify(|quarantined| quarantined.set_intent(InstanceIntent::Gone));
         }
-        self.become_state(id, next, Cause::Wanted, text);
+        self.transition(id, next, Cause::Requested, text);
     }
 
-    /// Whether a host can be told now to stop one more instance; if not, looks again soon.
+    /// Whether the limits allow another stop on this host. If not, schedules a recheck.
     fn may_stop(&mut self, host: u64) -> bool {
-        let all_stop = !matches!(self.aim(), Aim::Run(_));
-        let may = (all_stop || self.stopping.ours < self.limits.stopping)
-            && self.stopping.on(host) < self.limits.stopping_on_host;
-        if !may {
-            self.wake(self.input.now_ms.saturating_add(TURN_MS));
+        let all_stop = !matches!(self.goal(), Goal::Run(_));
+        let allowed = (all_stop || self.stopping.in_service < self.limits.stopping)
+            && self.stopping.on_host(host) < self.limits.stopping_on_host;
+        if !allowed {
+            self.wake(self.input.now_ms.saturating_add(HOST_LIMIT_RECHECK_MS));
         }
-        may
+        allowed
     }
 
-    fn is_heard(&self, host: u64) -> bool {
+    fn is_reachable(&self, host: u64) -> bool {
         let host = self.input.hosts.get(&host);
-        host.is_some_and(|host| !host.silent && !host.awaited)
+        host.is_some_and(ObservedHost::is_reachable)
     }
 
-    /// Drops what is to go and is nowhere any more. What may still run somewhere is waited for.
-    fn forget(&mut self) {
-        let goes = |instance: &&Instance| match instance.state() {
+    /// Deletes the records of removed instances that are known not to be running, and of lost instances whose
+    /// host has been removed. An instance that may still be running is kept.
+    fn delete_finished(&mut self) {
+        let is_deletable = |instance: &&Instance| match instance.state() {
             InstanceState::Pending | InstanceState::Offline | InstanceState::Failed => {
-                instance.wish() == Wish::Gone && !self.has_moved(instance.id)
+                instance.intent() == InstanceIntent::Gone && !self.has_transitioned(instance.id)
             }
             InstanceState::Lost => {
-                !self.input.hosts.contains_key(&instance.host) && !self.has_moved(instance.id)
+                let is_replaced = !instance.holds_ordinal();
+                is_replaced
+                    && !self.input.hosts.contains_key(&instance.host)
+                    && !self.has_transitioned(instance.id)
             }
             _ => false,
         };
         self.removed = self
             .instances
             .values()
-            .filter(goes)
+            .filter(is_deletable)
+            .filter(|instance| self.pending_hook(instance).is_none())
             .map(|instance| instance.id)
             .collect();
-        self.instances.retain(|id, _| !self.removed.contains(id));
+        for id in self.removed.clone() {
+            if let Some(instance) = self.instances.remove(&id) {
+                self.leave_volume(&instance);
+            }
+        }
     }
 
-    /// The step from what is to what will be.
-    fn finish(self) -> ServicePlan {
-        let all = self.input.all;
-        let known = all
-            .instances
-            .iter()
-            .map(|known| (known.id, known))
-            .collect::<BTreeMap<_, _>>();
-        let changed = self
-            .instances
-            .into_values()
-            .filter(|next| known.get(&next.id) != Some(&next));
+    /// Builds the step from the difference between the records and the working copy.
+    fn finish(self) -> (Step, ServicePlan) {
+        let all = self.input.records;
+        let instances = self.instances.into_values();
+        let changed = instances.filter(|next| all.instance(next.id) != Some(next));
         let step = Step {
-            epoch: all.service.owner.as_ref().map_or(0, |owner| owner.epoch),
-            generation: all.service.generation,
             status: (self.status != all.service.status).then_some(self.status),
             instances: changed.chain(self.added).collect(),
             removed: self.removed,
             operations: self.operations,
             load: (self.load != all.load).then(|| Box::new(self.load)),
-            version: self.back_to,
-        };
-        let empty = Step {
-            epoch: step.epoch,
-            generation: step.generation,
+            version: self.rollback_to,
             ..Step::default()
         };
-        ServicePlan {
-            step: (step != empty).then_some(step),
-            wake_ms: self.wake_ms,
-        }
+        (step, self.plan)
     }
 }
 
-/// Whether its host has something to stop: of one that it never began to start, it has nothing.
+/// Whether the instance counts against the stop limits. One that was never launched has nothing to stop.
 fn is_being_stopped(instance: &Instance) -> bool {
     instance.state() == InstanceState::Terminating && instance.cause() != Cause::Launch
 }

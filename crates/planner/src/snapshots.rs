@@ -1,12 +1,21 @@
-//! Who takes which partition's snapshot, and which attempts are given up. Starts over from the records each time, so whoever
-//! leads the meta partition carries on what another began.
+//! The snapshot scheduler: assigns each partition's snapshot task to a node and fails attempts that are
+//! stuck. Every plan starts from the replicated job records, so a new meta leader continues its predecessor's
+//! jobs.
 //!
-//! Rules: a caught-up follower before the leader; of these the node that took the last one, since only it can reuse what is
-//! there; else the one that takes the fewest. A node where it failed comes after the others. What a person asked for goes
-//! before what a schedule did, the oldest snapshot first; what has waited for long goes before both.
+//! Tasks that have waited longer than `starving_ms` go first, then those of manual jobs, then those of
+//! scheduled jobs. In the last two groups, the partition with the oldest snapshot goes first.
 //!
-//! Invariant: no node and no cluster is given more at once than its bound, and every task ends: it is taken, or fails often
-//! enough to be given up (`tests::world`).
+//! A task needs a caught-up replica on a live node with free disk space. Among those, the planner prefers, in
+//! order:
+//!
+//! 1. The node on which the task has failed least often.
+//! 2. A follower over the leader.
+//! 3. An active node over a draining one.
+//! 4. The node that took the previous snapshot, because only it can reuse the uploaded files.
+//! 5. The node with the fewest attempts in flight.
+//!
+//! Invariant: assignments never exceed the per-node or cluster-wide limit, and every task ends, either with a
+//! snapshot or after too many failures. Checked by the property test in `snapshots/tests/world.rs`.
 
 mod schedule;
 #[cfg(test)]
@@ -16,44 +25,50 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use machine::record::meta::{ClusterMap, NodeState, Partition, Replica};
 use machine::record::snapshot::{
-    Assign, Assigned, Cause, Change, Fail, Failed, Failure, FailureCause, Finish, JobState, Latest, Running,
-    Snapshots, Task,
+    Assign, Cause, Change, Fail, Failure, FailureCause, Finish, JobState, LatestSnapshot, RunningAttempt,
+    Snapshots, Task, TaskAssignment, TaskFailure,
 };
 use types::{NamespaceId, NodeId, PartitionId, ReplicaId};
 
-use crate::input::{Observed, PartitionSeen};
+use crate::input::{ObservedCluster, ObservedPartition};
 
 pub use schedule::due_snapshots;
 
-/// Numbers that steer dispatch.
+/// Maximum backoff after a repository error. An attempt retries transient errors itself, so a longer one would
+/// only delay the failure of a job whose error is permanent.
+const REPOSITORY_BACKOFF_MS: u64 = 200;
+
+/// Limits and timeouts for scheduling snapshots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SnapshotLimits {
-    /// Attempts given to one node. Its own permits decide how many go side by side: fewer here leave it idle between two
-    /// plans, more let a lost node hold up more.
-    pub node: usize,
-    /// After so long an attempt is given up, though its node goes on: all of a node share its line, so the first snapshot of
-    /// much data takes long, and is well. What stands still is found long before, see [`SnapshotsSeen::stalled`].
+    /// Maximum attempts assigned to one node. The node's permits decide how many run concurrently. A lower
+    /// value leaves the node idle between plans, and a higher one lets a lost node delay more partitions.
+    pub attempts_per_node: usize,
+    /// Deadline for an attempt, even if it is making progress. It is long because a node's attempts share its
+    /// bandwidth, so a large first snapshot is legitimately slow. Stuck attempts are detected much sooner;
+    /// see [`ObservedSnapshots::stalled`].
     pub attempt_ms: u64,
-    /// After so long a set that could not be published is given up.
+    /// Deadline for publishing a set, after which its job fails.
     pub publish_ms: u64,
-    /// So long a partition waits for the node that took it last, if that is busy. More: less is sent. Less: sooner done.
+    /// How long a task waits for the busy node that took the previous snapshot. A higher value saves uploads,
+    /// and a lower one finishes sooner.
     pub reuse_wait_ms: u64,
-    /// So long a partition is waited for whose leader has not yet applied what is wanted.
+    /// How long a task waits for the partition's leader to apply the required log index.
     pub behind_ms: u64,
-    /// After so long a partition goes before all that came later, whoever asked.
+    /// After this wait, a task goes before all newer tasks, whether manual or scheduled.
     pub starving_ms: u64,
-    /// Pause after a failure; doubled with each further one.
+    /// Backoff after a task's first failure. It doubles with each further failure.
     pub backoff_ms: u64,
-    /// Longest such pause.
+    /// Maximum backoff.
     pub backoff_max_ms: u64,
-    /// Pause before a schedule's failed job is made up for.
+    /// Delay before a schedule starts another job after a failed one.
     pub retry_ms: u64,
 }
 
 impl Default for SnapshotLimits {
     fn default() -> SnapshotLimits {
         SnapshotLimits {
-            node: 128,
+            attempts_per_node: 128,
             attempt_ms: 24 * 60 * 60 * 1000,
             publish_ms: 30 * 60 * 1000,
             reuse_wait_ms: 10 * 1000,
@@ -66,49 +81,51 @@ impl Default for SnapshotLimits {
     }
 }
 
-/// What was seen of partitions, beside [`Observed`]. Absent: nothing known.
+/// Observed state that snapshot planning needs in addition to [`ObservedCluster`]. A missing entry means
+/// unknown.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct SnapshotsSeen {
-    /// What its leader has applied.
+pub struct ObservedSnapshots {
+    /// The applied index of each partition's leader.
     pub applied: BTreeMap<PartitionId, u64>,
-    /// Bytes that were ever written to it. What a snapshot has of them is in [`machine::record::snapshot::Taken`].
+    /// Total bytes ever written to each partition. The value at the time of a snapshot is in
+    /// [`machine::record::snapshot::Taken`].
     pub written_bytes: BTreeMap<PartitionId, u64>,
-    /// Partitions that hold something of a namespace.
-    pub held: BTreeMap<NamespaceId, BTreeSet<PartitionId>>,
-    /// Attempts that their node knows nothing of, though it answers, or that have not moved for long.
+    /// The partitions that hold each namespace's data.
+    pub namespace_partitions: BTreeMap<NamespaceId, BTreeSet<PartitionId>>,
+    /// Attempts that have made no progress for a long time, or that their reachable node does not know about.
     pub stalled: BTreeSet<u64>,
 }
 
-/// What a plan is made from.
+/// Inputs to [`plan_snapshots`] and [`due_snapshots`].
 #[derive(Debug, Clone, Copy)]
 pub struct SnapshotInput<'a> {
-    /// Where replicas are.
+    /// The cluster map.
     pub map: &'a ClusterMap,
-    /// Jobs, tasks, schedules, and who took what last.
+    /// Jobs, tasks, schedules and each partition's latest snapshot.
     pub snapshots: &'a Snapshots,
-    /// Must be a full look: a node that was not asked yet counts as dead.
-    pub nodes: &'a Observed,
-    /// More about partitions.
-    pub partitions: &'a SnapshotsSeen,
-    /// The machine's clock.
+    /// Must cover all nodes: one that has not been polled yet counts as dead.
+    pub nodes: &'a ObservedCluster,
+    /// Applied indexes, write volumes and stalled attempts.
+    pub partitions: &'a ObservedSnapshots,
+    /// The meta partition's clock.
     pub now_ms: u64,
 }
 
-/// What to do now.
+/// Result of [`plan_snapshots`].
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Dispatch {
-    /// Tasks for nodes.
-    pub assign: Vec<Assigned>,
-    /// Attempts that are lost, and partitions that nobody can take.
-    pub fail: Vec<Failed>,
-    /// Jobs whose sets are to be published, each followed by [`Change::Finish`].
+pub struct SnapshotPlan {
+    /// Tasks to assign to nodes.
+    pub assign: Vec<TaskAssignment>,
+    /// Attempts that are lost, and tasks that no node can run.
+    pub fail: Vec<TaskFailure>,
+    /// Jobs whose sets the caller must publish, proposing [`Change::Finish`] after each.
     pub publish: Vec<u64>,
-    /// Sets given up.
+    /// Jobs that fail because their set was not published in time.
     pub finish: Vec<Finish>,
 }
 
-impl Dispatch {
-    /// The commands that it asks for.
+impl SnapshotPlan {
+    /// Converts the plan into the changes to propose. `publish` is left to the caller.
     pub fn changes(self) -> Vec<Change> {
         let mut changes: Vec<Change> = self.finish.into_iter().map(Change::Finish).collect();
         if !self.fail.is_empty() {
@@ -121,60 +138,60 @@ impl Dispatch {
     }
 }
 
-/// The next steps of all jobs.
-pub fn plan_snapshots(input: SnapshotInput<'_>, limits: &SnapshotLimits) -> Dispatch {
-    let mut planning = Planning::new(input, limits);
+/// Plans the next steps of all snapshot jobs.
+pub fn plan_snapshots(input: SnapshotInput<'_>, limits: &SnapshotLimits) -> SnapshotPlan {
+    let mut planner = SnapshotPlanner::new(input, limits);
     for task in &input.snapshots.tasks {
         if let Some(running) = &task.running {
-            planning.watch(task, running);
+            planner.check_attempt(task, running);
         }
     }
-    let most = input.snapshots.numbers.attempts_max();
-    for task in planning.waiting() {
-        if planning.running >= most {
+    let max_attempts = input.snapshots.counters.attempts_max();
+    for task in planner.waiting() {
+        if planner.running >= max_attempts {
             break;
         }
-        planning.find_node(task);
+        planner.assign(task);
     }
-    planning.publish();
-    planning.plan
+    planner.publish();
+    planner.plan
 }
 
-/// What comes of looking for a node.
-enum Found {
-    Node(Assigned),
-    /// The right ones are busy.
+/// Outcome of choosing a node for a task.
+enum NodeChoice {
+    Node(TaskAssignment),
+    /// Retry later: the preferred nodes are at their limit, or the leader is about to apply the index.
     Busy,
-    Nobody(FailureCause, String),
+    Unassignable(FailureCause, String),
 }
 
-struct Planning<'a> {
+struct SnapshotPlanner<'a> {
     input: SnapshotInput<'a>,
     limits: &'a SnapshotLimits,
-    latest: BTreeMap<u32, &'a Latest>,
-    /// Attempts under way, planned ones counted.
+    latest: BTreeMap<u32, &'a LatestSnapshot>,
+    /// Attempts in flight, including those assigned by this plan.
     running: usize,
-    /// The same by node.
+    /// Attempts in flight per node.
     load: BTreeMap<u64, usize>,
-    plan: Dispatch,
+    plan: SnapshotPlan,
 }
 
-impl<'a> Planning<'a> {
-    fn new(input: SnapshotInput<'a>, limits: &'a SnapshotLimits) -> Planning<'a> {
+impl<'a> SnapshotPlanner<'a> {
+    fn new(input: SnapshotInput<'a>, limits: &'a SnapshotLimits) -> SnapshotPlanner<'a> {
         let mut load = BTreeMap::new();
         let mut running = 0;
-        for now in input.snapshots.tasks.iter().filter_map(|task| task.running) {
+        for attempt in input.snapshots.tasks.iter().filter_map(|task| task.running) {
             running += 1;
-            *load.entry(now.node).or_default() += 1;
+            *load.entry(attempt.node).or_default() += 1;
         }
         let latest = input.snapshots.latest.iter();
-        Planning {
+        SnapshotPlanner {
             input,
             limits,
             latest: latest.map(|latest| (latest.partition, latest)).collect(),
             running,
             load,
-            plan: Dispatch::default(),
+            plan: SnapshotPlan::default(),
         }
     }
 
@@ -182,15 +199,18 @@ impl<'a> Planning<'a> {
         self.input.now_ms.saturating_sub(then_ms)
     }
 
-    /// Gives an attempt up that will not end, or not soon. The partition is assigned anew by the next plan.
-    fn watch(&mut self, task: &Task, running: &Running) {
+    /// Fails an attempt that is lost, stalled or past its deadline. A later plan reassigns the task.
+    fn check_attempt(&mut self, task: &Task, running: &RunningAttempt) {
         let node = running.node;
         let text = if !self.input.nodes.alive.contains(&NodeId(node)) {
-            format!("node {node} does not answer")
+            format!("node {node} is unreachable")
         } else if self.input.partitions.stalled.contains(&running.attempt) {
-            format!("node {node} does not go on with it")
+            format!("attempt on node {node} is making no progress")
         } else if self.since(task.since_ms) >= self.limits.attempt_ms {
-            format!("node {node} took longer than {} s", self.limits.attempt_ms / 1000)
+            format!(
+                "attempt on node {node} timed out after {} s",
+                self.limits.attempt_ms / 1000
+            )
         } else {
             return;
         };
@@ -199,28 +219,32 @@ impl<'a> Planning<'a> {
 
     fn fail(&mut self, task: &Task, node: u64, cause: FailureCause, text: String) {
         let cause = cause as i32;
-        self.plan.fail.push(Failed {
+        self.plan.fail.push(TaskFailure {
             partition: task.partition,
             generation: task.generation,
             failure: Failure { node, cause, text },
         });
     }
 
-    /// Tasks that wait for a node and not for time to pass, most urgent first.
+    /// Returns the unassigned tasks whose backoff has elapsed, most urgent first.
     fn waiting(&self) -> Vec<&'a Task> {
         let jobs = self.input.snapshots.jobs.iter();
-        let asked_for: BTreeSet<u64> = jobs
+        let manual_jobs: BTreeSet<u64> = jobs
             .filter(|job| job.cause() == Cause::Manual)
             .map(|job| job.id)
             .collect();
-        let urgency = |task: &&Task| {
+        let priority = |task: &&Task| {
             let taken_ms = self
                 .latest
                 .get(&task.partition)
-                .map_or(0, |latest| latest.begun_ms);
-            if self.since(task.begun_ms) >= self.limits.starving_ms {
-                (0, task.begun_ms)
-            } else if task.wants.iter().any(|want| asked_for.contains(&want.job)) {
+                .map_or(0, |latest| latest.started_ms);
+            if self.since(task.started_ms) >= self.limits.starving_ms {
+                (0, task.started_ms)
+            } else if task
+                .waiters
+                .iter()
+                .any(|waiter| manual_jobs.contains(&waiter.job))
+            {
                 (1, taken_ms)
             } else {
                 (2, taken_ms)
@@ -228,77 +252,85 @@ impl<'a> Planning<'a> {
         };
         let tasks = self.input.snapshots.tasks.iter();
         let mut waiting: Vec<&Task> = tasks
-            .filter(|task| task.running.is_none() && self.since(task.since_ms) >= self.pause_ms(task))
+            .filter(|task| task.running.is_none() && self.since(task.since_ms) >= self.backoff_ms(task))
             .collect();
-        waiting.sort_by_key(urgency);
+        waiting.sort_by_key(priority);
         waiting
     }
 
-    /// How long a task rests after its last failure. A node that went away is no reason to wait, the first time, nor is a
-    /// snapshot that was begun for another job and is too old for this one.
-    fn pause_ms(&self, task: &Task) -> u64 {
+    /// Returns the backoff after a task's last failure. That failure does not count if the node was lost, or
+    /// if the snapshot was started for another job and is too old for this one.
+    fn backoff_ms(&self, task: &Task) -> u64 {
         let harmless =
             |failure: &Failure| matches!(failure.cause(), FailureCause::NodeLost | FailureCause::TooOld);
         let free = usize::from(task.failures.last().is_some_and(harmless));
+        let max_ms = match task.failures.last().map(Failure::cause) {
+            Some(FailureCause::Repository) => self.limits.backoff_max_ms.min(REPOSITORY_BACKOFF_MS),
+            _ => self.limits.backoff_max_ms,
+        };
         match task.failures.len() - free {
             0 => 0,
-            failures => (self.limits.backoff_ms << (failures - 1).min(16)).min(self.limits.backoff_max_ms),
+            failures => (self.limits.backoff_ms << (failures - 1).min(16)).min(max_ms),
         }
     }
 
-    fn find_node(&mut self, task: &Task) {
-        match self.look(task) {
-            Found::Node(assigned) => {
+    fn assign(&mut self, task: &Task) {
+        match self.choose_node(task) {
+            NodeChoice::Node(assigned) => {
                 self.running += 1;
                 *self.load.entry(assigned.node).or_default() += 1;
                 self.plan.assign.push(assigned);
             }
-            Found::Busy => {}
-            Found::Nobody(cause, text) => self.fail(task, 0, cause, text),
+            NodeChoice::Busy => {}
+            NodeChoice::Unassignable(cause, text) => self.fail(task, 0, cause, text),
         }
     }
 
-    fn look(&self, task: &Task) -> Found {
+    fn choose_node(&self, task: &Task) -> NodeChoice {
         let id = PartitionId(task.partition);
         let partitions = &self.input.map.partitions;
-        let place = partitions.binary_search_by_key(&task.partition, |partition| partition.id);
-        let partition = place.ok().map(|place| &partitions[place]);
+        let position = partitions.binary_search_by_key(&task.partition, |partition| partition.id);
+        let partition = position.ok().map(|position| &partitions[position]);
         let group = self.input.nodes.partitions.get(&id);
         let (Some(partition), Some(group)) = (partition, group) else {
-            return Found::Nobody(FailureCause::NoReplica, "nobody leads the partition".into());
+            return NodeChoice::Unassignable(FailureCause::NoReplica, "partition has no leader".into());
         };
-        // The newest state that somebody waits for and that there is; what waits for a later one does not hold up the others.
+        // Use the highest required index that is already applied, so that a job waiting for a later index
+        // does not delay the others.
         let applied = self.input.partitions.applied.get(&id).copied().unwrap_or(0);
-        let mins = task.wants.iter().map(|want| want.min_index);
+        let mins = task.waiters.iter().map(|waiter| waiter.min_index);
         let Some(min_index) = mins.filter(|min| *min <= applied).max() else {
             if self.since(task.since_ms) < self.limits.behind_ms {
-                return Found::Busy;
+                return NodeChoice::Busy;
             }
-            let text = format!("the partition is at log index {applied}");
-            return Found::Nobody(FailureCause::TooOld, text);
+            let text = format!("partition has only applied log index {applied}");
+            return NodeChoice::Unassignable(FailureCause::TooOld, text);
         };
-        let able = self.ablest(task, partition, group);
-        if able.is_empty() {
-            return Found::Nobody(FailureCause::NoReplica, "no replica is able to".into());
+        let eligible = self.best_nodes(task, partition, group);
+        if eligible.is_empty() {
+            return NodeChoice::Unassignable(
+                FailureCause::NoReplica,
+                "no caught-up replica is on a reachable node with free disk space".into(),
+            );
         }
-        match self.free(task, &able) {
-            Some(node) => Found::Node(Assigned {
+        match self.pick_with_capacity(task, &eligible) {
+            Some(node) => NodeChoice::Node(TaskAssignment {
                 partition: task.partition,
                 generation: task.generation,
                 node,
                 min_index,
             }),
-            None => Found::Busy,
+            None => NodeChoice::Busy,
         }
     }
 
-    /// The nodes that come first by everything but how busy they are.
-    fn ablest(&self, task: &Task, partition: &Partition, group: &PartitionSeen) -> Vec<u64> {
-        let seen = self.input.nodes;
-        let able = |replica: &&Replica| {
+    /// Returns the eligible nodes that rank best on every criterion except file reuse and load.
+    fn best_nodes(&self, task: &Task, partition: &Partition, group: &ObservedPartition) -> Vec<u64> {
+        let observed = self.input.nodes;
+        let eligible = |replica: &&Replica| {
             let node = NodeId(replica.node);
-            seen.alive.contains(&node)
-                && !seen.full.contains(&node)
+            observed.alive.contains(&node)
+                && !observed.full.contains(&node)
                 && group.caught_up.contains(&ReplicaId(replica.id))
         };
         let rank = |node: u64| {
@@ -308,34 +340,38 @@ impl<'a> Planning<'a> {
                 .filter(|failure| failure.node == node)
                 .count();
             let mut nodes = self.input.map.nodes.iter();
-            let leaving = nodes.any(|known| known.id == node && known.state() != NodeState::Active);
-            (failures, group.leader == Some(NodeId(node)), leaving)
+            let draining = nodes.any(|entry| entry.id == node && entry.state() != NodeState::Active);
+            (failures, group.leader == Some(NodeId(node)), draining)
         };
-        let able: Vec<u64> = partition
+        let eligible: Vec<u64> = partition
             .replicas
             .iter()
-            .filter(able)
+            .filter(eligible)
             .map(|replica| replica.node)
             .collect();
-        let best = able.iter().map(|node| rank(*node)).min();
-        able.into_iter()
+        let best = eligible.iter().map(|node| rank(*node)).min();
+        eligible
+            .into_iter()
             .filter(|node| Some(rank(*node)) == best)
             .collect()
     }
 
-    /// One of them that may take one more: who took the last one, unless that takes too long to wait for.
-    fn free(&self, task: &Task, able: &[u64]) -> Option<u64> {
+    /// Picks a node below its limit. The one that took the previous snapshot is preferred, and awaited for up
+    /// to `reuse_wait_ms`.
+    fn pick_with_capacity(&self, task: &Task, eligible: &[u64]) -> Option<u64> {
         let load = |node: &u64| self.load.get(node).copied().unwrap_or(0);
         let last = self.latest.get(&task.partition).map(|latest| latest.node);
-        if let Some(last) = last.filter(|last| able.contains(last)) {
-            if load(&last) < self.limits.node {
+        if let Some(last) = last.filter(|last| eligible.contains(last)) {
+            if load(&last) < self.limits.attempts_per_node {
                 return Some(last);
             }
             if self.since(task.since_ms) < self.limits.reuse_wait_ms {
                 return None;
             }
         }
-        let free = able.iter().filter(|node| load(node) < self.limits.node);
+        let free = eligible
+            .iter()
+            .filter(|node| load(node) < self.limits.attempts_per_node);
         free.min_by_key(|node| (load(node), **node)).copied()
     }
 
@@ -348,7 +384,10 @@ impl<'a> Planning<'a> {
             }
             self.plan.finish.push(Finish {
                 job: job.id,
-                text: format!("could not be published for {} s", self.limits.publish_ms / 1000),
+                text: format!(
+                    "timed out publishing the set after {} s",
+                    self.limits.publish_ms / 1000
+                ),
                 ..Finish::default()
             });
         }

@@ -1,28 +1,29 @@
-//! What tests of plans share: a partition's state in memory, which changes as the log would change it.
+//! Shared test fixture: an in-memory partition driven by the real state machine.
 
 use machine::command::{BATCH_FORMAT, Batch};
-use machine::outcome::Done;
-use machine::{Command, MemView, Stamp, invariant};
+use machine::outcome::CommandResult;
+use machine::{Command, LogPosition, MemView, invariant};
 
 /// The state of one partition.
 #[derive(Default)]
 pub struct Partition {
-    /// As it is applied.
+    /// The applied state.
     pub view: MemView,
     index: u64,
-    /// Changes after which the invariants are not looked at, for each one after which they are.
-    pub unlooked: u64,
+    /// Number of commands that skip the invariant check between two that run it.
+    pub skipped_checks: u64,
 }
 
 impl Partition {
-    /// Commands that were applied.
+    /// Returns the number of commands applied.
     pub fn changes(&self) -> u64 {
         self.index
     }
 
-    /// Applies a command at this time, of either clock. Whatever it was, the machine's invariants hold afterwards; to look at
-    /// them takes far longer than to apply it.
-    pub fn apply(&mut self, clock_ms: u64, command: Command) -> Option<Done> {
+    /// Applies a command with both the partition clock and the wall clock at `clock_ms`, then checks the
+    /// state machine's invariants. The check is far slower than the command, so long tests set
+    /// `skipped_checks`.
+    pub fn apply(&mut self, clock_ms: u64, command: Command) -> Option<CommandResult> {
         self.index += 1;
         let batch = Batch {
             format: BATCH_FORMAT,
@@ -30,16 +31,16 @@ impl Partition {
             wall_ms: clock_ms,
             commands: vec![command],
         };
-        let stamp = Stamp {
+        let stamp = LogPosition {
             term: 1,
             index: self.index,
         };
-        let mut outcome = machine::apply(&self.view, stamp, &batch).expect("memory never fails");
+        let mut outcome = machine::apply(&self.view, stamp, &batch).expect("an in-memory view cannot fail");
         self.view.commit(&outcome.changes);
-        if self.index.is_multiple_of(self.unlooked + 1) {
-            let faults = invariant::check(&self.view).expect("memory never fails");
+        if self.index.is_multiple_of(self.skipped_checks + 1) {
+            let faults = invariant::check(&self.view).expect("an in-memory view cannot fail");
             assert_eq!(faults, Vec::<String>::new());
         }
-        outcome.replies.pop().and_then(|reply| reply.done)
+        outcome.replies.pop().and_then(|reply| reply.result)
     }
 }

@@ -1,179 +1,145 @@
-//! The leader's machine clock: the clock of the applied state plus this process's own monotonic time since.
+//! The partition clock, which the leader stamps on log entries and on which leases expire.
 //!
-//! It never goes back within a process, and a new leader goes on from where the applied state stands, so a jump of any
-//! wall clock can neither expire nor freeze anything.
+//! Wall clocks jump and differ between nodes, so the partition clock does not use them. A new leader starts
+//! from the clock of its applied state and adds its own monotonic time.
 //!
-//! What passed between the last entry and the change of leaders is not lost: a replica counts from the moment when it
-//! applied that entry, which is never before its leader stamped it. Else a partition whose leader moves again and again
-//! would hardly age. But only as long as a leader would have kept silent at most: the time without any leader is nobody's,
-//! so that leases outlive an outage in which nobody could keep them alive.
+//! It also adds the time since it applied the last entry. Otherwise each leader change would lose time, and
+//! leases would barely age in a partition whose leader changes often. This carry-over is capped at the
+//! interval at which a live leader logs its clock.
+//!
+//! Leases must survive an outage, because clients cannot renew them during one. The clock therefore runs only
+//! while the partition is *available*: a quorum has acknowledged the leader recently, and no entry is holding
+//! up the renewals behind it. After an outage it stays stopped a little longer, so that clients can reconnect.
+//!
+//! ```text
+//! quorum   ================|                          |====================
+//! clock    runs------------------| stopped                    | runs-------
+//!                          |-----| election_min_ms    |-------| RECOVERY_MS
+//! ```
+//!
+//! Invariants:
+//!
+//! - The clock of a leader never goes backwards and is never behind its applied state.
+//! - The clock never runs ahead of real time, so no lease expires early. The carry-over is safe because a
+//!   replica applies an entry only after the leader has stamped it.
 
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use types::planted::{self, Planted};
+use types::injected_bug::{self, InjectedBug};
 
-use crate::state_machine::Progress;
+use crate::config::Timing;
+use crate::state_machine::ApplyProgress;
 
-/// While leases live, a leader logs its clock about as often.
-const COUNTED_MS: u64 = 1000;
+/// Maximum time that a new leader carries over. A leader logs its clock about this often while leases exist.
+const MAX_CARRY_OVER_MS: u64 = 1000;
+/// Time for which the clock stays stopped after an outage.
+const RECOVERY_MS: u64 = 2000;
 
-/// Clock of one replica.
-pub(crate) struct MachineClock {
+/// The partition clock as one replica computes it.
+pub(crate) struct PartitionClock {
     monotonic: Arc<dyn env::Clock>,
-    progress: Arc<Progress>,
-    base: Mutex<Base>,
+    progress: Arc<ApplyProgress>,
+    timing: Timing,
+    state: Mutex<ClockState>,
 }
 
+/// All times except `clock_ms` are on the monotonic clock.
 #[derive(Default)]
-struct Base {
-    /// Term in which this replica leads and since which it counts; 0 before the first.
+struct ClockState {
+    /// The last term in which this replica read the clock as the leader, or 0.
     term: u64,
     clock_ms: u64,
-    since_ms: u64,
+    /// When `clock_ms` was computed.
+    read_at_ms: u64,
+    available: bool,
+    /// When the partition was last found available. `None` after a restart, which may end an outage.
+    available_at_ms: Option<u64>,
+    /// The clock does not run before this time.
+    resume_at_ms: u64,
 }
 
-impl MachineClock {
-    pub(crate) fn new(monotonic: Arc<dyn env::Clock>, progress: Arc<Progress>) -> Self {
-        MachineClock {
+impl PartitionClock {
+    pub(crate) fn new(monotonic: Arc<dyn env::Clock>, progress: Arc<ApplyProgress>, timing: Timing) -> Self {
+        let is_new = progress.clock().clock_ms == 0;
+        let state = ClockState {
+            available_at_ms: is_new.then(|| monotonic.now_ms()),
+            ..ClockState::default()
+        };
+        PartitionClock {
             monotonic,
             progress,
-            base: Mutex::default(),
+            timing,
+            state: Mutex::new(state),
         }
     }
 
-    /// The clock now. `leads` is the term in which this replica leads, if it does; a follower's clock is that of
-    /// its applied state.
-    pub(crate) fn now_ms(&self, leads: Option<u64>) -> u64 {
+    /// Updates the partition's availability. Must be called at least once per heartbeat interval, also on
+    /// followers. `quorum_age_ms` is the time since this replica last had evidence of a working leader.
+    pub(crate) fn observe(&self, leader_term: Option<u64>, quorum_age_ms: Option<u64>) {
+        let limit_ms = self.timing.election_min_ms;
+        let available =
+            quorum_age_ms.is_some_and(|age_ms| age_ms <= limit_ms) && self.progress.stalled_ms() <= limit_ms;
+        let mut state = self.state.lock();
+        state.available = false;
+        if available || injected_bug::is_enabled(InjectedBug::ClockWithoutQuorum) {
+            self.mark_available(&mut state, self.monotonic.now_ms());
+        }
+        drop(state);
+        self.now_ms(leader_term);
+    }
+
+    fn mark_available(&self, state: &mut ClockState, now_ms: u64) {
+        // An ordinary election is not an outage.
+        let is_long_ago = |at_ms| now_ms.saturating_sub(at_ms) > 2 * self.timing.election_max_ms;
+        if state.available_at_ms.is_none_or(is_long_ago) {
+            state.resume_at_ms = now_ms + RECOVERY_MS;
+        }
+        (state.available, state.available_at_ms) = (true, Some(now_ms));
+    }
+
+    /// The current clock value. `leader_term` is the current term if this replica is the leader. A follower
+    /// returns the clock of its applied state.
+    pub(crate) fn now_ms(&self, leader_term: Option<u64>) -> u64 {
         let applied = self.progress.clock();
-        let Some(term) = leads else {
+        let Some(term) = leader_term else {
             return applied.clock_ms;
         };
-        let (now_ms, passed_ms) = match planted::is(Planted::LeaseByWallClock) {
-            true => (self.monotonic.wall_ms(), 0),
-            false => {
-                let now_ms = self.monotonic.now_ms();
-                (now_ms, now_ms.saturating_sub(applied.at_ms).min(COUNTED_MS))
-            }
-        };
-        let mut base = self.base.lock();
-        let counted_ms = base.clock_ms + now_ms.saturating_sub(base.since_ms);
-        // Entries of earlier terms may still be applied after this one began: start again from what they say.
-        if base.term != term || applied.clock_ms > counted_ms {
-            let reset = planted::is(Planted::LeaseReset) && base.term != term;
-            *base = Base {
-                term,
-                clock_ms: applied.clock_ms + passed_ms,
-                since_ms: now_ms + if reset { 20_000 } else { 0 },
-            };
-            return base.clock_ms;
+        let mut state = self.state.lock();
+        let now_ms = self.monotonic.now_ms();
+        if injected_bug::is_enabled(InjectedBug::LeaseByWallClock) {
+            let wall_ms = self.monotonic.wall_ms();
+            let elapsed_ms = wall_ms.saturating_sub(state.read_at_ms) * u64::from(state.term == term);
+            (state.term, state.read_at_ms) = (term, wall_ms);
+            state.clock_ms = applied.clock_ms.max(state.clock_ms + elapsed_ms);
+            return state.clock_ms;
         }
-        counted_ms
+        let is_new_term = state.term != term;
+        if is_new_term {
+            // A quorum has just voted for this replica.
+            self.mark_available(&mut state, now_ms);
+            if injected_bug::is_enabled(InjectedBug::LeaseReset) {
+                state.resume_at_ms = now_ms + 20_000;
+            }
+        } else if state.available {
+            // A longer step means that the process was paused, and so were its renewals.
+            let elapsed_ms = now_ms.saturating_sub(state.read_at_ms.max(state.resume_at_ms));
+            state.clock_ms += elapsed_ms.min(self.timing.election_min_ms);
+        }
+        // Entries from earlier terms can still be applied after this term began. Rebase if they are ahead.
+        if is_new_term || applied.clock_ms > state.clock_ms {
+            let elapsed_ms = now_ms.saturating_sub(applied.at_ms.max(state.resume_at_ms));
+            state.clock_ms = applied.clock_ms + elapsed_ms.min(MAX_CARRY_OVER_MS);
+        }
+        (state.term, state.read_at_ms) = (term, now_ms);
+        state.clock_ms
     }
 
-    /// For people only.
+    /// The wall-clock time, for display only.
     pub(crate) fn wall_ms(&self) -> u64 {
         self.monotonic.wall_ms()
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use std::sync::atomic::{AtomicU64, Ordering};
-    use std::time::Duration;
-
-    use super::*;
-
-    /// Says what it is told to say, in milliseconds.
-    #[derive(Default)]
-    struct Told(AtomicU64);
-
-    impl env::Clock for Told {
-        fn now(&self) -> Duration {
-            Duration::from_millis(self.0.load(Ordering::SeqCst))
-        }
-        fn wall_ms(&self) -> u64 {
-            1_000_000 + self.0.load(Ordering::SeqCst)
-        }
-    }
-
-    /// A replica on a process whose clock it shares.
-    struct Replica {
-        monotonic: Arc<Told>,
-        progress: Arc<Progress>,
-        clock: MachineClock,
-    }
-
-    impl Replica {
-        fn new() -> Replica {
-            let monotonic = Arc::new(Told::default());
-            let progress = Progress::new(monotonic.clone());
-            let clock = MachineClock::new(monotonic.clone(), progress.clone());
-            Replica {
-                monotonic,
-                progress,
-                clock,
-            }
-        }
-
-        fn at(&self, ms: u64) -> &Replica {
-            self.monotonic.0.store(ms, Ordering::SeqCst);
-            self
-        }
-
-        fn apply(&self, clock_ms: u64) {
-            self.progress.advance_clock(clock_ms);
-        }
-    }
-
-    #[test]
-    fn a_new_leader_counts_from_when_it_applied_the_last_entry() {
-        let replica = Replica::new();
-        replica.at(5_000).apply(100);
-        replica.at(5_200).apply(100);
-        assert_eq!(replica.at(5_300).clock.now_ms(None), 100, "a follower's");
-        assert_eq!(replica.at(5_400).clock.now_ms(Some(2)), 500);
-        assert_eq!(replica.at(5_600).clock.now_ms(Some(2)), 700);
-        // What it applies again moves nothing, and what it stamped itself is not ahead of it.
-        replica.apply(100);
-        replica.apply(650);
-        assert_eq!(replica.at(5_700).clock.now_ms(Some(2)), 800);
-        assert_eq!(replica.clock.wall_ms(), 1_005_700, "for people");
-    }
-
-    #[test]
-    fn time_without_a_leader_is_not_counted() {
-        let replica = Replica::new();
-        replica.at(5_000).apply(100);
-        assert_eq!(replica.at(65_000).clock.now_ms(Some(2)), 100 + COUNTED_MS);
-        assert_eq!(replica.at(65_200).clock.now_ms(Some(2)), 300 + COUNTED_MS);
-    }
-
-    /// Simulation, seed 148: a lease of 4 s lived for 12, as its partition's leader moved all the time.
-    #[test]
-    fn leaders_that_move_all_the_time_hardly_hold_the_clock_up() {
-        const EACH_MS: u64 = 400;
-        const DELAY_MS: u64 = 10;
-        let replicas = [Replica::new(), Replica::new()];
-        let mut clock_ms = 0;
-        for term in 1..=50 {
-            let from = term * EACH_MS;
-            let leader = &replicas[term as usize % 2];
-            let stamp = leader.at(from).clock.now_ms(Some(term));
-            assert!(
-                (clock_ms..=from).contains(&stamp),
-                "{stamp} at {from} after {clock_ms}"
-            );
-            clock_ms = stamp;
-            for replica in &replicas {
-                replica.at(from + DELAY_MS).apply(stamp);
-            }
-        }
-        let lost = 50 * EACH_MS - clock_ms;
-        assert!(
-            lost <= EACH_MS + 50 * DELAY_MS,
-            "{lost} ms of {} lost",
-            50 * EACH_MS
-        );
-    }
-}
+pub(crate) mod tests;

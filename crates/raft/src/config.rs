@@ -1,4 +1,4 @@
-//! What a node is told about itself, and openraft's configuration derived from it.
+//! Node configuration, and the openraft configuration derived from it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,15 +9,15 @@ use types::{BootId, ClusterId, Incarnation, NodeId, PartitionId};
 
 use crate::error::RaftError;
 
-/// How often leaders speak, and how long followers wait. Shorter detects silent failures sooner, costs idle CPU
-/// and elects needlessly when a machine pauses.
+/// Heartbeat interval and election timeouts. Shorter values detect an unreachable leader sooner, but cost
+/// idle CPU and cause spurious elections when a machine pauses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
-    /// Between heartbeats of one group.
+    /// Interval between the heartbeats of one group.
     pub heartbeat_ms: u64,
-    /// Shortest silence after which a follower stands for election.
+    /// Minimum election timeout.
     pub election_min_ms: u64,
-    /// Longest. Also the leader's lease, within which voters refuse other candidates.
+    /// Maximum election timeout. It is also the leader lease, during which voters reject other candidates.
     pub election_max_ms: u64,
 }
 
@@ -32,31 +32,32 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// Longest election time-out.
+    /// The maximum election timeout.
     pub fn election_max(&self) -> Duration {
         Duration::from_millis(self.election_max_ms)
     }
 
-    /// Between two looks of a group at its timers: by so much heartbeats and elections can be late.
+    /// Interval at which a group checks its timers. Heartbeats and elections can be late by this much.
     pub fn tick(&self) -> Duration {
         Duration::from_millis(self.heartbeat_ms) / 3
     }
 
-    /// How long a change of leader or members is waited for: some elections.
-    pub fn change_limit(&self) -> Duration {
+    /// Timeout of a leadership transfer or membership change, long enough for several elections.
+    pub fn change_timeout(&self) -> Duration {
         4 * self.election_max()
     }
 }
 
-/// How long a replica's log may grow, and how much of it is kept when it is cut. Less of either saves disk and time at
-/// a start, and makes replicas that lag get the whole state instead of what they miss.
+/// When a replica's log is purged, and how much of it is kept. Lower values save disk space and startup time,
+/// but lagging replicas need a full snapshot sooner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Retention {
-    /// Applied entries after which the log is cut.
+    /// Number of applied entries above which the log is purged.
     pub entries: u64,
-    /// Bytes after which it is cut.
+    /// Log size in bytes above which the log is purged.
     pub bytes: u64,
-    /// Applied entries that are kept then, for replicas that lag a little; fewer if they are large.
+    /// Number of applied entries that a purge keeps for slightly lagging replicas. Fewer are kept if they are
+    /// large.
     pub kept: u64,
 }
 
@@ -70,43 +71,43 @@ impl Default for Retention {
     }
 }
 
-/// Everything Raft needs to know about this process.
+/// The identity and settings of this process.
 #[derive(Debug, Clone)]
 pub struct NodeConfig {
-    /// This node.
+    /// The id of this node.
     pub node: NodeId,
-    /// The cluster it belongs to.
+    /// The cluster that this node belongs to.
     pub cluster: ClusterId,
-    /// Of its data directory.
+    /// Identifies the data directory.
     pub incarnation: Incarnation,
-    /// Of this process.
+    /// Identifies this process.
     pub boot: BootId,
-    /// How many times the data directory was opened.
+    /// The number of times the data directory has been opened.
     pub boots: u64,
-    /// Where peers reach it.
+    /// The address at which peers reach this node.
     pub peer_address: String,
-    /// Heartbeats and elections.
+    /// Heartbeat interval and election timeouts.
     pub timing: Timing,
-    /// When logs are cut.
+    /// The log purge policy.
     pub retention: Retention,
-    /// Free bytes of the data disk that checkpoints from elsewhere must leave.
+    /// Free space on the data disk that incoming checkpoints must not use.
     pub disk_reserve_bytes: u64,
-    /// Bytes a second that this node sends of whole states, all together. Heartbeats, votes and appends have lanes of their own.
+    /// Rate limit shared by all outgoing checkpoints. Heartbeats, votes and appends use separate lanes.
     pub transfer_bytes_per_second: u64,
 }
 
-/// How long a whole checkpoint may take to send. The transfer itself gives up earlier when nothing moves.
+/// Timeout of an entire snapshot transfer. A stalled transfer fails earlier, on its per-chunk timeout.
 const SNAPSHOT_TIMEOUT_MS: u64 = 30 * 60 * 1000;
-/// Entries of one append; the bytes are bounded by the log store's reads.
-const APPEND_ENTRIES: u64 = 256;
-/// Messages waiting for one group's core task.
-const CORE_QUEUE: u64 = 4096;
+/// Maximum number of entries per AppendEntries request. The log store's read limit bounds the bytes.
+const MAX_APPEND_ENTRIES: u64 = 256;
+/// Capacity of the message queues of a group's core task.
+const CORE_QUEUE_CAPACITY: u64 = 4096;
 
-/// openraft's configuration of one group.
+/// Builds the openraft configuration of one group.
 ///
-/// Snapshots and purges are ours ([`crate::Node`] decides them by bytes and entries), so openraft's own policies
-/// are switched off. A restarted leader must stand for election again: it may have lost an unsynced tail that its
-/// followers committed.
+/// openraft's snapshot and purge policies are disabled because [`crate::Node`] schedules both by log size and
+/// entry count. Leader restore is disabled too: a restarted leader may have lost an unsynced log tail that
+/// its followers committed, so it must win a new election.
 pub(crate) fn group_config(partition: PartitionId, timing: Timing) -> Result<Arc<Config>, RaftError> {
     let config = Config {
         cluster_name: format!("partition {partition}"),
@@ -114,18 +115,18 @@ pub(crate) fn group_config(partition: PartitionId, timing: Timing) -> Result<Arc
         election_timeout_min: timing.election_min_ms,
         election_timeout_max: timing.election_max_ms,
         install_snapshot_timeout: SNAPSHOT_TIMEOUT_MS,
-        max_payload_entries: APPEND_ENTRIES,
+        max_payload_entries: MAX_APPEND_ENTRIES,
         replication_lag_threshold: 1000,
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         purge_batch_size: 1,
-        api_channel_size: Some(CORE_QUEUE),
-        notification_channel_size: Some(CORE_QUEUE),
+        api_channel_size: Some(CORE_QUEUE_CAPACITY),
+        notification_channel_size: Some(CORE_QUEUE_CAPACITY),
         removed_leader_step_down: StepDownPolicy::After(timing.heartbeat_ms / 2),
         quorum_loss_probe_interval: Some(2 * timing.election_max_ms),
         enable_pre_vote: Some(true),
         backoff: "20ms 50ms 100ms 200ms 400ms".to_string(),
-        // Places for times that nobody asks for.
+        // Minimizes the buffer for per-stage latency samples, which are never read.
         log_stage_capacity: Some(1),
         allow_log_reversion: None,
         enable_leader_restore: Some(false),
@@ -142,36 +143,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn defaults_are_valid_and_nonsense_is_refused() {
+    fn validates_timing() {
         assert!(group_config(PartitionId(1), Timing::default()).is_ok());
-        let upside_down = Timing {
+        let inverted = Timing {
             heartbeat_ms: 300,
             election_min_ms: 200,
             election_max_ms: 100,
         };
         assert!(matches!(
-            group_config(PartitionId(1), upside_down),
+            group_config(PartitionId(1), inverted),
             Err(RaftError::Config(_))
         ));
     }
 
-    const ODD: Timing = Timing {
+    const CUSTOM_TIMING: Timing = Timing {
         heartbeat_ms: 90,
         election_min_ms: 310,
         election_max_ms: 470,
     };
 
     #[test]
-    fn what_waits_for_a_group_waits_in_its_measure() {
+    fn derived_timeouts_follow_timing() {
         let ms = Duration::from_millis;
-        assert_eq!(ODD.election_max(), ms(470));
-        assert_eq!(ODD.tick(), ms(30));
-        assert_eq!(ODD.change_limit(), ms(4 * 470));
+        assert_eq!(CUSTOM_TIMING.election_max(), ms(470));
+        assert_eq!(CUSTOM_TIMING.tick(), ms(30));
+        assert_eq!(CUSTOM_TIMING.change_timeout(), ms(4 * 470));
     }
 
     #[test]
-    fn a_group_is_timed_as_its_node_is_told() {
-        let config = group_config(PartitionId(7), ODD).expect("valid");
+    fn group_config_uses_node_timing() {
+        let config = group_config(PartitionId(7), CUSTOM_TIMING).expect("valid");
         assert!(config.cluster_name.contains('7'), "{}", config.cluster_name);
         let timing = (
             config.heartbeat_interval,
@@ -183,7 +184,7 @@ mod tests {
         assert_eq!(config.quorum_loss_probe_interval, Some(940));
         let ends = ["20ms", "400ms"].map(|end| config.backoff.contains(end));
         assert_eq!(ends, [true; 2], "{}", config.backoff);
-        // A whole state may take half an hour: what hangs is noticed by us, chunk by chunk.
+        // A transfer may take half an hour. Stalls are detected per chunk, outside openraft.
         assert_eq!(
             Duration::from_millis(config.install_snapshot_timeout).as_secs(),
             1800
@@ -191,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn openraft_neither_copies_states_nor_cuts_logs_by_itself_and_restores_no_leader() {
+    fn automatic_snapshots_purges_and_leader_restore_are_disabled() {
         let config = group_config(PartitionId(7), Timing::default()).expect("valid");
         assert_eq!(config.snapshot_policy, SnapshotPolicy::Never);
         assert_eq!(
@@ -203,8 +204,8 @@ mod tests {
             (Some(false), Some(true))
         );
         assert_eq!(config.replication_lag_threshold, 1000);
-        assert_eq!(config.max_payload_entries, APPEND_ENTRIES);
+        assert_eq!(config.max_payload_entries, MAX_APPEND_ENTRIES);
         let queues = [config.api_channel_size, config.notification_channel_size];
-        assert_eq!(queues, [Some(CORE_QUEUE); 2]);
+        assert_eq!(queues, [Some(CORE_QUEUE_CAPACITY); 2]);
     }
 }

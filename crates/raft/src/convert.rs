@@ -1,5 +1,5 @@
-//! Between openraft's types and the messages of `proto::peer`, which are also the persistent forms of entries,
-//! votes and memberships. Decoding refuses malformed input with an error and never panics.
+//! Conversions between openraft's types and the `proto::peer` messages, which are also the on-disk format of
+//! entries, votes and memberships. Decoding returns an error on malformed input and never panics.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,17 +15,17 @@ use crate::types::{
 
 /// Input that no correct writer can have produced.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("malformed {what}: {why}")]
+#[error("malformed {what}: {reason}")]
 pub struct Malformed {
-    /// Which message.
+    /// The kind of message.
     pub what: &'static str,
     /// What is wrong with it.
-    pub why: String,
+    pub reason: String,
 }
 
 impl From<Malformed> for std::io::Error {
     fn from(error: Malformed) -> Self {
-        // Never damage: what is stored has a checksum. Another build wrote it, and all replicas have the same.
+        // This is not corruption, since stored data is checksummed. Another version wrote it to all replicas.
         std::io::Error::new(std::io::ErrorKind::Unsupported, error)
     }
 }
@@ -39,15 +39,15 @@ impl From<Malformed> for tonic::Status {
 fn missing(what: &'static str, field: &str) -> Malformed {
     Malformed {
         what,
-        why: format!("{field} is missing"),
+        reason: format!("{field} is missing"),
     }
 }
 
-/// Decodes a message, naming it in the error.
+/// Decodes a message. `what` names it in the error.
 pub fn decode<M: Message + Default>(what: &'static str, bytes: impl bytes::Buf) -> Result<M, Malformed> {
     M::decode(bytes).map_err(|error| Malformed {
         what,
-        why: error.to_string(),
+        reason: error.to_string(),
     })
 }
 
@@ -56,8 +56,8 @@ pub fn encode<M: Message>(message: &M) -> Bytes {
     Bytes::from(message.encode_to_vec())
 }
 
-/// Log id.
-pub fn log_id_out(id: &LogId) -> peer::LogId {
+/// Converts a log id to its protobuf form.
+pub fn log_id_to_proto(id: &LogId) -> peer::LogId {
     peer::LogId {
         term: id.leader_id.term,
         replica: id.leader_id.node_id,
@@ -65,8 +65,8 @@ pub fn log_id_out(id: &LogId) -> peer::LogId {
     }
 }
 
-/// Log id.
-pub fn log_id_in(id: &peer::LogId) -> LogId {
+/// Converts a log id from its protobuf form.
+pub fn log_id_from_proto(id: &peer::LogId) -> LogId {
     LogId {
         leader_id: LeaderId {
             term: id.term,
@@ -76,18 +76,18 @@ pub fn log_id_in(id: &peer::LogId) -> LogId {
     }
 }
 
-/// Log id, encoded.
+/// Encodes a log id.
 pub fn log_id_bytes(id: &LogId) -> Bytes {
-    encode(&log_id_out(id))
+    encode(&log_id_to_proto(id))
 }
 
-/// Log id, encoded.
+/// Decodes a log id.
 pub fn log_id_from_bytes(bytes: &Bytes) -> Result<LogId, Malformed> {
-    Ok(log_id_in(&decode("log id", bytes.clone())?))
+    Ok(log_id_from_proto(&decode("log id", bytes.clone())?))
 }
 
-/// Vote.
-pub fn vote_out(vote: &Vote) -> peer::Vote {
+/// Converts a vote to its protobuf form.
+pub fn vote_to_proto(vote: &Vote) -> peer::Vote {
     peer::Vote {
         term: vote.leader_id.term,
         replica: vote.leader_id.node_id,
@@ -95,8 +95,8 @@ pub fn vote_out(vote: &Vote) -> peer::Vote {
     }
 }
 
-/// Vote.
-pub fn vote_in(vote: &peer::Vote) -> Vote {
+/// Converts a vote from its protobuf form.
+pub fn vote_from_proto(vote: &peer::Vote) -> Vote {
     Vote {
         leader_id: LeaderId {
             term: vote.term,
@@ -106,22 +106,24 @@ pub fn vote_in(vote: &peer::Vote) -> Vote {
     }
 }
 
-fn vote_of(what: &'static str, vote: &Option<peer::Vote>) -> Result<Vote, Malformed> {
-    vote.as_ref().map(vote_in).ok_or_else(|| missing(what, "vote"))
+fn required_vote(what: &'static str, vote: &Option<peer::Vote>) -> Result<Vote, Malformed> {
+    vote.as_ref()
+        .map(vote_from_proto)
+        .ok_or_else(|| missing(what, "vote"))
 }
 
-/// Vote, encoded.
+/// Encodes a vote.
 pub fn vote_bytes(vote: &Vote) -> Bytes {
-    encode(&vote_out(vote))
+    encode(&vote_to_proto(vote))
 }
 
-/// Vote, encoded.
+/// Decodes a vote.
 pub fn vote_from_bytes(bytes: &Bytes) -> Result<Vote, Malformed> {
-    Ok(vote_in(&decode("vote", bytes.clone())?))
+    Ok(vote_from_proto(&decode("vote", bytes.clone())?))
 }
 
-/// Membership.
-pub fn membership_out(membership: &Membership) -> peer::Membership {
+/// Converts a membership to its protobuf form.
+pub fn membership_to_proto(membership: &Membership) -> peer::Membership {
     let configs = membership.get_joint_config().iter();
     peer::Membership {
         configs: configs
@@ -139,8 +141,9 @@ pub fn membership_out(membership: &Membership) -> peer::Membership {
     }
 }
 
-/// Membership. Refuses empty voter sets, voters that are no members, and members named twice.
-pub fn membership_in(membership: &peer::Membership) -> Result<Membership, Malformed> {
+/// Converts a membership from its protobuf form. Rejects empty voter sets, voters that are not members, and
+/// duplicate members.
+pub fn membership_from_proto(membership: &peer::Membership) -> Result<Membership, Malformed> {
     let what = "membership";
     let mut members = BTreeMap::new();
     for member in &membership.members {
@@ -150,7 +153,7 @@ pub fn membership_in(membership: &peer::Membership) -> Result<Membership, Malfor
         {
             return Err(Malformed {
                 what,
-                why: format!("replica {} is there twice", member.replica),
+                reason: format!("replica {} is listed twice", member.replica),
             });
         }
     }
@@ -161,78 +164,80 @@ pub fn membership_in(membership: &peer::Membership) -> Result<Membership, Malfor
     if configs.len() > 2 {
         return Err(Malformed {
             what,
-            why: format!("{} joint sets of voters", configs.len()),
+            reason: format!("{} voter sets, expected at most 2", configs.len()),
         });
     }
     Membership::new(configs, members).map_err(|error| Malformed {
         what,
-        why: error.to_string(),
+        reason: error.to_string(),
     })
 }
 
-/// Membership with its log id.
-pub fn stored_membership_out(stored: &StoredMembership) -> peer::StoredMembership {
+/// Converts a stored membership to its protobuf form.
+pub fn stored_membership_to_proto(stored: &StoredMembership) -> peer::StoredMembership {
     peer::StoredMembership {
-        log_id: stored.log_id().as_ref().map(log_id_out),
-        membership: Some(membership_out(stored.membership())),
+        log_id: stored.log_id().as_ref().map(log_id_to_proto),
+        membership: Some(membership_to_proto(stored.membership())),
     }
 }
 
-/// Membership with its log id.
-pub fn stored_membership_in(stored: &peer::StoredMembership) -> Result<StoredMembership, Malformed> {
+/// Converts a stored membership from its protobuf form.
+pub fn stored_membership_from_proto(stored: &peer::StoredMembership) -> Result<StoredMembership, Malformed> {
     let membership = stored
         .membership
         .as_ref()
         .ok_or_else(|| missing("stored membership", "membership"))?;
     Ok(StoredMembership::new(
-        stored.log_id.as_ref().map(log_id_in),
-        membership_in(membership)?,
+        stored.log_id.as_ref().map(log_id_from_proto),
+        membership_from_proto(membership)?,
     ))
 }
 
-/// Membership with its log id, encoded.
+/// Encodes a stored membership.
 pub fn stored_membership_bytes(stored: &StoredMembership) -> Bytes {
-    encode(&stored_membership_out(stored))
+    encode(&stored_membership_to_proto(stored))
 }
 
-/// Membership with its log id, encoded.
+/// Decodes a stored membership.
 pub fn stored_membership_from_bytes(bytes: &Bytes) -> Result<StoredMembership, Malformed> {
-    stored_membership_in(&decode("stored membership", bytes.clone())?)
+    stored_membership_from_proto(&decode("stored membership", bytes.clone())?)
 }
 
-/// Entry.
-pub fn entry_out(entry: &Entry) -> peer::Entry {
+/// Converts a log entry to its protobuf form.
+pub fn entry_to_proto(entry: &Entry) -> peer::Entry {
     let payload = match &entry.payload {
         Payload::Blank => peer::entry::Payload::Blank(true),
         Payload::Normal(batch) => peer::entry::Payload::Normal(batch.0.clone()),
-        Payload::Membership(membership) => peer::entry::Payload::Membership(membership_out(membership)),
+        Payload::Membership(membership) => peer::entry::Payload::Membership(membership_to_proto(membership)),
     };
     peer::Entry {
-        log_id: Some(log_id_out(&entry.log_id)),
+        log_id: Some(log_id_to_proto(&entry.log_id)),
         payload: Some(payload),
     }
 }
 
-/// Entry. A payload of a kind this build does not know is an error.
-pub fn entry_in(entry: peer::Entry) -> Result<Entry, Malformed> {
+/// Converts a log entry from its protobuf form. Rejects payload kinds that this version does not know.
+pub fn entry_from_proto(entry: peer::Entry) -> Result<Entry, Malformed> {
     let what = "entry";
-    let log_id = log_id_in(&entry.log_id.ok_or_else(|| missing(what, "log id"))?);
+    let log_id = log_id_from_proto(&entry.log_id.ok_or_else(|| missing(what, "log id"))?);
     let payload = match entry
         .payload
         .ok_or_else(|| missing(what, "payload (or of an unknown kind)"))?
     {
         peer::entry::Payload::Blank(_) => Payload::Blank,
         peer::entry::Payload::Normal(batch) => Payload::Normal(EncodedBatch(batch)),
-        peer::entry::Payload::Membership(membership) => Payload::Membership(membership_in(&membership)?),
+        peer::entry::Payload::Membership(membership) => {
+            Payload::Membership(membership_from_proto(&membership)?)
+        }
     };
     Ok(Entry { log_id, payload })
 }
 
-/// Vote request. The fields of a quick election are left for the network to fill in.
-pub fn vote_request_out(request: &VoteRequest) -> peer::VoteRequest {
+/// Converts a vote request to its protobuf form. The network layer fills in the quick election fields.
+pub fn vote_request_to_proto(request: &VoteRequest) -> peer::VoteRequest {
     peer::VoteRequest {
-        vote: Some(vote_out(&request.vote)),
-        last_log_id: request.last_log_id.as_ref().map(log_id_out),
+        vote: Some(vote_to_proto(&request.vote)),
+        last_log_id: request.last_log_id.as_ref().map(log_id_to_proto),
         leadership_transfer: request.leadership_transfer,
         planned: false,
         dead_node: 0,
@@ -240,81 +245,82 @@ pub fn vote_request_out(request: &VoteRequest) -> peer::VoteRequest {
     }
 }
 
-/// Vote request.
-pub fn vote_request_in(request: &peer::VoteRequest) -> Result<VoteRequest, Malformed> {
+/// Converts a vote request from its protobuf form.
+pub fn vote_request_from_proto(request: &peer::VoteRequest) -> Result<VoteRequest, Malformed> {
     let mut decoded = VoteRequest::new(
-        vote_of("vote request", &request.vote)?,
-        request.last_log_id.as_ref().map(log_id_in),
+        required_vote("vote request", &request.vote)?,
+        request.last_log_id.as_ref().map(log_id_from_proto),
     );
     decoded.leadership_transfer = request.leadership_transfer;
     Ok(decoded)
 }
 
-/// Vote response.
-pub fn vote_response_out(response: &VoteResponse) -> peer::VoteResponse {
+/// Converts a vote response to its protobuf form.
+pub fn vote_response_to_proto(response: &VoteResponse) -> peer::VoteResponse {
     peer::VoteResponse {
-        vote: Some(vote_out(&response.vote)),
+        vote: Some(vote_to_proto(&response.vote)),
         granted: response.vote_granted,
-        last_log_id: response.last_log_id.as_ref().map(log_id_out),
+        last_log_id: response.last_log_id.as_ref().map(log_id_to_proto),
     }
 }
 
-/// Vote response.
-pub fn vote_response_in(response: &peer::VoteResponse) -> Result<VoteResponse, Malformed> {
-    let vote = vote_of("vote response", &response.vote)?;
+/// Converts a vote response from its protobuf form.
+pub fn vote_response_from_proto(response: &peer::VoteResponse) -> Result<VoteResponse, Malformed> {
+    let vote = required_vote("vote response", &response.vote)?;
     Ok(VoteResponse::new(
         vote,
-        response.last_log_id.as_ref().map(log_id_in),
+        response.last_log_id.as_ref().map(log_id_from_proto),
         response.granted,
     ))
 }
 
-/// Append request.
-pub fn append_request_out(request: &AppendRequest) -> peer::AppendRequest {
+/// Converts an append request to its protobuf form.
+pub fn append_request_to_proto(request: &AppendRequest) -> peer::AppendRequest {
     peer::AppendRequest {
-        vote: Some(vote_out(&request.vote)),
-        prev_log_id: request.prev_log_id.as_ref().map(log_id_out),
-        entries: request.entries.iter().map(entry_out).collect(),
-        leader_commit: request.leader_commit.as_ref().map(log_id_out),
+        vote: Some(vote_to_proto(&request.vote)),
+        prev_log_id: request.prev_log_id.as_ref().map(log_id_to_proto),
+        entries: request.entries.iter().map(entry_to_proto).collect(),
+        leader_commit: request.leader_commit.as_ref().map(log_id_to_proto),
     }
 }
 
-/// Append request. Refuses entries that do not follow each other.
-pub fn append_request_in(request: peer::AppendRequest) -> Result<AppendRequest, Malformed> {
+/// Converts an append request from its protobuf form. Rejects entries that are not consecutive.
+pub fn append_request_from_proto(request: peer::AppendRequest) -> Result<AppendRequest, Malformed> {
     let what = "append request";
-    let prev_log_id = request.prev_log_id.as_ref().map(log_id_in);
+    let prev_log_id = request.prev_log_id.as_ref().map(log_id_from_proto);
     let mut next = prev_log_id.map_or(0, |id| id.index.saturating_add(1));
     let mut entries = Vec::with_capacity(request.entries.len());
     for entry in request.entries {
-        let entry = entry_in(entry)?;
+        let entry = entry_from_proto(entry)?;
         if entry.log_id.index != next {
             return Err(Malformed {
                 what,
-                why: format!("entry {} stands where {next} should", entry.log_id.index),
+                reason: format!("expected entry {next}, got {}", entry.log_id.index),
             });
         }
         next = next.saturating_add(1);
         entries.push(entry);
     }
     Ok(AppendRequest {
-        vote: vote_of(what, &request.vote)?,
+        vote: required_vote(what, &request.vote)?,
         prev_log_id,
         entries,
-        leader_commit: request.leader_commit.as_ref().map(log_id_in),
+        leader_commit: request.leader_commit.as_ref().map(log_id_from_proto),
     })
 }
 
-/// Append response. `matching` carries the log id of a partial success, which may be none.
-pub fn append_response_out(response: &AppendResponse) -> peer::AppendResponse {
+/// Converts an append response to its protobuf form. `matching` holds the optional log id of a partial
+/// success.
+pub fn append_response_to_proto(response: &AppendResponse) -> peer::AppendResponse {
     use peer::append_response::Result as Wire;
     let (result, matching) = match response {
         AppendResponse::Success => (Wire::Success(true), None),
         AppendResponse::PartialSuccess(id) => {
-            let matching = id.as_ref().map(log_id_out);
+            let matching = id.as_ref().map(log_id_to_proto);
             (Wire::PartialSuccess(matching.unwrap_or_default()), matching)
         }
         AppendResponse::Conflict => (Wire::Conflict(true), None),
-        AppendResponse::HigherVote(vote) => (Wire::HigherVote(vote_out(vote)), None),
+        AppendResponse::HigherVote(vote) => (Wire::HigherVote(vote_to_proto(vote)), None),
     };
     peer::AppendResponse {
         result: Some(result),
@@ -322,8 +328,8 @@ pub fn append_response_out(response: &AppendResponse) -> peer::AppendResponse {
     }
 }
 
-/// Append response.
-pub fn append_response_in(response: &peer::AppendResponse) -> Result<AppendResponse, Malformed> {
+/// Converts an append response from its protobuf form.
+pub fn append_response_from_proto(response: &peer::AppendResponse) -> Result<AppendResponse, Malformed> {
     use peer::append_response::Result as Wire;
     Ok(
         match response
@@ -333,21 +339,22 @@ pub fn append_response_in(response: &peer::AppendResponse) -> Result<AppendRespo
         {
             Wire::Success(_) => AppendResponse::Success,
             Wire::PartialSuccess(_) => {
-                AppendResponse::PartialSuccess(response.matching.as_ref().map(log_id_in))
+                AppendResponse::PartialSuccess(response.matching.as_ref().map(log_id_from_proto))
             }
             Wire::Conflict(_) => AppendResponse::Conflict,
-            Wire::HigherVote(vote) => AppendResponse::HigherVote(vote_in(vote)),
+            Wire::HigherVote(vote) => AppendResponse::HigherVote(vote_from_proto(vote)),
         },
     )
 }
 
-/// Answer within a stream of appends. `matching` is the last log id that matches, or the one in conflict.
-pub fn stream_result_out(result: &StreamAppendResult) -> peer::AppendResponse {
+/// Converts a pipelined append result to its protobuf form. `matching` holds the last matching log id, or the
+/// conflicting one.
+pub fn stream_result_to_proto(result: &StreamAppendResult) -> peer::AppendResponse {
     use peer::append_response::Result as Wire;
     let (result, matching) = match result {
-        Ok(id) => (Wire::Success(true), id.as_ref().map(log_id_out)),
-        Err(StreamAppendError::Conflict(id)) => (Wire::Conflict(true), Some(log_id_out(id))),
-        Err(StreamAppendError::HigherVote(vote)) => (Wire::HigherVote(vote_out(vote)), None),
+        Ok(id) => (Wire::Success(true), id.as_ref().map(log_id_to_proto)),
+        Err(StreamAppendError::Conflict(id)) => (Wire::Conflict(true), Some(log_id_to_proto(id))),
+        Err(StreamAppendError::HigherVote(vote)) => (Wire::HigherVote(vote_to_proto(vote)), None),
     };
     peer::AppendResponse {
         result: Some(result),
@@ -355,72 +362,72 @@ pub fn stream_result_out(result: &StreamAppendResult) -> peer::AppendResponse {
     }
 }
 
-/// Answer within a stream of appends.
-pub fn stream_result_in(response: &peer::AppendResponse) -> Result<StreamAppendResult, Malformed> {
+/// Converts a pipelined append result from its protobuf form.
+pub fn stream_result_from_proto(response: &peer::AppendResponse) -> Result<StreamAppendResult, Malformed> {
     use peer::append_response::Result as Wire;
     let what = "append response";
-    let matching = response.matching.as_ref().map(log_id_in);
+    let matching = response.matching.as_ref().map(log_id_from_proto);
     Ok(
         match response.result.as_ref().ok_or_else(|| missing(what, "result"))? {
             Wire::Success(_) | Wire::PartialSuccess(_) => Ok(matching),
             Wire::Conflict(_) => Err(StreamAppendError::Conflict(
                 matching.ok_or_else(|| missing(what, "matching"))?,
             )),
-            Wire::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote_in(vote))),
+            Wire::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote_from_proto(vote))),
         },
     )
 }
 
-/// Transfer request.
-pub fn transfer_request_out(request: &TransferRequest) -> peer::TransferRequest {
+/// Converts a leadership transfer request to its protobuf form.
+pub fn transfer_request_to_proto(request: &TransferRequest) -> peer::TransferRequest {
     peer::TransferRequest {
-        from: Some(vote_out(request.from_leader())),
+        from: Some(vote_to_proto(request.from_leader())),
         to: *request.to_node_id(),
-        last_log_id: request.last_log_id().map(log_id_out),
+        last_log_id: request.last_log_id().map(log_id_to_proto),
     }
 }
 
-/// Transfer request.
-pub fn transfer_request_in(request: &peer::TransferRequest) -> Result<TransferRequest, Malformed> {
-    let from = vote_of("transfer request", &request.from)?;
+/// Converts a leadership transfer request from its protobuf form.
+pub fn transfer_request_from_proto(request: &peer::TransferRequest) -> Result<TransferRequest, Malformed> {
+    let from = required_vote("transfer request", &request.from)?;
     Ok(TransferRequest::new(
         from,
         request.to,
-        request.last_log_id.as_ref().map(log_id_in),
+        request.last_log_id.as_ref().map(log_id_from_proto),
     ))
 }
 
-/// Snapshot meta.
-pub fn snapshot_meta_out(meta: &SnapshotMeta) -> peer::SnapshotMeta {
+/// Converts snapshot metadata to its protobuf form.
+pub fn snapshot_meta_to_proto(meta: &SnapshotMeta) -> peer::SnapshotMeta {
     peer::SnapshotMeta {
-        last_log_id: meta.last_log_id.as_ref().map(log_id_out),
-        membership: Some(stored_membership_out(&meta.last_membership)),
+        last_log_id: meta.last_log_id.as_ref().map(log_id_to_proto),
+        membership: Some(stored_membership_to_proto(&meta.last_membership)),
         snapshot_id: String::new(),
     }
 }
 
-/// Snapshot meta.
-pub fn snapshot_meta_in(meta: &peer::SnapshotMeta) -> Result<SnapshotMeta, Malformed> {
+/// Converts snapshot metadata from its protobuf form.
+pub fn snapshot_meta_from_proto(meta: &peer::SnapshotMeta) -> Result<SnapshotMeta, Malformed> {
     let membership = meta
         .membership
         .as_ref()
         .ok_or_else(|| missing("snapshot meta", "membership"))?;
     Ok(SnapshotMeta {
-        last_log_id: meta.last_log_id.as_ref().map(log_id_in),
-        last_membership: stored_membership_in(membership)?,
+        last_log_id: meta.last_log_id.as_ref().map(log_id_from_proto),
+        last_membership: stored_membership_from_proto(membership)?,
     })
 }
 
-/// Position of a state, as the store keeps it.
-pub fn applied_out(log_id: &LogId, membership: &StoredMembership) -> storage::Applied {
-    storage::Applied {
+/// Encodes an applied position in the form that the store persists.
+pub fn encode_applied(log_id: &LogId, membership: &StoredMembership) -> storage::AppliedPosition {
+    storage::AppliedPosition {
         log_id: log_id_bytes(log_id),
         membership: stored_membership_bytes(membership),
     }
 }
 
-/// Position of a state, as the store keeps it.
-pub fn applied_in(applied: &storage::Applied) -> Result<(LogId, StoredMembership), Malformed> {
+/// Decodes an applied position that was read from the store.
+pub fn decode_applied(applied: &storage::AppliedPosition) -> Result<(LogId, StoredMembership), Malformed> {
     Ok((
         log_id_from_bytes(&applied.log_id)?,
         stored_membership_from_bytes(&applied.membership)?,

@@ -1,163 +1,163 @@
-//! Why something did not work, by operation. A time-out is always *unknown*, never failure.
+//! Error types, one per kind of operation. A timeout always means that the outcome is unknown.
 
 use types::{NodeId, PartitionId, ReplicaId};
 
-use crate::state_machine::Ended;
+use crate::state_machine::ReplicaStopped;
 
-/// Opening, founding or removing a replica, or starting the node.
+/// Failure to start the node, or to open, bootstrap or remove a replica.
 #[derive(Debug, thiserror::Error)]
 pub enum RaftError {
-    /// The store refused.
-    #[error("storage of partition {partition}: {source}")]
+    /// The storage layer failed.
+    #[error("storage error in partition {partition}: {source}")]
     Storage {
-        /// Which partition.
+        /// The affected partition.
         partition: PartitionId,
-        /// Why.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// Another replica of this partition is open here.
-    #[error("partition {partition} is open here as replica {open}, not {asked}")]
+    /// A different replica of the partition is already open on this node.
+    #[error("cannot open replica {requested} of partition {partition}: replica {open} is already open")]
     OtherReplica {
-        /// Which partition.
+        /// The affected partition.
         partition: PartitionId,
-        /// What is open.
+        /// The replica that is open.
         open: ReplicaId,
-        /// What was asked for.
-        asked: ReplicaId,
+        /// The replica that the caller tried to open.
+        requested: ReplicaId,
     },
-    /// This replica was removed and must never come back under its old id.
-    #[error("replica {0} was removed and its id is never used again")]
+    /// The replica was removed, and its id must never be used again.
+    #[error("replica {0} was removed and its id cannot be reused")]
     Removed(ReplicaId),
-    /// A configuration that openraft does not accept.
-    #[error("raft configuration: {0}")]
+    /// openraft rejected the configuration.
+    #[error("invalid Raft configuration: {0}")]
     Config(String),
-    /// The group could not be started, or stopped by itself.
-    #[error("group of partition {partition}: {text}")]
+    /// The Raft group failed to start or stopped unexpectedly.
+    #[error("Raft group of partition {partition} failed: {text}")]
     Group {
-        /// Which partition.
+        /// The affected partition.
         partition: PartitionId,
-        /// Why.
+        /// The underlying error.
         text: String,
     },
-    /// Peers could not be started.
-    #[error("peer transport: {0}")]
+    /// The peer transport failed to start.
+    #[error("failed to start the peer transport: {0}")]
     Peers(String),
 }
 
-/// A request to another node.
+/// Failure of a request to another node.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
-    /// It never left this node: safe to send again elsewhere.
-    #[error("not sent: {0}")]
+    /// The request never left this node, so it is safe to retry.
+    #[error("request not sent: {0}")]
     NotSent(String),
-    /// The other side answered with an error.
-    #[error("refused ({code:?}): {text}")]
+    /// The peer responded with an error.
+    #[error("request rejected ({code:?}): {text}")]
     Refused {
-        /// gRPC code.
+        /// The gRPC status code.
         code: tonic::Code,
-        /// Its sentence.
+        /// The peer's error message.
         text: String,
     },
-    /// It was sent and no answer came: it may or may not have happened.
+    /// The request was sent but no response arrived. It may or may not have taken effect.
     #[error("outcome unknown: {0}")]
     Unknown(String),
 }
 
-/// A proposal that got no reply.
+/// Failure of a proposal.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// The replica here does not lead; nothing was appended.
+    /// The local replica is not the leader. Nothing was appended.
     #[error("not the leader{}", hint(leader))]
     NotLeader {
-        /// Who leads, if known.
+        /// The leader's node, if known.
         leader: Option<NodeId>,
     },
-    /// The queue of this partition is full; nothing was appended.
-    #[error("the partition's queue is full, try again later")]
+    /// The partition's proposal queue is full. Nothing was appended.
+    #[error("the partition's proposal queue is full; try again later")]
     Busy,
-    /// The command does not fit a log entry; nothing was appended.
+    /// The command does not fit in a log entry. Nothing was appended.
     #[error("the command is too large for a log entry")]
     TooLarge,
-    /// It may or may not take effect.
+    /// The command may or may not take effect.
     #[error("outcome unknown: {0}")]
     Unknown(String),
-    /// The replica is shut down; nothing was appended.
+    /// The replica has shut down. Nothing was appended.
     #[error("the replica is stopped")]
     Stopped,
 }
 
-/// A read point could not be had.
+/// Failure to obtain or reach a read index.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// The replica here does not lead.
+    /// The local replica is not the leader.
     #[error("not the leader{}", hint(leader))]
     NotLeader {
-        /// Who leads, if known.
+        /// The leader's node, if known.
         leader: Option<NodeId>,
     },
-    /// No quorum confirmed in time, or the local state did not get that far in time.
+    /// Timed out waiting for a quorum to confirm leadership, or for the index to be applied locally.
     #[error("deadline exceeded: {0}")]
     Deadline(String),
-    /// The replica is shut down.
+    /// The replica has shut down.
     #[error("the replica is stopped")]
     Stopped,
 }
 
-impl From<Ended> for ReadError {
-    fn from(Ended: Ended) -> Self {
+impl From<ReplicaStopped> for ReadError {
+    fn from(_: ReplicaStopped) -> Self {
         ReadError::Stopped
     }
 }
 
-/// A change of leader or members that did not happen, or not visibly so.
+/// A leadership transfer or membership change failed, or its outcome is unknown.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipError {
-    /// The replica here does not lead.
+    /// The local replica is not the leader.
     #[error("not the leader{}", hint(leader))]
     NotLeader {
-        /// Who leads, if known.
+        /// The leader's node, if known.
         leader: Option<NodeId>,
     },
-    /// Another change is not finished; try again.
+    /// Another change is in progress. The caller should retry.
     #[error("another membership change is in progress")]
     InProgress,
-    /// The replica is unknown to the group, or has the wrong role.
+    /// The replica is not a member of the group, or has the wrong role.
     #[error("{0}")]
     Invalid(String),
-    /// The target of a transfer is too far behind.
-    #[error("replica {replica} lags {lag} entries behind")]
+    /// The transfer target is too far behind.
+    #[error("replica {replica} is {lag} entries behind the leader")]
     Lagging {
-        /// Who.
+        /// The transfer target.
         replica: ReplicaId,
-        /// Entries.
+        /// The number of entries that it is missing.
         lag: u64,
     },
-    /// The target of a transfer could not take over now: its node does not answer, or has not opened it yet.
-    #[error("replica {replica} on node {node} cannot take over now: {why}")]
+    /// The transfer target's node is unreachable or has not opened the replica yet.
+    #[error("cannot transfer leadership to replica {replica} on node {node}: {reason}")]
     Unreachable {
-        /// Who.
+        /// The transfer target.
         replica: ReplicaId,
-        /// Where it is.
+        /// The target's node.
         node: NodeId,
-        /// For people.
-        why: String,
+        /// A human-readable cause.
+        reason: String,
     },
-    /// The leadership went away, and not to the one asked for, or not for long.
-    #[error("the leadership was given up, and node {leader} leads by now")]
-    PassedOn {
-        /// Who leads.
+    /// Leadership moved, but not to the target, or the target has already passed it on.
+    #[error("leadership moved to node {leader} instead of the transfer target")]
+    OtherLeaderElected {
+        /// The current leader's node.
         leader: NodeId,
     },
-    /// It may or may not have happened; look at the status.
+    /// The change may or may not have happened. Check the replica's status.
     #[error("outcome unknown: {0}")]
     Unknown(String),
-    /// The replica is shut down.
+    /// The replica has shut down.
     #[error("the replica is stopped")]
     Stopped,
 }
 
 impl MembershipError {
-    /// Whether the same call may work a little later.
+    /// Whether the same call may succeed if it is retried shortly.
     pub fn is_retryable(&self) -> bool {
         matches!(
             self,
@@ -171,7 +171,7 @@ impl MembershipError {
 
 fn hint(leader: &Option<NodeId>) -> String {
     match leader {
-        Some(node) => format!(", node {node} is"),
+        Some(node) => format!("; the leader is node {node}"),
         None => String::new(),
     }
 }

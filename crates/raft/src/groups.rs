@@ -1,4 +1,4 @@
-//! The replicas that are open on this node, and those that were removed and must not come back.
+//! Registry of the replicas that are open on this node, with tombstones for removed ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,16 +13,16 @@ use crate::network::Registry;
 use crate::replica::Replica;
 use crate::types::Raft;
 
-/// Replicas by partition: at most one of each here.
+/// The local replicas, at most one per partition.
 #[derive(Default)]
 pub(crate) struct Groups {
     open: RwLock<BTreeMap<PartitionId, Replica>>,
-    /// Removed, now or by an earlier process. Their frames are refused: an id is never used again.
-    forbidden: RwLock<BTreeSet<ReplicaId>>,
-    /// Of those: what is still to be deleted.
+    /// Replicas removed by this or an earlier process. Ids are never reused, so their frames are rejected.
+    tombstones: RwLock<BTreeSet<ReplicaId>>,
+    /// Tombstoned replicas whose data has not been deleted yet.
     removing: Mutex<BTreeSet<(PartitionId, ReplicaId)>>,
-    /// Held while a partition is opened or removed.
-    changing: Mutex<BTreeMap<PartitionId, Arc<tokio::sync::Mutex<()>>>>,
+    /// Per-partition locks, held while a replica is opened or removed.
+    partition_locks: Mutex<BTreeMap<PartitionId, Arc<tokio::sync::Mutex<()>>>>,
 }
 
 impl Groups {
@@ -30,54 +30,54 @@ impl Groups {
         self.open.read().get(&partition).cloned()
     }
 
-    /// All, by partition.
+    /// All open replicas, in partition order.
     pub(crate) fn all(&self) -> Vec<Replica> {
         self.open.read().values().cloned().collect()
     }
 
     pub(crate) fn insert(&self, replica: Replica) {
         let before = self.open.write().insert(replica.partition(), replica);
-        assert!(before.is_none(), "one replica of a partition at a time");
+        assert!(before.is_none(), "the partition already has an open replica");
     }
 
-    /// Takes a replica out for good, if it is the one that is open.
+    /// Unregisters the partition's open replica if it has the given id.
     pub(crate) fn take(&self, partition: PartitionId, replica: ReplicaId) -> Option<Replica> {
         let mut open = self.open.write();
         open.get(&partition).filter(|open| open.replica_id() == replica)?;
         open.remove(&partition)
     }
 
-    pub(crate) fn forbid(&self, replica: ReplicaId) {
-        self.forbidden.write().insert(replica);
+    pub(crate) fn tombstone(&self, replica: ReplicaId) {
+        self.tombstones.write().insert(replica);
     }
 
-    pub(crate) fn is_forbidden(&self, replica: ReplicaId) -> bool {
-        self.forbidden.read().contains(&replica)
+    pub(crate) fn is_tombstoned(&self, replica: ReplicaId) -> bool {
+        self.tombstones.read().contains(&replica)
     }
 
-    /// A removal begins.
+    /// Records that a removal has started.
     pub(crate) fn removing(&self, partition: PartitionId, replica: ReplicaId) {
         self.removing.lock().insert((partition, replica));
     }
 
-    /// A removal is through.
-    pub(crate) fn removed(&self, partition: PartitionId, replica: ReplicaId) {
+    /// Records that a removal has completed.
+    pub(crate) fn finish_removal(&self, partition: PartitionId, replica: ReplicaId) {
         self.removing.lock().remove(&(partition, replica));
     }
 
-    /// Removals that began and are not through.
-    pub(crate) fn unfinished(&self) -> Vec<(PartitionId, ReplicaId)> {
+    /// Removals that have started but not completed.
+    pub(crate) fn pending_removals(&self) -> Vec<(PartitionId, ReplicaId)> {
         self.removing.lock().iter().copied().collect()
     }
 
-    /// Takes all out, to stop them; they may be opened again by another process.
+    /// Unregisters all replicas for shutdown, without tombstoning them.
     pub(crate) fn drain(&self) -> Vec<Replica> {
         std::mem::take(&mut *self.open.write()).into_values().collect()
     }
 
-    /// One opening or removal of a partition at a time.
+    /// Serializes the opening and removal of a partition's replicas.
     pub(crate) async fn lock(&self, partition: PartitionId) -> OwnedMutexGuard<()> {
-        let lock = self.changing.lock().entry(partition).or_default().clone();
+        let lock = self.partition_locks.lock().entry(partition).or_default().clone();
         lock.lock_owned().await
     }
 }
@@ -88,9 +88,9 @@ impl Registry for Groups {
         Some((open.group().raft.clone(), open.store()))
     }
 
-    fn heard(&self, partition: PartitionId, replica: ReplicaId, came: Instant) {
+    fn record_leader_contact(&self, partition: PartitionId, replica: ReplicaId, received_at: Instant) {
         if let Some(open) = self.get(partition).filter(|open| open.replica_id() == replica) {
-            open.group().ticks.heard(came);
+            open.group().ticker.leader_contact(received_at);
         }
     }
 

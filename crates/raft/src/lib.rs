@@ -1,17 +1,22 @@
-//! Adapts openraft to our storage, peers and state machine. The only crate that names openraft.
+//! Multi-Raft on top of openraft: connects it to Holdfast's storage, peer transport and state machine. No
+//! other crate depends on openraft.
 //!
-//! One [`Node`] holds all groups of a process; a [`Replica`] is one group's replica here. Raft's node id is the
-//! replica's id, so a replica that was wiped or copied can never vote under an id that has voted before.
+//! A [`Node`] runs all Raft groups of a process, and a [`Replica`] is the local member of one group. Raft
+//! node ids are replica ids, which are never reused, so a replica that was wiped or copied cannot vote under
+//! an id that has voted before.
 //!
-//! Must never: answer a proposal before its entry is applied here, send a proposal again whose fate is unknown,
-//! or serve a linearizable read from a lease.
+//! Invariants:
+//!
+//! - A proposal succeeds only after its entry has been applied locally.
+//! - A proposal whose outcome is unknown is never retried.
+//! - Linearizable reads use ReadIndex, never a leader lease.
 
-mod appends;
-mod beginning;
+mod bootstrap;
 mod clock;
-mod committed;
+mod commit_hint;
 mod config;
 pub mod convert;
+mod disk_latency;
 mod error;
 mod groups;
 mod listener;
@@ -28,22 +33,22 @@ mod reclaim;
 mod replica;
 mod runtime;
 mod state_machine;
+mod storage_errors;
 mod ticks;
-mod trouble;
 pub mod types;
 
-pub use appends::Appends;
-pub use beginning::Beginning;
+pub use bootstrap::GroupBootstrap;
 pub use config::{NodeConfig, Retention, Timing};
+pub use disk_latency::DiskLatencyMonitor;
 pub use error::{MembershipError, ProposeError, RaftError, ReadError, RequestError};
 pub use listener::{ApplyListener, RequestHandler};
 pub use log_store::ReplicaLog;
-pub use network::{Pace, Receiving, Room};
+pub use network::{AvailableSpace, ByteRateLimiter, SnapshotReceiver};
 pub use node::{Node, NodeStats};
-pub use offers::Offer;
+pub use offers::SnapshotOffer;
 pub use peer::{FRAME_BYTES_MAX, KnownPeer, PeerState, PeerStatus};
 pub use propose::Proposed;
 pub use read::ReadPoint;
-pub use replica::{Marks, Replica, ReplicaStatus};
-pub use state_machine::{Ended, Progress, StateMachine};
-pub use trouble::Trouble;
+pub use replica::{LogIndexes, Replica, ReplicaStatus};
+pub use state_machine::{ApplyProgress, ReplicaStopped, StateMachine};
+pub use storage_errors::StorageErrorHandler;

@@ -1,4 +1,4 @@
-//! What this crate calls back into: requests of other nodes, and news from the log.
+//! Callback traits that the server implements: requests from other nodes, and apply notifications.
 
 use std::io;
 use std::sync::Arc;
@@ -8,19 +8,18 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use machine::Outcome;
 use proto::peer::{JoinReply, JoinRequest, Kind};
-use storage::Incoming;
+use storage::IncomingCheckpoint;
 use tokio::sync::mpsc;
 use tonic::Status;
 use types::epoch::{CLUSTER_VERSION, ClusterVersion};
 use types::{NodeId, PartitionId};
 
-use crate::offers::Offer;
+use crate::offers::SnapshotOffer;
 
-/// Serves what other nodes ask on the request lane, and joins. Knows the cluster's version, and may know of copies of
-/// states that stand elsewhere.
+/// Serves forwarded requests and joins. Also supplies the cluster version and access to repository snapshots.
 #[async_trait]
 pub trait RequestHandler: Send + Sync {
-    /// One request, one reply. `request_id` is that of the client's request it is made for, if any.
+    /// Handles a unary request. `request_id` identifies the originating client request, if any.
     async fn handle(
         &self,
         from: NodeId,
@@ -30,8 +29,8 @@ pub trait RequestHandler: Send + Sync {
         request_id: Bytes,
     ) -> Result<Bytes, Status>;
 
-    /// One request, many replies through `out`; ends when this returns or the other side went away
-    /// (then `out` is closed).
+    /// Handles a streaming request by sending responses to `out`. The stream ends when this returns, or when
+    /// the peer disconnects, which closes `out`.
     async fn handle_stream(
         &self,
         from: NodeId,
@@ -41,51 +40,57 @@ pub trait RequestHandler: Send + Sync {
         out: mpsc::Sender<Bytes>,
     ) -> Result<(), Status>;
 
-    /// A node without an identity asks to be admitted.
+    /// Handles a join request from a node that has no identity yet.
     async fn join(&self, request: JoinRequest) -> Result<JoinReply, Status>;
 
-    /// The format that all nodes understand, and that entries are therefore written in. Asked for each: must not block.
+    /// The version that all nodes support, which determines the entry format. Called per entry, so it must
+    /// not block.
     fn cluster_version(&self) -> ClusterVersion {
         CLUSTER_VERSION
     }
 
-    /// The newest copy of a partition that other nodes can get without this one, if it is worth it. Blocks.
-    fn offer(&self, _partition: PartitionId) -> Option<Offer> {
+    /// The newest repository snapshot of a partition, if downloading it is preferable to a direct transfer.
+    /// Blocks.
+    fn offer(&self, _partition: PartitionId) -> Option<SnapshotOffer> {
         None
     }
 
-    /// Brings such a copy, which another node has offered under this name. Dropped when it takes too long, or when nobody waits
-    /// for it any more.
+    /// Downloads the repository snapshot that another node offered under this name. The future is dropped on
+    /// a timeout or when the transfer is abandoned.
     async fn fetch(
         &self,
         _partition: PartitionId,
         _name: &str,
-        _into: Box<dyn Incoming>,
-    ) -> io::Result<Box<dyn Incoming>> {
-        Err(io::Error::other("this node gets no copies from elsewhere"))
+        _into: Box<dyn IncomingCheckpoint>,
+    ) -> io::Result<Box<dyn IncomingCheckpoint>> {
+        Err(io::Error::other("this node cannot fetch repository snapshots"))
     }
 
-    /// Waits until this node's clients can spare so many bytes of a state that is sent or received: for a few seconds at most.
-    async fn give_way(&self, _bytes: usize) {}
+    /// Throttles a snapshot transfer, in either direction, in favor of client traffic. Waits a few seconds at
+    /// most.
+    async fn throttle_transfer(&self, _bytes: usize) {}
 
-    /// For how long states were held back so since the start, fetched ones too. That time is not held against a fetch.
-    fn given_way(&self) -> Duration {
+    /// Total time for which transfers and downloads have been throttled. It does not count toward a fetch
+    /// timeout.
+    fn throttled_time(&self) -> Duration {
         Duration::ZERO
     }
 }
 
-/// Hears what happens to the replicas here. Called from the apply loop, in log order per partition: must not block.
+/// Receives events from the local replicas. Called from the apply loop, in log order per partition, so
+/// implementations must not block.
 pub trait ApplyListener: Send + Sync {
     /// The entry at `index` was applied and committed to the store.
     fn applied(&self, partition: PartitionId, index: u64, outcome: &Arc<Outcome>);
-    /// The whole state was replaced by a snapshot.
+    /// The entire state was replaced by a snapshot.
     fn installed(&self, partition: PartitionId);
-    /// Leader or term changed, as far as the replica here knows. `mine`: the replica here leads.
-    fn leadership(&self, partition: PartitionId, leader: Option<NodeId>, term: u64, mine: bool);
-    /// This replica can go on only by breaking a promise (an entry of a newer version, a failed write): the
-    /// process must stop.
+    /// The leader or the term changed, as seen by the local replica. `is_leader` is true if that replica
+    /// leads.
+    fn leadership_changed(&self, partition: PartitionId, leader: Option<NodeId>, term: u64, is_leader: bool);
+    /// The replica cannot continue safely, for example after a failed write or on an entry from a newer
+    /// version. The process must exit.
     fn fatal(&self, partition: PartitionId, text: &str) {
-        tracing::error!(%partition, text, "stopping");
+        tracing::error!(%partition, text, "fatal replica error; exiting");
         std::process::exit(70);
     }
 }

@@ -1,6 +1,7 @@
-//! One replica's log and vote as openraft sees them, over the node's shared [`LogStore`].
+//! openraft's log storage for one replica, on top of the node's shared [`LogStore`].
 //!
-//! Must never: report an entry or vote as durable before the store did, or hand out a log with a hole.
+//! Invariants: an entry or vote is reported as durable only after the store has synced it, and reads never
+//! return a log with a gap.
 
 use std::fmt::Debug;
 use std::io;
@@ -14,35 +15,36 @@ use parking_lot::Mutex;
 use storage::{LogRecord, LogStore};
 use tokio::sync::oneshot;
 use types::ReplicaId;
+use types::injected_bug::{self, InjectedBug};
 use types::limits::LOG_READ_BYTES;
-use types::planted::{self, Planted};
 
-use crate::appends::Appends;
 use crate::convert;
-use crate::state_machine::Progress;
-use crate::trouble::Trouble;
+use crate::disk_latency::DiskLatencyMonitor;
+use crate::state_machine::ApplyProgress;
+use crate::storage_errors::StorageErrorHandler;
 use crate::types::{Entry, LogId, TypeConfig, Vote};
 
-/// Log of one replica; clones share it and serve as readers.
+/// The log of one replica. Clones share it and serve as log readers.
 #[derive(Clone)]
 pub struct ReplicaLog {
     store: Arc<dyn LogStore>,
     replica: ReplicaId,
-    progress: Arc<Progress>,
-    trouble: Arc<Trouble>,
-    appends: Arc<Appends>,
-    /// The newest vote given to the store: readers stop serving an old leader as soon as a newer vote is on its way.
+    progress: Arc<ApplyProgress>,
+    errors: Arc<StorageErrorHandler>,
+    disk_monitor: Arc<DiskLatencyMonitor>,
+    /// The last vote submitted to the store, synced or not, so that readers stop serving an old leader
+    /// immediately.
     vote: Arc<Mutex<Option<Vote>>>,
 }
 
 impl ReplicaLog {
-    /// Reads the vote, and tells `progress` where the log ends; refuses a log whose records cannot be decoded.
+    /// Loads the vote and reports the last log index to `progress`. Fails if the vote cannot be decoded.
     pub fn open(
         store: Arc<dyn LogStore>,
         replica: ReplicaId,
-        progress: Arc<Progress>,
-        trouble: Arc<Trouble>,
-        appends: Arc<Appends>,
+        progress: Arc<ApplyProgress>,
+        errors: Arc<StorageErrorHandler>,
+        disk_monitor: Arc<DiskLatencyMonitor>,
     ) -> io::Result<Self> {
         let state = store.state(replica)?;
         let vote = state
@@ -50,35 +52,35 @@ impl ReplicaLog {
             .map(|bytes| convert::vote_from_bytes(&bytes))
             .transpose()?;
         let last = state.last.map(|record| record.index);
-        progress.found(last.or(state.purged.map(|(index, _)| index)).unwrap_or(0));
+        progress.recovery_target(last.or(state.purged.map(|(index, _)| index)).unwrap_or(0));
         Ok(ReplicaLog {
             store,
             replica,
             progress,
-            trouble,
-            appends,
+            errors,
+            disk_monitor,
             vote: Arc::new(Mutex::new(vote)),
         })
     }
 
-    /// Bytes of its entries.
+    /// Total size of the entries in bytes.
     pub(crate) fn size_bytes(&self) -> u64 {
         self.store.size_bytes(self.replica)
     }
 
-    /// The id of an entry that is there.
+    /// The log id at `index`, if that entry exists.
     pub(crate) fn id_at(&self, index: u64) -> Option<LogId> {
-        // What fails is noted, and costs the replica its place.
+        // `read` has already reported any error to the storage error handler.
         let entries = self.read(index, index.saturating_add(1), 1).ok()?;
         entries.first().map(|entry| entry.log_id)
     }
 
     fn read(&self, start: u64, end: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {
-        let entries = self.read_dense(start, end, max_bytes);
-        self.trouble.check("read the log", entries)
+        let entries = self.read_contiguous(start, end, max_bytes);
+        self.errors.check("read the log", entries)
     }
 
-    fn read_dense(&self, start: u64, end: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {
+    fn read_contiguous(&self, start: u64, end: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {
         if start >= end {
             return Ok(Vec::new());
         }
@@ -90,7 +92,7 @@ impl ReplicaLog {
                 && before.log_id.index + 1 != record.index
             {
                 let text = format!(
-                    "hole in the log of replica {} before {}",
+                    "gap in the log of replica {} before index {}",
                     self.replica, record.index
                 );
                 return Err(io::Error::new(io::ErrorKind::InvalidData, text));
@@ -106,7 +108,7 @@ impl ReplicaLog {
             Some((index, id)) => {
                 let id = convert::log_id_from_bytes(&id)?;
                 if id.index != index {
-                    let text = format!("log id {id} is stored as purged at {index}");
+                    let text = format!("purged log id {id} is stored under index {index}");
                     return Err(io::Error::new(io::ErrorKind::InvalidData, text));
                 }
                 Some(id)
@@ -127,9 +129,9 @@ impl ReplicaLog {
 }
 
 fn decode(record: &LogRecord) -> io::Result<Entry> {
-    let entry = convert::entry_in(convert::decode("entry", record.data.clone())?)?;
+    let entry = convert::entry_from_proto(convert::decode("entry", record.data.clone())?)?;
     if entry.log_id.index != record.index {
-        let text = format!("entry {} is stored at {}", entry.log_id, record.index);
+        let text = format!("entry {} is stored under index {}", entry.log_id, record.index);
         return Err(io::Error::new(io::ErrorKind::InvalidData, text));
     }
     Ok(entry)
@@ -196,11 +198,11 @@ impl RaftLogReader<TypeConfig> for ReplicaLog {
     }
 }
 
-/// Waits for a store's callback.
-pub(crate) async fn durable(start: impl FnOnce(storage::Done)) -> io::Result<()> {
+/// Starts a log store operation and waits for its durability callback.
+pub(crate) async fn wait_durable(start: impl FnOnce(storage::WriteCallback)) -> io::Result<()> {
     let (done, fired) = oneshot::channel();
     start(Box::new(move |result| {
-        // The waiter may have gone away, as when the group is shut down.
+        // The receiver may have been dropped, for example when the group shuts down.
         let _ = done.send(result);
     }));
     fired
@@ -212,7 +214,7 @@ impl RaftLogStorage<TypeConfig> for ReplicaLog {
     type LogReader = ReplicaLog;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
-        self.trouble.check("read the log's bounds", self.log_state())
+        self.errors.check("read the log state", self.log_state())
     }
 
     async fn get_log_reader(&mut self) -> ReplicaLog {
@@ -222,12 +224,12 @@ impl RaftLogStorage<TypeConfig> for ReplicaLog {
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         *self.vote.lock() = Some(*vote);
         let bytes = convert::vote_bytes(vote);
-        if planted::is(Planted::VoteNotSynced) {
+        if injected_bug::is_enabled(InjectedBug::VoteNotSynced) {
             self.store.save_vote(self.replica, bytes, Box::new(drop));
             return Ok(());
         }
-        let saved = durable(|done| self.store.save_vote(self.replica, bytes, done)).await;
-        self.trouble.check("save the vote", saved)
+        let saved = wait_durable(|done| self.store.save_vote(self.replica, bytes, done)).await;
+        self.errors.check("save the vote", saved)
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
@@ -243,7 +245,7 @@ impl RaftLogStorage<TypeConfig> for ReplicaLog {
             let id = state.committed.map(|bytes| convert::log_id_from_bytes(&bytes));
             Ok(id.transpose()?)
         });
-        self.trouble.check("read the committed id", committed)
+        self.errors.check("read the committed log id", committed)
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
@@ -253,22 +255,22 @@ impl RaftLogStorage<TypeConfig> for ReplicaLog {
     {
         let record = |entry: Entry| LogRecord {
             index: entry.log_id.index,
-            data: convert::encode(&convert::entry_out(&entry)),
+            data: convert::encode(&convert::entry_to_proto(&entry)),
         };
         let records: Vec<LogRecord> = entries.into_iter().map(record).collect();
         if records.is_empty() {
             callback.io_completed(Ok(()));
             return Ok(());
         }
-        if planted::is(Planted::AckBeforeSync) {
+        if injected_bug::is_enabled(InjectedBug::AckBeforeSync) {
             self.store.append(self.replica, records, Box::new(drop));
             callback.io_completed(Ok(()));
             return Ok(());
         }
-        let (trouble, begun) = (self.trouble.clone(), self.appends.begin());
+        let (errors, pending) = (self.errors.clone(), self.disk_monitor.begin());
         let done = move |result| {
-            drop(begun);
-            callback.io_completed(trouble.check("append", result));
+            drop(pending);
+            callback.io_completed(errors.check("append to the log", result));
         };
         self.store.append(self.replica, records, Box::new(done));
         Ok(())
@@ -276,19 +278,19 @@ impl RaftLogStorage<TypeConfig> for ReplicaLog {
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         let last = last.map(|id| id.index);
-        if planted::is(Planted::CutNotPersisted) {
+        if injected_bug::is_enabled(InjectedBug::CutNotPersisted) {
             self.progress.truncated(last.unwrap_or(0));
             return Ok(());
         }
-        let truncated = durable(|done| self.store.truncate_after(self.replica, last, done)).await;
-        self.trouble.check("truncate the log", truncated)?;
+        let truncated = wait_durable(|done| self.store.truncate_after(self.replica, last, done)).await;
+        self.errors.check("truncate the log", truncated)?;
         self.progress.truncated(last.unwrap_or(0));
         Ok(())
     }
 
     async fn purge(&mut self, through: LogId) -> io::Result<()> {
         let id = convert::log_id_bytes(&through);
-        let purged = durable(|done| self.store.purge(self.replica, through.index, id, done)).await;
-        self.trouble.check("purge the log", purged)
+        let purged = wait_durable(|done| self.store.purge(self.replica, through.index, id, done)).await;
+        self.errors.check("purge the log", purged)
     }
 }

@@ -1,5 +1,5 @@
-//! Changes of leader and members, each bounded in time. A change that timed out may still happen: look at the
-//! status, then ask again.
+//! Leadership transfers and membership changes, each with a timeout. A change that timed out may still take
+//! effect, so the caller should check the replica's status before retrying.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -19,46 +19,49 @@ use crate::propose::{self, leader_node};
 use crate::replica::{Group, leader_of};
 use crate::types::{ReplicaNode, TypeConfig};
 
-type Changed = Result<ClientWriteResponse<TypeConfig>, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>;
+type ChangeResult =
+    Result<ClientWriteResponse<TypeConfig>, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>;
 
-/// Between looks at how far the target of a transfer is.
-const LAG_POLL: Duration = Duration::from_millis(10);
+/// Interval at which the transfer target's lag is polled.
+const LAG_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long a target that lags a little is waited for once nothing new is proposed.
-const LEVEL_LIMIT: Duration = Duration::from_millis(200);
+/// How long to wait for the target to catch up fully once proposals are paused.
+const FINAL_CATCH_UP_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// How long it is believed that the target is there.
-const STILL_TRUE: Duration = Duration::from_millis(100);
+/// How long a successful probe of the target stays valid.
+const TARGET_PROBE_TTL: Duration = Duration::from_millis(100);
 
-/// How long the target's node may take to say so again, once nothing new is proposed.
-const ASK_LIMIT: Duration = Duration::from_millis(200);
+/// Timeout of the second probe of the target, which is sent while proposals are paused.
+const TARGET_REPROBE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Hands the leadership to `to` and waits until it moved. What is proposed meanwhile waits, and is then sent to the new
-/// leader: an entry still in flight would have an unknown fate.
+/// Transfers leadership to `to` and waits for the new leader. Proposals are paused during the transfer,
+/// because an in-flight entry would have an unknown outcome. They then fail as "not the leader" and can be
+/// retried.
 pub(crate) async fn transfer_leader(group: &Group, to: ReplicaId) -> Result<(), MembershipError> {
     if to == group.replica {
         return Ok(());
     }
-    let limit = group.timing.change_limit();
-    let turn = timeout(limit, group.changing.lock()).await;
-    let _turn = turn.map_err(|_| MembershipError::InProgress)?;
-    // Whoever hands over to nobody leads no more until it is deposed. From here on members do not change, and clients do not
-    // wait yet: of what is committed, nothing may have to come to the target while they do.
+    let limit = group.timing.change_timeout();
+    let guard = timeout(limit, group.change_lock.lock()).await;
+    let _guard = guard.map_err(|_| MembershipError::InProgress)?;
+    // A transfer to an absent target leaves the group without a working leader until the next election, so
+    // check the target first. Membership is now fixed. The target must also receive all committed entries
+    // before proposals are paused, so that clients do not wait for that.
     let committed = group.status().committed;
     wait_for_target(group, to).await?;
-    wait_until_it_has(group, to, committed).await?;
-    let asked = Instant::now();
+    wait_matched(group, to, committed).await?;
+    let probed_at = Instant::now();
     let paused = timeout(group.timing.election_max(), propose::pause(group)).await;
-    let _paused = paused
-        .map_err(|_| MembershipError::Unknown("what was proposed before is not committed yet".into()))?;
-    // If it does not come level in time, the transfer goes on: Raft elects nobody whose log is shorter than a majority's.
-    let _ = timeout(LEVEL_LIMIT, level(group, to)).await;
-    if asked.elapsed() < STILL_TRUE {
-        level_voter(group, to)?;
+    let _paused =
+        paused.map_err(|_| MembershipError::Unknown("earlier proposals are still in flight".into()))?;
+    // Proceed even on a timeout: Raft never elects a candidate whose log is behind a majority's.
+    let _ = timeout(FINAL_CATCH_UP_TIMEOUT, wait_caught_up(group, to)).await;
+    if probed_at.elapsed() < TARGET_PROBE_TTL {
+        eligible_target(group, to)?;
     } else {
-        check_target(group, to, ASK_LIMIT).await?;
+        check_target(group, to, TARGET_REPROBE_TIMEOUT).await?;
     }
-    let begun = group.leads().ok_or_else(|| not_leader(group))?;
+    let old_leader = group.own_leader_id().ok_or_else(|| not_leader(group))?;
     group
         .raft
         .trigger()
@@ -72,7 +75,7 @@ pub(crate) async fn transfer_leader(group: &Group, to: ReplicaId) -> Result<(), 
                 let server = server.borrow_watched();
                 (leader_of(&server), server.vote.leader_id)
             };
-            if let Some(outcome) = outcome(leader.filter(|_| vote != begun), to) {
+            if let Some(outcome) = transfer_outcome(leader.filter(|_| vote != old_leader), to) {
                 return outcome;
             }
             server.changed().await.map_err(|_| MembershipError::Stopped)?;
@@ -80,19 +83,19 @@ pub(crate) async fn transfer_leader(group: &Group, to: ReplicaId) -> Result<(), 
     };
     timeout(limit, moved).await.map_err(|_| {
         MembershipError::Unknown(format!(
-            "replica {to} did not take the lead within {} ms",
+            "replica {to} did not become leader within {} ms",
             limit.as_millis()
         ))
     })?
 }
 
-/// What a hand-over came to, by who leads after the one who handed over. Of leaders that follow each other quickly only
-/// the last may be seen: it need not be `to`.
-fn outcome(next: Option<(ReplicaId, NodeId)>, to: ReplicaId) -> Option<Result<(), MembershipError>> {
+/// The result of a transfer, given the next observed leader. If leaders change in quick succession, only the
+/// last one may be observed, and it need not be `to`.
+fn transfer_outcome(next: Option<(ReplicaId, NodeId)>, to: ReplicaId) -> Option<Result<(), MembershipError>> {
     let (leader, node) = next?;
     Some(match leader == to {
         true => Ok(()),
-        false => Err(MembershipError::PassedOn { leader: node }),
+        false => Err(MembershipError::OtherLeaderElected { leader: node }),
     })
 }
 
@@ -102,8 +105,8 @@ fn not_leader(group: &Group) -> MembershipError {
     }
 }
 
-/// Returns when the log of `to` ends where the log here ends, or this replica does not lead any more.
-async fn level(group: &Group, to: ReplicaId) {
+/// Waits until `to` has the whole log or this replica is no longer the leader.
+async fn wait_caught_up(group: &Group, to: ReplicaId) {
     let mut metrics = group.metrics.clone();
     let behind = |metrics: &RaftMetrics<TypeConfig>| {
         let matched = metrics
@@ -113,61 +116,63 @@ async fn level(group: &Group, to: ReplicaId) {
         matched.is_some_and(|matched| matched.map(|id| id.index) < metrics.last_log_index)
     };
     loop {
-        let level = !behind(&metrics.borrow_watched());
-        if level || metrics.changed().await.is_err() {
+        let caught_up = !behind(&metrics.borrow_watched());
+        if caught_up || metrics.changed().await.is_err() {
             return;
         }
     }
 }
 
-/// A new leader learns within a heartbeat how far its followers' logs go; until then all of them seem to lag.
+/// Retries while the target lags. A new leader needs up to a heartbeat to learn its followers' match indexes,
+/// and until then they all appear to lag.
 async fn wait_for_target(group: &Group, to: ReplicaId) -> Result<(), MembershipError> {
     let limit = Duration::from_millis(3 * group.timing.heartbeat_ms);
     let end = Instant::now() + limit;
     loop {
         match check_target(group, to, limit).await {
-            Err(MembershipError::Lagging { .. }) if Instant::now() < end => sleep(LAG_POLL).await,
+            Err(MembershipError::Lagging { .. }) if Instant::now() < end => sleep(LAG_POLL_INTERVAL).await,
             outcome => return outcome,
         }
     }
 }
 
-/// Whoever was away for a moment lacks little, and gets nothing before the next attempt to reach it.
-async fn wait_until_it_has(group: &Group, to: ReplicaId, index: u64) -> Result<(), MembershipError> {
+/// Waits until `to` has matched `index`. A briefly disconnected target lags only a little, but receives
+/// nothing until the replication backoff expires.
+async fn wait_matched(group: &Group, to: ReplicaId, index: u64) -> Result<(), MembershipError> {
     let end = Instant::now() + Duration::from_millis(3 * group.timing.heartbeat_ms);
     loop {
-        level_voter(group, to)?;
+        eligible_target(group, to)?;
         let matched = group.status().matched.get(&to).copied().unwrap_or(0);
         match index.saturating_sub(matched) {
             0 => return Ok(()),
             lag if Instant::now() >= end => return Err(MembershipError::Lagging { replica: to, lag }),
-            _ => sleep(LAG_POLL).await,
+            _ => sleep(LAG_POLL_INTERVAL).await,
         }
     }
 }
 
-/// Its log may have been level when it was last heard of: whether it is there to take over, only its node can say. Who
-/// hands over to nobody leads no more until it is deposed.
+/// Asks the target's node whether the replica is open. The match index only shows that the target was caught
+/// up at last contact, not that it is still there to take over.
 async fn check_target(group: &Group, to: ReplicaId, limit: Duration) -> Result<(), MembershipError> {
-    let node = level_voter(group, to)?;
-    let refused = |why| MembershipError::Unreachable {
+    let node = eligible_target(group, to)?;
+    let unreachable = |reason| MembershipError::Unreachable {
         replica: to,
         node,
-        why,
+        reason,
     };
     let peers = group.peers.upgrade().ok_or(MembershipError::Stopped)?;
-    let asked = [(group.partition, to)];
-    let open = last_logs::ask(&peers, node, &asked, limit)
+    let query = [(group.partition, to)];
+    let open = last_logs::query(&peers, node, &query, limit)
         .await
-        .map_err(|error| refused(error.to_string()))?;
+        .map_err(|error| unreachable(error.to_string()))?;
     match open.contains_key(&to) {
         true => Ok(()),
-        false => Err(refused("it is not open there".into())),
+        false => Err(unreachable("the replica is not open on that node".into())),
     }
 }
 
-/// The node of a voter that, as far as is known here, is nearly level.
-fn level_voter(group: &Group, to: ReplicaId) -> Result<NodeId, MembershipError> {
+/// Checks that `to` is a voter whose lag is small enough for a transfer, and returns its node.
+fn eligible_target(group: &Group, to: ReplicaId) -> Result<NodeId, MembershipError> {
     let status = group.status();
     if !status.is_leader {
         return Err(MembershipError::NotLeader {
@@ -176,7 +181,7 @@ fn level_voter(group: &Group, to: ReplicaId) -> Result<NodeId, MembershipError> 
     }
     let Some((_, node)) = status.voters.iter().find(|(replica, _)| *replica == to) else {
         return Err(MembershipError::Invalid(format!(
-            "replica {to} is no voter of partition {}",
+            "replica {to} is not a voter of partition {}",
             group.partition
         )));
     };
@@ -188,17 +193,17 @@ fn level_voter(group: &Group, to: ReplicaId) -> Result<NodeId, MembershipError> 
     Ok(*node)
 }
 
-/// Adds a replica that does not vote; does not wait for it to catch up.
+/// Adds a learner without waiting for it to catch up.
 pub(crate) async fn add_learner(
     group: &Group,
     replica: ReplicaId,
     node: NodeId,
 ) -> Result<(), MembershipError> {
-    if let Some(there) = group.holder(replica) {
-        if there == node {
+    if let Some(current) = group.node_of(replica) {
+        if current == node {
             return Ok(());
         }
-        let text = format!("replica {replica} is on node {there}, and never moves to node {node}");
+        let text = format!("replica {replica} is on node {current} and cannot move to node {node}");
         return Err(MembershipError::Invalid(text));
     }
     let members = BTreeMap::from([(replica.0, ReplicaNode { node: node.0 })]);
@@ -211,10 +216,10 @@ pub(crate) async fn add_learner(
     .await
 }
 
-/// Makes exactly these replicas vote; all must be members. Those that voted before stay as learners.
+/// Replaces the voter set. All new voters must be members. Former voters remain as learners.
 pub(crate) async fn set_voters(group: &Group, voters: BTreeSet<ReplicaId>) -> Result<(), MembershipError> {
     if voters.is_empty() {
-        return Err(MembershipError::Invalid("a group needs a voter".into()));
+        return Err(MembershipError::Invalid("the voter set must not be empty".into()));
     }
     let voters = voters.into_iter().map(|replica| replica.0).collect();
     change(
@@ -226,28 +231,28 @@ pub(crate) async fn set_voters(group: &Group, voters: BTreeSet<ReplicaId>) -> Re
     .await
 }
 
-/// Removes a replica that does not vote.
+/// Removes a learner. Succeeds if the replica is not a member.
 pub(crate) async fn remove_learner(group: &Group, replica: ReplicaId) -> Result<(), MembershipError> {
-    if group.leads().is_some() && group.holder(replica).is_none() {
+    if group.own_leader_id().is_some() && group.node_of(replica).is_none() {
         return Ok(());
     }
-    let gone = BTreeSet::from([replica.0]);
+    let removed = BTreeSet::from([replica.0]);
     change(
         group,
         group
             .raft
-            .change_membership(ChangeMembers::RemoveNodes(gone), true),
+            .change_membership(ChangeMembers::RemoveNodes(removed), true),
     )
     .await
 }
 
-async fn change(group: &Group, changed: impl Future<Output = Changed>) -> Result<(), MembershipError> {
-    if group.leads().is_none() {
+async fn change(group: &Group, changed: impl Future<Output = ChangeResult>) -> Result<(), MembershipError> {
+    if group.own_leader_id().is_none() {
         return Err(not_leader(group));
     }
-    let limit = group.timing.change_limit();
+    let limit = group.timing.change_timeout();
     let changed = async {
-        let _turn = group.changing.lock().await;
+        let _guard = group.change_lock.lock().await;
         changed.await
     };
     match timeout(limit, changed).await {
@@ -255,7 +260,7 @@ async fn change(group: &Group, changed: impl Future<Output = Changed>) -> Result
         Ok(Err(RaftError::Fatal(_))) => Err(MembershipError::Stopped),
         Ok(Err(RaftError::APIError(error))) => Err(membership_error(error)),
         Err(_) => Err(MembershipError::Unknown(format!(
-            "not committed within {} ms",
+            "membership change not committed within {} ms",
             limit.as_millis()
         ))),
     }
@@ -269,7 +274,7 @@ fn membership_error(error: ClientWriteError<TypeConfig>) -> MembershipError {
         ClientWriteError::LogEntryDiscarded(_) => {
             MembershipError::Unknown("leadership moved while the change was pending".into())
         }
-        // The leader has not committed an entry of its own term yet, or another change is not through.
+        // Another change is in progress, or the leader has not yet committed an entry of its own term.
         ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_))
         | ClientWriteError::ChangeMembershipError(ChangeMembershipError::UncommittedLeaderLog(_)) => {
             MembershipError::InProgress
@@ -283,14 +288,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hand_over_ends_with_the_next_leader_whoever_it_is() {
+    fn transfer_completes_on_any_new_leader() {
         let (to, other) = (ReplicaId(2), ReplicaId(3));
-        assert!(outcome(None, to).is_none());
-        assert!(matches!(outcome(Some((to, NodeId(5))), to), Some(Ok(()))));
-        let passed_on = outcome(Some((other, NodeId(6))), to);
+        assert!(transfer_outcome(None, to).is_none());
+        assert!(matches!(
+            transfer_outcome(Some((to, NodeId(5))), to),
+            Some(Ok(()))
+        ));
+        let passed_on = transfer_outcome(Some((other, NodeId(6))), to);
         assert!(matches!(
             passed_on,
-            Some(Err(MembershipError::PassedOn { leader: NodeId(6) }))
+            Some(Err(MembershipError::OtherLeaderElected { leader: NodeId(6) }))
         ));
     }
 }

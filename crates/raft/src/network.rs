@@ -1,12 +1,18 @@
-//! Raft over the peers' lanes: requests of our groups out, requests of theirs in.
+//! Raft RPCs over the peer lanes, in both directions.
 //!
 //! ```text
-//! openraft -> GroupClient -> Peers ===lane===> PeerService -> Dispatch -> Raft of that replica
+//! openraft -> GroupClient -> Peers ===lane===> PeerService -> Dispatcher -> Raft of the target replica
 //! ```
-//! Votes, heartbeats and transfers go on the control lane, appends on the log lane, checkpoints on the bulk lane.
-//! Every request names the replica it is for; a node that does not hold it says so, and the sender backs off.
-//! Must never: hand a request to another replica than the one it names, or let a quick election past a voter whose
-//! own detector does not find the old leader dead.
+//!
+//! Votes, heartbeats and leadership transfers use the control lane, appends the log lane, and checkpoints the
+//! bulk lane. Every request names its target replica. A node that does not host that replica responds with
+//! `NOT_FOUND`, and the sender backs off.
+//!
+//! Invariants:
+//!
+//! - A request is delivered only to the replica that it names.
+//! - A voter ignores the leader lease in a quick election only if its own failure detector also considers the
+//!   old leader dead.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -16,142 +22,148 @@ use tokio::time::Instant;
 use types::{PartitionId, ReplicaId};
 
 use crate::listener::RequestHandler;
-use crate::peer::{Carrier, Peers, PeersConfig};
-use crate::trouble::Trouble;
+use crate::peer::{LaneTransport, Peers, PeersConfig};
+use crate::storage_errors::StorageErrorHandler;
 use crate::types::Raft;
 
 mod checkpoint;
 mod client;
 mod dispatch;
+mod election_reasons;
 mod factory;
 mod followers;
-mod granted;
 pub(crate) mod last_logs;
-mod marks;
+mod outgoing;
 mod pipeline;
 mod quick;
 mod receive;
-mod sendings;
+mod voter_logs;
 
-pub use checkpoint::Pace;
-pub use dispatch::Dispatch;
-pub use factory::Factory;
+pub use checkpoint::ByteRateLimiter;
+pub use dispatch::Dispatcher;
+pub use election_reasons::ElectionReasons;
+pub use factory::ClientFactory;
 pub(crate) use followers::Followers;
-pub use marks::Marks;
-pub use receive::{Receiving, Room};
-pub use sendings::Sendings;
+pub use outgoing::OutgoingTransfers;
+pub use receive::{AvailableSpace, SnapshotReceiver};
 
-/// Appends in flight to one replica.
+/// Maximum number of in-flight appends per follower.
 pub const APPENDS_IN_FLIGHT: usize = 64;
-/// An append that was not answered for this long fails. Longer than a slow disk takes, shorter than a dead link.
-pub const APPEND_LIMIT: Duration = Duration::from_millis(2000);
-/// Shortest time that a heartbeat, vote or transfer is given.
-pub const CONTROL_LIMIT_MIN: Duration = Duration::from_millis(100);
-/// Chunks of one checkpoint in flight.
+/// Timeout of an append. It outlasts a slow disk but expires before a dead connection is dropped.
+pub const APPEND_TIMEOUT: Duration = Duration::from_millis(2000);
+/// Minimum timeout of a heartbeat, vote or leadership transfer request.
+pub const MIN_CONTROL_TIMEOUT: Duration = Duration::from_millis(100);
+/// Maximum number of in-flight chunks per checkpoint.
 pub const CHUNKS_IN_FLIGHT: usize = 4;
-/// One chunk of a checkpoint must be taken within this time.
-pub const CHUNK_LIMIT: Duration = Duration::from_secs(10);
-/// How long the receiver of a checkpoint waits for the end of its installation before it says that it goes on.
-pub const INSTALL_NEWS: Duration = Duration::from_secs(2);
-/// After its checkpoint was installed, a replica may take so long to catch up from the log that was kept for it.
-pub const CATCH_UP_LIMIT: Duration = Duration::from_secs(60);
-/// How often a broken transfer is taken up again, with nothing received in between, before it starts over.
-pub const TRANSFER_RESUMES: u32 = 5;
-/// A receiver that does not take a checkpoint now is asked again after this time.
-pub const REFUSED_PAUSE: Duration = Duration::from_millis(300);
-/// How often it is offered one and the same copy: for a minute, since the disk holds that, and the log after it.
-pub const REFUSALS: u32 = 200;
-/// After so many refusals for want of room, a copy is made once more: it may have become smaller.
-pub const SIZE_REFUSALS: u32 = 2000;
-/// Checkpoints that a node receives at one time.
-pub const TRANSFERS: usize = 8;
-/// A transfer without a chunk for this long is given up by the receiver.
-pub const TRANSFER_IDLE: Duration = Duration::from_secs(60);
-/// A copy that stands elsewhere must come within this time and [`FETCH_BYTES_PER_SECOND`]; else it is sent instead.
-pub const FETCH_LIMIT: Duration = Duration::from_secs(30);
-/// See [`FETCH_LIMIT`].
-pub const FETCH_BYTES_PER_SECOND: u64 = 4 * 1024 * 1024;
-/// How long after the old leader asked for it a transfer counts as planned.
-pub const PLANNED_FOR: Duration = Duration::from_secs(5);
-/// How long a voter lets its own detector make up its mind about a quick election.
-pub const CONFIRM_LIMIT: Duration = Duration::from_millis(40);
+/// Timeout of each request of a checkpoint transfer.
+pub const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the receiver of a checkpoint waits for the installation before it responds "still in progress".
+pub const INSTALL_POLL_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the log is retained for a replica after it has installed a checkpoint.
+pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often an interrupted transfer is resumed without progress before it starts over.
+pub const MAX_TRANSFER_RESUMES: u32 = 5;
+/// Delay before retrying a receiver that cannot accept a checkpoint yet.
+pub const REJECTION_RETRY_DELAY: Duration = Duration::from_millis(300);
+/// How often the same checkpoint is offered. This adds up to a minute, because the checkpoint and the log
+/// after it occupy disk space.
+pub const MAX_REJECTIONS: u32 = 200;
+/// After this many rejected probes a new checkpoint is created, in case the state has shrunk enough to fit.
+pub const PROBES_PER_RESIZE: u32 = 2000;
+/// Maximum number of checkpoints that a node receives concurrently.
+pub const MAX_INCOMING_TRANSFERS: usize = 8;
+/// The receiver drops a transfer that has been idle for this long.
+pub const TRANSFER_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Base timeout of a repository download, extended by its size at [`MIN_FETCH_BYTES_PER_SECOND`]. After a
+/// timeout the leader sends a checkpoint instead.
+pub const FETCH_BASE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The slowest acceptable download rate. See [`FETCH_BASE_TIMEOUT`].
+pub const MIN_FETCH_BYTES_PER_SECOND: u64 = 4 * 1024 * 1024;
+/// How long the reason for an election that bypasses the leader lease stays valid.
+pub const ELECTION_REASON_TTL: Duration = Duration::from_secs(5);
+/// How long a voter waits for its own failure detector to confirm a quick election.
+pub const CONFIRM_DEAD_TIMEOUT: Duration = Duration::from_millis(40);
 
-/// The replicas of this node.
+/// Looks up the replicas that are open on this node.
 pub trait Registry: Send + Sync + 'static {
-    /// The group of exactly this replica, if it is open here.
+    /// The Raft handle and store of exactly this replica, if it is open.
     fn raft(
         &self,
         partition: PartitionId,
         replica: ReplicaId,
     ) -> Option<(Raft, Arc<dyn storage::PartitionStore>)>;
-    /// That replica took what came from its leader at `came`.
-    fn heard(&self, partition: PartitionId, replica: ReplicaId, came: Instant);
-    /// All groups open here.
+    /// Records that the replica accepted a message from its leader that arrived at `received_at`.
+    fn record_leader_contact(&self, partition: PartitionId, replica: ReplicaId, received_at: Instant);
+    /// All open groups.
     fn groups(&self) -> Vec<(PartitionId, ReplicaId, Raft)>;
 }
 
-/// Peers and Raft's traffic with them, for one process.
+/// The Raft network layer of a process.
 pub struct Network {
-    /// Lanes and detectors.
+    /// Lanes and failure detectors.
     pub peers: Arc<Peers>,
-    pub(crate) marks: Arc<Marks>,
-    asked: Arc<followers::Asked>,
+    pub(crate) election_reasons: Arc<ElectionReasons>,
+    forwarders: Arc<followers::RecentForwarders>,
     pub(crate) env: Env,
-    pub(crate) pace: Pace,
-    host: Arc<dyn RequestHandler>,
-    pub(crate) sendings: Sendings,
-    quick: tokio::task::JoinHandle<()>,
+    pub(crate) rate_limiter: ByteRateLimiter,
+    handler: Arc<dyn RequestHandler>,
+    pub(crate) transfers: OutgoingTransfers,
+    quick_elections: tokio::task::JoinHandle<()>,
 }
 
 impl Drop for Network {
     fn drop(&mut self) {
-        self.quick.abort();
+        self.quick_elections.abort();
     }
 }
 
 impl Network {
-    /// Starts without peers. `registry` and `requests` are what incoming requests are served from, `room` is what
-    /// checkpoints from elsewhere may take, `bytes_per_second` what those from here may.
+    /// Starts the network with no peers. `registry` and `requests` serve incoming requests, `available_space`
+    /// limits incoming checkpoints, and `bytes_per_second` limits outgoing ones.
     pub fn start(
         config: PeersConfig,
         env: Env,
-        carrier: Arc<dyn Carrier>,
+        transport: Arc<dyn LaneTransport>,
         registry: Arc<dyn Registry>,
         requests: Arc<dyn RequestHandler>,
-        room: Room,
+        available_space: AvailableSpace,
         bytes_per_second: u64,
     ) -> Arc<Network> {
-        let marks = Arc::new(Marks::new(env.clock.clone()));
-        let asked = Arc::<followers::Asked>::default();
-        let known = Arc::new(OnceLock::new());
-        let dispatch = Dispatch::new(
+        let election_reasons = Arc::new(ElectionReasons::new(env.clock.clone()));
+        let forwarders = Arc::<followers::RecentForwarders>::default();
+        let peers_cell = Arc::new(OnceLock::new());
+        let dispatch = Dispatcher::new(
             registry.clone(),
             requests.clone(),
-            marks.clone(),
-            asked.clone(),
+            election_reasons.clone(),
+            forwarders.clone(),
             env.clone(),
-            known.clone(),
-            room,
+            peers_cell.clone(),
+            available_space,
         );
-        let peers = Peers::start(config, env.clone(), carrier, dispatch);
-        // The only place that sets it.
-        let _ = known.set(Arc::downgrade(&peers));
-        let quick = quick::Quick::new(&peers, registry, marks.clone(), env.clone());
+        let peers = Peers::start(config, env.clone(), transport, dispatch);
+        // This cannot fail: the cell is set nowhere else.
+        let _ = peers_cell.set(Arc::downgrade(&peers));
+        let quick = quick::QuickElections::new(&peers, registry, election_reasons.clone(), env.clone());
         Arc::new(Network {
-            quick: tokio::spawn(quick.run(peers.deaths())),
+            quick_elections: tokio::spawn(quick.run(peers.subscribe_failures())),
             peers,
-            marks,
-            asked,
-            sendings: Sendings::new(env.clock.clone()),
-            host: requests,
-            pace: Pace::new(env.clock.clone(), bytes_per_second),
+            election_reasons,
+            forwarders,
+            transfers: OutgoingTransfers::new(env.clock.clone()),
+            handler: requests,
+            rate_limiter: ByteRateLimiter::new(env.clock.clone(), bytes_per_second),
             env,
         })
     }
 
-    /// What openraft takes for the group of one replica here.
-    pub fn factory(self: &Arc<Self>, partition: PartitionId, trouble: Arc<Trouble>) -> Factory {
-        Factory::new(self.clone(), partition, trouble)
+    /// Creates openraft's network factory for one local replica.
+    pub fn factory(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        errors: Arc<StorageErrorHandler>,
+    ) -> ClientFactory {
+        ClientFactory::new(self.clone(), partition, errors)
     }
 }
 

@@ -1,7 +1,8 @@
-//! Everything Raft of one process: its replicas, its peers, and the tasks that serve all groups together.
+//! The Raft node of a process: its replicas, its peers, and the background tasks shared by all groups.
 //!
-//! What others wait for here is a box. An async function is compiled where it is waited for, with all that it calls: without the
-//! boxes every crate above this one would compile openraft again.
+//! Methods that call into openraft return boxed futures. An async function is compiled in the crate that
+//! awaits it, together with everything it calls, so without boxing every dependent crate would compile
+//! openraft again.
 
 mod stop;
 
@@ -22,48 +23,51 @@ use tokio::task::JoinHandle;
 use types::epoch::{CLUSTER_VERSION, CLUSTER_VERSION_OLDEST};
 use types::{NodeId, PartitionId, ReplicaId};
 
-use crate::appends::Appends;
-use crate::clock::MachineClock;
-use crate::committed::Told;
+use crate::clock::PartitionClock;
+use crate::commit_hint::CommitHints;
 use crate::config::{NodeConfig, group_config};
+use crate::disk_latency::DiskLatencyMonitor;
 use crate::error::{RaftError, RequestError};
 use crate::groups::Groups;
 use crate::listener::{ApplyListener, RequestHandler};
-use crate::log_store::{ReplicaLog, durable};
-use crate::network::{Network, Room};
-use crate::offers::Offers;
-use crate::peer::{Carrier, Grpc, KnownPeer, Mine, PeerService, PeerStatus, PeersStats, SILENT_AFTER, frame};
+use crate::log_store::{ReplicaLog, wait_durable};
+use crate::network::{AvailableSpace, Network};
+use crate::offers::SnapshotOffers;
+use crate::peer::{
+    GrpcTransport, KnownPeer, LaneTransport, LocalIdentity, PeerService, PeerStatus, PeersStats,
+    SILENT_AFTER, frame,
+};
 use crate::propose;
 use crate::purge;
 use crate::reclaim;
 use crate::replica::{Counters, Group, Replica};
 use crate::runtime;
-use crate::state_machine::{Progress, StateMachine};
-use crate::ticks::{self, Ticks};
-use crate::trouble::Trouble;
+use crate::state_machine::{ApplyProgress, StateMachine};
+use crate::storage_errors::StorageErrorHandler;
+use crate::ticks::{self, TickerState};
 use crate::types::{Fatal, Members, Raft, ReplicaNode};
 use stop::stop;
 
 /// Counters and sizes of a node.
 #[derive(Debug, Clone, Default)]
 pub struct NodeStats {
-    /// Replicas open here.
+    /// Number of open replicas.
     pub replicas: usize,
-    /// Those that lead.
+    /// Number of open replicas that are leaders.
     pub leaders: usize,
     /// Commands waiting to be proposed, over all partitions.
     pub queued: usize,
-    /// Log entries proposed here since start.
+    /// Log entries proposed by this node since it started.
     pub entries: u64,
-    /// Commands they carried.
+    /// Commands in those entries.
     pub commands: u64,
-    /// Of the log store.
+    /// Log store statistics.
     pub log: LogStats,
-    /// Of the peer transport.
+    /// Peer transport statistics.
     pub peers: PeersStats,
 }
 
-/// Everything Raft of one process.
+/// Runs all Raft groups of a process.
 pub struct Node {
     config: NodeConfig,
     env: Env,
@@ -74,7 +78,7 @@ pub struct Node {
     pub(crate) network: Arc<Network>,
     groups: Arc<Groups>,
     counters: Arc<Counters>,
-    appends: Arc<Appends>,
+    disk_monitor: Arc<DiskLatencyMonitor>,
     tasks: Vec<JoinHandle<()>>,
 }
 
@@ -87,7 +91,7 @@ impl Drop for Node {
 }
 
 impl Node {
-    /// Starts the peer transport. Opens no replica, and knows no peer yet.
+    /// Starts the node with the gRPC peer transport. It has no open replicas and no peers yet.
     pub async fn start(
         config: NodeConfig,
         env: Env,
@@ -96,13 +100,14 @@ impl Node {
         handler: Arc<dyn RequestHandler>,
         listener: Arc<dyn ApplyListener>,
     ) -> Result<Arc<Node>, RaftError> {
-        let carrier = Arc::new(Grpc::new(env.net.clone()));
-        Node::start_over(carrier, config, env, log, stores, handler, listener).await
+        let transport = Arc::new(GrpcTransport::new(env.net.clone()));
+        Node::start_with_transport(transport, config, env, log, stores, handler, listener).await
     }
 
-    /// [`Node::start`], whatever carries its lanes. [`Node::peers_served`] takes those that others open.
-    pub async fn start_over(
-        carrier: Arc<dyn Carrier>,
+    /// Like [`Node::start`], with a custom transport. Incoming lanes must be passed to
+    /// [`Node::lane_service`].
+    pub async fn start_with_transport(
+        transport: Arc<dyn LaneTransport>,
         config: NodeConfig,
         env: Env,
         log: Arc<dyn LogStore>,
@@ -110,11 +115,11 @@ impl Node {
         handler: Arc<dyn RequestHandler>,
         listener: Arc<dyn ApplyListener>,
     ) -> Result<Arc<Node>, RaftError> {
-        // Refuse a bad configuration at start, not when the first replica is opened.
+        // Reject an invalid configuration now rather than when the first replica is opened.
         group_config(PartitionId::META, config.timing)?;
-        runtime::tick_together(config.timing.tick());
+        runtime::align_ticks(config.timing.tick());
         let groups = Arc::new(Groups::default());
-        let mine = Mine {
+        let identity = LocalIdentity {
             cluster: config.cluster,
             node: config.node,
             incarnation: config.incarnation,
@@ -125,14 +130,14 @@ impl Node {
             address: config.peer_address.clone(),
         };
         let (disk, reserve) = (stores.clone(), config.disk_reserve_bytes);
-        let room: Room = Arc::new(move || Ok(disk.free_bytes()?.saturating_sub(reserve)));
+        let space: AvailableSpace = Arc::new(move || Ok(disk.free_bytes()?.saturating_sub(reserve)));
         let network = Network::start(
-            mine,
+            identity,
             env.clone(),
-            carrier,
+            transport,
             groups.clone(),
             handler.clone(),
-            room,
+            space,
             config.transfer_bytes_per_second,
         );
         let purging = purge::run(
@@ -156,7 +161,7 @@ impl Node {
             tokio::spawn(ticking),
         ];
         let counters = Arc::default();
-        let appends = Appends::new(env.clock.clone());
+        let disk_monitor = DiskLatencyMonitor::new(env.clock.clone());
         Ok(Arc::new(Node {
             config,
             env,
@@ -167,7 +172,7 @@ impl Node {
             network,
             groups,
             counters,
-            appends,
+            disk_monitor,
             tasks,
         }))
     }
@@ -177,26 +182,26 @@ impl Node {
         self.config.node
     }
 
-    /// How long this node's appends take.
-    pub fn appends(&self) -> &Arc<Appends> {
-        &self.appends
+    /// The monitor of this node's log append latency.
+    pub fn disk_monitor(&self) -> &Arc<DiskLatencyMonitor> {
+        &self.disk_monitor
     }
 
-    /// Who the peers are from now on, and who was removed for good. Unknown incarnations are refused.
+    /// Replaces the set of peers and of permanently removed nodes. Unknown incarnations are rejected.
     pub fn set_peers(&self, peers: Vec<KnownPeer>, removed: Vec<NodeId>) {
         self.network.peers.set_peers(peers, removed);
     }
 
-    /// Opens a replica, or creates it. The same again returns the one that is open.
+    /// Opens or creates a replica. If it is already open, returns the existing handle.
     pub fn open(
         &self,
         partition: PartitionId,
         replica: ReplicaId,
     ) -> BoxFuture<'_, Result<Replica, RaftError>> {
-        Box::pin(self.open_here(partition, replica))
+        Box::pin(self.open_inner(partition, replica))
     }
 
-    async fn open_here(&self, partition: PartitionId, replica: ReplicaId) -> Result<Replica, RaftError> {
+    async fn open_inner(&self, partition: PartitionId, replica: ReplicaId) -> Result<Replica, RaftError> {
         let _changing = self.groups.lock(partition).await;
         if let Some(open) = self.groups.get(partition) {
             if open.replica_id() == replica {
@@ -205,10 +210,10 @@ impl Node {
             return Err(RaftError::OtherReplica {
                 partition,
                 open: open.replica_id(),
-                asked: replica,
+                requested: replica,
             });
         }
-        if self.groups.is_forbidden(replica) {
+        if self.groups.is_tombstoned(replica) {
             return Err(RaftError::Removed(replica));
         }
         let stores = self.stores.clone();
@@ -231,37 +236,43 @@ impl Node {
     ) -> Result<Group, RaftError> {
         let storage_error = |source| RaftError::Storage { partition, source };
         let timing = self.config.timing;
-        let progress = Progress::new(self.env.clock.clone());
-        let trouble = Trouble::new(partition, replica, self.listener.clone());
-        let (told, seen_to) = (progress.clone(), trouble.clone());
-        let log = ReplicaLog::open(self.log.clone(), replica, told, seen_to, self.appends.clone())
-            .map_err(storage_error)?;
-        let offers = Offers::new(partition, self.handler.clone(), log.clone());
+        let progress = ApplyProgress::new(self.env.clock.clone());
+        let errors = StorageErrorHandler::new(partition, replica, self.listener.clone());
+        let (log_progress, log_errors) = (progress.clone(), errors.clone());
+        let log = ReplicaLog::open(
+            self.log.clone(),
+            replica,
+            log_progress,
+            log_errors,
+            self.disk_monitor.clone(),
+        )
+        .map_err(storage_error)?;
+        let offers = SnapshotOffers::new(partition, self.handler.clone(), log.clone());
         let machine = StateMachine::open(
             partition,
             store.clone(),
             self.listener.clone(),
             progress.clone(),
-            trouble.clone(),
+            errors.clone(),
             self.env.blocking,
         )
         .map_err(storage_error)?
-        .offering(offers.clone());
-        // openraft's error does not say whether it met damage.
-        let not_started = |error: Fatal| match trouble.damage() {
+        .with_offers(offers.clone());
+        // openraft's error does not say whether the cause was corruption.
+        let not_started = |error: Fatal| match errors.corruption() {
             Some(text) => storage_error(io::Error::new(io::ErrorKind::InvalidData, text)),
             None => RaftError::Group {
                 partition,
                 text: error.to_string(),
             },
         };
-        let network = self.network.factory(partition, trouble.clone());
+        let network = self.network.factory(partition, errors.clone());
         let followers = network.followers();
         let raft = Raft::new(replica.0, group_config(partition, timing)?, network, log, machine)
             .await
             .map_err(not_started)?;
-        // Answered only after the group has published its state: nobody may take a fresh replica for one without
-        // term and members.
+        // This returns only after the group has published its state, so callers never see a newly opened
+        // replica without its term and membership.
         raft.with_raft_state(|_| ()).await.map_err(not_started)?;
         progress.serve();
         Ok(Group {
@@ -271,32 +282,36 @@ impl Node {
             server: raft.server_metrics(),
             raft,
             store,
-            clock: MachineClock::new(self.env.clock.clone(), progress.clone()),
+            clock: PartitionClock::new(self.env.clock.clone(), progress.clone(), timing),
             progress,
-            trouble,
+            errors,
             followers,
             offers,
-            host: self.handler.clone(),
+            handler: self.handler.clone(),
             in_flight: propose::InFlight::default(),
-            changing: tokio::sync::Mutex::default(),
-            told: Told::default(),
-            ticks: Ticks::default(),
+            change_lock: tokio::sync::Mutex::default(),
+            commit_hints: CommitHints::default(),
+            ticker: TickerState::default(),
             peers: Arc::downgrade(&self.network.peers),
             counters: self.counters.clone(),
             timing,
         })
     }
 
-    /// Opens a replica and, if its log is pristine, makes it the only voter of a new group.
-    pub fn found(
+    /// Opens a replica and, if it is uninitialized, makes it the only voter of a new group.
+    pub fn bootstrap(
         &self,
         partition: PartitionId,
         replica: ReplicaId,
     ) -> BoxFuture<'_, Result<Replica, RaftError>> {
-        Box::pin(self.found_here(partition, replica))
+        Box::pin(self.bootstrap_inner(partition, replica))
     }
 
-    async fn found_here(&self, partition: PartitionId, replica: ReplicaId) -> Result<Replica, RaftError> {
+    async fn bootstrap_inner(
+        &self,
+        partition: PartitionId,
+        replica: ReplicaId,
+    ) -> Result<Replica, RaftError> {
         let opened = self.open(partition, replica).await?;
         let group_error = |text: String| RaftError::Group { partition, text };
         let raft = &opened.group().raft;
@@ -318,21 +333,23 @@ impl Node {
         Ok(opened)
     }
 
-    /// From now on these ids are never opened.
-    pub fn forbid(&self, replicas: &[ReplicaId]) {
-        replicas.iter().for_each(|replica| self.groups.forbid(*replica));
+    /// Prevents these replica ids from ever being opened.
+    pub fn tombstone(&self, replicas: &[ReplicaId]) {
+        replicas
+            .iter()
+            .for_each(|replica| self.groups.tombstone(*replica));
     }
 
-    /// Shuts a replica down and deletes its state, then its log: an id without state can never be mistaken for one
-    /// that has not voted. What fails is tried again by [`Node::finish_removals`].
+    /// Shuts a replica down and deletes its state, then its log. In this order, a partly removed replica
+    /// cannot be mistaken for one that has never voted. [`Node::finish_removals`] retries after a failure.
     pub fn remove(&self, partition: PartitionId, replica: ReplicaId) -> BoxFuture<'_, Result<(), RaftError>> {
-        Box::pin(self.remove_here(partition, replica))
+        Box::pin(self.remove_inner(partition, replica))
     }
 
-    async fn remove_here(&self, partition: PartitionId, replica: ReplicaId) -> Result<(), RaftError> {
+    async fn remove_inner(&self, partition: PartitionId, replica: ReplicaId) -> Result<(), RaftError> {
         let _changing = self.groups.lock(partition).await;
         let storage_error = |source| RaftError::Storage { partition, source };
-        self.groups.forbid(replica);
+        self.groups.tombstone(replica);
         self.groups.removing(partition, replica);
         if let Some(open) = self.groups.take(partition, replica) {
             stop(vec![open]).await;
@@ -340,53 +357,55 @@ impl Node {
         let stores = self.stores.clone();
         let removing = self.env.blocking.run(move || stores.remove(partition, replica));
         removing.await.flatten().map_err(storage_error)?;
-        durable(|done| self.log.remove(replica, done))
+        wait_durable(|done| self.log.remove(replica, done))
             .await
             .map_err(storage_error)?;
-        self.groups.removed(partition, replica);
+        self.groups.finish_removal(partition, replica);
         Ok(())
     }
 
-    /// Carries on removals that failed; returns whether none is left.
+    /// Retries failed removals. Returns whether all of them have completed.
     pub async fn finish_removals(&self) -> bool {
-        let mut all = true;
-        for (partition, replica) in self.groups.unfinished() {
+        let mut finished = true;
+        for (partition, replica) in self.groups.pending_removals() {
             if let Err(error) = self.remove(partition, replica).await {
-                tracing::warn!(%partition, %replica, %error, "cannot remove the replica yet");
-                all = false;
+                tracing::warn!(%partition, %replica, %error, "failed to remove replica; will retry");
+                finished = false;
             }
         }
-        all
+        finished
     }
 
-    /// The replica of a partition here.
+    /// The local replica of a partition.
     pub fn replica(&self, partition: PartitionId) -> Option<Replica> {
         self.groups.get(partition)
     }
 
-    /// All replicas here.
+    /// All local replicas.
     pub fn replicas(&self) -> Vec<Replica> {
         self.groups.all()
     }
 
-    /// What is known of each peer.
+    /// The failure detector's status of each peer.
     pub fn peers(&self) -> Vec<PeerStatus> {
         self.network.peers.status()
     }
 
-    /// Whether a peer was heard once, and not for a second.
+    /// Whether a peer that was reachable before has sent nothing for more than a second.
     pub fn is_silent(&self, peer: NodeId) -> bool {
-        let health = self.network.peers.health(peer);
-        let silence = health.and_then(|health| health.silence());
-        silence.is_some_and(|silence| silence > SILENT_AFTER)
+        let health = self.network.peers.detector(peer);
+        let idle = health.and_then(|health| health.since_last_contact());
+        idle.is_some_and(|idle| idle > SILENT_AFTER)
     }
 
-    /// Set once, to the sentence with which this process must stop: the others refuse its identity.
+    /// Set at most once, to an error message, when peers reject this node's identity. The process must then
+    /// exit.
     pub fn fatal_refusal(&self) -> watch::Receiver<Option<String>> {
         self.network.peers.fatal_refusal()
     }
 
-    /// Asks another node's [`RequestHandler`]. `request_id` is that of the client's request, if it is for one.
+    /// Calls another node's [`RequestHandler`]. `request_id` identifies the originating client request, if
+    /// any.
     pub async fn request(
         &self,
         to: NodeId,
@@ -396,15 +415,18 @@ impl Node {
         request_id: Bytes,
         deadline: Duration,
     ) -> Result<Bytes, RequestError> {
-        let nobody = ReplicaId(0);
-        let ask = Frame {
+        let no_replica = ReplicaId(0);
+        let message = Frame {
             request_id,
-            ..frame(kind, partition, nobody, nobody, body)
+            ..frame(kind, partition, no_replica, no_replica, body)
         };
-        self.network.peers.call(to, Lane::Request, ask, deadline).await
+        self.network
+            .peers
+            .call(to, Lane::Request, message, deadline)
+            .await
     }
 
-    /// Asks another node's [`RequestHandler`] for a stream. Only of kind `KIND_WATCH`.
+    /// Opens a response stream from another node's [`RequestHandler`]. Only `KIND_WATCH` is supported.
     pub async fn request_stream(
         &self,
         to: NodeId,
@@ -414,20 +436,20 @@ impl Node {
     ) -> Result<mpsc::Receiver<Result<Bytes, RequestError>>, RequestError> {
         if kind != Kind::Watch {
             return Err(RequestError::NotSent(format!(
-                "{} is no kind of stream",
+                "{} is not a streaming request kind",
                 kind.as_str_name()
             )));
         }
         self.network.peers.stream(to, partition, body)
     }
 
-    /// To be mounted on the peer port.
+    /// The gRPC service to mount on the peer port.
     pub fn peer_service(&self) -> PeerServer<PeerService> {
-        self.peers_served().server()
+        self.lane_service().server()
     }
 
-    /// The peer port, whatever carries the lanes that others open.
-    pub fn peers_served(&self) -> PeerService {
+    /// The transport-independent service that accepts incoming lanes.
+    pub fn lane_service(&self) -> PeerService {
         self.network.peers.service()
     }
 
@@ -445,7 +467,12 @@ impl Node {
         }
     }
 
-    /// Whether there is a connection to a node over which requests can be sent now.
+    /// See [`crate::peer::Peers::identify`].
+    pub fn identify<'a>(&'a self, address: &'a str) -> BoxFuture<'a, Result<Vec<String>, String>> {
+        Box::pin(self.network.peers.identify(address))
+    }
+
+    /// Whether the control lane to a node is connected.
     pub fn is_connected(&self, node: NodeId) -> bool {
         self.network.peers.is_connected(node)
     }

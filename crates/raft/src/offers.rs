@@ -1,7 +1,8 @@
-//! Copies of a group's state that stand elsewhere. A replica that is far behind gets one by itself, and its leader need neither
-//! freeze its own state nor send it. Where they are, and how one is brought, only the host knows.
+//! Offers repository snapshots to lagging replicas. The replica downloads the snapshot itself, so the leader
+//! does not have to create and send a checkpoint. Only the [`RequestHandler`] knows how to reach the
+//! repository.
 //!
-//! Must never: offer a copy from which the log here does not lead on.
+//! Invariant: a snapshot is offered only if the local log continues from it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,68 +14,72 @@ use crate::listener::RequestHandler;
 use crate::log_store::ReplicaLog;
 use crate::types::{Snapshot, SnapshotData, SnapshotMeta, StoredMembership};
 
-/// A copy that the host knows of.
+/// A snapshot that is available in the repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Offer {
-    /// By which the host of another replica finds it.
+pub struct SnapshotOffer {
+    /// The name under which another node can fetch it.
     pub name: String,
-    /// Term of the last entry that it contains.
+    /// Term of the last entry that it includes.
     pub term: u64,
     /// Index of that entry.
     pub index: u64,
-    /// Of all its files.
+    /// Total size of its files.
     pub size_bytes: u64,
 }
 
-/// What one group offers.
-pub struct Offers {
+/// Selects the repository snapshot that one group offers.
+pub struct SnapshotOffers {
     partition: PartitionId,
-    host: Arc<dyn RequestHandler>,
+    handler: Arc<dyn RequestHandler>,
     log: ReplicaLog,
-    /// The last copy that could not be brought. It is not offered again: who needs one gets it from here.
+    /// The last snapshot that a replica failed to fetch. A local checkpoint is sent in its place.
     failed: Mutex<Option<String>>,
-    /// The log is cut up to here, or about to be: openraft lets nobody go on from before it, though entries may still be there.
-    cut: AtomicU64,
+    /// The highest index scheduled for purging. openraft does not replicate from before it, even if the
+    /// entries still exist.
+    purge_floor: AtomicU64,
 }
 
-/// An offer that is being made.
-pub struct Offered {
-    /// Of what.
-    pub offer: Offer,
-    offers: Arc<Offers>,
+/// A snapshot that is being offered to a replica.
+pub struct ActiveOffer {
+    /// The offered snapshot.
+    pub offer: SnapshotOffer,
+    offers: Arc<SnapshotOffers>,
 }
 
-impl Offered {
-    /// The copy could not be brought.
-    pub fn failed(&self) {
+impl ActiveOffer {
+    /// Records that the fetch failed, so that this snapshot is not offered again.
+    pub fn mark_failed(&self) {
         *self.offers.failed.lock() = Some(self.offer.name.clone());
     }
 }
 
-impl Offers {
-    /// Of the group that has this log.
-    pub fn new(partition: PartitionId, host: Arc<dyn RequestHandler>, log: ReplicaLog) -> Arc<Offers> {
-        Arc::new(Offers {
+impl SnapshotOffers {
+    /// Creates the offers of the group that owns `log`.
+    pub fn new(
+        partition: PartitionId,
+        handler: Arc<dyn RequestHandler>,
+        log: ReplicaLog,
+    ) -> Arc<SnapshotOffers> {
+        Arc::new(SnapshotOffers {
             partition,
-            host,
+            handler,
             log,
             failed: Mutex::default(),
-            cut: AtomicU64::new(0),
+            purge_floor: AtomicU64::new(0),
         })
     }
 
-    /// The log is about to be cut up to here.
-    pub fn cut(&self, through: u64) {
-        self.cut.fetch_max(through, Ordering::AcqRel);
+    /// Records that the log is about to be purged up to `through`.
+    pub fn purge_floor(&self, through: u64) {
+        self.purge_floor.fetch_max(through, Ordering::AcqRel);
     }
 
-    /// The copy that the host has, if it is fresh enough: the log here goes on from there, and is not more than the copy itself.
-    /// Blocks.
+    /// The newest repository snapshot, if the local log continues from it and is no larger than it. Blocks.
     pub fn current(self: &Arc<Self>) -> Option<Snapshot> {
-        let offer = self.host.offer(self.partition)?;
+        let offer = self.handler.offer(self.partition)?;
         let failed = self.failed.lock().as_ref() == Some(&offer.name);
-        let is_cut = offer.index <= self.cut.load(Ordering::Acquire);
-        if failed || is_cut || self.log.size_bytes() > offer.size_bytes {
+        let is_purged = offer.index <= self.purge_floor.load(Ordering::Acquire);
+        if failed || is_purged || self.log.size_bytes() > offer.size_bytes {
             return None;
         }
         let log_id = self.log.id_at(offer.index)?;
@@ -85,10 +90,10 @@ impl Offers {
         Some(Snapshot {
             meta: SnapshotMeta {
                 last_log_id: Some(log_id),
-                // Nobody reads it here: the copy has its own.
+                // Unused: the receiver reads the membership from the snapshot itself.
                 last_membership: StoredMembership::default(),
             },
-            snapshot: SnapshotData::Elsewhere(Offered { offer, offers }),
+            snapshot: SnapshotData::Repository(ActiveOffer { offer, offers }),
         })
     }
 }

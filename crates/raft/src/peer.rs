@@ -1,71 +1,85 @@
-//! Standing connections to the other controllers: four lanes to each, one detector for each, one handshake.
+//! The peer transport: persistent connections to the other nodes, with a handshake and a failure detector per
+//! peer.
+//!
+//! All groups share the connections between two nodes. To avoid head-of-line blocking, traffic is split into
+//! four lanes. Each lane is one TCP connection with one bidirectional gRPC stream, whose messages are batches
+//! of frames. Requests flow to the peer and responses flow back, matched by frame id.
 //!
 //! ```text
-//! this node --control--> peer     votes, heartbeats, transfers, pings    each lane: one TCP connection,
-//!           --log------> peer     appends                                one gRPC stream of `Frames`,
-//!           --request--> peer     forwarded commands, queries, watches   requests out, replies back
+//! this node --control--> peer     votes, heartbeats, leadership transfers, pings
+//!           --log------> peer     appends
+//!           --request--> peer     forwarded commands, queries, watches
 //!           --bulk-----> peer     checkpoints
 //! ```
-//! The peer holds its own four towards us. A request never waits for a connection: it fails as not sent.
-//! Must never: send a request twice, queue without bound, or let one lane wait for another.
+//!
+//! The peer opens four lanes of its own in the other direction.
+//!
+//! Invariants:
+//!
+//! - A request is sent at most once, and its error tells "not sent" from "outcome unknown".
+//! - A request never waits for a connection. Without one, it fails as not sent.
+//! - Every queue is bounded, and traffic on one lane never waits for traffic on another.
 
 use std::time::Duration;
 
-mod arrivals;
-mod carrier;
 mod connection;
 mod counters;
 mod detector;
 mod frames;
 mod handshake;
+mod incoming;
 mod lane;
 mod peers;
 mod pings;
+mod remote;
 mod request;
 mod service;
 mod stream;
+mod transport;
 
-pub use carrier::{Arriving, Carrier, Grpc, NotCarried, Sending};
 pub use counters::PeersStats;
-pub use detector::{DeadEvidence, Health, PeerState, PeerStatus};
+pub use detector::{DeadEvidence, FailureDetector, PeerState, PeerStatus};
 pub use frames::{frame, reply_frame};
-pub use handshake::{Known, KnownPeer, Mine, Refusal, RefusalKind, Seen, check_cluster, check_node};
+pub use handshake::{
+    KnownPeer, LastAccepted, LocalIdentity, MapEntry, Refusal, RefusalKind, check_cluster, check_node,
+};
 pub use peers::{Peers, PeersConfig};
 pub use request::Reply;
 pub use service::{FrameHandler, PeerService};
+pub use transport::{GrpcTransport, InboundStream, LaneTransport, OutboundStream, TransportError};
 
-/// Longest wait for a TCP connection to a peer.
-pub const CONNECT_LIMIT: Duration = Duration::from_millis(1000);
-/// Longest wait for the peer's hello on a new connection.
-pub const HANDSHAKE_LIMIT: Duration = Duration::from_millis(1000);
-/// After a lost control connection: how often it is tried again, and for how long.
-pub const PROBE_EVERY: Duration = Duration::from_millis(2);
-/// See [`PROBE_EVERY`].
-pub const PROBE_FOR: Duration = Duration::from_millis(50);
-/// First wait after a failed attempt; doubles up to [`BACKOFF_MAX`], with jitter.
-pub const BACKOFF_MIN: Duration = Duration::from_millis(10);
-/// See [`BACKOFF_MIN`].
-pub const BACKOFF_MAX: Duration = Duration::from_millis(500);
-/// A peer from which nothing was heard for this long is pinged.
-pub const PING_EVERY: Duration = Duration::from_millis(150);
-/// A peer from which nothing was heard for this long is called silent.
+/// Timeout for establishing a TCP connection to a peer.
+pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(1000);
+/// Timeout for the peer's hello on a new connection.
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(1000);
+/// Interval between reconnection attempts right after the control connection is lost.
+pub const PROBE_INTERVAL: Duration = Duration::from_millis(2);
+/// How long reconnection is attempted at [`PROBE_INTERVAL`] before the normal backoff applies.
+pub const PROBE_DURATION: Duration = Duration::from_millis(50);
+/// Initial reconnection delay. It doubles up to [`BACKOFF_MAX`], with jitter.
+pub const BACKOFF_MIN: Duration = Duration::from_millis(15);
+/// Maximum reconnection delay.
+pub const BACKOFF_MAX: Duration = Duration::from_millis(750);
+/// A peer that has sent nothing for this long is pinged.
+pub const PING_INTERVAL: Duration = Duration::from_millis(150);
+/// A peer that has sent nothing for this long is reported as silent.
 pub const SILENT_AFTER: Duration = Duration::from_millis(1000);
-/// Connections to a peer that was silent for this long are cut and made anew, so that a healed network is
-/// used at once and not after TCP's next retransmission.
-pub const CUT_AFTER: Duration = Duration::from_millis(2500);
-/// Another boot of a node counts as alive if heard within this time.
+/// Connections to a peer that has sent nothing for this long are reopened, so that a healed network is used
+/// immediately rather than after TCP's next retransmission.
+pub const KEEPALIVE_TIMEOUT: Duration = Duration::from_millis(2500);
+/// During a handshake, another process with the same node id counts as alive if it was active this recently.
 pub const IN_USE_WITHIN: Duration = Duration::from_millis(1000);
-/// Being told for this long that one's node id is in use by another process stops the process.
+/// The process exits if a peer reports for this long that its node id is in use by another process.
 pub const IN_USE_FATAL_AFTER: Duration = Duration::from_millis(3000);
-/// Largest message of a lane.
+/// Maximum size of a gRPC message on a lane.
 pub const MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Largest body of a frame.
+/// Maximum size of a frame body.
 pub const FRAME_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Bytes waiting for one lane before requests are refused.
+/// Number of queued bytes at which a lane rejects further requests.
 pub const LANE_QUEUE_BYTES: usize = 64 * 1024 * 1024;
 /// HTTP/2 receive window of a lane.
 pub const LANE_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
-/// Bytes of one streamed answer in flight.
+/// Flow control window of one response stream.
 pub const STREAM_WINDOW_BYTES: i64 = 1024 * 1024;
 
 #[cfg(test)]

@@ -1,6 +1,16 @@
-//! From commands to log entries: one task per replica drains its queue into batches.
+//! Proposal batching: one task per replica drains the proposal queue into log entries.
 //!
-//! Must never: propose a command again whose fate is unknown, or answer one before its entry is applied here.
+//! A log entry has a high fixed cost (a sync and a round trip per replica), so commands share entries, as in
+//! group commit. While an entry is uncommitted, new commands accumulate for the next one. That entry is
+//! proposed as soon as the previous one commits, so its replication overlaps the previous entry's apply. If
+//! the commit takes longer than `BATCH_DELAY_MS`, entries are pipelined instead, up to `ENTRIES_IN_FLIGHT`,
+//! so that a command does not wait for two round trips on a slow link.
+//!
+//! Invariants:
+//!
+//! - A command whose outcome is unknown is never proposed again.
+//! - A proposal succeeds only after its entry has been applied locally.
+//! - An entry is appended only under the leadership whose clock stamped it.
 
 mod queue;
 
@@ -15,28 +25,28 @@ use openraft::raft::ClientWriteResult;
 use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::timeout;
-use types::limits::{ENTRIES_IN_FLIGHT, ENTRY_ALONE_MS, KEY_BYTES, REQUEST_BYTES};
+use types::limits::{BATCH_DELAY_MS, ENTRIES_IN_FLIGHT, KEY_BYTES, REQUEST_BYTES};
 use types::{NodeId, ReplicaId};
 
 use crate::error::ProposeError;
 use crate::replica::Group;
-use crate::types::{EncodedBatch, ReplicaNode, Respond, TypeConfig};
+use crate::types::{EncodedBatch, ProposalResponder, ReplicaNode, TypeConfig};
 
-pub(crate) use queue::{Queue, Queued, queue};
+pub(crate) use queue::{ProposalReceiver, ProposalSender, queue};
 
-/// Largest encoded command: a client's largest request, and room for what this cluster adds to it.
-const COMMAND_BYTES: usize = REQUEST_BYTES + KEY_BYTES;
+/// Maximum size of an encoded command: the largest client request plus the fields that the server adds.
+const MAX_COMMAND_BYTES: usize = REQUEST_BYTES + KEY_BYTES;
 
-/// A command that was applied, and where.
+/// The result of an applied command, with its position in the log.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Proposed {
-    /// Term of its entry.
+    /// Term of the entry.
     pub term: u64,
-    /// The replica that led then.
+    /// The leader that proposed the entry.
     pub leader: ReplicaId,
-    /// Index of its entry.
+    /// Index of the entry.
     pub index: u64,
-    /// What the machine answered.
+    /// The state machine's reply.
     pub reply: Reply,
 }
 
@@ -46,35 +56,37 @@ pub(crate) type ProposeResult = Result<Proposed, ProposeError>;
 pub(crate) struct Proposal {
     command: Command,
     size_bytes: usize,
-    answer: oneshot::Sender<ProposeResult>,
+    responder: oneshot::Sender<ProposeResult>,
 }
 
 /// Queues `command` and waits for its reply.
 pub(crate) async fn propose(
     group: &Group,
-    queue: &Queue,
+    queue: &ProposalSender,
     command: Command,
     deadline: Duration,
 ) -> ProposeResult {
-    if group.leads().is_none() {
+    if group.own_leader_id().is_none() {
         return Err(not_leader(group));
     }
     let size_bytes = command.encoded_len();
-    if size_bytes > COMMAND_BYTES {
+    if size_bytes > MAX_COMMAND_BYTES {
         return Err(ProposeError::TooLarge);
     }
-    let (answer, answered) = oneshot::channel();
+    let (responder, response) = oneshot::channel();
     queue.push(Proposal {
         command,
         size_bytes,
-        answer,
+        responder,
     })?;
-    match timeout(deadline, answered).await {
+    match timeout(deadline, response).await {
         Ok(Ok(result)) => result,
         Ok(Err(_)) => Err(ProposeError::Unknown(
             "the replica stopped before the entry was applied".into(),
         )),
-        Err(_) => Err(ProposeError::Unknown("deadline exceeded".into())),
+        Err(_) => Err(ProposeError::Unknown(
+            "deadline exceeded before the proposal was applied".into(),
+        )),
     }
 }
 
@@ -84,11 +96,11 @@ fn not_leader(group: &Group) -> ProposeError {
     }
 }
 
-/// Entries of one group on their way: what bounds them, and what the next one waits for.
+/// Limits the in-flight entries of one group and decides when the next one may be proposed.
 pub(crate) struct InFlight {
-    /// Not answered yet.
-    unanswered: Arc<Semaphore>,
-    /// Not committed yet.
+    /// One permit is held per entry until its proposers have received their results.
+    unapplied: Arc<Semaphore>,
+    /// One permit is held per entry until it is committed.
     uncommitted: Arc<Semaphore>,
 }
 
@@ -96,50 +108,52 @@ impl Default for InFlight {
     fn default() -> Self {
         let permits = || Arc::new(Semaphore::new(ENTRIES_IN_FLIGHT));
         InFlight {
-            unanswered: permits(),
+            unapplied: permits(),
             uncommitted: permits(),
         }
     }
 }
 
-/// Leave to propose one entry.
-struct Leave {
-    unanswered: OwnedSemaphorePermit,
+/// Permission to propose one entry.
+struct EntryPermit {
+    unapplied: OwnedSemaphorePermit,
     uncommitted: OwnedSemaphorePermit,
 }
 
 impl InFlight {
-    /// Leave to propose one entry more. What comes while entries are not committed yet waits for them and goes in one entry,
-    /// which costs as much as each of four small ones would; but not for long, or commands would wait for two rounds where
-    /// a round is slow. Once they are committed the next one goes, and is on its way to the disks while they are applied.
-    async fn leave(&self) -> Leave {
+    /// Waits until another entry may be proposed: until all earlier entries are committed or, after
+    /// `BATCH_DELAY_MS`, until a pipeline slot is free.
+    async fn acquire(&self) -> EntryPermit {
         const OPEN: &str = "the semaphore is never closed";
-        let alone = self
+        let exclusive = self
             .uncommitted
             .clone()
             .acquire_many_owned(ENTRIES_IN_FLIGHT as u32);
-        let permits = match timeout(Duration::from_millis(ENTRY_ALONE_MS), alone).await {
+        let permits = match timeout(Duration::from_millis(BATCH_DELAY_MS), exclusive).await {
             Ok(all) => all,
             Err(_) => self.uncommitted.clone().acquire_owned().await,
         };
-        let uncommitted = permits.expect(OPEN).split(1).expect("at least one was acquired");
-        let unanswered = self.unanswered.clone().acquire_owned().await.expect(OPEN);
-        Leave {
-            unanswered,
+        let uncommitted = permits
+            .expect(OPEN)
+            .split(1)
+            .expect("at least one permit is held");
+        let unanswered = self.unapplied.clone().acquire_owned().await.expect(OPEN);
+        EntryPermit {
+            unapplied: unanswered,
             uncommitted,
         }
     }
 }
 
-/// Waits until every entry proposed here was answered. While the result is held, commands wait in the queue.
+/// Waits until no entry is in flight. New commands stay queued while the returned permit is held.
 pub(crate) async fn pause(group: &Group) -> OwnedSemaphorePermit {
-    let unanswered = group.in_flight.unanswered.clone();
+    let unanswered = group.in_flight.unapplied.clone();
     let all = unanswered.acquire_many_owned(ENTRIES_IN_FLIGHT as u32);
     all.await.expect("the semaphore is never closed")
 }
 
-/// Runs until the queue's senders are gone or the group stops.
-pub(crate) async fn run(group: Arc<Group>, mut queue: Queued) {
+/// Batches and proposes commands until the queue's senders are dropped or the group stops.
+pub(crate) async fn run(group: Arc<Group>, mut queue: ProposalReceiver) {
     let mut first = None;
     loop {
         let next = match first.take() {
@@ -147,50 +161,51 @@ pub(crate) async fn run(group: Arc<Group>, mut queue: Queued) {
             None => queue.next().await,
         };
         let Some(next) = next else { return };
-        // Before the rest is taken: what queues up while all entries are in flight becomes one batch. And not before
-        // there is something to propose: who waits for all permits waits for entries only.
-        let leave = group.in_flight.leave().await;
+        // Acquire before collecting, so that everything queued during the wait joins this batch. Do not
+        // acquire before a command is available, because `pause` must only wait for entries that are really
+        // in flight.
+        let permit = group.in_flight.acquire().await;
         let (proposals, rest) = queue.collect(next);
         first = rest;
-        if !submit(&group, proposals, leave).await {
+        if !submit(&group, proposals, permit).await {
             queue.close();
         }
     }
 }
 
-/// Proposes one entry. False if the group has stopped.
-async fn submit(group: &Arc<Group>, mut proposals: Vec<Proposal>, leave: Leave) -> bool {
-    // Whoever gave up waiting was told "unknown"; not proposing at all is the better of the two fates.
-    proposals.retain(|proposal| !proposal.answer.is_closed());
+/// Proposes one entry. Returns false if the group has stopped.
+async fn submit(group: &Arc<Group>, mut proposals: Vec<Proposal>, permit: EntryPermit) -> bool {
+    // A caller that timed out was given an unknown outcome. Dropping its command is the better possibility.
+    proposals.retain(|proposal| !proposal.responder.is_closed());
     if proposals.is_empty() {
         return true;
     }
-    let Some(leader) = group.leads() else {
+    let Some(leader) = group.own_leader_id() else {
         for proposal in proposals {
-            let _ = proposal.answer.send(Err(not_leader(group)));
+            let _ = proposal.responder.send(Err(not_leader(group)));
         }
         return true;
     };
     let mut commands = Vec::with_capacity(proposals.len());
-    let mut answers = Vec::with_capacity(proposals.len());
+    let mut responders = Vec::with_capacity(proposals.len());
     for proposal in proposals {
         commands.push(proposal.command);
-        answers.push(proposal.answer);
+        responders.push(proposal.responder);
     }
     group.counters.count_batch(commands.len());
     let batch = Batch {
-        format: batch_format(group.host.cluster_version()),
+        format: batch_format(group.handler.cluster_version()),
         clock_ms: group.clock.now_ms(Some(leader.term)),
         wall_ms: group.clock.wall_ms(),
         commands,
     };
     let data = EncodedBatch(Bytes::from(batch.encode_to_vec()));
-    let respond = Respond::new(move |result| {
-        distribute(result, answers);
-        drop(leave.unanswered);
+    let respond = ProposalResponder::new(move |result| {
+        distribute(result, responders);
+        drop(permit.unapplied);
     });
-    let respond = respond.holding(leave.uncommitted);
-    // Bound to this leadership: the clock it is stamped with means nothing in another term.
+    let respond = respond.with_permit(permit.uncommitted);
+    // Bind the write to this leadership: its clock stamp is meaningless under another leader.
     group
         .raft
         .write(data)
@@ -200,15 +215,15 @@ async fn submit(group: &Arc<Group>, mut proposals: Vec<Proposal>, leave: Leave) 
         .is_ok()
 }
 
-fn distribute(result: ClientWriteResult<TypeConfig>, answers: Vec<oneshot::Sender<ProposeResult>>) {
+fn distribute(result: ClientWriteResult<TypeConfig>, responders: Vec<oneshot::Sender<ProposeResult>>) {
     match result {
         Ok(done) => {
             let outcome: Arc<Outcome> = done.data;
-            let (led, index) = (done.log_id.leader_id, done.log_id.index);
-            for (answer, reply) in answers.into_iter().zip(&outcome.replies) {
-                let _ = answer.send(Ok(Proposed {
-                    term: led.term,
-                    leader: ReplicaId(led.node_id),
+            let (leader_id, index) = (done.log_id.leader_id, done.log_id.index);
+            for (responder, reply) in responders.into_iter().zip(&outcome.replies) {
+                let _ = responder.send(Ok(Proposed {
+                    term: leader_id.term,
+                    leader: ReplicaId(leader_id.node_id),
                     index,
                     reply: reply.clone(),
                 }));
@@ -216,8 +231,8 @@ fn distribute(result: ClientWriteResult<TypeConfig>, answers: Vec<oneshot::Sende
         }
         Err(error) => {
             let error = propose_error(error);
-            for answer in answers {
-                let _ = answer.send(Err(error.clone()));
+            for responder in responders {
+                let _ = responder.send(Err(error.clone()));
             }
         }
     }
@@ -225,19 +240,19 @@ fn distribute(result: ClientWriteResult<TypeConfig>, answers: Vec<oneshot::Sende
 
 fn propose_error(error: ClientWriteError<TypeConfig>) -> ProposeError {
     match error {
-        // Refused before anything was appended.
+        // The proposal was rejected before anything was appended.
         ClientWriteError::ForwardToLeader(to) => ProposeError::NotLeader {
             leader: leader_node(&to),
         },
-        // Appended, then this replica lost its leadership: another leader may still commit it.
+        // The entry was appended before this replica lost leadership. Another leader may still commit it.
         ClientWriteError::LogEntryDiscarded(_) => {
-            ProposeError::Unknown("leadership moved while it was pending".into())
+            ProposeError::Unknown("leadership moved while the proposal was pending".into())
         }
         other => ProposeError::Unknown(other.to_string()),
     }
 }
 
-/// The node that a refusal points to.
+/// The leader's node according to a forward-to-leader error.
 pub(crate) fn leader_node(to: &ForwardToLeader<TypeConfig>) -> Option<NodeId> {
     to.leader_node.map(|ReplicaNode { node }| NodeId(node))
 }
@@ -250,50 +265,50 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_comes_meanwhile_waits_for_the_entry_before_it_but_not_for_long() {
+    async fn next_entry_waits_for_commit_or_timeout() {
         let in_flight = InFlight::default();
-        let first = in_flight.leave().now_or_never().expect("nothing is on its way");
-        let mut second = Box::pin(in_flight.leave());
-        assert!(second.as_mut().now_or_never().is_none(), "one is on its way");
-        let Leave {
-            unanswered,
+        let first = in_flight.acquire().now_or_never().expect("nothing is in flight");
+        let mut second = Box::pin(in_flight.acquire());
+        assert!(second.as_mut().now_or_never().is_none(), "one is in flight");
+        let EntryPermit {
+            unapplied: unanswered,
             uncommitted,
         } = first;
         drop(uncommitted);
-        let second = second.now_or_never().expect("it is committed");
+        let second = second.now_or_never().expect("the first entry is committed");
         drop(unanswered);
 
-        let begun = Instant::now();
-        let third = in_flight.leave().await;
-        assert!(begun.elapsed() >= Duration::from_millis(ENTRY_ALONE_MS));
-        assert_eq!(in_flight.unanswered.available_permits(), ENTRIES_IN_FLIGHT - 2);
+        let start = Instant::now();
+        let third = in_flight.acquire().await;
+        assert!(start.elapsed() >= Duration::from_millis(BATCH_DELAY_MS));
+        assert_eq!(in_flight.unapplied.available_permits(), ENTRIES_IN_FLIGHT - 2);
         let mut more = Vec::new();
-        while in_flight.unanswered.available_permits() > 0 {
-            more.push(in_flight.leave().await);
+        while in_flight.unapplied.available_permits() > 0 {
+            more.push(in_flight.acquire().await);
         }
-        let mut beyond = Box::pin(in_flight.leave());
-        let waited = timeout(Duration::from_millis(3 * ENTRY_ALONE_MS), &mut beyond).await;
-        assert!(waited.is_err(), "no more than {ENTRIES_IN_FLIGHT}");
+        let mut over_limit = Box::pin(in_flight.acquire());
+        let waited = timeout(Duration::from_millis(3 * BATCH_DELAY_MS), &mut over_limit).await;
+        assert!(waited.is_err(), "at most {ENTRIES_IN_FLIGHT} in flight");
         drop((second, third, more));
-        drop(beyond.await);
+        drop(over_limit.await);
     }
 
     #[test]
-    fn who_is_refused_is_told_which_node_leads() {
+    fn forward_error_names_leader_node() {
         let to = ForwardToLeader::new(3, ReplicaNode { node: 5 });
         assert_eq!(leader_node(&to), Some(NodeId(5)));
         assert_eq!(leader_node(&ForwardToLeader::empty()), None);
     }
 
     #[tokio::test]
-    async fn no_more_are_committed_and_not_answered_than_may_be_on_their_way() {
+    async fn committed_but_unapplied_entries_count_as_in_flight() {
         let in_flight = InFlight::default();
         let mut committed = Vec::new();
         for _ in 0..ENTRIES_IN_FLIGHT {
-            committed.push(in_flight.leave().await.unanswered);
+            committed.push(in_flight.acquire().await.unapplied);
         }
-        assert!(in_flight.leave().now_or_never().is_none());
+        assert!(in_flight.acquire().now_or_never().is_none());
         committed.pop();
-        assert!(in_flight.leave().now_or_never().is_some());
+        assert!(in_flight.acquire().now_or_never().is_some());
     }
 }

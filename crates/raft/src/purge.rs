@@ -1,16 +1,21 @@
-//! When the log of a replica is cut.
+//! Decides when, and how far, each replica's log is purged.
 //!
-//! The rule: a replica whose log holds more than [`Retention::bytes`] or [`Retention::entries`] applied entries is
-//! flushed, and then purged up to what
-//! 1. was applied and flushed here (openraft's "snapshot" is exactly that), and
-//! 2. leaves [`Retention::kept`] entries, fewer if they are large, for replicas that lag a little, and
-//! 3. on the leader: every member has, unless the log has grown to `LAGGARD_FACTOR` times the bound; a member
-//!    that is further behind than that gets a checkpoint instead, and
-//! 4. precedes every state that is on its way to a replica, sent from here or fetched from elsewhere, until that replica has
-//!    caught up, unless what is kept for its sake takes too much of the free disk.
+//! The state has no write-ahead log of its own, so an entry that is applied but not flushed exists only in
+//! the Raft log. Purging too eagerly also turns a short lag into a full snapshot transfer, while never
+//! purging lets one dead follower fill the disk.
 //!
-//! Copies elsewhere have no other say: for their sake nothing is purged earlier, since they may be gone when they are needed, and
-//! nothing is kept (RFC 0030).
+//! Once a log exceeds [`Retention::bytes`] or [`Retention::entries`], the state is flushed and the log is
+//! purged up to the highest index that satisfies all of these rules:
+//!
+//! 1. It has been applied and flushed locally. An openraft "snapshot" here is exactly such a flush.
+//! 2. It leaves [`Retention::kept`] entries, or fewer if they are large, for slightly lagging replicas.
+//! 3. On the leader, every member has it, unless the log has grown to `LAGGARD_FACTOR` times its limit. A
+//!    member that is further behind gets a snapshot.
+//! 4. It does not pass a snapshot that a replica is receiving, from this node or from the repository, until
+//!    that replica has caught up, unless the log takes too much of the free disk space.
+//!
+//! Repository snapshots have no other influence. They allow no earlier purge, because the repository may be
+//! unavailable when it is needed. They retain nothing, because a paused schedule would then fill the disks.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -20,92 +25,93 @@ use storage::{LogStore, PartitionStores};
 
 use crate::config::Retention;
 use crate::groups::Groups;
-use crate::network::{Network, Sendings};
+use crate::network::{Network, OutgoingTransfers};
 use crate::replica::Group;
 
-/// How often the logs are looked at.
-const EVERY: Duration = Duration::from_secs(1);
-/// How much longer the log may grow for the sake of a member that lags.
+/// Interval between purge checks.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The multiple of its limit to which a log may grow for a lagging member.
 const LAGGARD_FACTOR: u64 = 5;
-/// The part of the free disk that one log may take while a checkpoint is sent.
-const SENT_SHARE: u64 = 4;
+/// During a snapshot transfer, a log may grow to the free disk space divided by this number.
+const FREE_SPACE_DIVISOR: u64 = 4;
 
-/// Where a replica's log stands.
+/// The inputs to the purge decision for one replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-struct Log {
+struct LogUsage {
     purged: u64,
     flushed: u64,
     applied: u64,
     last: u64,
     bytes: u64,
-    /// On the leader: what the slowest member has.
-    slowest: Option<u64>,
-    /// Up to which nobody will need it who is being brought a state.
-    sent: Option<u64>,
-    /// Bytes that may be kept for their sake.
-    room: u64,
+    /// On the leader, the lowest match index of any member.
+    min_matched: Option<u64>,
+    /// The index after which the receivers of snapshots still need the log.
+    snapshot_floor: Option<u64>,
+    /// The size up to which the log is retained for those receivers.
+    max_retained_bytes: u64,
 }
 
-/// What to do about it, in this order.
+/// The actions to take, in field order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-struct Step {
+struct PurgePlan {
     purge: Option<u64>,
     flush: bool,
 }
 
-impl Log {
-    fn step(&self, retention: Retention) -> Step {
+impl LogUsage {
+    fn plan(&self, retention: Retention) -> PurgePlan {
         let entries = self.applied.saturating_sub(self.purged);
         if self.bytes <= retention.bytes && entries <= retention.entries {
-            return Step::default();
+            return PurgePlan::default();
         }
-        let held = self.last.saturating_sub(self.purged).max(1);
-        let entry_bytes = (self.bytes / held).max(1);
+        let log_entries = self.last.saturating_sub(self.purged).max(1);
+        let entry_bytes = (self.bytes / log_entries).max(1);
         let keep = retention.kept.min(retention.bytes / 4 / entry_bytes);
         let mut through = self.applied.saturating_sub(keep);
-        let patient = self.bytes <= LAGGARD_FACTOR.saturating_mul(retention.bytes)
+        let wait_for_laggard = self.bytes <= LAGGARD_FACTOR.saturating_mul(retention.bytes)
             && entries <= LAGGARD_FACTOR.saturating_mul(retention.entries);
-        if let Some(slowest) = self.slowest
-            && patient
+        if let Some(slowest) = self.min_matched
+            && wait_for_laggard
         {
             through = through.min(slowest);
         }
-        if let Some(sent) = self.sent
-            && self.bytes <= self.room
+        if let Some(sent) = self.snapshot_floor
+            && self.bytes <= self.max_retained_bytes
         {
             through = through.min(sent);
         }
-        // While writes go on, a flush is always a little behind by the time it is done: take what there is.
+        // Under continuous writes a flush is always slightly behind when it completes. Purge as far as it
+        // got.
         let flushed = through.min(self.flushed);
-        Step {
+        PurgePlan {
             purge: (flushed > self.purged).then_some(flushed),
             flush: self.flushed < through,
         }
     }
 }
 
-fn look(group: &Group, log: &dyn LogStore, sendings: &Sendings, free_bytes: u64) -> Log {
+fn read_usage(group: &Group, log: &dyn LogStore, sendings: &OutgoingTransfers, free_bytes: u64) -> LogUsage {
     let metrics = group.metrics.borrow_watched();
     let index = |id: &Option<crate::types::LogId>| id.map_or(0, |id| id.index);
-    Log {
+    LogUsage {
         purged: index(&metrics.purged),
         flushed: index(&metrics.snapshot),
         applied: index(&metrics.last_applied),
         last: metrics.last_log_index.unwrap_or(0),
         bytes: log.size_bytes(group.replica),
-        slowest: metrics
+        min_matched: metrics
             .replication
             .as_ref()
             .and_then(|members| members.values().map(index).min()),
-        sent: sendings.needed(group.partition, |to| {
+        snapshot_floor: sendings.retention_floor(group.partition, |to| {
             let members = metrics.replication.as_ref();
             members.and_then(|members| members.get(&to.0)).map_or(0, index)
         }),
-        room: free_bytes / SENT_SHARE,
+        max_retained_bytes: free_bytes / FREE_SPACE_DIVISOR,
     }
 }
 
-/// Looks at all logs each second until the node is gone.
+/// Checks all logs once a second until the node is dropped.
 pub(crate) async fn run(
     groups: Weak<Groups>,
     network: Weak<Network>,
@@ -113,22 +119,22 @@ pub(crate) async fn run(
     stores: Arc<dyn PartitionStores>,
     retention: Retention,
 ) {
-    let mut tick = tokio::time::interval(EVERY);
+    let mut tick = tokio::time::interval(CHECK_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
         let (Some(groups), Some(network)) = (groups.upgrade(), network.upgrade()) else {
             return;
         };
-        // Unknown is none: then nothing is kept.
+        // If the free space is unknown, assume none, so that nothing is retained for transfers.
         let free_bytes = stores.free_bytes().unwrap_or(0);
         for replica in groups.all() {
             let group = replica.group();
             let trigger = group.raft.trigger();
-            let step = look(group, &*log, &network.sendings, free_bytes).step(retention);
-            // A group that has stopped needs no purge.
+            let step = read_usage(group, &*log, &network.transfers, free_bytes).plan(retention);
+            // The triggers fail only if the group has stopped, and then it needs no purge.
             if let Some(through) = step.purge {
-                group.offers.cut(through);
+                group.offers.purge_floor(through);
                 let _ = trigger.purge_log(through).await;
             }
             if step.flush {

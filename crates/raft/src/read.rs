@@ -1,6 +1,16 @@
-//! Read points: one ReadIndex round for all readers that wait; who comes meanwhile gets the next round.
+//! Batched ReadIndex for linearizable reads.
 //!
-//! Must never: answer from a lease, or before the local state has reached the point.
+//! Before serving a read, the leader must confirm with a quorum that it is still the leader. One task per
+//! replica runs one such round for all waiting readers. A reader that arrives during a round waits for the
+//! next one, because the current round may have started before a write that the reader must observe. A round
+//! that finds no quorum is repeated until its readers time out.
+//!
+//! Invariants:
+//!
+//! - No read relies on a leader lease.
+//! - A read index is returned only after the local state has applied it.
+//! - A read index names its leader only if that leader's entry at the index is committed, because followers
+//!   use it to advance their commit index (see [`crate::commit_hint`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,60 +21,62 @@ use openraft::errors::{LinearizableReadError, RaftError};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use types::ReplicaId;
+use types::injected_bug::{self, InjectedBug};
 use types::limits::PARTITION_QUEUE;
-use types::planted::{self, Planted};
 
 use crate::error::ReadError;
 use crate::propose::leader_node;
 use crate::replica::Group;
-use crate::state_machine::Progress;
+use crate::state_machine::ApplyProgress;
 use crate::types::LogId;
 
-/// What a linearizable read may be served at.
+/// A log position at which a linearizable read may be served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReadPoint {
-    /// Term of the leader that confirmed it.
+    /// Term of the leader that confirmed the position.
     pub term: u64,
-    /// That leader: a term may have two, of which one can commit. 0: not told.
+    /// That leader's replica id, or 0 if unknown. The term alone is ambiguous: it can have two leaders, of
+    /// which only one can commit.
     pub leader: ReplicaId,
-    /// All that was committed when it was confirmed is at or before it. Its entry is itself committed if the leader is told.
+    /// Covers everything that was committed at the time of confirmation. If `leader` is set, that leader's
+    /// entry at this index is committed.
     pub index: u64,
 }
 
 pub(crate) type Reader = oneshot::Sender<Result<ReadPoint, ReadError>>;
 
-/// Readers of one replica.
+/// Creates the reader queue of one replica.
 pub(crate) fn queue() -> (mpsc::Sender<Reader>, mpsc::Receiver<Reader>) {
     mpsc::channel(PARTITION_QUEUE)
 }
 
-/// Waits for a read point.
+/// Joins the next ReadIndex round and waits for its result.
 pub(crate) async fn read_index(
     group: &Group,
     queue: &mpsc::Sender<Reader>,
     deadline: Duration,
 ) -> Result<ReadPoint, ReadError> {
-    if group.leads().is_none() {
+    if group.own_leader_id().is_none() {
         return Err(ReadError::NotLeader {
             leader: group.leader().map(|(_, node)| node),
         });
     }
-    let (reader, answered) = oneshot::channel();
+    let (reader, response) = oneshot::channel();
     let wait = async {
         queue.send(reader).await.map_err(|_| ReadError::Stopped)?;
-        answered.await.map_err(|_| ReadError::Stopped)?
+        response.await.map_err(|_| ReadError::Stopped)?
     };
     match timeout(deadline, wait).await {
         Ok(result) => result,
         Err(_) => Err(ReadError::Deadline(
-            "no quorum confirmed the leader in time".into(),
+            "leadership was not confirmed by a quorum".into(),
         )),
     }
 }
 
-/// Waits until `index` is applied.
+/// Waits until `index` is applied locally, for at most `deadline`.
 pub(crate) async fn wait_applied(
-    progress: &Progress,
+    progress: &ApplyProgress,
     index: u64,
     deadline: Duration,
 ) -> Result<(), ReadError> {
@@ -74,13 +86,13 @@ pub(crate) async fn wait_applied(
     match timeout(deadline, progress.applied(index)).await {
         Ok(reached) => Ok(reached?),
         Err(_) => Err(ReadError::Deadline(format!(
-            "applied up to {}, {index} was waited for",
+            "waiting for index {index} to be applied (applied index is {})",
             progress.applied_index()
         ))),
     }
 }
 
-/// Runs until the queue's senders are gone or the group stops.
+/// Runs ReadIndex rounds until the queue's senders are dropped.
 pub(crate) async fn run(group: Arc<Group>, mut queue: mpsc::Receiver<Reader>) {
     let mut waiting: Vec<Reader> = Vec::new();
     loop {
@@ -90,24 +102,24 @@ pub(crate) async fn run(group: Arc<Group>, mut queue: mpsc::Receiver<Reader>) {
         while let Ok(reader) = queue.try_recv() {
             waiting.push(reader);
         }
-        match round(&group).await {
-            Ok(Some(point)) => answer(&mut waiting, Ok(point)),
-            // No quorum yet: readers that still wait are served by a later round, together with newcomers.
+        match run_round(&group).await {
+            Ok(Some(point)) => respond_all(&mut waiting, Ok(point)),
+            // No quorum yet. Readers that are still waiting join the next round.
             Ok(None) => waiting.retain(|reader| !reader.is_closed()),
-            Err(error) => answer(&mut waiting, Err(error)),
+            Err(error) => respond_all(&mut waiting, Err(error)),
         }
     }
 }
 
-fn answer(waiting: &mut Vec<Reader>, result: Result<ReadPoint, ReadError>) {
+fn respond_all(waiting: &mut Vec<Reader>, result: Result<ReadPoint, ReadError>) {
     for reader in waiting.drain(..) {
         let _ = reader.send(result.clone());
     }
 }
 
-async fn round(group: &Group) -> Result<Option<ReadPoint>, ReadError> {
-    if planted::is(Planted::StaleRead)
-        && group.leads().is_some()
+async fn run_round(group: &Group) -> Result<Option<ReadPoint>, ReadError> {
+    if injected_bug::is_enabled(InjectedBug::StaleRead)
+        && group.own_leader_id().is_some()
         && let Some(id) = group.metrics.borrow_watched().last_applied
     {
         return Ok(Some(point(id)));
@@ -130,12 +142,15 @@ async fn round(group: &Group) -> Result<Option<ReadPoint>, ReadError> {
     }
 }
 
-/// The point as it may be told to others. A leader is confirmed by who answers its heartbeats, and may name an entry that
-/// nobody else has yet: its own first one. If another leader overwrites that while it is waited for, the read is none the
-/// worse, since all that was committed when it came is applied; but who takes the point's word for that entry would commit
-/// what was discarded. An applied entry of the same leader shows that those before it are committed too.
-fn known_committed(point: ReadPoint, id: &LogId, progress: &Progress) -> ReadPoint {
-    match progress.is_by(id.leader_id) {
+/// Clears the point's leader unless its entry is known to be committed.
+///
+/// Leadership is confirmed by heartbeats, so the read index can be the leader's first entry before any
+/// follower has it. Another leader may overwrite that entry while the read waits. The read is still correct,
+/// because everything committed before it has been applied, but a follower that trusted the point would
+/// commit a discarded entry. An applied entry from the same leader proves that its earlier entries are
+/// committed.
+fn known_committed(point: ReadPoint, id: &LogId, progress: &ApplyProgress) -> ReadPoint {
+    match progress.last_is_from(id.leader_id) {
         true => point,
         false => ReadPoint {
             leader: ReplicaId(0),
@@ -144,8 +159,9 @@ fn known_committed(point: ReadPoint, id: &LogId, progress: &Progress) -> ReadPoi
     }
 }
 
-/// The entry's own leader, which is who is asked: a leader confirms no reads before an entry of its own is committed. To
-/// call an older entry this leader's would make a log id that nobody ever had.
+/// Takes the term and leader from the log id itself. That is the current leader, which confirms no read
+/// before an entry of its own is committed. Attributing an older entry to it would create a log id that never
+/// existed.
 fn point(id: LogId) -> ReadPoint {
     ReadPoint {
         term: id.leader_id.term,
@@ -171,23 +187,24 @@ mod tests {
         )
     }
 
-    /// What is waited for may be an entry that nobody else ever had, and what came instead another leader's.
+    /// The awaited entry may never have been replicated, and another leader's entry may be applied in its
+    /// place.
     #[test]
-    fn nobody_is_told_that_an_entry_is_committed_which_another_leader_has_overwritten() {
+    fn overwritten_entry_is_not_reported_as_committed() {
         let named = entry(3, 7, 20);
-        let told = |applied: LogId| {
-            let progress = Progress::new(std::sync::Arc::new(SystemClock::default()));
+        let result_after = |applied: LogId| {
+            let progress = ApplyProgress::new(std::sync::Arc::new(SystemClock::default()));
             progress.advance(&applied);
             known_committed(point(named), &named, &progress)
         };
-        assert_eq!(told(named), point(named));
+        assert_eq!(result_after(named), point(named));
         assert_eq!(
-            told(entry(3, 7, 23)),
+            result_after(entry(3, 7, 23)),
             point(named),
-            "a later one of the same leader"
+            "a later entry from the same leader"
         );
         for other in [entry(4, 8, 20), entry(3, 9, 20), entry(5, 7, 26)] {
-            let point = told(other);
+            let point = result_after(other);
             assert_eq!((point.leader, point.index), (ReplicaId(0), 20), "{other:?}");
         }
     }

@@ -1,13 +1,16 @@
-//! When the disk gets back what was removed from a replica's state, and what was purged from the log.
+//! Reclaims the disk space of deleted records and purged log entries.
 //!
-//! RocksDB drops a removed record when it compacts the files that have it, and it compacts for the sake of what is written. Where
-//! clients delete and then are silent, that is never. So each state is looked at once a second, and its files are compacted if
-//! 1. no step of a compaction of history is left to take, and little is written: else RocksDB will see to it by itself; and
-//! 2. it is worth it: a good part of the files is of no use, so that a byte given back costs a few written ones, whatever the size
-//!    of the state. Where the disk is short, less is enough; and
-//! 3. the disk has room for what is written anew before the old files go.
+//! RocksDB drops a deleted record only when it compacts the files that contain it, and compactions are driven
+//! by writes. If clients delete data and then go idle, the space is never freed. Each replica is therefore
+//! checked once a second, and its files are compacted if all of these hold:
 //!
-//! One replica of a node at a time, beside all writes. That more is flushed then than [`crate::purge`] knows of does no harm.
+//! 1. No history compaction is pending and the write rate is low. Otherwise RocksDB compacts by itself.
+//! 2. A large enough fraction of the files is garbage, which bounds write amplification regardless of the
+//!    size of the state. The threshold is lower when disk space is short.
+//! 3. The disk has space for the rewritten files while the old ones still exist.
+//!
+//! A node compacts one replica at a time, concurrently with writes. Compaction flushes more than
+//! [`crate::purge`] knows about, which is harmless.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -17,94 +20,95 @@ use machine::record::{kv, state};
 use machine::{View, ViewError};
 use storage::{LogStore, PartitionStores};
 use types::PartitionId;
-use types::limits::{DISK_MARGIN_BYTES, RECLAIM_BYTES, RECLAIM_CALM_BYTES, RECLAIM_SHORT_BYTES};
+use types::limits::{DISK_MARGIN_BYTES, RECLAIM_BYTES, RECLAIM_IDLE_WRITE_BYTES, RECLAIM_LOW_SPACE_BYTES};
 
 use crate::groups::Groups;
 use crate::replica::Replica;
 
-/// How often the states are looked at.
-const EVERY: Duration = Duration::from_secs(1);
-/// The part of a state's files that must be of no use.
-const PART: u64 = 4;
-/// The same where the disk is short.
-const SHORT_PART: u64 = 16;
+/// Interval between checks.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A state is compacted once its garbage reaches its size divided by this number.
+const GARBAGE_DIVISOR: u64 = 4;
+/// The divisor that applies when disk space is low.
+const LOW_SPACE_GARBAGE_DIVISOR: u64 = 16;
 
-/// What a look at a state leaves for the next.
+/// Space accounting that is carried from one check to the next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Seen {
-    /// Bytes of all batches applied.
+pub(crate) struct SpaceUsage {
+    /// Total bytes of all applied batches.
     written_bytes: u64,
-    /// Bytes of keys and values, live ones and those of the history.
-    held_bytes: u64,
-    /// Those that went since the files were last compacted for it.
+    /// Bytes of keys and values, both live and historical.
+    stored_bytes: u64,
+    /// Bytes deleted since space was last reclaimed.
     removed_bytes: u64,
-    /// Whether steps of a compaction of history are left.
-    is_pending: bool,
+    /// Whether a history compaction has steps left.
+    compaction_pending: bool,
 }
 
-impl Seen {
-    fn read(view: &dyn View, before: Seen) -> Result<Seen, ViewError> {
+impl SpaceUsage {
+    fn read(view: &dyn View, before: SpaceUsage) -> Result<SpaceUsage, ViewError> {
         let written_bytes = state::read(view)?.written_bytes;
         if written_bytes == before.written_bytes {
-            // Nothing was applied.
+            // Nothing has been applied since the last check.
             return Ok(before);
         }
-        let mut seen = Seen {
+        let mut usage = SpaceUsage {
             written_bytes,
-            ..Seen::default()
+            ..SpaceUsage::default()
         };
         for space in state::namespaces_in(view)? {
             let numbers = kv::namespace(view, space)?;
-            seen.held_bytes += numbers.live_bytes + numbers.total_bytes;
-            seen.is_pending |= numbers.compaction_pending;
+            usage.stored_bytes += numbers.live_bytes + numbers.total_bytes;
+            usage.compaction_pending |= numbers.compaction_pending;
         }
-        Ok(seen.after(before))
+        Ok(usage.after(before))
     }
 
-    /// With what went since `before`.
-    fn after(self, before: Seen) -> Seen {
-        let gone_bytes = before.held_bytes.saturating_sub(self.held_bytes);
-        Seen {
-            removed_bytes: before.removed_bytes + gone_bytes,
+    /// Accumulates the bytes deleted since `before`.
+    fn after(self, before: SpaceUsage) -> SpaceUsage {
+        let deleted_bytes = before.stored_bytes.saturating_sub(self.stored_bytes);
+        SpaceUsage {
+            removed_bytes: before.removed_bytes + deleted_bytes,
             ..self
         }
     }
 
-    fn is_calm(self, before: Seen) -> bool {
-        !self.is_pending && self.written_bytes.saturating_sub(before.written_bytes) <= RECLAIM_CALM_BYTES
+    fn is_idle(self, before: SpaceUsage) -> bool {
+        !self.compaction_pending
+            && self.written_bytes.saturating_sub(before.written_bytes) <= RECLAIM_IDLE_WRITE_BYTES
     }
 
-    /// Bytes of the state's files that are of no use, if all of them are compressed alike.
+    /// Estimates the garbage in the state's files, assuming a uniform compression ratio.
     fn waste_bytes(self, size_bytes: u64) -> u64 {
         let removed = u128::from(self.removed_bytes);
         let part = u128::from(size_bytes) * removed;
-        part.checked_div(removed + u128::from(self.held_bytes))
+        part.checked_div(removed + u128::from(self.stored_bytes))
             .unwrap_or(0) as u64
     }
 }
 
-/// The disk that the states are on.
+/// Free space and reserve of the data disk.
 #[derive(Debug, Clone, Copy)]
-struct Disk {
+struct DiskSpace {
     free_bytes: u64,
     reserve_bytes: u64,
 }
 
-impl Disk {
-    /// Whether files of `size_bytes` are to be compacted, of which `waste_bytes` are of no use.
-    fn wants(self, size_bytes: u64, waste_bytes: u64) -> bool {
-        // Writes are refused, or will be soon.
-        let is_short = self.free_bytes < self.reserve_bytes.saturating_add(DISK_MARGIN_BYTES);
-        let (least_bytes, part) = match is_short {
-            true => (RECLAIM_SHORT_BYTES, SHORT_PART),
-            false => (RECLAIM_BYTES, PART),
+impl DiskSpace {
+    /// Whether to compact files of `size_bytes`, of which `waste_bytes` are garbage.
+    fn should_compact(self, size_bytes: u64, waste_bytes: u64) -> bool {
+        // With this little space, writes are being rejected or soon will be.
+        let is_low = self.free_bytes < self.reserve_bytes.saturating_add(DISK_MARGIN_BYTES);
+        let (min_bytes, part) = match is_low {
+            true => (RECLAIM_LOW_SPACE_BYTES, LOW_SPACE_GARBAGE_DIVISOR),
+            false => (RECLAIM_BYTES, GARBAGE_DIVISOR),
         };
-        // Half of what is free is left to others.
-        waste_bytes >= least_bytes.max(size_bytes / part) && size_bytes - waste_bytes <= self.free_bytes / 2
+        // The rewritten files may use at most half of the free space.
+        waste_bytes >= min_bytes.max(size_bytes / part) && size_bytes - waste_bytes <= self.free_bytes / 2
     }
 }
 
-/// Looks at all states, and at the log, each second until the node is gone.
+/// Checks all replicas and the log once a second until the node is dropped.
 pub(crate) async fn run(
     groups: Weak<Groups>,
     log: Arc<dyn LogStore>,
@@ -112,63 +116,68 @@ pub(crate) async fn run(
     reserve_bytes: u64,
     blocking: Blocking,
 ) {
-    let mut tick = tokio::time::interval(EVERY);
+    let mut tick = tokio::time::interval(CHECK_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
         let Some(open) = groups.upgrade().map(|groups| groups.all()) else {
             return;
         };
-        // None is held until it is its turn: it may be closed before.
+        // Hold only the ids, so that a replica can be closed before its turn.
         let partitions: Vec<PartitionId> = open.iter().map(Replica::partition).collect();
         drop(open);
         let (stores, open) = (stores.clone(), groups.clone());
-        let looking = move || {
+        let check_all = move || {
             for partition in partitions {
                 let Some(replica) = open.upgrade().and_then(|open| open.get(partition)) else {
                     continue;
                 };
-                // What cannot be read was noted where it was met.
-                let _ = look(&replica, &*stores, reserve_bytes);
+                // The view has already reported any read error to the storage error handler.
+                let _ = reclaim_replica(&replica, &*stores, reserve_bytes);
             }
         };
-        let _ = blocking.run(looking).await;
+        let _ = blocking.run(check_all).await;
         let (log, groups) = (log.clone(), groups.clone());
-        // A node that stops has none open.
-        let go_on = move || groups.upgrade().is_some_and(|groups| !groups.all().is_empty());
-        let _ = blocking.run(move || log.reclaim(&go_on)).await;
+        // A stopping node has no open replicas.
+        let should_continue = move || groups.upgrade().is_some_and(|groups| !groups.all().is_empty());
+        let _ = blocking.run(move || log.reclaim(&should_continue)).await;
     }
 }
 
-/// Compacts the files of one replica, if it is time. Blocks.
-fn look(replica: &Replica, stores: &dyn PartitionStores, reserve_bytes: u64) -> Result<(), ViewError> {
+/// Compacts the files of one replica if that is worthwhile. Blocks.
+fn reclaim_replica(
+    replica: &Replica,
+    stores: &dyn PartitionStores,
+    reserve_bytes: u64,
+) -> Result<(), ViewError> {
     let group = replica.group();
     let size_bytes = group.store.size_bytes();
-    if size_bytes < RECLAIM_SHORT_BYTES {
+    if size_bytes < RECLAIM_LOW_SPACE_BYTES {
         return Ok(());
     }
-    let known = *group.progress.seen.lock();
-    let before = known.unwrap_or_else(|| Seen {
+    let cached = *group.progress.space_usage.lock();
+    let before = cached.unwrap_or_else(|| SpaceUsage {
         removed_bytes: group.store.removed_bytes(),
-        ..Seen::default()
+        ..SpaceUsage::default()
     });
-    // A point, not the newest state: whenever one ends, RocksDB looks for what nobody reads any more.
-    let mut seen = Seen::read(&*replica.view(), before)?;
-    let disk = Disk {
-        // Unknown is none: then nothing is written anew.
+    // Use a point-in-time view: releasing one makes RocksDB look for data that no reader needs any more.
+    let mut usage = SpaceUsage::read(&*replica.view(), before)?;
+    let disk = DiskSpace {
+        // If the free space is unknown, assume none, so that nothing is rewritten.
         free_bytes: stores.free_bytes().unwrap_or(0),
         reserve_bytes,
     };
-    let is_time = seen.is_calm(before) && disk.wants(size_bytes, seen.waste_bytes(size_bytes));
-    if is_time {
-        seen.removed_bytes = 0;
+    let should_compact =
+        usage.is_idle(before) && disk.should_compact(size_bytes, usage.waste_bytes(size_bytes));
+    if should_compact {
+        usage.removed_bytes = 0;
     }
-    // Not afterwards: another state may be installed meanwhile, of which nothing is known.
-    *group.progress.seen.lock() = Some(seen);
-    if is_time {
-        group.store.reclaim(&|| !group.progress.is_ended());
+    // Store this before compacting: a snapshot installed in the meantime resets the accounting.
+    *group.progress.space_usage.lock() = Some(usage);
+    if should_compact {
+        group.store.reclaim(&|| !group.progress.is_stopped());
         let after_bytes = group.store.size_bytes();
-        tracing::info!(partition = %group.partition, size_bytes, after_bytes, "the disk has back what was removed");
+        tracing::info!(partition = %group.partition, size_bytes, after_bytes, "reclaimed disk space of deleted records");
     }
     Ok(())
 }
@@ -179,18 +188,18 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    fn seen(held: u64, removed: u64) -> Seen {
-        Seen {
-            held_bytes: held * MIB,
+    fn usage(held: u64, removed: u64) -> SpaceUsage {
+        SpaceUsage {
+            stored_bytes: held * MIB,
             removed_bytes: removed * MIB,
-            ..Seen::default()
+            ..SpaceUsage::default()
         }
     }
 
     #[test]
-    fn compacts_what_is_worth_it_and_has_room() {
-        // All in MiB; two bytes of records take one on the disk.
-        for (free, held, removed, wanted) in [
+    fn compacts_only_with_enough_garbage_and_free_space() {
+        // Sizes are in MiB, with a compression ratio of two.
+        for (free, held, removed, expected) in [
             (10_000, 0, 0, false),
             (10_000, 0, 31, false),
             (10_000, 0, 32, true),
@@ -198,7 +207,7 @@ mod tests {
             (10_000, 300, 100, true),
             (601, 600, 400, true),
             (599, 600, 400, false),
-            // The disk is short.
+            // Disk space is low.
             (384, 376, 24, false),
             (383, 376, 24, false),
             (383, 375, 25, true),
@@ -206,31 +215,31 @@ mod tests {
             (383, 1, 2, true),
             (383, 384, 384, false),
         ] {
-            let disk = Disk {
+            let disk = DiskSpace {
                 free_bytes: free * MIB,
                 reserve_bytes: 256 * MIB,
             };
             let size_bytes = (held + removed) * MIB / 2;
-            let waste_bytes = seen(held, removed).waste_bytes(size_bytes);
+            let waste_bytes = usage(held, removed).waste_bytes(size_bytes);
             let case = format!("{free} free, {held} held, {removed} removed");
-            assert_eq!(disk.wants(size_bytes, waste_bytes), wanted, "{case}");
+            assert_eq!(disk.should_compact(size_bytes, waste_bytes), expected, "{case}");
         }
     }
 
     #[test]
-    fn counts_what_goes_and_waits_until_it_is_calm() {
-        let full = seen(100, 3);
-        assert_eq!(seen(40, 0).after(full), seen(40, 63));
-        assert_eq!(seen(140, 0).after(full), seen(140, 3));
-        assert!(full.is_calm(full));
-        let pending = Seen {
-            is_pending: true,
+    fn accumulates_deleted_bytes_and_waits_until_idle() {
+        let full = usage(100, 3);
+        assert_eq!(usage(40, 0).after(full), usage(40, 63));
+        assert_eq!(usage(140, 0).after(full), usage(140, 3));
+        assert!(full.is_idle(full));
+        let pending = SpaceUsage {
+            compaction_pending: true,
             ..full
         };
-        let written = Seen {
+        let written = SpaceUsage {
             written_bytes: 2 * MIB,
             ..full
         };
-        assert!(!pending.is_calm(full) && !written.is_calm(full));
+        assert!(!pending.is_idle(full) && !written.is_idle(full));
     }
 }

@@ -1,4 +1,4 @@
-//! One group's replica on this node.
+//! The local replica of one Raft group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,24 +17,24 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use types::{NodeId, PartitionId, ReplicaId};
 
-use crate::clock::MachineClock;
-use crate::committed;
+use crate::clock::PartitionClock;
+use crate::commit_hint;
 use crate::config::Timing;
 use crate::error::{MembershipError, ProposeError, ReadError};
 use crate::listener::ApplyListener;
 use crate::listener::RequestHandler;
 use crate::membership;
 use crate::network::Followers;
-use crate::offers::Offers;
+use crate::offers::SnapshotOffers;
 use crate::peer::Peers;
-use crate::propose::{self, InFlight, Proposed, Queue};
+use crate::propose::{self, InFlight, ProposalSender, Proposed};
 use crate::read::{self, ReadPoint, Reader};
-use crate::state_machine::Progress;
-use crate::ticks::Ticks;
-use crate::trouble::{Trouble, Watched};
+use crate::state_machine::ApplyProgress;
+use crate::storage_errors::{CheckedView, StorageErrorHandler};
+use crate::ticks::TickerState;
 use crate::types::{LeaderId, Raft, TypeConfig};
 
-/// Counters of all groups of a node.
+/// Proposal counters, summed over all groups of a node.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     pub(crate) entries: AtomicU64,
@@ -48,7 +48,7 @@ impl Counters {
     }
 }
 
-/// What the parts of a replica share.
+/// State shared by the tasks of a replica.
 pub(crate) struct Group {
     pub(crate) partition: PartitionId,
     pub(crate) replica: ReplicaId,
@@ -56,95 +56,97 @@ pub(crate) struct Group {
     pub(crate) metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>,
     pub(crate) server: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
     pub(crate) store: Arc<dyn PartitionStore>,
-    pub(crate) progress: Arc<Progress>,
-    pub(crate) trouble: Arc<Trouble>,
-    /// Whom this replica sends entries to, if it leads.
+    pub(crate) progress: Arc<ApplyProgress>,
+    pub(crate) errors: Arc<StorageErrorHandler>,
+    /// Replication progress of the followers, while this replica is the leader.
     pub(crate) followers: Arc<Followers>,
-    /// Copies elsewhere that others may get.
-    pub(crate) offers: Arc<Offers>,
-    /// Knows which format entries may have.
-    pub(crate) host: Arc<dyn RequestHandler>,
-    pub(crate) clock: MachineClock,
-    /// Entries that may still be proposed: see [`crate::propose::pause`].
+    /// Repository snapshots that can be offered to lagging replicas.
+    pub(crate) offers: Arc<SnapshotOffers>,
+    /// Supplies the cluster version, which determines the format of new entries.
+    pub(crate) handler: Arc<dyn RequestHandler>,
+    pub(crate) clock: PartitionClock,
+    /// Limits the number of in-flight entries. See also [`crate::propose::pause`].
     pub(crate) in_flight: InFlight,
-    /// Held while members change or the leadership is handed over: one at a time.
-    pub(crate) changing: tokio::sync::Mutex<()>,
-    pub(crate) told: committed::Told,
-    pub(crate) ticks: Ticks,
-    /// Which nodes are reached.
+    /// Serializes membership changes and leadership transfers.
+    pub(crate) change_lock: tokio::sync::Mutex<()>,
+    pub(crate) commit_hints: commit_hint::CommitHints,
+    pub(crate) ticker: TickerState,
+    /// Used to probe the target of a leadership transfer.
     pub(crate) peers: Weak<Peers>,
     pub(crate) counters: Arc<Counters>,
     pub(crate) timing: Timing,
 }
 
-/// What a replica knows about its group.
+/// A replica's view of its group.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReplicaStatus {
-    /// Who leads, as far as known here.
+    /// The current leader, if known.
     pub leader: Option<(ReplicaId, NodeId)>,
-    /// Whether it is this replica.
+    /// Whether this replica is the leader.
     pub is_leader: bool,
     /// Current term.
     pub term: u64,
-    /// Index of the last entry here; 0 if none.
+    /// Index of the last local log entry, or 0.
     pub last_log: u64,
-    /// Known to be committed by a quorum; 0 if none.
+    /// Highest index known to be committed, or 0.
     pub committed: u64,
-    /// Applied here; 0 if none.
+    /// Highest index applied locally, or 0.
     pub applied: u64,
-    /// Replicas that vote, in either set while a change is under way.
+    /// The voters. During joint consensus, the union of both configurations.
     pub voters: Vec<(ReplicaId, NodeId)>,
-    /// Replicas that do not.
+    /// The non-voting members.
     pub learners: Vec<(ReplicaId, NodeId)>,
-    /// Whether a change of voters is half done (two sets of voters).
+    /// Whether the group is in joint consensus.
     pub is_joint: bool,
-    /// The sets of voters, of each of which a majority is needed: two while a change is half done.
+    /// The voter sets that each need a majority: one normally, two during joint consensus.
     pub quorums: Vec<Vec<ReplicaId>>,
-    /// Last entry known to be on each replica; only on the leader.
+    /// The match index of each replica. Only set on the leader.
     pub matched: BTreeMap<ReplicaId, u64>,
     /// Commands waiting to be proposed.
     pub queue_depth: usize,
-    /// Since a quorum last confirmed this leader; only on the leader.
+    /// Time since a quorum last acknowledged this leader. Only set on the leader.
     pub millis_since_quorum_ack: Option<u64>,
     /// Why the group stopped, if it did.
     pub stopped: Option<String>,
-    /// What of its log or state is damaged, if anything was found to be: it must be replaced under a new id.
-    pub damaged: Option<String>,
+    /// Describes the corruption found in the log or state, if any. The replica must be replaced under a new
+    /// id.
+    pub corruption: Option<String>,
 }
 
-/// How far a replica is. Cheaper than [`ReplicaStatus`], of which nothing else that lasts changes without one of these.
+/// A replica's term and log indexes. They are cheaper to read than [`ReplicaStatus`], whose durable fields
+/// change only when one of these does.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Marks {
+pub struct LogIndexes {
     /// Current term.
     pub term: u64,
-    /// Index of the last entry here; 0 if none.
+    /// Index of the last local log entry, or 0.
     pub last_log: u64,
-    /// Known to be committed by a quorum; 0 if none.
+    /// Highest index known to be committed, or 0.
     pub committed: u64,
-    /// Applied here; 0 if none.
+    /// Highest index applied locally, or 0.
     pub applied: u64,
-    /// Up to where the log was purged; 0 if it never was.
+    /// Highest index purged from the log, or 0.
     pub purged: u64,
 }
 
 impl Group {
-    /// The leadership this replica holds, if it does.
-    pub(crate) fn leads(&self) -> Option<LeaderId> {
+    /// This replica's leader id, if it is the leader.
+    pub(crate) fn own_leader_id(&self) -> Option<LeaderId> {
         let server = self.server.borrow_watched();
-        let mine = server.vote.committed && server.vote.leader_id.node_id == self.replica.0;
-        // What a core told last is not taken back when it ends by a panic or by damage.
-        let lives = !self.progress.is_ended();
-        (mine && server.state.is_leader() && lives).then_some(server.vote.leader_id)
+        let is_leader = server.vote.committed && server.vote.leader_id.node_id == self.replica.0;
+        // A core that stops on a panic or on corruption leaves its last metrics in place.
+        let running = !self.progress.is_stopped();
+        (is_leader && server.state.is_leader() && running).then_some(server.vote.leader_id)
     }
 
-    /// Who leads, as far as known here.
+    /// The current leader, if known.
     pub(crate) fn leader(&self) -> Option<(ReplicaId, NodeId)> {
         let leader = leader_of(&self.server.borrow_watched());
-        leader.filter(|_| !self.progress.is_ended())
+        leader.filter(|_| !self.progress.is_stopped())
     }
 
-    /// The node that holds a member.
-    pub(crate) fn holder(&self, replica: ReplicaId) -> Option<NodeId> {
+    /// The node that hosts a member.
+    pub(crate) fn node_of(&self, replica: ReplicaId) -> Option<NodeId> {
         let server = self.server.borrow_watched();
         server
             .membership_config
@@ -156,6 +158,25 @@ impl Group {
         millis_since(&self.metrics.borrow_watched())
     }
 
+    /// Milliseconds since this replica last had evidence of a working leader: a message from the leader or, on
+    /// the leader, a quorum's acknowledgement.
+    fn quorum_age_ms(&self) -> Option<u64> {
+        let contact_ms = self.ticker.contact_age().map(|age| age.as_millis() as u64);
+        let metrics = self.metrics.borrow_watched();
+        let voter_sets = metrics.membership_config.membership().get_joint_config();
+        let is_alone = |voters: &BTreeSet<u64>| voters.iter().eq([&self.replica.0]);
+        if metrics.state.is_leader() && voter_sets.iter().all(is_alone) {
+            return Some(0);
+        }
+        contact_ms.into_iter().chain(millis_since(&metrics)).min()
+    }
+
+    /// Stops or resumes the partition clock, depending on whether the group has a quorum.
+    pub(crate) fn observe_availability(&self) {
+        let term = self.own_leader_id().map(|leader| leader.term);
+        self.clock.observe(term, self.quorum_age_ms());
+    }
+
     pub(crate) fn status(&self) -> ReplicaStatus {
         let metrics = self.metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
@@ -165,7 +186,7 @@ impl Group {
         };
         let ids = |set: &BTreeSet<u64>| set.iter().map(|id| ReplicaId(*id)).collect();
         let matched = metrics.replication.iter().flatten();
-        let ended = self.progress.is_ended();
+        let ended = self.progress.is_stopped();
         let running = metrics.running_state.as_ref().err().map(ToString::to_string);
         ReplicaStatus {
             leader: metrics.current_leader.map(at).filter(|_| !ended),
@@ -183,19 +204,19 @@ impl Group {
                 .collect(),
             queue_depth: 0,
             millis_since_quorum_ack: millis_since(&metrics),
-            stopped: running.or_else(|| ended.then(|| "its core ended without a word".to_owned())),
-            damaged: self.trouble.damage().map(str::to_owned),
+            stopped: running.or_else(|| ended.then(|| "the Raft core exited unexpectedly".to_owned())),
+            corruption: self.errors.corruption().map(str::to_owned),
         }
     }
 }
 
-/// A quorum last confirmed the leader here, in milliseconds.
+/// Milliseconds since a quorum last acknowledged the local leader.
 fn millis_since(metrics: &RaftMetrics<TypeConfig>) -> Option<u64> {
     let acked = metrics.last_quorum_acked?;
     Some(acked.elapsed().as_millis() as u64)
 }
 
-/// The leader that these metrics name, if its node is known.
+/// The leader according to these metrics, if its node is known.
 pub(crate) fn leader_of(server: &RaftServerMetrics<TypeConfig>) -> Option<(ReplicaId, NodeId)> {
     let leader = server.current_leader?;
     let node = server.membership_config.get_node(&leader)?;
@@ -204,7 +225,7 @@ pub(crate) fn leader_of(server: &RaftServerMetrics<TypeConfig>) -> Option<(Repli
 
 struct Inner {
     group: Arc<Group>,
-    proposals: Queue,
+    proposals: ProposalSender,
     readers: mpsc::Sender<Reader>,
     tasks: Vec<JoinHandle<()>>,
 }
@@ -217,12 +238,12 @@ impl Drop for Inner {
     }
 }
 
-/// One group's replica here; cheap to clone.
+/// Handle to the local replica of a group. Cheap to clone.
 #[derive(Clone)]
 pub struct Replica(Arc<Inner>);
 
 impl Replica {
-    /// Starts the tasks of a replica: one that proposes, one that confirms reads, one that tells of leaders.
+    /// Spawns the replica's tasks: proposal batching, ReadIndex rounds and leadership notifications.
     pub(crate) fn start(group: Group, listener: Arc<dyn ApplyListener>) -> Replica {
         let group = Arc::new(group);
         let (proposals, proposed) = propose::queue();
@@ -230,7 +251,7 @@ impl Replica {
         let tasks = vec![
             tokio::spawn(propose::run(group.clone(), proposed)),
             tokio::spawn(read::run(group.clone(), reading)),
-            tokio::spawn(tell_leaders(group.clone(), listener)),
+            tokio::spawn(notify_leadership(group.clone(), listener)),
         ];
         Replica(Arc::new(Inner {
             group,
@@ -244,90 +265,92 @@ impl Replica {
         &self.0.group
     }
 
-    /// Stops the group; waiting proposals end as unknown.
+    /// Stops the group. Pending proposals fail with an unknown outcome.
     pub(crate) async fn stop(&self) {
-        // The only error is that the core task panicked or was cancelled; it is down in any case.
+        // This fails only if the core task panicked or was cancelled, and then it has stopped anyway.
         let _ = self.0.group.raft.shutdown().await;
-        self.0.group.progress.end();
+        self.0.group.progress.stop();
         for task in &self.0.tasks {
             task.abort();
         }
     }
 
-    /// Its partition.
+    /// The partition that this replica belongs to.
     pub fn partition(&self) -> PartitionId {
         self.0.group.partition
     }
 
-    /// Its id.
+    /// The id of this replica.
     pub fn replica_id(&self) -> ReplicaId {
         self.0.group.replica
     }
 
-    /// Its state as it is now, unchanged by what is applied later. Damage that is met costs the replica, whoever reads.
+    /// A point-in-time view of the state. Corruption found by any reader marks the replica for replacement.
     pub fn view(&self) -> Arc<dyn PointView> {
-        let (view, trouble) = (self.0.group.store.point(), self.0.group.trouble.clone());
-        Arc::new(Watched { view, trouble })
+        let (view, errors) = (self.0.group.store.point(), self.0.group.errors.clone());
+        Arc::new(CheckedView { view, errors })
     }
 
-    /// Gives it up though it can be read: others say that its state is wrong. It is replaced as a damaged one is.
-    pub fn quarantine(&self, why: String) {
-        self.0.group.trouble.quarantine(why);
+    /// Marks the replica for replacement because its state, although readable, differs from the other
+    /// replicas'.
+    pub fn quarantine(&self, reason: String) {
+        self.0.group.errors.quarantine(reason);
     }
 
-    /// Whether it was given up so: nobody should read from it any more.
+    /// Whether the replica is quarantined. A quarantined replica should not serve reads.
     pub fn is_quarantined(&self) -> bool {
-        self.0.group.trouble.is_quarantined()
+        self.0.group.errors.is_quarantined()
     }
 
-    /// Its state.
+    /// The store that holds this replica's state.
     pub fn store(&self) -> Arc<dyn PartitionStore> {
         self.0.group.store.clone()
     }
 
-    /// Proposes a command and waits until it is applied here. Only on the leader.
+    /// Proposes a command and waits until it is applied locally. Leader only.
     pub async fn propose(&self, command: Command, deadline: Duration) -> Result<Proposed, ProposeError> {
         propose::propose(&self.0.group, &self.0.proposals, command, deadline).await
     }
 
-    /// A point at which the local state may be read linearizably. Only on the leader.
+    /// Runs ReadIndex and waits until the local state can serve a linearizable read. Leader only.
     pub async fn read_index(&self, deadline: Duration) -> Result<ReadPoint, ReadError> {
         read::read_index(&self.0.group, &self.0.readers, deadline).await
     }
 
-    /// Waits until the entry at `index` is applied here.
+    /// Waits until the entry at `index` is applied locally.
     pub async fn wait_applied(&self, index: u64, deadline: Duration) -> Result<(), ReadError> {
         read::wait_applied(&self.0.group.progress, index, deadline).await
     }
 
-    /// The same for an entry that a leader has just said is committed; the replica takes its word for it.
+    /// Like [`Replica::wait_applied`], for an entry that the leader has just reported as committed. Advances
+    /// the local commit index without waiting for the next append.
     pub async fn wait_committed(&self, point: ReadPoint, deadline: Duration) -> Result<(), ReadError> {
-        committed::wait_applied(&self.0.group, point, deadline).await
+        commit_hint::wait_applied(&self.0.group, point, deadline).await
     }
 
-    /// After a restart: waits until this replica has caught up with what it had before, so that reads do not go
-    /// back in time. (What it applied and had not yet synced itself may still be missing.)
+    /// After a restart, waits until the replica has reapplied its log, so that reads do not go back in time.
+    /// Entries that it had applied but not yet synced may still be missing.
     pub async fn wait_recovered(&self, deadline: Duration) -> Result<(), ReadError> {
         match timeout(deadline, self.0.group.progress.recovered()).await {
             Ok(recovered) => Ok(recovered?),
             Err(_) => Err(ReadError::Deadline(
-                "what was applied before the restart is not yet applied again".into(),
+                "the replica has not finished replaying its log after a restart".into(),
             )),
         }
     }
 
-    /// What is known about the group.
+    /// This replica's view of its group.
     pub fn status(&self) -> ReplicaStatus {
         let mut status = self.0.group.status();
         status.queue_depth = self.queue_depth();
         status
     }
 
-    /// How far it is.
-    pub fn marks(&self) -> Marks {
+    /// The replica's term and log indexes.
+    pub fn log_indexes(&self) -> LogIndexes {
         let group = &self.0.group;
         let metrics = group.metrics.borrow_watched();
-        Marks {
+        LogIndexes {
             term: metrics.current_term,
             last_log: metrics.last_log_index.unwrap_or(0),
             committed: metrics.local_committed.map_or(0, |id| id.index),
@@ -341,46 +364,57 @@ impl Replica {
         self.0.proposals.depth()
     }
 
-    /// Who leads, as far as known here. Cheaper than [`Replica::status`].
+    /// The current leader, if known. Cheaper than [`Replica::status`].
     pub fn leader(&self) -> Option<(ReplicaId, NodeId)> {
         self.0.group.leader()
     }
 
-    /// Whether this replica leads. Cheaper than [`Replica::status`].
+    /// Whether this replica is the leader. Cheaper than [`Replica::status`].
     pub fn is_leader(&self) -> bool {
-        self.0.group.leads().is_some()
+        self.0.group.own_leader_id().is_some()
     }
 
-    /// Since a quorum last confirmed this leader, in milliseconds; only on the leader. Cheaper than [`Replica::status`].
+    /// Milliseconds since a quorum last acknowledged this leader. Cheaper than [`Replica::status`].
     pub fn millis_since_quorum_ack(&self) -> Option<u64> {
         self.0.group.millis_since_quorum_ack()
     }
 
-    /// The machine's clock: on the leader it moves, elsewhere it is that of the applied state.
-    pub fn clock_ms(&self) -> u64 {
+    /// Whether the group had a leader with a quorum within the last election timeout. In contrast,
+    /// [`Replica::leader`] keeps naming a leader that is dead or cut off until another is elected.
+    pub fn has_working_leader(&self) -> bool {
         let group = &self.0.group;
-        group.clock.now_ms(group.leads().map(|leader| leader.term))
+        let limit_ms = group.timing.election_max_ms + group.timing.heartbeat_ms;
+        !group.progress.is_stopped() && group.quorum_age_ms().is_some_and(|age_ms| age_ms <= limit_ms)
     }
 
-    /// Hands the leadership to the first of `heirs` that takes it.
-    pub async fn hand_over(&self, heirs: impl IntoIterator<Item = ReplicaId>) {
-        for heir in heirs {
-            let Err(error) = self.transfer_leader(heir).await else {
+    /// The partition clock. It advances on the leader; followers return the clock of their applied state.
+    pub fn clock_ms(&self) -> u64 {
+        let group = &self.0.group;
+        group
+            .clock
+            .now_ms(group.own_leader_id().map(|leader| leader.term))
+    }
+
+    /// Tries to transfer leadership to each of `targets` in order, until this replica is no longer the
+    /// leader.
+    pub async fn transfer_leader_to_any(&self, targets: impl IntoIterator<Item = ReplicaId>) {
+        for target in targets {
+            let Err(error) = self.transfer_leader(target).await else {
                 return;
             };
-            tracing::warn!(partition = %self.partition(), %heir, %error, "leader was not handed over");
+            tracing::warn!(partition = %self.partition(), heir = %target, %error, "leadership transfer failed");
             if !self.is_leader() {
                 return;
             }
         }
     }
 
-    /// Hands the leadership to a voter that is caught up. Only on the leader.
+    /// Transfers leadership to a caught-up voter. Leader only.
     pub fn transfer_leader(&self, to: ReplicaId) -> BoxFuture<'_, Result<(), MembershipError>> {
         Box::pin(membership::transfer_leader(&self.0.group, to))
     }
 
-    /// Adds a replica that does not vote. Does not wait for it to catch up. Only on the leader.
+    /// Adds a learner without waiting for it to catch up. Leader only.
     pub fn add_learner(
         &self,
         replica: ReplicaId,
@@ -389,46 +423,46 @@ impl Replica {
         Box::pin(membership::add_learner(&self.0.group, replica, node))
     }
 
-    /// Makes exactly these members vote. Those that voted before stay as learners. Only on the leader.
+    /// Replaces the voter set. Former voters remain as learners. Leader only.
     pub fn set_voters(&self, voters: BTreeSet<ReplicaId>) -> BoxFuture<'_, Result<(), MembershipError>> {
         Box::pin(membership::set_voters(&self.0.group, voters))
     }
 
-    /// Removes a member that does not vote. Only on the leader.
+    /// Removes a learner. Leader only.
     pub fn remove_learner(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), MembershipError>> {
         Box::pin(membership::remove_learner(&self.0.group, replica))
     }
 }
 
-/// Tells the listener of each change of leader or term, and the senders of each change of voters.
-async fn tell_leaders(group: Arc<Group>, listener: Arc<dyn ApplyListener>) {
+/// Notifies the listener of leader and term changes, and keeps the voter sets of [`Followers`] current.
+async fn notify_leadership(group: Arc<Group>, listener: Arc<dyn ApplyListener>) {
     let mut server = group.server.clone();
-    let mut told = None;
+    let mut notified = None;
     loop {
-        let seen = {
+        let current = {
             let server = server.borrow_watched();
             group
                 .followers
                 .set_voters(server.membership_config.get_joint_config());
-            let mine = server.vote.committed
+            let is_leader = server.vote.committed
                 && server.vote.leader_id.node_id == group.replica.0
                 && server.state.is_leader();
             (
                 leader_of(&server).map(|(_, node)| node),
                 server.vote.leader_id.term,
-                mine,
+                is_leader,
             )
         };
-        if told != Some(seen) {
-            told = Some(seen);
-            let (leader, term, mine) = seen;
-            listener.leadership(group.partition, leader, term, mine);
+        if notified != Some(current) {
+            notified = Some(current);
+            let (leader, term, is_leader) = current;
+            listener.leadership_changed(group.partition, leader, term, is_leader);
         }
         if server.changed().await.is_err() {
-            // The core is down, whoever stopped it.
-            group.progress.end();
-            let term = told.map_or(0, |(_, term, _)| term);
-            listener.leadership(group.partition, None, term, false);
+            // The core has stopped, for whatever reason.
+            group.progress.stop();
+            let term = notified.map_or(0, |(_, term, _)| term);
+            listener.leadership_changed(group.partition, None, term, false);
             return;
         }
     }

@@ -1,10 +1,12 @@
-//! Tokio, as openraft uses it, but for one thing: a sleep that is over at once ends at once. Tokio's timers count whole
-//! milliseconds, and openraft pauses for one microsecond between two reports of its log's progress: each such pause
-//! would take a thousand times as long, on leaders and followers, whenever two writes finish close together.
+//! The Tokio runtime for openraft, with two changes to its timers.
 //!
-//! And one more: the groups of a process tick together. Each group has a timer of its own that goes off many times a
-//! second, at moments that openraft spreads on purpose; hundreds of groups would never let an idle process sleep, and
-//! would send their heartbeats one by one instead of many in one message.
+//! Very short sleeps bypass the timer. openraft sleeps for one microsecond between two log progress
+//! notifications, but Tokio's timers have millisecond resolution. Each such sleep would take a thousand times
+//! too long, on leaders and followers, whenever two writes complete close together.
+//!
+//! Ticks are aligned across the groups of a process. openraft deliberately staggers its per-group timers, so
+//! hundreds of groups would never let an idle process sleep, and their heartbeats could not be batched into
+//! one message.
 
 use std::fmt::{self, Debug};
 use std::future::{Future, Ready, ready};
@@ -16,56 +18,56 @@ use std::time::Duration;
 use futures::future::Either;
 use openraft::impls::TokioRuntime;
 use openraft::{AsyncRuntime, Instant, OptionalSend};
-use types::planted::{self, Planted};
+use types::injected_bug::{self, InjectedBug};
 
-/// A sleep no longer than this does not reach a timer: openraft's pause between two reports.
-const BRIEF: Duration = Duration::from_micros(1);
+/// Sleeps up to this length bypass the timer. It equals openraft's pause between progress notifications.
+const SHORT_SLEEP: Duration = Duration::from_micros(1);
 
-/// How early [`Planted::EarlyTick`] wakes.
-const EARLY: Duration = Duration::from_micros(20);
+/// How early the injected bug `EarlyTick` ends a sleep.
+const EARLY_TICK_OFFSET: Duration = Duration::from_micros(20);
 
-/// Looks at the clock while a brief sleep goes by: more than fit into it.
-const LOOKS: usize = 256;
+/// Maximum number of clock reads while spinning through a short sleep. They take longer than the sleep.
+const MAX_SPINS: usize = 256;
 
-type Moment = <TokioRuntime as AsyncRuntime>::Instant;
+type RuntimeInstant = <TokioRuntime as AsyncRuntime>::Instant;
 
-/// Time between two moments at which groups tick, in microseconds.
+/// Interval between aligned ticks, in microseconds.
 static TICK_US: AtomicU64 = AtomicU64::new(1);
 
-/// The first such moment.
-static ORIGIN: OnceLock<Moment> = OnceLock::new();
+/// The instant that ticks are aligned to.
+static ORIGIN: OnceLock<RuntimeInstant> = OnceLock::new();
 
-/// From now on, groups of this process tick at moments that are `every` apart. Timers belong to the process: of several
-/// nodes in one, the last decides.
-pub(crate) fn tick_together(every: Duration) {
+/// Aligns the ticks of all groups to multiples of `every`. The setting is process-wide: with several nodes in
+/// one process, the last call wins.
+pub(crate) fn align_ticks(every: Duration) {
     TICK_US.store((every.as_micros() as u64).max(1), Ordering::Relaxed);
 }
 
-/// The first moment that is not before `deadline`, of those that are `every_us` apart.
-fn common(deadline: Moment, every_us: u64) -> Moment {
-    let origin = *ORIGIN.get_or_init(Moment::now);
+/// Rounds `deadline` up to the next multiple of `every_us` after the origin.
+fn align_deadline(deadline: RuntimeInstant, every_us: u64) -> RuntimeInstant {
+    let origin = *ORIGIN.get_or_init(RuntimeInstant::now);
     let since_us = deadline.saturating_duration_since(origin).as_micros() as u64;
     deadline.max(origin + Duration::from_micros(since_us.next_multiple_of(every_us)))
 }
 
-/// Whether a deadline has come, waiting for one that is very near. Never says so of one that has not: openraft's clock of
-/// a group, woken early, would go round and tick until the time is there.
-fn is_over(deadline: Moment) -> bool {
-    for _ in 0..LOOKS {
-        let now = Moment::now();
+/// Whether the deadline has passed, spinning if it is very close. Never returns true early, because
+/// openraft's ticker would then tick in a busy loop until the deadline.
+fn has_passed(deadline: RuntimeInstant) -> bool {
+    for _ in 0..MAX_SPINS {
+        let now = RuntimeInstant::now();
         if deadline <= now {
             return true;
         }
-        if deadline > now + BRIEF {
+        if deadline > now + SHORT_SLEEP {
             return false;
         }
         std::hint::spin_loop();
     }
-    // Time stands still, as it does in a simulation while something runs.
+    // The clock is not advancing, as in a simulation while a task runs.
     false
 }
 
-/// See the module.
+/// openraft's Tokio runtime with the timer changes described in the module documentation.
 pub struct Runtime(TokioRuntime);
 
 impl Debug for Runtime {
@@ -96,18 +98,19 @@ impl AsyncRuntime for Runtime {
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {
-        if duration <= BRIEF {
+        if duration <= SHORT_SLEEP {
             return Either::Left(ready(()));
         }
         Either::Right(TokioRuntime::sleep(duration))
     }
 
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
-        let early = planted::is(Planted::EarlyTick) && deadline <= Moment::now() + EARLY;
-        if early || is_over(deadline) {
+        let early = injected_bug::is_enabled(InjectedBug::EarlyTick)
+            && deadline <= RuntimeInstant::now() + EARLY_TICK_OFFSET;
+        if early || has_passed(deadline) {
             return Either::Left(ready(()));
         }
-        Either::Right(TokioRuntime::sleep_until(common(
+        Either::Right(TokioRuntime::sleep_until(align_deadline(
             deadline,
             TICK_US.load(Ordering::Relaxed),
         )))
@@ -162,52 +165,54 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_is_over_at_once_ends_at_once_and_nothing_else() {
+    async fn only_short_sleeps_bypass_timer() {
         let lengths = [1, 10, 2_000_000].map(Duration::from_micros);
         let ended = |sleep: <Runtime as AsyncRuntime>::Sleep| sleep.now_or_never().is_some();
         assert_eq!(lengths.map(Runtime::sleep).map(ended), [true, false, false]);
         let now = <Runtime as AsyncRuntime>::Instant::now();
-        // However long this thread is kept waiting here.
+        // The long deadlines are far enough away even if this thread is descheduled.
         let ends = [1, 60_000_000, 90_000_000].map(|us| now + Duration::from_micros(us));
         assert_eq!(ends.map(Runtime::sleep_until).map(ended), [true, false, false]);
     }
 
-    /// The sleep that is tested here.
-    const UNTIL: fn(Moment) -> <Runtime as AsyncRuntime>::Sleep = Runtime::sleep_until;
+    /// The function under test.
+    const SLEEP_UNTIL: fn(RuntimeInstant) -> <Runtime as AsyncRuntime>::Sleep = Runtime::sleep_until;
 
     #[tokio::test]
     async fn no_sleep_ends_before_its_deadline() {
         for ns in 1..5000 {
-            let deadline = Moment::now() + Duration::from_nanos(ns);
-            let ended = UNTIL(deadline).now_or_never().is_some();
-            assert!(!ended || Moment::now() >= deadline, "{ns} ns");
+            let deadline = RuntimeInstant::now() + Duration::from_nanos(ns);
+            let ended = SLEEP_UNTIL(deadline).now_or_never().is_some();
+            assert!(!ended || RuntimeInstant::now() >= deadline, "{ns} ns");
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_brief_sleep_passes_where_time_stands_still_meanwhile() {
-        let deadline = Moment::now() + Duration::from_nanos(770);
-        assert!(!is_over(deadline));
-        UNTIL(deadline).await;
-        assert!(Moment::now() >= deadline);
+    async fn short_sleep_completes_under_paused_clock() {
+        let deadline = RuntimeInstant::now() + Duration::from_nanos(770);
+        assert!(!has_passed(deadline));
+        SLEEP_UNTIL(deadline).await;
+        assert!(RuntimeInstant::now() >= deadline);
     }
 
     #[tokio::test]
-    async fn a_task_that_panicked_is_told_from_one_that_was_ended() {
-        let panicked = Runtime::spawn(async { panic!("on purpose") });
-        assert!(Runtime::is_panic(&panicked.await.expect_err("it panicked")));
+    async fn distinguishes_panic_from_abort() {
+        let panicked = Runtime::spawn(async { panic!("injected panic") });
+        assert!(Runtime::is_panic(&panicked.await.expect_err("the task panicked")));
         let ended = Runtime::spawn(std::future::pending::<()>());
         ended.abort();
-        assert!(!Runtime::is_panic(&ended.await.expect_err("it was ended")));
+        assert!(!Runtime::is_panic(
+            &ended.await.expect_err("the task was aborted")
+        ));
     }
 
     #[test]
-    fn deadlines_of_one_period_fall_together_and_none_comes_early() {
-        let origin = *ORIGIN.get_or_init(Moment::now);
+    fn deadlines_round_up_to_tick() {
+        let origin = *ORIGIN.get_or_init(RuntimeInstant::now);
         for (ms, expected) in [(1, 100), (99, 100), (100, 100), (101, 200)] {
             let deadline = origin + Duration::from_millis(ms);
-            let moment = common(deadline, 100_000);
-            assert_eq!(moment, origin + Duration::from_millis(expected), "{ms} ms");
+            let aligned = align_deadline(deadline, 100_000);
+            assert_eq!(aligned, origin + Duration::from_millis(expected), "{ms} ms");
         }
     }
 }

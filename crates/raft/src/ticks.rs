@@ -1,8 +1,11 @@
-//! When a group needs openraft's clock. Each of its ticks wakes the group's core, ten times a second, to find that nothing is due:
-//! with hundreds of groups that was half of what an idle node did. One task looks at all groups instead. A follower that
-//! hears its leader has no clock, and a leader is told when to speak.
+//! Disables openraft's per-group ticker while no timer can expire.
 //!
-//! Must never: make an election come later than openraft's own clock would.
+//! Each tick wakes the group's core task, ten times a second, usually to find nothing to do. With hundreds of
+//! groups that is half the CPU time of an idle node. Instead, one task polls all groups: it disables the
+//! ticker of leaders and of followers with recent leader contact, and triggers the leaders' heartbeats
+//! itself.
+//!
+//! Invariant: an election never starts later than it would with the ticker always enabled.
 
 use std::sync::Weak;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,72 +19,81 @@ use crate::config::Timing;
 use crate::groups::Groups;
 use crate::replica::Group;
 
-/// Looks for each heartbeat.
-const LOOKS: u32 = 3;
+const TICKS_PER_HEARTBEAT: u32 = 3;
 
-/// What one replica's clock depends on.
+/// The ticker state of one replica.
 #[derive(Default)]
-pub(crate) struct Ticks {
-    /// When it last heard its leader.
-    heard: Mutex<Option<Instant>>,
-    /// Whether its clock was taken away.
-    are_off: AtomicBool,
+pub(crate) struct TickerState {
+    /// When the replica last received a message from its leader.
+    leader_contact: Mutex<Option<Instant>>,
+    /// Whether the ticker is disabled.
+    disabled: AtomicBool,
 }
 
-impl Ticks {
-    /// It took what came from its leader at `came`.
-    pub(crate) fn heard(&self, came: Instant) {
-        let mut heard = self.heard.lock();
-        *heard = (*heard).max(Some(came));
+impl TickerState {
+    /// Records that the replica accepted a message from its leader that arrived at `received_at`.
+    pub(crate) fn leader_contact(&self, received_at: Instant) {
+        let mut last_contact = self.leader_contact.lock();
+        *last_contact = (*last_contact).max(Some(received_at));
     }
 
-    fn heard_within(&self, limit: Duration, now: Instant) -> bool {
-        let heard = *self.heard.lock();
-        heard.is_some_and(|at| now.saturating_duration_since(at) < limit)
+    /// The time since the last message from the leader.
+    pub(crate) fn contact_age(&self) -> Option<Duration> {
+        self.leader_contact.lock().map(|at| at.elapsed())
+    }
+
+    fn contact_within(&self, limit: Duration, now: Instant) -> bool {
+        let last_contact = *self.leader_contact.lock();
+        last_contact.is_some_and(|at| now.saturating_duration_since(at) < limit)
     }
 }
 
-/// How long a follower may do without its clock after it has heard its leader: until two looks before the first moment at which it
-/// could stand for election, since the clock's next tick may take as long as one.
-fn without_clock(timing: Timing) -> Duration {
+/// How long a follower's ticker may stay disabled after leader contact. This is two ticks short of the
+/// minimum election timeout: one for the polling task to notice, and one for the ticker's first tick.
+fn max_disabled_time(timing: Timing) -> Duration {
     Duration::from_millis(timing.election_min_ms).saturating_sub(2 * timing.tick())
 }
 
-/// Gives the group its clock, or takes it away. Returns whether it is led here.
-fn look(group: &Group, limit: Duration, now: Instant) -> bool {
-    let leads = group.leads().is_some();
-    let are_off = leads || group.ticks.heard_within(limit, now);
-    if group.ticks.are_off.swap(are_off, Ordering::Relaxed) != are_off {
-        group.raft.runtime_config().tick(!are_off);
+/// Enables or disables the group's ticker. Returns whether the local replica is the leader.
+fn update_ticker(group: &Group, limit: Duration, now: Instant) -> bool {
+    let is_leader = group.own_leader_id().is_some();
+    let disabled = is_leader || group.ticker.contact_within(limit, now);
+    if group.ticker.disabled.swap(disabled, Ordering::Relaxed) != disabled {
+        group.raft.runtime_config().tick(!disabled);
     }
-    leads
+    is_leader
 }
 
-/// Looks at all groups, several times for each heartbeat, until the node is gone.
+/// Polls all groups several times per heartbeat interval, until the node is dropped.
 pub(crate) async fn run(groups: Weak<Groups>, timing: Timing) {
-    let limit = without_clock(timing);
+    let limit = max_disabled_time(timing);
     let mut tick = interval(timing.tick());
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    for looks in 0_u32.. {
+    for round in 0_u32.. {
         let now = tick.tick().await;
         let Some(mut open) = groups.upgrade().map(|groups| groups.all()) else {
             return;
         };
-        open.retain(|replica| look(replica.group(), limit, now));
-        if !looks.is_multiple_of(LOOKS) {
+        let is_heartbeat = round.is_multiple_of(TICKS_PER_HEARTBEAT);
+        if is_heartbeat {
+            open.iter()
+                .for_each(|replica| replica.group().observe_availability());
+        }
+        open.retain(|replica| update_ticker(replica.group(), limit, now));
+        if !is_heartbeat {
             continue;
         }
-        // None is held meanwhile: it may be closed.
+        // Do not hold the replicas across the await: they may be closed in the meantime.
         let leaders: Vec<_> = open
             .drain(..)
             .map(|replica| replica.group().raft.clone())
             .collect();
-        let speak = leaders.iter().map(|raft| async {
-            // It has ended, if it does not hear.
+        let heartbeats = leaders.iter().map(|raft| async {
+            // This fails only if the group has stopped.
             let _ = raft.trigger().heartbeat().await;
         });
-        // A core that is stuck holds up no other; it is told again the next time.
-        let _ = timeout(timing.tick(), join_all(speak)).await;
+        // A stuck core must not delay the others. It is triggered again in the next interval.
+        let _ = timeout(timing.tick(), join_all(heartbeats)).await;
     }
 }
 
@@ -90,35 +102,35 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn who_heard_its_leader_has_no_clock_until_an_election_may_be_due() {
+    async fn ticker_is_disabled_until_election_may_be_due() {
         let timing = Timing::default();
-        let limit = without_clock(timing);
+        let limit = max_disabled_time(timing);
         assert_eq!(
             limit + 2 * timing.tick(),
             Duration::from_millis(timing.election_min_ms)
         );
-        let ticks = Ticks::default();
-        let begun = Instant::now();
-        assert!(!ticks.heard_within(limit, begun), "nothing was heard yet");
-        ticks.heard(begun);
-        let just_before = begun + limit - Duration::from_millis(1);
-        assert!(ticks.heard_within(limit, begun) && ticks.heard_within(limit, just_before));
-        assert!(!ticks.heard_within(limit, begun + limit));
-        ticks.heard(begun + limit);
-        ticks.heard(begun);
+        let ticks = TickerState::default();
+        let start = Instant::now();
+        assert!(!ticks.contact_within(limit, start), "no leader contact yet");
+        ticks.leader_contact(start);
+        let just_before = start + limit - Duration::from_millis(1);
+        assert!(ticks.contact_within(limit, start) && ticks.contact_within(limit, just_before));
+        assert!(!ticks.contact_within(limit, start + limit));
+        ticks.leader_contact(start + limit);
+        ticks.leader_contact(start);
         assert!(
-            ticks.heard_within(limit, begun + limit),
-            "what is answered late is no news"
+            ticks.contact_within(limit, start + limit),
+            "an older timestamp is ignored"
         );
     }
 
     #[test]
-    fn with_hardly_any_time_to_wait_the_clock_stays() {
-        let hasty = Timing {
+    fn ticker_stays_enabled_with_short_election_timeout() {
+        let short = Timing {
             heartbeat_ms: 300,
             election_min_ms: 150,
             election_max_ms: 200,
         };
-        assert_eq!(without_clock(hasty), Duration::ZERO);
+        assert_eq!(max_disabled_time(short), Duration::ZERO);
     }
 }

@@ -1,4 +1,4 @@
-//! What openraft is told about us: identities, log entries, replies. The only place that configures its types.
+//! The openraft type configuration (ids, log entries, responses) and aliases for the types derived from it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,13 +7,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use machine::Outcome;
 use openraft::RaftTypeConfig;
-use storage::{Checkpoint, Incoming};
+use storage::{Checkpoint, IncomingCheckpoint};
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::offers::Offered;
+use crate::offers::ActiveOffer;
 use crate::state_machine::StateMachine;
 
-/// What one log entry carries: an encoded [`machine::Batch`].
+/// The payload of a normal log entry: an encoded [`machine::Batch`].
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct EncodedBatch(pub Bytes);
 
@@ -29,49 +29,51 @@ impl fmt::Display for EncodedBatch {
     }
 }
 
-/// Which node holds a replica. Addresses are not kept in Raft's membership: the meta partition has them.
+/// The node that hosts a replica. Addresses are stored in the meta partition, not in the Raft membership.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaNode {
-    /// The controller.
+    /// The node id.
     pub node: u64,
 }
 
-/// Hands the result of one proposal back. Runs inside apply, so it must not block.
-pub struct Respond<T> {
-    then: Box<dyn FnOnce(T) + Send>,
-    /// Returned as soon as the entry is committed.
+/// Delivers the result of one proposal. The callback runs in the apply loop and must not block.
+pub struct ProposalResponder<T> {
+    callback: Box<dyn FnOnce(T) + Send>,
+    /// Released as soon as the entry is committed.
     uncommitted: Option<OwnedSemaphorePermit>,
 }
 
-impl<T> Respond<T> {
-    /// Calls `then` with the result.
-    pub fn new(then: impl FnOnce(T) + Send + 'static) -> Self {
-        Respond {
-            then: Box::new(then),
+impl<T> ProposalResponder<T> {
+    /// Creates a responder that passes the result to `callback`.
+    pub fn new(callback: impl FnOnce(T) + Send + 'static) -> Self {
+        ProposalResponder {
+            callback: Box::new(callback),
             uncommitted: None,
         }
     }
 
-    /// Holds `permit` until the entry is committed, or was not.
-    pub(crate) fn holding(self, permit: OwnedSemaphorePermit) -> Self {
-        Respond {
+    /// Holds `permit` until the entry is committed or the proposal fails.
+    pub(crate) fn with_permit(self, permit: OwnedSemaphorePermit) -> Self {
+        ProposalResponder {
             uncommitted: Some(permit),
             ..self
         }
     }
 }
 
-impl<T: openraft::OptionalSend + 'static> openraft::raft::responder::Responder<TypeConfig, T> for Respond<T> {
+impl<T: openraft::OptionalSend + 'static> openraft::raft::responder::Responder<TypeConfig, T>
+    for ProposalResponder<T>
+{
     fn on_commit(&mut self, _: LogId) {
         self.uncommitted = None;
     }
 
     fn on_complete(self, result: T) {
-        (self.then)(result);
+        (self.callback)(result);
     }
 }
 
-/// The type configuration. Written by hand, since the macro cannot override `Responder`.
+/// The openraft type configuration. It is written by hand because the macro cannot override `Responder`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TypeConfig;
 
@@ -90,7 +92,7 @@ impl RaftTypeConfig for TypeConfig {
     type Entry = Entry;
     type AsyncRuntime = crate::runtime::Runtime;
     type Responder<T>
-        = Respond<T>
+        = ProposalResponder<T>
     where
         T: openraft::OptionalSend + 'static;
     type Batch<T>
@@ -100,15 +102,15 @@ impl RaftTypeConfig for TypeConfig {
     type ErrorSource = openraft::impls::BoxedErrorSource;
 }
 
-/// A state in flight: read from here, or received from elsewhere and about to be installed.
+/// The data of a Raft snapshot that is being sent or installed.
 pub enum SnapshotData {
-    /// A frozen copy of the local state, to be sent.
+    /// A checkpoint of the local state, to be sent to a peer.
     Local(Arc<dyn Checkpoint>),
-    /// A copy that stands elsewhere, and that a replica gets by itself.
-    Elsewhere(Offered),
-    /// A finished copy from another replica, to be installed.
-    Received(Box<dyn Incoming>),
-    /// The local state was flushed; nothing to send. Only ever the result of building a snapshot.
+    /// A snapshot in the repository, which the receiving replica downloads itself.
+    Repository(ActiveOffer),
+    /// A fully received checkpoint, ready to be installed.
+    Received(Box<dyn IncomingCheckpoint>),
+    /// The result of building a snapshot: the local state was flushed, and there is nothing to send.
     Flushed,
 }
 
@@ -116,50 +118,50 @@ impl fmt::Debug for SnapshotData {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             SnapshotData::Local(_) => write!(f, "local checkpoint"),
-            SnapshotData::Elsewhere(_) => write!(f, "checkpoint elsewhere"),
+            SnapshotData::Repository(_) => write!(f, "repository snapshot"),
             SnapshotData::Received(_) => write!(f, "received checkpoint"),
             SnapshotData::Flushed => write!(f, "flushed state"),
         }
     }
 }
 
-/// One group.
+/// Handle to one Raft group.
 pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
-/// Why a group stopped.
+/// The error that stopped a group.
 pub type Fatal = openraft::errors::Fatal<TypeConfig>;
-/// Term and replica that leads in it.
+/// A term and its leader. A term can have two leaders, of which only one can commit.
 pub type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, u64>;
-/// What a group tells of itself.
+/// The metrics that a group publishes.
 pub type Metrics = openraft::RaftMetrics<TypeConfig>;
-/// Leader and index of an entry.
+/// The leader id and index of a log entry.
 pub type LogId = openraft::LogId<LeaderId>;
-/// Who may lead.
+/// A vote for a leader id. It is committed once a quorum has granted it.
 pub type Vote = openraft::Vote<LeaderId>;
-/// What an entry carries.
+/// The payload of a log entry.
 pub type Payload = openraft::EntryPayload<EncodedBatch, u64, ReplicaNode>;
 /// One log entry.
 pub type Entry = openraft::Entry<LeaderId, Payload>;
 /// Voters and learners.
 pub type Membership = openraft::Membership<u64, ReplicaNode>;
-/// A membership and the entry that set it.
+/// A membership and the id of the log entry that set it.
 pub type StoredMembership = openraft::StoredMembership<LeaderId, u64, ReplicaNode>;
-/// What a snapshot contains.
+/// The last log id and the membership that a snapshot includes.
 pub type SnapshotMeta = openraft::SnapshotMeta<LeaderId, u64, ReplicaNode>;
-/// A snapshot.
+/// Snapshot metadata and data.
 pub type Snapshot = openraft::Snapshot<LeaderId, u64, ReplicaNode, SnapshotData>;
-/// Replicas by id.
+/// The node of each member, by replica id.
 pub type Members = BTreeMap<u64, ReplicaNode>;
-/// Request for votes.
+/// A RequestVote request.
 pub type VoteRequest = openraft::raft::VoteRequest<TypeConfig>;
-/// Answer to it.
+/// A RequestVote response.
 pub type VoteResponse = openraft::raft::VoteResponse<TypeConfig>;
-/// Entries for a follower, or a heartbeat.
+/// An AppendEntries request, which is also used for heartbeats.
 pub type AppendRequest = openraft::raft::AppendEntriesRequest<TypeConfig>;
-/// Answer to it.
+/// An AppendEntries response.
 pub type AppendResponse = openraft::raft::AppendEntriesResponse<TypeConfig>;
-/// Answer within a stream of appends.
+/// The result of one request in a pipelined AppendEntries stream.
 pub type StreamAppendResult = openraft::raft::StreamAppendResult<TypeConfig>;
-/// The leader asks another replica to take over.
+/// A leadership transfer request.
 pub type TransferRequest = openraft::raft::TransferLeaderRequest<TypeConfig>;
 
 #[cfg(test)]
@@ -170,17 +172,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_makes_room_for_the_next_when_it_is_committed_and_is_answered_when_it_is_applied() {
-        let (room, (answer, mut answered)) = (Arc::new(Semaphore::new(1)), oneshot::channel());
-        let permit = room.clone().try_acquire_owned().expect("there is room");
-        let respond = Respond::new(move |result: u64| answer.send(result).expect("somebody waits"));
-        let mut respond = respond.holding(permit);
-        assert_eq!(room.available_permits(), 0);
+    fn responder_releases_permit_on_commit_and_responds_on_apply() {
+        let (permits, (sender, mut receiver)) = (Arc::new(Semaphore::new(1)), oneshot::channel());
+        let permit = permits
+            .clone()
+            .try_acquire_owned()
+            .expect("a permit is available");
+        let respond =
+            ProposalResponder::new(move |result: u64| sender.send(result).expect("the receiver is alive"));
+        let mut respond = respond.with_permit(permit);
+        assert_eq!(permits.available_permits(), 0);
         let leader_id = LeaderId { term: 1, node_id: 1 };
         respond.on_commit(LogId { leader_id, index: 5 });
-        assert_eq!(room.available_permits(), 1);
-        assert!(answered.try_recv().is_err());
+        assert_eq!(permits.available_permits(), 1);
+        assert!(receiver.try_recv().is_err());
         respond.on_complete(7);
-        assert_eq!(answered.try_recv(), Ok(7));
+        assert_eq!(receiver.try_recv(), Ok(7));
     }
 }

@@ -1,27 +1,158 @@
-//! One controller: its configuration and identity, the routing of requests to partitions, the reconcilers, and the
-//! services clients speak to. Consensus is in `raft`, decisions about state in `machine`, placement in `planner`.
-//! Begin with [`node`]: it shows how everything is put together.
+//! Composes a controller from the kernel (crate `node`) and the feature crates. This is the only crate that
+//! knows all features; it has no behaviour of its own.
 
 pub mod config;
-pub mod core;
-mod files;
-pub mod guard;
-pub mod host;
-pub mod housekeeping;
-pub mod http;
-pub mod identity;
-pub mod join;
-pub mod metrics;
-pub mod node;
-pub mod reconcile;
-pub mod request;
-pub mod restore;
-pub mod service;
-pub mod services;
-pub mod snapshots;
-pub mod watch;
+
+use std::sync::Arc;
+
+use backup::Snapshotter;
+use env::Env;
+use futures::future::BoxFuture;
+use node::identity::Identity;
+use node::{Core, Host, Registry, StartError};
 
 pub use config::Config;
-pub use core::Core;
-pub use host::Host;
-pub use node::{Node, StartError, init, init_on};
+
+/// The crates whose log targets a `server=LEVEL` directive selects.
+pub const LOG_TARGETS: [&str; 7] = [
+    "node",
+    "watch",
+    "etcd",
+    "cluster",
+    "housekeeping",
+    "orchestrator",
+    "backup",
+];
+
+/// Registers every feature. Returns the snapshotter, if the node has a repository.
+fn register(
+    registry: &mut Registry<'_>,
+    config: &Config,
+    repository: Option<backup::Store>,
+) -> Option<Arc<Snapshotter>> {
+    logsink::register_metrics(registry.metrics());
+    let hub = watch::register(registry);
+    etcd::register(registry, &hub);
+    cluster::register(registry);
+    housekeeping::register(registry);
+    let services = orchestrator::register(registry, &hub);
+    register_backup(registry, config, repository, &services)
+}
+
+/// Registers crate `backup` and connects it to the orchestrator. Neither depends on the other.
+fn register_backup(
+    registry: &mut Registry<'_>,
+    config: &Config,
+    repository: Option<backup::Store>,
+    services: &orchestrator::Service,
+) -> Option<Arc<Snapshotter>> {
+    let (creator, starter) = (services.clone(), services.clone());
+    let restore_service = Arc::new(
+        move |namespace, name, restored: backup::restore::DesiredService| {
+            creator.create(namespace, name, restored.spec, restored.scaled)
+        },
+    );
+    let orchestrator = backup::Orchestrator {
+        start_backup: Box::new(move |namespace, name| starter.start_backup(namespace, name)),
+        services: Box::new(services.clone()),
+        groups: Box::new(services.clone()),
+        operations: Box::new(services.clone()),
+    };
+    let (snapshotter, backups) = backup::register(
+        registry,
+        &config.snapshots,
+        repository,
+        restore_service,
+        orchestrator,
+    );
+    // A strong reference would form a cycle, and keep a stopped controller's storage open.
+    let backups = Arc::downgrade(&backups);
+    services.on_backup_finished(Arc::new(move |done: orchestrator::FinishedBackup| {
+        let backups = backups.upgrade();
+        Box::pin(async move {
+            let backups = backups.ok_or("the controller is shutting down")?;
+            let name = format!("{}/{}/{}", done.namespace, done.name, done.id);
+            let finished = backups.finish(name, done.spec, done.parts, done.started_wall_ms);
+            finished.await.map_err(|status| status.message().to_owned())
+        })
+    }));
+    snapshotter
+}
+
+fn check(config: &Config) -> Result<(), StartError> {
+    let errors = config::validate(config);
+    match errors.is_empty() {
+        true => Ok(()),
+        false => Err(StartError::Config(errors)),
+    }
+}
+
+/// Writes the identity of a new cluster's first node. The node bootstraps the cluster when it first starts.
+pub fn init(config: &Config, partitions: u32, env: &Env) -> Result<Identity, StartError> {
+    init_on(
+        config,
+        partitions,
+        &Host::production(&config.kernel(), env.clone()),
+    )
+}
+
+/// Like [`init`], on the given host.
+pub fn init_on(config: &Config, partitions: u32, host: &Host) -> Result<Identity, StartError> {
+    check(config)?;
+    node::lifecycle::init(&config.kernel(), partitions, host)
+}
+
+/// A running controller.
+pub struct Controller {
+    node: node::Node,
+    snapshotter: Option<Arc<Snapshotter>>,
+}
+
+impl Controller {
+    /// Starts a controller. Returns once it accepts requests, which may still wait for leaders.
+    pub fn start(config: Config, env: Env) -> BoxFuture<'static, Result<Controller, StartError>> {
+        let host = Host::production(&config.kernel(), env);
+        Controller::start_on(config, host, None)
+    }
+
+    /// Like [`Controller::start`], on the given host. `repository` replaces the configured snapshot store.
+    pub fn start_on(
+        config: Config,
+        host: Host,
+        repository: Option<backup::Store>,
+    ) -> BoxFuture<'static, Result<Controller, StartError>> {
+        Box::pin(async move {
+            check(&config)?;
+            let mut snapshotter = None;
+            let features =
+                |registry: &mut Registry<'_>| snapshotter = register(registry, &config, repository);
+            let node = node::Node::start(config.kernel(), host, Box::new(features)).await?;
+            Ok(Controller { node, snapshotter })
+        })
+    }
+
+    /// The state that the controller's services share.
+    pub fn core(&self) -> &Arc<Core> {
+        self.node.core()
+    }
+
+    /// The snapshotter, if the controller has a repository.
+    pub fn snapshotter(&self) -> Option<&Arc<Snapshotter>> {
+        self.snapshotter.as_ref()
+    }
+
+    /// The bound address of the client port.
+    pub fn client_address(&self) -> &str {
+        self.node.client_address()
+    }
+
+    /// The bound address of the HTTP port.
+    pub fn http_address(&self) -> &str {
+        self.node.http_address()
+    }
+
+    /// Transfers leaderships, drains requests, closes the ports and stops Raft.
+    pub fn shutdown(self) -> BoxFuture<'static, ()> {
+        self.node.shutdown()
+    }
+}

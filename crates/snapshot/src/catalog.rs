@@ -1,80 +1,89 @@
-//! What is in a repository: snapshots, sets, pins. Looking changes nothing; what cannot be read is told by name, and hides
-//! nothing else.
+//! Lists and reads snapshots and sets, and manages pins. An unreadable manifest is reported in its own entry
+//! and does not fail the listing.
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use types::{PartitionId, limits};
 
+use crate::envelope::{self, Kind};
 use crate::error::{Cause, Error};
 use crate::manifest::{Manifest, SetManifest};
 use crate::names::{self, SetId, SnapshotId};
-use crate::repository::{Listed, Repository};
-use crate::seal::{self, Kind};
+use crate::repository::{ListedObject, Repository};
 
-/// Something listed, with what it says about itself or why that cannot be read.
+/// A listed snapshot or set.
 #[derive(Debug)]
-pub struct Found<Id, M> {
-    /// Its name.
+pub struct CatalogEntry<Id, M> {
+    /// The id.
     pub id: Id,
-    /// When it was published, by the repository's time, in milliseconds since 1970.
+    /// When it was published, in Unix milliseconds on the repository's clock.
     pub published_ms: u64,
-    /// What it says.
+    /// The manifest, or the error from reading it.
     pub content: Result<M, Error>,
 }
 
-/// A manifest with the small files that stand behind it.
+/// A manifest together with its inline files.
 #[derive(Debug, Clone)]
-pub struct Whole {
+pub struct InlineManifest {
     /// The manifest.
     pub manifest: Manifest,
-    /// The files, one after the other.
+    /// The inline files, concatenated.
     pub(crate) inline: Bytes,
 }
 
 impl Repository {
-    /// The partitions that have something here.
+    /// Lists the partitions that have objects in the repository.
     pub async fn partitions(&self) -> Result<Vec<PartitionId>, Error> {
-        self.folders(Some(self.names.partitions())).await
+        self.list_prefixes(Some(self.names.partitions())).await
     }
 
-    /// The names of a partition's snapshots, the newest first.
+    /// Lists the ids of a partition's snapshots, newest first.
     pub async fn snapshot_ids(&self, partition: PartitionId) -> Result<Vec<SnapshotId>, Error> {
         let listed = self.list_published(&self.names.manifests(partition)).await?;
-        let ids = listed.iter().rev().filter(|one| !one.void);
+        let ids = listed.iter().rev().filter(|entry| !entry.is_tombstone);
         Ok(ids
-            .filter_map(|one| names::snapshot(partition, &one.path))
+            .filter_map(|entry| names::parse_snapshot_id(partition, &entry.path))
             .collect())
     }
 
-    /// A partition's snapshots, the newest first.
-    pub async fn snapshots(&self, partition: PartitionId) -> Result<Vec<Found<SnapshotId, Manifest>>, Error> {
+    /// Lists a partition's snapshots with their manifests, newest first.
+    pub async fn snapshots(
+        &self,
+        partition: PartitionId,
+    ) -> Result<Vec<CatalogEntry<SnapshotId, Manifest>>, Error> {
         let listed = self.list_published(&self.names.manifests(partition)).await?;
-        let named = |one: Listed| Some((names::snapshot(partition, &one.path)?, one.modified_ms));
-        let there = listed.into_iter().rev().filter(|one| !one.void);
-        self.look(there.filter_map(named), |id| self.manifest(id)).await
+        let named = |entry: ListedObject| {
+            Some((
+                names::parse_snapshot_id(partition, &entry.path)?,
+                entry.modified_ms,
+            ))
+        };
+        let live = listed.into_iter().rev().filter(|entry| !entry.is_tombstone);
+        self.read_entries(live.filter_map(named), |id| self.manifest(id))
+            .await
     }
 
-    /// The sets, the newest first.
-    pub async fn sets(&self) -> Result<Vec<Found<SetId, SetManifest>>, Error> {
+    /// Lists the sets with their manifests, newest first.
+    pub async fn sets(&self) -> Result<Vec<CatalogEntry<SetId, SetManifest>>, Error> {
         let listed = self.list_published(&self.names.sets()).await?;
-        let named = |one: Listed| Some((names::last(&one.path)?, one.modified_ms));
-        let there = listed.into_iter().rev().filter(|one| !one.void);
-        self.look(there.filter_map(named), |id| self.set(id)).await
+        let named = |entry: ListedObject| Some((names::parse_id(&entry.path)?, entry.modified_ms));
+        let live = listed.into_iter().rev().filter(|entry| !entry.is_tombstone);
+        self.read_entries(live.filter_map(named), |id| self.set(id)).await
     }
 
-    /// Reads what was listed, some side by side, leaving out what is gone or stands for a dead attempt.
-    async fn look<Id: Copy, M, F>(
+    /// Reads the listed manifests concurrently, omitting those that are missing or tombstoned.
+    async fn read_entries<Id: Copy, M, F>(
         &self,
         listed: impl Iterator<Item = (Id, u64)>,
         read: impl Fn(Id) -> F,
-    ) -> Result<Vec<Found<Id, M>>, Error>
+    ) -> Result<Vec<CatalogEntry<Id, M>>, Error>
     where
         F: Future<Output = Result<M, Error>>,
     {
         let read = listed.map(|(id, published_ms)| {
             let content = read(id);
             async move {
-                Found {
+                CatalogEntry {
                     id,
                     published_ms,
                     content: content.await,
@@ -82,66 +91,70 @@ impl Repository {
             }
         });
         let read: Vec<_> = read.collect();
-        let all: Vec<Found<Id, M>> = stream::iter(read)
-            .buffered(limits::SNAPSHOT_LOOKS)
+        let all: Vec<CatalogEntry<Id, M>> = stream::iter(read)
+            .buffered(limits::SNAPSHOT_CONCURRENT_REQUESTS)
             .collect()
             .await;
-        let there =
-            |found: &Found<Id, M>| !matches!(&found.content, Err(error) if error.cause == Cause::Missing);
-        Ok(all.into_iter().filter(there).collect())
+        let live = |found: &CatalogEntry<Id, M>| !matches!(&found.content, Err(error) if error.cause == Cause::Missing);
+        Ok(all.into_iter().filter(live).collect())
     }
 
-    /// What a snapshot says about itself.
+    /// Reads a snapshot's manifest without its inline files.
     pub async fn manifest(&self, id: SnapshotId) -> Result<Manifest, Error> {
         let path = self.names.manifest(&id);
         let head = self.get_head("read snapshot", &path).await?;
-        let refuse = |cause| Error::new("read snapshot", &path, cause);
-        let (manifest, _): (Manifest, _) = read(Kind::Manifest, &head).map_err(refuse)?;
-        manifest.check(self.cluster(), &id).map_err(refuse)?;
+        let to_error = |cause| Error::new("read snapshot", &path, cause);
+        let (manifest, _): (Manifest, _) = decode_published(Kind::Manifest, &head).map_err(to_error)?;
+        manifest.check(self.cluster(), &id).map_err(to_error)?;
         Ok(manifest)
     }
 
-    /// The same with its small files.
-    pub async fn whole(&self, id: SnapshotId) -> Result<Whole, Error> {
+    /// Reads a snapshot's manifest and its inline files.
+    pub async fn manifest_with_inline(&self, id: SnapshotId) -> Result<InlineManifest, Error> {
         let path = self.names.manifest(&id);
         let object = self.get("read snapshot", &path).await?;
-        let refuse = |cause| Error::new("read snapshot", &path, cause);
-        let (manifest, end): (Manifest, _) = read(Kind::Manifest, &object).map_err(refuse)?;
-        manifest.check(self.cluster(), &id).map_err(refuse)?;
+        let to_error = |cause| Error::new("read snapshot", &path, cause);
+        let (manifest, end): (Manifest, _) = decode_published(Kind::Manifest, &object).map_err(to_error)?;
+        manifest.check(self.cluster(), &id).map_err(to_error)?;
         let inline = object.slice(end..);
-        Ok(Whole { manifest, inline })
+        Ok(InlineManifest { manifest, inline })
     }
 
-    /// What a set says.
+    /// Reads a set's manifest.
     pub async fn set(&self, id: SetId) -> Result<SetManifest, Error> {
         let path = self.names.set(&id);
         let object = self.get("read set", &path).await?;
-        let refuse = |cause| Error::new("read set", &path, cause);
-        let (set, _): (SetManifest, _) = read(Kind::Set, &object).map_err(refuse)?;
-        set.check(self.cluster(), &id).map_err(refuse)?;
+        let to_error = |cause| Error::new("read set", &path, cause);
+        let (set, _): (SetManifest, _) = decode_published(Kind::Set, &object).map_err(to_error)?;
+        set.check(self.cluster(), &id).map_err(to_error)?;
         Ok(set)
     }
 
-    /// The sets that are kept whatever their age.
+    /// Lists the pinned sets.
     pub async fn pins(&self) -> Result<Vec<SetId>, Error> {
         let listed = self.list(&self.names.pins()).await?;
-        Ok(listed.iter().filter_map(|one| names::last(&one.path)).collect())
+        Ok(listed
+            .iter()
+            .filter_map(|entry| names::parse_id(&entry.path))
+            .collect())
     }
 
-    /// Keeps a set until [`Repository::unpin`]. Refused if a sweep is removing it.
+    /// Exempts a set from retention until [`Repository::unpin`]. Fails if a sweep is deleting the set.
     pub async fn pin(&self, id: SetId) -> Result<(), Error> {
         let path = self.names.pin(&id);
         self.put("pin set", &path, Bytes::from_static(b"holdfast"))
             .await?;
-        // Only now: a sweep that has not condemned it yet will see the pin.
-        let condemned = self.condemned(|owner| owner == names::Owner::Sets).await?;
+        // Check only after writing the pin: a sweep that has not condemned the set yet will see it.
+        let condemned = self
+            .read_condemned(|owner| owner == names::MarkerOwner::Sets)
+            .await?;
         let set = self.names.set(&id);
-        let refused = if condemned.contains(set.as_ref()) {
-            Some(Error::new("pin set", &set, Cause::Leaving))
+        let rejection = if condemned.contains(set.as_ref()) {
+            Some(Error::new("pin set", &set, Cause::PendingDeletion))
         } else {
             self.set(id).await.err()
         };
-        match refused {
+        match rejection {
             Some(error) => {
                 self.remove(&path).await?;
                 Err(error)
@@ -150,12 +163,13 @@ impl Repository {
         }
     }
 
-    /// Lets retention decide about a set again.
+    /// Makes a set subject to retention again.
     pub async fn unpin(&self, id: SetId) -> Result<(), Error> {
         self.remove(&self.names.pin(&id)).await
     }
 
-    /// Reads manifests, all or none, some side by side. Those that stand for dead attempts, or are gone, are left out.
+    /// Reads manifests concurrently, omitting those that are missing or tombstoned. Any other error fails the
+    /// call.
     pub(crate) async fn manifests(&self, ids: Vec<SnapshotId>) -> Result<Vec<(SnapshotId, Manifest)>, Error> {
         let read = |id| async move {
             match self.manifest(id).await {
@@ -165,16 +179,16 @@ impl Repository {
             }
         };
         let read: Vec<_> = ids.into_iter().map(read).collect();
-        let read = stream::iter(read).buffer_unordered(limits::SNAPSHOT_LOOKS);
+        let read = stream::iter(read).buffer_unordered(limits::SNAPSHOT_CONCURRENT_REQUESTS);
         let all: Vec<Result<Option<_>, Error>> = read.collect().await;
         all.into_iter().filter_map(Result::transpose).collect()
     }
 }
 
-/// Reads an object that somebody published, unless an attempt was declared dead there.
-fn read<T: prost::Message + Default>(kind: Kind, object: &[u8]) -> Result<(T, usize), Cause> {
-    if seal::is_void(object) {
+/// Decodes a published object. A tombstone counts as not found.
+fn decode_published<T: prost::Message + Default>(kind: Kind, object: &[u8]) -> Result<(T, usize), Cause> {
+    if envelope::is_tombstone(object) {
         return Err(Cause::Missing);
     }
-    seal::open(kind, object)
+    envelope::decode(kind, object)
 }

@@ -1,4 +1,4 @@
-//! Where snapshots go and what they may cost. Each setting says what it means, its unit, and what raising it costs.
+//! Configuration of the snapshot repository and of the resources that snapshots may use.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
@@ -6,48 +6,50 @@ use std::path::Path;
 
 use types::limits;
 
-use crate::permit::Bounds;
-use crate::repository::local_folder;
+use crate::permit::PermitBounds;
+use crate::repository::local_directory;
 use crate::retention::Retention;
 
-/// Smallest part of a file that S3 takes, but for the last.
+/// S3's minimum size for every part of a multipart upload except the last.
 const PART_BYTES_MIN: usize = 5 * 1024 * 1024;
 
-/// Settings of a repository and of one node's work for it.
+/// Settings for a repository and for one node's use of it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
-    /// `file:///folder`, `s3://bucket/folder`, or `memory:///`. Beyond one machine, one that all nodes share.
+    /// `file:///path`, `s3://bucket/prefix`, `gs://bucket/prefix`, `az://container/prefix` or `memory:///`.
+    /// All nodes must share the same repository.
     pub url: String,
-    /// What the store needs besides: for S3, `aws_endpoint`, `aws_region`, `aws_access_key_id`, … They come before the
-    /// environment's `AWS_…`.
+    /// Store options, such as `aws_endpoint`, `aws_region` and `aws_access_key_id`. They take precedence over
+    /// the `AWS_*`, `GOOGLE_*` and `AZURE_*` environment variables.
     pub options: BTreeMap<String, String>,
-    /// A request without an answer for so long is given up, in milliseconds. More: a dead connection is noticed later.
+    /// Request timeout in milliseconds. A higher value detects dead connections later.
     pub request_ms: u64,
-    /// Wait before the second try, in milliseconds; it doubles each time, up to `retry_most_ms`, and varies by half.
-    pub retry_first_ms: u64,
-    /// Longest wait between two tries, in milliseconds.
-    pub retry_most_ms: u64,
-    /// So long after it has failed first, no request is tried again, in milliseconds. More: an attempt survives a longer
-    /// outage, and keeps its checkpoint on the disk meanwhile.
+    /// Backoff before the first retry, in milliseconds. It doubles up to `retry_max_ms`, and jitter shortens
+    /// it by up to half.
+    pub retry_initial_ms: u64,
+    /// Maximum backoff, in milliseconds.
+    pub retry_max_ms: u64,
+    /// How long a request is retried after its first failure, in milliseconds. A higher value lets an attempt
+    /// survive longer outages, but keeps its checkpoint on disk for longer.
     pub retry_budget_ms: u64,
-    /// Files larger than this go in parts of this size, in bytes. Memory is at most this times the upload permits.
+    /// Part size in bytes for files larger than this. Memory use is at most one part per upload permit.
     pub part_bytes: usize,
-    /// The smallest files of a partition stand in its manifest, up to so many bytes together. More: fewer requests for
-    /// small partitions, and more that is sent anew each time.
+    /// Total bytes of a partition's smallest files that are stored inline in its manifest. A higher value
+    /// saves requests for small partitions, but inline files are uploaded again with every snapshot.
     pub inline_bytes: u64,
-    /// Files, or parts of one, of one partition that are under way at once. The node's permits bound them too.
-    pub side_by_side: usize,
-    /// An attempt that was silent for so long is declared dead by the sweep, in milliseconds. More: what dead attempts
-    /// left stays longer.
+    /// Maximum files, or parts of one file, in flight per partition. The node's permits also apply.
+    pub concurrency: usize,
+    /// Time after which a sweep revokes an attempt that has not renewed its intent, in milliseconds. A higher
+    /// value keeps the files of dead attempts for longer.
     pub intent_ttl_ms: u64,
-    /// Nothing younger than this is removed, in milliseconds.
+    /// Minimum age before garbage collection deletes an object, in milliseconds.
     pub grace_ms: u64,
-    /// What is kept.
+    /// Which snapshots and sets are kept.
     pub retention: Retention,
-    /// Partitions that are read and hashed at once: disk and CPU.
-    pub export: Bounds,
-    /// Files, or parts of files, that are sent at once: network.
-    pub upload: Bounds,
+    /// Limits on the partitions that are read and hashed concurrently, which uses disk and CPU.
+    pub export: PermitBounds,
+    /// Limits on the files or parts that are transferred concurrently, which uses the network.
+    pub upload: PermitBounds,
 }
 
 impl Default for Config {
@@ -56,92 +58,92 @@ impl Default for Config {
             url: "memory:///".into(),
             options: BTreeMap::new(),
             request_ms: 30_000,
-            retry_first_ms: 100,
-            retry_most_ms: 10_000,
+            retry_initial_ms: 100,
+            retry_max_ms: 10_000,
             retry_budget_ms: 2 * 60 * 1000,
             part_bytes: 8 * 1024 * 1024,
             inline_bytes: 96 * 1024,
-            side_by_side: 8,
+            concurrency: 8,
             intent_ttl_ms: 60 * 60 * 1000,
             grace_ms: 60 * 60 * 1000,
             retention: Retention::default(),
-            export: Bounds { min: 1, max: 8 },
-            upload: Bounds { min: 1, max: 16 },
+            export: PermitBounds { min: 1, max: 8 },
+            upload: PermitBounds { min: 1, max: 16 },
         }
     }
 }
 
 impl Config {
-    /// Whether it is a folder: on a disk of this machine, or one that is mounted here and may hang.
-    pub fn is_folder(&self) -> bool {
+    /// Whether the repository is a directory, on a local disk or on a mount that may hang.
+    pub fn is_directory(&self) -> bool {
         url::Url::parse(&self.url).is_ok_and(|url| url.scheme() == "file")
     }
 
-    /// What snapshots leave free on the disk that holds `data_dir`, beyond `reserve_bytes`, which nobody takes: more where what is
-    /// sent lands on it too.
-    pub fn spare_bytes(&self, data_dir: &Path, reserve_bytes: u64) -> u64 {
-        let room_bytes = match self.shares_disk(data_dir) {
-            true => limits::SNAPSHOT_ROOM_BYTES,
+    /// Returns the space that snapshots must leave free on the disk of `data_dir`: `reserve_bytes`, plus a
+    /// margin if the repository is on the same disk.
+    pub fn min_free_bytes(&self, data_dir: &Path, reserve_bytes: u64) -> u64 {
+        let margin_bytes = match self.shares_disk(data_dir) {
+            true => limits::SNAPSHOT_HEADROOM_BYTES,
             false => 0,
         };
-        reserve_bytes.saturating_add(room_bytes)
+        reserve_bytes.saturating_add(margin_bytes)
     }
 
-    /// Whether it is a folder on that disk; so it is where that cannot be told.
+    /// Whether the repository is a directory on the disk of `data_dir`. Assumes so if that is unknown.
     fn shares_disk(&self, data_dir: &Path) -> bool {
-        let Some(folder) = local_folder(&self.url) else {
+        let Some(directory) = local_directory(&self.url) else {
             return false;
         };
-        // What is not there yet will be on the disk of the folder above it.
+        // A path that does not exist yet will be on the disk of its nearest existing ancestor.
         let disk = |path: &Path| {
-            let known = path.ancestors().find_map(|path| path.metadata().ok());
-            known.map(|known| known.dev())
+            let metadata = path.ancestors().find_map(|path| path.metadata().ok());
+            metadata.map(|metadata| metadata.dev())
         };
-        match (disk(&folder), disk(data_dir)) {
-            (Some(one), Some(other)) => one == other,
+        match (disk(&directory), disk(data_dir)) {
+            (Some(first), Some(second)) => first == second,
             _ => true,
         }
     }
 
-    /// Every fault, as a sentence.
+    /// Returns a message for each invalid setting.
     pub fn validate(&self) -> Vec<String> {
-        let mut faults = Vec::new();
-        let mut refuse = |wrong: bool, fault: &str| {
-            if wrong {
-                faults.push(format!("snapshots: {fault}"));
+        let mut errors = Vec::new();
+        let mut check = |invalid: bool, message: &str| {
+            if invalid {
+                errors.push(format!("snapshots: {message}"));
             }
         };
-        refuse(url::Url::parse(&self.url).is_err(), "url is none");
-        refuse(self.request_ms == 0, "request_ms is 0");
-        refuse(self.retry_first_ms == 0, "retry_first_ms is 0");
-        refuse(
-            self.retry_most_ms < self.retry_first_ms,
-            "retry_most_ms is less than retry_first_ms",
+        check(url::Url::parse(&self.url).is_err(), "url is not a valid URL");
+        check(self.request_ms == 0, "request_ms must be positive");
+        check(self.retry_initial_ms == 0, "retry_initial_ms must be positive");
+        check(
+            self.retry_max_ms < self.retry_initial_ms,
+            "retry_max_ms must be at least retry_initial_ms",
         );
-        refuse(
+        check(
             !(PART_BYTES_MIN..=limits::SNAPSHOT_PART_BYTES).contains(&self.part_bytes),
-            "part_bytes is not between 5 MiB, which S3 wants, and 64 MiB",
+            "part_bytes must be between 5 MiB (the S3 minimum) and 64 MiB",
         );
-        refuse(
+        check(
             self.inline_bytes > limits::SNAPSHOT_INLINE_BYTES,
-            "inline_bytes is more than 1 MiB",
+            "inline_bytes must be at most 1 MiB",
         );
-        refuse(self.side_by_side == 0, "side_by_side is 0");
-        refuse(
+        check(self.concurrency == 0, "concurrency must be at least 1");
+        check(
             self.intent_ttl_ms < 4 * self.request_ms,
-            "intent_ttl_ms is less than four times request_ms: attempts would be declared dead at work",
+            "intent_ttl_ms must be at least four times request_ms, or live attempts would be revoked",
         );
-        refuse(self.retention.last == 0, "retention keeps nothing: last is 0");
+        check(self.retention.last == 0, "retention.last must be at least 1");
         for (name, bounds) in [("export", self.export), ("upload", self.upload)] {
-            refuse(
+            check(
                 bounds.min == 0 || bounds.max < bounds.min || bounds.max > limits::SNAPSHOT_PERMITS,
                 &format!(
-                    "{name} permits are not 1 <= min <= max <= {}",
+                    "{name} permits must satisfy 1 <= min <= max <= {}",
                     limits::SNAPSHOT_PERMITS
                 ),
             );
         }
-        faults
+        errors
     }
 }
 
@@ -150,36 +152,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_may_land_on_the_data_disk_leaves_more_of_it() {
-        let data = tempfile::tempdir().expect("a folder");
-        let spare = |url: &str| {
+    fn repository_on_data_disk_needs_more_free_space() {
+        let data = tempfile::tempdir().expect("a directory");
+        let spare_bytes = |url: &str| {
             let config = Config {
                 url: url.into(),
                 ..Config::default()
             };
-            config.spare_bytes(&data.path().join("node-1/data"), 100)
+            config.min_free_bytes(&data.path().join("node-1/data"), 100)
         };
-        let here = format!("file://{}/not/there/yet", data.path().display());
-        assert_eq!(spare(&here), 100 + limits::SNAPSHOT_ROOM_BYTES);
-        assert_eq!(spare("file:///proc/snapshots"), 100, "another disk");
-        assert_eq!(spare("s3://bucket/folder"), 100);
+        let same_disk = format!("file://{}/not/there/yet", data.path().display());
+        assert_eq!(spare_bytes(&same_disk), 100 + limits::SNAPSHOT_HEADROOM_BYTES);
+        assert_eq!(spare_bytes("file:///proc/snapshots"), 100, "another disk");
+        assert_eq!(spare_bytes("s3://bucket/folder"), 100);
     }
 
     #[test]
-    fn every_fault_is_named() {
+    fn validation_reports_every_invalid_setting() {
         assert_eq!(Config::default().validate(), Vec::<String>::new());
-        let wrong = Config {
+        let invalid = Config {
             url: "somewhere".into(),
             request_ms: 0,
             part_bytes: 1,
-            export: Bounds { min: 0, max: 4 },
+            export: PermitBounds { min: 0, max: 4 },
             ..Config::default()
         };
-        let faults = wrong.validate();
+        let errors = invalid.validate();
         for name in ["url", "request_ms", "part_bytes", "export"] {
             assert!(
-                faults.iter().any(|fault| fault.contains(name)),
-                "{name}: {faults:?}"
+                errors.iter().any(|fault| fault.contains(name)),
+                "{name}: {errors:?}"
             );
         }
     }

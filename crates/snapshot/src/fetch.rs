@@ -1,5 +1,5 @@
-//! Brings a snapshot's files back. Every byte is hashed on its way, and a file whose content is not what the manifest says
-//! is refused by name. After a failure it goes on where it stopped, as long as the sink is the same.
+//! Downloads a snapshot's files and verifies each against the hash in the manifest. After a failure, a
+//! download resumes where it stopped, provided that it is given the same sink.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,70 +12,76 @@ use futures::{StreamExt, stream};
 use object_store::path::Path;
 use object_store::{GetOptions, GetRange, ObjectStore};
 use parking_lot::Mutex;
-use storage::Incoming;
+use storage::IncomingCheckpoint;
 use types::limits;
 
-use crate::catalog::Whole;
+use crate::catalog::InlineManifest;
 use crate::error::{Cause, Error};
-use crate::export::local;
+use crate::export::local_error;
 use crate::hash::{Hash, Hasher};
 use crate::manifest::{File, Manifest};
 use crate::names::{self, FileId, SnapshotId};
-use crate::permit::{Permit, Permits, Turn};
+use crate::permit::{Permit, Permits, QueuePosition};
 use crate::repository::Repository;
 use crate::retry::Retry;
 
-/// Where files go. Called on threads that may block; pieces of one file come in order, files side by side.
+/// Destination of downloaded files. It is called on threads that may block. The chunks of one file arrive in
+/// order, but files are interleaved.
 pub trait Sink: Send + 'static {
     /// Appends to a file.
     fn write(&mut self, name: &str, offset: u64, data: &[u8]) -> io::Result<()>;
 }
 
-impl Sink for Box<dyn Incoming> {
+impl Sink for Box<dyn IncomingCheckpoint> {
     fn write(&mut self, name: &str, offset: u64, data: &[u8]) -> io::Result<()> {
         (**self).write(name, offset, data)
     }
 }
 
-/// Nowhere: to verify.
+/// Discards the data, for verification.
 impl Sink for () {
     fn write(&mut self, _: &str, _: u64, _: &[u8]) -> io::Result<()> {
         Ok(())
     }
 }
 
-/// Ends when so many bytes may be asked for.
+/// A rate limiter. The returned future completes when the given number of bytes may be requested.
 pub type Throttle = Box<dyn Fn(usize) -> BoxFuture<'static, ()> + Send + Sync>;
 
-/// One file on its way.
+/// Download progress of one file.
 #[derive(Clone)]
-struct Part {
+struct FileProgress {
     file: File,
-    /// Set if it stands behind the manifest.
+    /// The content, if the file is inline.
     content: Option<Bytes>,
     offset: u64,
     hasher: Hasher,
 }
 
-/// A snapshot on its way.
+/// A resumable download of a snapshot.
 pub struct Download {
     repository: Repository,
     id: SnapshotId,
     manifest: Manifest,
-    fresh: Vec<Part>,
-    parts: Vec<Part>,
-    /// One is taken for each request, and held until its answer is written.
+    initial: Vec<FileProgress>,
+    parts: Vec<FileProgress>,
+    /// Each request takes a permit and holds it until the response has been written to the sink.
     permits: Permits,
-    turn: Turn,
+    position: QueuePosition,
     throttle: Option<Throttle>,
 }
 
 impl Repository {
-    /// Reads what a snapshot is, to bring its files next: never more at once than these permits allow, whoever else brings
-    /// some.
-    pub async fn download(&self, id: SnapshotId, permits: &Permits, turn: Turn) -> Result<Download, Error> {
-        let Whole { manifest, mut inline } = self.whole(id).await?;
-        let mut fresh = Vec::with_capacity(manifest.files.len());
+    /// Reads a snapshot's manifest and prepares to download its files. `permits` limits the concurrent
+    /// requests of all downloads that share it.
+    pub async fn download(
+        &self,
+        id: SnapshotId,
+        permits: &Permits,
+        position: QueuePosition,
+    ) -> Result<Download, Error> {
+        let InlineManifest { manifest, mut inline } = self.manifest_with_inline(id).await?;
+        let mut initial = Vec::with_capacity(manifest.files.len());
         for file in &manifest.files {
             let content = if file.stored().is_some() {
                 None
@@ -84,10 +90,10 @@ impl Repository {
             {
                 Some(inline.split_to(size))
             } else {
-                let cause = Cause::Damaged(format!("it is cut short: file {:?} is missing", file.name));
+                let cause = Cause::Corrupt(format!("truncated: inline file {:?} is missing", file.name));
                 return Err(Error::new("read snapshot", self.names.manifest(&id), cause));
             };
-            fresh.push(Part {
+            initial.push(FileProgress {
                 file: file.clone(),
                 content,
                 offset: 0,
@@ -98,107 +104,108 @@ impl Repository {
             repository: self.clone(),
             id,
             manifest,
-            parts: fresh.clone(),
-            fresh,
+            parts: initial.clone(),
+            initial,
             permits: permits.clone(),
-            turn,
+            position,
             throttle: None,
         })
     }
 }
 
 impl Download {
-    /// What comes.
+    /// Returns the snapshot's manifest.
     pub fn manifest(&self) -> &Manifest {
         &self.manifest
     }
 
-    /// Has it wait before each request, without a permit.
+    /// Sets a rate limiter, which is awaited before each request and without holding a permit.
     pub fn throttle(&mut self, throttle: Throttle) {
         self.throttle = Some(throttle);
     }
 
-    /// Bytes that are there already.
+    /// Returns the bytes downloaded so far.
     pub fn fetched_bytes(&self) -> u64 {
         self.parts.iter().map(|part| part.offset).sum()
     }
 
-    /// Brings what is missing, and gives the sink back. After an error of a cause that passes, call it again with that
-    /// sink; if it was cancelled, or with another sink, it begins anew ([`Download::restart`]).
+    /// Downloads the remaining data and returns the sink. After a transient error, call it again with the
+    /// same sink to resume. A cancelled call starts over, and a different sink requires
+    /// [`Download::restart`].
     pub async fn run<S: Sink>(&mut self, sink: S) -> (S, Result<(), Error>) {
-        let (sink, mut errors) = self.bring(sink, true).await;
+        let (sink, mut errors) = self.fetch_all(sink, true).await;
         (sink, errors.pop().map_or(Ok(()), Err))
     }
 
-    /// The same, going on after a break as long as each turn brings more than the one before: what has come would have to come
-    /// again, from wherever it is got instead.
+    /// Like [`Download::run`], but resumes after transient errors as long as each run makes progress. Falling
+    /// back to another source would mean transferring everything again.
     pub async fn run_to_end<S: Sink>(&mut self, mut sink: S) -> (S, Result<(), Error>) {
         loop {
             let before = self.fetched_bytes();
-            let (back, ended) = self.run(sink).await;
-            sink = back;
+            let (returned, result) = self.run(sink).await;
+            sink = returned;
             let fetched_bytes = self.fetched_bytes();
-            match ended {
-                Err(error) if error.cause.passes() && fetched_bytes > before => {
-                    tracing::info!(%error, fetched_bytes, "a snapshot broke off on its way, and goes on");
+            match result {
+                Err(error) if error.cause.is_transient() && fetched_bytes > before => {
+                    tracing::info!(%error, fetched_bytes, "snapshot download interrupted; resuming");
                 }
-                ended => return (sink, ended),
+                result => return (sink, result),
             }
         }
     }
 
-    /// Forgets what was brought.
+    /// Discards all progress.
     pub fn restart(&mut self) {
-        self.parts = self.fresh.clone();
+        self.parts = self.initial.clone();
     }
 
-    /// Keeps only some files: for a check of part of them.
+    /// Restricts the download to some files, to verify a sample.
     pub(crate) fn retain(&mut self, mut keep: impl FnMut(&File) -> bool) {
         self.parts.retain(|part| keep(&part.file));
     }
 
-    /// How many files are to come, or came.
+    /// Returns the number of files in the download, finished or not.
     pub(crate) fn files(&self) -> usize {
         self.parts.len()
     }
 
-    /// Objects of files that did not come whole.
-    pub(crate) fn damaged(&self) -> Vec<FileId> {
-        let damaged = self
+    /// Returns the objects of the files that were not downloaded completely.
+    pub(crate) fn incomplete_files(&self) -> Vec<FileId> {
+        let incomplete = self
             .parts
             .iter()
             .filter(|part| part.offset < part.file.size_bytes);
-        damaged.filter_map(|part| part.file.stored()).collect()
+        incomplete.filter_map(|part| part.file.stored()).collect()
     }
 
-    /// Brings all files it can. With `stop`, the others stop at the first error.
-    pub(crate) async fn bring<S: Sink>(&mut self, sink: S, stop: bool) -> (S, Vec<Error>) {
-        // A cancelled run leaves everything to begin with: nobody knows what its sink got.
-        let mut parts = std::mem::replace(&mut self.parts, self.fresh.clone());
+    /// Downloads as many files as possible. With `fail_fast`, the first error stops the other files.
+    pub(crate) async fn fetch_all<S: Sink>(&mut self, sink: S, fail_fast: bool) -> (S, Vec<Error>) {
+        // Reset the progress in case this future is cancelled, since the sink's state would then be unknown.
+        let mut parts = std::mem::replace(&mut self.parts, self.initial.clone());
         let sink = Arc::new(Mutex::new(sink));
-        let errors = match self.missing(&parts).await {
-            Ok(errors) if errors.is_empty() || !stop => {
+        let errors = match self.check_listing(&parts).await {
+            Ok(errors) if errors.is_empty() || !fail_fast => {
                 let failed = AtomicBool::new(false);
-                let going = parts
+                let downloads = parts
                     .iter_mut()
-                    .map(|part| self.bring_one(part, &sink, &failed, stop));
-                // Collected: what the compiler can tell of an iterator here is not enough to send it to another thread.
-                let going: Vec<_> = going.collect();
-                let going = stream::iter(going).buffer_unordered(self.repository.config.side_by_side);
-                let ended: Vec<Result<(), Error>> = going.collect().await;
-                ended.into_iter().filter_map(Result::err).collect()
+                    .map(|part| self.fetch_file(part, &sink, &failed, fail_fast));
+                // Collect first, because the compiler cannot prove that the lazy iterator is `Send`.
+                let downloads: Vec<_> = downloads.collect();
+                let downloads = stream::iter(downloads).buffer_unordered(self.repository.config.concurrency);
+                let result: Vec<Result<(), Error>> = downloads.collect().await;
+                result.into_iter().filter_map(Result::err).collect()
             }
             Ok(errors) => errors,
             Err(error) => vec![error],
         };
         self.parts = parts;
-        let sink = Arc::into_inner(sink).expect("every file has ended, and with it whoever writes");
+        let sink = Arc::into_inner(sink).expect("all writers have finished");
         (sink.into_inner(), errors)
     }
 
-    /// Files that are not there, or cut short.
-    async fn missing(&self, parts: &[Part]) -> Result<Vec<Error>, Error> {
-        let stored = |part: &&Part| part.content.is_none() && part.offset < part.file.size_bytes;
+    /// Returns an error for each remaining file that is missing or has the wrong size.
+    async fn check_listing(&self, parts: &[FileProgress]) -> Result<Vec<Error>, Error> {
+        let stored = |part: &&FileProgress| part.content.is_none() && part.offset < part.file.size_bytes;
         if parts.iter().filter(stored).count() == 0 {
             return Ok(Vec::new());
         }
@@ -208,14 +215,14 @@ impl Download {
             .await?;
         let sizes = listed
             .iter()
-            .filter_map(|one| Some((names::last(&one.path)?, one.size_bytes)));
+            .filter_map(|entry| Some((names::parse_id(&entry.path)?, entry.size_bytes)));
         let sizes: BTreeMap<FileId, u64> = sizes.collect();
         let mut errors = Vec::new();
         for file in parts.iter().filter(stored).map(|part| &part.file) {
             let cause = match file.stored().and_then(|id| sizes.get(&id)) {
                 None => Cause::Missing,
                 Some(size) if *size != file.size_bytes => {
-                    Cause::Damaged(format!("{size} of {} bytes are there", file.size_bytes))
+                    Cause::Corrupt(format!("found {size} bytes, expected {}", file.size_bytes))
                 }
                 Some(_) => continue,
             };
@@ -228,88 +235,88 @@ impl Download {
         let mut named = format!("{:?} of snapshot {}", file.name, self.id);
         if let Some(object) = file.stored() {
             let path = self.repository.names.file(self.id.partition, &object);
-            named = format!("{path}, which is {named}");
+            named = format!("{path} ({named})");
         }
-        Error::new("fetch", named, cause)
+        Error::new("download", named, cause)
     }
 
-    async fn bring_one<S: Sink>(
+    async fn fetch_file<S: Sink>(
         &self,
-        part: &mut Part,
+        part: &mut FileProgress,
         sink: &Arc<Mutex<S>>,
         failed: &AtomicBool,
-        stop: bool,
+        fail_fast: bool,
     ) -> Result<(), Error> {
-        let ended = self
-            .bring_rest(part, sink, || stop && failed.load(Ordering::Relaxed))
+        let result = self
+            .fetch_remaining(part, sink, || fail_fast && failed.load(Ordering::Relaxed))
             .await;
-        if ended.is_err() {
+        if result.is_err() {
             failed.store(true, Ordering::Relaxed);
         }
-        ended
+        result
     }
 
-    async fn bring_rest<S: Sink>(
+    async fn fetch_remaining<S: Sink>(
         &self,
-        part: &mut Part,
+        part: &mut FileProgress,
         sink: &Arc<Mutex<S>>,
         stopped: impl Fn() -> bool,
     ) -> Result<(), Error> {
         let size = part.file.size_bytes;
-        // An empty file is one empty piece.
-        let mut begun = part.offset > 0;
-        while part.offset < size || !begun {
+        // An empty file is written as one empty chunk.
+        let mut started = part.offset > 0;
+        while part.offset < size || !started {
             if stopped() {
                 return Ok(());
             }
-            begun = true;
-            let (piece, _permit) = match &part.content {
+            started = true;
+            let (chunk, _permit) = match &part.content {
                 Some(content) => (content.clone(), None),
                 None => {
-                    let (piece, permit) = self.piece(&part.file, part.offset).await?;
-                    (piece, Some(permit))
+                    let (chunk, permit) = self.fetch_chunk(&part.file, part.offset).await?;
+                    (chunk, Some(permit))
                 }
             };
             let (sink, name, offset) = (sink.clone(), part.file.name.clone(), part.offset);
-            let (mut hasher, length) = (part.hasher.clone(), piece.len() as u64);
+            let (mut hasher, length) = (part.hasher.clone(), chunk.len() as u64);
             let expected = part
                 .file
-                .content()
+                .content_hash()
                 .map_err(|cause| self.error(&part.file, cause))?;
             let last = offset + length == size;
             let write = move || {
-                hasher.update(&piece);
-                // What is wrong is not written, as far as that is known before.
-                let whole = !last || hasher.finish() == expected;
-                if whole {
-                    sink.lock().write(&name, offset, &piece)?;
+                hasher.update(&chunk);
+                // Withhold the last chunk on a hash mismatch, so that a corrupt file is never complete.
+                let is_valid = !last || hasher.finish() == expected;
+                if is_valid {
+                    sink.lock().write(&name, offset, &chunk)?;
                 }
-                io::Result::Ok((hasher, whole))
+                io::Result::Ok((hasher, is_valid))
             };
             let written = self.repository.env.blocking.run(write).await.flatten();
-            let (hasher, whole) = written.map_err(|error| local("write", &part.file.name, error))?;
-            if !whole {
+            let (hasher, is_valid) = written.map_err(|error| local_error("write", &part.file.name, error))?;
+            if !is_valid {
                 let found = hasher.finish();
-                return Err(self.error(&part.file, differs(expected, found)));
+                return Err(self.error(&part.file, hash_mismatch(expected, found)));
             }
             (part.hasher, part.offset) = (hasher, offset + length);
         }
         Ok(())
     }
 
-    /// The next bytes of a file that has an object, and the permit that they came with.
-    async fn piece(&self, file: &File, offset: u64) -> Result<(Bytes, Permit), Error> {
+    /// Downloads the next chunk of a non-inline file, and returns it with its permit.
+    async fn fetch_chunk(&self, file: &File, offset: u64) -> Result<(Bytes, Permit), Error> {
         let Some(id) = file.stored() else {
             return Err(self.error(file, Cause::Missing));
         };
         let repository = &self.repository;
         let path = repository.names.file(self.id.partition, &id);
-        // From a folder, what is read next is cheaper by the piece that a processor's cache holds.
-        let most = match repository.config.is_folder() {
+        // Reading from a directory is cheaper in chunks that fit in the CPU cache.
+        let max_bytes = match repository.config.is_directory() {
             true => repository.config.part_bytes.min(limits::SNAPSHOT_STEP_BYTES),
             false => repository.config.part_bytes,
         };
-        let end = file.size_bytes.min(offset + most as u64);
+        let end = file.size_bytes.min(offset + max_bytes as u64);
         if let Some(throttle) = &self.throttle {
             throttle((end - offset) as usize).await;
         }
@@ -317,28 +324,32 @@ impl Download {
             let options = GetOptions::new().with_range(Some(GetRange::Bounded(offset..end)));
             repository.store.get_opts(&path, options).await?.bytes().await
         };
-        let (piece, permit) = self.ask_in_turn(&path, read).await?;
-        if piece.len() as u64 != end - offset {
-            return Err(self.error(file, Cause::Damaged("it is cut short".into())));
+        let (chunk, permit) = self.request_with_permit(&path, read).await?;
+        if chunk.len() as u64 != end - offset {
+            return Err(self.error(file, Cause::Corrupt("truncated".into())));
         }
-        Ok((piece, permit))
+        Ok((chunk, permit))
     }
 
-    /// Asks until there is an answer that counts. Each try takes a permit, and the pauses between them leave it to others.
-    async fn ask_in_turn<T, F>(&self, path: &Path, request: impl Fn() -> F) -> Result<(T, Permit), Error>
+    /// Sends a request with retries. Each try takes a permit, which is released during the backoff.
+    async fn request_with_permit<T, F>(
+        &self,
+        path: &Path,
+        request: impl Fn() -> F,
+    ) -> Result<(T, Permit), Error>
     where
         F: Future<Output = object_store::Result<T>>,
     {
         let repository = &self.repository;
         let mut retry = Retry::new(&*repository.env.rng, &repository.config);
         loop {
-            let (permit, _) = retry.permit(&self.permits, self.turn).await;
-            let error = match repository.once("fetch", path, request()).await {
-                Ok(answer) => return Ok((answer, permit)),
+            let (permit, _) = retry.permit(&self.permits, self.position).await;
+            let error = match repository.request_once("download", path, request()).await {
+                Ok(response) => return Ok((response, permit)),
                 Err(error) => error,
             };
             drop(permit);
-            if !retry.again(&error.cause).await {
+            if !retry.back_off(&error.cause).await {
                 return Err(error);
             }
             repository.count_retry(&error);
@@ -346,9 +357,9 @@ impl Download {
     }
 }
 
-fn differs(expected: Hash, found: Hash) -> Cause {
-    Cause::Damaged(format!(
-        "its content has hash {found}, the manifest says {expected}"
+fn hash_mismatch(expected: Hash, found: Hash) -> Cause {
+    Cause::Corrupt(format!(
+        "content hash is {found}, but the manifest has {expected}"
     ))
 }
 

@@ -1,4 +1,4 @@
-//! Content hashes (BLAKE3): what names a data file, and what tells that it is whole.
+//! BLAKE3 content hashes, which name data files and verify their integrity.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,20 +8,20 @@ use std::str::FromStr;
 use parking_lot::Mutex;
 use storage::{Checkpoint, CheckpointFile};
 
-/// Bytes of a hash.
+/// Length of a hash.
 const HASH_BYTES: usize = 32;
 
-/// The hash of some content.
+/// A BLAKE3 content hash.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Hash(pub [u8; HASH_BYTES]);
 
 impl Hash {
-    /// Hashes what is in memory.
+    /// Hashes a byte slice.
     pub fn of(content: &[u8]) -> Hash {
         Hash(*blake3::hash(content).as_bytes())
     }
 
-    /// From the bytes of a message; `None` if there are not as many as there must be.
+    /// Converts a protobuf field. Returns `None` if it has the wrong length.
     pub fn from_slice(bytes: &[u8]) -> Option<Hash> {
         bytes.try_into().ok().map(Hash)
     }
@@ -42,62 +42,63 @@ impl fmt::Debug for Hash {
 impl FromStr for Hash {
     type Err = ();
 
-    /// Lower case only: a name has one spelling.
+    /// Accepts only lowercase hexadecimal, so that each name has one canonical spelling.
     fn from_str(text: &str) -> Result<Hash, ()> {
         let digits = text.as_bytes();
-        let plain = |byte: &u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
-        if digits.len() != 2 * HASH_BYTES || !digits.iter().all(plain) {
+        let is_hex = |byte: &u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
+        if digits.len() != 2 * HASH_BYTES || !digits.iter().all(is_hex) {
             return Err(());
         }
         let mut hash = [0; HASH_BYTES];
-        for (byte, at) in hash.iter_mut().zip((0..text.len()).step_by(2)) {
-            *byte = u8::from_str_radix(&text[at..at + 2], 16).map_err(|_| ())?;
+        for (byte, offset) in hash.iter_mut().zip((0..text.len()).step_by(2)) {
+            *byte = u8::from_str_radix(&text[offset..offset + 2], 16).map_err(|_| ())?;
         }
         Ok(Hash(hash))
     }
 }
 
-/// Hashes content that comes in pieces.
+/// An incremental hasher.
 #[derive(Debug, Clone, Default)]
 pub struct Hasher(blake3::Hasher);
 
 impl Hasher {
-    /// Takes the next piece.
-    pub fn update(&mut self, piece: &[u8]) {
-        self.0.update(piece);
+    /// Adds a chunk.
+    pub fn update(&mut self, chunk: &[u8]) {
+        self.0.update(chunk);
     }
 
-    /// The hash of all pieces.
+    /// Returns the hash of all chunks so far.
     pub fn finish(&self) -> Hash {
         Hash(*self.0.finalize().as_bytes())
     }
 }
 
-/// What tells that content is still what was hashed, at a fifth of the cost of hashing it again. Never leaves the process.
+/// Detects that a file changed after it was hashed, at a fifth of the cost of hashing it again. Never stored.
 pub(crate) type Checksum = xxhash_rust::xxh3::Xxh3Default;
 
-/// Of the same reading of a file.
+/// A file's hash and checksum, computed in the same pass.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Sums {
+pub(crate) struct FileDigests {
     pub hash: Hash,
     pub checksum: u128,
 }
 
-/// Bytes at the end of a table that identify it.
+/// Length of the SST file suffix that identifies the file.
 const TAIL_BYTES: usize = 16 * 1024;
 
-/// Hashes of the tables of one replica, remembered from one snapshot to the next.
+/// Caches the hashes of one replica's SST files between snapshots.
 ///
-/// What identifies a table is not its name and size: numbers begin anew in each database, and a replica gets a new one
-/// when it installs a snapshot. It is its last 16 KiB, where RocksDB writes the database's and the session's id, the
-/// file's number in it, and the index with a checksum of each block. A cache that is lost costs one reading of the files;
-/// one that were wrong would be found by the checkpoint's own list when it is opened.
+/// Name and size do not identify an SST file: file numbers restart in each database, and a replica gets a new
+/// database when it installs a snapshot. The key is derived from the last 16 KiB instead, where RocksDB
+/// stores the database id, session id, file number and the index with a checksum of each block. Losing the
+/// cache costs one read of the files. A wrong entry would be detected by the checkpoint's own file list when
+/// the checkpoint is opened.
 #[derive(Debug, Default)]
-pub struct HashCache(Mutex<BTreeMap<Hash, Sums>>);
+pub struct HashCache(Mutex<BTreeMap<Hash, FileDigests>>);
 
 impl HashCache {
-    /// What identifies a file, if it is one that never changes. Reads its end: blocks.
-    pub fn identify(checkpoint: &dyn Checkpoint, file: &CheckpointFile) -> io::Result<Option<Hash>> {
+    /// Computes the cache key of an immutable file, or returns `None` for any other. Blocks.
+    pub fn cache_key(checkpoint: &dyn Checkpoint, file: &CheckpointFile) -> io::Result<Option<Hash>> {
         if !file.name.ends_with(".sst") {
             return Ok(None);
         }
@@ -108,14 +109,14 @@ impl HashCache {
         Ok(Some(hasher.finish()))
     }
 
-    /// The content's hash, if it is known.
-    pub(crate) fn get(&self, identity: &Hash) -> Option<Sums> {
-        self.0.lock().get(identity).copied()
+    /// Looks up a file's digests.
+    pub(crate) fn get(&self, cache_key: &Hash) -> Option<FileDigests> {
+        self.0.lock().get(cache_key).copied()
     }
 
-    /// Replaces all it knows by what one checkpoint has, so that it never outgrows that.
-    pub(crate) fn replace(&self, known: BTreeMap<Hash, Sums>) {
-        *self.0.lock() = known;
+    /// Replaces all entries with those of one checkpoint, which bounds the cache's size.
+    pub(crate) fn replace(&self, entries: BTreeMap<Hash, FileDigests>) {
+        *self.0.lock() = entries;
     }
 }
 
@@ -124,16 +125,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hash_has_one_spelling() {
+    fn only_canonical_hash_parses() {
         let hash = Hash::of(b"holdfast");
         let text = hash.to_string();
         assert_eq!(text.parse(), Ok(hash));
         for wrong in [&text[1..], &text.to_uppercase(), &format!("+{}", &text[1..]), ""] {
             assert_eq!(wrong.parse::<Hash>(), Err(()), "{wrong}");
         }
-        let mut pieces = Hasher::default();
-        pieces.update(b"hold");
-        pieces.update(b"fast");
-        assert_eq!(pieces.finish(), hash);
+        let mut hasher = Hasher::default();
+        hasher.update(b"hold");
+        hasher.update(b"fast");
+        assert_eq!(hasher.finish(), hash);
     }
 }

@@ -1,52 +1,60 @@
-//! Snapshots of partitions in a repository that any machine can read: publishing, finding, fetching, checking, sweeping.
-//! Who takes a snapshot, when, and of what is decided elsewhere; here is what one node does then.
+//! The snapshot repository: uploads, lists, downloads, verifies and garbage-collects partition snapshots in
+//! an object store or a directory. This crate is the work of a single node; `planner` decides which node
+//! snapshots which partition, and when.
 //!
-//! Start reading at `names` (what is in a repository) and `claim` (the write order that keeps it whole). Serving never
-//! waits for anything here: the repository may be gone for days.
+//! Start with `names` (the repository layout) and `intent` (the protocol that keeps uploads and garbage
+//! collection safe). `docs/design/snapshots.md` has the overall design. `backup` stores the data of services in
+//! the same repository.
 //!
-//! Never uses a node's clock to decide what may be removed, and never overwrites a data file or a manifest.
+//! Client requests never wait for this crate, because the repository may be unavailable for days. A node's
+//! clock never decides what may be deleted, and a data file or manifest is never overwritten with other data.
 
-mod adapt;
+mod aimd;
+mod backup;
 mod catalog;
-mod claim;
+mod classify;
 mod config;
+mod duty_cycle;
+pub mod envelope;
 mod error;
 mod export;
 mod fetch;
-mod folder;
 mod hash;
+mod intent;
 mod manifest;
 mod names;
-mod pace;
 mod permit;
+mod redact;
 mod repository;
+mod response;
 mod retention;
 mod retry;
 mod scheduler;
-pub mod seal;
 mod set;
 mod stage;
 mod sweep;
+mod temp_file;
 #[cfg(test)]
 mod testing;
 mod upload;
 mod verify;
 
-pub use adapt::{Adapt, Load};
-pub use catalog::{Found, Whole};
+pub use aimd::{AimdLimiter, LoadSample};
+pub use backup::{BackupManifest, BackupName, BackupPart, BackupSource, PartId, PartReader, PartWriter};
+pub use catalog::{CatalogEntry, InlineManifest};
 pub use config::Config;
+pub use duty_cycle::DutyCycle;
 pub use error::{Cause, Error};
 pub use fetch::{Download, Sink, Throttle};
 pub use hash::{Hash, HashCache, Hasher};
-pub use manifest::{Condemned, File, Intent, Manifest, Member, Revision, SetManifest};
+pub use manifest::{CondemnedList, File, Intent, Manifest, Revision, SetManifest, SetMember};
 pub use names::{FileId, SetId, SnapshotId};
-pub use pace::Pace;
-pub use permit::{Bounds, Permit, Permits, Standing, Turn, Urgency};
-pub use repository::{Counts, Repository, Store};
-pub use retention::{Kept, Retention};
+pub use permit::{Permit, PermitBounds, PermitStats, Permits, Priority, QueuePosition};
+pub use repository::{Repository, RequestCounts, Store};
+pub use retention::{Retention, RetentionCandidate};
 pub use scheduler::Scheduler;
-pub use set::Announced;
+pub use set::SetIntent;
 pub use stage::Stage;
-pub use sweep::Swept;
-pub use upload::{Listener, Progress, Upload, Uploaded};
-pub use verify::Verified;
+pub use sweep::SweepReport;
+pub use upload::{Progress, ProgressListener, Upload, UploadResult};
+pub use verify::VerifyReport;

@@ -1,5 +1,6 @@
-//! What is written about a snapshot and about a set. Tags are never reused; fields are only added. A manifest is read
-//! whole or refused by name: an unknown format by its number, a foreign cluster by its id.
+//! Protobuf messages stored in the repository. Fields are only ever added, and tags are never reused. A
+//! manifest is either read completely or rejected with a specific error, such as an unknown format or another
+//! cluster's id.
 
 use bytes::Bytes;
 use types::{ClusterId, PartitionId};
@@ -8,49 +9,49 @@ use crate::error::Cause;
 use crate::hash::Hash;
 use crate::names::{FileId, SetId, SnapshotId};
 
-/// One partition's state at exactly one log id.
+/// Describes a snapshot: one partition's state at exactly one log id.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Manifest {
-    /// The cluster.
+    /// The cluster id.
     #[prost(fixed64, tag = "1")]
     pub cluster: u64,
-    /// The partition.
+    /// The partition id.
     #[prost(uint32, tag = "2")]
     pub partition: u32,
-    /// Its slots.
+    /// The slots that the partition holds.
     #[prost(uint32, repeated, tag = "3")]
     pub slots: Vec<u32>,
-    /// Index of the log id.
+    /// The index of `log_id`.
     #[prost(uint64, tag = "4")]
     pub index: u64,
-    /// The log id, as the partition's store keeps it.
+    /// The last applied log id, in the partition store's encoding.
     #[prost(bytes = "bytes", tag = "5")]
     pub log_id: Bytes,
-    /// The membership, as the partition's store keeps it.
+    /// The Raft membership, in the partition store's encoding.
     #[prost(bytes = "bytes", tag = "6")]
     pub membership: Bytes,
-    /// The machine's hash of the state.
+    /// The state machine's state hash.
     #[prost(bytes = "bytes", tag = "7")]
     pub state_hash: Bytes,
-    /// Revisions of its key spaces.
+    /// The revision of each key space.
     #[prost(message, repeated, tag = "8")]
     pub revisions: Vec<Revision>,
-    /// How often the cluster's state was restored before.
+    /// Number of restores that the cluster's state has been through.
     #[prost(uint64, tag = "9")]
     pub restore_epoch: u64,
-    /// The machine's clock, in milliseconds.
+    /// The partition clock, in milliseconds.
     #[prost(uint64, tag = "10")]
     pub clock_ms: u64,
-    /// Wall clock when it was taken, in milliseconds since 1970, for people.
+    /// When the snapshot was taken, in Unix milliseconds. Informational.
     #[prost(uint64, tag = "11")]
     pub created_wall_ms: u64,
-    /// The node that took it.
+    /// The node that took the snapshot.
     #[prost(uint64, tag = "12")]
     pub node: u64,
-    /// The replica that it is a copy of.
+    /// The replica that the snapshot was taken from.
     #[prost(uint64, tag = "13")]
     pub replica: u64,
-    /// The cluster's version then.
+    /// The cluster version at the time.
     #[prost(uint32, tag = "14")]
     pub cluster_version: u32,
     /// The files, sorted by name. Filled in by the upload.
@@ -61,13 +62,13 @@ pub struct Manifest {
 /// The revision of one key space.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Revision {
-    /// Number of the namespace.
+    /// The namespace id.
     #[prost(uint32, tag = "1")]
     pub namespace: u32,
-    /// Its revision.
+    /// The current revision.
     #[prost(int64, tag = "2")]
     pub revision: i64,
-    /// The newest revision whose history is gone.
+    /// The compacted revision.
     #[prost(int64, tag = "3")]
     pub compacted: i64,
 }
@@ -75,100 +76,103 @@ pub struct Revision {
 /// One file of a checkpoint.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct File {
-    /// Its name in the checkpoint.
+    /// The file's name in the checkpoint.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Its size.
+    /// The file's size.
     #[prost(uint64, tag = "2")]
     pub size_bytes: u64,
-    /// BLAKE3 of its content.
+    /// BLAKE3 hash of the content.
     #[prost(bytes = "bytes", tag = "3")]
     pub hash: Bytes,
-    /// The attempt that sent it, which with the hash names its object. 0: it is small, and stands behind the manifest,
-    /// in the order of this list.
+    /// The uploading attempt, which together with the hash names the file's object. 0 means that the file is
+    /// inline: such files follow the manifest's message, in the order of [`Manifest::files`].
     #[prost(fixed64, tag = "4")]
     pub attempt: u64,
 }
 
-/// Snapshots that belong together.
+/// Describes a set: a snapshot of every partition, plus the cluster map.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct SetManifest {
-    /// The cluster.
+    /// The cluster id.
     #[prost(fixed64, tag = "1")]
     pub cluster: u64,
     /// The set's number.
     #[prost(uint64, tag = "2")]
     pub number: u64,
-    /// One snapshot for each partition, sorted.
+    /// One snapshot per partition, sorted by partition.
     #[prost(message, repeated, tag = "3")]
-    pub snapshots: Vec<Member>,
-    /// The partition map, as the cluster keeps it.
+    pub snapshots: Vec<SetMember>,
+    /// The encoded cluster map.
     #[prost(bytes = "bytes", tag = "4")]
     pub map: Bytes,
-    /// What people said about it.
+    /// User-defined labels.
     #[prost(btree_map = "string, string", tag = "5")]
     pub labels: std::collections::BTreeMap<String, String>,
-    /// Wall clock, in milliseconds since 1970, for people.
+    /// When the set was created, in Unix milliseconds. Informational.
     #[prost(uint64, tag = "6")]
     pub created_wall_ms: u64,
-    /// How often the cluster's state was restored before.
+    /// Number of restores that the cluster's state has been through.
     #[prost(uint64, tag = "7")]
     pub restore_epoch: u64,
 }
 
-/// One snapshot of a set.
+/// A set's reference to one snapshot.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Member {
-    /// The partition.
+pub struct SetMember {
+    /// The partition id.
     #[prost(uint32, tag = "1")]
     pub partition: u32,
-    /// Index of its log id.
+    /// The snapshot's log index.
     #[prost(uint64, tag = "2")]
     pub index: u64,
-    /// The attempt that took it.
+    /// The attempt that took the snapshot.
     #[prost(fixed64, tag = "3")]
     pub attempt: u64,
-    /// Bytes of its files.
+    /// Total size of the snapshot's files.
     #[prost(uint64, tag = "4")]
     pub size_bytes: u64,
 }
 
 impl Manifest {
-    /// Bytes of its files.
+    /// Returns the total size of the snapshot's files.
     pub fn size_bytes(&self) -> u64 {
         let sizes = self.files.iter().map(|file| file.size_bytes);
         sizes.fold(0, u64::saturating_add)
     }
 
-    /// Refuses what is not the snapshot that was asked for.
+    /// Checks that this manifest belongs to the requested cluster and snapshot, and that its hashes are
+    /// valid.
     pub(crate) fn check(&self, cluster: ClusterId, id: &SnapshotId) -> Result<(), Cause> {
         if self.cluster != cluster.0 {
             return Err(Cause::Foreign(ClusterId(self.cluster)));
         }
         if (self.partition, self.index) != (id.partition.0, id.index) {
             let found = format!(
-                "it says that it is partition {} at {}",
+                "the manifest is for partition {} at log index {}",
                 self.partition, self.index
             );
-            return Err(Cause::Damaged(found));
+            return Err(Cause::Corrupt(found));
         }
-        self.files.iter().try_for_each(|file| file.content().map(drop))
+        self.files
+            .iter()
+            .try_for_each(|file| file.content_hash().map(drop))
     }
 
-    /// The objects it names.
+    /// Returns the data file objects that the manifest references.
     pub(crate) fn stored(&self) -> impl Iterator<Item = FileId> + '_ {
         self.files.iter().filter_map(File::stored)
     }
 }
 
 impl File {
-    /// The hash it must have.
-    pub fn content(&self) -> Result<Hash, Cause> {
-        let wrong = || Cause::Damaged(format!("file {:?} has no hash", self.name));
+    /// Returns the expected content hash.
+    pub fn content_hash(&self) -> Result<Hash, Cause> {
+        let wrong = || Cause::Corrupt(format!("file {:?} has no valid hash", self.name));
         Hash::from_slice(&self.hash).ok_or_else(wrong)
     }
 
-    /// Its object; `None` if it stands behind the manifest.
+    /// Returns the file's object id, or `None` if the file is inline.
     pub fn stored(&self) -> Option<FileId> {
         let hash = Hash::from_slice(&self.hash)?;
         let attempt = self.attempt;
@@ -177,27 +181,27 @@ impl File {
 }
 
 impl SetManifest {
-    /// Refuses what is not the set that was asked for.
+    /// Checks that this manifest belongs to the requested cluster and set.
     pub(crate) fn check(&self, cluster: ClusterId, id: &SetId) -> Result<(), Cause> {
         if self.cluster != cluster.0 {
             return Err(Cause::Foreign(ClusterId(self.cluster)));
         }
         if self.number != id.number {
-            return Err(Cause::Damaged(format!("it says that it is set {}", self.number)));
+            return Err(Cause::Corrupt(format!("the manifest is for set {}", self.number)));
         }
         Ok(())
     }
 
-    /// The snapshots it names.
+    /// Returns the snapshots that the set references.
     pub fn ids(&self) -> impl Iterator<Item = SnapshotId> + '_ {
-        self.snapshots.iter().map(Member::id)
+        self.snapshots.iter().map(SetMember::id)
     }
 }
 
-impl Member {
-    /// Names a snapshot.
-    pub fn new(id: &SnapshotId, size_bytes: u64) -> Member {
-        Member {
+impl SetMember {
+    /// Creates a reference to a snapshot.
+    pub fn new(id: &SnapshotId, size_bytes: u64) -> SetMember {
+        SetMember {
             partition: id.partition.0,
             index: id.index,
             attempt: id.attempt,
@@ -205,7 +209,7 @@ impl Member {
         }
     }
 
-    /// The snapshot it names.
+    /// Returns the referenced snapshot's id.
     pub fn id(&self) -> SnapshotId {
         SnapshotId {
             partition: PartitionId(self.partition),
@@ -215,43 +219,44 @@ impl Member {
     }
 }
 
-/// What an attempt under way will name, so that nobody removes it.
+/// Lists what an attempt in flight will reference, so that sweeps do not delete it.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Intent {
-    /// With the intent's own name, where it will publish: the log index of the snapshot, or the number of the set.
+    /// The snapshot's log index or the set's number. With the intent's name, it determines where the attempt
+    /// will publish.
     #[prost(uint64, tag = "1")]
     pub number: u64,
-    /// Hashes of files.
+    /// Hashes of the data files to protect.
     #[prost(bytes = "bytes", repeated, tag = "2")]
     pub hashes: Vec<Bytes>,
-    /// Snapshots.
+    /// Snapshots to protect.
     #[prost(message, repeated, tag = "3")]
-    pub snapshots: Vec<Member>,
-    /// Snapshots that are not taken yet: by partition, the least log index that they will have.
+    pub snapshots: Vec<SetMember>,
+    /// Protects snapshots that may not be taken yet: for each partition, all from this log index on.
     #[prost(btree_map = "uint32, uint64", tag = "4")]
     pub from: std::collections::BTreeMap<u32, u64>,
 }
 
 impl Intent {
-    /// Whether it may name that snapshot.
-    pub(crate) fn names(&self, id: &SnapshotId) -> bool {
+    /// Whether the intent protects this snapshot.
+    pub(crate) fn protects(&self, id: &SnapshotId) -> bool {
         let from = self.from.get(&id.partition.0);
         from.is_some_and(|from| id.index >= *from) || self.snapshots.iter().any(|member| member.id() == *id)
     }
 }
 
-/// What a sweep is about to remove, by the objects' full names in the repository.
+/// Lists the objects that a sweep is about to delete.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Condemned {
-    /// Those.
+pub struct CondemnedList {
+    /// Full paths within the repository.
     #[prost(string, repeated, tag = "1")]
     pub names: Vec<String>,
 }
 
-/// What a repository says about itself.
+/// Content of the repository's marker object.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct About {
-    /// For people who look into it.
+pub(crate) struct RepositoryMarker {
+    /// An explanation for anyone who browses the repository.
     #[prost(string, tag = "1")]
     pub text: String,
 }

@@ -1,18 +1,20 @@
-//! Names of the objects in a repository: made here, and read back here. What does not read back exactly is not ours, and
-//! is never removed.
+//! Formats and parses the names of repository objects. An object whose name does not round-trip exactly is
+//! not Holdfast's, and is never deleted.
 //!
 //! ```text
-//! holdfast-repository                          what this is, and its format; created once
-//! CLUSTER/partitions/P/files/HASH-ATTEMPT      data files, named by content and by the attempt that sent them
-//! CLUSTER/partitions/P/manifests/INDEX-ATTEMPT a snapshot, whole from the moment it is there; the highest is the newest
-//! CLUSTER/sets/NUMBER-ATTEMPT                  snapshots that belong together, and the partition map
-//! CLUSTER/pins/NUMBER-ATTEMPT                  a set that is kept
-//! CLUSTER/intents/OWNER-ATTEMPT                what an attempt under way will name
-//! CLUSTER/condemned/OWNER-ATTEMPT              what a sweep is about to remove
-//! CLUSTER/clock                                written to learn the repository's time
+//! holdfast-repository                          marks the repository and its format; created once
+//! CLUSTER/partitions/P/files/HASH-ATTEMPT      a data file, named by content and by the uploading attempt
+//! CLUSTER/partitions/P/manifests/INDEX-ATTEMPT a complete snapshot; the highest index is the newest
+//! CLUSTER/sets/NUMBER-ATTEMPT                  a set: one snapshot per partition, and the cluster map
+//! CLUSTER/pins/NUMBER-ATTEMPT                  exempts a set from retention
+//! CLUSTER/intents/OWNER-ATTEMPT                what an attempt in flight will reference
+//! CLUSTER/condemned/OWNER-ATTEMPT              what a sweep is about to delete
+//! CLUSTER/clock                                written to read the repository's time
+//! backups/                                     the data of services; see `backup`
 //! ```
-//! Invariant: no name is ever used again once its object is gone, so a removal that arrives late hits nothing. Hence the
-//! random number of the attempt in each. Checked by the tests of `sweep`.
+//!
+//! Invariant: the name of a deleted object is never reused, so a delayed delete request is harmless. That is
+//! why names include the random attempt id. Checked in `sweep/tests.rs`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -22,63 +24,65 @@ use types::{ClusterId, PartitionId};
 
 use crate::hash::Hash;
 
-/// The object that says what a repository is.
+/// Name of the marker object that identifies a repository and its format.
 pub const FORMAT: &str = "holdfast-repository";
+/// Start of the names of the objects that health probes write and delete.
+pub const PROBE_PREFIX: &str = "holdfast-probe-";
 
-/// One snapshot of one partition. Printed as `P/INDEX-ATTEMPT`.
+/// Identifies a snapshot of one partition. Formatted as `P/INDEX-ATTEMPT`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct SnapshotId {
-    /// Of which partition.
+    /// The partition.
     pub partition: PartitionId,
-    /// Index of the log id at which it was taken.
+    /// The log index at which the snapshot was taken.
     pub index: u64,
-    /// Who took it: random.
+    /// Random id of the attempt that took it.
     pub attempt: u64,
 }
 
-/// One set. Printed as `NUMBER-ATTEMPT`.
+/// Identifies a set. Formatted as `NUMBER-ATTEMPT`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct SetId {
-    /// Given by the cluster; the highest is the newest.
+    /// Assigned by the cluster. The highest is the newest.
     pub number: u64,
-    /// Who published it: random.
+    /// Random id of the attempt that published it.
     pub attempt: u64,
 }
 
-/// One data file.
+/// Identifies a data file. Formatted as `HASH-ATTEMPT`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct FileId {
-    /// Its content.
+    /// Hash of the content.
     pub hash: Hash,
-    /// Who sent it: random.
+    /// Random id of the attempt that uploaded it.
     pub attempt: u64,
 }
 
-/// Whom an intent or a sweep is about.
+/// The part of the repository that an intent or a condemned list covers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Owner {
+pub enum MarkerOwner {
     /// The files and snapshots of one partition.
     Partition(PartitionId),
-    /// The sets, and the snapshots that they name.
+    /// The sets, and the snapshots that they reference.
     Sets,
 }
 
-/// An intent, or the names that a sweep condemned.
+/// Identifies an intent or a condemned list.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct MarkId {
-    /// What it is about.
-    pub owner: Owner,
-    /// Whose it is: random.
+pub struct MarkerId {
+    /// What the marker covers.
+    pub owner: MarkerOwner,
+    /// Random id of the attempt or sweep that wrote it.
     pub attempt: u64,
 }
 
-/// A number in decimal digits that sort as it does, and a random one.
-fn numbered(text: &str) -> Result<(u64, u64), ()> {
+/// Parses `NUMBER-ATTEMPT`. The number is zero-padded decimal, so that names sort numerically.
+fn parse_numbered(text: &str) -> Result<(u64, u64), ()> {
     let (number, attempt) = text.split_once('-').ok_or(())?;
-    Ok((number.parse().map_err(|_| ())?, hexadecimal(attempt)?))
+    Ok((number.parse().map_err(|_| ())?, parse_hex(attempt)?))
 }
 
-fn hexadecimal(text: &str) -> Result<u64, ()> {
+fn parse_hex(text: &str) -> Result<u64, ()> {
     u64::from_str_radix(text, 16).map_err(|_| ())
 }
 
@@ -100,11 +104,11 @@ impl fmt::Display for FileId {
     }
 }
 
-impl fmt::Display for MarkId {
+impl fmt::Display for MarkerId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.owner {
-            Owner::Partition(partition) => write!(f, "{partition}-{:016x}", self.attempt),
-            Owner::Sets => write!(f, "sets-{:016x}", self.attempt),
+            MarkerOwner::Partition(partition) => write!(f, "{partition}-{:016x}", self.attempt),
+            MarkerOwner::Sets => write!(f, "sets-{:016x}", self.attempt),
         }
     }
 }
@@ -114,9 +118,9 @@ impl FromStr for SnapshotId {
 
     fn from_str(text: &str) -> Result<SnapshotId, ()> {
         let (partition, rest) = text.split_once('/').ok_or(())?;
-        let (index, attempt) = numbered(rest)?;
+        let (index, attempt) = parse_numbered(rest)?;
         let partition = partition.parse().map_err(|_| ())?;
-        exactly(
+        require_canonical(
             text,
             SnapshotId {
                 partition,
@@ -131,8 +135,8 @@ impl FromStr for SetId {
     type Err = ();
 
     fn from_str(text: &str) -> Result<SetId, ()> {
-        let (number, attempt) = numbered(text)?;
-        exactly(text, SetId { number, attempt })
+        let (number, attempt) = parse_numbered(text)?;
+        require_canonical(text, SetId { number, attempt })
     }
 }
 
@@ -141,27 +145,27 @@ impl FromStr for FileId {
 
     fn from_str(text: &str) -> Result<FileId, ()> {
         let (hash, attempt) = text.split_once('-').ok_or(())?;
-        let (hash, attempt) = (hash.parse()?, hexadecimal(attempt)?);
-        exactly(text, FileId { hash, attempt })
+        let (hash, attempt) = (hash.parse()?, parse_hex(attempt)?);
+        require_canonical(text, FileId { hash, attempt })
     }
 }
 
-impl FromStr for MarkId {
+impl FromStr for MarkerId {
     type Err = ();
 
-    fn from_str(text: &str) -> Result<MarkId, ()> {
+    fn from_str(text: &str) -> Result<MarkerId, ()> {
         let (owner, attempt) = text.split_once('-').ok_or(())?;
         let owner = match owner {
-            "sets" => Owner::Sets,
-            partition => Owner::Partition(partition.parse().map_err(|_| ())?),
+            "sets" => MarkerOwner::Sets,
+            partition => MarkerOwner::Partition(partition.parse().map_err(|_| ())?),
         };
-        let attempt = hexadecimal(attempt)?;
-        exactly(text, MarkId { owner, attempt })
+        let attempt = parse_hex(attempt)?;
+        require_canonical(text, MarkerId { owner, attempt })
     }
 }
 
-/// A name has one spelling: any other is not ours.
-fn exactly<T: fmt::Display>(text: &str, read: T) -> Result<T, ()> {
+/// Accepts a parsed id only if `text` is its canonical spelling.
+fn require_canonical<T: fmt::Display>(text: &str, read: T) -> Result<T, ()> {
     if read.to_string() == text {
         Ok(read)
     } else {
@@ -169,99 +173,99 @@ fn exactly<T: fmt::Display>(text: &str, read: T) -> Result<T, ()> {
     }
 }
 
-/// The objects of one cluster.
+/// Builds the object paths of one cluster.
 #[derive(Clone, Copy, Debug)]
-pub struct Names(pub ClusterId);
+pub struct ObjectPaths(pub ClusterId);
 
-impl Names {
+impl ObjectPaths {
     fn path(&self, rest: fmt::Arguments<'_>) -> Path {
         Path::from(format!("{}/{rest}", self.0))
     }
 
-    /// The partitions' folder.
+    /// The prefix of all partitions.
     pub fn partitions(&self) -> Path {
         self.path(format_args!("partitions"))
     }
 
-    /// The folder of one partition.
+    /// The prefix of one partition.
     pub fn partition(&self, partition: PartitionId) -> Path {
         self.path(format_args!("partitions/{partition}"))
     }
 
-    /// The folder of a partition's data files.
+    /// The prefix of a partition's data files.
     pub fn files(&self, partition: PartitionId) -> Path {
         self.path(format_args!("partitions/{partition}/files"))
     }
 
-    /// One data file.
+    /// The path of a data file.
     pub fn file(&self, partition: PartitionId, file: &FileId) -> Path {
         self.path(format_args!("partitions/{partition}/files/{file}"))
     }
 
-    /// The folder of a partition's snapshots.
+    /// The prefix of a partition's manifests.
     pub fn manifests(&self, partition: PartitionId) -> Path {
         self.path(format_args!("partitions/{partition}/manifests"))
     }
 
-    /// One snapshot.
+    /// The path of a snapshot's manifest.
     pub fn manifest(&self, id: &SnapshotId) -> Path {
         let name = format!("{:020}-{:016x}", id.index, id.attempt);
         self.path(format_args!("partitions/{}/manifests/{name}", id.partition))
     }
 
-    /// The folder of sets.
+    /// The prefix of all sets.
     pub fn sets(&self) -> Path {
         self.path(format_args!("sets"))
     }
 
-    /// One set.
+    /// The path of a set's manifest.
     pub fn set(&self, id: &SetId) -> Path {
         self.path(format_args!("sets/{id}"))
     }
 
-    /// The folder of pins.
+    /// The prefix of all pins.
     pub fn pins(&self) -> Path {
         self.path(format_args!("pins"))
     }
 
-    /// The pin of a set.
+    /// The path of a set's pin.
     pub fn pin(&self, id: &SetId) -> Path {
         self.path(format_args!("pins/{id}"))
     }
 
-    /// The folder of intents.
+    /// The prefix of all intents.
     pub fn intents(&self) -> Path {
         self.path(format_args!("intents"))
     }
 
-    /// One intent.
-    pub fn intent(&self, id: &MarkId) -> Path {
+    /// The path of an intent.
+    pub fn intent(&self, id: &MarkerId) -> Path {
         self.path(format_args!("intents/{id}"))
     }
 
-    /// The folder of what sweeps condemned.
-    pub fn condemned(&self) -> Path {
+    /// The prefix of all condemned lists.
+    pub fn condemned_lists(&self) -> Path {
         self.path(format_args!("condemned"))
     }
 
-    /// What one sweep condemned.
-    pub fn condemnation(&self, id: &MarkId) -> Path {
+    /// The path of one sweep's condemned list.
+    pub fn condemned_list(&self, id: &MarkerId) -> Path {
         self.path(format_args!("condemned/{id}"))
     }
 
-    /// Written to learn the time.
+    /// The path of the object that is written to read the repository's time.
     pub fn clock(&self) -> Path {
         self.path(format_args!("clock"))
     }
 }
 
-/// The id that the last part of an object's name spells.
-pub fn last<T: FromStr>(path: &Path) -> Option<T> {
+/// Parses the last segment of a path as an id.
+pub fn parse_id<T: FromStr>(path: &Path) -> Option<T> {
     path.filename()?.parse().ok()
 }
 
-/// The snapshot whose manifest this is.
-pub fn snapshot(partition: PartitionId, path: &Path) -> Option<SnapshotId> {
+/// Parses the path of a manifest as a snapshot id.
+pub fn parse_snapshot_id(partition: PartitionId, path: &Path) -> Option<SnapshotId> {
     format!("{partition}/{}", path.filename()?).parse().ok()
 }
 
@@ -280,13 +284,13 @@ mod tests {
         ] {
             assert!(
                 wrong == text || wrong.parse::<T>().is_err(),
-                "{wrong} is not ours"
+                "{wrong} must not parse"
             );
         }
     }
 
     #[test]
-    fn names_have_one_spelling() {
+    fn only_canonical_names_parse() {
         let (partition, attempt) = (PartitionId(7), 0xab);
         check(
             SnapshotId {
@@ -302,9 +306,9 @@ mod tests {
         );
         let hash = Hash::of(b"x");
         check(FileId { hash, attempt }, &format!("{hash}-00000000000000ab"));
-        let owner = Owner::Partition(partition);
-        check(MarkId { owner, attempt }, "7-00000000000000ab");
-        let owner = Owner::Sets;
-        check(MarkId { owner, attempt }, "sets-00000000000000ab");
+        let owner = MarkerOwner::Partition(partition);
+        check(MarkerId { owner, attempt }, "7-00000000000000ab");
+        let owner = MarkerOwner::Sets;
+        check(MarkerId { owner, attempt }, "sets-00000000000000ab");
     }
 }

@@ -1,8 +1,13 @@
-//! Permits for snapshot work on one node: never more at once than the limit, which may change at any time.
+//! A resizable priority semaphore that limits concurrent snapshot work on a node.
 //!
-//! A permit is a guard: it comes back when it is dropped, on success, error, panic and cancel alike. Work that somebody
-//! asked for by hand goes before scheduled work, the oldest first, and every fifth permit goes to scheduled work that
-//! waits, so that none starves. Nobody may wait for a permit while holding one of the same kind.
+//! The limit follows foreground load (see `aimd`), so it can change at any time. Lowering it revokes nothing:
+//! no permit is granted until usage is below the new limit.
+//!
+//! Manual work goes before scheduled work, and within each class the oldest goes first. So that scheduled
+//! work cannot starve, it gets every fifth permit while both classes are waiting.
+//!
+//! A permit is a guard that is released on drop, including on panic and cancellation, and a cancelled waiter
+//! leaves the queue. To avoid deadlock, never wait for a permit while holding one from the same semaphore.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,93 +15,94 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-/// Permits given to work asked for by hand while scheduled work waits, before it gets one.
-const IN_A_ROW: u32 = 4;
+/// Consecutive permits granted to manual work before waiting scheduled work gets one.
+const MAX_MANUAL_STREAK: u32 = 4;
 
-/// Between which the number of permits moves.
+/// The range within which a permit limit adapts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Bounds {
-    /// As long as there is room on the disk.
+pub struct PermitBounds {
+    /// The limit under heavy load. It drops further, to zero, only when the disk is low on space.
     pub min: usize,
-    /// When nothing else needs the machine.
+    /// The limit on an otherwise idle node.
     pub max: usize,
 }
 
-/// Who asked for the work.
+/// The priority class of snapshot work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Urgency {
-    /// Somebody, by hand.
+pub enum Priority {
+    /// Requested by an operator.
     Manual,
-    /// A schedule.
+    /// Started by a schedule.
     Scheduled,
 }
 
-/// A place in the queue.
+/// Determines a waiter's order in the permit queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Turn {
-    /// Who asked.
-    pub urgency: Urgency,
-    /// Since when it is due, in milliseconds of any one clock: the lowest goes first.
+pub struct QueuePosition {
+    /// The priority class.
+    pub priority: Priority,
+    /// When the work became due, in milliseconds on a clock shared by all waiters. The lowest goes first.
     pub since_ms: u64,
-    /// Of what is due alike, the lowest goes first: one piece of work after the other is over, not all at the end.
+    /// Tie-breaker, lowest first, so that uploads complete one by one instead of all at the end.
     pub number: u64,
 }
 
-impl Turn {
-    /// Before everything else.
-    pub const FIRST: Turn = Turn {
-        urgency: Urgency::Manual,
+impl QueuePosition {
+    /// The front of the queue.
+    pub const FIRST: QueuePosition = QueuePosition {
+        priority: Priority::Manual,
         since_ms: 0,
         number: 0,
     };
 }
 
-/// How it stands, for metrics.
+/// Current usage of a semaphore, for metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Standing {
-    /// Permits there are.
+pub struct PermitStats {
+    /// The current limit.
     pub limit: usize,
-    /// Given and not yet back.
+    /// Permits that are held.
     pub in_use: usize,
-    /// Who waits for one.
+    /// Number of waiters.
     pub waiting: usize,
 }
 
-type Place = (u64, u64, u64);
+/// Orders waiters by due time, then tie-breaker, then arrival.
+type QueueKey = (u64, u64, u64);
 
 #[derive(Default)]
 struct State {
     limit: usize,
     in_use: usize,
     next: u64,
-    in_a_row: u32,
-    manual: BTreeMap<Place, oneshot::Sender<Permit>>,
-    scheduled: BTreeMap<Place, oneshot::Sender<Permit>>,
+    manual_streak: u32,
+    manual: BTreeMap<QueueKey, oneshot::Sender<Permit>>,
+    scheduled: BTreeMap<QueueKey, oneshot::Sender<Permit>>,
 }
 
 impl State {
-    fn queue(&mut self, urgency: Urgency) -> &mut BTreeMap<Place, oneshot::Sender<Permit>> {
-        match urgency {
-            Urgency::Manual => &mut self.manual,
-            Urgency::Scheduled => &mut self.scheduled,
+    fn queue(&mut self, priority: Priority) -> &mut BTreeMap<QueueKey, oneshot::Sender<Permit>> {
+        match priority {
+            Priority::Manual => &mut self.manual,
+            Priority::Scheduled => &mut self.scheduled,
         }
     }
 
-    /// Who is next, counted as having a permit.
+    /// Dequeues the next waiter if a permit is available, and counts that permit as in use.
     fn pop(&mut self) -> Option<oneshot::Sender<Permit>> {
         if self.in_use >= self.limit {
             return None;
         }
-        let scheduled_now = self.manual.is_empty() || self.in_a_row >= IN_A_ROW;
+        let scheduled_now = self.manual.is_empty() || self.manual_streak >= MAX_MANUAL_STREAK;
         let next = if scheduled_now && let Some((_, next)) = self.scheduled.pop_first() {
-            self.in_a_row = 0;
+            self.manual_streak = 0;
             next
         } else {
             let (_, next) = self.manual.pop_first()?;
-            self.in_a_row = if self.scheduled.is_empty() {
+            self.manual_streak = if self.scheduled.is_empty() {
                 0
             } else {
-                self.in_a_row + 1
+                self.manual_streak + 1
             };
             next
         };
@@ -105,39 +111,39 @@ impl State {
     }
 }
 
-/// The permits of one kind. Cheap to clone.
+/// A resizable priority semaphore. Clones share the same permits.
 #[derive(Clone)]
 pub struct Permits(Arc<Mutex<State>>);
 
-/// Leave to work. Comes back when dropped.
+/// A permit, released on drop.
 pub struct Permit(Option<Permits>);
 
 impl Drop for Permit {
     fn drop(&mut self) {
         if let Some(permits) = self.0.take() {
             permits.0.lock().in_use -= 1;
-            permits.give();
+            permits.grant();
         }
     }
 }
 
-/// Takes its place out of the queue when whoever waits goes away.
-struct Waiting<'a> {
+/// Removes a waiter from the queue if its `acquire` future is dropped.
+struct Waiter<'a> {
     permits: &'a Permits,
-    urgency: Urgency,
-    place: Place,
+    priority: Priority,
+    key: QueueKey,
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for Waiter<'_> {
     fn drop(&mut self) {
-        let left = self.permits.0.lock().queue(self.urgency).remove(&self.place);
-        // Outside the lock: a sender that goes may wake somebody.
-        drop(left);
+        let sender = self.permits.0.lock().queue(self.priority).remove(&self.key);
+        // Drop the sender outside the lock, because that can wake a task.
+        drop(sender);
     }
 }
 
 impl Permits {
-    /// So many.
+    /// Creates a semaphore with `limit` permits.
     pub fn new(limit: usize) -> Permits {
         Permits(Arc::new(Mutex::new(State {
             limit,
@@ -145,48 +151,51 @@ impl Permits {
         })))
     }
 
-    /// Changes how many there are. Those given stay; with fewer than that, none is given until enough are back.
+    /// Changes the limit. Permits already granted stay valid, even if they exceed it.
     pub fn resize(&self, limit: usize) {
         self.0.lock().limit = limit;
-        self.give();
+        self.grant();
     }
 
-    /// Waits for one.
-    pub async fn acquire(&self, turn: Turn) -> Permit {
-        let (give, given) = oneshot::channel();
-        let waiting = {
+    /// Waits for a permit.
+    pub async fn acquire(&self, position: QueuePosition) -> Permit {
+        let (sender, receiver) = oneshot::channel();
+        let waiter = {
             let mut state = self.0.lock();
             state.next += 1;
-            let place = (turn.since_ms, turn.number, state.next);
-            state.queue(turn.urgency).insert(place, give);
-            Waiting {
+            let key = (position.since_ms, position.number, state.next);
+            state.queue(position.priority).insert(key, sender);
+            Waiter {
                 permits: self,
-                urgency: turn.urgency,
-                place,
+                priority: position.priority,
+                key,
             }
         };
-        self.give();
-        let permit = given.await.expect("who waits stays in the queue until served");
-        drop(waiting);
+        self.grant();
+        let permit = receiver
+            .await
+            .expect("a waiter stays queued until it gets a permit");
+        drop(waiter);
         permit
     }
 
-    /// How it stands.
-    pub fn standing(&self) -> Standing {
+    /// Returns the current usage.
+    pub fn stats(&self) -> PermitStats {
         let state = self.0.lock();
-        Standing {
+        PermitStats {
             limit: state.limit,
             in_use: state.in_use,
             waiting: state.manual.len() + state.scheduled.len(),
         }
     }
 
-    fn give(&self) {
+    fn grant(&self) {
         loop {
             let Some(next) = self.0.lock().pop() else { return };
-            if let Err(mut refused) = next.send(Permit(Some(self.clone()))) {
-                // Whoever waited has just gone: it never was a permit.
-                refused.0 = None;
+            if let Err(mut unclaimed) = next.send(Permit(Some(self.clone()))) {
+                // The waiter was just cancelled. Release by hand, so that `Drop` does not recurse into this
+                // loop.
+                unclaimed.0 = None;
                 self.0.lock().in_use -= 1;
             }
         }

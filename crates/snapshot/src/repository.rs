@@ -1,5 +1,5 @@
-//! The repository: one folder of an object store, and the few requests that everything else is made of. Each is tried
-//! again within its budget, and each error names the object. Never changes an object but an intent and the clock.
+//! The repository handle and the primitive object store requests that the rest of the crate builds on.
+//! Requests are counted, time out, and are retried within a budget. Every error names its object.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -12,47 +12,51 @@ use futures::{StreamExt, TryStreamExt};
 use object_store::path::Path;
 use object_store::{GetOptions, GetRange, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, PutPayload};
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use types::{ClusterId, limits};
 
+use crate::classify::store_error;
 use crate::config::Config;
+use crate::envelope::{self, Kind};
 use crate::error::{Cause, Error};
-use crate::export::local;
-use crate::manifest::About;
-use crate::names::{self, Names};
+use crate::export::local_error;
+use crate::manifest::RepositoryMarker;
+use crate::names::{self, ObjectPaths};
 use crate::retention::Retention;
-use crate::retry::{Retry, classify};
-use crate::seal::{self, Kind};
+use crate::retry::Retry;
 
+mod cloud;
 mod connect;
-mod unfinished;
-mod voids;
+mod temp_files;
+mod tombstones;
 
-pub(crate) use connect::local_folder;
+pub(crate) use connect::local_directory;
 
-/// What a repository is kept in.
+/// The object store that holds a repository.
 pub type Store = Arc<dyn ObjectStore>;
 
-/// First bytes of a manifest that are asked for where its small files are not needed.
+/// Size of the first range read of a manifest whose inline files are not needed.
 const HEAD_BYTES: u64 = 16 * 1024;
 
-/// What was asked of a store since the start, for metrics.
+/// Cumulative request counts, for metrics.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Counts {
-    /// Requests, retries included.
+pub struct RequestCounts {
+    /// Requests, including retries.
     pub requests: u64,
-    /// Those that were tried again.
+    /// Retries.
     pub retries: u64,
     /// Failed requests, by [`Cause::label`].
     pub failures: BTreeMap<&'static str, u64>,
 }
 
-impl Counts {
-    /// Whether the repository, or the way to it, was too busy for what was asked since. A single request that is lost among
-    /// many says nothing.
-    pub fn strained_since(&self, before: &Counts) -> bool {
-        let failed = |counts: &Counts| -> u64 {
-            let busy = [Cause::Silent, Cause::Throttled];
-            busy.iter()
+impl RequestCounts {
+    /// Whether more than a quarter of the requests since `before` timed out or were throttled. An occasional
+    /// lost request does not indicate overload.
+    pub fn overloaded_since(&self, before: &RequestCounts) -> bool {
+        let failed = |counts: &RequestCounts| -> u64 {
+            let overload = [Cause::Timeout, Cause::Throttled];
+            overload
+                .iter()
                 .filter_map(|cause| counts.failures.get(cause.label()))
                 .sum()
         };
@@ -60,54 +64,56 @@ impl Counts {
     }
 }
 
-/// An object as a listing shows it. Times are the repository's.
+/// An entry of an object listing. The timestamp is on the repository's clock.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Listed {
+pub(crate) struct ListedObject {
     pub path: Path,
     pub size_bytes: u64,
     pub modified_ms: u64,
-    /// It stands where nothing is to be published any more. Told by [`Repository::list_published`] only.
-    pub void: bool,
+    /// Whether the object is a tombstone. Only [`Repository::list_published`] sets this.
+    pub is_tombstone: bool,
 }
 
-impl From<ObjectMeta> for Listed {
-    fn from(meta: ObjectMeta) -> Listed {
-        Listed {
+impl From<ObjectMeta> for ListedObject {
+    fn from(meta: ObjectMeta) -> ListedObject {
+        ListedObject {
             path: meta.location,
             size_bytes: meta.size,
             modified_ms: u64::try_from(meta.last_modified.timestamp_millis()).unwrap_or(0),
-            void: false,
+            is_tombstone: false,
         }
     }
 }
 
-/// One cluster's part of a repository. Cheap to clone.
+/// Handle to one cluster's objects in a repository. Cheap to clone.
 #[derive(Clone)]
 pub struct Repository {
     pub(crate) store: Arc<dyn ObjectStore>,
-    pub(crate) names: Names,
+    pub(crate) names: ObjectPaths,
     pub(crate) config: Arc<Config>,
     pub(crate) env: Env,
-    /// Where the store is, if it is a folder that was opened here: data files are written there without it.
-    pub(crate) folder: Option<Arc<std::path::Path>>,
-    counts: Arc<Mutex<Counts>>,
-    /// Objects that were found to be voids.
-    voids: Arc<Mutex<BTreeSet<Path>>>,
+    /// The root of a `file://` repository. Data files are written there directly, bypassing `store`.
+    pub(crate) directory: Option<Arc<std::path::Path>>,
+    /// Each unfinished multipart upload holds a receiver.
+    pub(crate) multipart_uploads: watch::Sender<()>,
+    counts: Arc<Mutex<RequestCounts>>,
+    /// Cache of the objects known to be tombstones.
+    tombstones: Arc<Mutex<BTreeSet<Path>>>,
 }
 
 impl Repository {
-    /// Opens what is there, and writes nothing: for a restore, and for looking. `cluster` is whose snapshots are meant.
+    /// Opens an existing repository without writing to it, to list or restore the snapshots of `cluster`.
     pub async fn open(config: &Config, cluster: ClusterId, env: &Env) -> Result<Repository, Error> {
         let repository = Repository::connect(config, false, cluster, env).await?;
-        repository.recognise().await?;
+        repository.check_marker().await?;
         Ok(repository)
     }
 
-    /// Opens it for snapshots: creates it if it is not there, and makes sure that its store can create an object only if
-    /// it is absent. Everything here relies on that.
+    /// Opens a repository for writing, creating it if necessary. Fails unless the store supports
+    /// create-if-absent, which the publishing protocol relies on.
     pub async fn prepare(config: &Config, cluster: ClusterId, env: &Env) -> Result<Repository, Error> {
         let repository = Repository::connect(config, true, cluster, env).await?;
-        repository.establish().await?;
+        repository.initialize().await?;
         Ok(repository)
     }
 
@@ -119,104 +125,114 @@ impl Repository {
     ) -> Result<Repository, Error> {
         let store = connect::connect(config, create, env.blocking).await?;
         Ok(Repository {
-            folder: local_folder(&config.url).map(Arc::from),
-            ..Repository::over(store, config, cluster, env)
+            directory: local_directory(&config.url).map(Arc::from),
+            ..Repository::with_store(store, config, cluster, env)
         })
     }
 
-    /// Over a store that somebody else has opened, which is taken as it is: for tests and the simulation.
-    pub fn over(store: Store, config: &Config, cluster: ClusterId, env: &Env) -> Repository {
+    /// Wraps an existing store without checking it. Used by tests and the simulation.
+    pub fn with_store(store: Store, config: &Config, cluster: ClusterId, env: &Env) -> Repository {
         Repository {
             store,
-            names: Names(cluster),
+            names: ObjectPaths(cluster),
             config: Arc::new(config.clone()),
             env: env.clone(),
-            folder: None,
+            directory: None,
+            multipart_uploads: watch::Sender::default(),
             counts: Arc::default(),
-            voids: Arc::default(),
+            tombstones: Arc::default(),
         }
     }
 
-    /// [`Repository::prepare`], over such a store.
-    pub async fn prepare_over(
+    /// Like [`Repository::prepare`], for an existing store.
+    pub async fn prepare_with_store(
         store: Store,
         config: &Config,
         cluster: ClusterId,
         env: &Env,
     ) -> Result<Repository, Error> {
-        let repository = Repository::over(store, config, cluster, env);
-        repository.establish().await?;
+        let repository = Repository::with_store(store, config, cluster, env);
+        repository.initialize().await?;
         Ok(repository)
     }
 
-    /// The same, of which something else is kept.
-    pub fn keeping(&self, retention: Retention) -> Repository {
-        let config = Config {
-            retention,
-            ..(*self.config).clone()
-        };
+    /// Returns a handle with a different retention policy.
+    pub fn with_retention(&self, retention: Retention) -> Repository {
+        let mut repository = self.clone();
+        Arc::make_mut(&mut repository.config).retention = retention;
+        repository
+    }
+
+    /// Returns a handle that retries a request for at most this many milliseconds.
+    pub fn with_retry_budget(&self, retry_budget_ms: u64) -> Repository {
+        let mut repository = self.clone();
+        Arc::make_mut(&mut repository.config).retry_budget_ms = retry_budget_ms;
+        repository
+    }
+
+    /// Returns a handle to another cluster's objects in the same repository.
+    pub fn for_cluster(&self, cluster: ClusterId) -> Repository {
         Repository {
-            config: Arc::new(config),
+            names: ObjectPaths(cluster),
             ..self.clone()
         }
     }
 
-    /// Another cluster's part.
-    pub fn of(&self, cluster: ClusterId) -> Repository {
-        Repository {
-            names: Names(cluster),
-            ..self.clone()
-        }
-    }
-
-    /// Whose part it is.
+    /// Returns the cluster that this handle is for.
     pub fn cluster(&self) -> ClusterId {
         self.names.0
     }
 
-    /// What was asked of the store.
-    pub fn counts(&self) -> Counts {
+    /// Returns the cumulative request counts.
+    pub fn counts(&self) -> RequestCounts {
         self.counts.lock().clone()
     }
 
-    /// The clusters that have something here.
+    /// Lists the clusters that have objects in the repository.
     pub async fn clusters(&self) -> Result<Vec<ClusterId>, Error> {
-        self.folders(None).await
+        self.list_prefixes(None).await
     }
 
-    async fn recognise(&self) -> Result<(), Error> {
+    async fn check_marker(&self) -> Result<(), Error> {
         let path = Path::from(names::FORMAT);
         let object = self.get("open repository", &path).await?;
-        let read = seal::open::<About>(Kind::Repository, &object);
+        let read = envelope::decode::<RepositoryMarker>(Kind::Repository, &object);
         read.map_err(|cause| Error::new("open repository", &path, cause))?;
         Ok(())
     }
 
-    async fn establish(&self) -> Result<(), Error> {
+    async fn initialize(&self) -> Result<(), Error> {
         let path = Path::from(names::FORMAT);
         let text = "Snapshots of holdfast clusters. Removed only by `holdfast snapshot prune`.".to_owned();
-        let object = seal::seal(Kind::Repository, &About { text }, &[]);
+        let object = envelope::encode(Kind::Repository, &RepositoryMarker { text }, &[]);
         self.create("create repository", &path, object.clone()).await?;
-        self.recognise().await?;
-        // A store that ignores the condition writes the same bytes once more, and says so.
+        self.check_marker().await?;
+        // Create the marker again. A store that ignores the condition reports success, harmlessly.
         let payload = PutPayload::from(object);
-        let refused = async {
+        let is_conditional = async {
             match self.store.put_opts(&path, payload, PutMode::Create.into()).await {
                 Err(object_store::Error::AlreadyExists { .. }) => Ok(true),
                 written => written.map(|_| false),
             }
         };
-        if self.once("use repository", &path, refused).await? {
+        if self.request_once("use repository", &path, is_conditional).await? {
             return Ok(());
         }
-        let text = "its store cannot create an object only if it is absent";
+        let text = "the object store does not support conditional writes (create-if-absent)";
         Err(Error::new("use repository", &path, Cause::Invalid(text.into())))
     }
 
-    /// Asks until there is an answer that counts.
-    pub(crate) async fn ask<T, F>(
+    /// Checks that the store allows deletes, by writing and deleting an object that is named after `prober`.
+    pub async fn check_delete(&self, prober: u64) -> Result<(), Error> {
+        let path = Path::from(format!("{}{prober:016x}", names::PROBE_PREFIX));
+        self.put("write", &path, Bytes::from_static(b"holdfast")).await?;
+        self.remove(&path).await
+    }
+
+    /// Sends a request, retrying transient failures within the retry budget.
+    pub(crate) async fn request_with_retry<T, F>(
         &self,
-        doing: &'static str,
+        operation: &'static str,
         object: &Path,
         mut request: impl FnMut() -> F,
     ) -> Result<T, Error>
@@ -225,36 +241,36 @@ impl Repository {
     {
         let mut retry = Retry::new(&*self.env.rng, &self.config);
         loop {
-            let error = match self.once(doing, object, request()).await {
-                Ok(answer) => return Ok(answer),
+            let error = match self.request_once(operation, object, request()).await {
+                Ok(response) => return Ok(response),
                 Err(error) => error,
             };
-            if !retry.again(&error.cause).await {
+            if !retry.back_off(&error.cause).await {
                 return Err(error);
             }
             self.count_retry(&error);
         }
     }
 
-    /// Counts that something is tried again, and says why.
+    /// Counts and logs a retry.
     pub(crate) fn count_retry(&self, error: &Error) {
-        tracing::debug!(%error, "tried again");
+        tracing::debug!(%error, "retrying repository request");
         self.counts.lock().retries += 1;
     }
 
-    /// Asks once, and counts it.
-    pub(crate) async fn once<T>(
+    /// Sends a request once, with the request timeout, and counts it.
+    pub(crate) async fn request_once<T>(
         &self,
-        doing: &'static str,
+        operation: &'static str,
         object: &Path,
         request: impl Future<Output = object_store::Result<T>>,
     ) -> Result<T, Error> {
         self.counts.lock().requests += 1;
         let limit = Duration::from_millis(self.config.request_ms);
         let error = match tokio::time::timeout(limit, request).await {
-            Ok(Ok(answer)) => return Ok(answer),
-            Ok(Err(error)) => failed(doing, object, error),
-            Err(_) => Error::new(doing, object, Cause::Silent),
+            Ok(Ok(response)) => return Ok(response),
+            Ok(Err(error)) => store_error(&self.config.url, operation, object, &error),
+            Err(_) => Error::new(operation, object, Cause::Timeout),
         };
         *self
             .counts
@@ -266,7 +282,7 @@ impl Repository {
     }
 
     /// Reads a small object.
-    pub(crate) async fn get(&self, doing: &'static str, path: &Path) -> Result<Bytes, Error> {
+    pub(crate) async fn get(&self, operation: &'static str, path: &Path) -> Result<Bytes, Error> {
         let read = async || {
             let found = self.store.get(path).await?;
             if found.meta.size > limits::SNAPSHOT_MANIFEST_BYTES {
@@ -274,44 +290,54 @@ impl Repository {
             }
             found.bytes().await.map(Some)
         };
-        let too_large = || Error::new(doing, path, Cause::Damaged("it is far too large".into()));
-        self.ask(doing, path, read).await?.ok_or_else(too_large)
+        let too_large = || {
+            Error::new(
+                operation,
+                path,
+                Cause::Corrupt("larger than the manifest size limit".into()),
+            )
+        };
+        self.request_with_retry(operation, path, read)
+            .await?
+            .ok_or_else(too_large)
     }
 
-    /// Reads the message of an object, and as little else as can be.
-    pub(crate) async fn get_head(&self, doing: &'static str, path: &Path) -> Result<Bytes, Error> {
-        let head = self.get_first(doing, path, HEAD_BYTES).await?;
-        let needed = seal::needed(&head).map_err(|cause| Error::new(doing, path, cause))? as u64;
+    /// Reads an object's header and message, and as little of its inline data as possible.
+    pub(crate) async fn get_head(&self, operation: &'static str, path: &Path) -> Result<Bytes, Error> {
+        let head = self.get_first(operation, path, HEAD_BYTES).await?;
+        let needed = envelope::message_end(&head).map_err(|cause| Error::new(operation, path, cause))? as u64;
         if needed <= head.len() as u64 || (head.len() as u64) < HEAD_BYTES {
             return Ok(head);
         }
         if needed > limits::SNAPSHOT_MANIFEST_BYTES {
-            let cause = Cause::Damaged("it is far too large".into());
-            return Err(Error::new(doing, path, cause));
+            let cause = Cause::Corrupt("larger than the manifest size limit".into());
+            return Err(Error::new(operation, path, cause));
         }
-        self.get_first(doing, path, needed).await
+        self.get_first(operation, path, needed).await
     }
 
-    async fn get_first(&self, doing: &'static str, path: &Path, bytes: u64) -> Result<Bytes, Error> {
+    async fn get_first(&self, operation: &'static str, path: &Path, bytes: u64) -> Result<Bytes, Error> {
         let read = async || {
             let range = GetRange::Bounded(0..bytes);
             let options = GetOptions::new().with_range(Some(range));
             self.store.get_opts(path, options).await?.bytes().await
         };
-        self.ask(doing, path, read).await
+        self.request_with_retry(operation, path, read).await
     }
 
-    /// Writes an object, whatever stands there.
-    pub(crate) async fn put(&self, doing: &'static str, path: &Path, object: Bytes) -> Result<(), Error> {
+    /// Writes an object unconditionally.
+    pub(crate) async fn put(&self, operation: &'static str, path: &Path, object: Bytes) -> Result<(), Error> {
         let write = || self.store.put(path, PutPayload::from(object.clone()));
-        self.ask(doing, path, write).await.map(drop)
+        self.request_with_retry(operation, path, write).await.map(drop)
     }
 
-    /// Creates an object if nothing stands there. `Some`: something else does. A lost answer does no harm: the same
-    /// bytes mean that it was us, since names have a random number.
+    /// Creates an object if it is absent. Returns the existing content if a different object has the name.
+    ///
+    /// This is idempotent: names contain a random attempt id, so identical content can only come from an
+    /// earlier try whose response was lost.
     pub(crate) async fn create(
         &self,
-        doing: &'static str,
+        operation: &'static str,
         path: &Path,
         object: Bytes,
     ) -> Result<Option<Bytes>, Error> {
@@ -324,7 +350,7 @@ impl Repository {
             };
             match self.store.get(path).await {
                 Ok(found) => found.bytes().await.map(Some),
-                // Two at once were both refused: ask again.
+                // Two concurrent creates were both rejected. Return a transient error to retry.
                 Err(object_store::Error::NotFound { .. }) => Err(object_store::Error::Generic {
                     store: "repository",
                     source: Box::new(exists),
@@ -332,100 +358,102 @@ impl Repository {
                 Err(error) => Err(error),
             }
         };
-        let found = self.ask(doing, path, write).await?;
+        let found = self.request_with_retry(operation, path, write).await?;
         Ok(found.filter(|found| *found != object))
     }
 
-    /// Removes an object, if it is there.
+    /// Deletes an object. A missing object is not an error.
     pub(crate) async fn remove(&self, path: &Path) -> Result<(), Error> {
-        match self.ask("remove", path, || self.store.delete(path)).await {
+        match self
+            .request_with_retry("delete", path, || self.store.delete(path))
+            .await
+        {
             Err(error) if error.cause != Cause::Missing => Err(error),
             _ => Ok(()),
         }
     }
 
-    /// All objects in a folder, in order.
-    pub(crate) async fn list(&self, folder: &Path) -> Result<Vec<Listed>, Error> {
-        let mut all = self.list_some(folder, limits::SNAPSHOT_LISTED + 1).await?;
-        if all.len() > limits::SNAPSHOT_LISTED {
-            let text = format!("it has more than {} objects", limits::SNAPSHOT_LISTED);
-            return Err(Error::new("list", folder, Cause::Invalid(text)));
+    /// Lists all objects under a prefix, sorted by path.
+    pub(crate) async fn list(&self, prefix: &Path) -> Result<Vec<ListedObject>, Error> {
+        let mut all = self.list_up_to(prefix, limits::SNAPSHOT_LIST_OBJECTS + 1).await?;
+        if all.len() > limits::SNAPSHOT_LIST_OBJECTS {
+            let text = format!(
+                "more than {} objects under this prefix",
+                limits::SNAPSHOT_LIST_OBJECTS
+            );
+            return Err(Error::new("list", prefix, Cause::Invalid(text)));
         }
         all.sort_by(|a, b| a.path.cmp(&b.path));
         Ok(all)
     }
 
-    /// The names in a small folder that has no others inside. Told so, a server that keeps objects as files need not walk its
-    /// whole bucket.
-    pub(crate) async fn list_flat(&self, folder: &Path) -> Result<BTreeSet<Path>, Error> {
-        let list = || self.store.list_with_delimiter(Some(folder));
-        let found = self.ask("list", folder, list).await?;
+    /// Lists the objects directly under a small prefix. The delimiter saves a server that is backed by a
+    /// filesystem from walking its whole bucket.
+    pub(crate) async fn list_flat(&self, prefix: &Path) -> Result<BTreeSet<Path>, Error> {
+        let list = || self.store.list_with_delimiter(Some(prefix));
+        let found = self.request_with_retry("list", prefix, list).await?;
         Ok(found.objects.into_iter().map(|object| object.location).collect())
     }
 
-    /// So many of the objects in a folder, in any order.
-    pub(crate) async fn list_some(&self, folder: &Path, most: usize) -> Result<Vec<Listed>, Error> {
+    /// Lists a limited number of the objects under a prefix, in any order.
+    pub(crate) async fn list_up_to(&self, prefix: &Path, limit: usize) -> Result<Vec<ListedObject>, Error> {
         let list = async || {
-            let found = self.store.list(Some(folder)).take(most);
-            found.map_ok(Listed::from).try_collect().await
+            let found = self.store.list(Some(prefix)).take(limit);
+            found.map_ok(ListedObject::from).try_collect().await
         };
-        self.ask("list", folder, list).await
+        self.request_with_retry("list", prefix, list).await
     }
 
-    /// The folders in a folder whose names are of one kind, in order.
-    pub(crate) async fn folders<T: std::str::FromStr + Ord>(
+    /// Lists the child prefixes whose names parse as `T`, sorted.
+    pub(crate) async fn list_prefixes<T: std::str::FromStr + Ord>(
         &self,
-        inside: Option<Path>,
+        parent: Option<Path>,
     ) -> Result<Vec<T>, Error> {
-        let list = || self.store.list_with_delimiter(inside.as_ref());
+        let list = || self.store.list_with_delimiter(parent.as_ref());
         let found = self
-            .ask("list", &inside.clone().unwrap_or_default(), list)
+            .request_with_retry("list", &parent.clone().unwrap_or_default(), list)
             .await?;
         let names = found.common_prefixes.iter();
-        let mut all: Vec<T> = names.filter_map(names::last).collect();
+        let mut all: Vec<T> = names.filter_map(names::parse_id).collect();
         all.sort();
         Ok(all)
     }
 
-    /// Removes what processes that died were just writing, where the store itself never would. On S3, a rule of the bucket
-    /// does it: abort incomplete multipart uploads after some days.
-    pub(crate) async fn remove_unfinished(&self, now_ms: u64) -> Result<(), Error> {
-        let Some(folder) = local_folder(&self.config.url) else {
+    /// Deletes the temporary files that crashed processes left in a `file://` repository. In a bucket, a
+    /// lifecycle rule must do the equivalent by aborting incomplete multipart uploads.
+    pub(crate) async fn remove_temp_files(&self, now_ms: u64) -> Result<(), Error> {
+        let Some(prefix) = local_directory(&self.config.url) else {
             return Ok(());
         };
-        let cluster = folder.join(self.cluster().to_string());
+        let cluster = prefix.join(self.cluster().to_string());
         let before_ms = now_ms.saturating_sub(self.config.grace_ms);
         let swept = self
             .env
             .blocking
-            .run(move || unfinished::remove(&cluster, before_ms))
+            .run(move || temp_files::remove(&cluster, before_ms))
             .await;
         let swept = swept.flatten();
-        let removed = swept.map_err(|error| local("remove unfinished files in", &self.config.url, error))?;
+        let removed =
+            swept.map_err(|error| local_error("delete temporary files in", &self.config.url, error))?;
         if removed > 0 {
-            tracing::info!(removed, "unfinished files of dead processes are gone");
+            tracing::info!(removed, "deleted temporary files left by crashed processes");
         }
         Ok(())
     }
 
-    /// The repository's time, in milliseconds since 1970: no node's clock decides what is old.
+    /// Returns the repository's time in Unix milliseconds, so that no node's clock decides an object's age.
     pub(crate) async fn now_ms(&self) -> Result<u64, Error> {
-        let path = self.names.clock();
-        self.put("ask the time of", &path, Bytes::from_static(b"holdfast"))
+        self.read_clock(self.names.clock()).await
+    }
+
+    /// Writes the object at `path` and returns its modification time.
+    pub(crate) async fn read_clock(&self, path: Path) -> Result<u64, Error> {
+        self.put("write clock object", &path, Bytes::from_static(b"holdfast"))
             .await?;
         let meta = self
-            .ask("ask the time of", &path, || self.store.head(&path))
+            .request_with_retry("read clock object", &path, || self.store.head(&path))
             .await?;
-        Ok(Listed::from(meta).modified_ms)
-    }
-}
-
-fn failed(doing: &'static str, object: &Path, error: object_store::Error) -> Error {
-    Error {
-        doing,
-        object: object.to_string(),
-        cause: classify(&error),
-        source: Some(Box::new(error)),
+        Ok(ListedObject::from(meta).modified_ms)
     }
 }
 

@@ -1,13 +1,13 @@
-//! What is kept. Pure: ages are given, nothing is asked or removed here.
+//! The retention policy, as a pure function of ids and ages.
 
 use std::cmp::Reverse;
 
-/// Which of the snapshots of a partition, and which sets, are kept. Whatever one rule keeps stays.
+/// Decides which sets, and which snapshots of each partition, are kept. Matching either rule is enough.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Retention {
-    /// The newest so many; at least 1.
+    /// Keep this many of the newest. At least 1.
     pub last: usize,
-    /// All that are younger than this, in milliseconds; 0: age keeps none.
+    /// Keep everything younger than this, in milliseconds. 0 disables the rule.
     pub age_ms: u64,
 }
 
@@ -17,25 +17,25 @@ impl Default for Retention {
     }
 }
 
-/// One that may be removed.
+/// A set or snapshot that retention is applied to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Kept<Id> {
-    /// Its id; the highest is the newest.
+pub struct RetentionCandidate<Id> {
+    /// The id. The highest is the newest.
     pub id: Id,
-    /// How old it is.
+    /// Time since it was published.
     pub age_ms: u64,
-    /// Somebody needs it: it is pinned, or a set names it.
-    pub held: bool,
+    /// Exempt from retention, for example because it is pinned or a set references it.
+    pub exempt: bool,
 }
 
 impl Retention {
-    /// Those that no rule keeps. The newest is always kept.
-    pub fn surplus<Id: Copy + Ord>(&self, mut all: Vec<Kept<Id>>) -> Vec<Id> {
-        all.sort_by_key(|one| Reverse(one.id));
-        let beyond = all.into_iter().skip(self.last.max(1));
-        beyond
-            .filter(|one| !one.held && one.age_ms >= self.age_ms)
-            .map(|one| one.id)
+    /// Returns the ids that no rule keeps. The newest is always kept.
+    pub fn expired<Id: Copy + Ord>(&self, mut candidates: Vec<RetentionCandidate<Id>>) -> Vec<Id> {
+        candidates.sort_by_key(|candidate| Reverse(candidate.id));
+        let older = candidates.into_iter().skip(self.last.max(1));
+        older
+            .filter(|candidate| !candidate.exempt && candidate.age_ms >= self.age_ms)
+            .map(|candidate| candidate.id)
             .collect()
     }
 }
@@ -45,17 +45,17 @@ mod tests {
     use super::*;
 
     fn check(last: usize, age_ms: u64, held: &[u64], expected: &[u64]) {
-        let all = (1..=6u64).map(|id| Kept {
+        let candidates = (1..=6u64).map(|id| RetentionCandidate {
             id,
             age_ms: (6 - id) * 10,
-            held: held.contains(&id),
+            exempt: held.contains(&id),
         });
-        let surplus = Retention { last, age_ms }.surplus(all.collect());
+        let surplus = Retention { last, age_ms }.expired(candidates.collect());
         assert_eq!(surplus, expected, "last {last}, age {age_ms}, held {held:?}");
     }
 
     #[test]
-    fn last_age_and_pins_keep() {
+    fn count_age_and_pins_each_retain() {
         check(2, 0, &[], &[4, 3, 2, 1]);
         check(2, 0, &[3], &[4, 2, 1]);
         check(2, 31, &[], &[2, 1]);

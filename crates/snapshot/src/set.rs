@@ -1,7 +1,10 @@
-//! Publishes a set, in the order of [`crate::claim`]. Each request waits for the one before, so the first two may be made while
-//! the partitions are still being taken, and nobody waits for the last (docs/rfc/0063).
+//! Publishes a set, following the protocol in [`crate::intent`].
 //!
-//! Must never: take an intent back while a request to publish may be on its way.
+//! The protocol's requests are sequential and can dominate a small job. The first two may therefore be made
+//! while the partitions are still being snapshotted, and the last is not awaited. See
+//! `docs/design/snapshots.md`.
+//!
+//! An intent must never be deleted while a request to publish its set may be in flight.
 
 use std::collections::BTreeMap;
 
@@ -9,45 +12,46 @@ use object_store::path::Path;
 use tokio::runtime::Handle;
 use types::{PartitionId, limits};
 
-use crate::claim::{Claim, Leaving};
+use crate::envelope::{self, Kind};
 use crate::error::{Cause, Error};
+use crate::intent::{CondemnedObjects, IntentHandle};
 use crate::manifest::{Intent, SetManifest};
-use crate::names::{self, MarkId, Owner, SetId, SnapshotId};
-use crate::repository::{Listed, Repository};
-use crate::seal::{self, Kind};
+use crate::names::{self, MarkerId, MarkerOwner, SetId, SnapshotId};
+use crate::repository::{ListedObject, Repository};
 
-/// Objects that are listed for each snapshot that is looked for.
-const BESIDE: usize = 8;
+/// Listing budget of `find_missing`, in objects per snapshot that it looks for.
+const LISTED_PER_SNAPSHOT: usize = 8;
 
-/// The intent of a set, and what was condemned when that was there. It is taken back if it is dropped unused.
-pub struct Announced {
+/// A set's intent, and the condemned lists read after writing it. Dropping it unused deletes the intent.
+pub struct SetIntent {
     id: SetId,
     intent: Intent,
-    condemned: Leaving,
-    /// `None` once it is used.
-    claim: Option<Claim>,
-    /// Where requests are made, whoever drops it.
+    condemned: CondemnedObjects,
+    /// `None` once publishing has started.
+    handle: Option<IntentHandle>,
+    /// The runtime that deletes the intent, since the drop can happen on any thread.
     runtime: Handle,
 }
 
-impl Drop for Announced {
+impl Drop for SetIntent {
     fn drop(&mut self) {
-        if let Some(claim) = self.claim.take() {
-            self.runtime.spawn(claim.end());
+        if let Some(claim) = self.handle.take() {
+            self.runtime.spawn(claim.delete());
         }
     }
 }
 
 impl Repository {
-    /// Tells sweeps that set `number` will name snapshots of these partitions, at these log indexes or later. Builds before
-    /// [`types::epoch::SETS_ANNOUNCED_SINCE`] do not understand that. To be used soon: it is not renewed meanwhile.
-    pub async fn announce_set(
+    /// Writes an early intent: set `number` will reference snapshots of these partitions, at these log
+    /// indexes or later. Builds before [`types::epoch::EARLY_SET_INTENTS_SINCE`] do not understand such an
+    /// intent. Use the result soon, because it is not renewed until publishing starts.
+    pub async fn write_early_set_intent(
         &self,
         number: u64,
         from: BTreeMap<PartitionId, u64>,
-    ) -> Result<Announced, Error> {
+    ) -> Result<SetIntent, Error> {
         let from = from.into_iter().map(|(partition, index)| (partition.0, index));
-        self.announce(Intent {
+        self.write_set_intent(Intent {
             number,
             from: from.collect(),
             ..Intent::default()
@@ -55,75 +59,81 @@ impl Repository {
         .await
     }
 
-    /// Publishes a set of snapshots that belong together. If one of that number is there already, that is it. What was
-    /// `announced` saves two requests if it has come true. An error of a cause that passes, or `Revoked`, is worth another try.
-    pub async fn publish_set(&self, set: &SetManifest, announced: Option<Announced>) -> Result<SetId, Error> {
-        let fits = |announced: &Announced| {
-            announced.id.number == set.number
-                && set.ids().all(|id| announced.intent.names(&id))
-                && self.leaving(set, &announced.condemned).is_none()
+    /// Publishes a set, or returns the existing set with the same number. An early intent saves two requests
+    /// if it still matches the set. Transient errors and [`Cause::Revoked`] are worth another attempt.
+    pub async fn publish_set(
+        &self,
+        set: &SetManifest,
+        set_intent: Option<SetIntent>,
+    ) -> Result<SetId, Error> {
+        let fits = |set_intent: &SetIntent| {
+            set_intent.id.number == set.number
+                && set.ids().all(|id| set_intent.intent.protects(&id))
+                && self.find_condemned(set, &set_intent.condemned).is_none()
         };
-        let mut announced = match announced.filter(fits) {
-            Some(announced) => announced,
+        let mut set_intent = match set_intent.filter(fits) {
+            Some(set_intent) => set_intent,
             None => {
                 let exact = Intent {
                     number: set.number,
                     snapshots: set.snapshots.clone(),
                     ..Intent::default()
                 };
-                self.announce(exact).await?
+                self.write_set_intent(exact).await?
             }
         };
-        let claim = announced.claim.take().expect("it is used once");
-        let id = claim.during(self.publish_announced(set, &announced)).await?;
-        tokio::spawn(claim.end());
+        let claim = set_intent.handle.take().expect("a set intent is used only once");
+        let id = claim
+            .renew_during(self.publish_with_intent(set, &set_intent))
+            .await?;
+        tokio::spawn(claim.delete());
         Ok(id)
     }
 
-    async fn announce(&self, intent: Intent) -> Result<Announced, Error> {
+    async fn write_set_intent(&self, intent: Intent) -> Result<SetIntent, Error> {
         let (number, attempt) = (intent.number, self.env.rng.nonzero());
-        let owner = Owner::Sets;
-        let claim = self.claim(MarkId { owner, attempt }, &intent).await?;
-        let mut announced = Announced {
+        let owner = MarkerOwner::Sets;
+        let claim = self.write_intent(MarkerId { owner, attempt }, &intent).await?;
+        let mut set_intent = SetIntent {
             id: SetId { number, attempt },
             intent,
-            condemned: Leaving::default(),
-            claim: Some(claim),
+            condemned: CondemnedObjects::default(),
+            handle: Some(claim),
             runtime: Handle::current(),
         };
-        announced.condemned = self.condemned(|owner| owner != Owner::Sets).await?;
-        Ok(announced)
+        set_intent.condemned = self.read_condemned(|owner| owner != MarkerOwner::Sets).await?;
+        Ok(set_intent)
     }
 
-    async fn publish_announced(&self, set: &SetManifest, announced: &Announced) -> Result<SetId, Error> {
+    async fn publish_with_intent(&self, set: &SetManifest, set_intent: &SetIntent) -> Result<SetId, Error> {
         let ids: Vec<SnapshotId> = set.ids().collect();
-        // Each waits for its answer; neither needs the other's.
-        let (before, absent) = futures::join!(self.set_of(set.number), self.absent(&ids));
-        if let Some(found) = before? {
+        // The two checks are independent, so they run concurrently.
+        let (existing, missing) = futures::join!(self.find_set(set.number), self.find_missing(&ids));
+        if let Some(found) = existing? {
             return Ok(found);
         }
-        if let Some(id) = self.leaving(set, &announced.condemned) {
-            return Err(Error::new("name in a set snapshot", id, Cause::Leaving));
+        if let Some(id) = self.find_condemned(set, &set_intent.condemned) {
+            return Err(Error::new("reference snapshot", id, Cause::PendingDeletion));
         }
-        if let Some(id) = absent? {
-            return Err(Error::new("name in a set snapshot", id, Cause::Missing));
+        if let Some(id) = missing? {
+            return Err(Error::new("reference snapshot", id, Cause::Missing));
         }
-        let path = self.names.set(&announced.id);
-        self.publish("publish set", &path, seal::seal(Kind::Set, set, &[]))
+        let path = self.names.set(&set_intent.id);
+        self.publish("publish set", &path, envelope::encode(Kind::Set, set, &[]))
             .await?;
-        Ok(announced.id)
+        Ok(set_intent.id)
     }
 
-    /// One of its snapshots that a sweep may be removing.
-    fn leaving(&self, set: &SetManifest, condemned: &Leaving) -> Option<SnapshotId> {
+    /// Returns a snapshot of the set that a sweep may be deleting.
+    fn find_condemned(&self, set: &SetManifest, condemned: &CondemnedObjects) -> Option<SnapshotId> {
         set.ids()
             .find(|id| condemned.contains(self.names.manifest(id).as_ref()))
     }
 
-    /// A readable set of that number.
-    async fn set_of(&self, number: u64) -> Result<Option<SetId>, Error> {
+    /// Returns a readable set with this number, if there is one.
+    async fn find_set(&self, number: u64) -> Result<Option<SetId>, Error> {
         for path in self.list_flat(&self.names.sets()).await? {
-            match names::last::<SetId>(&path) {
+            match names::parse_id::<SetId>(&path) {
                 Some(id) if id.number == number && self.set(id).await.is_ok() => return Ok(Some(id)),
                 _ => {}
             }
@@ -131,23 +141,24 @@ impl Repository {
         Ok(None)
     }
 
-    /// One of these snapshots that is not there. A look at each would be a request for each: of many, most are seen in one
-    /// listing, unless there is far more beside them.
-    async fn absent(&self, ids: &[SnapshotId]) -> Result<Option<SnapshotId>, Error> {
+    /// Returns one of `ids` that does not exist. To avoid a request per snapshot, a large set is first
+    /// matched against one bounded listing, and only the rest are read individually.
+    async fn find_missing(&self, ids: &[SnapshotId]) -> Result<Option<SnapshotId>, Error> {
         let named = ids.iter().map(|id| (self.names.manifest(id), *id));
-        let mut unseen: BTreeMap<Path, SnapshotId> = named.collect();
-        if ids.len() > limits::SNAPSHOT_LOOKS {
-            let most = ids.len() * BESIDE;
-            let listed = self.list_some(&self.names.partitions(), most).await?;
-            // What is as small as a void is looked at.
-            let more = |one: &&Listed| one.size_bytes > seal::HEADER_BYTES as u64;
-            for one in listed.iter().filter(more) {
-                unseen.remove(&one.path);
+        let mut unconfirmed: BTreeMap<Path, SnapshotId> = named.collect();
+        if ids.len() > limits::SNAPSHOT_CONCURRENT_REQUESTS {
+            let limit = ids.len() * LISTED_PER_SNAPSHOT;
+            let listed = self.list_up_to(&self.names.partitions(), limit).await?;
+            // An object of a tombstone's size must be read to tell what it is.
+            let larger_than_tombstone =
+                |entry: &&ListedObject| entry.size_bytes > envelope::HEADER_BYTES as u64;
+            for entry in listed.iter().filter(larger_than_tombstone) {
+                unconfirmed.remove(&entry.path);
             }
         }
-        let there = self.manifests(unseen.values().copied().collect()).await?;
-        let absent = |id: &SnapshotId| !there.iter().any(|(found, _)| found == id);
-        Ok(unseen.into_values().find(absent))
+        let existing = self.manifests(unconfirmed.values().copied().collect()).await?;
+        let missing = |id: &SnapshotId| !existing.iter().any(|(found, _)| found == id);
+        Ok(unconfirmed.into_values().find(missing))
     }
 }
 

@@ -1,26 +1,27 @@
-//! What the time of an attempt goes to.
+//! Times the stages of a snapshot attempt.
 
 use tokio::time::Instant;
 
-use crate::upload::{Listener, Progress};
+use crate::upload::{Progress, ProgressListener};
 
-/// The parts of an attempt, in order. Waits for permits are told apart, see [`Progress::Waited`].
+/// The stages of an attempt, in order. Time spent waiting for permits is reported separately, as
+/// [`Progress::Waited`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
-    /// The state is frozen.
+    /// Creating the checkpoint.
     Freezing,
-    /// It is read, and its files are hashed.
+    /// Reading the checkpoint and hashing its files.
     Hashing,
-    /// What the repository does not have is sent.
-    Sending,
-    /// The manifest is written.
+    /// Uploading the files that the repository lacks.
+    Uploading,
+    /// Writing the manifest.
     Publishing,
 }
 
-/// Does the work, and tells how long that took, also if it fails.
-pub(crate) async fn timed<T>(listener: &Listener, stage: Stage, work: impl Future<Output = T>) -> T {
-    let begun = Instant::now();
-    let done = work.await;
-    listener(Progress::Took(stage, begun.elapsed().as_millis() as u64));
-    done
+/// Runs `work` and reports its duration, even if it fails.
+pub(crate) async fn timed<T>(listener: &ProgressListener, stage: Stage, work: impl Future<Output = T>) -> T {
+    let start = Instant::now();
+    let output = work.await;
+    listener(Progress::StageEnded(stage, start.elapsed().as_millis() as u64));
+    output
 }

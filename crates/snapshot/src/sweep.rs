@@ -1,105 +1,116 @@
-//! Removes what nobody keeps and what nothing names, in the order of [`crate::claim`]. Removes only names of its own form,
-//! older than the grace, and nothing of a partition of which any manifest cannot be read. Any number may sweep at once.
+//! Garbage collection: deletes the sets and snapshots that retention does not keep, and unreferenced files.
 //!
-//! One sweep removes either what names something or what is named, never both: whoever has just read a set or a manifest
-//! has until the next sweep to fetch what it names.
+//! A sweep runs concurrently with uploads, restores and any number of other sweeps, and can crash at any
+//! point. It revokes expired intents, collects sets, and then collects each partition. Every deletion follows
+//! the protocol in [`crate::intent`]: condemn the candidates, recheck what protects them, and delete the
+//! rest. A later sweep completes the condemned lists that a crashed one left behind.
+//!
+//! A sweep follows these rules:
+//!
+//! - It deletes only objects whose names parse as repository names, and selects only those older than the
+//!   grace period.
+//! - It skips a partition that has an unreadable manifest, since that could reference any of its files.
+//! - It never deletes both a set or manifest and the objects that it references. A reader that has just read
+//!   one therefore has until the next sweep to download them.
+//!
+//! Invariant: every object that a readable manifest references exists. Checked in `sweep/tests.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt, TryStreamExt, stream};
 use object_store::path::Path;
-use types::planted::{self, Planted};
+use types::injected_bug::{self, InjectedBug};
 use types::{PartitionId, limits};
 
+use crate::envelope::{self, Kind};
 use crate::error::{Cause, Error};
 use crate::hash::Hash;
-use crate::manifest::{Condemned, Intent, Manifest, SetManifest};
-use crate::names::{self, FileId, MarkId, Owner, SetId, SnapshotId};
-use crate::repository::{Listed, Repository};
-use crate::retention::Kept;
-use crate::seal::{self, Kind};
+use crate::manifest::{CondemnedList, Intent, Manifest, SetManifest};
+use crate::names::{self, FileId, MarkerId, MarkerOwner, SetId, SnapshotId};
+use crate::repository::{ListedObject, Repository};
+use crate::retention::RetentionCandidate;
 
-/// What a sweep did.
+/// Result of a sweep.
 #[derive(Debug, Default)]
-pub struct Swept {
-    /// Sets that were removed.
+pub struct SweepReport {
+    /// Number of sets deleted.
     pub sets: usize,
-    /// Snapshots of partitions that were removed.
+    /// Number of partition snapshots deleted.
     pub snapshots: usize,
-    /// Data files that were removed.
+    /// Number of data files deleted.
     pub files: usize,
-    /// Their bytes.
+    /// Total size of the deleted data files.
     pub bytes: u64,
-    /// Why some partitions were left as they are.
-    pub left: Vec<Error>,
+    /// One error for each partition that could not be swept.
+    pub errors: Vec<Error>,
 }
 
 impl Repository {
-    /// Removes what it can, once, for all partitions of this cluster. `awaited` stays, too: a set will name it that waits for
-    /// other partitions.
-    pub async fn sweep(&self, awaited: &BTreeSet<SnapshotId>) -> Result<Swept, Error> {
+    /// Runs one garbage collection pass over this cluster's objects. `reserved` protects the snapshots that a
+    /// running job has taken for its set while it waits for other partitions.
+    pub async fn sweep(&self, reserved: &BTreeSet<SnapshotId>) -> Result<SweepReport, Error> {
         let mut sweep = Sweep {
             repository: self,
             now_ms: self.now_ms().await?,
-            awaited,
+            reserved,
             sets: BTreeMap::new(),
-            swept: Swept::default(),
+            report: SweepReport::default(),
         };
-        sweep.silent_attempts().await?;
+        sweep.revoke_expired_intents().await?;
         sweep.sets().await?;
         for partition in self.partitions().await? {
-            if let Err(error) = sweep.partition(partition).await {
-                sweep.swept.left.push(error);
+            if let Err(error) = sweep.sweep_partition(partition).await {
+                sweep.report.errors.push(error);
             }
         }
-        self.remove_unfinished(sweep.now_ms).await?;
-        Ok(sweep.swept)
+        self.remove_temp_files(sweep.now_ms).await?;
+        Ok(sweep.report)
     }
 }
 
-/// What must stay.
+/// Objects that must not be deleted.
 #[derive(Default)]
 struct Protected {
-    /// Content that attempts under way will name.
+    /// Content hashes that attempts in flight will reference.
     hashes: BTreeSet<Hash>,
-    /// Files that snapshots name.
+    /// Files that manifests reference.
     files: BTreeSet<FileId>,
-    /// Snapshots that sets name, or will.
+    /// Snapshots that sets reference or will reference.
     snapshots: BTreeSet<SnapshotId>,
 }
 
-/// What is to go, of one partition.
+/// A partition's candidates for deletion.
 #[derive(Default)]
-struct Going {
+struct DeletionCandidates {
     snapshots: BTreeSet<SnapshotId>,
     files: BTreeMap<FileId, u64>,
 }
 
-/// What other sweeps condemned and have not taken back, by the object that says so: they go on, or died.
-type Left = BTreeMap<Path, Vec<Path>>;
+/// The condemned lists of other sweeps, running or crashed, keyed by the path of each list.
+type CondemnedLists = BTreeMap<Path, Vec<Path>>;
 
 struct Sweep<'a> {
     repository: &'a Repository,
     now_ms: u64,
-    awaited: &'a BTreeSet<SnapshotId>,
-    /// All sets that were there since it began.
+    reserved: &'a BTreeSet<SnapshotId>,
+    /// Every set seen since the sweep began, including those it has deleted.
     sets: BTreeMap<SetId, SetManifest>,
-    swept: Swept,
+    report: SweepReport,
 }
 
 impl Sweep<'_> {
-    fn age_ms(&self, listed: &Listed) -> u64 {
+    fn age_ms(&self, listed: &ListedObject) -> u64 {
         self.now_ms.saturating_sub(listed.modified_ms)
     }
 
-    fn is_young(&self, listed: &Listed) -> bool {
+    fn is_within_grace_period(&self, listed: &ListedObject) -> bool {
         self.age_ms(listed) < self.repository.config.grace_ms
     }
 
-    /// Declares attempts dead that have said nothing for too long.
-    async fn silent_attempts(&self) -> Result<(), Error> {
+    /// Revokes the attempts whose intents have expired.
+    async fn revoke_expired_intents(&self) -> Result<(), Error> {
         for listed in self.repository.list(&self.repository.names.intents()).await? {
-            let Some(id) = names::last::<MarkId>(&listed.path) else {
+            let Some(id) = names::parse_id::<MarkerId>(&listed.path) else {
                 continue;
             };
             if self.age_ms(&listed) < self.repository.config.intent_ttl_ms {
@@ -112,14 +123,15 @@ impl Sweep<'_> {
         Ok(())
     }
 
-    /// Reads the sets that are not known yet. The error is that one cannot be read: then nobody knows what it names.
-    async fn read_sets(&mut self) -> Result<Vec<Listed>, Error> {
+    /// Lists the sets and reads the new ones. Fails if one is unreadable, since it could reference any
+    /// snapshot.
+    async fn read_sets(&mut self) -> Result<Vec<ListedObject>, Error> {
         let listed = self
             .repository
             .list_published(&self.repository.names.sets())
             .await?;
-        for one in listed.iter().filter(|one| !one.void) {
-            let Some(id) = names::last::<SetId>(&one.path) else {
+        for entry in listed.iter().filter(|entry| !entry.is_tombstone) {
+            let Some(id) = names::parse_id::<SetId>(&entry.path) else {
                 continue;
             };
             if self.sets.contains_key(&id) {
@@ -135,7 +147,7 @@ impl Sweep<'_> {
     }
 
     async fn pins(&self) -> Result<Vec<SetId>, Error> {
-        match planted::is(Planted::PinIgnored) {
+        match injected_bug::is_enabled(InjectedBug::PinIgnored) {
             true => Ok(Vec::new()),
             false => self.repository.pins().await,
         }
@@ -144,139 +156,152 @@ impl Sweep<'_> {
     async fn sets(&mut self) -> Result<(), Error> {
         let repository = self.repository;
         let listed = self.read_sets().await?;
-        let left = self.left(Owner::Sets).await?;
+        let pending_lists = self.read_condemned_lists(MarkerOwner::Sets).await?;
         let pins = self.pins().await?;
-        let kept = listed.iter().filter_map(|one| {
-            let id = names::last(&one.path)?;
-            self.sets.contains_key(&id).then(|| Kept {
+        let candidates = listed.iter().filter_map(|entry| {
+            let id = names::parse_id(&entry.path)?;
+            self.sets.contains_key(&id).then(|| RetentionCandidate {
                 id,
-                age_ms: self.age_ms(one),
-                held: pins.contains(&id) || self.is_young(one),
+                age_ms: self.age_ms(entry),
+                exempt: pins.contains(&id) || self.is_within_grace_period(entry),
             })
         });
-        let mut going: BTreeSet<SetId> = repository
+        let mut to_delete: BTreeSet<SetId> = repository
             .config
             .retention
-            .surplus(kept.collect())
+            .expired(candidates.collect())
             .into_iter()
             .collect();
-        let unfinished = left.values().flatten().filter_map(names::last::<SetId>);
-        going.extend(unfinished.filter(|id| self.sets.contains_key(id)));
-        if !going.is_empty() {
-            let names = |going: &BTreeSet<SetId>| going.iter().map(|id| repository.names.set(id)).collect();
-            let mark = self.condemn(Owner::Sets, names(&going)).await?;
-            // Who pins looks for what is condemned only after the pin is there.
+        let unfinished = pending_lists
+            .values()
+            .flatten()
+            .filter_map(names::parse_id::<SetId>);
+        to_delete.extend(unfinished.filter(|id| self.sets.contains_key(id)));
+        if !to_delete.is_empty() {
+            let names =
+                |to_delete: &BTreeSet<SetId>| to_delete.iter().map(|id| repository.names.set(id)).collect();
+            let marker = self.condemn(MarkerOwner::Sets, names(&to_delete)).await?;
+            // Reread the pins. Pinning writes before it reads the condemned lists, so one side sees the
+            // other.
             let pins = self.pins().await?;
-            going.retain(|id| !pins.contains(id));
-            self.bury(names(&going)).await?;
-            self.swept.sets += going.len();
-            repository.remove(&mark).await?;
+            to_delete.retain(|id| !pins.contains(id));
+            self.replace_with_tombstones(names(&to_delete)).await?;
+            self.report.sets += to_delete.len();
+            repository.remove(&marker).await?;
         }
         for pin in pins {
-            let gone = !self.sets.contains_key(&pin) && repository.set(pin).await.is_err_and(is_missing);
-            if gone {
+            let is_deleted =
+                !self.sets.contains_key(&pin) && repository.set(pin).await.is_err_and(is_missing);
+            if is_deleted {
                 repository.unpin(pin).await?;
             }
         }
-        self.forget_voids(&listed).await?;
-        self.forget(left, &repository.names.sets()).await
+        self.remove_old_tombstones(&listed).await?;
+        self.remove_finished_lists(pending_lists, &repository.names.sets())
+            .await
     }
 
-    async fn partition(&mut self, partition: PartitionId) -> Result<(), Error> {
+    async fn sweep_partition(&mut self, partition: PartitionId) -> Result<(), Error> {
         let repository = self.repository;
         let manifests = repository
             .list_published(&repository.names.manifests(partition))
             .await?;
-        let there = manifests.iter().filter(|one| !one.void);
-        let ids = there.filter_map(|one| names::snapshot(partition, &one.path));
+        let live = manifests.iter().filter(|entry| !entry.is_tombstone);
+        let ids = live.filter_map(|entry| names::parse_snapshot_id(partition, &entry.path));
         let known: BTreeMap<SnapshotId, Manifest> =
             repository.manifests(ids.collect()).await?.into_iter().collect();
         let files = repository.list(&repository.names.files(partition)).await?;
-        let left = self.left(Owner::Partition(partition)).await?;
-        let unfinished: BTreeSet<&Path> = left.values().flatten().collect();
-        let going = Going {
-            snapshots: self.unwanted(partition, &manifests, &known, &unfinished),
-            files: self.unnamed(&files, &known, &unfinished),
+        let pending_lists = self
+            .read_condemned_lists(MarkerOwner::Partition(partition))
+            .await?;
+        let unfinished: BTreeSet<&Path> = pending_lists.values().flatten().collect();
+        let to_delete = DeletionCandidates {
+            snapshots: self.expired_snapshots(partition, &manifests, &known, &unfinished),
+            files: self.unreferenced_files(&files, &known, &unfinished),
         };
-        if !going.snapshots.is_empty() || !going.files.is_empty() {
-            self.remove_unprotected(partition, going, &known).await?;
+        if !to_delete.snapshots.is_empty() || !to_delete.files.is_empty() {
+            self.remove_unprotected(partition, to_delete, &known).await?;
         }
-        self.forget_voids(&manifests).await?;
-        self.forget(left, &repository.names.partition(partition)).await
+        self.remove_old_tombstones(&manifests).await?;
+        self.remove_finished_lists(pending_lists, &repository.names.partition(partition))
+            .await
     }
 
-    /// Snapshots that retention does not keep, and those that another sweep had begun to remove.
-    fn unwanted(
+    /// Returns the snapshots that retention does not keep, and those that another sweep began to delete.
+    fn expired_snapshots(
         &self,
         partition: PartitionId,
-        listed: &[Listed],
+        listed: &[ListedObject],
         known: &BTreeMap<SnapshotId, Manifest>,
         unfinished: &BTreeSet<&Path>,
     ) -> BTreeSet<SnapshotId> {
-        let mut held = self.awaited.clone();
+        let mut held = self.reserved.clone();
         held.extend(self.sets.values().flat_map(SetManifest::ids));
-        let named = |one: &Listed| names::snapshot(partition, &one.path).filter(|id| known.contains_key(id));
-        let kept = listed.iter().filter_map(|one| {
-            let id = named(one)?;
-            Some(Kept {
+        let referenced = |entry: &ListedObject| {
+            names::parse_snapshot_id(partition, &entry.path).filter(|id| known.contains_key(id))
+        };
+        let candidates = listed.iter().filter_map(|entry| {
+            let id = referenced(entry)?;
+            Some(RetentionCandidate {
                 id,
-                age_ms: self.age_ms(one),
-                held: held.contains(&id) || self.is_young(one),
+                age_ms: self.age_ms(entry),
+                exempt: held.contains(&id) || self.is_within_grace_period(entry),
             })
         });
-        let surplus = self.repository.config.retention.surplus(kept.collect());
-        let unfinished = listed.iter().filter(|one| unfinished.contains(&one.path));
-        let unfinished = unfinished.filter_map(named).filter(|id| !held.contains(id));
+        let surplus = self.repository.config.retention.expired(candidates.collect());
+        let unfinished = listed.iter().filter(|entry| unfinished.contains(&entry.path));
+        let unfinished = unfinished.filter_map(referenced).filter(|id| !held.contains(id));
         surplus.into_iter().chain(unfinished).collect()
     }
 
-    /// Files that no known snapshot names, with their sizes.
-    fn unnamed(
+    /// Returns the files that no known manifest references, with their sizes.
+    fn unreferenced_files(
         &self,
-        files: &[Listed],
+        files: &[ListedObject],
         known: &BTreeMap<SnapshotId, Manifest>,
         unfinished: &BTreeSet<&Path>,
     ) -> BTreeMap<FileId, u64> {
-        let named: BTreeSet<FileId> = known.values().flat_map(Manifest::stored).collect();
-        let old = |one: &&Listed| !self.is_young(one) || unfinished.contains(&one.path);
-        let ids = files.iter().filter(old).filter_map(|one| {
-            let id = names::last::<FileId>(&one.path)?;
-            (!named.contains(&id)).then_some((id, one.size_bytes))
+        let referenced: BTreeSet<FileId> = known.values().flat_map(Manifest::stored).collect();
+        let old =
+            |entry: &&ListedObject| !self.is_within_grace_period(entry) || unfinished.contains(&entry.path);
+        let ids = files.iter().filter(old).filter_map(|entry| {
+            let id = names::parse_id::<FileId>(&entry.path)?;
+            (!referenced.contains(&id)).then_some((id, entry.size_bytes))
         });
-        ids.take(limits::SNAPSHOT_SWEPT).collect()
+        ids.take(limits::SNAPSHOT_SWEEP_OBJECTS).collect()
     }
 
-    /// The four steps of who removes.
+    /// Runs the sweep's side of the protocol for one partition's candidates.
     async fn remove_unprotected(
         &mut self,
         partition: PartitionId,
-        mut going: Going,
+        mut to_delete: DeletionCandidates,
         known: &BTreeMap<SnapshotId, Manifest>,
     ) -> Result<(), Error> {
         let repository = self.repository;
-        let snapshots = |going: &Going| -> Vec<Path> {
-            let ids = going.snapshots.iter();
+        let snapshots = |to_delete: &DeletionCandidates| -> Vec<Path> {
+            let ids = to_delete.snapshots.iter();
             ids.map(|id| repository.names.manifest(id)).collect()
         };
-        let files = |going: &Going| -> Vec<Path> {
-            let ids = going.files.keys();
+        let files = |to_delete: &DeletionCandidates| -> Vec<Path> {
+            let ids = to_delete.files.keys();
             ids.map(|id| repository.names.file(partition, id)).collect()
         };
-        let names = [snapshots(&going), files(&going)].concat();
-        let mark = self.condemn(Owner::Partition(partition), names).await?;
+        let names = [snapshots(&to_delete), files(&to_delete)].concat();
+        let marker = self.condemn(MarkerOwner::Partition(partition), names).await?;
         let protected = self.protected(partition, known).await?;
-        going.snapshots.retain(|id| !protected.snapshots.contains(id));
-        let stays = |id: &FileId| protected.files.contains(id) || protected.hashes.contains(&id.hash);
-        going.files.retain(|id, _| !stays(id));
-        self.bury(snapshots(&going)).await?;
-        self.remove(files(&going)).await?;
-        self.swept.snapshots += going.snapshots.len();
-        self.swept.files += going.files.len();
-        self.swept.bytes += going.files.values().sum::<u64>();
-        repository.remove(&mark).await
+        to_delete.snapshots.retain(|id| !protected.snapshots.contains(id));
+        let is_protected = |id: &FileId| protected.files.contains(id) || protected.hashes.contains(&id.hash);
+        to_delete.files.retain(|id, _| !is_protected(id));
+        self.replace_with_tombstones(snapshots(&to_delete)).await?;
+        self.remove(files(&to_delete)).await?;
+        self.report.snapshots += to_delete.snapshots.len();
+        self.report.files += to_delete.files.len();
+        self.report.bytes += to_delete.files.values().sum::<u64>();
+        repository.remove(&marker).await
     }
 
-    /// The second and the third step: first the intents, then what is published. Of that, what is not known is read.
+    /// Sweep steps 2 and 3: reads the intents, and only then the sets and manifests that are not known yet.
     async fn protected(
         &mut self,
         partition: PartitionId,
@@ -285,8 +310,8 @@ impl Sweep<'_> {
         let repository = self.repository;
         let mut protected = Protected::default();
         for listed in repository.list(&repository.names.intents()).await? {
-            let owner = names::last::<MarkId>(&listed.path).map(|id| id.owner);
-            if owner != Some(Owner::Sets) && owner != Some(Owner::Partition(partition)) {
+            let owner = names::parse_id::<MarkerId>(&listed.path).map(|id| id.owner);
+            if owner != Some(MarkerOwner::Sets) && owner != Some(MarkerOwner::Partition(partition)) {
                 continue;
             }
             if let Some(intent) = repository.intent(&listed.path).await? {
@@ -296,7 +321,7 @@ impl Sweep<'_> {
                     .extend(hashes.filter_map(|hash| Hash::from_slice(hash)));
                 protected
                     .snapshots
-                    .extend(known.keys().filter(|id| intent.names(id)));
+                    .extend(known.keys().filter(|id| intent.protects(id)));
             }
         }
         self.read_sets().await?;
@@ -306,8 +331,8 @@ impl Sweep<'_> {
         let listed = repository
             .list_published(&repository.names.manifests(partition))
             .await?;
-        let there = listed.iter().filter(|one| !one.void);
-        let ids = there.filter_map(|one| names::snapshot(partition, &one.path));
+        let live = listed.iter().filter(|entry| !entry.is_tombstone);
+        let ids = live.filter_map(|entry| names::parse_snapshot_id(partition, &entry.path));
         let new = repository
             .manifests(ids.filter(|id| !known.contains_key(id)).collect())
             .await?;
@@ -316,79 +341,88 @@ impl Sweep<'_> {
         Ok(protected)
     }
 
-    /// The first step.
-    async fn condemn(&self, owner: Owner, names: Vec<Path>) -> Result<Path, Error> {
+    /// Sweep step 1: writes the condemned list.
+    async fn condemn(&self, owner: MarkerOwner, names: Vec<Path>) -> Result<Path, Error> {
         let attempt = self.repository.env.rng.nonzero();
-        let path = self.repository.names.condemnation(&MarkId { owner, attempt });
+        let path = self.repository.names.condemned_list(&MarkerId { owner, attempt });
         let names = names.iter().map(Path::to_string).collect();
-        let object = seal::seal(Kind::Condemned, &Condemned { names }, &[]);
-        self.repository.put("condemn", &path, object).await?;
+        let object = envelope::encode(Kind::Condemned, &CondemnedList { names }, &[]);
+        self.repository.put("write condemned list", &path, object).await?;
         Ok(path)
     }
 
-    /// Removes what was published: a void takes its place.
-    async fn bury(&self, paths: Vec<Path>) -> Result<(), Error> {
-        let burials: Vec<_> = paths.iter().map(|path| self.repository.bury(path)).collect();
-        let burials = stream::iter(burials).buffer_unordered(limits::SNAPSHOT_LOOKS);
-        burials.try_collect().await
+    /// Deletes published sets or manifests by replacing them with tombstones.
+    async fn replace_with_tombstones(&self, paths: Vec<Path>) -> Result<(), Error> {
+        let writes: Vec<_> = paths
+            .iter()
+            .map(|path| self.repository.replace_with_tombstone(path))
+            .collect();
+        let writes = stream::iter(writes).buffer_unordered(limits::SNAPSHOT_CONCURRENT_REQUESTS);
+        writes.try_collect().await
     }
 
     async fn remove(&self, paths: Vec<Path>) -> Result<(), Error> {
         let removals: Vec<_> = paths.iter().map(|path| self.repository.remove(path)).collect();
-        let removals = stream::iter(removals).buffer_unordered(limits::SNAPSHOT_LOOKS);
+        let removals = stream::iter(removals).buffer_unordered(limits::SNAPSHOT_CONCURRENT_REQUESTS);
         removals.try_collect().await
     }
 
-    async fn left(&self, owner: Owner) -> Result<Left, Error> {
-        let mut left = Left::new();
-        for listed in self.repository.list(&self.repository.names.condemned()).await? {
-            if names::last::<MarkId>(&listed.path).map(|id| id.owner) != Some(owner) {
+    async fn read_condemned_lists(&self, owner: MarkerOwner) -> Result<CondemnedLists, Error> {
+        let mut pending_lists = CondemnedLists::new();
+        for listed in self
+            .repository
+            .list(&self.repository.names.condemned_lists())
+            .await?
+        {
+            if names::parse_id::<MarkerId>(&listed.path).map(|id| id.owner) != Some(owner) {
                 continue;
             }
-            match self.repository.condemnation(&listed.path).await {
+            match self.repository.read_condemned_list(&listed.path).await {
                 Ok(condemned) => {
                     let names = condemned.names.into_iter().map(Path::from);
-                    left.insert(listed.path, names.collect());
+                    pending_lists.insert(listed.path, names.collect());
                 }
                 Err(error) if error.cause == Cause::Missing => {}
                 Err(error) => return Err(error),
             }
         }
-        Ok(left)
+        Ok(pending_lists)
     }
 
-    /// Takes condemnations of others back once all they name is gone: whoever is still at them removes nothing any more.
-    async fn forget(&self, left: Left, folder: &Path) -> Result<(), Error> {
-        if left.is_empty() {
+    /// Deletes another sweep's condemned list once all its objects are gone. If that sweep is still running,
+    /// it has nothing left to delete.
+    async fn remove_finished_lists(&self, pending_lists: CondemnedLists, prefix: &Path) -> Result<(), Error> {
+        if pending_lists.is_empty() {
             return Ok(());
         }
-        let listed = self.repository.list_published(folder).await?;
-        let there = listed.iter().filter(|one| !one.void);
-        let there: BTreeSet<&Path> = there.map(|one| &one.path).collect();
-        for (mark, names) in &left {
-            if !names.iter().any(|name| there.contains(name)) {
-                self.repository.remove(mark).await?;
+        let listed = self.repository.list_published(prefix).await?;
+        let live = listed.iter().filter(|entry| !entry.is_tombstone);
+        let live: BTreeSet<&Path> = live.map(|entry| &entry.path).collect();
+        for (marker, names) in &pending_lists {
+            if !names.iter().any(|name| live.contains(name)) {
+                self.repository.remove(marker).await?;
             }
         }
         Ok(())
     }
 
-    /// Removes voids, once no request can be left that would publish there.
-    async fn forget_voids(&self, listed: &[Listed]) -> Result<(), Error> {
-        let old = |one: &&Listed| one.void && self.age_ms(one) >= limits::SNAPSHOT_VOID_MS;
-        let old = listed.iter().filter(old).map(|one| one.path.clone());
+    /// Deletes the tombstones that are older than any delayed create request can be.
+    async fn remove_old_tombstones(&self, listed: &[ListedObject]) -> Result<(), Error> {
+        let old =
+            |entry: &&ListedObject| entry.is_tombstone && self.age_ms(entry) >= limits::SNAPSHOT_TOMBSTONE_MS;
+        let old = listed.iter().filter(old).map(|entry| entry.path.clone());
         self.remove(old.collect()).await
     }
 }
 
 impl Repository {
-    /// `None`: it is gone meanwhile.
+    /// Reads an intent. Returns `None` if it has been deleted since it was listed.
     async fn intent(&self, path: &Path) -> Result<Option<Intent>, Error> {
         let object = match self.get("read intent", path).await {
             Err(error) if error.cause == Cause::Missing => return Ok(None),
             object => object?,
         };
-        let read = seal::open(Kind::Intent, &object);
+        let read = envelope::decode(Kind::Intent, &object);
         let (intent, _) = read.map_err(|cause| Error::new("read intent", path, cause))?;
         Ok(Some(intent))
     }

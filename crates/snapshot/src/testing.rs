@@ -1,5 +1,5 @@
-//! For tests: a store that fails, loses answers, performs requests late, and has a clock of its own; checkpoints made of
-//! given bytes; and the one check that everything else is for. Several handles on one store are several processes.
+//! Test fixtures: an object store with a simulated clock that rejects, loses and delays requests; in-memory
+//! checkpoints; and the check of the repository's invariant. Each handle to the store acts as one process.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,45 +20,44 @@ use object_store::{
     ObjectStoreExt, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
 };
 use parking_lot::Mutex;
-use storage::{Applied, Checkpoint, CheckpointFile};
+use storage::{AppliedPosition, Checkpoint, CheckpointFile};
 use tokio::time::Instant;
 use types::ClusterId;
-use types::promise::assert_kept;
 
+use crate::envelope::{self, Kind};
 use crate::fetch::Download;
 use crate::hash::{Hash, HashCache};
 use crate::manifest::{Manifest, SetManifest};
 use crate::names::SnapshotId;
-use crate::permit::{Permits, Turn};
+use crate::permit::{Permits, QueuePosition};
 use crate::repository::Repository;
 use crate::scheduler::Scheduler;
-use crate::seal::{self, Kind};
-use crate::upload::{Upload, Uploaded};
-use crate::verify::Verified;
+use crate::upload::{Upload, UploadResult};
+use crate::verify::VerifyReport;
 
 pub const CLUSTER: ClusterId = ClusterId(0xc1);
 
-/// One store, and when each of its objects was written by the simulated clock.
+/// A shared store, with the simulated modification time of each object.
 pub struct World {
     pub inner: Arc<dyn ObjectStore>,
-    /// An object that carries the time at which the world began.
+    /// Metadata of an object written at creation. Its timestamp is the origin of the simulated clock.
     began: ObjectMeta,
     start: Instant,
     written: Mutex<BTreeMap<Path, Duration>>,
-    /// Judge after each change that can break something. Only for a store that answers at once.
-    judged: bool,
+    /// Whether to check the invariant after every write and delete. Requires a store that never blocks.
+    checked: bool,
 }
 
 impl World {
-    pub async fn new(inner: Arc<dyn ObjectStore>, judged: bool) -> Arc<World> {
+    pub async fn new(inner: Arc<dyn ObjectStore>, checked: bool) -> Arc<World> {
         let path = Path::from("began");
-        inner.put(&path, "".into()).await.expect("a store that works");
+        inner.put(&path, "".into()).await.expect("the store is writable");
         Arc::new(World {
             began: inner.head(&path).await.expect("just written"),
             inner,
             start: Instant::now(),
             written: Mutex::default(),
-            judged,
+            checked,
         })
     }
 
@@ -76,60 +75,63 @@ impl World {
         meta
     }
 
-    fn judge(&self) {
-        if self.judged {
-            whole(&*self.inner)
+    fn check_invariant(&self) {
+        if self.checked {
+            assert_references_intact(&*self.inner)
                 .now_or_never()
-                .expect("memory answers at once");
+                .expect("an in-memory store never blocks");
         }
     }
 }
 
-/// Invariant: whatever a readable manifest names is there, with the right bytes; whatever a set names is there.
-pub async fn whole(store: &dyn ObjectStore) {
-    let listed: Vec<ObjectMeta> = store.list(None).try_collect().await.expect("a store that works");
-    for one in &listed {
-        let parts: Vec<String> = one
+/// Asserts that every file a readable manifest references exists with the right content, and that every
+/// snapshot a set references exists.
+pub async fn assert_references_intact(store: &dyn ObjectStore) {
+    let listed: Vec<ObjectMeta> = store.list(None).try_collect().await.expect("listed");
+    for entry in &listed {
+        let parts: Vec<String> = entry
             .location
             .parts()
             .map(|part| part.as_ref().to_owned())
             .collect();
         let parts: Vec<&str> = parts.iter().map(String::as_str).collect();
         let read = async || {
-            let object = store.get(&one.location).await.expect("listed");
-            object.bytes().await.expect("whole")
+            let object = store.get(&entry.location).await.expect("listed");
+            object.bytes().await.expect("it is intact")
         };
         match parts[..] {
             [cluster, "partitions", partition, "manifests", _] => {
                 let object = read().await;
-                let Ok((manifest, _)) = seal::open::<Manifest>(Kind::Manifest, &object) else {
+                let Ok((manifest, _)) = envelope::decode::<Manifest>(Kind::Manifest, &object) else {
                     continue;
                 };
                 for file in manifest.stored() {
                     let path = Path::from(format!("{cluster}/partitions/{partition}/files/{file}"));
                     let found = store.get(&path).await;
-                    assert_kept(
+                    assert!(
                         found.is_ok(),
-                        format_args!("{} names {path}, which is gone", one.location),
+                        "{} references {path}, which is missing",
+                        entry.location
                     );
-                    let content = found.expect("it is there").bytes().await.expect("whole");
+                    let content = found.expect("checked above").bytes().await.expect("it is intact");
                     let same = Hash::of(&content) == file.hash;
-                    assert_kept(same, format_args!("{path} has other content"));
+                    assert!(same, "{path} does not match its hash");
                 }
             }
             [cluster, "sets", _] => {
                 let object = read().await;
-                let Ok((set, _)) = seal::open::<SetManifest>(Kind::Set, &object) else {
+                let Ok((set, _)) = envelope::decode::<SetManifest>(Kind::Set, &object) else {
                     continue;
                 };
                 for id in set.ids() {
                     let name = id.to_string().replace('/', "/manifests/");
                     let path = Path::from(format!("{cluster}/partitions/{name}"));
-                    // What a sweep removes leaves a void.
+                    // A deleted manifest leaves a tombstone.
                     let found = async { store.get(&path).await?.bytes().await }.await;
-                    assert_kept(
-                        found.is_ok_and(|object| !seal::is_void(&object)),
-                        format_args!("{} names {path}, which is gone", one.location),
+                    assert!(
+                        found.is_ok_and(|object| !envelope::is_tombstone(&object)),
+                        "{} references {path}, which is missing",
+                        entry.location
                     );
                 }
             }
@@ -138,27 +140,27 @@ pub async fn whole(store: &dyn ObjectStore) {
     }
 }
 
-/// What happens to a request.
+/// The injected outcome of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fate {
+enum RequestOutcome {
     Done,
-    /// Nothing happens, and it says so.
-    Refused,
-    /// It happens; the answer is lost.
+    /// The request has no effect and returns an error.
+    Rejected,
+    /// The request takes effect, but the response is lost.
     Lost,
-    /// It happens long after whoever asked has given up.
+    /// The request takes effect long after the caller has received an error.
     Late,
 }
 
-/// What all that is written shares.
-pub struct Line {
+/// A simulated network link whose bandwidth all uploads share.
+pub struct SharedLink {
     pub bytes_per_s: u64,
     pub busy: AtomicU64,
 }
 
-impl Line {
+impl SharedLink {
     async fn carry(&self, bytes: usize) {
-        /// One less shares it, also if nobody waits any more.
+        /// Releases the upload's share of the link, even if the upload is cancelled.
         struct Shares<'a>(&'a AtomicU64);
         impl Drop for Shares<'_> {
             fn drop(&mut self) {
@@ -175,89 +177,93 @@ impl Line {
     }
 }
 
-/// One process's way to the store.
+/// One process's handle to the store, with failure injection.
 #[derive(Clone)]
-pub struct Trouble {
+pub struct FaultyStore {
     world: Arc<World>,
     rng: Arc<SeededRng>,
-    /// Of a hundred requests, so many have trouble.
+    /// Percentage of requests that fail.
     percent: u64,
     paused_until: Arc<Mutex<Option<Instant>>>,
-    /// `None`: as fast as can be.
-    pub line: Option<Arc<Line>>,
+    /// `None` means unlimited bandwidth.
+    pub link: Option<Arc<SharedLink>>,
 }
 
-impl Trouble {
-    pub fn new(world: &Arc<World>, seed: u64, percent: u64) -> Trouble {
-        Trouble {
+impl FaultyStore {
+    pub fn new(world: &Arc<World>, seed: u64, percent: u64) -> FaultyStore {
+        FaultyStore {
             world: world.clone(),
             rng: Arc::new(SeededRng::new(seed)),
             percent,
             paused_until: Arc::default(),
-            line: None,
+            link: None,
         }
     }
 
-    /// The process stands still for so long: none of its requests leaves.
+    /// Simulates a process pause, during which no request is sent.
     pub fn pause(&self, pause: Duration) {
         *self.paused_until.lock() = Some(Instant::now() + pause);
     }
 
-    async fn act<T: Send + 'static>(
+    async fn run_with_faults<T: Send + 'static>(
         &self,
-        act: impl Future<Output = Result<T>> + Send + 'static,
+        operation: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Result<T> {
         tokio::time::sleep(Duration::from_millis(self.rng.between(0, 4))).await;
         let until = *self.paused_until.lock();
         if let Some(until) = until {
             tokio::time::sleep_until(until).await;
         }
-        let fate = match self.rng.between(0, 100) {
-            dice if dice >= self.percent => Fate::Done,
-            dice => [Fate::Refused, Fate::Lost, Fate::Late][dice as usize % 3],
+        let outcome = match self.rng.between(0, 100) {
+            roll if roll >= self.percent => RequestOutcome::Done,
+            roll => [
+                RequestOutcome::Rejected,
+                RequestOutcome::Lost,
+                RequestOutcome::Late,
+            ][roll as usize % 3],
         };
-        match fate {
-            Fate::Done => return act.await,
-            Fate::Refused => {}
-            Fate::Lost => drop(act.await),
-            Fate::Late => {
+        match outcome {
+            RequestOutcome::Done => return operation.await,
+            RequestOutcome::Rejected => {}
+            RequestOutcome::Lost => drop(operation.await),
+            RequestOutcome::Late => {
                 let late = Duration::from_secs(self.rng.between(1, 300));
                 tokio::spawn(async move {
                     tokio::time::sleep(late).await;
-                    act.await.map(drop)
+                    operation.await.map(drop)
                 });
             }
         }
         Err(Error::Generic {
-            store: "trouble",
+            store: "faulty",
             source: io::Error::from(io::ErrorKind::ConnectionReset).into(),
         })
     }
 }
 
-impl fmt::Display for Trouble {
+impl fmt::Display for FaultyStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("trouble")
+        f.write_str("faulty")
     }
 }
 
-impl fmt::Debug for Trouble {
+impl fmt::Debug for FaultyStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("trouble")
+        f.write_str("faulty")
     }
 }
 
 #[async_trait::async_trait]
-impl ObjectStore for Trouble {
+impl ObjectStore for FaultyStore {
     async fn put_opts(&self, path: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
-        if let Some(line) = &self.line {
-            line.carry(payload.content_length()).await;
+        if let Some(link) = &self.link {
+            link.carry(payload.content_length()).await;
         }
         let (world, path) = (self.world.clone(), path.clone());
-        self.act(async move {
+        self.run_with_faults(async move {
             let done = world.inner.put_opts(&path, payload, options).await?;
             world.wrote(&path);
-            world.judge();
+            world.check_invariant();
             Ok(done)
         })
         .await
@@ -269,8 +275,8 @@ impl ObjectStore for Trouble {
         options: PutMultipartOptions,
     ) -> Result<Box<dyn MultipartUpload>> {
         let (world, path) = (self.world.clone(), path.clone());
-        self.act(async move {
-            // Dated when it begins: no younger than it is.
+        self.run_with_faults(async move {
+            // Timestamp the object at the start of the upload, so it never looks newer than it is.
             world.wrote(&path);
             world.inner.put_multipart_opts(&path, options).await
         })
@@ -279,7 +285,7 @@ impl ObjectStore for Trouble {
 
     async fn get_opts(&self, path: &Path, options: GetOptions) -> Result<GetResult> {
         let (world, path) = (self.world.clone(), path.clone());
-        self.act(async move {
+        self.run_with_faults(async move {
             let mut found = world.inner.get_opts(&path, options).await?;
             found.meta = world.dated(found.meta);
             Ok(found)
@@ -288,38 +294,39 @@ impl ObjectStore for Trouble {
     }
 
     fn delete_stream(&self, paths: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
-        let trouble = self.clone();
+        let store = self.clone();
         let delete = move |path: Result<Path>| {
-            let trouble = trouble.clone();
+            let store = store.clone();
             async move {
-                let (world, path) = (trouble.world.clone(), path?);
+                let (world, path) = (store.world.clone(), path?);
                 let delete = async move {
                     world.inner.delete(&path).await?;
-                    world.judge();
+                    world.check_invariant();
                     Ok(path)
                 };
-                trouble.act(delete).await
+                store.run_with_faults(delete).await
             }
         };
         paths.then(delete).boxed()
     }
 
-    fn list(&self, folder: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        let (trouble, folder) = (self.clone(), folder.cloned());
+    fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
+        let (store, prefix) = (self.clone(), prefix.cloned());
         let list = async move {
-            let world = trouble.world.clone();
-            let listed = trouble.act(async move { world.inner.list(folder.as_ref()).try_collect().await });
+            let world = store.world.clone();
+            let listed =
+                store.run_with_faults(async move { world.inner.list(prefix.as_ref()).try_collect().await });
             let listed: Vec<ObjectMeta> = listed.await?;
-            let world = trouble.world.clone();
+            let world = store.world.clone();
             let dated = listed.into_iter().map(move |meta| Ok(world.dated(meta)));
             Ok::<_, Error>(futures::stream::iter(dated))
         };
         futures::stream::once(list).try_flatten().boxed()
     }
 
-    async fn list_with_delimiter(&self, folder: Option<&Path>) -> Result<ListResult> {
-        let (world, folder) = (self.world.clone(), folder.cloned());
-        self.act(async move { world.inner.list_with_delimiter(folder.as_ref()).await })
+    async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
+        let (world, prefix) = (self.world.clone(), prefix.cloned());
+        self.run_with_faults(async move { world.inner.list_with_delimiter(prefix.as_ref()).await })
             .await
     }
 
@@ -328,7 +335,7 @@ impl ObjectStore for Trouble {
     }
 }
 
-/// Everything on one thread, repeatable.
+/// Returns a deterministic, single-threaded environment.
 pub fn env(seed: u64) -> Env {
     Env {
         rng: Arc::new(SeededRng::new(seed)),
@@ -337,13 +344,13 @@ pub fn env(seed: u64) -> Env {
     }
 }
 
-/// A checkpoint of given files.
+/// An in-memory checkpoint.
 #[derive(Default)]
 pub struct Files(pub BTreeMap<String, Bytes>);
 
 impl Checkpoint for Files {
-    fn applied(&self) -> Applied {
-        Applied::default()
+    fn applied(&self) -> AppliedPosition {
+        AppliedPosition::default()
     }
 
     fn view(&self) -> Box<dyn View + Send + '_> {
@@ -365,7 +372,7 @@ impl Checkpoint for Files {
     }
 }
 
-/// A checkpoint of one partition, to be published.
+/// Builds an upload of the given files for one partition.
 pub fn upload(partition: u32, index: u64, files: &[(&str, Bytes)]) -> Upload {
     let files = files
         .iter()
@@ -378,33 +385,35 @@ pub fn upload(partition: u32, index: u64, files: &[(&str, Bytes)]) -> Upload {
             index,
             ..Manifest::default()
         },
-        turn: Turn::FIRST,
+        position: QueuePosition::FIRST,
         hashes: Arc::new(HashCache::default()),
         listener: Arc::new(|_| {}),
     }
 }
 
-/// Publishes it, with a permit for reading.
+/// Acquires an export permit and runs the upload.
 pub async fn publish(
     repository: &Repository,
     upload: &Upload,
     scheduler: &Scheduler,
-) -> std::result::Result<Uploaded, crate::Error> {
-    let reading = scheduler.export.acquire(upload.turn).await;
-    repository.upload(upload, reading, scheduler).await
+) -> std::result::Result<UploadResult, crate::Error> {
+    let export_permit = scheduler.export.acquire(upload.position).await;
+    repository.upload(upload, export_permit, scheduler).await
 }
 
-/// Reads what a snapshot is, with nobody else about.
+/// Starts a download with its own permits.
 pub async fn download(
     repository: &Repository,
     id: SnapshotId,
 ) -> std::result::Result<Download, crate::Error> {
-    repository.download(id, &Permits::new(4), Turn::FIRST).await
+    repository
+        .download(id, &Permits::new(4), QueuePosition::FIRST)
+        .await
 }
 
-/// Reads all its files, or some.
-pub async fn verify(repository: &Repository, id: SnapshotId, sample: Option<usize>) -> Verified {
+/// Verifies all of a snapshot's files, or a sample.
+pub async fn verify(repository: &Repository, id: SnapshotId, sample: Option<usize>) -> VerifyReport {
     let permits = Permits::new(4);
-    let verified = repository.verify(id, sample, &permits, Turn::FIRST);
+    let verified = repository.verify(id, sample, &permits, QueuePosition::FIRST);
     verified.await.expect("checked")
 }

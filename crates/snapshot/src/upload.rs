@@ -1,6 +1,8 @@
-//! One attempt to publish a snapshot. Tried again after a failure, it finds what was sent and sends the rest. Nobody sees
-//! anything of it until its manifest is there, which is the last thing it writes. The order of its requests is that of
-//! [`crate::claim`].
+//! One attempt to upload and publish a snapshot, following the protocol in [`crate::intent`].
+//!
+//! The snapshot becomes visible atomically when its manifest is created, after all its files. Files that are
+//! already in the repository are reused, so a retry uploads only what the failed attempt did not. A snapshot
+//! whose files are all inline needs no intent and takes a single request.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,87 +11,90 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use storage::Checkpoint;
 use types::PartitionId;
-use types::planted::{self, Planted};
+use types::injected_bug::{self, InjectedBug};
 
-use crate::claim::Leaving;
+use crate::envelope::{self, Kind};
 use crate::error::{Cause, Error};
-use crate::export::{Apart, Exported, export};
+use crate::export::{BlockingRunner, Exported, export};
 use crate::hash::{Hash, HashCache};
+use crate::intent::CondemnedObjects;
 use crate::manifest::{File, Intent, Manifest};
-use crate::names::{self, FileId, MarkId, Owner, SnapshotId};
-use crate::permit::{Permit, Turn};
+use crate::names::{self, FileId, MarkerId, MarkerOwner, SnapshotId};
+use crate::permit::{Permit, QueuePosition};
 use crate::repository::Repository;
 use crate::scheduler::Scheduler;
-use crate::seal::{self, Kind};
 use crate::stage::{Stage, timed};
 
-mod folder;
+mod directory;
+mod multipart;
 mod send;
 
-use send::Sender;
+use send::FileUploader;
 
-/// Times that missing files are sent before the attempt is given up: somebody else removes them.
-const ROUNDS: usize = 4;
+/// Rounds of listing and uploading before the attempt concludes that something else is deleting its files.
+const MAX_UPLOAD_ROUNDS: usize = 4;
 
-/// What an upload tells while it goes on. Sums are up to whoever listens.
+/// A progress event of an upload. Values are increments, which the listener accumulates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Progress {
-    /// A file, or a part of one, waited so long for a permit, in milliseconds.
+    /// A file or part waited this many milliseconds for a permit.
     Waited(u64),
-    /// So many bytes more of the checkpoint were read, or known from before.
+    /// This many bytes of the checkpoint were hashed, or found in the hash cache.
     Read(u64),
-    /// So many bytes are there already.
+    /// This many bytes are already in the repository.
     Reused(u64),
-    /// So many bytes more were sent.
+    /// This many bytes were uploaded.
     Sent(u64),
-    /// A part of the work is over, after so many milliseconds.
-    Took(Stage, u64),
+    /// A stage ended after this many milliseconds.
+    StageEnded(Stage, u64),
 }
 
-/// Whoever listens to [`Progress`]. Must not block.
-pub type Listener = Arc<dyn Fn(Progress) + Send + Sync>;
+/// Callback for [`Progress`] events. It must not block.
+pub type ProgressListener = Arc<dyn Fn(Progress) + Send + Sync>;
 
-/// What is to be published.
+/// A snapshot to upload.
 #[derive(Clone)]
 pub struct Upload {
-    /// The frozen state.
+    /// The partition's frozen state.
     pub checkpoint: Arc<dyn Checkpoint>,
-    /// All that is to be said about it; `files` is filled in.
+    /// The manifest to publish. The upload fills in `files`.
     pub manifest: Manifest,
-    /// Its place in the queues for permits.
-    pub turn: Turn,
-    /// Hashes of this replica's files, kept from one snapshot to the next.
+    /// The upload's position in the permit queues.
+    pub position: QueuePosition,
+    /// Hashes of this replica's files, cached between snapshots.
     pub hashes: Arc<HashCache>,
-    /// Told how it goes on.
-    pub listener: Listener,
+    /// Receives progress events.
+    pub listener: ProgressListener,
 }
 
-/// What was published.
+/// Result of a successful upload.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Uploaded {
-    /// Its name.
+pub struct UploadResult {
+    /// The snapshot's id.
     pub id: SnapshotId,
-    /// Its manifest, files included.
+    /// The published manifest, including `files`.
     pub manifest: Manifest,
-    /// Bytes that were sent for it.
+    /// Bytes uploaded.
     pub sent_bytes: u64,
-    /// Bytes that were there already.
+    /// Bytes that were already in the repository.
     pub reused_bytes: u64,
 }
 
 impl Repository {
-    /// Publishes a snapshot. `reading` is of [`Scheduler::export`], best taken before the checkpoint is, and given back as
-    /// soon as that is read. An error of a cause that passes, or `Revoked`, is worth another try.
+    /// Uploads and publishes a snapshot. Transient errors and [`Cause::Revoked`] are worth another attempt.
+    ///
+    /// `export_permit` comes from [`Scheduler::export`] and is best acquired before the checkpoint is
+    /// created. It is released as soon as the checkpoint has been hashed.
     pub async fn upload(
         &self,
         upload: &Upload,
-        reading: Permit,
+        export_permit: Permit,
         scheduler: &Scheduler,
-    ) -> Result<Uploaded, Error> {
+    ) -> Result<UploadResult, Error> {
         let partition = PartitionId(upload.manifest.partition);
         if upload.manifest.cluster != self.cluster().0 {
             let cluster = types::ClusterId(upload.manifest.cluster);
-            return Err(Error::new("upload", partition, Cause::Foreign(cluster)));
+            return Err(Error::new("upload partition", partition, Cause::Foreign(cluster)));
         }
         let (index, attempt) = (upload.manifest.index, self.env.rng.nonzero());
         let id = SnapshotId {
@@ -97,75 +102,75 @@ impl Repository {
             index,
             attempt,
         };
-        let export = self.export(upload, reading, scheduler);
+        let export = self.export(upload, export_permit, scheduler);
         let mut exported = timed(&upload.listener, Stage::Hashing, export).await?;
         let inline_bytes = exported.inline.iter().map(|content| content.len() as u64).sum();
-        let mut done = Uploaded {
+        let mut uploaded = UploadResult {
             id,
             manifest: upload.manifest.clone(),
             sent_bytes: inline_bytes,
             reused_bytes: 0,
         };
-        done.manifest.files = std::mem::take(&mut exported.files);
+        uploaded.manifest.files = std::mem::take(&mut exported.files);
         if exported.large.is_empty() {
-            self.publish_snapshot(upload, scheduler, &done, &exported.inline)
+            self.publish_snapshot(upload, scheduler, &uploaded, &exported.inline)
                 .await?;
         } else {
             let hashes = exported
                 .large
                 .iter()
-                .map(|at| done.manifest.files[*at].hash.clone());
+                .map(|file_index| uploaded.manifest.files[*file_index].hash.clone());
             let intent = Intent {
                 number: index,
                 hashes: hashes.collect(),
                 ..Intent::default()
             };
-            let owner = Owner::Partition(partition);
-            let claim = self.claim(MarkId { owner, attempt }, &intent).await?;
+            let owner = MarkerOwner::Partition(partition);
+            let claim = self.write_intent(MarkerId { owner, attempt }, &intent).await?;
             let work = async {
-                if planted::is(Planted::PublishedEarly) {
-                    for at in &exported.large {
-                        done.manifest.files[*at].attempt = attempt;
+                if injected_bug::is_enabled(InjectedBug::PublishedEarly) {
+                    for file_index in &exported.large {
+                        uploaded.manifest.files[*file_index].attempt = attempt;
                     }
-                    self.publish_snapshot(upload, scheduler, &done, &exported.inline)
+                    self.publish_snapshot(upload, scheduler, &uploaded, &exported.inline)
                         .await?;
                 }
-                let bringing = self.bring(upload, scheduler, &exported, &mut done);
-                timed(&upload.listener, Stage::Sending, bringing).await?;
-                self.publish_snapshot(upload, scheduler, &done, &exported.inline)
+                let uploading = self.upload_missing(upload, scheduler, &exported, &mut uploaded);
+                timed(&upload.listener, Stage::Uploading, uploading).await?;
+                self.publish_snapshot(upload, scheduler, &uploaded, &exported.inline)
                     .await
             };
-            claim.during(work).await?;
-            claim.end().await;
+            claim.renew_during(work).await?;
+            claim.delete().await;
         }
         (upload.listener)(Progress::Sent(inline_bytes));
-        Ok(done)
+        Ok(uploaded)
     }
 
     async fn export(
         &self,
         upload: &Upload,
-        reading: Permit,
+        export_permit: Permit,
         scheduler: &Scheduler,
     ) -> Result<Exported, Error> {
-        let room = self.config.inline_bytes;
+        let inline_budget = self.config.inline_bytes;
         let read = |bytes| (upload.listener)(Progress::Read(bytes));
         let exported = export(
             &upload.checkpoint,
             &upload.hashes,
-            room,
-            self.apart(scheduler),
+            inline_budget,
+            self.runner(scheduler),
             &read,
         )
         .await?;
-        drop(reading);
+        drop(export_permit);
         Ok(exported)
     }
 
-    fn apart<'a>(&self, scheduler: &'a Scheduler) -> Apart<'a> {
-        Apart {
+    fn runner<'a>(&self, scheduler: &'a Scheduler) -> BlockingRunner<'a> {
+        BlockingRunner {
             blocking: self.env.blocking,
-            pace: &scheduler.pace,
+            duty_cycle: &scheduler.duty_cycle,
         }
     }
 
@@ -173,88 +178,89 @@ impl Repository {
         &self,
         upload: &Upload,
         scheduler: &Scheduler,
-        done: &Uploaded,
+        uploaded: &UploadResult,
         inline: &[Bytes],
     ) -> Result<(), Error> {
-        let permit = scheduler.upload.acquire(upload.turn).await;
-        let object = seal::seal(Kind::Manifest, &done.manifest, inline);
-        let path = self.names.manifest(&done.id);
+        let permit = scheduler.upload.acquire(upload.position).await;
+        let object = envelope::encode(Kind::Manifest, &uploaded.manifest, inline);
+        let path = self.names.manifest(&uploaded.id);
         let publishing = self.publish("publish snapshot", &path, object);
         let published = timed(&upload.listener, Stage::Publishing, publishing).await;
-        if planted::is(Planted::PermitLost) && done.id.index.is_multiple_of(4) {
+        if injected_bug::is_enabled(InjectedBug::PermitLost) && uploaded.id.index.is_multiple_of(4) {
             std::mem::forget(permit);
         }
         published
     }
 
-    /// Sees to it that all large files are there, and names their objects. Ends with a look, never with sending.
-    async fn bring(
+    /// Uploads the missing non-inline files and records each file's object in the manifest. It succeeds only
+    /// after a listing has shown all of them.
+    async fn upload_missing(
         &self,
         upload: &Upload,
         scheduler: &Scheduler,
         exported: &Exported,
-        done: &mut Uploaded,
+        uploaded: &mut UploadResult,
     ) -> Result<(), Error> {
-        let (partition, large) = (done.id.partition, &exported.large);
-        let sender = Sender {
+        let (partition, large) = (uploaded.id.partition, &exported.large);
+        let sender = FileUploader {
             repository: self,
             upload,
             scheduler,
             partition,
-            attempt: done.id.attempt,
+            attempt: uploaded.id.attempt,
             checksums: &exported.checksums,
         };
-        // Once, after the intent: whoever condemns anything later sees that.
+        // Reading once after writing the intent is enough: any later sweep will see the intent.
         let condemned = self
-            .condemned(|owner| owner == Owner::Partition(partition))
+            .read_condemned(|owner| owner == MarkerOwner::Partition(partition))
             .await?;
-        for round in 0..ROUNDS {
-            let there = self.files_there(&done.id, &condemned).await?;
-            let files = &mut done.manifest.files;
+        for round in 0..MAX_UPLOAD_ROUNDS {
+            let existing = self.reusable_files(&uploaded.id, &condemned).await?;
+            let files = &mut uploaded.manifest.files;
             let mut missing = Vec::new();
-            for at in large {
-                let file = &mut files[*at];
+            for index in large {
+                let file = &mut files[*index];
                 let found = file
-                    .content()
+                    .content_hash()
                     .ok()
-                    .and_then(|hash| there.get(&(hash, file.size_bytes)));
+                    .and_then(|hash| existing.get(&(hash, file.size_bytes)));
                 match found {
                     Some(attempt) => file.attempt = *attempt,
                     None => missing.push(file.clone()),
                 }
             }
             if round == 0 {
-                let all: u64 = large.iter().map(|at| files[*at].size_bytes).sum();
-                done.reused_bytes = all - size(&missing);
-                (upload.listener)(Progress::Reused(done.reused_bytes));
+                let all: u64 = large.iter().map(|index| files[*index].size_bytes).sum();
+                uploaded.reused_bytes = all - size(&missing);
+                (upload.listener)(Progress::Reused(uploaded.reused_bytes));
             }
             if missing.is_empty() {
                 return Ok(());
             }
-            done.sent_bytes += size(&missing);
+            uploaded.sent_bytes += size(&missing);
             let sending: Vec<_> = missing.iter().map(|file| sender.send(file)).collect();
-            let sending = stream::iter(sending).buffer_unordered(self.config.side_by_side);
+            let sending = stream::iter(sending).buffer_unordered(self.config.concurrency);
             sending.try_collect::<()>().await?;
         }
-        let text = "somebody removes its files while they are sent";
-        let folder = self.names.files(partition);
-        Err(Error::new("upload to", folder, Cause::Damaged(text.into())))
+        let text = "uploaded files keep disappearing; check for another process that deletes them";
+        let prefix = self.names.files(partition);
+        Err(Error::new("upload to", prefix, Cause::Corrupt(text.into())))
     }
 
-    /// Data files that an attempt may name: by content and size, who sent them. Its own are younger than anything that was
-    /// condemned when it began.
-    async fn files_there(
+    /// Returns the reusable data files, as a map from hash and size to the uploading attempt. This attempt's
+    /// own files always qualify, because they are newer than the condemned lists it has read.
+    async fn reusable_files(
         &self,
         own: &SnapshotId,
-        condemned: &Leaving,
+        condemned: &CondemnedObjects,
     ) -> Result<BTreeMap<(Hash, u64), u64>, Error> {
         let listed = self.list(&self.names.files(own.partition)).await?;
-        let there = listed.iter().filter_map(|one| {
-            let FileId { hash, attempt } = names::last(&one.path)?;
-            let stays = attempt == own.attempt || !condemned.contains(one.path.as_ref());
-            stays.then_some(((hash, one.size_bytes), attempt))
+        let existing = listed.iter().filter_map(|entry| {
+            let FileId { hash, attempt } = names::parse_id(&entry.path)?;
+            let is_reusable = attempt == own.attempt || !condemned.contains(entry.path.as_ref());
+            is_reusable.then_some(((hash, entry.size_bytes), attempt))
         });
-        Ok(there.collect())
+        Ok(existing.collect())
     }
 }
 

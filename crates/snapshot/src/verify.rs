@@ -1,73 +1,81 @@
-//! Checks that a snapshot can be restored, without restoring it: every file is read, and hashed. Whoever wants more opens
-//! what [`crate::Download`] brings, and compares the machine's hash.
+//! Verifies a snapshot without restoring it, by downloading and hashing its files. For a deeper check, open
+//! the files from [`crate::Download`] and compare the state hash.
 
 use types::limits;
 
+use crate::envelope::{self, Kind};
 use crate::error::{Cause, Error};
-use crate::manifest::Condemned;
-use crate::names::{MarkId, Owner, SnapshotId};
-use crate::permit::{Permits, Turn};
+use crate::manifest::CondemnedList;
+use crate::names::{MarkerId, MarkerOwner, SnapshotId};
+use crate::permit::{Permits, QueuePosition};
 use crate::repository::Repository;
-use crate::seal::{self, Kind};
 
-/// What was checked.
+/// Result of verifying a snapshot.
 #[derive(Debug, Default)]
-pub struct Verified {
-    /// Files that were read.
+pub struct VerifyReport {
+    /// Number of files checked.
     pub files: usize,
-    /// Their bytes.
+    /// Bytes read.
     pub bytes: u64,
-    /// What is wrong: none, if it is whole.
-    pub faults: Vec<Error>,
+    /// The problems found. Empty if the checked files are intact.
+    pub errors: Vec<Error>,
 }
 
 impl Repository {
-    /// Reads a snapshot's files, or so many of them chosen at random. A damaged one is not used for later snapshots any
-    /// more: the next sends it anew. An error: it could not be checked.
+    /// Verifies all of a snapshot's files, or a random sample of that many. Corrupt files are condemned, so
+    /// the next snapshot uploads them again. An error means that the check could not be completed.
     pub async fn verify(
         &self,
         id: SnapshotId,
         sample: Option<usize>,
         permits: &Permits,
-        turn: Turn,
-    ) -> Result<Verified, Error> {
-        let mut download = self.download(id, permits, turn).await?;
+        position: QueuePosition,
+    ) -> Result<VerifyReport, Error> {
+        let mut download = self.download(id, permits, position).await?;
         if let Some(sample) = sample {
-            let mut left = download.manifest().files.len() as u64;
-            let mut wanted = (sample as u64).min(left);
-            // Each with the same chance, exactly as many as wanted.
+            let mut remaining = download.manifest().files.len() as u64;
+            let mut needed = (sample as u64).min(remaining);
+            // Selection sampling: every file is equally likely, and the sample has exactly the requested
+            // size.
             download.retain(|_| {
-                let chosen = self.env.rng.between(0, left) < wanted;
-                (left, wanted) = (left - 1, wanted - u64::from(chosen));
+                let chosen = self.env.rng.between(0, remaining) < needed;
+                (remaining, needed) = (remaining - 1, needed - u64::from(chosen));
                 chosen
             });
         }
         let files = download.files();
-        let ((), faults) = download.bring((), false).await;
-        if let Some(at) = faults.iter().position(|fault| fault.cause.passes()) {
-            return Err(faults.into_iter().nth(at).expect("it was found there"));
+        let ((), faults) = download.fetch_all((), false).await;
+        if let Some(index) = faults.iter().position(|error| error.cause.is_transient()) {
+            return Err(faults
+                .into_iter()
+                .nth(index)
+                .expect("the index comes from this list"));
         }
         if faults
             .iter()
-            .any(|fault| matches!(fault.cause, Cause::Damaged(_)))
+            .any(|error| matches!(error.cause, Cause::Corrupt(_)))
         {
-            self.distrust(id, download.damaged()).await?;
+            self.condemn_corrupt(id, download.incomplete_files()).await?;
         }
         let bytes = download.fetched_bytes();
-        Ok(Verified { files, bytes, faults })
+        Ok(VerifyReport {
+            files,
+            bytes,
+            errors: faults,
+        })
     }
 
-    /// Condemns files that are damaged: the next attempt does not name them, and they go once nothing does.
-    async fn distrust(&self, id: SnapshotId, files: Vec<crate::FileId>) -> Result<(), Error> {
-        let names = files.iter().take(limits::SNAPSHOT_SWEPT);
+    /// Condemns corrupt files, so that later attempts do not reuse them. They are deleted once unreferenced.
+    async fn condemn_corrupt(&self, id: SnapshotId, files: Vec<crate::FileId>) -> Result<(), Error> {
+        let names = files.iter().take(limits::SNAPSHOT_SWEEP_OBJECTS);
         let names = names.map(|file| self.names.file(id.partition, file).to_string());
         let names: Vec<String> = names.collect();
         if names.is_empty() {
             return Ok(());
         }
-        let (owner, attempt) = (Owner::Partition(id.partition), self.env.rng.nonzero());
-        let path = self.names.condemnation(&MarkId { owner, attempt });
-        let object = seal::seal(Kind::Condemned, &Condemned { names }, &[]);
-        self.put("condemn damaged files", &path, object).await
+        let (owner, attempt) = (MarkerOwner::Partition(id.partition), self.env.rng.nonzero());
+        let path = self.names.condemned_list(&MarkerId { owner, attempt });
+        let object = envelope::encode(Kind::Condemned, &CondemnedList { names }, &[]);
+        self.put("condemn corrupt files in", &path, object).await
     }
 }

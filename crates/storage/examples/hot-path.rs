@@ -1,14 +1,14 @@
-//! What a write goes through on each replica, so many times: `tests/tests/costs.rs` has its instructions counted.
+//! Repeats one stage of a replica's write path, so that the end-to-end cost tests can count its instructions.
 
 use std::error::Error;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use machine::command::{BATCH_FORMAT, Body, PutRequest};
-use machine::{Batch, Command, MemView, Stamp};
+use machine::{Batch, Command, LogPosition, MemView};
 use prost::Message;
 use storage::rocks::{Log, Options, Partitions};
-use storage::{Applied, LogRecord};
+use storage::{AppliedPosition, LogRecord};
 use types::{NamespaceId, PartitionId, ReplicaId, Slot};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
@@ -17,10 +17,10 @@ const KEYS: u64 = 10_000;
 const VALUE_BYTES: usize = 256;
 const REPLICA: ReplicaId = ReplicaId(1);
 
-/// An entry of the log with one put.
+/// Builds a log entry with one put.
 fn entry(number: u64) -> Batch {
     let value = vec![number as u8; VALUE_BYTES];
-    // Each key once, in an order that jumps.
+    // Visits each key once, in a scattered order.
     let key = format!("bench/{:012}", number * 7919 % KEYS);
     let put = PutRequest {
         key: key.into_bytes().into(),
@@ -40,11 +40,11 @@ fn entry(number: u64) -> Batch {
     }
 }
 
-fn stamp(index: u64) -> Stamp {
-    Stamp { term: 2, index }
+fn stamp(index: u64) -> LogPosition {
+    LogPosition { term: 2, index }
 }
 
-/// The state machine alone, over a map in memory.
+/// Runs the state machine alone, on an in-memory map.
 fn apply(times: u64) -> Result<()> {
     let mut view = MemView::default();
     for number in 1..=times {
@@ -54,7 +54,7 @@ fn apply(times: u64) -> Result<()> {
     Ok(())
 }
 
-/// An entry becomes bytes, and those an entry.
+/// Encodes and decodes entries.
 fn codec(times: u64) -> Result<()> {
     for number in 1..=times {
         let bytes = Bytes::from(entry(number).encode_to_vec());
@@ -64,14 +64,14 @@ fn codec(times: u64) -> Result<()> {
     Ok(())
 }
 
-/// The state machine, over a partition's store.
+/// Runs the state machine on a RocksDB partition store.
 fn state(times: u64) -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let stores = Partitions::open(folder.path(), Options::default())?;
+    let dir = tempfile::tempdir()?;
+    let stores = Partitions::open(dir.path(), Options::default())?;
     let store = stores.open(PartitionId(1), REPLICA)?;
     for number in 1..=times {
         let outcome = machine::apply(&*store.latest(), stamp(number), &entry(number))?;
-        let applied = Applied {
+        let applied = AppliedPosition {
             log_id: Bytes::copy_from_slice(&number.to_be_bytes()),
             membership: Bytes::from_static(b"members"),
         };
@@ -80,11 +80,11 @@ fn state(times: u64) -> Result<()> {
     Ok(())
 }
 
-/// One entry after the other is appended to the log, and synced.
+/// Appends and syncs entries one at a time.
 fn log(times: u64) -> Result<()> {
-    let folder = tempfile::tempdir()?;
+    let dir = tempfile::tempdir()?;
     let fatal = Arc::new(|text: &str| panic!("{text}"));
-    let log = Log::open(&folder.path().join("log"), Options::default(), fatal)?;
+    let log = Log::open(&dir.path().join("log"), Options::default(), fatal)?;
     for index in 1..=times {
         let (done, synced) = std::sync::mpsc::channel();
         let data = Bytes::from(entry(index).encode_to_vec());
@@ -97,15 +97,15 @@ fn log(times: u64) -> Result<()> {
 
 fn main() -> Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [path, times] = &arguments[..] else {
+    let [stage, times] = &arguments[..] else {
         return Err("usage: hot-path apply|codec|state|log TIMES".into());
     };
     let times = times.parse()?;
-    match path.as_str() {
+    match stage.as_str() {
         "apply" => apply(times),
         "codec" => codec(times),
         "state" => state(times),
         "log" => log(times),
-        other => Err(format!("there is no path {other}").into()),
+        other => Err(format!("unknown stage `{other}`; expected apply, codec, state or log").into()),
     }
 }

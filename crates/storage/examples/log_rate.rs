@@ -1,4 +1,4 @@
-//! How many durable appends a second the log takes: `log_rate DIR [groups] [in flight] [seconds]`.
+//! Measures durable log appends per second: `log_rate DIR [groups] [in flight] [seconds]`.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,15 +14,15 @@ const ENTRY_BYTES: usize = 300;
 
 fn main() {
     let mut arguments = std::env::args().skip(1);
-    let dir = arguments.next().expect("a directory");
+    let dir = arguments.next().expect("the first argument must be a directory");
     let mut number = |default: u64| {
-        arguments
-            .next()
-            .map_or(default, |text| text.parse().expect("a number"))
+        arguments.next().map_or(default, |text| {
+            text.parse().expect("the argument must be a number")
+        })
     };
     let (groups, in_flight, seconds) = (number(64), number(64), number(3));
-    let fatal: storage::Fatal = Arc::new(|error| panic!("{error}"));
-    let log = Log::open(Path::new(&dir), Options::default(), fatal).expect("opens");
+    let fatal: storage::FatalHandler = Arc::new(|error| panic!("{error}"));
+    let log = Log::open(Path::new(&dir), Options::default(), fatal).expect("failed to open the log");
     let (sender, receiver) = channel();
     let count = run(
         &*log,
@@ -33,7 +33,7 @@ fn main() {
     );
     let stats = log.stats();
     println!(
-        "{} appends/s, {:.1} a sync, {} us a sync, slowest {} us",
+        "{} appends/s, {:.1} per sync, {} us per sync, slowest {} us",
         count / seconds,
         stats.operations as f64 / stats.syncs as f64,
         stats.sync_us / stats.syncs,
@@ -41,8 +41,8 @@ fn main() {
     );
 }
 
-/// Keeps `in_flight` appends under way, round-robin over the groups; returns how many were answered.
-#[expect(clippy::disallowed_methods, reason = "a measurement")]
+/// Keeps `in_flight` appends in flight, round-robin over the groups. Returns how many were acknowledged.
+#[expect(clippy::disallowed_methods, reason = "a benchmark measures real time")]
 fn run(
     log: &dyn LogStore,
     groups: u64,
@@ -51,26 +51,26 @@ fn run(
     (sender, receiver): (&Sender<u64>, &Receiver<u64>),
 ) -> u64 {
     let data = Bytes::from(vec![7; ENTRY_BYTES]);
-    let mut next = vec![1; usize::try_from(groups).expect("few")];
-    let mut append = |turn: u64| {
-        let group = turn % groups;
-        let index = &mut next[usize::try_from(group).expect("few")];
+    let mut next = vec![1; usize::try_from(groups).expect("fits in usize")];
+    let mut append = |round: u64| {
+        let group = round % groups;
+        let index = &mut next[usize::try_from(group).expect("fits in usize")];
         let sender = sender.clone();
         let record = LogRecord {
             index: *index,
             data: data.clone(),
         };
         *index += 1;
-        let done = Box::new(move |_| sender.send(turn).unwrap_or_default());
+        let done = Box::new(move |_| sender.send(round).unwrap_or_default());
         log.append(ReplicaId(group + 1), vec![record], done);
     };
     let begin = std::time::Instant::now();
     (0..in_flight).for_each(&mut append);
-    let mut answered = 0;
+    let mut acknowledged = 0;
     while begin.elapsed() < time {
-        receiver.recv().expect("the log answers");
-        answered += 1;
-        append(in_flight + answered);
+        receiver.recv().expect("the log acknowledges every append");
+        acknowledged += 1;
+        append(in_flight + acknowledged);
     }
-    answered
+    acknowledged
 }

@@ -1,5 +1,7 @@
-//! What a controller keeps: a few small files, the log, the partitions' state. Two disks: a directory with RocksDB in
-//! it, and one in memory that crashes on demand.
+//! A controller's persistent storage: a few small files, the log and the partition stores.
+//!
+//! There are two implementations: a directory of RocksDB databases, and an in-memory disk that can simulate
+//! crashes.
 
 use std::any::Any;
 use std::io;
@@ -8,61 +10,69 @@ use std::sync::Arc;
 
 use types::{ClusterId, NodeId};
 
-use crate::{Done, Fatal, LogStore, PartitionStores};
+use crate::{FatalHandler, LogStore, PartitionStores, WriteCallback};
 
-/// Whose log this is. Written into a new log, compared with an old one.
+/// The node that a log belongs to. Recorded when the log is created and checked on every later open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Owner {
-    /// The cluster.
+pub struct LogOwner {
+    /// Id of the owning cluster.
     pub cluster: ClusterId,
-    /// The node.
+    /// Id of the owning node.
     pub node: NodeId,
 }
 
-/// Takes the callbacks of one batch of the log, with what came of each, in order, and sees to it that they are called.
-/// Runs on the log's writer, which does nothing else meanwhile.
-pub type Finish = Arc<dyn Fn(Vec<(Done, io::Result<()>)>) + Send + Sync>;
+/// Receives the callbacks of one log batch with their results, in order, and must arrange for them to be
+/// called. Runs on the log writer thread and blocks it.
+pub type CallbackDispatcher = Arc<dyn Fn(Vec<(WriteCallback, io::Result<()>)>) + Send + Sync>;
 
-/// Where logs and states are.
+/// The open stores of a disk.
 #[derive(Clone)]
 pub struct Stores {
-    /// Of all replicas.
+    /// The log shared by all replicas.
     pub log: Arc<dyn LogStore>,
-    /// One state each.
+    /// One state store per replica.
     pub partitions: Arc<dyn PartitionStores>,
 }
 
-/// A store that does not open.
+/// Failure to open a store.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot open {what}")]
 pub struct OpenError {
-    /// Which.
+    /// Name of the store, for the error message.
     pub what: &'static str,
-    /// Why not.
+    /// The underlying cause.
     pub source: io::Error,
 }
 
-/// The disk of one controller. Small files are known by name, and replaced whole: after a crash there is the old content
-/// or the new one, and once [`Disk::replace`] has returned, the new one.
+/// The disk of one controller.
+///
+/// Small files are addressed by name and replaced atomically. After a crash a file has either its old or its
+/// new content, and always the new content once [`Disk::replace`] has returned.
 pub trait Disk: Send + Sync + 'static {
-    /// What to call it in a sentence.
-    fn place(&self) -> &Path;
-    /// Holds it for this process until the returned value is dropped; `ResourceBusy` if another process has it.
+    /// Returns the path that identifies this disk in messages.
+    fn path(&self) -> &Path;
+    /// Locks the disk until the returned guard is dropped. Fails with `ResourceBusy` if another process holds
+    /// the lock.
     fn lock(&self) -> io::Result<Box<dyn Any + Send + Sync>>;
-    /// Content of a small file, `None` if there is none.
+    /// Reads a small file. Returns `None` if it does not exist.
     fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>>;
-    /// Gives a small file new content, durably.
+    /// Durably creates or replaces a small file.
     fn replace(&self, name: &str, content: &[u8]) -> io::Result<()>;
-    /// Removes a small file if it is there, durably.
+    /// Durably removes a small file if it exists.
     fn remove(&self, name: &str) -> io::Result<()>;
-    /// Names of all that is there, small files, stores and what others put there; none of a disk that was never used.
+    /// Lists all top-level names: small files, stores and foreign files. Empty if the disk was never used.
     fn names(&self) -> io::Result<Vec<String>>;
-    /// Removes log and states, whole or not, durably. Nobody may have them open.
+    /// Durably removes the log and all partition stores, even incomplete ones. They must not be open.
     fn remove_stores(&self) -> io::Result<()>;
-    /// Whether there is a log.
+    /// Returns whether a log exists.
     fn has_log(&self) -> bool;
-    /// Whether stores were ever opened here, even if they are not whole.
+    /// Returns whether any store exists, even an incomplete one.
     fn is_used(&self) -> bool;
-    /// Opens log and states. Refuses a log of someone else. Blocks while it reads.
-    fn open(self: Arc<Self>, owner: Owner, finish: Finish, fatal: Fatal) -> Result<Stores, OpenError>;
+    /// Opens the log and the partition stores. Rejects a log that has a different owner. Blocks on I/O.
+    fn open(
+        self: Arc<Self>,
+        owner: LogOwner,
+        finish: CallbackDispatcher,
+        fatal: FatalHandler,
+    ) -> Result<Stores, OpenError>;
 }

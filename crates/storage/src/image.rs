@@ -1,10 +1,14 @@
-//! A whole state in memory, and as one file: what the memory store consists of, and how a small partition of either store is
-//! copied without touching a disk (docs/rfc/0060).
+//! A partition's full state in memory, and its single-file encoding.
+//!
+//! The in-memory store keeps its state as an image. Both stores use an image to copy a small partition
+//! without flushing or writing to disk (docs/design/snapshots.md).
 //!
 //! ```text
-//! STATE = checksum | position | key | value | key | value ...      each part behind its length, four bytes, little end first
+//! STATE = checksum | applied position | key | value | key | value ...
 //! ```
-//! The position carries the format's version.
+//!
+//! Each part after the checksum is prefixed with its length as a little-endian `u32`. The applied position
+//! includes the format version.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,22 +19,22 @@ use bytes::Bytes;
 use machine::view::Visit;
 use machine::{Change, View, ViewError};
 
-use crate::{Applied, Checkpoint, CheckpointFile, damaged, misuse, seal};
+use crate::{AppliedPosition, Checkpoint, CheckpointFile, corrupt, invalid_input, seal};
 
-/// The one file of such a copy.
+/// Name of the only file in an image checkpoint.
 pub(crate) const FILE: &str = "STATE";
-/// What that takes for a record beside its key and value.
-pub(crate) const RECORD_BYTES: usize = 8;
+/// Encoded size of a record in addition to its key and value.
+pub(crate) const RECORD_OVERHEAD_BYTES: usize = 8;
 
-/// All records, and the position that they belong to.
+/// All records of a partition and the applied position they correspond to.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Image {
-    pub applied: Option<Applied>,
+    pub applied: Option<AppliedPosition>,
     pub records: BTreeMap<Bytes, Bytes>,
 }
 
 impl Image {
-    pub fn commit(&mut self, changes: &[Change], applied: &Applied) {
+    pub fn commit(&mut self, changes: &[Change], applied: &AppliedPosition) {
         for change in changes {
             match &change.value {
                 Some(value) => self.records.insert(change.key.clone(), value.clone()),
@@ -40,11 +44,11 @@ impl Image {
         self.applied = Some(applied.clone());
     }
 
-    /// As a copy of one file.
-    pub fn freeze(self: Arc<Image>) -> io::Result<Arc<dyn Checkpoint>> {
-        let nothing = || misuse("nothing was committed yet: there is nothing to freeze");
-        Ok(Arc::new(Frozen {
-            applied: self.applied.clone().ok_or_else(nothing)?,
+    /// Encodes the image as a single-file checkpoint.
+    pub fn into_checkpoint(self: Arc<Image>) -> io::Result<Arc<dyn Checkpoint>> {
+        let empty_error = || invalid_input("cannot create checkpoint: nothing has been committed");
+        Ok(Arc::new(ImageCheckpoint {
+            applied: self.applied.clone().ok_or_else(empty_error)?,
             file: self.encode().into(),
             image: self,
         }))
@@ -56,7 +60,7 @@ impl Image {
             out.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
             out.extend_from_slice(bytes);
         };
-        put(&seal::applied(&self.applied.clone().unwrap_or_default()));
+        put(&seal::encode_applied(&self.applied.clone().unwrap_or_default()));
         for (key, value) in &self.records {
             put(key);
             put(value);
@@ -65,19 +69,19 @@ impl Image {
     }
 
     pub fn decode(bytes: &[u8]) -> io::Result<Image> {
-        let wrong = || damaged("the copy is incomplete or damaged");
-        let mut rest = seal::unseal(bytes).ok_or_else(wrong)?;
+        let corrupt_error = || corrupt("checkpoint image is incomplete or corrupt");
+        let mut rest = seal::unseal(bytes).ok_or_else(corrupt_error)?;
         let mut parts = Vec::new();
         while let Some((length, tail)) = rest.split_first_chunk::<4>() {
             let (part, tail) = tail
                 .split_at_checked(u32::from_le_bytes(*length) as usize)
-                .ok_or_else(wrong)?;
+                .ok_or_else(corrupt_error)?;
             parts.push(Bytes::copy_from_slice(part));
             rest = tail;
         }
-        let (applied, records) = parts.split_first().ok_or_else(wrong)?;
+        let (applied, records) = parts.split_first().ok_or_else(corrupt_error)?;
         Ok(Image {
-            applied: Some(seal::parse_applied("the copy's position", applied)?),
+            applied: Some(seal::parse_applied("checkpoint's applied position", applied)?),
             records: records
                 .chunks_exact(2)
                 .map(|pair| (pair[0].clone(), pair[1].clone()))
@@ -107,14 +111,14 @@ impl View for Image {
     }
 }
 
-struct Frozen {
-    applied: Applied,
+struct ImageCheckpoint {
+    applied: AppliedPosition,
     file: Bytes,
     image: Arc<Image>,
 }
 
-impl Checkpoint for Frozen {
-    fn applied(&self) -> Applied {
+impl Checkpoint for ImageCheckpoint {
+    fn applied(&self) -> AppliedPosition {
         self.applied.clone()
     }
 
@@ -133,7 +137,7 @@ impl Checkpoint for Frozen {
         if name != FILE {
             return Err(io::Error::new(
                 io::ErrorKind::NotFound,
-                format!("the checkpoint has no file {name:?}"),
+                format!("checkpoint has no file {name:?}"),
             ));
         }
         let from = usize::try_from(offset).unwrap_or(usize::MAX).min(self.file.len());
@@ -143,7 +147,7 @@ impl Checkpoint for Frozen {
     }
 }
 
-impl View for &Frozen {
+impl View for &ImageCheckpoint {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
         self.image.get(key)
     }

@@ -1,12 +1,16 @@
-//! Durable log and partition state, behind two traits with two implementations: RocksDB, and a memory store that
-//! models what a crash leaves behind. `suite` is what both must pass.
+//! Durable storage for the Raft log and the partition state machines.
 //!
-//! Write order, stated here and nowhere else:
-//! 1. A log append or vote is answered only after its bytes are synced.
-//! 2. State is written without a write-ahead log; applied log id, membership and data are one atomic batch.
-//! 3. The log is purged only up to an applied id that was flushed ([`PartitionStore::flush`]) before.
+//! [`LogStore`] and [`PartitionStore`] each have two implementations: [`rocks`] for production, and
+//! [`memory`], which models what survives a crash, for simulation. Both must pass the conformance [`suite`].
 //!
-//! A failed sync is reported once, through [`Fatal`], and the process stops: it is never tried again.
+//! Crash safety depends on this write order:
+//!
+//! 1. A log append or vote is acknowledged only after it has been synced.
+//! 2. State is written without a write-ahead log. The applied log id, the membership and the data form one
+//!    atomic batch.
+//! 3. The log is purged only up to an applied log id that has been flushed ([`PartitionStore::flush`]).
+//!
+//! A failed sync is never retried. It is reported once through [`FatalHandler`], which stops the process.
 
 pub mod disk;
 mod image;
@@ -27,86 +31,90 @@ use bytes::Bytes;
 use machine::{Change, View, ViewError};
 use types::{PartitionId, ReplicaId};
 
-pub use disk::{Disk, Finish, OpenError, Owner, Stores};
+pub use disk::{CallbackDispatcher, Disk, LogOwner, OpenError, Stores};
 
-/// Fired once, when what was asked is durable or has failed.
-pub type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
+/// Called once, when a write is durable or has failed.
+pub type WriteCallback = Box<dyn FnOnce(io::Result<()>) + Send>;
 
-/// Called when the store can no longer promise anything (failed sync, damaged log). Production stops the process.
-pub type Fatal = Arc<dyn Fn(&str) + Send + Sync>;
+/// Called when the store can no longer guarantee durability (failed sync, corrupt log). In production it
+/// stops the process.
+pub type FatalHandler = Arc<dyn Fn(&str) + Send + Sync>;
 
-/// One entry of one replica's log. `data` is opaque here.
+/// An entry in a replica's log. The store does not interpret `data`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogRecord {
-    /// Position, dense within a replica.
+    /// Log index. A replica's indexes are contiguous.
     pub index: u64,
     /// Encoded entry.
     pub data: Bytes,
 }
 
-/// What a replica's log holds.
+/// Bounds and metadata of a replica's log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LogState {
-    /// First entry still there.
+    /// First entry that has not been purged.
     pub first: Option<LogRecord>,
     /// Last entry.
     pub last: Option<LogRecord>,
-    /// Index and opaque id given to the last [`LogStore::purge`].
+    /// Index and opaque id passed to the latest [`LogStore::purge`].
     pub purged: Option<(u64, Bytes)>,
-    /// As saved by [`LogStore::save_vote`].
+    /// Vote saved by [`LogStore::save_vote`].
     pub vote: Option<Bytes>,
-    /// As saved by [`LogStore::save_committed`]; may be older than the newest saved.
+    /// Committed log id saved by [`LogStore::save_committed`]. May lag behind the latest call.
     pub committed: Option<Bytes>,
 }
 
-/// Counters since start, for metrics.
+/// Log counters since startup, for metrics.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct LogStats {
-    /// Syncs done.
+    /// Number of completed syncs.
     pub syncs: u64,
-    /// Total time in syncs, in microseconds.
+    /// Total time spent in syncs, in microseconds.
     pub sync_us: u64,
-    /// Duration of the slowest sync since the last call, in microseconds.
+    /// Element `i` is the number of syncs that took at most 2^`i` milliseconds.
+    pub syncs_within: [u64; 14],
+    /// Duration of the slowest sync since the previous [`LogStore::stats`] call, in microseconds.
     pub slowest_us: u64,
-    /// Operations (appends, votes, …) those syncs carried.
+    /// Number of operations (appends, votes and so on) covered by those syncs.
     pub operations: u64,
     /// Bytes appended.
     pub bytes: u64,
 }
 
-/// The log of all replicas of a node: one writer, one batch, one sync for all that wait.
-/// Operations of one replica take effect in call order. Entries are readable as soon as `append` returned.
+/// The Raft log shared by all replicas on a node. Pending writes share one batch and one sync (group commit).
+///
+/// A replica's operations take effect in call order. Entries are readable as soon as `append` returns.
 pub trait LogStore: Send + Sync + 'static {
-    /// Appends entries (dense, ascending), durable when `done` fires.
-    fn append(&self, replica: ReplicaId, records: Vec<LogRecord>, done: Done);
-    /// Saves the vote, durable when `done` fires.
-    fn save_vote(&self, replica: ReplicaId, vote: Bytes, done: Done);
-    /// Saves the committed id with the next batch; no sync of its own.
+    /// Appends entries with contiguous, ascending indexes. They are durable when `done` is called.
+    fn append(&self, replica: ReplicaId, records: Vec<LogRecord>, done: WriteCallback);
+    /// Saves the vote. It is durable when `done` is called.
+    fn save_vote(&self, replica: ReplicaId, vote: Bytes, done: WriteCallback);
+    /// Saves the committed log id as part of the next batch. Does not trigger a sync.
     fn save_committed(&self, replica: ReplicaId, committed: Bytes);
-    /// Removes entries after `last` (`None`: all), durable when `done` fires.
-    fn truncate_after(&self, replica: ReplicaId, last: Option<u64>, done: Done);
-    /// Removes entries up to and including `through`, remembering `id`.
-    fn purge(&self, replica: ReplicaId, through: u64, id: Bytes, done: Done);
-    /// Removes everything of a replica.
-    fn remove(&self, replica: ReplicaId, done: Done);
-    /// Entries in `range`, in order, stopping after `max_bytes` (at least one if there is one).
+    /// Removes the entries after `last`, or all entries for `None`. Durable when `done` is called.
+    fn truncate_after(&self, replica: ReplicaId, last: Option<u64>, done: WriteCallback);
+    /// Removes the entries up to and including `through`, and records `id` as the last purged log id.
+    fn purge(&self, replica: ReplicaId, through: u64, id: Bytes, done: WriteCallback);
+    /// Removes a replica's entries and metadata.
+    fn remove(&self, replica: ReplicaId, done: WriteCallback);
+    /// Reads the entries in `range`, in order, up to `max_bytes`. Returns at least one entry if any exists.
     fn read(&self, replica: ReplicaId, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<LogRecord>>;
-    /// What is there, after a restart or now.
+    /// Returns the current bounds and metadata of a replica's log.
     fn state(&self, replica: ReplicaId) -> io::Result<LogState>;
-    /// Replicas that have anything in this log.
+    /// Lists the replicas that have entries or metadata in this log.
     fn replicas(&self) -> io::Result<Vec<ReplicaId>>;
-    /// Bytes of entries of a replica not yet purged (an estimate after a restart).
+    /// Returns the size of a replica's unpurged entries. This is an estimate after a restart.
     fn size_bytes(&self, replica: ReplicaId) -> u64;
-    /// Gives back what purged entries take on the disk, if that is much and few are appended. To be called each second; blocks
-    /// while files are compacted, and breaks off once it is not to `go_on`.
-    fn reclaim(&self, _go_on: &dyn Fn() -> bool) {}
-    /// Counters.
+    /// Frees the disk space of purged entries if there are many and the append rate is low. Call it once a
+    /// second. Blocks while files are compacted, and stops early once `should_continue` returns false.
+    fn reclaim(&self, _should_continue: &dyn Fn() -> bool) {}
+    /// Returns the counters since startup.
     fn stats(&self) -> LogStats;
 }
 
-/// Opaque position and membership, committed with the data.
+/// The last applied log id and membership, committed atomically with the data. Opaque to the store.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Applied {
+pub struct AppliedPosition {
     /// Encoded log id.
     pub log_id: Bytes,
     /// Encoded stored membership.
@@ -116,153 +124,161 @@ pub struct Applied {
 /// One file of a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckpointFile {
-    /// Name, without directories.
+    /// File name, without a directory.
     pub name: String,
-    /// Size.
+    /// File size.
     pub size_bytes: u64,
 }
 
-/// A frozen copy of one partition's state; removed when dropped.
+/// An immutable copy of one partition's state. Its files are deleted on drop.
 pub trait Checkpoint: Send + Sync {
-    /// What it contains, read from the copy itself.
-    fn applied(&self) -> Applied;
-    /// The records as they were then, read from the copy itself.
+    /// Returns the applied position stored in the checkpoint.
+    fn applied(&self) -> AppliedPosition;
+    /// Returns a view of the records stored in the checkpoint.
     fn view(&self) -> Box<dyn View + Send + '_>;
-    /// The machine's hash, computed anew from every record. That verifies the copy too, so [`Checkpoint::list`] need not. Blocks.
-    fn sum(&self) -> Result<u128, ViewError> {
+    /// Recomputes the state machine's hash from all records. This also verifies the checkpoint, so
+    /// [`Checkpoint::list`] can skip verification. Blocks.
+    fn compute_state_hash(&self) -> Result<u128, ViewError> {
         machine::record::state::recompute(&*self.view())
     }
-    /// Its files, sorted by name. Reads the whole copy the first time, to verify it: blocks. `InvalidData`: the state
-    /// that it was made of is damaged.
+    /// Lists the files, sorted by name. The first call blocks while it reads and verifies the entire
+    /// checkpoint. Fails with `InvalidData` if the source state is corrupt.
     fn list(&self) -> io::Result<Vec<CheckpointFile>>;
-    /// The same for tests and for copies within a node, which are verified where they arrive: none without a list.
+    /// Like [`Checkpoint::list`], but logs an error and returns no files on failure. For tests and for copies
+    /// within a node, which the receiver verifies.
     fn files(&self) -> Vec<CheckpointFile> {
         self.list().unwrap_or_else(|error| {
-            tracing::error!(%error, "cannot list a checkpoint");
+            tracing::error!(%error, "failed to list checkpoint files");
             Vec::new()
         })
     }
-    /// Bytes of a file from `offset`, at most `len`; empty at its end.
+    /// Reads up to `len` bytes of a file, starting at `offset`. Returns no bytes at the end of the file.
     fn read(&self, name: &str, offset: u64, len: usize) -> io::Result<Bytes>;
 }
 
-/// A checkpoint that is being received from elsewhere; removed when dropped unless installed.
-pub trait Incoming: Send {
+/// A checkpoint being received. Its files are deleted on drop unless it was installed.
+pub trait IncomingCheckpoint: Send {
     /// Appends to a file. `name` must not contain a path separator.
     fn write(&mut self, name: &str, offset: u64, data: &[u8]) -> io::Result<()>;
-    /// Opens what was received and returns what it contains; refuses damaged or incomplete data.
-    fn finish(&mut self) -> io::Result<Applied>;
-    /// The same for who reads all records next, or knows by their hashes that the files are verified ones: they are not read here.
-    fn open(&mut self) -> io::Result<Applied> {
+    /// Opens and verifies the received checkpoint and returns its applied position. Rejects corrupt or
+    /// incomplete data.
+    fn finish(&mut self) -> io::Result<AppliedPosition>;
+    /// Like [`IncomingCheckpoint::finish`], but skips reading every record. For callers that read all records
+    /// next, or that have matched the file hashes against a verified checkpoint.
+    fn open(&mut self) -> io::Result<AppliedPosition> {
         self.finish()
     }
-    /// The records that were received. Only once it is finished.
+    /// Returns a view of the received records. Fails until the checkpoint is finished.
     fn view(&self) -> io::Result<Box<dyn View + Send + '_>>;
-    /// For the store that made it, to take it back at [`PartitionStore::install`].
+    /// Lets the store that created this value downcast it in [`PartitionStore::install`].
     fn into_any(self: Box<Self>) -> Box<dyn Any + Send>;
 }
 
-/// A readable state at one point.
+/// A point-in-time view of a partition's state.
 pub trait PointView: View + Send + Sync {}
 impl<T: View + Send + Sync> PointView for T {}
 
-/// State of one replica.
+/// The state machine storage of one replica.
 pub trait PartitionStore: Send + Sync + 'static {
-    /// The newest state; each read sees the newest.
+    /// Returns a view in which each read sees the latest commit.
     fn latest(&self) -> Box<dyn View + Send + '_>;
-    /// The state now, unchanged by later commits.
+    /// Returns a point-in-time view that later commits do not affect.
     fn point(&self) -> Arc<dyn PointView>;
-    /// Commits changes and position in one atomic batch.
-    fn commit(&self, changes: &[Change], applied: &Applied) -> io::Result<()>;
-    /// Position of the newest commit; `None` if nothing was ever committed.
-    fn applied(&self) -> io::Result<Option<Applied>>;
+    /// Commits the changes and the applied position in one atomic batch.
+    fn commit(&self, changes: &[Change], applied: &AppliedPosition) -> io::Result<()>;
+    /// Returns the applied position of the latest commit, or `None` if there has been no commit.
+    fn applied(&self) -> io::Result<Option<AppliedPosition>>;
     /// Makes everything committed before the call durable.
     fn flush(&self) -> io::Result<()>;
-    /// Freezes a copy (flushing first).
+    /// Flushes, then creates a checkpoint.
     fn checkpoint(&self) -> io::Result<Arc<dyn Checkpoint>>;
-    /// Freezes a copy for a snapshot. A state of at most `small_bytes` may be copied into memory instead, as one file: then
-    /// nothing is flushed, and nothing written.
+    /// Creates a checkpoint for a snapshot. A state of at most `small_bytes` may instead be copied into a
+    /// single in-memory file, without any flush or disk write.
     fn capture(&self, _small_bytes: u64) -> io::Result<Arc<dyn Checkpoint>> {
         self.checkpoint()
     }
-    /// Keeps a copy where nothing here touches it again, for people to look at, and returns where. The first of each partition only:
-    /// `None` if there is one, or if nothing outlasts the process.
-    fn set_aside(&self) -> io::Result<Option<PathBuf>> {
+    /// Saves a copy of the state for operators to inspect, and returns its path. The store never touches the
+    /// copy again. Returns `None` if this partition already has one, or if the store is not persistent.
+    fn quarantine(&self) -> io::Result<Option<PathBuf>> {
         Ok(None)
     }
-    /// Replaces the state by a finished [`Incoming`] (a new generation), atomically; old `point`s stay readable.
-    fn install(&self, incoming: Box<dyn Incoming>) -> io::Result<()>;
-    /// Begins receiving a checkpoint beside the state.
-    fn receive(&self) -> io::Result<Box<dyn Incoming>>;
+    /// Atomically replaces the state with a finished [`IncomingCheckpoint`], as a new generation. Existing
+    /// point-in-time views stay readable.
+    fn install(&self, incoming: Box<dyn IncomingCheckpoint>) -> io::Result<()>;
+    /// Starts receiving a checkpoint. The current state is unaffected.
+    fn receive(&self) -> io::Result<Box<dyn IncomingCheckpoint>>;
     /// Approximate bytes on disk.
     fn size_bytes(&self) -> u64;
-    /// Bytes of keys and values that are still in files and were removed since, about. None where nothing removed is kept.
+    /// Estimates the bytes of deleted keys and values that still occupy files. Zero for a store that frees
+    /// them immediately.
     fn removed_bytes(&self) -> u64 {
         0
     }
-    /// Gives back what removed records take on the disk, as far as nobody reads them. Blocks while files are compacted, and breaks
-    /// off once it is not to `go_on`; commits go on.
-    fn reclaim(&self, _go_on: &dyn Fn() -> bool) {}
+    /// Frees the disk space of deleted records that no reader still needs. Blocks while files are compacted,
+    /// and stops early once `should_continue` returns false. Commits are not blocked.
+    fn reclaim(&self, _should_continue: &dyn Fn() -> bool) {}
 }
 
-/// All partitions' state of a node.
+/// The partition stores of all replicas on a node.
 pub trait PartitionStores: Send + Sync + 'static {
-    /// Opens (or creates) the state of one replica. One at a time per replica.
+    /// Opens or creates a replica's store. A replica can have only one open store at a time.
     fn open(&self, partition: PartitionId, replica: ReplicaId) -> io::Result<Arc<dyn PartitionStore>>;
-    /// Begins receiving what a replica begins with that has no state yet.
-    fn receive(&self, partition: PartitionId, replica: ReplicaId) -> io::Result<Box<dyn Incoming>> {
+    /// Starts receiving the initial checkpoint of a replica that has no state yet.
+    fn receive(&self, partition: PartitionId, replica: ReplicaId) -> io::Result<Box<dyn IncomingCheckpoint>> {
         self.open(partition, replica)?.receive()
     }
-    /// Opens a replica that begins with a finished [`Incoming`] of [`PartitionStores::receive`]. After a crash in between the
-    /// replica's state is damaged: only for a node that has not begun.
-    fn found(
+    /// Creates a replica from a finished checkpoint obtained from [`PartitionStores::receive`]. A crash
+    /// during this call leaves the replica's state corrupt, so use it only on a node that has never started.
+    fn bootstrap(
         &self,
         partition: PartitionId,
         replica: ReplicaId,
-        incoming: Box<dyn Incoming>,
+        incoming: Box<dyn IncomingCheckpoint>,
     ) -> io::Result<Arc<dyn PartitionStore>> {
         let store = self.open(partition, replica)?;
         store.install(incoming)?;
         Ok(store)
     }
-    /// Removes the state of a replica that is not open (any more).
+    /// Removes a replica's state. Its store must not be open.
     fn remove(&self, partition: PartitionId, replica: ReplicaId) -> io::Result<()>;
-    /// Replicas that have a directory here.
+    /// Lists the replicas that have state on this node.
     fn list(&self) -> io::Result<Vec<(PartitionId, ReplicaId)>>;
-    /// Free bytes of the disk the state is on.
+    /// Returns the free space on the disk that holds the state.
     fn free_bytes(&self) -> io::Result<u64>;
 }
 
-/// Files that a node with so many replicas may have open: the production stores', and as many again for connections.
-pub fn open_files(replicas: usize) -> u64 {
+/// Returns how many file descriptors a node with `replicas` replicas may need: those of the RocksDB stores,
+/// plus the same number for connections.
+pub fn max_open_files(replicas: usize) -> u64 {
     2 * (rocks::LOG_FILES + rocks::STATE_FILES * replicas) as u64
 }
 
-/// Where the production stores are.
+/// Returns the directory that holds the partitions' RocksDB databases.
 pub fn partitions_path(data_dir: &Path) -> std::path::PathBuf {
     data_dir.join("partitions")
 }
 
-/// The one place that makes a [`ViewError`].
+/// Converts an I/O error. Every [`ViewError`] of this crate is created here.
 pub(crate) fn view_error(error: io::Error) -> ViewError {
     match error.kind() {
-        io::ErrorKind::InvalidData => ViewError::damaged(error.to_string()),
-        _ => ViewError::unreachable(error.to_string()),
+        io::ErrorKind::InvalidData => ViewError::corrupt(error.to_string()),
+        _ => ViewError::io(error.to_string()),
     }
 }
 
-/// An error of kind `InvalidData`: what was read is damaged or of another cluster.
-pub(crate) fn damaged(text: impl Into<String>) -> io::Error {
+/// Returns an `InvalidData` error: the data is corrupt or belongs to another cluster.
+pub(crate) fn corrupt(text: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text.into())
 }
 
-/// An error of kind `Unsupported`: what was read is whole, and another version of holdfast wrote it. It is kept.
-pub(crate) fn other_format(what: impl Display, found: impl Display, known: impl Display) -> io::Error {
+/// Returns an `Unsupported` error: the data is intact but was written by another version of Holdfast. Such
+/// data is never deleted.
+pub(crate) fn unsupported_format(what: impl Display, found: impl Display, known: impl Display) -> io::Error {
     let text = format!("{what} has format {found}, this build reads {known}");
     io::Error::new(io::ErrorKind::Unsupported, text)
 }
 
-/// An error of kind `InvalidInput`: the caller broke the contract.
-pub(crate) fn misuse(text: impl Into<String>) -> io::Error {
+/// Returns an `InvalidInput` error: the caller violated the API contract.
+pub(crate) fn invalid_input(text: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, text.into())
 }

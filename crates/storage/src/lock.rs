@@ -1,10 +1,10 @@
-//! One process per data directory: an advisory lock, and the text of RocksDB's own lock made readable.
+//! An advisory lock that limits a data directory to one process.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Holds a directory for this process until dropped.
+/// An exclusive lock on a directory, released on drop.
 #[derive(Debug)]
 pub struct DirLock {
     _file: File,
@@ -28,37 +28,38 @@ impl DirLock {
         }
     }
 
-    /// The locked file.
+    /// Returns the path of the lock file.
     pub fn path(&self) -> &Path {
         &self.path
     }
 }
 
-/// Creates `dir` and what is above it, so that a power cut takes none of the names away that lead to it.
+/// Creates `dir` and its missing ancestors, and syncs the new directory entries so that they survive a power
+/// failure.
 pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
-    let holders = holders_of_new(dir);
+    let parents = parents_of_missing(dir);
     std::fs::create_dir_all(dir)?;
-    holders
+    parents
         .iter()
-        .try_for_each(|holder| File::open(holder)?.sync_all())
+        .try_for_each(|parent| File::open(parent)?.sync_all())
 }
 
-/// The directories that hold the names which are to be created, innermost first.
-fn holders_of_new(dir: &Path) -> Vec<&Path> {
+/// Returns the parent of each directory that has to be created, innermost first.
+fn parents_of_missing(dir: &Path) -> Vec<&Path> {
     let missing = dir.ancestors().take_while(|path| !path.exists());
-    let holders = missing.filter_map(Path::parent);
-    holders
-        .map(|holder| match holder.as_os_str().is_empty() {
+    let parents = missing.filter_map(Path::parent);
+    parents
+        .map(|parent| match parent.as_os_str().is_empty() {
             true => Path::new("."),
-            false => holder,
+            false => parent,
         })
         .collect()
 }
 
-/// The error for a directory that someone else has open.
+/// Returns the error for a directory that another process has open. Also replaces RocksDB's own lock error.
 pub(crate) fn in_use(dir: &Path) -> io::Error {
     let text = format!(
-        "{} is in use: another holdfast process has it open, stop that one first",
+        "{} is in use by another holdfast process; stop that process first",
         dir.display()
     );
     io::Error::new(io::ErrorKind::ResourceBusy, text)
@@ -69,22 +70,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_directory_that_gets_a_name_is_synced() {
+    fn parents_of_new_directories_are_synced() {
         let root = tempfile::tempdir().unwrap();
         let (at, dir) = (root.path(), root.path().join("a/b/c"));
         assert_eq!(
-            holders_of_new(&dir),
+            parents_of_missing(&dir),
             [at.join("a/b"), at.join("a"), at.to_owned()]
         );
         create_dir(&dir).unwrap();
         assert!(dir.is_dir());
-        assert!(holders_of_new(&dir).is_empty());
-        assert_eq!(holders_of_new(Path::new("not-there")), [Path::new(".")]);
-        assert_eq!(holders_of_new(Path::new("not-there/b")).len(), 2);
+        assert!(parents_of_missing(&dir).is_empty());
+        assert_eq!(parents_of_missing(Path::new("not-there")), [Path::new(".")]);
+        assert_eq!(parents_of_missing(Path::new("not-there/b")).len(), 2);
     }
 
     #[test]
-    fn second_lock_is_refused_by_name() {
+    fn second_lock_fails_and_names_the_directory() {
         let dir = tempfile::tempdir().unwrap();
         let held = DirLock::acquire(dir.path()).unwrap();
         let error = DirLock::acquire(dir.path()).unwrap_err();

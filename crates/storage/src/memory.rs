@@ -1,10 +1,12 @@
-//! Twins of the production stores in memory, with a model of what a crash leaves behind. No threads, no clock: a
-//! simulator decides when a sync happens, whether it fails, and what of the unsynced tail survives.
+//! In-memory equivalents of the RocksDB stores that model what survives a crash.
+//!
+//! They use no threads and no clock. The simulator decides when a sync happens, whether it fails, and how
+//! much of the unsynced tail survives.
 //!
 //! ```text
-//! log     what is there now = synced image + unsynced operations, in order
-//! state   what is there now = durable image + commits since, in order
-//! crash   keeps a prefix of each; the last log append may be cut between two records
+//! log     current contents = synced image + unsynced operations, in order
+//! state   current contents = durable image + unflushed commits, in order
+//! crash   keeps a prefix of each tail; the last log append may be torn between two records
 //! ```
 
 mod disk;
@@ -15,4 +17,4 @@ mod state;
 #[cfg(test)]
 mod tests;
 
-pub use disk::{Choose, MemoryDisk};
+pub use disk::{Chooser, MemoryDisk};

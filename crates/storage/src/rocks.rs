@@ -1,23 +1,25 @@
-//! The production stores: one RocksDB for the log of all replicas, one per partition replica for its state.
+//! The production stores: one RocksDB for the log of all replicas, and one per replica for its state.
 //!
-//! Must never: answer before the write order in the crate's comment allows it, or serve bytes that failed a checksum.
+//! They must never acknowledge a write earlier than the write order in the crate documentation allows, and
+//! never return data that failed a checksum.
 
 mod checkpoint;
 mod codec;
+mod compaction_throttle;
+mod counters;
 mod disk;
 mod files;
 mod generation;
-mod hot;
 mod load;
 mod log;
 mod mirror;
 mod open;
 mod options;
-mod pace;
 mod reclaim;
-mod rest;
+mod record_cache;
 mod state;
 mod tail;
+mod throttle;
 mod writer;
 
 #[cfg(test)]
@@ -26,4 +28,5 @@ mod tests;
 pub use disk::DirDisk;
 pub use log::Log;
 pub use open::Partitions;
-pub use options::{LOG_FILES, Options, Probe, STATE_FILES, Step};
+pub use open::read_only::{ReadOnlyLog, ReadOnlyState};
+pub use options::{FailPoint, FailPointHook, LOG_FILES, Options, STATE_FILES};

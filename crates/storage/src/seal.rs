@@ -1,47 +1,47 @@
-//! Small records with a checksum in front, and the position in that form. Both implementations use it.
+//! Checksum-prefixed ("sealed") records, and the encoding of the applied position. Used by both stores.
 
 use std::io;
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::{Applied, damaged, other_format};
+use crate::{AppliedPosition, corrupt, unsupported_format};
 
-/// Version of the position's encoding.
+/// Format version of the encoded applied position.
 const FORMAT: u8 = 1;
 
-/// `bytes` with their checksum in front.
+/// Prefixes `bytes` with their checksum.
 pub(crate) fn sealed(bytes: &[u8]) -> Vec<u8> {
     [&xxh3_64(bytes).to_le_bytes()[..], bytes].concat()
 }
 
-/// What was [`sealed`], if it is whole.
+/// Returns the payload of a [`sealed`] record, or `None` if the checksum does not match.
 pub(crate) fn unseal(bytes: &[u8]) -> Option<&[u8]> {
-    let (sum, rest) = bytes.split_first_chunk::<8>()?;
-    (u64::from_le_bytes(*sum) == xxh3_64(rest)).then_some(rest)
+    let (checksum, rest) = bytes.split_first_chunk::<8>()?;
+    (u64::from_le_bytes(*checksum) == xxh3_64(rest)).then_some(rest)
 }
 
-/// A position, sealed.
-pub(crate) fn applied(applied: &Applied) -> Vec<u8> {
+/// Encodes an applied position as a sealed record.
+pub(crate) fn encode_applied(applied: &AppliedPosition) -> Vec<u8> {
     let length = (applied.log_id.len() as u32).to_le_bytes();
     sealed(&[&[FORMAT][..], &length, &applied.log_id, &applied.membership].concat())
 }
 
-/// The position in what [`applied`] made. `what` names it in errors.
-pub(crate) fn parse_applied(what: &str, bytes: &[u8]) -> io::Result<Applied> {
-    let record = unseal(bytes).ok_or_else(|| damaged(format!("{what} fails its checksum")))?;
+/// Decodes the output of [`encode_applied`]. `what` names the record in errors.
+pub(crate) fn parse_applied(what: &str, bytes: &[u8]) -> io::Result<AppliedPosition> {
+    let record = unseal(bytes).ok_or_else(|| corrupt(format!("{what} fails its checksum")))?;
     match record.split_first() {
-        Some((&FORMAT, rest)) => decode(rest).ok_or_else(|| damaged(format!("{what} is too short"))),
-        Some((format, _)) => Err(other_format(what, format, FORMAT)),
-        None => Err(damaged(format!("{what} is empty"))),
+        Some((&FORMAT, rest)) => decode(rest).ok_or_else(|| corrupt(format!("{what} is too short"))),
+        Some((format, _)) => Err(unsupported_format(what, format, FORMAT)),
+        None => Err(corrupt(format!("{what} is empty"))),
     }
 }
 
-fn decode(record: &[u8]) -> Option<Applied> {
+fn decode(record: &[u8]) -> Option<AppliedPosition> {
     let (length, rest) = record.split_first_chunk::<4>()?;
     let length = usize::try_from(u32::from_le_bytes(*length)).ok()?;
     let (log_id, membership) = rest.split_at_checked(length)?;
-    Some(Applied {
+    Some(AppliedPosition {
         log_id: Bytes::copy_from_slice(log_id),
         membership: Bytes::copy_from_slice(membership),
     })
@@ -52,12 +52,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_flipped_bit_of_a_position_is_seen() {
-        let position = Applied {
+    fn every_bit_flip_in_a_position_is_detected() {
+        let position = AppliedPosition {
             log_id: Bytes::from_static(b"id"),
             membership: Bytes::from_static(b"members"),
         };
-        let good = applied(&position);
+        let good = encode_applied(&position);
         let parse = |bytes: &[u8]| parse_applied("the position", bytes);
         assert_eq!(parse(&good).unwrap(), position);
         for bit in 0..good.len() * 8 {
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn a_position_of_another_format_is_no_damage() {
+    fn unknown_format_is_not_reported_as_corruption() {
         let newer = sealed(&[FORMAT + 1, 0, 0]);
         let error = parse_applied("the position", &newer).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::Unsupported);

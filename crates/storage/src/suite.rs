@@ -1,5 +1,5 @@
-//! What every implementation of the stores must do, as functions over a [`Fixture`]. Each panics with what is wrong.
-//! Both implementations run all of [`CASES`] in their tests.
+//! Conformance suite for store implementations. Each case takes a [`Fixture`] and panics on a violation. Both
+//! implementations run all [`CASES`] in their tests.
 
 mod disk;
 mod log;
@@ -11,48 +11,45 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-use crate::{Disk, Done, LogStore, PartitionStores};
+use crate::{Disk, LogStore, PartitionStores, WriteCallback};
 
-/// A disk that stores can be opened on again and again.
+/// A disk on which stores can be opened repeatedly.
 pub trait Fixture {
-    /// Opens the log; what was opened before is dropped by then, or belongs to a time before a crash.
+    /// Opens the log. Any log opened earlier must have been dropped, or must predate a crash.
     fn log(&mut self) -> io::Result<Arc<dyn LogStore>>;
-    /// Opens the states, under the same condition.
+    /// Opens the partition stores, under the same condition.
     fn stores(&mut self) -> io::Result<Arc<dyn PartitionStores>>;
-    /// The process dies, at the least; what is open belongs to the past.
+    /// Simulates at least a process crash. Stores that are still open must no longer be used.
     fn crash(&mut self);
 }
 
-/// Properties of a whole disk, by name; `fresh` makes an empty one.
+/// Named test cases for a [`Disk`]. Each needs an empty disk.
 pub const DISK_CASES: &[(&str, DiskCase)] = &[
     ("small files are replaced, read and removed", disk::files),
-    ("one process has it", disk::lock),
-    ("stores are of one owner, and used from then on", disk::owner),
+    ("the lock is exclusive", disk::lock),
+    ("stores are bound to their first owner", disk::owner),
     ("stores can be removed, and small files stay", disk::removal),
 ];
 
-/// One property of a whole disk.
+/// A test case for a [`Disk`]. Its argument returns the same disk on every call.
 pub type DiskCase = fn(&dyn Fn() -> Arc<dyn Disk>);
 
-/// One property.
+/// A test case for the stores.
 pub type Case = fn(&mut dyn Fixture);
 
-/// All properties, by name.
+/// Named test cases for the stores.
 pub const CASES: &[(&str, Case)] = &[
     (
-        "log: entries of two replicas are readable at once",
-        log::entries_are_readable_at_once,
+        "log: entries of two replicas are readable immediately",
+        log::entries_are_readable_immediately,
     ),
+    ("log: reads are limited by size and range", log::reads_are_bounded),
     (
-        "log: reads are cut by bytes and by bounds",
-        log::reads_are_bounded,
-    ),
-    (
-        "log: truncated entries are gone, others take their place",
+        "log: truncated entries are removed and can be replaced",
         log::truncates,
     ),
     ("log: truncating everything", log::truncates_everything),
-    ("log: purged entries are gone and remembered", log::purges),
+    ("log: purge removes entries and records the id", log::purges),
     ("log: purging past the end", log::purges_past_the_end),
     (
         "log: votes and committed ids of two replicas",
@@ -60,24 +57,27 @@ pub const CASES: &[(&str, Case)] = &[
     ),
     ("log: removing a replica leaves the other", log::removes),
     ("log: callbacks fire in order", log::callbacks_in_order),
-    ("log: gaps are refused", log::gaps_are_refused),
+    ("log: gaps are rejected", log::gaps_are_rejected),
     (
-        "log: acknowledged means there after a crash",
+        "log: acknowledged writes survive a crash",
         log::acknowledged_survives_a_crash,
     ),
-    ("log: any history equals a plain map", random::log_equals_a_map),
+    ("log: random histories match a model", random::log_matches_model),
     ("state: get and scan in both directions", state::reads),
-    ("state: points do not change", state::points_do_not_change),
     (
-        "state: data and position are one",
-        state::data_and_position_are_one,
+        "state: point-in-time views do not change",
+        state::points_do_not_change,
+    ),
+    (
+        "state: data and applied position are atomic",
+        state::data_and_position_are_atomic,
     ),
     (
         "state: a crash loses a suffix, never what was flushed",
         state::crash_loses_a_suffix,
     ),
     (
-        "state: a checkpoint is frozen and installs elsewhere",
+        "state: a checkpoint is immutable and installs elsewhere",
         state::checkpoint_installs_elsewhere,
     ),
     (
@@ -85,19 +85,19 @@ pub const CASES: &[(&str, Case)] = &[
         state::a_capture_installs_elsewhere,
     ),
     (
-        "state: a replica begins with a copy",
-        state::a_replica_begins_with_a_copy,
+        "state: a replica bootstraps from a checkpoint",
+        state::bootstraps_from_checkpoint,
     ),
     (
-        "state: incomplete or damaged copies are refused",
-        state::bad_copies_are_refused,
+        "state: incomplete or corrupt checkpoints are rejected",
+        state::bad_checkpoints_are_rejected,
     ),
     (
-        "state: names that lead elsewhere are refused",
-        state::foreign_names_are_refused,
+        "state: invalid checkpoint file names are rejected",
+        state::invalid_names_are_rejected,
     ),
     ("state: open once, list, remove", state::opens_once_lists_removes),
-    ("state: partitions are apart", state::partitions_are_apart),
+    ("state: partitions are isolated", state::partitions_are_isolated),
 ];
 
 /// Runs every case on a fresh fixture.
@@ -108,26 +108,26 @@ pub fn run(mut fresh: impl FnMut() -> Box<dyn Fixture>) {
     }
 }
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A callback, and where its result arrives.
-fn done() -> (Done, Receiver<io::Result<()>>) {
+/// Returns a callback and the channel that receives its result.
+fn done() -> (WriteCallback, Receiver<io::Result<()>>) {
     let (sender, receiver) = channel();
-    let done: Done = Box::new(move |result| {
-        // Whoever waited may have given up.
+    let done: WriteCallback = Box::new(move |result| {
+        // The receiver may have been dropped.
         sender.send(result).unwrap_or_default();
     });
     (done, receiver)
 }
 
-/// Starts something and waits until it is durable.
-fn wait(start: impl FnOnce(Done)) -> io::Result<()> {
+/// Starts a write and waits for its result.
+fn wait(start: impl FnOnce(WriteCallback)) -> io::Result<()> {
     let (done, receiver) = done();
     start(done);
-    receiver.recv_timeout(PATIENCE).expect("the callback fires")
+    receiver.recv_timeout(TIMEOUT).expect("the callback fires")
 }
 
-/// As [`wait`], for what must succeed.
-fn durable(start: impl FnOnce(Done)) {
+/// Like [`wait`], but panics if the write fails.
+fn durable(start: impl FnOnce(WriteCallback)) {
     wait(start).expect("the write succeeds");
 }

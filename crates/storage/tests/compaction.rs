@@ -1,6 +1,8 @@
-//! Processes that die while history is compacted: no revision that was told is given again, nothing compacted comes back,
-//! and what is live stays. One directory goes through all the deaths; a child works on it by the machine itself, flushing
-//! all the time, and the parent follows it in memory.
+//! Crashes during history compaction must not reuse an acknowledged revision, restore compacted history or
+//! lose live keys.
+//!
+//! A child process runs the real state machine on one directory, flushes continuously, and is crashed
+//! repeatedly. The parent replays the same log in memory and compares the results.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
@@ -18,17 +20,16 @@ use bytes::Bytes;
 use machine::command::{BATCH_FORMAT, Body, Compact, CompactStep, DeleteRangeRequest, PutRequest};
 use machine::record::Space;
 use machine::record::kv::{self, Namespace};
-use machine::{Batch, Change, Command, MemView, Stamp, View, invariant};
-use types::promise::assert_kept;
+use machine::{Batch, Change, Command, LogPosition, MemView, View, invariant};
 use types::{NamespaceId, PartitionId, ReplicaId, Slot};
 
-use storage::rocks::{Log, Options, Partitions, Probe};
-use storage::{Applied, Done, LogRecord, LogStore, PartitionStore};
+use storage::rocks::{FailPointHook, Log, Options, Partitions};
+use storage::{AppliedPosition, LogRecord, LogStore, PartitionStore, WriteCallback};
 
-/// Of a child: its directory.
+/// Environment variable that holds the child's data directory.
 const CHILD: &str = "HOLDFAST_COMPACTION_CHILD";
-/// And where it dies: `STEP NTH`.
-const FUSE: &str = "HOLDFAST_COMPACTION_FUSE";
+/// Environment variable that holds the child's crash point, as `STEP NTH`.
+const CRASH_POINT: &str = "HOLDFAST_COMPACTION_FUSE";
 
 const REPLICA: ReplicaId = ReplicaId(1);
 const SPACE: Space = Space {
@@ -36,10 +37,10 @@ const SPACE: Space = Space {
     namespace: NamespaceId(2),
 };
 const KEYS: u64 = 9;
-/// The smallest that RocksDB takes: it flushes and compacts by itself as well.
+/// The smallest memtable that RocksDB allows, so that it also flushes and compacts on its own.
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// The command that an entry holds: `put KEY`, `delete KEY`, `compact REVISION`, `step RECORDS`.
+/// Parses a log entry: `put KEY`, `delete KEY`, `compact REVISION` or `step RECORDS`.
 fn command(entry: &str) -> Command {
     let (what, number) = entry.split_once(' ').unwrap();
     let key = Bytes::from(number.to_owned());
@@ -69,12 +70,14 @@ fn command(entry: &str) -> Command {
     }
 }
 
-/// What the entry at `index` is to be: writes, and steps of a compaction in between as long as one is under way.
-fn next(index: u64, numbers: &Namespace) -> String {
+/// Generates the entry at `index`: writes, interleaved with compaction steps while a compaction is pending.
+fn next(index: u64, namespace: &Namespace) -> String {
     let key = index * 7 % KEYS;
     match index % 24 {
-        _ if numbers.compaction_pending && index.is_multiple_of(2) => "step 2".to_owned(),
-        0 if numbers.revision > numbers.compact_revision + 8 => format!("compact {}", numbers.revision - 3),
+        _ if namespace.compaction_pending && index.is_multiple_of(2) => "step 2".to_owned(),
+        0 if namespace.revision > namespace.compact_revision + 8 => {
+            format!("compact {}", namespace.revision - 3)
+        }
         3 | 11 | 17 => format!("delete {key}"),
         _ => format!("put {key}"),
     }
@@ -86,14 +89,14 @@ fn changes(view: &dyn View, index: u64, entry: &str) -> Vec<Change> {
         commands: vec![command(entry)],
         ..Batch::default()
     };
-    machine::apply(view, Stamp { term: 1, index }, &batch)
+    machine::apply(view, LogPosition { term: 1, index }, &batch)
         .unwrap()
         .changes
 }
 
 fn commit(store: &dyn PartitionStore, index: u64, entry: &str) {
     let changes = changes(&*store.latest(), index, entry);
-    let applied = Applied {
+    let applied = AppliedPosition {
         log_id: Bytes::from(index.to_string()),
         membership: Bytes::from_static(b"members"),
     };
@@ -110,10 +113,10 @@ fn numbers(view: &dyn View) -> Namespace {
     kv::namespace(view, SPACE).unwrap()
 }
 
-fn open(dir: &Path, probe: Option<Probe>) -> (Arc<dyn LogStore>, Arc<dyn PartitionStore>) {
+fn open(dir: &Path, probe: Option<FailPointHook>) -> (Arc<dyn LogStore>, Arc<dyn PartitionStore>) {
     let options = Options {
         state_buffer_bytes: BUFFER_BYTES,
-        probe,
+        fail_point: probe,
         ..Options::default()
     };
     let log = Log::open(
@@ -126,25 +129,25 @@ fn open(dir: &Path, probe: Option<Probe>) -> (Arc<dyn LogStore>, Arc<dyn Partiti
     (log, stores.open(PartitionId(1), REPLICA).unwrap())
 }
 
-fn durable(start: impl FnOnce(Done)) {
+fn durable(start: impl FnOnce(WriteCallback)) {
     let (sender, receiver) = channel();
     start(Box::new(move |result| sender.send(result).unwrap()));
     receiver.recv().unwrap().unwrap();
 }
 
-/// Tells the parent, in one write: a line is there whole or not at all.
-fn say(line: &str) {
+/// Reports to the parent in a single write, so that a crash cannot leave a partial line.
+fn report(line: &str) {
     let mut out = io::stdout();
     out.write_all(format!("\nack {line}\n").as_bytes()).unwrap();
     out.flush().unwrap();
 }
 
 /// Starts this test as a child that works on `dir`.
-fn start(dir: &Path, fuse: &str) -> (Child, BufReader<ChildStdout>) {
+fn start(dir: &Path, crash_point: &str) -> (Child, BufReader<ChildStdout>) {
     let mut child = process::Command::new(env::current_exe().unwrap())
         .args(["--exact", "child_process", "--nocapture", "--test-threads=1"])
         .env(CHILD, dir)
-        .env(FUSE, fuse)
+        .env(CRASH_POINT, crash_point)
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()
@@ -153,7 +156,7 @@ fn start(dir: &Path, fuse: &str) -> (Child, BufReader<ChildStdout>) {
     (child, output)
 }
 
-/// Entries of the log after `index`.
+/// Returns the log entries after `index`.
 fn entries_after(log: &dyn LogStore, index: u64) -> Vec<(u64, String)> {
     let records = log.read(REPLICA, index + 1..u64::MAX, usize::MAX).unwrap();
     let text = |record: LogRecord| String::from_utf8(record.data.to_vec()).unwrap();
@@ -163,20 +166,20 @@ fn entries_after(log: &dyn LogStore, index: u64) -> Vec<(u64, String)> {
         .collect()
 }
 
-/// The child's whole life: what is in the log is applied, then more is logged and applied. Its fuse counts steps of
-/// compactions alone. Does nothing when run as an ordinary test.
+/// Entry point of the child process. Replays the log, then appends and applies new entries. Only compaction
+/// steps count towards the crash point. Does nothing when run as an ordinary test.
 #[test]
 fn child_process() {
     let Ok(dir) = env::var(CHILD) else { return };
-    let fuse = env::var(FUSE).unwrap();
-    let (name, nth) = fuse.split_once(' ').unwrap();
+    let crash_point = env::var(CRASH_POINT).unwrap();
+    let (name, nth) = crash_point.split_once(' ').unwrap();
     let (name, nth): (String, usize) = (name.to_owned(), nth.parse().unwrap());
-    let seen = AtomicUsize::new(0);
+    let count = AtomicUsize::new(0);
     let compacting = Arc::new(AtomicBool::new(false));
     let probed = compacting.clone();
-    let probe: Probe = Arc::new(move |step| {
+    let probe: FailPointHook = Arc::new(move |step| {
         let counts = probed.load(Ordering::SeqCst) && format!("{step:?}") == name;
-        if counts && seen.fetch_add(1, Ordering::SeqCst) + 1 == nth {
+        if counts && count.fetch_add(1, Ordering::SeqCst) + 1 == nth {
             std::process::abort();
         }
         Ok(())
@@ -212,7 +215,7 @@ fn child_process() {
         compacting.store(entry.starts_with("step"), Ordering::SeqCst);
         commit(&*store, index, &entry);
         let now = numbers(&*store.latest());
-        say(&format!(
+        report(&format!(
             "{index} {} {} {}",
             now.revision,
             now.compact_revision,
@@ -225,18 +228,18 @@ fn child_process() {
     }
 }
 
-/// What the parent knows: the whole log, and the revision and the compact revision that were told after each entry.
+/// The parent's record: the full log, and the revision and compact revision acknowledged after each entry.
 #[derive(Default)]
-struct Known {
+struct History {
     log: BTreeMap<u64, String>,
-    told: BTreeMap<u64, (i64, i64)>,
+    acked: BTreeMap<u64, (i64, i64)>,
 }
 
-impl Known {
-    /// One life, which ends by its fuse, or is killed after so many steps of compactions.
-    fn live(&mut self, dir: &Path, fuse: &str, steps: usize) {
-        let (mut child, output) = start(dir, fuse);
-        let mut seen = 0;
+impl History {
+    /// Runs a child until it reaches `crash_point`, or kills it after `steps` compaction steps.
+    fn run_child(&mut self, dir: &Path, crash_point: &str, steps: usize) {
+        let (mut child, output) = start(dir, crash_point);
+        let mut count = 0;
         for line in output.lines() {
             let line = line.unwrap();
             let ["ack", index, revision, compacted, entry] = line.split(' ').collect::<Vec<_>>()[..] else {
@@ -244,28 +247,32 @@ impl Known {
             };
             let index = index.parse().unwrap();
             let now = (revision.parse().unwrap(), compacted.parse().unwrap());
-            let before = self.told.insert(index, now);
+            let before = self.acked.insert(index, now);
             assert!(
                 before.is_none_or(|before| before == now),
                 "{index}: {before:?}, then {now:?}"
             );
             self.log.insert(index, entry.replace('-', " "));
-            seen += usize::from(entry.starts_with("step"));
-            if seen == steps {
-                child.kill().unwrap(); // SIGKILL; what it said before that is still read.
+            count += usize::from(entry.starts_with("step"));
+            if count == steps {
+                child.kill().unwrap(); // SIGKILL; earlier output is still read.
             }
         }
-        assert!(!child.wait().unwrap().success(), "{fuse}: the child dies");
+        assert!(
+            !child.wait().unwrap().success(),
+            "{crash_point}: the child must crash"
+        );
     }
 
-    /// All records are those of the position, and with the rest of the log all that was told is so again.
+    /// Checks that the records match the applied position, and that replaying the rest of the log reproduces
+    /// every acknowledged revision.
     fn check(&mut self, name: &str, dir: &Path) {
         let (log, store) = open(dir, None);
         let at = applied(&*store);
         let rest = entries_after(&*log, at);
         let last = rest.last().map_or(at, |(index, _)| *index);
-        let all = self.told.keys().all(|told| *told <= last);
-        assert_kept(all, format_args!("{name}: ends at {last}"));
+        let all = self.acked.keys().all(|acked| *acked <= last);
+        assert!(all, "{name}: ends at {last}");
         self.log.extend(rest);
         let (mut expected, mut before) = (MemView::default(), (0, 0));
         for (index, entry) in &self.log {
@@ -276,19 +283,19 @@ impl Known {
             }
             if *index >= at {
                 let same = records(&*store.latest()) == records(&expected);
-                let text = format_args!("{name}: opened at {at}, not as it was at {index}");
-                assert_kept(same, text);
+                let text = format_args!("{name}: opened at {at}, state differs from the model at {index}");
+                assert!(same, "{text}");
             }
             let numbers = numbers(&expected);
             let now = (numbers.revision, numbers.compact_revision);
             let forward = now.0 >= before.0 && now.1 >= before.1;
-            assert_kept(forward, format_args!("{name}: {before:?}, then {now:?}"));
-            let as_told = self.told.get(index).is_none_or(|told| *told == now);
-            assert_kept(as_told, format_args!("{name}: entry {index}"));
+            assert!(forward, "{name}: {before:?}, then {now:?}");
+            let matches_ack = self.acked.get(index).is_none_or(|acked| *acked == now);
+            assert!(matches_ack, "{name}: entry {index}");
             before = now;
         }
-        let faults = invariant::check(&*store.latest()).unwrap();
-        assert_eq!(faults, Vec::<String>::new(), "{name}");
+        let violations = invariant::check(&*store.latest()).unwrap();
+        assert_eq!(violations, Vec::<String>::new(), "{name}");
     }
 }
 
@@ -302,23 +309,23 @@ fn records(view: &dyn View) -> BTreeMap<Bytes, Bytes> {
     found
 }
 
-/// etcd 17780: after a crash during a compaction the revision was lower than before.
+/// Covers etcd issue 17780, in which a crash during compaction decreased the revision.
 #[test]
-fn no_revision_goes_down_whenever_a_process_dies_during_compaction() {
+fn revision_never_decreases_after_a_crash_during_compaction() {
     let dir = tempfile::tempdir().unwrap();
-    let mut known = Known::default();
+    let mut history = History::default();
     for nth in [1, 2, 5, 11, 23] {
-        for (fuse, steps) in [
+        for (crash_point, steps) in [
             ("BeforeCommit", usize::MAX),
             ("AfterCommit", usize::MAX),
             ("", nth),
         ] {
-            let fuse = format!("{fuse} {nth}");
-            known.live(dir.path(), &fuse, steps);
-            known.check(&fuse, dir.path());
+            let crash_point = format!("{crash_point} {nth}");
+            history.run_child(dir.path(), &crash_point, steps);
+            history.check(&crash_point, dir.path());
         }
     }
-    let newest = known.told.values().next_back();
+    let newest = history.acked.values().next_back();
     assert!(
         newest.is_some_and(|(_, compacted)| *compacted > 100),
         "{newest:?}"

@@ -1,4 +1,5 @@
-//! Numbers that only grow, and fence whoever holds an older one.
+//! Incarnations, generations and format versions: the numbers used to detect and fence off stale
+//! participants.
 
 use std::fmt;
 
@@ -16,41 +17,48 @@ macro_rules! epoch {
 }
 
 epoch!(
-    /// Random number made when a data directory is created; the cluster remembers it with the node id.
+    /// Random id of a data directory, chosen when it is created. The cluster map stores it with the node id.
     Incarnation(u64)
 );
 epoch!(
-    /// Random number made at each process start; tells two processes of one identity apart.
+    /// Random id chosen at each process start. It distinguishes two processes with the same identity.
     BootId(u64)
 );
 epoch!(
-    /// Generation of a partition's directory, or of a plan.
+    /// Generation of a partition's directory or of a plan.
     Generation(u64)
 );
 epoch!(
-    /// The format that every node of the cluster understands; gates new commands.
+    /// A format version that every node in the cluster supports. It gates new commands.
     ClusterVersion(u32)
 );
 
-/// The newest format this build writes and understands. 1: the first. 2: with snapshot jobs. 3: with namespaces restored from
-/// them. 4: with namespaces deleted and a bound on snapshots. 5: with a record of slots, and with services. 6: with images of small
-/// partitions in snapshots, and records summed before they are published. 7: with sets that are announced. 8: with changes of
-/// keys that name the change before.
-pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(8);
+/// The newest cluster version that this build supports. Each version enables:
+///
+/// 1. The base format.
+/// 2. Snapshot jobs.
+/// 3. Namespace restore.
+/// 4. Namespace deletion and the cluster-wide snapshot limit.
+/// 5. The slot map record and services.
+/// 6. Images of small partitions in snapshots, and state hash verification before publishing.
+/// 7. Early intents for snapshot sets.
+/// 8. History records that link to their predecessor.
+/// 9. Alarms, pinned leaders, sessions on service commands, imports of etcd snapshots, volumes and components.
+pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(9);
 
 /// The first version with snapshot jobs.
 pub const SNAPSHOT_JOBS_SINCE: ClusterVersion = ClusterVersion(2);
 
-/// The first version with namespaces restored into a cluster that runs.
+/// The first version that can restore a namespace into a running cluster.
 pub const NAMESPACE_RESTORE_SINCE: ClusterVersion = ClusterVersion(3);
 
-/// The first version with namespaces deleted.
+/// The first version that can delete namespaces.
 pub const NAMESPACE_DELETE_SINCE: ClusterVersion = ClusterVersion(4);
 
-/// The first version whose bound on snapshots can be set.
+/// The first version with a configurable limit on concurrent snapshots.
 pub const SNAPSHOT_LIMITS_SINCE: ClusterVersion = ClusterVersion(4);
 
-/// The first version whose clusters begin with a record of which partition holds which slot.
+/// The first version that records the slot-to-partition assignment at bootstrap.
 pub const SLOT_MAP_SINCE: ClusterVersion = ClusterVersion(5);
 
 /// The first version with services.
@@ -59,15 +67,27 @@ pub const SERVICES_SINCE: ClusterVersion = ClusterVersion(5);
 /// The first version whose snapshots may hold a small partition as an image.
 pub const SNAPSHOT_IMAGES_SINCE: ClusterVersion = ClusterVersion(6);
 
-/// The first version whose snapshots are published only if their records have the machine's hash.
-pub const SNAPSHOTS_SUMMED_SINCE: ClusterVersion = ClusterVersion(6);
+/// The first version that verifies a snapshot's records against the state hash before publishing it.
+pub const SNAPSHOT_HASH_CHECK_SINCE: ClusterVersion = ClusterVersion(6);
 
-/// The first version whose sweeps spare what is announced for a set, before its snapshots are taken.
-pub const SETS_ANNOUNCED_SINCE: ClusterVersion = ClusterVersion(7);
+/// The first version whose sweeps respect a set's intent that was written before its snapshots were taken.
+pub const EARLY_SET_INTENTS_SINCE: ClusterVersion = ClusterVersion(7);
 
-/// The first version whose changes of a key name the change before.
+/// The first version whose history records link to the key's previous change.
 pub const LINKED_HISTORY_SINCE: ClusterVersion = ClusterVersion(8);
 
-/// The oldest a peer may understand: nodes from it to [`CLUSTER_VERSION`] can be in one cluster, as while it is
-/// being upgraded node by node.
+/// The first version with replicated alarms and with leaders that an operator has pinned to a node.
+pub const ALARMS_SINCE: ClusterVersion = ClusterVersion(9);
+
+/// The first version whose service commands can run in a session, and whose leaders write batch format 3.
+pub const SERVICE_SESSIONS_SINCE: ClusterVersion = ClusterVersion(9);
+
+/// The first version that can import a key space together with its history.
+pub const IMPORT_SINCE: ClusterVersion = ClusterVersion(9);
+
+/// The first version with volumes, components and the other settings of `workloads.proto`.
+pub const VOLUMES_SINCE: ClusterVersion = ClusterVersion(9);
+
+/// The oldest cluster version that this build supports. Nodes from this version to [`CLUSTER_VERSION`] can
+/// share a cluster, as they do during a rolling upgrade.
 pub const CLUSTER_VERSION_OLDEST: ClusterVersion = ClusterVersion(1);

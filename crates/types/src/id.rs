@@ -1,44 +1,15 @@
-//! Newtypes for every identifier, so that a node can never be passed where a replica is meant.
+//! Newtypes for all identifiers, so that a node id cannot be passed where a replica id is expected.
+//!
+//! The `Display` output of these types is stored in replicated state and must not change.
 
 use std::fmt;
 use std::str::FromStr;
 
-macro_rules! id {
-    ($(#[$doc:meta])* $name:ident($inner:ty)) => {
-        $(#[$doc])*
-        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
-        pub struct $name(pub $inner);
-
-        impl fmt::Display for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                self.0.fmt(f)
-            }
-        }
-
-        impl FromStr for $name {
-            type Err = std::num::ParseIntError;
-            fn from_str(text: &str) -> Result<Self, Self::Err> {
-                text.parse().map($name)
-            }
-        }
-    };
-}
+use holdfast_id::id;
+pub use holdfast_id::{NodeId, PartitionId, ReplicaId, SnapshotJobId, SnapshotSetId};
 
 id!(
-    /// A controller process and its data directory. Never reused within a cluster; starts at 1.
-    NodeId(u64)
-);
-id!(
-    /// One Raft group. Partition 0 is the *meta* partition.
-    PartitionId(u32)
-);
-id!(
-    /// One copy of a partition on one node. Unique in the cluster, never reused: a replica that was wiped,
-    /// damaged or moved comes back under a new id. This is the node id that Raft sees.
-    ReplicaId(u64)
-);
-id!(
-    /// A namespace's number, given once by the meta partition; names may be reused, numbers are not.
+    /// Identifies a namespace. The meta partition allocates it. Names can be reused, but ids cannot.
     NamespaceId(u32)
 );
 id!(
@@ -46,19 +17,11 @@ id!(
     Slot(u16)
 );
 id!(
-    /// A session of the native API: `client_id` + `seq` identify a write.
+    /// Identifies a client session of `holdfast.v1`. Together with a sequence number it identifies a write.
     ClientId(u64)
 );
-id!(
-    /// A job that takes snapshots. Never reused; starts at 1.
-    SnapshotJobId(u64)
-);
-id!(
-    /// The number of a set of snapshots that belong together; the highest is the latest. Starts at 1.
-    SnapshotSetId(u64)
-);
 
-/// The cluster's random id, given once at bootstrap. Shown in hexadecimal, as etcd does.
+/// A cluster's random id, chosen at bootstrap. It is displayed in hexadecimal, as in etcd.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct ClusterId(pub u64);
 
@@ -75,19 +38,14 @@ impl FromStr for ClusterId {
     }
 }
 
-/// How many slots the hash space has. Fixed for the life of a cluster.
+/// Number of hash slots. It is fixed for the lifetime of a cluster.
 pub const SLOTS: u16 = 4096;
 
-impl PartitionId {
-    /// The partition that keeps nodes, the slot map, namespaces and policies.
-    pub const META: PartitionId = PartitionId(0);
-}
-
 impl Slot {
-    /// Records that belong to the partition itself and move with no slot.
+    /// The pseudo-slot for records that belong to the partition itself and never move with a slot.
     pub const PARTITION: Slot = Slot(u16::MAX);
 
-    /// The slot of a namespace's key space. FNV-1a, since it must never change and is tiny.
+    /// Returns the slot of a namespace. The hash must never change, so it is a small inline FNV-1a.
     pub fn of_namespace(name: &str) -> Slot {
         let mut hash: u64 = 0xcbf2_9ce4_8422_2325;
         for byte in name.as_bytes() {
@@ -97,9 +55,10 @@ impl Slot {
     }
 }
 
-/// The namespace in which load balancers write down the requests of a service. It goes with the service.
-pub fn journal(namespace: &str, service: &str) -> String {
-    // Both may have dots in them: the length tells `a.b` and `c` from `a` and `b.c`.
+/// Returns the name of the namespace in which load balancers journal a service's requests. The namespace is
+/// deleted with the service.
+pub fn journal_namespace(namespace: &str, service: &str) -> String {
+    // Both names may contain dots. The length distinguishes (`a.b`, `c`) from (`a`, `b.c`).
     format!("requests.{}.{namespace}.{service}", namespace.len())
 }
 
@@ -116,8 +75,11 @@ mod tests {
 
     #[test]
     fn slots_are_stable_and_in_range() {
-        // Changing this number would lose every key of every cluster: the map is by slot.
-        assert_eq!(Slot::of_namespace("default"), Slot::of_namespace("default"));
+        // Data is placed by slot, so changing the hash would make the keys of existing clusters unreachable.
+        assert_eq!(
+            ["default", "team-a"].map(Slot::of_namespace),
+            [Slot(232), Slot(423)]
+        );
         for n in 0..10_000 {
             assert!(Slot::of_namespace(&format!("ns-{n}")).0 < SLOTS);
         }

@@ -1,10 +1,11 @@
-//! Identifiers, units and limits that every other crate speaks in. No behaviour beyond parsing and printing.
+//! Identifiers, versions and limits shared by all other crates. They have no behaviour beyond parsing and
+//! formatting.
 
 pub mod epoch;
 pub mod id;
+pub mod injected_bug;
 pub mod limits;
-pub mod planted;
-pub mod promise;
+pub mod stored_text;
 
 pub use epoch::{BootId, ClusterVersion, Generation, Incarnation};
 pub use id::{

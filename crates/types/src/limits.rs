@@ -1,255 +1,326 @@
-//! Every bound in one place. A bound that is hit gives a clear error, never a silent drop.
+//! All limits, and the defaults of the configurable ones. Exceeding a limit produces a clear error, never a
+//! silent drop.
 
-/// Largest client request, in bytes.
+/// Maximum size of a client request, in bytes.
 pub const REQUEST_BYTES: usize = 1536 * 1024;
-/// Largest message that is read at all, in bytes: one beyond [`REQUEST_BYTES`] gets etcd's refusal, one beyond this
-/// that of the transport.
+/// Maximum size of a gRPC message that the server decodes, in bytes. A request larger than [`REQUEST_BYTES`]
+/// gets etcd's "request is too large" error; one larger than this gets a transport error.
 pub const MESSAGE_BYTES: usize = 16 * 1024 * 1024;
-/// Largest key, in bytes.
+/// Maximum size of a key, in bytes.
 pub const KEY_BYTES: usize = 16 * 1024;
-/// Most operations in one branch of a transaction, together with those of the branches it is nested in, as in etcd.
+/// Maximum number of operations in one branch of a transaction. As in etcd, the operations of the enclosing
+/// branches count too.
 pub const TXN_OPERATIONS: usize = 1000;
-/// Deepest nesting of transactions.
+/// Maximum nesting depth of a transaction.
 pub const TXN_DEPTH: usize = 16;
-/// Commands that one log entry carries at most.
+/// Maximum number of commands in one log entry.
 pub const BATCH_COMMANDS: usize = 1024;
-/// Bytes of commands that one log entry carries at most.
+/// Maximum total size of the commands batched into one log entry, in bytes.
 pub const BATCH_BYTES: usize = 1024 * 1024;
-/// Commands waiting for a partition before new ones are refused with a retry hint; those that go first are counted apart.
+/// Maximum number of commands queued per partition, and the default of `limits.partition_queue`. Further
+/// commands are rejected with a retry hint. Urgent commands, such as lease renewals, are counted separately.
 pub const PARTITION_QUEUE: usize = 8192;
-/// Log entries of one partition proposed and not yet applied.
+/// Maximum number of log entries per partition that are proposed but not yet applied.
 pub const ENTRIES_IN_FLIGHT: usize = 4;
-/// How long commands wait for the entries before theirs, to go together in one, in milliseconds. Less: more, smaller
-/// entries. More: commands wait longer where an entry takes long.
-pub const ENTRY_ALONE_MS: u64 = 10;
-/// Bytes of recent events kept in memory per partition for watchers.
+/// Maximum time that commands wait for earlier log entries so that they can be batched, in milliseconds. A
+/// lower value produces more and smaller entries; a higher one adds latency when commits are slow.
+pub const BATCH_DELAY_MS: u64 = 10;
+/// Size of the in-memory buffer of recent watch events, in bytes per partition.
 pub const WATCH_RING_BYTES: usize = 4 * 1024 * 1024;
-/// Responses buffered for one watch stream before its watches read history instead.
+/// Maximum number of responses buffered per watch stream. When the buffer is full, the stream's watches fall
+/// back to reading history.
 pub const WATCH_STREAM_BUFFER: usize = 256;
-/// Bytes of one watch response before it is cut (fragment) or sent on its own.
+/// Size at which a watch response is sent without further batching, or fragmented, in bytes.
 pub const WATCH_RESPONSE_BYTES: usize = 1024 * 1024;
-/// Bytes of one revision that a node without a replica takes in for its watches. Of a larger one, each watch reads
-/// from history what concerns it.
+/// Maximum size of one revision that a node without a replica receives for its watches, in bytes. For a
+/// larger revision, each watch reads its own key range from history.
 pub const WATCH_REVISION_BYTES: usize = 128 * 1024 * 1024;
-/// Bytes of previous pairs that the events of one revision carry. Of a larger one, each watch reads from history what
-/// concerns it.
-pub const WATCH_PREVIOUS_BYTES: u64 = 16 * 1024 * 1024;
-/// Bytes that a write may grow to, however small it is: the pairs in its answer, previous ones and those that a
-/// transaction's ranges find; and the keys that it deletes with the values that it keeps. No more would pass between two
-/// nodes.
-pub const GROWN_BYTES: u64 = 28 * 1024 * 1024;
-/// What each key counts in [`GROWN_BYTES`] when it is deleted, beside its length.
+/// Maximum total size of the previous key-values attached to the events of one revision, in bytes. For a
+/// larger revision, each watch reads its own key range from history.
+pub const WATCH_PREV_KV_BYTES: u64 = 16 * 1024 * 1024;
+/// Maximum amount of data that one write may return or change, in bytes, regardless of the request's own
+/// size. It limits the key-values in the response (previous values and the results of a transaction's
+/// ranges), and also the deleted keys plus the existing values that the write keeps. A larger response could
+/// not be forwarded between nodes.
+pub const WRITE_BUDGET_BYTES: u64 = 28 * 1024 * 1024;
+/// Overhead that each deleted key counts against [`WRITE_BUDGET_BYTES`] in addition to its length, in bytes.
 pub const DELETED_KEY_BYTES: u64 = 128;
-/// Bytes that the commands of one log entry grow to before each of the rest has [`GROWN_SMALL_BYTES`] only.
-pub const GROWN_ENTRY_BYTES: u64 = 128 * 1024 * 1024;
-/// See [`GROWN_ENTRY_BYTES`]. One pair, or one key, always passes.
-pub const GROWN_SMALL_BYTES: u64 = 64 * 1024;
-/// Bytes of pairs that one read holds: those of a range, or of all ranges of a transaction.
+/// Total write budget of one log entry, in bytes. Once its commands have used this much, each remaining
+/// command is limited to [`REDUCED_WRITE_BUDGET_BYTES`].
+pub const ENTRY_BUDGET_BYTES: u64 = 128 * 1024 * 1024;
+/// Budget of one write after its log entry has exhausted [`ENTRY_BUDGET_BYTES`], in bytes. A single key-value
+/// or key is always allowed.
+pub const REDUCED_WRITE_BUDGET_BYTES: u64 = 64 * 1024;
+/// Maximum total size of the key-values returned by one range request, or by all ranges of a read-only
+/// transaction, in bytes.
 pub const READ_BYTES: u64 = 256 * 1024 * 1024;
-/// Watches on one stream.
+/// Size up to which a read's result counts as small, in bytes. Small results do not wait for large ones.
+pub const SMALL_READ_BYTES: u64 = 4 * 1024 * 1024;
+/// Total size of the small results that a node holds until its clients have received them, in bytes.
+pub const SMALL_READS_NODE_BYTES: u64 = 128 * 1024 * 1024;
+/// Total size of the larger results that a node builds or holds, in bytes. It is the default of
+/// `limits.read_memory_bytes`.
+pub const LARGE_READS_NODE_BYTES: u64 = 384 * 1024 * 1024;
+/// Maximum number of range scans that a node runs concurrently. Further scans wait.
+pub const SCANS_PER_NODE: usize = 32;
+/// Maximum number of range scans that a node runs concurrently in one partition.
+pub const SCANS_PER_PARTITION: usize = 8;
+/// Total size of the history indexes that a node caches for watches that are catching up, in bytes.
+pub const HISTORY_INDEX_BYTES: usize = 64 * 1024 * 1024;
+/// Maximum number of watches on one stream.
 pub const WATCHES_PER_STREAM: usize = 100_000;
-/// Milliseconds between notices of progress on quiet watches, unless configured otherwise (etcd's default).
+/// Interval between progress notifications on an idle watch, in milliseconds. It is the default of
+/// `limits.watch_progress_ms` and matches etcd's.
 pub const WATCH_PROGRESS_MS: u64 = 10 * 60 * 1000;
-/// Milliseconds between comparisons of the replicas of a partition, unless configured otherwise.
+/// Interval between consistency checks of a partition's replicas, in milliseconds. It is the default of
+/// `limits.compare_replicas_ms`.
 pub const COMPARE_REPLICAS_MS: u64 = 60 * 1000;
-/// Milliseconds in which a node reads all that it stores, unless configured otherwise.
+/// Period in which a node reads all its stored data once to detect corruption, in milliseconds. It is the
+/// default of `limits.scrub_ms`.
 pub const SCRUB_MS: u64 = 24 * 60 * 60 * 1000;
-/// Records removed by one compaction step.
+/// Maximum number of records that one history compaction step removes.
 pub const COMPACT_STEP_RECORDS: usize = 2000;
-/// Bytes of keys and values, looked at or removed, after which a compaction step ends.
+/// Size of the keys and values, scanned or removed, after which a history compaction step ends, in bytes.
 pub const COMPACT_STEP_BYTES: u64 = 4 * 1024 * 1024;
-/// Leases expired by one command batch.
-pub const LEASES_PER_EXPIRY: usize = 1000;
-/// Bytes that a lease counts against its namespace's quota while it lives (etcd's `leaseOverhead`).
+/// Maximum number of leases that one round of commands expires. If more are overdue, the next round follows
+/// immediately.
+pub const LEASES_PER_EXPIRY: usize = 4000;
+/// Size that a live lease counts against its namespace's quota, in bytes. It matches etcd's `leaseOverhead`.
 pub const LEASE_BYTES: u64 = 64;
-/// Longest lease, in seconds (etcd's bound).
+/// Maximum lease TTL, in seconds. It matches etcd's.
 pub const LEASE_TTL_MAX_S: i64 = 9_000_000_000;
-/// Shortest lease, in seconds: twice the tick, so that a leader change cannot use it up.
+/// Minimum lease TTL, in seconds. A shorter TTL is rounded up. The minimum is two ticks of the partition
+/// clock, so that a leader change cannot consume the whole TTL.
 pub const LEASE_TTL_MIN_S: i64 = 2;
-/// Concurrent HTTP/2 streams of one client connection.
+/// Maximum number of concurrent HTTP/2 streams per client connection. It is the default of
+/// `limits.streams_per_connection`.
 pub const STREAMS_PER_CONNECTION: u32 = 4096;
-/// Longest id that a client gives a request, in bytes.
+/// Maximum size of one JSON request to the etcd gateway, in bytes.
+pub const GATEWAY_REQUEST_BYTES: usize = 4 * 1024 * 1024;
+/// Maximum length of a client-supplied request id, in bytes. A longer id is replaced by a generated one.
 pub const REQUEST_ID_BYTES: usize = 64;
-/// Failed requests that are logged in a second; the rest is counted.
-pub const FAILURES_LOGGED: usize = 20;
-/// Requests one node forwards to one peer and has not yet an answer to.
-pub const FORWARDS_IN_FLIGHT: usize = 16 * 1024;
-/// Frames queued for one lane to one peer.
+/// Maximum number of failed requests that a node logs per second. Further failures are only counted.
+pub const FAILURE_LOGS_PER_SECOND: usize = 20;
+/// Maximum number of frames queued per peer and lane.
 pub const LANE_QUEUE: usize = 8192;
-/// Bytes of frames that one lane message carries before the next begins.
+/// Size of the frames in one lane message after which a new message is started, in bytes.
 pub const LANE_MESSAGE_BYTES: usize = 1024 * 1024;
-/// Chunk of a partition's files on the bulk lane.
+/// Size of one chunk of a state transfer on the bulk lane, in bytes.
 pub const BULK_CHUNK_BYTES: usize = 512 * 1024;
-/// Bytes a second that a node sends of whole states to replicas that are far behind, unless configured otherwise: half of what
-/// a link of 1 Gbit/s carries.
+/// Rate at which a node sends full state transfers to lagging replicas, in bytes per second. It is the
+/// default of `limits.transfer_bytes_per_second`, and about half of a 1 Gbit/s link.
 pub const TRANSFER_BYTES_PER_SECOND: u64 = 60 * 1000 * 1000;
-/// Smallest state that such a replica gets from the repository, in bytes, unless configured otherwise. A smaller one is sent to it
-/// within a second.
+/// Minimum size of a state that a lagging replica fetches from the snapshot repository, in bytes. The leader
+/// can send a smaller one within a second. It is the default of `snapshots.fetch_bytes_min`.
 pub const FETCH_BYTES_MIN: u64 = 32 * 1024 * 1024;
-/// Log bytes of one replica after which it is flushed and purged.
+/// Size of a replica's Raft log at which its state is flushed and the log is purged, in bytes. It is the
+/// default of `raft.log_bytes`.
 pub const LOG_BYTES_BEFORE_PURGE: u64 = 24 * 1024 * 1024;
-/// Log entries of one replica after which it is flushed and purged.
+/// Number of entries in a replica's Raft log at which its state is flushed and the log is purged. It is the
+/// default of `raft.log_entries`.
 pub const LOG_ENTRIES_BEFORE_PURGE: u64 = 50_000;
-/// Applied entries kept in the log for followers that lag a little.
+/// Number of applied entries that a log purge retains for slightly lagging followers. It is the default of
+/// `raft.log_entries_kept`.
 pub const LOG_ENTRIES_KEPT: u64 = 10_000;
-/// Bytes of a replica's files that must be of no use before they are compacted only to give them back.
+/// Minimum amount of garbage in a replica's files that triggers a compaction to reclaim disk space, in bytes.
 pub const RECLAIM_BYTES: u64 = 16 * 1024 * 1024;
-/// The same where the disk is short.
-pub const RECLAIM_SHORT_BYTES: u64 = 1024 * 1024;
-/// The same of the log of all replicas.
+/// Threshold that replaces [`RECLAIM_BYTES`] while disk space is low, in bytes.
+pub const RECLAIM_LOW_SPACE_BYTES: u64 = 1024 * 1024;
+/// Minimum amount of purged entries in a node's shared Raft log that triggers a compaction to reclaim disk
+/// space, in bytes.
 pub const RECLAIM_LOG_BYTES: u64 = 64 * 1024 * 1024;
-/// Bytes written since the last look, a second ago, with which files are left to be compacted for what is written.
-pub const RECLAIM_CALM_BYTES: u64 = 1024 * 1024;
-/// Bytes of recent log entries kept in memory per replica.
+/// Maximum amount written since the previous check, one second earlier, for a store to count as idle, in
+/// bytes. A busier store is left to the compactions that its writes trigger.
+pub const RECLAIM_IDLE_WRITE_BYTES: u64 = 1024 * 1024;
+/// Size of the in-memory cache of recent log entries, in bytes per replica.
 pub const LOG_CACHE_BYTES: usize = 2 * 1024 * 1024;
-/// Bytes of recent log entries kept in memory for all replicas of a node together.
+/// Total size of the log entry caches of all replicas on a node, in bytes.
 pub const LOG_CACHE_NODE_BYTES: usize = 64 * 1024 * 1024;
-/// Bytes waiting for the log's writer before callers wait too.
+/// Size of the data queued for the log writer at which callers must wait (backpressure), in bytes.
 pub const LOG_QUEUE_BYTES: usize = 64 * 1024 * 1024;
-/// Operations waiting for the log's writer before callers wait too.
+/// Number of operations queued for the log writer at which callers must wait (backpressure).
 pub const LOG_QUEUE_OPERATIONS: usize = 64 * 1024;
-/// Partitions of one cluster.
+/// Maximum number of partitions in a cluster, excluding the meta partition.
 pub const PARTITIONS: u32 = 1024;
-/// Namespaces of one cluster.
+/// Maximum number of namespaces in a cluster.
 pub const NAMESPACES: u32 = 4096;
-/// Hosts of one cluster.
+/// Maximum number of hosts in a cluster.
 pub const HOSTS: usize = 4096;
-/// Longest namespace name, in bytes.
+/// Maximum length of a namespace name, in bytes.
 pub const NAMESPACE_NAME_BYTES: usize = 128;
-/// Bytes of keys and values that a namespace may hold unless its quota says otherwise.
+/// Default storage quota of a namespace, in bytes of keys and values.
 pub const NAMESPACE_QUOTA_BYTES: u64 = 8 * 1024 * 1024 * 1024;
-/// Sessions of the native API per partition.
+/// Maximum number of `holdfast.v1` client sessions per partition.
 pub const SESSIONS: usize = 100_000;
-/// A session that was silent for this long expires, by a logged command.
+/// Idle time after which a client session expires, in milliseconds. Expiry is a logged command.
 pub const SESSION_TTL_MS: u64 = 15 * 60 * 1000;
-/// Free bytes on the data disk below which writes are refused.
+/// Free space on the data disk below which writes are rejected, in bytes. It is the default of
+/// `limits.disk_reserve_bytes`.
 pub const DISK_RESERVE_BYTES: u64 = 256 * 1024 * 1024;
-/// Free bytes above the reserve at which writes are taken again, at most.
+/// Maximum free space above the disk reserve that is required before writes resume, in bytes. The actual
+/// margin is half the reserve if that is smaller.
 pub const DISK_MARGIN_BYTES: u64 = 128 * 1024 * 1024;
-/// Replicas of a partition that vote, when there are nodes enough.
+/// Number of voting replicas per partition, if the cluster has enough nodes.
 pub const REPLICATION_FACTOR: usize = 3;
-/// Revisions kept before automatic compaction, unless the namespace says otherwise.
+/// Default number of revisions that automatic compaction retains in a namespace.
 pub const RETAIN_REVISIONS: i64 = 1_000_000;
-/// The same of a service's records, each revision of which may hold all that is wanted of it. Whoever lags behind further is
-/// told everything again.
+/// Default number of revisions that automatic compaction retains in a service's key space. It is low because
+/// each revision may hold the service's entire desired state. A subscriber that lags further receives the
+/// full state again.
 pub const RETAIN_SERVICE_REVISIONS: i64 = 1_000;
-/// Milliseconds of history kept before automatic compaction, unless the namespace says otherwise.
+/// Default age at which automatic compaction discards a namespace's history, in milliseconds.
 pub const RETAIN_MS: u64 = 60 * 60 * 1000;
-/// Bytes of batches applied in one go before other tasks get their turn.
+/// Size of the batches that a replica applies before it yields to other tasks, in bytes.
 pub const APPLY_YIELD_BYTES: usize = 64 * 1024;
-/// Bytes of log entries read in one go, for one append to a follower or for apply.
+/// Number of records that a batch may read while it is applied on the runtime that all partitions share. Each
+/// KiB of a record counts as one more. A more expensive batch is applied on a separate thread.
+pub const APPLY_INLINE_RECORDS: usize = 4096;
+/// Time after which a batch is moved to a separate thread although it has read few records, in milliseconds.
+pub const APPLY_INLINE_MS: u64 = 20;
+/// Maximum size of one read from the Raft log, for an append to a follower or for apply, in bytes.
 pub const LOG_READ_BYTES: usize = 1024 * 1024;
-/// Entries that the target of a planned leader transfer may be behind.
+/// Maximum number of log entries by which the target of a leadership transfer may lag.
 pub const TRANSFER_LAG_ENTRIES: u64 = 64;
-/// Snapshot jobs kept, those under way included. The oldest that are over go first.
+/// Maximum number of snapshot jobs retained, including unfinished ones. The oldest finished jobs are evicted
+/// first.
 pub const SNAPSHOT_JOBS: usize = 64;
-/// Snapshot jobs under way.
+/// Maximum number of unfinished snapshot jobs.
 pub const SNAPSHOT_JOBS_OPEN: usize = 16;
-/// Partitions that the snapshot jobs kept are about, all together, unless those under way are about more.
+/// Maximum total number of per-partition records of all retained snapshot jobs. Only finished jobs are
+/// evicted to meet it.
 pub const SNAPSHOT_PARTS: usize = 16 * 1024;
-/// Partitions that are taken at once in the whole cluster, unless an operator wants fewer (`holdfast snapshot limits`).
+/// Default and maximum number of partitions that are snapshotted concurrently in the cluster. `holdfast
+/// snapshot limits` can lower it.
 pub const SNAPSHOT_ATTEMPTS: usize = 1024;
-/// Failures after which a snapshot job gives a partition up.
+/// Number of failed attempts after which a snapshot job abandons a partition.
 pub const SNAPSHOT_FAILURES: usize = 8;
-/// Labels of a snapshot job.
+/// Maximum number of labels on a snapshot job.
 pub const SNAPSHOT_LABELS: usize = 16;
-/// Bytes of one such label, name and value together.
+/// Maximum combined size of a snapshot label's name and value, in bytes.
 pub const SNAPSHOT_LABEL_BYTES: usize = 256;
-/// Bytes kept of what is said about a failed snapshot.
+/// Maximum stored length of a snapshot's error message, in bytes.
 pub const SNAPSHOT_TEXT_BYTES: usize = 256;
-/// Bytes of the hash that names a manifest.
+/// Maximum length of the hash that identifies a snapshot manifest, in bytes.
 pub const MANIFEST_HASH_BYTES: usize = 64;
-/// Shortest interval of a snapshot schedule, in milliseconds.
+/// Minimum interval of a snapshot schedule, in milliseconds.
 pub const SNAPSHOT_INTERVAL_MIN_MS: u64 = 10 * 1000;
-/// Nodes of one cluster, removed ones not counted.
+/// Maximum number of nodes in a cluster, excluding removed ones.
 pub const NODES: usize = 256;
-/// Free bytes on the data disk, above its reserve, below which no snapshot goes into a folder of the same disk: what clients write
-/// has to find room long after.
-pub const SNAPSHOT_ROOM_BYTES: u64 = 1024 * 1024 * 1024;
-/// Permits for one kind of snapshot work on one node.
+/// Maximum number of alarms that clients have raised, in all namespaces together.
+pub const ALARMS: usize = 256;
+/// Free space above the disk reserve that is required to write a snapshot to a directory on the data disk, in
+/// bytes. It leaves headroom for client writes.
+pub const SNAPSHOT_HEADROOM_BYTES: u64 = 1024 * 1024 * 1024;
+/// Maximum concurrency that can be configured for each kind of snapshot work on a node, in permits.
 pub const SNAPSHOT_PERMITS: usize = 256;
-/// Largest part of a file that is sent to a repository at once, in bytes.
+/// Maximum size of one part of an upload to the snapshot repository, in bytes.
 pub const SNAPSHOT_PART_BYTES: usize = 64 * 1024 * 1024;
-/// Bytes of small files that stand in a snapshot's manifest, at most.
+/// Maximum total size of the small files inlined in a snapshot's manifest, in bytes.
 pub const SNAPSHOT_INLINE_BYTES: u64 = 1024 * 1024;
-/// Largest object that is read whole from a repository, in bytes: manifests, intents. Data files have no such bound.
+/// Maximum size of a repository object that is read into memory, such as a manifest or an intent, in bytes.
+/// It does not apply to data files.
 pub const SNAPSHOT_MANIFEST_BYTES: u64 = 16 * 1024 * 1024;
-/// Files of one snapshot of a partition.
+/// Maximum number of files in one snapshot of a partition.
 pub const SNAPSHOT_FILES: usize = 50_000;
-/// Bytes of a data file that are read, hashed or written in one go.
+/// Size of the chunks in which a snapshot's data files are read, hashed and written, in bytes.
 pub const SNAPSHOT_STEP_BYTES: usize = 1024 * 1024;
-/// Objects of one folder of a repository that are looked at together.
-pub const SNAPSHOT_LISTED: usize = 500_000;
-/// Objects that one sweep of a partition removes; the next removes the rest.
-pub const SNAPSHOT_SWEPT: usize = 10_000;
-/// Requests of a sweep, or of a check, that are under way at once.
-pub const SNAPSHOT_LOOKS: usize = 16;
-/// Where a snapshot was removed, or an attempt declared dead, nothing is published for so long, in milliseconds: no request is
-/// on its way longer, and no process is paused longer.
-pub const SNAPSHOT_VOID_MS: u64 = 7 * 24 * 60 * 60 * 1000;
-/// Bytes of records that one step of a namespace's restore carries, about. More: writes beside it wait longer.
+/// Maximum number of objects in one listing of a repository prefix.
+pub const SNAPSHOT_LIST_OBJECTS: usize = 500_000;
+/// Maximum number of objects that one sweep of a partition deletes. The next sweep continues with the rest.
+pub const SNAPSHOT_SWEEP_OBJECTS: usize = 10_000;
+/// Maximum number of concurrent repository requests of one sweep or verification.
+pub const SNAPSHOT_CONCURRENT_REQUESTS: usize = 16;
+/// Lifetime of the tombstone of a deleted snapshot or an abandoned attempt, in milliseconds. Nothing can be
+/// published in its place until then. No request is assumed to be in flight, and no process to be paused, for
+/// longer.
+pub const SNAPSHOT_TOMBSTONE_MS: u64 = 7 * 24 * 60 * 60 * 1000;
+/// Approximate size of the records in one command of a namespace restore, in bytes. A larger value delays
+/// concurrent writes for longer.
 pub const RESTORE_STEP_BYTES: usize = 256 * 1024;
-/// A namespace's restore that was silent for so long is given up, in milliseconds.
-pub const RESTORE_SILENT_MS: u64 = 10 * 60 * 1000;
-/// Without news of a host for so long, its instances are placed elsewhere, unless the service says otherwise, in milliseconds.
+/// Time without progress after which a namespace restore is aborted, in milliseconds.
+pub const RESTORE_IDLE_TIMEOUT_MS: u64 = 10 * 60 * 1000;
+/// Maximum number of `etcdctl snapshot save` streams that a node serves concurrently.
+pub const ETCD_SNAPSHOT_STREAMS: usize = 16;
+/// Default time for which a host may be unreachable before its instances are rescheduled, in milliseconds. A
+/// service can override it.
 pub const HOST_GRACE_MS: u64 = 30 * 1000;
-/// Starts of instances that one host has under way.
+/// Maximum number of instances that one host starts concurrently.
 pub const HOST_LAUNCHES: usize = 16;
-/// Services that are gone for good, and that a host remembers so as to refuse what is said of them late.
-pub const HOST_GONE: usize = 1000;
-/// Losses of hosts, and starts that failed there, that a service remembers.
-pub const HOST_TROUBLES: usize = 16;
-/// For so long their places are avoided, in milliseconds.
-pub const HOST_TROUBLE_MS: u64 = 60 * 60 * 1000;
-/// Instances of one service.
+/// Maximum number of deleted services that a host remembers in order to reject delayed assignments for them.
+pub const HOST_DELETED_SERVICES: usize = 1000;
+/// Maximum number of host failures (lost hosts and failed starts) that a service records.
+pub const HOST_FAILURES: usize = 16;
+/// Time for which placement avoids the location of a recorded host failure, in milliseconds.
+pub const HOST_FAILURE_TTL_MS: u64 = 60 * 60 * 1000;
+/// Maximum number of instances of a service.
 pub const SERVICE_INSTANCES: u32 = 4096;
-/// Versions of a service that are kept, beside those that something is of.
+/// Maximum number of instances of a service with components, over all its groups.
+pub const COMPONENT_INSTANCES: u32 = 16_384;
+/// Maximum number of components of a service.
+pub const COMPONENTS: usize = 32;
+/// Maximum number of shards of a component.
+pub const SHARDS: u32 = 4096;
+/// Maximum number of instances of one shard.
+pub const GROUP_INSTANCES: u32 = 256;
+/// Maximum number of TCP listeners of a service, counting one per shard.
+pub const LISTENERS: u32 = 1024;
+/// Maximum number of retained volumes listed per service, or per shard. Further directories stay on their hosts
+/// and are listed as others are deleted.
+pub const RETAINED_VOLUMES: usize = 4096;
+/// Default time for which data that a stateless instance leaves behind is retained, in milliseconds.
+pub const RETAIN_DATA_MS: u64 = 24 * 60 * 60 * 1000;
+/// Interval between an agent's heartbeats, in milliseconds.
+pub const HOST_HEARTBEAT_MS: u64 = 1000;
+/// Number of recent versions retained per service. Older versions are also retained while they are in use.
 pub const SERVICE_VERSIONS: u64 = 20;
-/// Events of a service that are kept.
+/// Number of events retained per service.
 pub const SERVICE_EVENTS: u64 = 256;
-/// Operations of a service that are over and kept.
+/// Number of finished operations retained per service.
 pub const SERVICE_OPERATIONS: usize = 32;
-/// Operations of a service that are under way.
+/// Maximum number of unfinished operations per service.
 pub const SERVICE_OPERATIONS_OPEN: usize = 64;
-/// Jobs of a service that wait or are being done.
+/// Maximum number of queued or running jobs per service.
 pub const JOBS_OPEN: u32 = 1000;
-/// Jobs of a service that are over and kept.
-pub const JOBS_OVER: usize = 100;
-/// Bytes of what a job says to its worker, and of what comes of it.
+/// Number of finished jobs retained per service.
+pub const JOBS_FINISHED: usize = 100;
+/// Maximum size of a job's input, and of its result, in bytes.
 pub const JOB_BYTES: usize = 4096;
-/// Workers that may die with a job: it is not claimed again after that.
+/// Maximum number of times that a job can be claimed. The job fails once this many workers have died while
+/// running it.
 pub const JOB_CLAIMS: u32 = 2;
-/// Bytes kept of what is said about an instance, an operation or a service.
+/// Maximum stored length of the status message of an instance, an operation or a service, in bytes.
 pub const SERVICE_TEXT_BYTES: usize = 512;
-/// Bytes of a service's specification.
+/// Maximum size of a service specification, in bytes.
 pub const SPEC_BYTES: usize = 256 * 1024;
-/// Bytes that an operation keeps for its next step, and an owner for its autoscaler.
+/// Maximum size of the data that an operation stores for its next step, or that a service's owner stores for
+/// its autoscaler, in bytes.
 pub const OPERATION_DATA_BYTES: usize = 64 * 1024;
-/// Failures in its window that a budget can allow an instance. One more ends it, and is kept too.
-pub const RESTARTS_COUNTED: usize = 100;
-/// Longest time for which nobody else can claim a service, in milliseconds.
+/// Maximum number of failures per window that a restart budget (`restart.max`) can allow an instance. One
+/// further failure exhausts the budget and is recorded too.
+pub const RESTART_BUDGET_MAX: usize = 100;
+/// Maximum duration of an exclusive claim on a service, in milliseconds.
 pub const CLAIM_MS: u64 = 24 * 60 * 60 * 1000;
-/// Shortest time between two probes, in milliseconds.
+/// Minimum interval between two probes, in milliseconds.
 pub const PROBE_PERIOD_MIN_MS: u64 = 100;
-/// Length of the pieces in which load is counted, in milliseconds.
+/// Width of the time buckets in which a service's load is aggregated, in milliseconds.
 pub const LOAD_BUCKET_MS: u64 = 10 * 1000;
-/// Such pieces that are kept.
+/// Number of load buckets retained per service.
 pub const LOAD_BUCKETS: usize = 60;
-/// Who reports load of one service, within one piece.
+/// Maximum number of distinct load reporters per service and bucket.
 pub const LOAD_REPORTERS: usize = 256;
-/// Measures of their own that a report has.
-pub const LOAD_MEASURES: usize = 16;
-/// Connections that a load balancer takes from clients.
+/// Maximum number of custom metrics in one load report.
+pub const LOAD_CUSTOM_METRICS: usize = 16;
+/// Maximum number of client connections per load balancer.
 pub const LB_CONNECTIONS: usize = 16 * 1024;
-/// Requests that a load balancer has under way or holds.
+/// Maximum number of requests that a load balancer has in flight or queued.
 pub const LB_REQUESTS: u32 = 32 * 1024;
-/// Connections to one instance that a load balancer keeps for later.
-pub const LB_UNUSED_CONNECTIONS: usize = 256;
-/// Decisions of an autoscaler that are kept.
+/// Maximum number of idle connections that a load balancer keeps per instance.
+pub const LB_IDLE_CONNECTIONS: usize = 256;
+/// Number of decisions retained per autoscaler.
 pub const SCALE_DECISIONS: usize = 20;
-/// Unfinished requests that a service records.
+/// Maximum number of unfinished requests in a service's request journal.
 pub const JOURNAL_REQUESTS: u32 = 10_000;
-/// Longest name of a request that is to be finished once.
-pub const JOURNAL_NAME_BYTES: usize = 255;
-/// Bytes of one such request, or of its answer.
+/// Maximum length of a journaled request's idempotency key, in bytes.
+pub const JOURNAL_KEY_BYTES: usize = 255;
+/// Maximum size of a journaled request, or of its response, in bytes.
 pub const JOURNAL_BYTES: u64 = 1024 * 1024;

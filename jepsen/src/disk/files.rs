@@ -1,5 +1,5 @@
-//! The files of a disk: each request is carried out on a folder behind it, what is not synced is remembered, and what is
-//! to go wrong goes wrong.
+//! The FUSE request handlers. Each request passes through to a backing directory. On the way, unsynced
+//! changes are recorded in the undo journal and the configured faults are injected.
 
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
@@ -12,111 +12,112 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::trouble::{Fails, Trouble};
-use super::undo::{Journal, Name};
-use super::wire::{Head, Reply, Request, SET_MODE, SET_SIZE, opcode};
+use super::faults::{DiskFaults, FailingOp};
+use super::undo::{DirChange, Journal};
+use super::wire::{Reply, Request, RequestHeader, SET_MODE, SET_SIZE, opcode};
 
-/// The number of the topmost folder.
+/// FUSE node id of the root directory.
 const ROOT: u64 = 1;
 
-/// An open file, or a folder as it was when it was opened.
+/// An open file, or a directory's entries at the time it was opened.
 #[derive(Debug)]
-enum Open {
+enum OpenHandle {
     File(Arc<File>),
-    Folder(Vec<(u64, u32, OsString)>),
+    Directory(Vec<(u64, u32, OsString)>),
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// Where each file or folder was seen last: its folder, its name there.
-    places: HashMap<u64, (u64, OsString)>,
-    open: HashMap<u64, (u64, Open)>,
-    next: u64,
-    kept: u64,
+    /// Last known location of each inode: its parent directory and its name there.
+    locations: HashMap<u64, (u64, OsString)>,
+    open: HashMap<u64, (u64, OpenHandle)>,
+    last_handle: u64,
+    retained_count: u64,
     journal: Journal,
 }
 
-/// All of them.
+/// A passthrough file system with fault injection.
 #[derive(Debug)]
-pub struct Files {
-    behind: PathBuf,
-    kept: PathBuf,
+pub struct FaultyFs {
+    backing_dir: PathBuf,
+    retained_dir: PathBuf,
     state: Mutex<State>,
-    /// What goes wrong.
-    pub trouble: Mutex<Trouble>,
+    /// Fault settings and counters.
+    pub faults: Mutex<DiskFaults>,
 }
 
-/// What comes of a request: `None` if it wants no reply.
-pub type Answer = io::Result<Option<Reply>>;
+/// Result of a request. `None` if the request takes no reply.
+pub type RequestResult = io::Result<Option<Reply>>;
 
 fn error(number: i32) -> io::Error {
     io::Error::from_raw_os_error(number)
 }
 
-/// A request that the kernel would not send.
+/// The error for a request that the kernel would never send.
 fn malformed() -> io::Error {
     error(libc::EINVAL)
 }
 
-impl Files {
-    /// Files in the folder `behind`; what was removed but may come back waits in `kept`, on the same device.
-    pub fn new(behind: PathBuf, kept: PathBuf, trouble: Trouble) -> Files {
-        Files {
-            behind,
-            kept,
+impl FaultyFs {
+    /// Serves the files in `behind`. Removed files stay in `kept`, which must be on the same device, for as
+    /// long as a power loss could restore them.
+    pub fn new(behind: PathBuf, kept: PathBuf, faults: DiskFaults) -> FaultyFs {
+        FaultyFs {
+            backing_dir: behind,
+            retained_dir: kept,
             state: Mutex::default(),
-            trouble: Mutex::new(trouble),
+            faults: Mutex::new(faults),
         }
     }
 
-    /// The power is lost: what the journal says is undone. Returns how many writes and changes of names were lost.
-    pub fn lose_power(&self, numbers: &mut workload::numbers::Numbers) -> (u64, u64) {
+    /// Cuts the power and undoes unsynced changes. Returns the numbers of lost writes and directory changes.
+    pub fn lose_power(&self, rng: &mut workload::random::RandomStream) -> (u64, u64) {
         let mut state = self.state.lock();
-        self.trouble.lock().off = true;
-        state.places.clear();
-        state.journal.lose(numbers)
+        self.faults.lock().powered_off = true;
+        state.locations.clear();
+        state.journal.lose_unsynced(rng)
     }
 
-    /// The power is back.
+    /// Restores the power.
     pub fn regain_power(&self) {
-        self.trouble.lock().off = false;
+        self.faults.lock().powered_off = false;
     }
 
-    /// All files are gone for good. The process that had them open is dead.
+    /// Deletes all files permanently. The process that had them open must be dead.
     pub fn wipe(&self) -> io::Result<()> {
         let mut state = self.state.lock();
-        state.places.clear();
+        state.locations.clear();
         state.open.clear();
         state.journal = Journal::default();
-        for folder in [&self.behind, &self.kept] {
-            std::fs::remove_dir_all(folder)?;
-            std::fs::create_dir(folder)?;
+        for parent_dir in [&self.backing_dir, &self.retained_dir] {
+            std::fs::remove_dir_all(parent_dir)?;
+            std::fs::create_dir(parent_dir)?;
         }
         Ok(())
     }
 
-    /// Carries out one request.
-    pub fn answer(&self, head: Head, mut request: Request<'_>) -> Answer {
+    /// Handles one request.
+    pub fn handle_request(&self, header: RequestHeader, mut request: Request<'_>) -> RequestResult {
         let body = &mut request;
-        let reply = match head.opcode {
+        let reply = match header.opcode {
             opcode::INIT => self.init(body),
-            opcode::LOOKUP => self.lookup(head.node, body.name().ok_or_else(malformed)?),
-            opcode::GETATTR => self.attributes(head.node),
-            opcode::SETATTR => self.set_attributes(head.node, body),
-            opcode::OPEN => self.open(head.node),
-            opcode::CREATE => self.create(head.node, body),
+            opcode::LOOKUP => self.lookup(header.node, body.name().ok_or_else(malformed)?),
+            opcode::GETATTR => self.attributes(header.node),
+            opcode::SETATTR => self.set_attributes(header.node, body),
+            opcode::OPEN => self.open(header.node),
+            opcode::CREATE => self.create(header.node, body),
             opcode::READ => self.read(body),
-            opcode::WRITE => self.write(head.node, body),
-            opcode::FSYNC => self.sync(|journal| journal.synced(head.node)),
-            opcode::FSYNCDIR => self.sync(|journal| journal.synced_folder(head.node)),
+            opcode::WRITE => self.write(header.node, body),
+            opcode::FSYNC => self.sync(|journal| journal.mark_synced(header.node)),
+            opcode::FSYNCDIR => self.sync(|journal| journal.mark_dir_synced(header.node)),
             opcode::RELEASE | opcode::RELEASEDIR => self.release(body),
-            opcode::OPENDIR => self.open_folder(head.node),
+            opcode::OPENDIR => self.open_dir(header.node),
             opcode::READDIR => self.list(body),
-            opcode::MKDIR => self.make_folder(head.node, body),
-            opcode::UNLINK | opcode::RMDIR => self.remove(head.node, body.name().ok_or_else(malformed)?),
-            opcode::RENAME | opcode::RENAME2 => self.rename(head, body),
-            opcode::LINK => self.link(head.node, body),
-            opcode::STATFS => Ok(Reply::space(&rustix::fs::statvfs(&self.behind)?)),
+            opcode::MKDIR => self.make_dir(header.node, body),
+            opcode::UNLINK | opcode::RMDIR => self.remove(header.node, body.name().ok_or_else(malformed)?),
+            opcode::RENAME | opcode::RENAME2 => self.rename(header, body),
+            opcode::LINK => self.link(header.node, body),
+            opcode::STATFS => Ok(Reply::statfs(&rustix::fs::statvfs(&self.backing_dir)?)),
             opcode::FLUSH | opcode::DESTROY => Ok(Reply::done()),
             opcode::FORGET | opcode::BATCH_FORGET | opcode::INTERRUPT => return Ok(None),
             opcode::FALLOCATE => Err(error(libc::EOPNOTSUPP)),
@@ -124,7 +125,7 @@ impl Files {
         };
         reply.map(Some).inspect_err(|error| {
             if error.kind() == ErrorKind::StorageFull {
-                self.trouble.lock().count.full += 1;
+                self.faults.lock().count.full += 1;
             }
         })
     }
@@ -134,9 +135,9 @@ impl Files {
         Ok(Reply::init(body.u32().ok_or_else(malformed)?))
     }
 
-    /// Nothing changes while the power is off.
-    fn powered(&self) -> io::Result<()> {
-        match self.trouble.lock().off {
+    /// Fails with EIO while the power is off.
+    fn check_power(&self) -> io::Result<()> {
+        match self.faults.lock().powered_off {
             true => Err(error(libc::EIO)),
             false => Ok(()),
         }
@@ -145,39 +146,41 @@ impl Files {
     fn path(&self, state: &State, node: u64) -> io::Result<PathBuf> {
         let (mut names, mut at) = (Vec::new(), node);
         while at != ROOT {
-            let (folder, name) = state.places.get(&at).ok_or_else(|| error(libc::ENOENT))?;
+            let (parent_dir, name) = state.locations.get(&at).ok_or_else(|| error(libc::ENOENT))?;
             names.push(name);
-            at = *folder;
+            at = *parent_dir;
         }
         Ok(names
             .iter()
             .rev()
-            .fold(self.behind.clone(), |path, name| path.join(name)))
+            .fold(self.backing_dir.clone(), |path, name| path.join(name)))
     }
 
-    fn found(
+    fn record_inode(
         &self,
         state: &mut State,
-        folder: u64,
+        parent_dir: u64,
         name: &OsStr,
         path: &Path,
     ) -> io::Result<(u64, Metadata)> {
-        let of = path.symlink_metadata()?;
-        state.places.insert(of.ino(), (folder, name.to_owned()));
-        Ok((of.ino(), of))
+        let metadata = path.symlink_metadata()?;
+        state
+            .locations
+            .insert(metadata.ino(), (parent_dir, name.to_owned()));
+        Ok((metadata.ino(), metadata))
     }
 
-    fn lookup(&self, folder: u64, name: &OsStr) -> io::Result<Reply> {
+    fn lookup(&self, parent_dir: u64, name: &OsStr) -> io::Result<Reply> {
         let mut state = self.state.lock();
-        let path = self.path(&state, folder)?.join(name);
-        let (node, of) = self.found(&mut state, folder, name, &path)?;
-        Ok(Reply::entry(node, &of))
+        let path = self.path(&state, parent_dir)?.join(name);
+        let (node, metadata) = self.record_inode(&mut state, parent_dir, name, &path)?;
+        Ok(Reply::entry(node, &metadata))
     }
 
-    /// A file that was removed but is still open has no path, but attributes.
+    /// Prefers an open handle, because an unlinked file that is still open has attributes but no path.
     fn metadata(&self, state: &State, node: u64) -> io::Result<Metadata> {
-        let open = state.open.values().find_map(|(of, open)| match open {
-            Open::File(file) if *of == node => Some(file),
+        let open = state.open.values().find_map(|(inode, open)| match open {
+            OpenHandle::File(file) if *inode == node => Some(file),
             _ => None,
         });
         match open {
@@ -192,29 +195,29 @@ impl Files {
     }
 
     fn set_attributes(&self, node: u64, body: &mut Request<'_>) -> io::Result<Reply> {
-        self.powered()?;
-        let which = body.u32().ok_or_else(malformed)?;
+        self.check_power()?;
+        let mask = body.u32().ok_or_else(malformed)?;
         body.skip(12).ok_or_else(malformed)?;
         let size = body.u64().ok_or_else(malformed)?;
         body.skip(8 * 4 + 3 * 4).ok_or_else(malformed)?;
         let mode = body.u32().ok_or_else(malformed)?;
         let mut state = self.state.lock();
         let path = self.path(&state, node)?;
-        if which & SET_SIZE != 0 {
+        if mask & SET_SIZE != 0 {
             let file = Arc::new(OpenOptions::new().read(true).write(true).open(&path)?);
             let longer = size > file.metadata()?.len();
-            state.journal.bytes(node, &file, size, u64::from(longer))?;
+            state.journal.record_write(node, &file, size, u64::from(longer))?;
             file.set_len(size)?;
         }
-        if which & SET_MODE != 0 {
+        if mask & SET_MODE != 0 {
             std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode & 0o7777))?;
         }
         Ok(Reply::attribute(node, &path.symlink_metadata()?))
     }
 
-    fn keep(&self, state: &mut State, node: u64, open: Open) -> u64 {
-        state.next += 1;
-        let handle = state.next;
+    fn add_handle(&self, state: &mut State, node: u64, open: OpenHandle) -> u64 {
+        state.last_handle += 1;
+        let handle = state.last_handle;
         state.open.insert(handle, (node, open));
         handle
     }
@@ -223,19 +226,19 @@ impl Files {
         let mut state = self.state.lock();
         let path = self.path(&state, node)?;
         let file = OpenOptions::new().read(true).write(true).open(path)?;
-        let handle = self.keep(&mut state, node, Open::File(Arc::new(file)));
+        let handle = self.add_handle(&mut state, node, OpenHandle::File(Arc::new(file)));
         Ok(Reply::done().opened(handle))
     }
 
-    fn create(&self, folder: u64, body: &mut Request<'_>) -> io::Result<Reply> {
-        self.powered()?;
+    fn create(&self, parent_dir: u64, body: &mut Request<'_>) -> io::Result<Reply> {
+        self.check_power()?;
         body.skip(4).ok_or_else(malformed)?;
         let mode = body.u32().ok_or_else(malformed)?;
         body.skip(8).ok_or_else(malformed)?;
         let name = body.name().ok_or_else(malformed)?;
         let mut state = self.state.lock();
-        let path = self.path(&state, folder)?.join(name);
-        let made = !path.try_exists()?;
+        let path = self.path(&state, parent_dir)?.join(name);
+        let created = !path.try_exists()?;
         let file = OpenOptions::new()
             .read(true)
             .write(true)
@@ -243,18 +246,20 @@ impl Files {
             .truncate(false)
             .mode(mode & 0o7777)
             .open(&path)?;
-        let (node, of) = self.found(&mut state, folder, name, &path)?;
-        if made {
-            state.journal.name(vec![folder], Name::Made(path));
+        let (node, metadata) = self.record_inode(&mut state, parent_dir, name, &path)?;
+        if created {
+            state
+                .journal
+                .record_dir_change(vec![parent_dir], DirChange::Created(path));
         }
-        let handle = self.keep(&mut state, node, Open::File(Arc::new(file)));
-        let Reply(entry) = Reply::entry(node, &of);
+        let handle = self.add_handle(&mut state, node, OpenHandle::File(Arc::new(file)));
+        let Reply(entry) = Reply::entry(node, &metadata);
         Ok(Reply(entry).opened(handle))
     }
 
     fn file(&self, handle: u64) -> io::Result<Arc<File>> {
         match self.state.lock().open.get(&handle) {
-            Some((_, Open::File(file))) => Ok(file.clone()),
+            Some((_, OpenHandle::File(file))) => Ok(file.clone()),
             _ => Err(error(libc::EBADF)),
         }
     }
@@ -264,7 +269,7 @@ impl Files {
         let mut offset = body.u64().ok_or_else(malformed)?;
         let size = body.u32().ok_or_else(malformed)?;
         let file = self.file(handle)?;
-        if self.trouble.lock().strikes(Fails::Read) {
+        if self.faults.lock().should_fail(FailingOp::Read) {
             return Err(error(libc::EIO));
         }
         let (mut bytes, mut length) = (vec![0; size as usize], 0);
@@ -278,7 +283,7 @@ impl Files {
             }
         }
         bytes.truncate(length);
-        self.trouble.lock().flip(&mut bytes);
+        self.faults.lock().flip(&mut bytes);
         Ok(Reply(bytes))
     }
 
@@ -289,30 +294,30 @@ impl Files {
         body.skip(20).ok_or_else(malformed)?;
         let bytes = body.bytes(size as usize).ok_or_else(malformed)?;
         let file = self.file(handle)?;
-        if self.trouble.lock().strikes(Fails::Write) {
+        if self.faults.lock().should_fail(FailingOp::Write) {
             return Err(error(libc::EIO));
         }
-        // Under the lock: a power loss comes before this write or after it.
+        // Holding the lock makes the write atomic with respect to a power loss.
         let mut state = self.state.lock();
-        self.powered()?;
-        state.journal.bytes(node, &file, offset, u64::from(size))?;
+        self.check_power()?;
+        state.journal.record_write(node, &file, offset, u64::from(size))?;
         file.write_all_at(bytes, offset)?;
         Ok(Reply::written(size))
     }
 
     fn sync(&self, durable: impl FnOnce(&mut Journal)) -> io::Result<Reply> {
-        let (struck, held_up) = {
-            let mut trouble = self.trouble.lock();
-            (trouble.strikes(Fails::Sync), trouble.held_up())
+        let (fails, delay) = {
+            let mut faults = self.faults.lock();
+            (faults.should_fail(FailingOp::Sync), faults.next_sync_delay())
         };
-        if held_up > Duration::ZERO {
-            wait(held_up);
+        if delay > Duration::ZERO {
+            wait(delay);
         }
-        if struck {
+        if fails {
             return Err(error(libc::EIO));
         }
         let mut state = self.state.lock();
-        self.powered()?;
+        self.check_power()?;
         durable(&mut state.journal);
         Ok(Reply::done())
     }
@@ -323,104 +328,112 @@ impl Files {
         Ok(Reply::done())
     }
 
-    fn open_folder(&self, node: u64) -> io::Result<Reply> {
+    fn open_dir(&self, node: u64) -> io::Result<Reply> {
         let mut state = self.state.lock();
         let mut entries = Vec::new();
         for entry in std::fs::read_dir(self.path(&state, node)?)? {
             let entry = entry?;
-            // As in struct dirent.
+            // DT_DIR or DT_REG, as in struct dirent.
             let kind = if entry.file_type()?.is_dir() { 4 } else { 8 };
             entries.push((entry.ino(), kind, entry.file_name()));
         }
-        let handle = self.keep(&mut state, node, Open::Folder(entries));
-        Ok(Reply::folder(handle))
+        let handle = self.add_handle(&mut state, node, OpenHandle::Directory(entries));
+        Ok(Reply::opened_dir(handle))
     }
 
     fn list(&self, body: &mut Request<'_>) -> io::Result<Reply> {
         let handle = body.u64().ok_or_else(malformed)?;
         let from = body.u64().ok_or_else(malformed)?;
-        let room = body.u32().ok_or_else(malformed)?;
+        let capacity = body.u32().ok_or_else(malformed)?;
         let state = self.state.lock();
-        let Some((_, Open::Folder(entries))) = state.open.get(&handle) else {
+        let Some((_, OpenHandle::Directory(entries))) = state.open.get(&handle) else {
             return Err(error(libc::EBADF));
         };
         let mut reply = Reply::done();
         for (at, (node, kind, name)) in entries.iter().enumerate().skip(from as usize) {
-            if !reply.list(*node, at as u64 + 1, *kind, name, room as usize) {
+            if !reply.add_dir_entry(*node, at as u64 + 1, *kind, name, capacity as usize) {
                 break;
             }
         }
         Ok(reply)
     }
 
-    fn make_folder(&self, folder: u64, body: &mut Request<'_>) -> io::Result<Reply> {
-        self.powered()?;
+    fn make_dir(&self, parent_dir: u64, body: &mut Request<'_>) -> io::Result<Reply> {
+        self.check_power()?;
         body.skip(8).ok_or_else(malformed)?;
         let name = body.name().ok_or_else(malformed)?;
         let mut state = self.state.lock();
-        let path = self.path(&state, folder)?.join(name);
+        let path = self.path(&state, parent_dir)?.join(name);
         std::fs::create_dir(&path)?;
-        let (node, of) = self.found(&mut state, folder, name, &path)?;
-        state.journal.name(vec![folder], Name::Made(path));
-        Ok(Reply::entry(node, &of))
+        let (node, metadata) = self.record_inode(&mut state, parent_dir, name, &path)?;
+        state
+            .journal
+            .record_dir_change(vec![parent_dir], DirChange::Created(path));
+        Ok(Reply::entry(node, &metadata))
     }
 
-    /// Moves something away, to where it can come back from.
-    fn set_aside(&self, state: &mut State, path: &Path) -> io::Result<PathBuf> {
-        state.kept += 1;
-        let kept = self.kept.join(state.kept.to_string());
+    /// Moves a file or directory to `kept`, from where a power loss can restore it.
+    fn retain(&self, state: &mut State, path: &Path) -> io::Result<PathBuf> {
+        state.retained_count += 1;
+        let kept = self.retained_dir.join(state.retained_count.to_string());
         std::fs::rename(path, &kept)?;
         Ok(kept)
     }
 
-    fn remove(&self, folder: u64, name: &OsStr) -> io::Result<Reply> {
-        self.powered()?;
+    fn remove(&self, parent_dir: u64, name: &OsStr) -> io::Result<Reply> {
+        self.check_power()?;
         let mut state = self.state.lock();
-        let from = self.path(&state, folder)?.join(name);
+        let from = self.path(&state, parent_dir)?.join(name);
         if from.symlink_metadata()?.is_dir() && std::fs::read_dir(&from)?.next().is_some() {
             return Err(error(libc::ENOTEMPTY));
         }
-        let kept = self.set_aside(&mut state, &from)?;
-        state.journal.name(vec![folder], Name::Removed { from, kept });
+        let kept = self.retain(&mut state, &from)?;
+        state
+            .journal
+            .record_dir_change(vec![parent_dir], DirChange::Removed { from, kept });
         Ok(Reply::done())
     }
 
-    fn rename(&self, head: Head, body: &mut Request<'_>) -> io::Result<Reply> {
-        self.powered()?;
-        let folder = body.u64().ok_or_else(malformed)?;
-        if head.opcode == opcode::RENAME2 && body.u64().ok_or_else(malformed)? as u32 != 0 {
+    fn rename(&self, header: RequestHeader, body: &mut Request<'_>) -> io::Result<Reply> {
+        self.check_power()?;
+        let parent_dir = body.u64().ok_or_else(malformed)?;
+        if header.opcode == opcode::RENAME2 && body.u64().ok_or_else(malformed)? as u32 != 0 {
             return Err(malformed());
         }
         let old = body.name().ok_or_else(malformed)?;
         let new = body.name().ok_or_else(malformed)?;
         let mut state = self.state.lock();
-        let from = self.path(&state, head.node)?.join(old);
-        let to = self.path(&state, folder)?.join(new);
+        let from = self.path(&state, header.node)?.join(old);
+        let to = self.path(&state, parent_dir)?.join(new);
         let replaced = to.symlink_metadata().is_ok();
-        let kept = replaced.then(|| self.set_aside(&mut state, &to)).transpose()?;
+        let kept = replaced.then(|| self.retain(&mut state, &to)).transpose()?;
         std::fs::rename(&from, &to)?;
-        self.found(&mut state, folder, new, &to)?;
-        let name = Name::Renamed { from, to, kept };
-        state.journal.name(vec![head.node, folder], name);
+        self.record_inode(&mut state, parent_dir, new, &to)?;
+        let name = DirChange::Renamed { from, to, kept };
+        state
+            .journal
+            .record_dir_change(vec![header.node, parent_dir], name);
         Ok(Reply::done())
     }
 
-    fn link(&self, folder: u64, body: &mut Request<'_>) -> io::Result<Reply> {
-        self.powered()?;
+    fn link(&self, parent_dir: u64, body: &mut Request<'_>) -> io::Result<Reply> {
+        self.check_power()?;
         let node = body.u64().ok_or_else(malformed)?;
         let name = body.name().ok_or_else(malformed)?;
         let mut state = self.state.lock();
-        let path = self.path(&state, folder)?.join(name);
+        let path = self.path(&state, parent_dir)?.join(name);
         std::fs::hard_link(self.path(&state, node)?, &path)?;
-        let of = path.symlink_metadata()?;
-        state.journal.name(vec![folder], Name::Made(path));
-        Ok(Reply::entry(node, &of))
+        let metadata = path.symlink_metadata()?;
+        state
+            .journal
+            .record_dir_change(vec![parent_dir], DirChange::Created(path));
+        Ok(Reply::entry(node, &metadata))
     }
 }
 
 #[expect(
     clippy::disallowed_methods,
-    reason = "this thread belongs to the disk, and nothing here is simulated"
+    reason = "runs on a dedicated FUSE thread, never in the simulator"
 )]
 fn wait(time: Duration) {
     std::thread::sleep(time);
@@ -428,29 +441,29 @@ fn wait(time: Duration) {
 
 #[cfg(test)]
 mod tests {
-    use workload::numbers::Numbers;
+    use workload::random::RandomStream;
 
     use super::*;
 
     #[test]
-    fn nothing_comes_back_to_a_disk_that_was_wiped() {
-        let dir = tempfile::tempdir().expect("a folder");
+    fn power_loss_after_wipe_restores_nothing() {
+        let dir = tempfile::tempdir().expect("create temp dir");
         let [behind, kept] = ["behind", "kept"].map(|name| dir.path().join(name));
-        for folder in [&behind, &kept] {
-            std::fs::create_dir(folder).expect("makes");
+        for parent_dir in [&behind, &kept] {
+            std::fs::create_dir(parent_dir).expect("create directory");
         }
         for name in ["there", "removed"] {
-            std::fs::write(behind.join(name), name).expect("writes");
+            std::fs::write(behind.join(name), name).expect("write file");
         }
-        let files = Files::new(behind.clone(), kept.clone(), Trouble::new(1, 1));
-        files.remove(ROOT, OsStr::new("removed")).expect("removes");
-        files.wipe().expect("wipes");
-        // What was removed and not synced would come back, had the disk only lost its power.
+        let files = FaultyFs::new(behind.clone(), kept.clone(), DiskFaults::new(1, 1));
+        files.remove(ROOT, OsStr::new("removed")).expect("remove");
+        files.wipe().expect("wipe");
+        // Without the wipe, a power loss would undo the unsynced removal.
         for seed in 0..8 {
-            assert_eq!(files.lose_power(&mut Numbers::of(seed, "loss")), (0, 0));
+            assert_eq!(files.lose_power(&mut RandomStream::named(seed, "loss")), (0, 0));
         }
-        for folder in [&behind, &kept] {
-            assert_eq!(std::fs::read_dir(folder).expect("lists").count(), 0);
+        for parent_dir in [&behind, &kept] {
+            assert_eq!(std::fs::read_dir(parent_dir).expect("list directory").count(), 0);
         }
     }
 }

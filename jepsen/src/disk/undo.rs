@@ -1,7 +1,9 @@
-//! What a power loss takes away: every change since the last sync of the file, or of the folder for names, can be undone.
+//! The undo journal that simulates power loss. It records how to undo every write since the file's last sync
+//! and every directory change since the directory's last sync.
 //!
-//! Strictly as POSIX has it: a synced file may lose its name, if its folder was not synced. Of each file's unsynced writes
-//! a prefix may survive, the next of them in part; of the unsynced changes of names, a prefix.
+//! The model is strict POSIX: a synced file can lose its name if its directory was not synced. A prefix of
+//! each file's unsynced writes may survive, and the next write may be torn. A prefix of the unsynced
+//! directory changes may survive too.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -10,70 +12,72 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use workload::numbers::Numbers;
+use workload::random::RandomStream;
 
-/// Writes of one file that are remembered one by one. Beyond, one more is lost together with the one before it.
-const REMEMBERED: usize = 256;
+/// Number of unsynced writes that are tracked individually per file. Further appends share the previous
+/// append's record and are lost with it.
+const MAX_TRACKED_WRITES: usize = 256;
 
-/// How to undo one change of a file's bytes.
+/// Undo record for one write or truncation.
 #[derive(Debug)]
-struct Bytes {
+struct WriteUndo {
     offset: u64,
     old: Vec<u8>,
     old_length: u64,
 }
 
 #[derive(Debug)]
-struct Unsynced {
+struct UnsyncedFile {
     file: Arc<File>,
-    changes: Vec<Bytes>,
+    changes: Vec<WriteUndo>,
 }
 
-/// How to undo one change of names.
+/// Undo record for one directory change.
 #[derive(Debug)]
-pub enum Name {
-    /// It was made: a file, a link or a folder.
-    Made(PathBuf),
-    /// It was removed, and is kept here.
+pub enum DirChange {
+    /// A file, link or directory was created.
+    Created(PathBuf),
+    /// A file or directory was removed.
     Removed {
-        /// Where it was.
+        /// The original path.
         from: PathBuf,
-        /// Where it is.
+        /// Where it is retained.
         kept: PathBuf,
     },
-    /// It was renamed.
+    /// A file or directory was renamed.
     Renamed {
-        /// Its old name.
+        /// The old path.
         from: PathBuf,
-        /// Its new one.
+        /// The new path.
         to: PathBuf,
-        /// What had the new name before, kept here.
+        /// Where the file that the rename replaced is retained, if there was one.
         kept: Option<PathBuf>,
     },
 }
 
-impl Name {
-    /// What is kept for it, in case it is undone.
+impl DirChange {
+    /// The file retained in order to undo this change.
     fn kept(&self) -> Option<&Path> {
         match self {
-            Name::Made(_) => None,
-            Name::Removed { kept, .. } => Some(kept),
-            Name::Renamed { kept, .. } => kept.as_deref(),
+            DirChange::Created(_) => None,
+            DirChange::Removed { kept, .. } => Some(kept),
+            DirChange::Renamed { kept, .. } => kept.as_deref(),
         }
     }
 }
 
-/// All that is not synced.
+/// Undo records for all unsynced changes.
 #[derive(Debug, Default)]
 pub struct Journal {
-    files: BTreeMap<u64, Unsynced>,
-    /// With the folders, each of which makes it durable when synced.
-    names: Vec<(Vec<u64>, Name)>,
+    files: BTreeMap<u64, UnsyncedFile>,
+    /// Each change with the directories it touched. Syncing any of them makes it durable.
+    dir_changes: Vec<(Vec<u64>, DirChange)>,
 }
 
 impl Journal {
-    /// Before `length` bytes at `offset` of a file are written, or it is cut to end there (`length` 0).
-    pub fn bytes(&mut self, node: u64, file: &Arc<File>, offset: u64, length: u64) -> io::Result<()> {
+    /// Records a write of `length` bytes at `offset`, or a truncation to `offset` if `length` is 0. Must be
+    /// called before the change.
+    pub fn record_write(&mut self, node: u64, file: &Arc<File>, offset: u64, length: u64) -> io::Result<()> {
         let old_length = file.metadata()?.len();
         let end = match length {
             0 => old_length,
@@ -81,14 +85,14 @@ impl Journal {
         };
         let mut old = vec![0; end.saturating_sub(offset) as usize];
         file.read_exact_at(&mut old, offset)?;
-        let unsynced = self.files.entry(node).or_insert_with(|| Unsynced {
+        let unsynced = self.files.entry(node).or_insert_with(|| UnsyncedFile {
             file: file.clone(),
             changes: Vec::new(),
         });
         let appended = old.is_empty() && offset >= old_length;
         let follows = unsynced.changes.last().is_some_and(|last| last.old.is_empty());
-        if !(appended && follows && unsynced.changes.len() >= REMEMBERED) {
-            unsynced.changes.push(Bytes {
+        if !(appended && follows && unsynced.changes.len() >= MAX_TRACKED_WRITES) {
+            unsynced.changes.push(WriteUndo {
                 offset,
                 old,
                 old_length,
@@ -97,35 +101,36 @@ impl Journal {
         Ok(())
     }
 
-    /// After names in these folders have changed.
-    pub fn name(&mut self, folders: Vec<u64>, name: Name) {
-        self.names.push((folders, name));
+    /// Records a change that has been made to these directories.
+    pub fn record_dir_change(&mut self, dirs: Vec<u64>, name: DirChange) {
+        self.dir_changes.push((dirs, name));
     }
 
-    /// A file is synced.
-    pub fn synced(&mut self, node: u64) {
+    /// Marks a file's writes as durable.
+    pub fn mark_synced(&mut self, node: u64) {
         self.files.remove(&node);
     }
 
-    /// A folder is synced.
-    pub fn synced_folder(&mut self, node: u64) {
-        let durable = |(folders, _): &mut (Vec<u64>, Name)| folders.contains(&node);
-        let durable: Vec<_> = self.names.extract_if(.., durable).collect();
+    /// Marks a directory's changes as durable.
+    pub fn mark_dir_synced(&mut self, node: u64) {
+        let durable = |(dirs, _): &mut (Vec<u64>, DirChange)| dirs.contains(&node);
+        let durable: Vec<_> = self.dir_changes.extract_if(.., durable).collect();
         for (_, name) in durable {
-            // What was done in a folder that is gone for good is done with. Its path may be another folder's by now.
-            if let Some(gone) = name.kept().and_then(folder_at) {
-                self.synced_folder(gone);
+            // Changes inside a durably removed directory must never be undone, because another directory may
+            // have taken its path.
+            if let Some(removed) = name.kept().and_then(dir_inode) {
+                self.mark_dir_synced(removed);
             }
-            forget(&name);
+            delete_retained(&name);
         }
     }
 
-    /// The power is lost. Returns how many writes and changes of names are.
-    pub fn lose(&mut self, numbers: &mut Numbers) -> (u64, u64) {
-        // All is lost, or a part of it.
-        let partly = numbers.once_in(2);
-        let mut survives = |count: usize| match partly {
-            true => numbers.below(count as u64 + 1) as usize,
+    /// Undoes some or all unsynced changes. Returns the numbers of lost writes and lost directory changes.
+    pub fn lose_unsynced(&mut self, rng: &mut RandomStream) -> (u64, u64) {
+        // Half of the time everything is lost. Otherwise random prefixes survive.
+        let partial = rng.once_in(2);
+        let mut survives = |count: usize| match partial {
+            true => rng.below(count as u64 + 1) as usize,
             false => 0,
         };
         let (mut bytes, mut names) = (0, 0);
@@ -133,13 +138,17 @@ impl Journal {
             let keep = survives(unsynced.changes.len());
             let torn = survives(4) as u64;
             bytes += (unsynced.changes.len() - keep) as u64;
-            // A file that is gone by now has nothing to lose.
+            // The file may have been deleted, in which case errors do not matter.
             let _ = unsynced.undo(keep, torn);
         }
-        let keep = survives(self.names.len());
-        for (at, (_, name)) in std::mem::take(&mut self.names).into_iter().enumerate().rev() {
+        let keep = survives(self.dir_changes.len());
+        for (at, (_, name)) in std::mem::take(&mut self.dir_changes)
+            .into_iter()
+            .enumerate()
+            .rev()
+        {
             match at < keep {
-                true => forget(&name),
+                true => delete_retained(&name),
                 false => {
                     names += 1;
                     let _ = undo(&name);
@@ -150,41 +159,42 @@ impl Journal {
     }
 }
 
-impl Unsynced {
-    /// All but the first `keep` changes are undone; of the next, if it appended, `torn` quarters stay.
+impl UnsyncedFile {
+    /// Undoes all but the first `keep` changes. If the next change is an append, `torn` quarters of it
+    /// survive.
     fn undo(&self, keep: usize, torn: u64) -> io::Result<()> {
         for (at, change) in self.changes.iter().enumerate().skip(keep).rev() {
             let now = self.file.metadata()?.len();
             self.file.write_all_at(&change.old, change.offset)?;
             let appended = now.saturating_sub(change.old_length);
-            let stays = match at == keep && change.old.is_empty() {
+            let surviving = match at == keep && change.old.is_empty() {
                 true => appended * torn / 4,
                 false => 0,
             };
-            self.file.set_len(change.old_length + stays)?;
+            self.file.set_len(change.old_length + surviving)?;
         }
         Ok(())
     }
 }
 
-/// It is durable: what was kept for it is no longer needed.
-fn forget(name: &Name) {
+/// Deletes the file retained for a change that has become durable.
+fn delete_retained(name: &DirChange) {
     if let Some(kept) = name.kept() {
         let _ = remove(kept);
     }
 }
 
-/// The number of the folder at a path, if there is one.
-fn folder_at(path: &Path) -> Option<u64> {
-    let of = path.symlink_metadata().ok()?;
-    of.is_dir().then(|| of.ino())
+/// Inode number of the directory at `path`, or `None` if there is no directory.
+fn dir_inode(path: &Path) -> Option<u64> {
+    let metadata = path.symlink_metadata().ok()?;
+    metadata.is_dir().then(|| metadata.ino())
 }
 
-fn undo(name: &Name) -> io::Result<()> {
+fn undo(name: &DirChange) -> io::Result<()> {
     match name {
-        Name::Made(path) => remove(path),
-        Name::Removed { from, kept } => std::fs::rename(kept, from),
-        Name::Renamed { from, to, kept } => {
+        DirChange::Created(path) => remove(path),
+        DirChange::Removed { from, kept } => std::fs::rename(kept, from),
+        DirChange::Renamed { from, to, kept } => {
             std::fs::rename(to, from)?;
             kept.as_ref().map_or(Ok(()), |kept| std::fs::rename(kept, to))
         }

@@ -1,126 +1,129 @@
-//! One direction of one link: what becomes of each packet, by rules and a stream of random numbers of its own.
+//! One direction of a link. It decides whether and when each packet is delivered, from a rule and its own
+//! seeded random stream.
 //!
-//! Must never: look at the time itself, or at what a packet says.
+//! A link never reads the clock or inspects a packet's contents.
 
-use workload::numbers::Numbers;
+use workload::random::RandomStream;
 
-/// How a link treats packets. The default passes all at once.
+/// How a link treats packets. The default delivers all of them immediately.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Rule {
-    /// Each takes so long.
+    /// Fixed delay of each packet.
     pub delay_us: u64,
-    /// And up to so much more.
+    /// Maximum additional random delay.
     pub jitter_us: u64,
-    /// Of a million, so many are lost.
+    /// Loss rate in parts per million.
     pub loss_ppm: u32,
-    /// Of a million, so many come twice.
-    pub twice_ppm: u32,
-    /// Of a million, so many are held back, so that later ones overtake them.
-    pub overtaken_ppm: u32,
-    /// By so much.
-    pub held_us: u64,
-    /// Bytes a second that go through. 0: as many as come.
+    /// Duplication rate in parts per million.
+    pub duplicate_ppm: u32,
+    /// Rate, in parts per million, at which packets are held back so that later ones overtake them.
+    pub reorder_ppm: u32,
+    /// Extra delay of a packet that is held back.
+    pub reorder_delay_us: u64,
+    /// Bandwidth limit in bytes per second. Zero means unlimited.
     pub rate_bytes: u64,
 }
 
-/// Bytes that wait for their turn where the rate is limited; what comes beyond them is lost, as at any router.
+/// Queue size of a rate-limited link. Packets beyond it are tail-dropped, as in a router.
 const QUEUE_BYTES: u64 = 256 * 1024;
 
-/// What a link did.
+/// Packet counters of a link.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize)]
-pub struct Count {
-    /// Packets that went through.
+pub struct PacketCounts {
+    /// Packets delivered.
     pub passed: u64,
-    /// That were lost.
+    /// Packets dropped.
     pub lost: u64,
-    /// That came twice.
-    pub twice: u64,
-    /// That others may have overtaken.
-    pub held: u64,
-    /// That came later than they were sent.
+    /// Packets duplicated.
+    #[serde(rename = "twice")]
+    pub duplicated: u64,
+    /// Packets held back for reordering.
+    #[serde(rename = "held")]
+    pub reordered: u64,
+    /// Packets delivered with a delay.
     pub delayed: u64,
 }
 
-/// When a packet is to be there: never, once, or twice.
+/// When a packet is delivered: never, once or twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Fate {
-    /// Microseconds since the fabric began.
+pub struct Delivery {
+    /// Delivery time in microseconds since the fabric started, or `None` if the packet is dropped.
     pub first_us: Option<u64>,
-    /// Once more.
+    /// Delivery time of the duplicate, if there is one.
     pub second_us: Option<u64>,
 }
 
-/// A direction of a link.
+/// The state of one direction of a link.
 #[derive(Debug)]
 pub struct Link {
-    numbers: Numbers,
-    /// When the last packet that kept its place is there.
+    rng: RandomStream,
+    /// Delivery time of the last packet that was not reordered.
     last_us: u64,
-    /// When everything that was let in has gone through the narrow place.
+    /// Time at which the rate limiter's queue becomes empty.
     free_us: u64,
-    /// What was done.
-    pub count: Count,
+    /// Packet counters.
+    pub count: PacketCounts,
 }
 
 impl Link {
-    /// The link from one port to another.
+    /// Creates the link from one port to another.
     pub fn new(seed: u64, from: usize, to: usize) -> Link {
         Link {
-            numbers: Numbers::of(seed, &format!("link {from} {to}")),
+            rng: RandomStream::named(seed, &format!("link {from} {to}")),
             last_us: 0,
             free_us: 0,
-            count: Count::default(),
+            count: PacketCounts::default(),
         }
     }
 
-    /// Decides about a packet of so many bytes.
-    pub fn decide(&mut self, rule: &Rule, bytes: usize, now_us: u64) -> Fate {
-        let lost = Fate {
+    /// Decides whether and when a packet of size `bytes` is delivered.
+    pub fn decide(&mut self, rule: &Rule, bytes: usize, now_us: u64) -> Delivery {
+        let lost = Delivery {
             first_us: None,
             second_us: None,
         };
-        if self.numbers.in_a_million(rule.loss_ppm) {
+        if self.rng.in_a_million(rule.loss_ppm) {
             self.count.lost += 1;
             return lost;
         }
-        let Some(through_us) = self.narrow(rule, bytes as u64, now_us) else {
+        let Some(departure_us) = self.rate_limit(rule, bytes as u64, now_us) else {
             self.count.lost += 1;
             return lost;
         };
         let jitter_us = match rule.jitter_us {
             0 => 0,
-            most => self.numbers.below(most + 1),
+            max_jitter => self.rng.below(max_jitter + 1),
         };
-        let mut due_us = through_us + rule.delay_us + jitter_us;
-        if self.numbers.in_a_million(rule.overtaken_ppm) {
-            self.count.held += 1;
-            due_us += rule.held_us;
+        let mut due_us = departure_us + rule.delay_us + jitter_us;
+        if self.rng.in_a_million(rule.reorder_ppm) {
+            self.count.reordered += 1;
+            due_us += rule.reorder_delay_us;
         } else {
-            // Jitter alone keeps the order: packets wait for each other.
+            // Jitter alone does not reorder: a packet waits for its predecessor.
             due_us = due_us.max(self.last_us);
             self.last_us = due_us;
         }
-        let twice = self.numbers.in_a_million(rule.twice_ppm);
+        let duplicate = self.rng.in_a_million(rule.duplicate_ppm);
         self.count.passed += 1;
-        self.count.twice += u64::from(twice);
+        self.count.duplicated += u64::from(duplicate);
         self.count.delayed += u64::from(due_us > now_us);
-        Fate {
+        Delivery {
             first_us: Some(due_us),
-            second_us: twice.then_some(due_us),
+            second_us: duplicate.then_some(due_us),
         }
     }
 
-    /// When the packet is through the narrow place; `None` if too many wait before it.
-    fn narrow(&mut self, rule: &Rule, bytes: u64, now_us: u64) -> Option<u64> {
+    /// Returns when the packet leaves the rate limiter, or `None` if the queue is full.
+    fn rate_limit(&mut self, rule: &Rule, bytes: u64, now_us: u64) -> Option<u64> {
         if rule.rate_bytes == 0 {
             self.free_us = now_us;
             return Some(now_us);
         }
-        let begins_us = self.free_us.max(now_us);
-        if (begins_us - now_us) * rule.rate_bytes / 1_000_000 > QUEUE_BYTES {
+        let start_us = self.free_us.max(now_us);
+        if (start_us - now_us) * rule.rate_bytes / 1_000_000 > QUEUE_BYTES {
             return None;
         }
-        self.free_us = begins_us + bytes * 1_000_000 / rule.rate_bytes;
+        self.free_us = start_us + bytes * 1_000_000 / rule.rate_bytes;
         Some(self.free_us)
     }
 }
@@ -129,38 +132,41 @@ impl Link {
 mod tests {
     use super::*;
 
-    fn fates(seed: u64, rule: &Rule, packets: u64) -> (Vec<Fate>, Count) {
+    fn simulate(seed: u64, rule: &Rule, packets: u64) -> (Vec<Delivery>, PacketCounts) {
         let mut link = Link::new(seed, 1, 2);
-        let fates = (0..packets).map(|at| link.decide(rule, 1000, at * 10)).collect();
-        (fates, link.count)
+        let deliveries = (0..packets).map(|at| link.decide(rule, 1000, at * 10)).collect();
+        (deliveries, link.count)
     }
 
     #[test]
-    fn without_rules_all_pass_at_once() {
-        let (fates, count) = fates(1, &Rule::default(), 100);
-        for (at, fate) in fates.iter().enumerate() {
-            assert_eq!((fate.first_us, fate.second_us), (Some(at as u64 * 10), None));
+    fn default_rule_delivers_immediately() {
+        let (deliveries, count) = simulate(1, &Rule::default(), 100);
+        for (at, delivery) in deliveries.iter().enumerate() {
+            assert_eq!(
+                (delivery.first_us, delivery.second_us),
+                (Some(at as u64 * 10), None)
+            );
         }
         assert_eq!((count.passed, count.lost, count.delayed), (100, 0, 0));
     }
 
     #[test]
-    fn a_seed_decides_and_another_decides_otherwise() {
+    fn decisions_depend_only_on_the_seed() {
         let rule = Rule {
             delay_us: 500,
             jitter_us: 300,
             loss_ppm: 100_000,
-            twice_ppm: 50_000,
-            overtaken_ppm: 50_000,
-            held_us: 2000,
+            duplicate_ppm: 50_000,
+            reorder_ppm: 50_000,
+            reorder_delay_us: 2000,
             rate_bytes: 0,
         };
-        assert_eq!(fates(7, &rule, 2000), fates(7, &rule, 2000));
-        assert_ne!(fates(7, &rule, 2000), fates(8, &rule, 2000));
-        let count = fates(7, &rule, 20_000).1;
+        assert_eq!(simulate(7, &rule, 2000), simulate(7, &rule, 2000));
+        assert_ne!(simulate(7, &rule, 2000), simulate(8, &rule, 2000));
+        let count = simulate(7, &rule, 20_000).1;
         assert!((1800..2200).contains(&count.lost), "{count:?}");
-        assert!((700..1100).contains(&count.twice), "{count:?}");
-        assert!((700..1100).contains(&count.held), "{count:?}");
+        assert!((700..1100).contains(&count.duplicated), "{count:?}");
+        assert!((700..1100).contains(&count.reordered), "{count:?}");
     }
 
     #[test]
@@ -169,19 +175,23 @@ mod tests {
             jitter_us: 5000,
             ..Rule::default()
         };
-        let due: Vec<_> = fates(3, &rule, 500).0.iter().map(|fate| fate.first_us).collect();
+        let due: Vec<_> = simulate(3, &rule, 500)
+            .0
+            .iter()
+            .map(|delivery| delivery.first_us)
+            .collect();
         assert!(due.is_sorted());
     }
 
     #[test]
-    fn a_narrow_link_takes_its_time_and_then_loses() {
+    fn rate_limit_delays_and_then_drops() {
         let rule = Rule {
             rate_bytes: 1_000_000,
             ..Rule::default()
         };
-        let (fates, count) = fates(3, &rule, 1000);
-        assert_eq!(fates[0].first_us, Some(1000));
-        assert_eq!(fates[9].first_us, Some(10_000));
+        let (deliveries, count) = simulate(3, &rule, 1000);
+        assert_eq!(deliveries[0].first_us, Some(1000));
+        assert_eq!(deliveries[9].first_us, Some(10_000));
         assert!((200..300).contains(&count.passed), "{count:?}");
         assert_eq!(count.passed + count.lost, 1000);
     }

@@ -1,12 +1,13 @@
-//! The wall clock of a node jumps, by seconds or by years, forth and back. Nothing may depend on it.
+//! Makes a node's wall clock jump forwards or backwards, by seconds or by years. Correctness must not depend
+//! on the wall clock.
 
 use anyhow::Result;
 
-use super::{Begun, Nemesis};
+use super::{ActiveFault, Nemesis};
 use crate::cluster::Cluster;
-use workload::numbers::Numbers;
+use workload::random::RandomStream;
 
-/// A wrong date.
+/// Wall-clock skew.
 pub struct Clock;
 
 const HOUR_S: i64 = 3600;
@@ -17,28 +18,34 @@ impl Nemesis for Clock {
         "clock"
     }
 
-    fn about(&self) -> &'static str {
-        "the wall clock of a node jumps by seconds, an hour or ten years, forth or back"
+    fn description(&self) -> &'static str {
+        "a node's wall clock jumps forwards or backwards by seconds, an hour or ten years"
     }
 
-    fn begin(&self, cluster: &mut Cluster, numbers: &mut Numbers) -> Result<Option<Begun>> {
-        let working = cluster.working();
-        if working.is_empty() {
+    fn inject(&self, cluster: &mut Cluster, rng: &mut RandomStream) -> Result<Option<ActiveFault>> {
+        let active = cluster.active();
+        if active.is_empty() {
             return Ok(None);
         }
-        let victim = *numbers.pick(&working);
-        let step = *numbers.pick(&[3, 60, HOUR_S, HOUR_S, 10 * YEAR_S, 10 * YEAR_S]);
-        let offset_s = if numbers.once_in(2) { step } else { -step };
+        let victim = *rng.pick(&active);
+        let step = *rng.pick(&[3, 60, HOUR_S, HOUR_S, 10 * YEAR_S, 10 * YEAR_S]);
+        let offset_s = if rng.once_in(2) { step } else { -step };
         let controller = &cluster.controllers[victim];
         controller.clock.set(offset_s)?;
         let text = format!("clock of [{}] {offset_s:+} s", victim + 1);
-        Ok(Begun::new(numbers.between(2000, 10_000), text, move |cluster| {
-            // What it must refuse, it logs: that shows its time.
-            let _ = cluster.ask(victim, &["partitions", "transfer", "4000", "--to", "1"]);
-            let controller = &cluster.controllers[victim];
-            let seen = controller.clock.seen(&controller.log, offset_s)?;
-            controller.clock.set(0)?;
-            Ok(seen)
-        }))
+        Ok(ActiveFault::new(
+            rng.between(2000, 10_000),
+            text,
+            move |cluster| {
+                // The node logs this invalid request, and the log line reveals its wall clock.
+                let _ = cluster.run_cli(victim, &["partitions", "transfer", "4000", "--to", "1"]);
+                let controller = &cluster.controllers[victim];
+                let evidence = controller
+                    .clock
+                    .find_skewed_timestamp(&controller.log, offset_s)?;
+                controller.clock.set(0)?;
+                Ok(evidence)
+            },
+        ))
     }
 }

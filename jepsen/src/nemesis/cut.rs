@@ -1,16 +1,16 @@
-//! The network between nodes is cut, in both directions or in one; or connections are reset instead.
+//! Symmetric and asymmetric network partitions, which either drop packets or reset connections.
 
 use anyhow::Result;
 
-use super::{Begun, Nemesis};
+use super::{ActiveFault, Nemesis};
 use crate::cluster::Cluster;
-use crate::cuts::{self, Link, Way};
-use workload::numbers::Numbers;
+use crate::cuts::{self, CutAction, Link};
+use workload::random::RandomStream;
 
-/// Packets vanish.
+/// A partition that drops packets.
 pub struct Cut;
 
-/// Connections are reset, and new ones refused.
+/// A partition that resets connections and refuses new ones.
 pub struct Reset;
 
 impl Nemesis for Cut {
@@ -18,13 +18,13 @@ impl Nemesis for Cut {
         "cut"
     }
 
-    fn about(&self) -> &'static str {
-        "packets vanish: one node off, mute or deaf (from clients too, at times), halves, bridge, ring, one way"
+    fn description(&self) -> &'static str {
+        "drops packets to or from one node (sometimes clients' too), or by halves, bridge, ring or one way"
     }
 
-    fn begin(&self, cluster: &mut Cluster, numbers: &mut Numbers) -> Result<Option<Begun>> {
-        let lasts_ms = numbers.between(200, 8000);
-        begin(cluster, numbers, Way::Drop, lasts_ms)
+    fn inject(&self, cluster: &mut Cluster, rng: &mut RandomStream) -> Result<Option<ActiveFault>> {
+        let duration_ms = rng.between(200, 8000);
+        begin(cluster, rng, CutAction::Drop, duration_ms)
     }
 }
 
@@ -33,24 +33,29 @@ impl Nemesis for Reset {
         "reset"
     }
 
-    fn about(&self) -> &'static str {
-        "connections are reset and refused, in the same shapes as cuts, for a short while"
+    fn description(&self) -> &'static str {
+        "briefly resets and refuses connections, in the same topologies as cut"
     }
 
-    fn begin(&self, cluster: &mut Cluster, numbers: &mut Numbers) -> Result<Option<Begun>> {
-        let lasts_ms = numbers.between(50, 2000);
-        begin(cluster, numbers, Way::Reset, lasts_ms)
+    fn inject(&self, cluster: &mut Cluster, rng: &mut RandomStream) -> Result<Option<ActiveFault>> {
+        let duration_ms = rng.between(50, 2000);
+        begin(cluster, rng, CutAction::Reset, duration_ms)
     }
 }
 
-fn begin(cluster: &mut Cluster, numbers: &mut Numbers, way: Way, lasts_ms: u64) -> Result<Option<Begun>> {
+fn begin(
+    cluster: &mut Cluster,
+    rng: &mut RandomStream,
+    action: CutAction,
+    duration_ms: u64,
+) -> Result<Option<ActiveFault>> {
     let nodes = cluster.controllers.len();
     if nodes < 2 {
         return Ok(None);
     }
-    let (shape, mut links) = shape(nodes, numbers);
-    if way == Way::Reset {
-        // A connection has two ends.
+    let (shape, mut links) = shape(nodes, rng);
+    if action == CutAction::Reset {
+        // A reset affects both directions of a connection.
         links.extend(links.clone().into_iter().map(|(from, to)| (to, from)));
         links.sort_unstable();
         links.dedup();
@@ -58,37 +63,37 @@ fn begin(cluster: &mut Cluster, numbers: &mut Numbers, way: Way, lasts_ms: u64) 
     if links.is_empty() {
         return Ok(None);
     }
-    let before = cluster.hosts.cuts.refused()?;
-    cluster.hosts.cuts.begin(&links, way)?;
-    let word = match way {
-        Way::Drop => "cut",
-        Way::Reset => "reset",
+    let before = cluster.hosts.cuts.blocked_packets()?;
+    cluster.hosts.cuts.begin(&links, action)?;
+    let kind = match action {
+        CutAction::Drop => "cut",
+        CutAction::Reset => "reset",
     };
     let names: Vec<String> = links
         .iter()
         .map(|(from, to)| format!("{}>{}", from + 1, to + 1))
         .collect();
-    // Named as other faults name a node that alone was struck: then the report tells how long nothing was answered.
-    let all_of = |at: &usize| links.iter().all(|(from, to)| from == at || to == at);
-    let alone = (0..nodes).find(all_of).filter(|_| shape == "one off");
-    let alone = alone.map_or_else(String::new, |at| format!(" [{}]", at + 1));
-    let text = format!("{word} {shape}{alone}: {}", names.join(" "));
-    Ok(Begun::new(lasts_ms, text, move |cluster| {
-        let refused = cluster.hosts.cuts.refused()?.saturating_sub(before);
-        cluster.hosts.cuts.end(&links, way)?;
-        Ok((refused > 0).then(|| format!("{refused} packets refused")))
+    // Name an isolated node in brackets, as other faults do, so that the report measures the outage.
+    let touches_all_links = |at: &usize| links.iter().all(|(from, to)| from == at || to == at);
+    let isolated = (0..nodes).find(touches_all_links).filter(|_| shape == "isolate");
+    let isolated = isolated.map_or_else(String::new, |at| format!(" [{}]", at + 1));
+    let text = format!("{kind} {shape}{isolated}: {}", names.join(" "));
+    Ok(ActiveFault::new(duration_ms, text, move |cluster| {
+        let blocked = cluster.hosts.cuts.blocked_packets()?.saturating_sub(before);
+        cluster.hosts.cuts.end(&links, action)?;
+        Ok((blocked > 0).then(|| format!("{blocked} packets blocked")))
     }))
 }
 
-/// Links, each in one direction. Port `nodes` is the clients'.
-fn shape(nodes: usize, numbers: &mut Numbers) -> (&'static str, Vec<Link>) {
-    let one = numbers.below(nodes as u64) as usize;
-    let ports = nodes + usize::from(numbers.once_in(3));
+/// Picks a topology and returns its name and the directed links to cut. Port `nodes` is the clients' port.
+fn shape(nodes: usize, rng: &mut RandomStream) -> (&'static str, Vec<Link>) {
+    let one = rng.below(nodes as u64) as usize;
+    let ports = nodes + usize::from(rng.once_in(3));
     let all = || (0..nodes).flat_map(move |from| (0..nodes).map(move |to| (from, to)));
-    match numbers.below(7) {
-        0 => ("one off", cuts::off(one, ports)),
-        1 => ("one mute", cuts::mute(one, ports)),
-        2 => ("one deaf", cuts::deaf(one, ports)),
+    match rng.below(7) {
+        0 => ("isolate", cuts::all_links(one, ports)),
+        1 => ("outbound", cuts::outbound_links(one, ports)),
+        2 => ("inbound", cuts::inbound_links(one, ports)),
         3 => {
             let half = nodes.div_ceil(2);
             let side = |at: usize| (at + nodes - one) % nodes < half;
@@ -97,17 +102,17 @@ fn shape(nodes: usize, numbers: &mut Numbers) -> (&'static str, Vec<Link>) {
                 all().filter(|(from, to)| side(*from) != side(*to)).collect(),
             )
         }
-        // Each side of the bridge reaches the bridge, and not the other side.
+        // Both sides reach the bridge node, but not each other.
         4 => {
             let side = |at: usize| (at + nodes - one) % nodes <= nodes / 2;
-            let apart = |(from, to): &Link| *from != one && *to != one && side(*from) != side(*to);
-            ("bridge", all().filter(apart).collect())
+            let crosses_sides = |(from, to): &Link| *from != one && *to != one && side(*from) != side(*to);
+            ("bridge", all().filter(crosses_sides).collect())
         }
         5 => {
-            let next = (one + 1 + numbers.below(nodes as u64 - 1) as usize) % nodes;
+            let next = (one + 1 + rng.below(nodes as u64 - 1) as usize) % nodes;
             ("one way", vec![(one, next)])
         }
-        // Each reaches its neighbours only; of three, the next one only.
+        // Each node reaches only its neighbours, or only its successor if there are three nodes.
         _ => {
             let next = |from: usize, to: usize| (from + 1) % nodes == to;
             let near = |(from, to): &Link| next(*from, *to) || nodes > 3 && next(*to, *from);
@@ -124,13 +129,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_shape_cuts_something_and_never_a_node_from_itself() {
+    fn every_topology_cuts_links_between_distinct_nodes() {
         for nodes in 2..6 {
             for seed in 0..200 {
-                let (shape, links) = shape(nodes, &mut Numbers::of(seed, "shape"));
-                // With two nodes nobody is left to be a bridge, or to close a ring.
-                let empty_by_nature = nodes == 2 && ["bridge", "ring"].contains(&shape);
-                assert!(empty_by_nature || !links.is_empty(), "{shape} of {nodes}");
+                let (shape, links) = shape(nodes, &mut RandomStream::named(seed, "shape"));
+                // Two nodes are too few for a bridge or a ring.
+                let may_be_empty = nodes == 2 && ["bridge", "ring"].contains(&shape);
+                assert!(may_be_empty || !links.is_empty(), "{shape} of {nodes}");
                 for (from, to) in links {
                     assert!(from != to && from <= nodes && to <= nodes, "{shape} of {nodes}");
                 }

@@ -1,139 +1,146 @@
-//! The disk of a node is slow, fails, lies or is full. What a failed sync or a damaged record ends is the process, which
-//! is started again once the disk is good.
+//! Makes a node's disk slow, failing, corrupting or full. A failed sync or a corrupt record terminates the
+//! process, which is restarted when the disk heals.
 
 use std::time::Duration;
 
 use anyhow::Result;
 use tokio::time::Instant;
 
-use super::{Begun, Nemesis, target};
+use super::{ActiveFault, Nemesis, target};
 use crate::cluster::Cluster;
 use crate::controller::RESERVE_BYTES;
-use crate::disk::trouble::{Count, Fails, Trouble};
-use workload::numbers::Numbers;
+use crate::disk::faults::{DiskFaultCounts, DiskFaults, FailingOp};
+use workload::random::RandomStream;
 
-/// What is wrong with the disk.
+/// The kinds of disk fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Disks {
-    /// Syncs take long.
+pub enum DiskNemesis {
+    /// Syncs are delayed.
     Slow,
-    /// Reads, writes or syncs give EIO.
+    /// Reads, writes or syncs fail with EIO.
     Failing,
-    /// Reads give wrong bits.
+    /// Reads return flipped bits.
     Flipping,
     /// There is no space left.
     Full,
 }
 
-impl Nemesis for Disks {
+impl Nemesis for DiskNemesis {
     fn name(&self) -> &'static str {
         match self {
-            Disks::Slow => "slow-disk",
-            Disks::Failing => "eio",
-            Disks::Flipping => "flip",
-            Disks::Full => "full",
+            DiskNemesis::Slow => "slow-disk",
+            DiskNemesis::Failing => "eio",
+            DiskNemesis::Flipping => "flip",
+            DiskNemesis::Full => "full",
         }
     }
 
-    fn about(&self) -> &'static str {
+    fn description(&self) -> &'static str {
         match self {
-            Disks::Slow => "each sync of a node takes 20 to 1000 ms",
-            Disks::Failing => "reads, writes or syncs of a node give EIO, all or some",
-            Disks::Flipping => "reads of a node come back with a bit flipped, after a kill",
-            Disks::Full => "the disk of a node is full, or nearly so",
+            DiskNemesis::Slow => "each sync on a node takes 20 to 1000 ms",
+            DiskNemesis::Failing => "some or all reads, writes or syncs on a node fail with EIO",
+            DiskNemesis::Flipping => "kills and restarts a node, whose reads then return flipped bits",
+            DiskNemesis::Full => "a node's disk is full or nearly full",
         }
     }
 
-    /// What a node has read wrong it gives up, and gets anew from the others.
-    fn loses(&self) -> bool {
-        matches!(self, Disks::Flipping)
+    /// A node discards a replica that it finds corrupt and receives it again from its peers.
+    fn loses_replicas(&self) -> bool {
+        matches!(self, DiskNemesis::Flipping)
     }
 
-    fn begin(&self, cluster: &mut Cluster, numbers: &mut Numbers) -> Result<Option<Begun>> {
-        let mut working = cluster.working();
-        working.retain(|at| !cluster.controllers[*at].disk_hurt);
-        let Some(victim) = target(cluster, numbers, &working) else {
+    fn inject(&self, cluster: &mut Cluster, rng: &mut RandomStream) -> Result<Option<ActiveFault>> {
+        let mut candidates = cluster.active();
+        candidates.retain(|at| !cluster.controllers[*at].disk_faulty);
+        let Some(victim) = target(cluster, rng, &candidates) else {
             return Ok(None);
         };
         let controller = &mut cluster.controllers[victim];
-        controller.disk_hurt = true;
-        if self.may_end_a_process() {
-            controller.excuse.begin();
+        controller.disk_faulty = true;
+        if self.may_crash_process() {
+            controller.crash_window.begin();
         }
-        let before = controller.disk.trouble(|trouble| trouble.count);
+        let before = controller.disk.with_faults(|faults| faults.count);
         let mut text = format!("{} of [{}]", self.name(), victim + 1);
         match self {
-            Disks::Slow => {
-                let each = Duration::from_millis(*numbers.pick(&[20, 100, 500, 1000]));
-                controller.disk.trouble(|trouble| trouble.slow = each);
-                text += &format!(": {each:?} each sync");
+            DiskNemesis::Slow => {
+                let each = Duration::from_millis(*rng.pick(&[20, 100, 500, 1000]));
+                controller.disk.with_faults(|faults| faults.sync_delay = each);
+                text += &format!(": {each:?} per sync");
             }
-            Disks::Failing => {
-                let fails = *numbers.pick(&[Fails::Read, Fails::Write, Fails::Sync, Fails::Sync]);
-                let times = *numbers.pick(&[1, 10, 50]);
+            DiskNemesis::Failing => {
+                let fails = *rng.pick(&[
+                    FailingOp::Read,
+                    FailingOp::Write,
+                    FailingOp::Sync,
+                    FailingOp::Sync,
+                ]);
+                let one_in = *rng.pick(&[1, 10, 50]);
                 controller
                     .disk
-                    .trouble(|trouble| trouble.fails = Some((fails, times)));
-                text += &format!(": {fails:?}, one in {times}");
+                    .with_faults(|faults| faults.fails = Some((fails, one_in)));
+                text += &format!(": {fails:?}, one in {one_in}");
             }
-            Disks::Flipping => {
-                let times = *numbers.pick(&[3, 20, 100]);
-                controller.disk.trouble(|trouble| trouble.flips = times);
-                // What a process has read it keeps in memory: a new one reads again.
+            DiskNemesis::Flipping => {
+                let one_in = *rng.pick(&[3, 20, 100]);
+                controller.disk.with_faults(|faults| faults.flip_one_in = one_in);
+                // A running process serves reads from its caches. Restart it so that it reads from disk.
                 controller.kill()?;
                 controller.start()?;
-                text += &format!(": one read in {times}");
+                text += &format!(": one read in {one_in}");
             }
-            Disks::Full => {
-                let spare = *numbers.pick(&[0, 64 << 10, 1 << 20, 32 << 20]);
+            DiskNemesis::Full => {
+                let spare = *rng.pick(&[0, 64 << 10, 1 << 20, 32 << 20]);
                 controller.disk.fill(spare)?;
                 text += &format!(": {spare} bytes left");
             }
         }
         let kind = *self;
-        Ok(Begun::new(numbers.between(1000, 8000), text, move |cluster| {
-            kind.mend(cluster, victim, before)
+        Ok(ActiveFault::new(rng.between(1000, 8000), text, move |cluster| {
+            kind.heal(cluster, victim, before)
         }))
     }
 }
 
-impl Disks {
-    /// A disk that is merely slow is no reason to.
-    fn may_end_a_process(self) -> bool {
-        !matches!(self, Disks::Slow)
+impl DiskNemesis {
+    /// A slow disk must not crash the process. The other faults may.
+    fn may_crash_process(self) -> bool {
+        !matches!(self, DiskNemesis::Slow)
     }
 
-    fn mend(self, cluster: &mut Cluster, victim: usize, before: Count) -> Result<Option<String>> {
+    fn heal(self, cluster: &mut Cluster, victim: usize, before: DiskFaultCounts) -> Result<Option<String>> {
         let controller = &mut cluster.controllers[victim];
         let free = controller.disk.free()?;
-        controller.disk.empty()?;
-        let after = controller.disk.trouble(|trouble: &mut Trouble| {
-            trouble.fails = None;
-            trouble.slow = Duration::ZERO;
-            trouble.flips = 0;
-            trouble.count
+        controller.disk.remove_ballast()?;
+        let after = controller.disk.with_faults(|faults: &mut DiskFaults| {
+            faults.fails = None;
+            faults.sync_delay = Duration::ZERO;
+            faults.flip_one_in = 0;
+            faults.count
         });
-        controller.disk_hurt = false;
-        if self.may_end_a_process() {
-            controller.excuse.mend(Instant::now());
+        controller.disk_faulty = false;
+        if self.may_crash_process() {
+            controller.crash_window.heal(Instant::now());
         }
-        // It may have ended because of this, or be about to.
-        let ended = match controller.reap()? {
-            Some(status) => format!(", the process ended: {status}"),
-            None if !controller.runs() => ", the process had ended".into(),
+        // The process may have crashed because of the fault, or be about to.
+        let exit_note = match controller.reap()? {
+            Some(status) => format!(", the process exited: {status}"),
+            None if !controller.is_running() => ", the process had exited".into(),
             None => String::new(),
         };
         if controller.held_down == 0 && !controller.stopping {
             controller.start()?;
         }
         let effects = match self {
-            Disks::Slow => after.slow - before.slow,
-            Disks::Failing => after.failed - before.failed,
-            Disks::Flipping => after.flipped - before.flipped,
-            // A controller that keeps a reserve refuses before the disk does.
-            Disks::Full if free < RESERVE_BYTES => return Ok(Some(format!("{free} bytes were free{ended}"))),
-            Disks::Full => 0,
+            DiskNemesis::Slow => after.slow - before.slow,
+            DiskNemesis::Failing => after.failed - before.failed,
+            DiskNemesis::Flipping => after.flipped - before.flipped,
+            // The controller rejects writes at its reserve, so the disk may never return ENOSPC.
+            DiskNemesis::Full if free < RESERVE_BYTES => {
+                return Ok(Some(format!("{free} bytes were free{exit_note}")));
+            }
+            DiskNemesis::Full => 0,
         };
-        Ok((effects > 0).then(|| format!("{effects} requests{ended}")))
+        Ok((effects > 0).then(|| format!("{effects} requests{exit_note}")))
     }
 }

@@ -1,12 +1,12 @@
-//! A process is gone at once. What it had written is still with the kernel.
+//! Kills processes. Unlike with a power loss, their unsynced writes survive.
 
 use anyhow::Result;
 
-use super::{Begun, Nemesis, target};
+use super::{ActiveFault, Nemesis, target};
 use crate::cluster::Cluster;
-use workload::numbers::Numbers;
+use workload::random::RandomStream;
 
-/// `kill -9` of one process, or now and then of all.
+/// Sends SIGKILL to one process, or occasionally to all.
 pub struct Kill;
 
 impl Nemesis for Kill {
@@ -14,33 +14,33 @@ impl Nemesis for Kill {
         "kill"
     }
 
-    fn about(&self) -> &'static str {
-        "kill -9: a leader, any node, now and then all at once"
+    fn description(&self) -> &'static str {
+        "kill -9: a leader, a random node, or occasionally all nodes"
     }
 
-    fn begin(&self, cluster: &mut Cluster, numbers: &mut Numbers) -> Result<Option<Begun>> {
+    fn inject(&self, cluster: &mut Cluster, rng: &mut RandomStream) -> Result<Option<ActiveFault>> {
         let running = cluster.running();
-        let victims = match numbers.once_in(6) {
+        let victims = match rng.once_in(6) {
             true => running,
-            false => target(cluster, numbers, &running).into_iter().collect(),
+            false => target(cluster, rng, &running).into_iter().collect(),
         };
         if victims.is_empty() {
             return Ok(None);
         }
         let mut statuses = Vec::new();
         for victim in &victims {
-            statuses.extend(cluster.controllers[*victim].put_down()?);
+            statuses.extend(cluster.controllers[*victim].hold_down()?);
         }
         let names: Vec<usize> = victims.iter().map(|at| at + 1).collect();
-        let seen = statuses.first().map(ToString::to_string);
-        Ok(Begun::new(
-            numbers.between(50, 6000),
+        let evidence = statuses.first().map(ToString::to_string);
+        Ok(ActiveFault::new(
+            rng.between(50, 6000),
             format!("kill {names:?}"),
             move |cluster| {
                 for victim in victims {
-                    cluster.controllers[victim].let_up()?;
+                    cluster.controllers[victim].release()?;
                 }
-                Ok(seen)
+                Ok(evidence)
             },
         ))
     }

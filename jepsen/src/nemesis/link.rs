@@ -1,107 +1,108 @@
-//! Bad links: the fabric delays, loses, doubles, reorders or throttles packets, on a few links or on all.
+//! Degraded links. The fabric delays, drops, duplicates, reorders or throttles packets, either on the links
+//! of one node or on all links.
 
 use anyhow::Result;
 
-use super::{Begun, Nemesis};
+use super::{ActiveFault, Nemesis};
 use crate::cluster::Cluster;
-use crate::fabric::link::{Count, Rule};
-use workload::numbers::Numbers;
+use crate::fabric::link::{PacketCounts, Rule};
+use workload::random::RandomStream;
 
-/// What is wrong with the links.
+/// The kinds of link fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Links {
-    /// Packets take long, each as long as another or not.
+pub enum LinkNemesis {
+    /// Packets are delayed, with or without jitter.
     Slow,
-    /// Packets are lost.
+    /// Packets are dropped.
     Lossy,
-    /// Packets come twice.
-    Doubling,
-    /// Packets overtake each other.
-    Shuffling,
-    /// Few packets go through.
-    Narrow,
+    /// Packets are duplicated.
+    Duplicating,
+    /// Packets are reordered.
+    Reordering,
+    /// Bandwidth is limited.
+    RateLimited,
 }
 
-impl Links {
-    fn rule(self, numbers: &mut Numbers) -> Rule {
+impl LinkNemesis {
+    fn rule(self, rng: &mut RandomStream) -> Rule {
         match self {
-            Links::Slow => Rule {
-                delay_us: *numbers.pick(&[1000, 5000, 20_000, 100_000, 400_000]),
-                jitter_us: *numbers.pick(&[0, 1000, 20_000, 200_000]),
+            LinkNemesis::Slow => Rule {
+                delay_us: *rng.pick(&[1000, 5000, 20_000, 100_000, 400_000]),
+                jitter_us: *rng.pick(&[0, 1000, 20_000, 200_000]),
                 ..Rule::default()
             },
-            Links::Lossy => Rule {
-                loss_ppm: *numbers.pick(&[5000, 20_000, 100_000, 300_000]),
+            LinkNemesis::Lossy => Rule {
+                loss_ppm: *rng.pick(&[5000, 20_000, 100_000, 300_000]),
                 ..Rule::default()
             },
-            Links::Doubling => Rule {
-                twice_ppm: *numbers.pick(&[20_000, 200_000, 1_000_000]),
+            LinkNemesis::Duplicating => Rule {
+                duplicate_ppm: *rng.pick(&[20_000, 200_000, 1_000_000]),
                 ..Rule::default()
             },
-            Links::Shuffling => Rule {
-                overtaken_ppm: *numbers.pick(&[10_000, 100_000, 400_000]),
-                held_us: *numbers.pick(&[500, 5000, 50_000]),
+            LinkNemesis::Reordering => Rule {
+                reorder_ppm: *rng.pick(&[10_000, 100_000, 400_000]),
+                reorder_delay_us: *rng.pick(&[500, 5000, 50_000]),
                 ..Rule::default()
             },
-            Links::Narrow => Rule {
-                rate_bytes: *numbers.pick(&[20_000, 100_000, 500_000]),
+            LinkNemesis::RateLimited => Rule {
+                rate_bytes: *rng.pick(&[20_000, 100_000, 500_000]),
                 ..Rule::default()
             },
         }
     }
 
-    fn effect(self, before: Count, after: Count) -> u64 {
+    fn effect(self, before: PacketCounts, after: PacketCounts) -> u64 {
         match self {
-            Links::Slow | Links::Narrow => after.delayed - before.delayed,
-            Links::Lossy => after.lost - before.lost,
-            Links::Doubling => after.twice - before.twice,
-            Links::Shuffling => after.held - before.held,
+            LinkNemesis::Slow | LinkNemesis::RateLimited => after.delayed - before.delayed,
+            LinkNemesis::Lossy => after.lost - before.lost,
+            LinkNemesis::Duplicating => after.duplicated - before.duplicated,
+            LinkNemesis::Reordering => after.reordered - before.reordered,
         }
     }
 }
 
-impl Nemesis for Links {
+impl Nemesis for LinkNemesis {
     fn name(&self) -> &'static str {
         match self {
-            Links::Slow => "slow",
-            Links::Lossy => "loss",
-            Links::Doubling => "twice",
-            Links::Shuffling => "reorder",
-            Links::Narrow => "narrow",
+            LinkNemesis::Slow => "slow",
+            LinkNemesis::Lossy => "loss",
+            LinkNemesis::Duplicating => "twice",
+            LinkNemesis::Reordering => "reorder",
+            LinkNemesis::RateLimited => "narrow",
         }
     }
 
-    fn about(&self) -> &'static str {
+    fn description(&self) -> &'static str {
         match self {
-            Links::Slow => "packets take 1 to 400 ms and up to 200 ms more",
-            Links::Lossy => "0.5 to 30 % of the packets are lost",
-            Links::Doubling => "2 to 100 % of the packets come twice",
-            Links::Shuffling => "1 to 40 % of the packets are overtaken by others",
-            Links::Narrow => "links carry 20 to 500 kB/s",
+            LinkNemesis::Slow => "packets are delayed by 1 to 400 ms, with up to 200 ms of jitter",
+            LinkNemesis::Lossy => "0.5 to 30 % of the packets are lost",
+            LinkNemesis::Duplicating => "2 to 100 % of the packets are duplicated",
+            LinkNemesis::Reordering => "1 to 40 % of the packets are reordered",
+            LinkNemesis::RateLimited => "links are limited to 20 to 500 kB/s",
         }
     }
 
-    fn begin(&self, cluster: &mut Cluster, numbers: &mut Numbers) -> Result<Option<Begun>> {
+    fn inject(&self, cluster: &mut Cluster, rng: &mut RandomStream) -> Result<Option<ActiveFault>> {
         let ports = cluster.hosts.clients() + 1;
-        let one = numbers.below(ports as u64 - 1) as usize;
-        let around = numbers.once_in(2);
+        let one = rng.below(ports as u64 - 1) as usize;
+        let around = rng.once_in(2);
         let links: Vec<(usize, usize)> = (0..ports * ports)
             .map(|at| (at / ports, at % ports))
             .filter(|(from, to)| from != to && (!around || *from == one || *to == one))
             .collect();
-        let rule = self.rule(numbers);
+        let rule = self.rule(rng);
         let before = cluster.hosts.fabric.total();
         cluster.hosts.set(&links, rule);
-        let place = if around {
+        let scope = if around {
             format!("around {}", one + 1)
         } else {
             "everywhere".into()
         };
-        let text = format!("{} {place}: {rule:?}", self.name());
+        let text = format!("{} {scope}: {rule:?}", self.name());
         let kind = *self;
-        Ok(Begun::new(numbers.between(500, 10_000), text, move |cluster| {
+        Ok(ActiveFault::new(rng.between(500, 10_000), text, move |cluster| {
             let effect = kind.effect(before, cluster.hosts.fabric.total());
-            // Another fault of the fabric may have laid its rule over this one, and ends with it.
+            // If an overlapping link fault has replaced the rule on these links, this clears its rule too.
             cluster.hosts.set(&links, Rule::default());
             Ok((effect > 0).then(|| format!("{effect} packets")))
         }))

@@ -1,13 +1,13 @@
-//! A process stands still, long enough to be deposed or just short of it, and then goes on as if nothing had been.
+//! Pauses processes, sometimes long enough for a leader to be deposed, and then resumes them.
 
 use anyhow::Result;
 use rustix::process::Signal;
 
-use super::{Begun, Nemesis, target};
+use super::{ActiveFault, Nemesis, target};
 use crate::cluster::Cluster;
-use workload::numbers::Numbers;
+use workload::random::RandomStream;
 
-/// SIGSTOP, later SIGCONT.
+/// Sends SIGSTOP, and SIGCONT when healed.
 pub struct Pause;
 
 impl Nemesis for Pause {
@@ -15,15 +15,15 @@ impl Nemesis for Pause {
         "pause"
     }
 
-    fn about(&self) -> &'static str {
-        "SIGSTOP, then SIGCONT: a leader that wakes up late, any node, now and then all"
+    fn description(&self) -> &'static str {
+        "SIGSTOP, then SIGCONT: a leader, a random node, or occasionally all nodes"
     }
 
-    fn begin(&self, cluster: &mut Cluster, numbers: &mut Numbers) -> Result<Option<Begun>> {
-        let working = cluster.working();
-        let victims = match numbers.once_in(8) {
-            true => working,
-            false => target(cluster, numbers, &working).into_iter().collect(),
+    fn inject(&self, cluster: &mut Cluster, rng: &mut RandomStream) -> Result<Option<ActiveFault>> {
+        let active = cluster.active();
+        let victims = match rng.once_in(8) {
+            true => active,
+            false => target(cluster, rng, &active).into_iter().collect(),
         };
         if victims.is_empty() {
             return Ok(None);
@@ -34,21 +34,21 @@ impl Nemesis for Pause {
             controller.paused = true;
         }
         let names: Vec<usize> = victims.iter().map(|at| at + 1).collect();
-        Ok(Begun::new(
-            numbers.between(100, 8000),
+        Ok(ActiveFault::new(
+            rng.between(100, 8000),
             format!("pause {names:?}"),
             move |cluster| {
-                let mut still = Vec::new();
+                let mut stopped = Vec::new();
                 for victim in victims {
                     let controller = &mut cluster.controllers[victim];
-                    // Another fault may have killed it meanwhile, and started it again.
+                    // Another fault may have killed and restarted it in the meantime.
                     if controller.paused {
-                        still.extend(controller.state().filter(|state| *state == 'T'));
+                        stopped.extend(controller.state().filter(|state| *state == 'T'));
                         controller.signal(Signal::CONT)?;
                         controller.paused = false;
                     }
                 }
-                Ok((!still.is_empty()).then(|| format!("{} stood still", still.len())))
+                Ok((!stopped.is_empty()).then(|| format!("{} stopped", stopped.len())))
             },
         ))
     }

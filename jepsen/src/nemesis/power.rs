@@ -1,12 +1,12 @@
-//! The power fails: the process is gone, and with it what it had written but not synced.
+//! Power loss: the process is killed and its unsynced writes are lost.
 
 use anyhow::Result;
 
-use super::{Begun, Nemesis, target};
+use super::{ActiveFault, Nemesis, target};
 use crate::cluster::Cluster;
-use workload::numbers::Numbers;
+use workload::random::RandomStream;
 
-/// One node, or all at once.
+/// Cuts the power of one node, or of all nodes simultaneously.
 pub struct Power;
 
 impl Nemesis for Power {
@@ -14,37 +14,38 @@ impl Nemesis for Power {
         "power"
     }
 
-    fn about(&self) -> &'static str {
-        "kill -9, and what was not synced is lost, wholly or in part: one node, or all at once"
+    fn description(&self) -> &'static str {
+        "kill -9 and loss of some or all unsynced writes, on one node or on all nodes"
     }
 
-    fn begin(&self, cluster: &mut Cluster, numbers: &mut Numbers) -> Result<Option<Begun>> {
+    fn inject(&self, cluster: &mut Cluster, rng: &mut RandomStream) -> Result<Option<ActiveFault>> {
         let running = cluster.running();
-        let victims = match numbers.once_in(3) {
+        let victims = match rng.once_in(3) {
             true => running,
-            false => target(cluster, numbers, &running).into_iter().collect(),
+            false => target(cluster, rng, &running).into_iter().collect(),
         };
         if victims.is_empty() {
             return Ok(None);
         }
         for victim in &victims {
-            cluster.controllers[*victim].put_down()?;
+            cluster.controllers[*victim].hold_down()?;
         }
-        let (mut bytes, mut names) = (0, 0);
+        let (mut writes, mut dir_changes) = (0, 0);
         for victim in &victims {
-            let lost = cluster.controllers[*victim].disk.lose_power(numbers);
-            bytes += lost.0;
-            names += lost.1;
+            let lost = cluster.controllers[*victim].disk.lose_power(rng);
+            writes += lost.0;
+            dir_changes += lost.1;
         }
-        let shown: Vec<usize> = victims.iter().map(|at| at + 1).collect();
-        let seen = (bytes + names > 0).then(|| format!("{bytes} writes and {names} changes of names lost"));
-        let text = format!("power {shown:?}");
-        Ok(Begun::new(numbers.between(50, 5000), text, move |cluster| {
+        let nodes: Vec<usize> = victims.iter().map(|at| at + 1).collect();
+        let evidence = (writes + dir_changes > 0)
+            .then(|| format!("{writes} writes and {dir_changes} directory changes lost"));
+        let text = format!("power {nodes:?}");
+        Ok(ActiveFault::new(rng.between(50, 5000), text, move |cluster| {
             for victim in victims {
                 cluster.controllers[victim].disk.regain_power();
-                cluster.controllers[victim].let_up()?;
+                cluster.controllers[victim].release()?;
             }
-            Ok(seen)
+            Ok(evidence)
         }))
     }
 }

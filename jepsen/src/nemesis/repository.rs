@@ -1,18 +1,18 @@
-//! The repository of snapshots is full, or nobody may write there. Whoever asks for anything but a snapshot must not notice.
+//! Makes the snapshot repository full or read-only. Only snapshot requests may be affected.
 
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
 
 use anyhow::{Context, Result};
 
-use super::{Begun, Nemesis};
+use super::{ActiveFault, Nemesis};
 use crate::cluster::Cluster;
-use workload::numbers::Numbers;
+use workload::random::RandomStream;
 
-/// What a controller says, in JSON, when it could not take a snapshot.
-const FAILED: &str = "\"no snapshot\"";
+/// The message, as a JSON string, that a controller logs when a snapshot fails.
+const SNAPSHOT_FAILED_MESSAGE: &str = "\"no snapshot\"";
 
-/// Trouble of either kind.
+/// A full or read-only repository.
 pub struct Repository;
 
 impl Nemesis for Repository {
@@ -20,26 +20,26 @@ impl Nemesis for Repository {
         "repository"
     }
 
-    fn about(&self) -> &'static str {
-        "the folder for snapshots is full, or read-only"
+    fn description(&self) -> &'static str {
+        "the snapshot repository is full or read-only"
     }
 
-    fn begin(&self, cluster: &mut Cluster, numbers: &mut Numbers) -> Result<Option<Begun>> {
-        let (what, begun) = match numbers.once_in(2) {
+    fn inject(&self, cluster: &mut Cluster, rng: &mut RandomStream) -> Result<Option<ActiveFault>> {
+        let (condition, injected) = match rng.once_in(2) {
             true => ("full", cluster.repository.fill()),
-            false => ("read-only", cluster.repository.refuse()),
+            false => ("read-only", cluster.repository.make_read_only()),
         };
-        // Somebody is just writing a file: that is refused at another time.
-        if begun.is_err() {
+        // The remount fails while a file is being written. The scheduler tries again later.
+        if injected.is_err() {
             return Ok(None);
         }
         let logs = cluster.controllers.iter().map(|it| Ok(it.log.metadata()?.len()));
         let logs: Vec<u64> = logs.collect::<Result<_>>()?;
-        Ok(Begun::new(
-            numbers.between(2000, 10_000),
-            format!("the repository is {what}"),
+        Ok(ActiveFault::new(
+            rng.between(2000, 10_000),
+            format!("the repository is {condition}"),
             move |cluster| {
-                cluster.repository.mend()?;
+                cluster.repository.heal()?;
                 let failed = failures(cluster, &logs)?;
                 Ok((failed > 0).then(|| format!("{failed} snapshots failed")))
             },
@@ -47,15 +47,19 @@ impl Nemesis for Repository {
     }
 }
 
-/// Snapshots that could not be taken, by what controllers said after these places of their logs.
+/// Counts the snapshot failures that the controllers logged after the given log offsets.
 fn failures(cluster: &Cluster, logs: &[u64]) -> Result<usize> {
     let mut failed = 0;
     for (controller, from) in cluster.controllers.iter().zip(logs) {
-        let mut log = File::open(&controller.log).context("cannot open a log")?;
-        log.seek(SeekFrom::Start(*from)).context("cannot read a log")?;
-        let mut said = Vec::new();
-        log.read_to_end(&mut said).context("cannot read a log")?;
-        failed += String::from_utf8_lossy(&said).matches(FAILED).count();
+        let mut log = File::open(&controller.log).context("cannot open the controller log")?;
+        log.seek(SeekFrom::Start(*from))
+            .context("cannot seek in the log")?;
+        let mut output = Vec::new();
+        log.read_to_end(&mut output)
+            .context("cannot read the controller log")?;
+        failed += String::from_utf8_lossy(&output)
+            .matches(SNAPSHOT_FAILED_MESSAGE)
+            .count();
     }
     Ok(failed)
 }

@@ -1,13 +1,13 @@
-//! A planned stop: leaders are handed over, the process ends by itself and is started again.
+//! Graceful restart: the node transfers its leaderships, exits and is started again.
 
 use anyhow::Result;
 use rustix::process::Signal;
 
-use super::{Begun, Nemesis, target};
+use super::{ActiveFault, Nemesis, target};
 use crate::cluster::Cluster;
-use workload::numbers::Numbers;
+use workload::random::RandomStream;
 
-/// SIGTERM, then a start.
+/// Sends SIGTERM, and restarts the process when healed.
 pub struct Restart;
 
 impl Nemesis for Restart {
@@ -15,14 +15,14 @@ impl Nemesis for Restart {
         "restart"
     }
 
-    fn about(&self) -> &'static str {
-        "SIGTERM, and a start once it has stopped"
+    fn description(&self) -> &'static str {
+        "SIGTERM, then a restart"
     }
 
-    fn begin(&self, cluster: &mut Cluster, numbers: &mut Numbers) -> Result<Option<Begun>> {
-        let mut candidates = cluster.working();
+    fn inject(&self, cluster: &mut Cluster, rng: &mut RandomStream) -> Result<Option<ActiveFault>> {
+        let mut candidates = cluster.active();
         candidates.retain(|at| !cluster.controllers[*at].stopping);
-        let Some(victim) = target(cluster, numbers, &candidates) else {
+        let Some(victim) = target(cluster, rng, &candidates) else {
             return Ok(None);
         };
         let controller = &mut cluster.controllers[victim];
@@ -30,18 +30,18 @@ impl Nemesis for Restart {
         controller.stopping = true;
         controller.held_down += 1;
         let name = victim + 1;
-        Ok(Begun::new(
-            numbers.between(500, 6000),
+        Ok(ActiveFault::new(
+            rng.between(500, 6000),
             format!("restart [{name}]"),
             move |cluster| {
                 let controller = &mut cluster.controllers[victim];
-                // Without a majority it cannot hand over, and would take its time.
+                // Without a quorum the node cannot transfer leadership, and its shutdown would take long.
                 let late = controller.stopping && controller.kill()?.is_some();
-                controller.let_up()?;
+                controller.release()?;
                 Ok(Some(if late {
-                    "had not stopped yet: killed".into()
+                    "killed before it had stopped".into()
                 } else {
-                    "stopped by itself".into()
+                    "stopped gracefully".into()
                 }))
             },
         ))

@@ -1,20 +1,20 @@
-//! A node loses all it had, and comes back as another one: it joins anew, and its old id is drained and removed.
+//! Wipes a node's disk. The node rejoins under a new id, and its old id is drained and removed.
 
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use client::{Client, Error, ErrorKind, NodeId, Options};
+use holdfast_client::{Client, Error, ErrorKind, NodeId, Options};
 
-use super::{Begun, Nemesis, target};
+use super::{ActiveFault, Nemesis, target};
 use crate::cluster::Cluster;
-use workload::numbers::Numbers;
+use workload::random::RandomStream;
 
-/// How long a drain is followed before it is asked for again.
-const DRAINED: Duration = Duration::from_secs(5);
-/// Between two attempts to remove a node.
-const AGAIN: Duration = Duration::from_millis(300);
+/// How long to follow a drain before requesting it again.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Delay between attempts to remove a node.
+const RETRY_DELAY: Duration = Duration::from_millis(300);
 
-/// The data of a node is gone.
+/// Total loss of a node's data.
 pub struct Wipe;
 
 impl Nemesis for Wipe {
@@ -22,37 +22,37 @@ impl Nemesis for Wipe {
         "wipe"
     }
 
-    fn about(&self) -> &'static str {
-        "a node's data is gone: it joins anew under another id, and its old one is drained and removed"
+    fn description(&self) -> &'static str {
+        "wipes a node's disk: it rejoins under a new id, and the old id is drained and removed"
     }
 
-    fn loses(&self) -> bool {
+    fn loses_replicas(&self) -> bool {
         true
     }
 
-    fn begin(&self, cluster: &mut Cluster, numbers: &mut Numbers) -> Result<Option<Begun>> {
+    fn inject(&self, cluster: &mut Cluster, rng: &mut RandomStream) -> Result<Option<ActiveFault>> {
         let mut running = cluster.running();
-        running.retain(|at| !cluster.controllers[*at].disk_hurt);
-        let Some(victim) = target(cluster, numbers, &running) else {
+        running.retain(|at| !cluster.controllers[*at].disk_faulty);
+        let Some(victim) = target(cluster, rng, &running) else {
             return Ok(None);
         };
         let controller = &mut cluster.controllers[victim];
-        controller.put_down()?;
+        controller.hold_down()?;
         let bytes = controller.disk.wipe()?;
-        let (old, new) = cluster.renew(victim);
-        let seen = (bytes > 0).then(|| format!("{bytes} bytes gone"));
+        let (old, new) = cluster.assign_new_node_id(victim);
+        let evidence = (bytes > 0).then(|| format!("{bytes} bytes deleted"));
         let text = format!("wipe [{}]: node {old} becomes {new}", victim + 1);
-        Ok(Begun::new(numbers.between(50, 5000), text, move |cluster| {
-            cluster.controllers[victim].let_up()?;
+        Ok(ActiveFault::new(rng.between(50, 5000), text, move |cluster| {
+            cluster.controllers[victim].release()?;
             let operator = Client::new(cluster.endpoints(), Options::default());
-            let removal = remove(operator.context("cannot ask for a removal")?, NodeId(old));
-            cluster.leaving.push((old, tokio::spawn(removal)));
-            Ok(seen)
+            let removal = remove(operator.context("cannot create a client")?, NodeId(old));
+            cluster.removals.push((old, tokio::spawn(removal)));
+            Ok(evidence)
         }))
     }
 }
 
-/// What an operator does about a node that will not come back.
+/// Drains and removes a permanently lost node, as an operator would. Retries until it succeeds.
 async fn remove(operator: Client, node: NodeId) {
     loop {
         let draining = async {
@@ -60,12 +60,12 @@ async fn remove(operator: Client, node: NodeId) {
             while progress.next().await?.is_some() {}
             Ok::<_, Error>(())
         };
-        // Whatever came of it: the removal is refused until there is nothing left there.
-        let _ = tokio::time::timeout(DRAINED, draining).await;
+        // The result does not matter: the removal is rejected until the node holds no replicas.
+        let _ = tokio::time::timeout(DRAIN_TIMEOUT, draining).await;
         match operator.remove_node(node).await {
             Ok(_) => return,
             Err(error) if error.kind == ErrorKind::NotFound => return,
-            Err(_) => tokio::time::sleep(AGAIN).await,
+            Err(_) => tokio::time::sleep(RETRY_DELAY).await,
         }
     }
 }

@@ -1,86 +1,86 @@
-//! One fault on one node: struck, and mended later; and what was promised for it.
+//! The single-node faults of a recovery measurement: how each is injected and healed, and its goals.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::ValueEnum;
-use client::{Client, NodeId, PartitionId};
+use holdfast_client::{Client, NodeId, PartitionId};
 use rustix::process::Signal;
 use serde::Serialize;
 use tokio::time::Instant;
-use workload::numbers::Numbers;
+use workload::random::RandomStream;
 
 use crate::cluster::Cluster;
-use crate::controller::{Controller, End};
-use crate::cuts::{self, Link, Way};
+use crate::controller::{Controller, ProcessExit};
+use crate::cuts::{self, CutAction, Link};
 
-/// How long a planned stop may take.
-const STOPPING: Duration = Duration::from_secs(30);
-/// Between two looks whether it is over.
-const LOOK: Duration = Duration::from_millis(20);
-/// Leaders moved in one round, and the time between two of them.
-const MOVES: usize = 8;
-const BETWEEN_MOVES: Duration = Duration::from_millis(300);
-/// How long a cluster may take to see to what makes a node slow.
-pub const SEEN_TO: Duration = Duration::from_secs(10);
-/// What each sync of a slow disk takes.
-const SLOW: Duration = Duration::from_millis(500);
+/// How long a graceful shutdown may take.
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+/// Interval at which a stopping process is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Maximum number of leader transfers in one round.
+const MAX_TRANSFERS: usize = 8;
+const TRANSFER_INTERVAL: Duration = Duration::from_millis(300);
+/// How long the cluster may take to work around a slow node.
+pub const MITIGATION_TIME: Duration = Duration::from_secs(10);
+/// Delay of each sync on a slow disk.
+const SLOW_SYNC_DELAY: Duration = Duration::from_millis(500);
 
-/// What is done to a node that leads.
+/// A fault injected into a node that leads partitions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
 #[serde(rename_all = "snake_case")]
 pub enum Fault {
-    /// Its process ends at once: kill -9.
+    /// Kill the process with SIGKILL.
     Kill,
-    /// No packet reaches or leaves its host; nothing is reset.
+    /// Drop all packets to and from the host, without resetting connections.
     Cut,
-    /// No packet that it sends reaches another node; all that they send reaches it.
+    /// Drop the packets that the node sends to other nodes.
     Mute,
-    /// No packet of another node reaches it; all that it sends reaches them.
+    /// Drop the packets that other nodes send to the node.
     Deaf,
-    /// Its process stands still: SIGSTOP.
+    /// Pause the process with SIGSTOP.
     Pause,
-    /// Its host is gone without a word, and with it what was not synced.
+    /// Cut the power: the host disappears without closing connections and loses unsynced writes.
     Power,
-    /// Each sync of its disk takes half a second.
+    /// Delay each disk sync by half a second.
     SlowDisk,
-    /// It is asked to stop, and started again: SIGTERM.
+    /// Stop the process with SIGTERM and start it again.
     Restart,
-    /// Leaders are moved off it, by request.
+    /// Transfer leaders away from the node.
     Move,
-    /// Nothing: what the machine itself, and all that is asked meanwhile, comes to.
+    /// No fault: measures the noise of the machine and of the harness's own requests.
     Nothing,
 }
 
-/// What pauses may come to at most, in milliseconds, and how many requests may fail.
+/// Upper bounds on pauses, failures and latency. `None` means no bound.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Goal {
-    /// Half of the pauses.
+    /// Median pause.
     pub p50_ms: Option<f64>,
-    /// All but one in a hundred.
+    /// 99th percentile of the pauses.
     pub p99_ms: Option<f64>,
-    /// The longest.
+    /// Longest pause.
     pub max_ms: Option<f64>,
-    /// Requests.
+    /// Number of failed requests.
     pub failed: Option<u64>,
-    /// How many times as long an answer may take as before the strike, once the cluster had time to see to it.
-    pub slower: Option<f64>,
+    /// Ratio of p99 latency after [`MITIGATION_TIME`] to p99 latency before the fault.
+    pub latency_ratio: Option<f64>,
 }
 
 impl Fault {
-    /// All of them.
+    /// All faults.
     pub fn all() -> Vec<Fault> {
         Fault::value_variants().to_vec()
     }
 
-    /// A word.
+    /// The name used on the command line.
     pub fn name(self) -> String {
         self.to_possible_value()
             .map_or_else(String::new, |value| value.get_name().to_owned())
     }
 
-    /// What was promised.
+    /// The goals for this fault.
     pub fn goal(self) -> Goal {
         match self {
             Fault::Kill => Goal {
@@ -88,14 +88,14 @@ impl Fault {
                 p99_ms: Some(500.0),
                 ..Goal::default()
             },
-            // To the others, a host without power, or a process that stands still, is one that is cut off.
+            // To its peers, a powered-off host or a paused process looks like a network partition.
             Fault::Cut | Fault::Mute | Fault::Deaf | Fault::Pause | Fault::Power => Goal {
                 max_ms: Some(4000.0),
                 ..Goal::default()
             },
             Fault::SlowDisk => Goal {
                 max_ms: Some(5000.0),
-                slower: Some(2.0),
+                latency_ratio: Some(2.0),
                 ..Goal::default()
             },
             Fault::Restart | Fault::Move => Goal {
@@ -107,32 +107,34 @@ impl Fault {
         }
     }
 
-    /// Whether somebody asked for it: then nobody is to notice, not at the mending nor through the node itself.
+    /// Whether this is a planned operation. Clients must not notice those, even during healing or when
+    /// connected to the target node.
     pub fn is_planned(self) -> bool {
         matches!(self, Fault::Restart | Fault::Move | Fault::Nothing)
     }
 
-    /// How long is watched at least before it is mended.
-    pub fn watched(self) -> Duration {
+    /// Minimum time between injection and healing.
+    pub fn min_duration(self) -> Duration {
         match self {
             Fault::Kill | Fault::Nothing => Duration::from_secs(3),
             Fault::Cut | Fault::Mute | Fault::Deaf | Fault::Pause | Fault::Power => Duration::from_secs(6),
-            Fault::SlowDisk => 2 * SEEN_TO,
+            Fault::SlowDisk => 2 * MITIGATION_TIME,
             Fault::Restart | Fault::Move => Duration::ZERO,
         }
     }
 
-    /// Whether the struck process lives on, and clients reach it: then it may go on answering as a leader.
-    pub fn leaves_it_answering(self) -> bool {
+    /// Whether the target stays alive and reachable by clients, so that it could serve reads as a stale
+    /// leader.
+    pub fn target_stays_reachable(self) -> bool {
         matches!(self, Fault::Mute | Fault::Deaf | Fault::Pause | Fault::SlowDisk)
     }
 
-    /// The directions of links that it cuts: one node off from all, clients too, or from or to the other nodes alone.
+    /// The directed links to cut. Only `Cut` and `Power` include the clients' links.
     fn links(self, victim: usize, nodes: usize) -> Vec<Link> {
         match self {
-            Fault::Cut | Fault::Power => cuts::off(victim, nodes + 1),
-            Fault::Mute => cuts::mute(victim, nodes),
-            Fault::Deaf => cuts::deaf(victim, nodes),
+            Fault::Cut | Fault::Power => cuts::all_links(victim, nodes + 1),
+            Fault::Mute => cuts::outbound_links(victim, nodes),
+            Fault::Deaf => cuts::inbound_links(victim, nodes),
             Fault::Kill | Fault::Pause | Fault::SlowDisk | Fault::Restart | Fault::Move | Fault::Nothing => {
                 Vec::new()
             }
@@ -140,36 +142,36 @@ impl Fault {
     }
 }
 
-/// A fault that was struck and is to be mended.
-pub struct Struck {
-    /// Partitions that were led there.
-    pub led: BTreeSet<u32>,
-    /// What proves that it was there.
-    pub seen: Option<String>,
-    /// Requests of the fault itself that failed, by partition.
+/// A fault that has been injected and not yet healed.
+pub struct InjectedFault {
+    /// Partitions that the target led.
+    pub led_partitions: BTreeSet<u32>,
+    /// Evidence that the fault had an effect.
+    pub evidence: Option<String>,
+    /// Errors of the leader transfers, by partition.
     pub failed: BTreeMap<u32, String>,
-    /// Promises that the struck process broke.
-    pub broken: Vec<String>,
+    /// Guarantees that the target process violated.
+    pub violations: Vec<String>,
     fault: Fault,
     victim: usize,
     links: Vec<Link>,
-    /// What there had been before of that by which it is seen.
+    /// Value, at injection, of the counter that shows the fault's effect.
     before: u64,
 }
 
-/// Strikes a node that leads these partitions.
-pub async fn strike(
+/// Injects a fault into node `victim`, which leads the partitions `led`.
+pub async fn inject(
     fault: Fault,
     cluster: &mut Cluster,
     operator: &Client,
     (victim, led): (usize, BTreeSet<u32>),
-    numbers: &mut Numbers,
-) -> Result<Struck> {
-    let mut struck = Struck {
-        led,
-        seen: None,
+    rng: &mut RandomStream,
+) -> Result<InjectedFault> {
+    let mut injected = InjectedFault {
+        led_partitions: led,
+        evidence: None,
         failed: BTreeMap::new(),
-        broken: Vec::new(),
+        violations: Vec::new(),
         fault,
         victim,
         links: fault.links(victim, cluster.controllers.len()),
@@ -177,7 +179,7 @@ pub async fn strike(
     };
     let controller = &mut cluster.controllers[victim];
     match fault {
-        Fault::Kill => struck.seen = controller.put_down()?.map(|status| status.to_string()),
+        Fault::Kill => injected.evidence = controller.hold_down()?.map(|status| status.to_string()),
         Fault::Pause => {
             controller.signal(Signal::STOP)?;
             controller.paused = true;
@@ -187,88 +189,91 @@ pub async fn strike(
             controller.stopping = true;
         }
         Fault::Cut | Fault::Mute | Fault::Deaf => {
-            struck.before = cluster.hosts.cuts.refused()?;
-            cluster.hosts.cuts.begin(&struck.links, Way::Drop)?;
+            injected.before = cluster.hosts.cuts.blocked_packets()?;
+            cluster.hosts.cuts.begin(&injected.links, CutAction::Drop)?;
         }
         Fault::Power => {
-            // First, so that nobody is told by the kernel that the process is gone.
-            cluster.hosts.cuts.begin(&struck.links, Way::Drop)?;
-            let status = cluster.controllers[victim].put_down()?;
-            let lost = cluster.controllers[victim].disk.lose_power(numbers);
-            struck.seen = status.map(|_| format!("{} writes and {} changes of names lost", lost.0, lost.1));
+            // Cut the network first, so that the kernel's TCP resets do not tell the peers that the process
+            // died.
+            cluster.hosts.cuts.begin(&injected.links, CutAction::Drop)?;
+            let status = cluster.controllers[victim].hold_down()?;
+            let lost = cluster.controllers[victim].disk.lose_power(rng);
+            injected.evidence =
+                status.map(|_| format!("{} writes and {} directory changes lost", lost.0, lost.1));
         }
-        Fault::SlowDisk => struck.before = controller.disk.slow_down(SLOW),
-        Fault::Move => struck.move_leaders(cluster, operator).await?,
-        Fault::Nothing => struck.seen = Some("nothing was done".to_owned()),
+        Fault::SlowDisk => injected.before = controller.disk.slow_down(SLOW_SYNC_DELAY),
+        Fault::Move => injected.move_leaders(cluster, operator).await?,
+        Fault::Nothing => injected.evidence = Some("no fault injected".to_owned()),
     }
-    Ok(struck)
+    Ok(injected)
 }
 
-impl Struck {
-    /// Some of the leaders, one after the other, each to another of the other nodes in turn.
+impl InjectedFault {
+    /// Transfers some of the target's leaderships one at a time, round-robin to the other nodes.
     async fn move_leaders(&mut self, cluster: &Cluster, operator: &Client) -> Result<()> {
         let nodes = cluster.controllers.len();
         let others: Vec<usize> = (0..nodes).filter(|node| *node != self.victim).collect();
-        let moved: Vec<u32> = self.led.iter().copied().take(MOVES).collect();
+        let moved: Vec<u32> = self.led_partitions.iter().copied().take(MAX_TRANSFERS).collect();
         for (turn, partition) in moved.iter().enumerate() {
             let to = others
                 .get(turn % others.len().max(1))
-                .context("nobody to move to")?;
+                .context("no other node to transfer leadership to")?;
             let to = NodeId(*to as u64 + 1);
             let failed = match operator.transfer_leader(PartitionId(*partition), to).await {
                 Ok(leader) if leader == to => None,
-                Ok(leader) => Some(format!("moved to node {to}, and led by node {leader}")),
+                Ok(leader) => Some(format!("transferred to node {to}, but node {leader} leads")),
                 Err(error) => Some(error.to_string()),
             };
             match failed {
-                None => self.seen = Some(format!("{} of {} moved", turn + 1, moved.len())),
+                None => self.evidence = Some(format!("{} of {} moved", turn + 1, moved.len())),
                 Some(text) => drop(self.failed.insert(*partition, text)),
             }
-            tokio::time::sleep(BETWEEN_MOVES).await;
+            tokio::time::sleep(TRANSFER_INTERVAL).await;
         }
-        self.led = moved.into_iter().collect();
+        self.led_partitions = moved.into_iter().collect();
         Ok(())
     }
 
-    /// Ends the fault.
-    pub async fn mend(&mut self, cluster: &mut Cluster) -> Result<()> {
+    /// Heals the fault.
+    pub async fn heal(&mut self, cluster: &mut Cluster) -> Result<()> {
         let victim = self.victim;
         match self.fault {
-            Fault::Kill => cluster.controllers[victim].let_up()?,
+            Fault::Kill => cluster.controllers[victim].release()?,
             Fault::Pause => {
                 let controller = &mut cluster.controllers[victim];
-                let still = controller.state().filter(|state| *state == 'T');
-                self.seen = still.map(|_| "it stood still".to_owned());
+                let stopped_state = controller.state().filter(|state| *state == 'T');
+                self.evidence = stopped_state.map(|_| "the process was stopped".to_owned());
                 controller.signal(Signal::CONT)?;
                 controller.paused = false;
             }
             Fault::Restart => {
                 let controller = &mut cluster.controllers[victim];
-                let ends = stopped(controller).await?;
-                if ends.is_empty() {
+                let exits = wait_for_exit(controller).await?;
+                if exits.is_empty() {
                     controller.kill()?;
-                    let text = format!("node {} did not stop within {STOPPING:?}", controller.id);
-                    self.broken.push(text);
+                    let text = format!("node {} did not stop within {STOP_TIMEOUT:?}", controller.id);
+                    self.violations.push(text);
                 }
-                self.seen = ends.last().map(|end| end.status.to_string());
-                let odd = ends.iter().filter(|end| !end.planned);
-                let odd = odd.map(|end| format!("node {} was asked to stop: {}", controller.id, end.status));
-                self.broken.extend(odd);
+                self.evidence = exits.last().map(|end| end.status.to_string());
+                let crashes = exits.iter().filter(|end| !end.planned);
+                let crashes = crashes
+                    .map(|end| format!("node {} crashed during shutdown: {}", controller.id, end.status));
+                self.violations.extend(crashes);
                 controller.start()?;
             }
             Fault::Cut | Fault::Mute | Fault::Deaf => {
-                let refused = cluster.hosts.cuts.refused()?.saturating_sub(self.before);
-                self.seen = (refused > 0).then(|| format!("{refused} packets refused"));
-                cluster.hosts.cuts.end(&self.links, Way::Drop)?;
+                let blocked = cluster.hosts.cuts.blocked_packets()?.saturating_sub(self.before);
+                self.evidence = (blocked > 0).then(|| format!("{blocked} packets blocked"));
+                cluster.hosts.cuts.end(&self.links, CutAction::Drop)?;
             }
             Fault::Power => {
-                cluster.hosts.cuts.end(&self.links, Way::Drop)?;
+                cluster.hosts.cuts.end(&self.links, CutAction::Drop)?;
                 cluster.controllers[victim].disk.regain_power();
-                cluster.controllers[victim].let_up()?;
+                cluster.controllers[victim].release()?;
             }
             Fault::SlowDisk => {
                 let slow = cluster.controllers[victim].disk.slow_down(Duration::ZERO) - self.before;
-                self.seen = (slow > 0).then(|| format!("{slow} syncs were slow"));
+                self.evidence = (slow > 0).then(|| format!("{slow} syncs were slow"));
             }
             Fault::Move | Fault::Nothing => {}
         }
@@ -276,14 +281,14 @@ impl Struck {
     }
 }
 
-/// Waits until a process that was asked to stop has stopped. Its end; none if it takes too long.
-async fn stopped(controller: &mut Controller) -> Result<Vec<End>> {
-    let last = Instant::now() + STOPPING;
+/// Waits for a stopping process to exit. Returns its exits, which are empty on timeout.
+async fn wait_for_exit(controller: &mut Controller) -> Result<Vec<ProcessExit>> {
+    let deadline = Instant::now() + STOP_TIMEOUT;
     loop {
-        let ends = controller.ended()?;
-        if !ends.is_empty() || Instant::now() >= last {
-            return Ok(ends);
+        let exits = controller.take_exits()?;
+        if !exits.is_empty() || Instant::now() >= deadline {
+            return Ok(exits);
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

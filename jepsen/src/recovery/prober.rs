@@ -1,16 +1,16 @@
-//! Probers: of each partition, one puts one small key again and again and one reads it, as a user of crate `client` would,
-//! and each notes when it was answered.
+//! Probers. For each partition, one repeatedly puts a small key and another reads it, both through the
+//! `client` crate. They record when each response arrives.
 //!
-//! A request that gets no answer holds the next one back for a while only: else one that was lost with a leader would look
-//! like a pause of the partition.
+//! An outstanding request delays the next one only briefly. Otherwise a single request lost with its leader
+//! would look like a pause of the whole partition.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use client::{Client, Options};
 use env::{Clock, SystemClock};
+use holdfast_client::{Client, Options};
 use parking_lot::Mutex;
 use proto::v1::SlotRange;
 use serde::Serialize;
@@ -18,214 +18,222 @@ use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 use types::Slot;
 
-/// How long a request that is not answered holds back the next.
-const HELD_BACK: Duration = Duration::from_millis(50);
-/// Requests of one prober that nobody has answered yet, at most.
-const WAITING: usize = 24;
-/// Answers that show that a prober works.
-const WORKS: usize = 10;
-/// How long probers may take to begin.
-const BEGINNING: Duration = Duration::from_secs(30);
-/// Between two looks at them.
-const LOOK: Duration = Duration::from_millis(50);
-/// Between two reads through a node that may be deposed.
-const DOUBTING: Duration = Duration::from_millis(50);
-/// Stale reads of one prober that are told.
-const TOLD: usize = 3;
-/// The key.
+/// How long an outstanding request delays the next one.
+const MAX_REQUEST_DELAY: Duration = Duration::from_millis(50);
+/// Maximum number of outstanding requests per prober.
+const MAX_IN_FLIGHT: usize = 24;
+/// Number of responses after which a prober counts as making progress.
+const MIN_RESPONSES: usize = 10;
+/// How long the probers may take to get their first responses.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// Interval at which the probers' progress is checked.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval between reads through a node that may be a deposed leader.
+const STALE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// Maximum number of stale reads reported per prober.
+const MAX_REPORTED_STALE_READS: usize = 3;
+/// The key that is written and read.
 const KEY: &str = "probe";
 
-/// What a prober asks for.
+/// The operation that a prober sends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Ask {
-    /// To put the key.
+pub enum ProbeOp {
+    /// A put of the key.
     Put,
-    /// To read it, linearizably.
+    /// A linearizable read of the key.
     Read,
 }
 
-impl Ask {
-    /// What of it there are many.
+impl ProbeOp {
+    /// The plural name, for reports.
     pub fn name(self) -> &'static str {
         match self {
-            Ask::Put => "puts",
-            Ask::Read => "reads",
+            ProbeOp::Put => "puts",
+            ProbeOp::Read => "reads",
         }
     }
 }
 
-/// How often a prober asks, and how long it waits for an answer.
+/// A prober's request interval and timeout.
 #[derive(Debug, Clone, Copy)]
-pub struct Pace {
-    /// From one request to the next.
-    pub every: Duration,
-    /// A request that took longer has failed.
-    pub deadline: Duration,
+pub struct ProbeTiming {
+    /// Interval between requests.
+    pub interval: Duration,
+    /// Request timeout.
+    pub timeout: Duration,
 }
 
-/// What a prober saw, in nanoseconds.
+/// What a prober observed. Times are in nanoseconds.
 #[derive(Debug, Clone, Default)]
-pub struct Seen {
-    /// When it was answered, in order.
-    pub answered_ns: Vec<u64>,
-    /// How long each of these answers took.
-    pub took_ns: Vec<u64>,
-    /// When requests failed, and how.
+pub struct ProbeObservations {
+    /// Arrival time of each response, in ascending order.
+    pub responded_ns: Vec<u64>,
+    /// Latency of each of those responses.
+    pub latency_ns: Vec<u64>,
+    /// Time and error of each failed request.
     pub failed: Vec<(u64, String)>,
-    /// Reads of what had been another way before they were asked for.
+    /// Responses with a revision older than a put that was acknowledged before the request was sent.
     pub stale: Vec<String>,
 }
 
-/// One prober.
+/// Sends one kind of operation to one partition.
 #[derive(Clone)]
 struct Prober {
     partition: u32,
-    ask: Ask,
+    op: ProbeOp,
     kv: etcd_client::Client,
-    pace: Pace,
+    timing: ProbeTiming,
     clock: Arc<SystemClock>,
-    /// The newest revision that any put of the partition was answered with.
+    /// Highest revision acknowledged for any put to the partition.
     newest: Arc<AtomicI64>,
-    seen: Arc<Mutex<Seen>>,
+    observed: Arc<Mutex<ProbeObservations>>,
 }
 
 /// All probers of a round. They stop when it is dropped.
 pub struct Probers {
     clock: Arc<SystemClock>,
-    pace: Pace,
-    /// The key spaces.
-    places: Vec<(u32, String)>,
+    timing: ProbeTiming,
+    /// The probed partitions, each with its namespace.
+    namespace_per_partition: Vec<(u32, String)>,
     probers: Vec<Prober>,
-    /// Those that read through a node that may be deposed: whether it answers at all is its own affair.
-    doubting: Vec<Prober>,
+    /// Probers that read through a possibly deposed leader. Only stale reads count against them, not pauses.
+    stale_checkers: Vec<Prober>,
     stop: Arc<AtomicBool>,
     tasks: JoinSet<()>,
 }
 
 impl Probers {
-    /// Two for each of these partitions, with the key space it has there, through these endpoints.
+    /// Starts a writer and a reader for each `(partition, namespace)` and waits for their first responses.
     pub async fn begin(
-        places: &[(u32, String)],
+        namespaces: &[(u32, String)],
         endpoints: &[String],
-        pace: Pace,
+        pace: ProbeTiming,
         clock: Arc<SystemClock>,
     ) -> Result<Probers> {
         let mut all = Probers {
             clock,
-            pace,
-            places: places.to_vec(),
+            timing: pace,
+            namespace_per_partition: namespaces.to_vec(),
             probers: Vec::new(),
-            doubting: Vec::new(),
+            stale_checkers: Vec::new(),
             stop: Arc::default(),
             tasks: JoinSet::new(),
         };
-        for (at, (partition, namespace)) in places.iter().enumerate() {
+        for (at, (partition, namespace)) in namespaces.iter().enumerate() {
             let options = Options {
                 first: at,
                 ..Options::default()
             };
             let puts = Prober {
                 partition: *partition,
-                ask: Ask::Put,
+                op: ProbeOp::Put,
                 kv: Client::new(endpoints, options)?.kv(namespace).await?,
-                pace,
+                timing: pace,
                 clock: all.clock.clone(),
                 newest: Arc::default(),
-                seen: Arc::default(),
+                observed: Arc::default(),
             };
             let reads = Prober {
-                ask: Ask::Read,
-                seen: Arc::default(),
+                op: ProbeOp::Read,
+                observed: Arc::default(),
                 ..puts.clone()
             };
-            // Not all at the same moment.
-            let each = pace.every / places.len() as u32;
-            let later = each * at as u32;
-            all.start(&puts, later);
-            all.start(&reads, later + each / 2);
+            // Stagger the probers over the interval.
+            let each = pace.interval / namespaces.len() as u32;
+            let delay = each * at as u32;
+            all.start(&puts, delay);
+            all.start(&reads, delay + each / 2);
             all.probers.extend([puts, reads]);
         }
-        match all.have_answers(0, BEGINNING).await {
+        match all.wait_for_responses(0, START_TIMEOUT).await {
             true => Ok(all),
-            false => bail!("nothing is answered before anything was done"),
+            false => bail!("the probers get no responses even before the fault is injected"),
         }
     }
 
-    /// Reads each partition through one node as well, which may answer or not, but nothing stale.
-    pub async fn doubt(&mut self, endpoint: &str) -> Result<()> {
-        let pace = Pace {
-            every: DOUBTING,
-            ..self.pace
+    /// Also reads each partition through `endpoint`. That node need not respond, but must never return stale
+    /// data.
+    pub async fn check_stale_reads(&mut self, endpoint: &str) -> Result<()> {
+        let pace = ProbeTiming {
+            interval: STALE_CHECK_INTERVAL,
+            ..self.timing
         };
-        for (place, puts) in self.places.iter().zip(self.probers.iter().step_by(2)) {
-            let through_it = Client::new([endpoint], Options::default())?;
-            self.doubting.push(Prober {
-                ask: Ask::Read,
-                kv: through_it.kv(&place.1).await?,
-                pace,
-                seen: Arc::default(),
+        for (target, puts) in self
+            .namespace_per_partition
+            .iter()
+            .zip(self.probers.iter().step_by(2))
+        {
+            let direct = Client::new([endpoint], Options::default())?;
+            self.stale_checkers.push(Prober {
+                op: ProbeOp::Read,
+                kv: direct.kv(&target.1).await?,
+                timing: pace,
+                observed: Arc::default(),
                 ..puts.clone()
             });
         }
-        for prober in self.doubting.clone() {
+        for prober in self.stale_checkers.clone() {
             self.start(&prober, Duration::ZERO);
         }
         Ok(())
     }
 
-    fn start(&mut self, prober: &Prober, later: Duration) {
+    fn start(&mut self, prober: &Prober, delay: Duration) {
         let (prober, stop) = (prober.clone(), self.stop.clone());
         self.tasks.spawn(async move {
-            tokio::time::sleep(later).await;
+            tokio::time::sleep(delay).await;
             prober.work(&stop).await;
         });
     }
 
-    /// Waits until each has had some answers since a moment, the last of them just now. False if that takes too long.
-    pub async fn have_answers(&self, since_ns: u64, limit: Duration) -> bool {
+    /// Waits until every prober has had several responses since `since_ns`, the last one recently. Returns
+    /// false on timeout.
+    pub async fn wait_for_responses(&self, since_ns: u64, limit: Duration) -> bool {
         let end = self.clock.now() + limit;
-        let lately = (10 * self.pace.every + HELD_BACK).as_nanos() as u64;
+        let recent_ns = (10 * self.timing.interval + MAX_REQUEST_DELAY).as_nanos() as u64;
         loop {
             let now = self.clock.now();
-            let works = |prober: &Prober| {
-                let seen = prober.seen.lock();
-                let since = seen.answered_ns.partition_point(|at| *at <= since_ns);
-                let last = seen.answered_ns.last().copied().unwrap_or_default();
-                seen.answered_ns.len() - since >= WORKS && last + lately >= now.as_nanos() as u64
+            let progressing = |prober: &Prober| {
+                let observed = prober.observed.lock();
+                let since = observed.responded_ns.partition_point(|at| *at <= since_ns);
+                let last = observed.responded_ns.last().copied().unwrap_or_default();
+                observed.responded_ns.len() - since >= MIN_RESPONSES
+                    && last + recent_ns >= now.as_nanos() as u64
             };
-            if self.probers.iter().all(works) {
+            if self.probers.iter().all(progressing) {
                 return true;
             }
             if now >= end {
                 return false;
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Ends them. What each saw, by partition and what it asked for; and what was stale, whoever saw it.
-    pub async fn end(mut self) -> Result<(Vec<(u32, Ask, Seen)>, Vec<String>)> {
+    /// Stops the probers. Returns their observations by partition and operation, and the stale reads of all
+    /// probers.
+    pub async fn end(mut self) -> Result<(Vec<(u32, ProbeOp, ProbeObservations)>, Vec<String>)> {
         self.stop.store(true, Ordering::Relaxed);
         while let Some(ended) = self.tasks.join_next().await {
             ended.context("a prober panicked")?;
         }
         let mut stale = Vec::new();
-        for prober in self.probers.iter().chain(&self.doubting) {
-            let found = std::mem::take(&mut prober.seen.lock().stale);
-            stale.extend(found.into_iter().take(TOLD));
+        for prober in self.probers.iter().chain(&self.stale_checkers) {
+            let found = std::mem::take(&mut prober.observed.lock().stale);
+            stale.extend(found.into_iter().take(MAX_REPORTED_STALE_READS));
         }
-        let seen = self.probers.iter().map(|prober| {
-            let seen = std::mem::take(&mut *prober.seen.lock());
-            (prober.partition, prober.ask, seen)
+        let observed = self.probers.iter().map(|prober| {
+            let observed = std::mem::take(&mut *prober.observed.lock());
+            (prober.partition, prober.op, observed)
         });
-        Ok((seen.collect(), stale))
+        Ok((observed.collect(), stale))
     }
 }
 
 impl Prober {
     async fn work(self, stop: &AtomicBool) {
-        let mut ticks = tokio::time::interval(self.pace.every);
+        let mut ticks = tokio::time::interval(self.timing.interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut requests = JoinSet::new();
         let mut last = Duration::ZERO;
@@ -233,8 +241,8 @@ impl Prober {
         while !stop.load(Ordering::Relaxed) {
             ticks.tick().await;
             while requests.try_join_next().is_some() {}
-            let held_back = !requests.is_empty() && self.clock.now() < last + HELD_BACK;
-            if held_back || requests.len() >= WAITING {
+            let held_back = !requests.is_empty() && self.clock.now() < last + MAX_REQUEST_DELAY;
+            if held_back || requests.len() >= MAX_IN_FLIGHT {
                 continue;
             }
             last = self.clock.now();
@@ -246,47 +254,48 @@ impl Prober {
 
     async fn request(mut self, number: u64) {
         let before = self.newest.load(Ordering::SeqCst);
-        let asked = self.clock.now();
-        let done = tokio::time::timeout(self.pace.deadline, self.revision(number)).await;
-        let mut seen = self.seen.lock();
+        let sent_at = self.clock.now();
+        let result = tokio::time::timeout(self.timing.timeout, self.revision(number)).await;
+        let mut observed = self.observed.lock();
         let now_ns = self.clock.now().as_nanos() as u64;
-        match done {
+        match result {
             Ok(Ok(revision)) => {
-                seen.answered_ns.push(now_ns);
-                seen.took_ns.push(now_ns - asked.as_nanos() as u64);
+                observed.responded_ns.push(now_ns);
+                observed.latency_ns.push(now_ns - sent_at.as_nanos() as u64);
                 if revision < before {
                     let partition = self.partition;
                     let text = format!(
-                        "stale read of partition {partition}: at revision {revision}, after {before}"
+                        "stale read of partition {partition}: got revision {revision} after {before}"
                     );
-                    seen.stale.push(text);
+                    observed.stale.push(text);
                 }
             }
-            Ok(Err(error)) => seen.failed.push((now_ns, error.to_string())),
+            Ok(Err(error)) => observed.failed.push((now_ns, error.to_string())),
             Err(_) => {
-                let text = format!("no answer within {} ms", self.pace.deadline.as_millis());
-                seen.failed.push((now_ns, text));
+                let text = format!("no response within {} ms", self.timing.timeout.as_millis());
+                observed.failed.push((now_ns, text));
             }
         }
     }
 
-    /// The revision at which a request was answered.
+    /// Sends one request and returns the revision in its response header.
     async fn revision(&mut self, number: u64) -> Result<i64, etcd_client::Error> {
-        let of = |header: Option<&etcd_client::ResponseHeader>| header.map_or(0, |header| header.revision());
-        match self.ask {
-            Ask::Put => {
+        let header_revision =
+            |header: Option<&etcd_client::ResponseHeader>| header.map_or(0, |header| header.revision());
+        match self.op {
+            ProbeOp::Put => {
                 let put = self.kv.put(KEY, number.to_string(), None).await?;
-                let revision = of(put.header());
+                let revision = header_revision(put.header());
                 self.newest.fetch_max(revision, Ordering::SeqCst);
                 Ok(revision)
             }
-            Ask::Read => Ok(of(self.kv.get(KEY, None).await?.header())),
+            ProbeOp::Read => Ok(header_revision(self.kv.get(KEY, None).await?.header())),
         }
     }
 }
 
-/// A key space in each partition but the meta partition, by the slots of the map.
-pub fn places(slots: &[SlotRange], partitions: u32) -> Vec<(u32, String)> {
+/// Finds, for each partition except the meta partition, a namespace name that hashes to one of its slots.
+pub fn namespace_per_partition(slots: &[SlotRange], partitions: u32) -> Vec<(u32, String)> {
     let partition_of = |name: &str| {
         let slot = u32::from(Slot::of_namespace(name).0);
         let range = slots
@@ -294,18 +303,18 @@ pub fn places(slots: &[SlotRange], partitions: u32) -> Vec<(u32, String)> {
             .find(|range| (range.first..=range.last).contains(&slot));
         range.map(|range| range.partition)
     };
-    let mut places: Vec<(u32, String)> = Vec::new();
+    let mut namespaces: Vec<(u32, String)> = Vec::new();
     for name in (0..u32::from(types::id::SLOTS)).map(|number| format!("probe-{number}")) {
         let Some(partition) = partition_of(&name) else {
             continue;
         };
-        let wanted = (1..=partitions).contains(&partition);
-        if wanted && !places.iter().any(|(taken, _)| *taken == partition) {
-            places.push((partition, name));
+        let in_range = (1..=partitions).contains(&partition);
+        if in_range && !namespaces.iter().any(|(taken, _)| *taken == partition) {
+            namespaces.push((partition, name));
         }
     }
-    places.sort_unstable();
-    places
+    namespaces.sort_unstable();
+    namespaces
 }
 
 #[cfg(test)]
@@ -313,7 +322,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_partition_gets_a_key_space_of_its_own() {
+    fn each_partition_gets_its_own_namespace() {
         for partitions in [1, 3, 64] {
             let width = u32::from(types::id::SLOTS).div_ceil(partitions);
             let slots: Vec<SlotRange> = (0..partitions)
@@ -323,14 +332,14 @@ mod tests {
                     partition: at + 1,
                 })
                 .collect();
-            let places = places(&slots, partitions);
-            let found: Vec<u32> = places.iter().map(|(partition, _)| *partition).collect();
+            let namespaces = namespace_per_partition(&slots, partitions);
+            let found: Vec<u32> = namespaces.iter().map(|(partition, _)| *partition).collect();
             assert_eq!(found, (1..=partitions).collect::<Vec<u32>>());
-            for (partition, name) in &places {
+            for (partition, name) in &namespaces {
                 let slot = u32::from(Slot::of_namespace(name).0);
                 assert_eq!(slot / width + 1, *partition, "{name}");
             }
         }
-        assert!(places(&[], 3).is_empty());
+        assert!(namespace_per_partition(&[], 3).is_empty());
     }
 }

@@ -1,37 +1,37 @@
-//! One round: a node that leads is struck while partitions are written and read, mended, and what each partition felt of it
-//! is told.
+//! One round of a recovery measurement: injects a fault into a leader's node under load, heals it, and
+//! computes the effect on each probed partition.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use client::Client;
 use env::{Clock, SystemClock};
+use holdfast_client::Client;
 use rustix::process::Signal;
 use serde::Serialize;
-use workload::numbers::Numbers;
+use workload::random::RandomStream;
 
-use super::fault::{self, Fault, SEEN_TO};
-use super::prober::{Ask, Pace, Probers, Seen};
+use super::fault::{self, Fault, MITIGATION_TIME};
+use super::prober::{ProbeObservations, ProbeOp, ProbeTiming, Probers};
 use crate::cluster::Cluster;
-use crate::settled;
-use crate::spread::{self, Gap};
+use crate::convergence;
+use crate::stats::{self, Gap};
 
-/// Requests before the strike: what gaps there are without one.
-const USUAL: Duration = Duration::from_secs(2);
-/// How long answers may be away.
-const LIMIT: Duration = Duration::from_secs(30);
-/// After the mending, before anybody asks whether all is in order: questions cost time that clients lack.
-const QUIET: Duration = Duration::from_secs(2);
-/// Requests after all is in order.
-const AFTERWARDS: Duration = Duration::from_secs(1);
-/// How long leaders may take to be spread evenly again.
-const BALANCING: Duration = Duration::from_secs(60);
-/// Between two looks at them.
-const LOOK: Duration = Duration::from_millis(500);
+/// How long the probers run before the fault, to measure the baseline gaps.
+const BASELINE_DURATION: Duration = Duration::from_secs(2);
+/// How long to wait for responses to resume.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Delay between healing and the first convergence check, because the checks take CPU time from the clients.
+const POST_HEAL_DELAY: Duration = Duration::from_secs(2);
+/// How long the probers keep running after convergence.
+const POST_CONVERGENCE_DURATION: Duration = Duration::from_secs(1);
+/// How long leaders may take to be balanced again.
+const BALANCE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval at which the leader balance is checked.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What one partition felt of one fault.
+/// The effect of one fault on one operation of one partition.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Sample {
     /// The fault.
@@ -40,23 +40,29 @@ pub struct Sample {
     pub round: u32,
     /// The partition.
     pub partition: u32,
-    /// What was asked of it.
-    pub ask: Ask,
-    /// It was led where the fault struck.
-    pub led: bool,
-    /// The longest gap between two answers from the strike on; of planned faults, until all is in order again.
+    /// The operation.
+    #[serde(rename = "ask")]
+    pub op: ProbeOp,
+    /// Whether the target node led the partition.
+    #[serde(rename = "led")]
+    pub target_was_leader: bool,
+    /// Longest gap between responses after injection. For planned operations this extends until convergence.
     pub pause_ms: f64,
-    /// So long after the strike it began.
+    /// Start of that gap, relative to injection.
     pub pause_after_ms: f64,
-    /// The longest before the strike.
-    pub usual_ms: f64,
-    /// The longest from the mending until all is in order.
-    pub mending_ms: f64,
-    /// Within how long 99 of 100 requests were answered before the strike.
-    pub usual_took_ms: f64,
-    /// And from [`SEEN_TO`] after it until the mending, if that came later.
-    pub took_ms: Option<f64>,
-    /// Answers came again before it was mended.
+    /// Longest gap before injection.
+    #[serde(rename = "usual_ms")]
+    pub baseline_gap_ms: f64,
+    /// Longest gap between healing and convergence.
+    #[serde(rename = "mending_ms")]
+    pub healing_gap_ms: f64,
+    /// p99 latency before injection.
+    #[serde(rename = "usual_took_ms")]
+    pub baseline_latency_ms: f64,
+    /// p99 latency from [`MITIGATION_TIME`] after injection until healing, if the fault lasted that long.
+    #[serde(rename = "took_ms")]
+    pub latency_ms: Option<f64>,
+    /// Whether responses resumed before the fault was healed.
     pub recovered: bool,
     /// Requests that failed.
     pub failed: Vec<Failure>,
@@ -65,130 +71,126 @@ pub struct Sample {
 /// A request that failed.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Failure {
-    /// So long after the strike its caller was told; before it, if that is less than 0.
+    /// When the caller got the error, relative to injection. Negative if that was before injection.
     pub after_ms: f64,
-    /// What was said.
+    /// The error message.
     pub text: String,
 }
 
-/// What a round came to.
+/// The result of one round.
 pub struct Round {
-    /// What each partition felt.
+    /// One sample per probed partition and operation.
     pub samples: Vec<Sample>,
-    /// What proves that the fault was there.
-    pub seen: Option<String>,
-    /// The node that was struck.
+    /// Evidence that the fault had an effect.
+    pub evidence: Option<String>,
+    /// The target node.
     pub node: u64,
-    /// From the mending until all was in order.
-    pub order: Duration,
-    /// Order that did not come, and other broken promises.
-    pub broken: Vec<String>,
+    /// Time from healing to convergence.
+    pub convergence_time: Duration,
+    /// Violated guarantees, including a failure to converge.
+    pub violations: Vec<String>,
 }
 
-/// Where rounds take place.
-pub struct Place {
+/// The cluster and settings that all rounds share.
+pub struct Testbed {
     /// The cluster.
     pub cluster: Cluster,
-    /// Its operator's client, of all endpoints.
+    /// Admin client connected to all endpoints.
     pub operator: Client,
-    /// A key space in each partition.
-    pub places: Vec<(u32, String)>,
-    /// Partitions that are written and read, at most.
+    /// One namespace for each partition.
+    pub namespaces: Vec<(u32, String)>,
+    /// Maximum number of partitions to probe.
     pub probers: usize,
-    /// How often probers ask.
-    pub pace: Pace,
-    /// Time.
+    /// The probers' request interval and timeout.
+    pub timing: ProbeTiming,
+    /// The clock for all measurements.
     pub clock: Arc<SystemClock>,
-    /// What the faults draw from.
-    pub numbers: Numbers,
-    /// How long order may take.
-    pub patience: Duration,
+    /// Source of the faults' random choices.
+    pub rng: RandomStream,
+    /// How long convergence may take.
+    pub convergence_timeout: Duration,
 }
 
-/// Moments of a round.
-struct Moments {
-    usual_from: u64,
-    struck: u64,
-    mended: u64,
+/// Phase boundaries of a round, in nanoseconds.
+struct PhaseTimes {
+    baseline_from: u64,
+    injected: u64,
+    healed: u64,
     ended: u64,
 }
 
-impl Place {
-    /// Does one round.
+impl Testbed {
+    /// Runs one round.
     pub async fn round(&mut self, fault: Fault, round: u32) -> Result<Round> {
         let (victim, led) = self.victim(round).await?;
         let all = self.cluster.endpoints();
-        let kept = |at: &usize| fault.is_planned() || *at != victim;
-        let endpoints: Vec<String> = (0..all.len()).filter(kept).map(|at| all[at].clone()).collect();
-        let probed = probed(&self.places, &led, self.probers);
-        let mut probers = Probers::begin(&probed, &endpoints, self.pace, self.clock.clone()).await?;
-        if fault.leaves_it_answering() {
-            probers.doubt(&all[victim]).await?;
+        let usable = |at: &usize| fault.is_planned() || *at != victim;
+        let endpoints: Vec<String> = (0..all.len()).filter(usable).map(|at| all[at].clone()).collect();
+        let probed = probed(&self.namespaces, &led, self.probers);
+        let mut probers = Probers::begin(&probed, &endpoints, self.timing, self.clock.clone()).await?;
+        if fault.target_stays_reachable() {
+            probers.check_stale_reads(&all[victim]).await?;
         }
-        let usual_from = self.now_ns();
-        tokio::time::sleep(USUAL).await;
-        let struck_at = self.now_ns();
+        let baseline_from = self.now_ns();
+        tokio::time::sleep(BASELINE_DURATION).await;
+        let injected_at = self.now_ns();
         let target = (victim, led);
-        let struck = fault::strike(
-            fault,
-            &mut self.cluster,
-            &self.operator,
-            target,
-            &mut self.numbers,
-        );
-        let mut struck = struck.await?;
-        tokio::time::sleep(fault.watched()).await;
-        let recovered = fault.is_planned() || probers.have_answers(struck_at, LIMIT).await;
-        let mended = self.now_ns();
-        struck.mend(&mut self.cluster).await?;
-        let mut broken = Vec::new();
-        tokio::time::sleep(QUIET).await;
-        broken.extend(self.order().await.err());
-        let order = self.clock.now() - Duration::from_nanos(mended);
-        tokio::time::sleep(AFTERWARDS).await;
-        broken.extend(struck.broken);
-        broken.extend(self.odd_ends()?);
-        let moments = Moments {
-            usual_from,
-            struck: struck_at,
-            mended,
+        let injected = fault::inject(fault, &mut self.cluster, &self.operator, target, &mut self.rng);
+        let mut injected = injected.await?;
+        tokio::time::sleep(fault.min_duration()).await;
+        let recovered = fault.is_planned() || probers.wait_for_responses(injected_at, RECOVERY_TIMEOUT).await;
+        let healed = self.now_ns();
+        injected.heal(&mut self.cluster).await?;
+        let mut violations = Vec::new();
+        tokio::time::sleep(POST_HEAL_DELAY).await;
+        violations.extend(self.wait_converged().await.err());
+        let convergence = self.clock.now() - Duration::from_nanos(healed);
+        tokio::time::sleep(POST_CONVERGENCE_DURATION).await;
+        violations.extend(injected.violations);
+        violations.extend(self.unexpected_exits()?);
+        let phases = PhaseTimes {
+            baseline_from,
+            injected: injected_at,
+            healed,
             ended: self.now_ns(),
         };
-        let (seen, stale) = probers.end().await?;
-        broken.extend(stale);
-        for (partition, text) in &struck.failed {
+        let (observed, stale) = probers.end().await?;
+        violations.extend(stale);
+        for (partition, text) in &injected.failed {
             if !probed.iter().any(|(id, _)| id == partition) {
-                broken.push(format!("partition {partition}: {text}"));
+                violations.push(format!("partition {partition}: {text}"));
             }
         }
-        let samples = seen.into_iter().map(|(partition, ask, mut seen)| {
-            let failed = struck.failed.get(&partition).filter(|_| ask == Ask::Put);
-            seen.failed
-                .extend(failed.map(|text| (moments.struck, text.clone())));
-            let led = struck.led.contains(&partition);
-            let name = (fault, round, partition, ask, led);
-            sample(name, recovered, seen, &moments)
+        let samples = observed.into_iter().map(|(partition, op, mut observed)| {
+            let failed = injected.failed.get(&partition).filter(|_| op == ProbeOp::Put);
+            observed
+                .failed
+                .extend(failed.map(|text| (phases.injected, text.clone())));
+            let led = injected.led_partitions.contains(&partition);
+            let name = (fault, round, partition, op, led);
+            sample(name, recovered, observed, &phases)
         });
         Ok(Round {
             samples: samples.collect(),
-            seen: struck.seen,
+            evidence: injected.evidence,
             node: victim as u64 + 1,
-            order,
-            broken,
+            convergence_time: convergence,
+            violations,
         })
     }
 
-    /// Processes that ended though nothing was done to them, since the last call.
-    fn odd_ends(&mut self) -> Result<Vec<String>> {
-        let ended = self.cluster.ended()?.into_iter();
-        let odd = ended.filter(|(_, end)| !end.planned);
-        let odd = odd.map(|(at, end)| format!("node {} ended by itself: {}", at + 1, end.status));
-        Ok(odd.collect())
+    /// Describes the unplanned process exits since the last call.
+    fn unexpected_exits(&mut self) -> Result<Vec<String>> {
+        let ended = self.cluster.take_exits()?.into_iter();
+        let unplanned = ended.filter(|(_, end)| !end.planned);
+        let unplanned =
+            unplanned.map(|(at, end)| format!("node {} exited unexpectedly: {}", at + 1, end.status));
+        Ok(unplanned.collect())
     }
 
-    /// After a round that went wrong: takes away whatever is left of its fault, starts what does not run, and waits for
-    /// order. What else was broken meanwhile.
-    pub async fn restore(&mut self) -> Result<Vec<String>> {
+    /// Resets the cluster after a failed round: heals any remaining fault, restarts stopped processes and
+    /// waits for convergence. Returns further violations found on the way.
+    pub async fn reset(&mut self) -> Result<Vec<String>> {
         self.cluster.hosts.cuts.end_all()?;
         for controller in &mut self.cluster.controllers {
             controller.disk.regain_power();
@@ -201,33 +203,35 @@ impl Place {
             controller.held_down = 0;
             controller.start()?;
         }
-        self.order().await.map_err(|missing| anyhow!(missing))?;
-        self.odd_ends()
+        self.wait_converged().await.map_err(|reason| anyhow!(reason))?;
+        self.unexpected_exits()
     }
 
-    /// Waits until all is in order and leaders are spread evenly; what is missing, if that takes too long.
-    pub async fn order(&mut self) -> Result<(), String> {
+    /// Waits until the cluster has converged and leaders are balanced. On timeout, returns the unmet
+    /// condition.
+    pub async fn wait_converged(&mut self) -> Result<(), String> {
         let clock = self.clock.clone();
-        let order = settled::wait(&mut self.cluster, &*clock, self.patience).await;
-        order.map_err(|missing| format!("no order after everything was mended: {missing}"))?;
-        let end = clock.now() + BALANCING;
+        let convergence = convergence::wait(&mut self.cluster, &*clock, self.convergence_timeout).await;
+        convergence.map_err(|reason| format!("did not converge after all faults healed: {reason}"))?;
+        let end = clock.now() + BALANCE_TIMEOUT;
         loop {
             let planned = match self.operator.balance(true).await {
-                Ok(answer) if answer.moves.is_empty() => return Ok(()),
-                Ok(answer) => format!("{} leaders are still to move", answer.moves.len()),
+                Ok(plan) if plan.moves.is_empty() => return Ok(()),
+                Ok(plan) => format!("{} leader transfers are pending", plan.moves.len()),
                 Err(error) => error.to_string(),
             };
             if clock.now() >= end {
                 return Err(format!(
-                    "leaders are not spread evenly after {} s: {planned}",
-                    BALANCING.as_secs()
+                    "leaders are not balanced after {} s: {planned}",
+                    BALANCE_TIMEOUT.as_secs()
                 ));
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// The position of a node that leads, another one in each round as far as there is one, and all that it leads.
+    /// Picks the target node, rotating over the nodes that lead partitions. Returns its position and those
+    /// partitions.
     async fn victim(&self, round: u32) -> Result<(usize, BTreeSet<u32>)> {
         let mut led: BTreeMap<u64, BTreeSet<u32>> = BTreeMap::new();
         for partition in self.operator.partitions(&[]).await? {
@@ -235,9 +239,9 @@ impl Place {
                 led.entry(partition.leader_node).or_default().insert(partition.id);
             }
         }
-        ensure!(!led.is_empty(), "nobody leads");
+        ensure!(!led.is_empty(), "no partition has a leader");
         let turn = round as usize % led.len();
-        let (node, led) = led.into_iter().nth(turn).context("nobody leads")?;
+        let (node, led) = led.into_iter().nth(turn).context("no partition has a leader")?;
         Ok((node as usize - 1, led))
     }
 
@@ -247,70 +251,71 @@ impl Place {
 }
 
 fn sample(
-    (fault, round, partition, ask, led): (Fault, u32, u32, Ask, bool),
+    (fault, round, partition, op, led): (Fault, u32, u32, ProbeOp, bool),
     recovered: bool,
-    seen: Seen,
-    moments: &Moments,
+    observed: ProbeObservations,
+    phases: &PhaseTimes,
 ) -> Sample {
-    let seen_to = moments.struck + SEEN_TO.as_nanos() as u64;
-    let usual_took_ms = took_ms(&seen, moments.usual_from, moments.struck);
-    let took_ms = took_ms(&seen, seen_to, moments.mended);
-    // Whoever waits in the end has waited until then at least.
-    let mut times = seen.answered_ns;
-    times.push(moments.ended);
+    let mitigated_at = phases.injected + MITIGATION_TIME.as_nanos() as u64;
+    let usual_took_ms = p99_latency_ms(&observed, phases.baseline_from, phases.injected);
+    let took_ms = p99_latency_ms(&observed, mitigated_at, phases.healed);
+    // A request that is still waiting at the end has waited at least until then.
+    let mut times = observed.responded_ns;
+    times.push(phases.ended);
     let ms = |gap: Gap| gap.length as f64 / 1e6;
-    let longest = |from, to| spread::longest(&times, from, to);
-    // The gap that the strike falls into is the fault's; the one that the mending falls into is the mending's, unless answers
-    // were still away.
+    let longest = |from, to| stats::longest(&times, from, to);
+    // The gap that spans injection counts for the fault. The gap that spans healing counts for the healing
+    // phase, and also for the fault if responses had not resumed.
     let until = |end: u64| &times[..times.partition_point(|at| *at <= end)];
-    let usual = spread::longest(until(moments.struck), moments.usual_from, moments.struck);
+    let baseline = stats::longest(until(phases.injected), phases.baseline_from, phases.injected);
     let pause = match (fault.is_planned(), recovered) {
-        (true, _) => longest(moments.struck, moments.ended),
-        (false, true) => spread::longest(until(moments.mended), moments.struck, moments.mended),
-        (false, false) => longest(moments.struck, moments.mended),
+        (true, _) => longest(phases.injected, phases.ended),
+        (false, true) => stats::longest(until(phases.healed), phases.injected, phases.healed),
+        (false, false) => longest(phases.injected, phases.healed),
     };
-    let failed = seen
+    let failed = observed
         .failed
         .into_iter()
-        .filter(|(at, _)| *at >= moments.usual_from)
+        .filter(|(at, _)| *at >= phases.baseline_from)
         .map(|(at, text)| Failure {
-            after_ms: (at as f64 - moments.struck as f64) / 1e6,
+            after_ms: (at as f64 - phases.injected as f64) / 1e6,
             text,
         });
     Sample {
         fault,
         round,
         partition,
-        ask,
-        led,
+        op,
+        target_was_leader: led,
         pause_ms: ms(pause),
-        pause_after_ms: (pause.from as f64 - moments.struck as f64) / 1e6,
-        usual_ms: ms(usual),
-        mending_ms: ms(longest(moments.mended, moments.ended)),
-        usual_took_ms: usual_took_ms.unwrap_or_default(),
-        took_ms,
+        pause_after_ms: (pause.from as f64 - phases.injected as f64) / 1e6,
+        baseline_gap_ms: ms(baseline),
+        healing_gap_ms: ms(longest(phases.healed, phases.ended)),
+        baseline_latency_ms: usual_took_ms.unwrap_or_default(),
+        latency_ms: took_ms,
         recovered,
         failed: failed.collect(),
     }
 }
 
-/// Within how long 99 of 100 requests were answered whose answer came between two moments.
-fn took_ms(seen: &Seen, from: u64, to: u64) -> Option<f64> {
-    let answers = seen.answered_ns.iter().zip(&seen.took_ns);
-    let those = answers.filter(|(at, _)| (from..to).contains(at));
-    let mut took: Vec<u64> = those.map(|(_, took)| *took).collect();
-    took.sort_unstable();
-    spread::percentile(&took, 99).map(|took| took as f64 / 1e6)
+/// p99 latency of the responses that arrived between `from` and `to`.
+fn p99_latency_ms(observed: &ProbeObservations, from: u64, to: u64) -> Option<f64> {
+    let responses = observed.responded_ns.iter().zip(&observed.latency_ns);
+    let in_window = responses.filter(|(at, _)| (from..to).contains(at));
+    let mut latency: Vec<u64> = in_window.map(|(_, latency)| *latency).collect();
+    latency.sort_unstable();
+    stats::percentile(&latency, 99).map(|latency| latency as f64 / 1e6)
 }
 
-/// At most so many places, half of them of these partitions, as far as there are enough of both.
-fn probed(places: &[(u32, String)], led: &BTreeSet<u32>, most: usize) -> Vec<(u32, String)> {
-    let (here, elsewhere): (Vec<_>, Vec<_>) = places.iter().cloned().partition(|(id, _)| led.contains(id));
+/// Selects at most `limit` partitions to probe, half of them from `led` if both groups are large enough.
+fn probed(namespaces: &[(u32, String)], led: &BTreeSet<u32>, limit: usize) -> Vec<(u32, String)> {
+    let (here, elsewhere): (Vec<_>, Vec<_>) =
+        namespaces.iter().cloned().partition(|(id, _)| led.contains(id));
     let others = elsewhere
         .len()
-        .min((most / 2).max(most.saturating_sub(here.len())));
+        .min((limit / 2).max(limit.saturating_sub(here.len())));
     here.into_iter()
-        .take(most - others)
+        .take(limit - others)
         .chain(elsewhere.into_iter().take(others))
         .collect()
 }
@@ -319,32 +324,32 @@ fn probed(places: &[(u32, String)], led: &BTreeSet<u32>, most: usize) -> Vec<(u3
 mod tests {
     use super::*;
 
-    /// An answer each 10 ms for 10 s, but for the time between two moments.
-    fn seen(silent: std::ops::Range<u64>) -> Seen {
-        let times = (0..1000).map(|at| at * 10).filter(|ms| !silent.contains(ms));
-        let answered_ns: Vec<u64> = times.map(|ms| ms * 1_000_000).collect();
-        Seen {
-            // The later, the slower.
-            took_ns: answered_ns.iter().map(|at| at / 1000).collect(),
-            answered_ns,
+    /// Builds observations with one response every 10 ms for 10 s, except during `outage`.
+    fn observations(outage: std::ops::Range<u64>) -> ProbeObservations {
+        let times = (0..1000).map(|at| at * 10).filter(|ms| !outage.contains(ms));
+        let times_ns: Vec<u64> = times.map(|ms| ms * 1_000_000).collect();
+        ProbeObservations {
+            // Latency grows with time.
+            latency_ns: times_ns.iter().map(|at| at / 1000).collect(),
+            responded_ns: times_ns,
             failed: vec![(500_000_000, "early".into()), (3_000_000_000, "late".into())],
-            ..Seen::default()
+            ..ProbeObservations::default()
         }
     }
 
-    fn check(fault: Fault, silent: std::ops::Range<u64>, pause_ms: f64, mending_ms: f64) {
+    fn check(fault: Fault, outage: std::ops::Range<u64>, pause_ms: f64, healing_gap_ms: f64) {
         let ms = 1_000_000;
-        let moments = Moments {
-            usual_from: 1000 * ms,
-            struck: 3005 * ms,
-            mended: 6005 * ms,
+        let phases = PhaseTimes {
+            baseline_from: 1000 * ms,
+            injected: 3005 * ms,
+            healed: 6005 * ms,
             ended: 10_000 * ms,
         };
-        let recovered = silent.end < 10_000;
-        let name = (fault, 1, 1, Ask::Put, true);
-        let sample = sample(name, recovered, seen(silent.clone()), &moments);
-        let found = (sample.pause_ms, sample.usual_ms, sample.mending_ms);
-        assert_eq!(found, (pause_ms, 10.0, mending_ms), "{fault:?} {silent:?}");
+        let recovered = outage.end < 10_000;
+        let name = (fault, 1, 1, ProbeOp::Put, true);
+        let sample = sample(name, recovered, observations(outage.clone()), &phases);
+        let found = (sample.pause_ms, sample.baseline_gap_ms, sample.healing_gap_ms);
+        assert_eq!(found, (pause_ms, 10.0, healing_gap_ms), "{fault:?} {outage:?}");
         let late = Failure {
             after_ms: -5.0,
             text: "late".into(),
@@ -353,32 +358,35 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_is_put_down_to_the_fault_or_to_the_mending() {
+    fn pause_is_attributed_to_fault_or_healing() {
         check(Fault::Kill, 3010..3100, 100.0, 10.0);
         check(Fault::Kill, 2990..3100, 120.0, 10.0);
         check(Fault::Kill, 6010..6200, 10.0, 200.0);
         check(Fault::Restart, 6010..6200, 200.0, 200.0);
-        // It never came back.
+        // Responses never resume.
         check(Fault::Cut, 3010..20_000, 7000.0, 7000.0);
     }
 
     #[test]
-    fn how_long_answers_take_is_told_of_a_time() {
-        let seen = seen(0..0);
-        assert_eq!(took_ms(&seen, 0, 1_000_000_000), Some(0.98));
-        assert_eq!(took_ms(&seen, 1_000_000_000, 3_000_000_000), Some(2.97));
-        assert_eq!(took_ms(&seen, 20_000_000_000, 30_000_000_000), None);
+    fn latency_covers_only_the_given_window() {
+        let observed = observations(0..0);
+        assert_eq!(p99_latency_ms(&observed, 0, 1_000_000_000), Some(0.98));
+        assert_eq!(
+            p99_latency_ms(&observed, 1_000_000_000, 3_000_000_000),
+            Some(2.97)
+        );
+        assert_eq!(p99_latency_ms(&observed, 20_000_000_000, 30_000_000_000), None);
     }
 
     #[test]
-    fn half_of_what_is_probed_is_led_by_the_node_that_is_struck() {
-        let places: Vec<(u32, String)> = (1..=64).map(|id| (id, id.to_string())).collect();
+    fn target_leads_half_of_the_probed_partitions() {
+        let namespaces: Vec<(u32, String)> = (1..=64).map(|id| (id, id.to_string())).collect();
         let led: BTreeSet<u32> = (1..=64).filter(|id| id % 3 == 0).collect();
-        for (most, here, elsewhere) in [(16, 8, 8), (64, 21, 43), (100, 21, 43), (1, 1, 0), (50, 21, 29)] {
-            let probed = probed(&places, &led, most);
-            let (mine, others): (Vec<_>, Vec<_>) = probed.iter().partition(|(id, _)| led.contains(id));
-            assert_eq!((mine.len(), others.len()), (here, elsewhere), "{most}");
+        for (limit, here, elsewhere) in [(16, 8, 8), (64, 21, 43), (100, 21, 43), (1, 1, 0), (50, 21, 29)] {
+            let probed = probed(&namespaces, &led, limit);
+            let (on_target, others): (Vec<_>, Vec<_>) = probed.iter().partition(|(id, _)| led.contains(id));
+            assert_eq!((on_target.len(), others.len()), (here, elsewhere), "{limit}");
         }
-        assert_eq!(probed(&places[..1], &BTreeSet::from([1]), 16).len(), 1);
+        assert_eq!(probed(&namespaces[..1], &BTreeSet::from([1]), 16).len(), 1);
     }
 }

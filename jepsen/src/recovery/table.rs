@@ -1,81 +1,89 @@
-//! What all rounds come to: a row for what was asked on each side of each fault, and the goals that were missed.
+//! Aggregates the samples of all rounds into a table and compares them with the goals. There is one row per
+//! fault, operation and side (partitions led by the target, or the others).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use serde::Serialize;
-use workload::numbers::Numbers;
+use workload::random::RandomStream;
 
 use super::fault::{Fault, Goal};
-use super::prober::Ask;
+use super::prober::ProbeOp;
 use super::round::Sample;
-use crate::spread;
+use crate::stats;
 
-/// Kinds of failures that are printed of each row.
-const PRINTED: usize = 3;
-/// Letters of each.
-const LETTERS: usize = 160;
+/// Maximum number of distinct errors printed per row.
+const MAX_PRINTED_ERRORS: usize = 3;
+/// Maximum printed length of an error.
+const MAX_ERROR_CHARS: usize = 160;
 
-/// Some percentiles, in milliseconds.
+/// Percentiles of a distribution, in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
-pub struct Spread {
-    /// Half of them are no longer.
+pub struct Percentiles {
+    /// The median.
     pub p50_ms: f64,
-    /// All but one in a hundred.
+    /// The 99th percentile.
     pub p99_ms: f64,
-    /// The longest.
+    /// The maximum.
     pub max_ms: f64,
 }
 
-/// Pauses of partitions on one side of one fault.
+/// Statistics for one fault, operation and side.
 #[derive(Debug, Clone, Serialize)]
 pub struct Row {
     /// The fault.
     pub fault: Fault,
-    /// What was asked.
-    pub ask: Ask,
-    /// They were led where it struck.
-    pub led: bool,
-    /// Rounds in which there were some.
+    /// The operation.
+    #[serde(rename = "ask")]
+    pub op: ProbeOp,
+    /// Whether the target node led these partitions.
+    #[serde(rename = "led")]
+    pub target_was_leader: bool,
+    /// Number of rounds that contributed samples.
     pub rounds: usize,
-    /// How many pauses there are.
+    /// Number of samples.
     pub samples: usize,
-    /// From the strike on.
-    pub pause: Spread,
-    /// Between which bounds the median lies in 95 of 100 cases.
+    /// Longest gaps after injection.
+    pub pause: Percentiles,
+    /// 95 % confidence interval of the median pause.
     pub p50_between_ms: Option<(f64, f64)>,
-    /// And that of the 99th percentile.
+    /// 95 % confidence interval of the p99 pause.
     pub p99_between_ms: Option<(f64, f64)>,
-    /// Before the strike.
-    pub usual: Spread,
-    /// From the mending on.
-    pub mending: Spread,
-    /// Within how long 99 of 100 requests were answered before the strike, in the median of partitions.
-    pub usual_took_ms: f64,
-    /// And once the cluster had time to see to what was wrong, if it was not mended by then.
-    pub took_ms: Option<f64>,
-    /// Partitions that gave no answers again before the mending.
+    /// Longest gaps before injection.
+    #[serde(rename = "usual")]
+    pub baseline: Percentiles,
+    /// Longest gaps after healing.
+    #[serde(rename = "mending")]
+    pub healing: Percentiles,
+    /// Median over the samples of the p99 latency before injection.
+    #[serde(rename = "usual_took_ms")]
+    pub baseline_latency_ms: f64,
+    /// The same once the cluster has had time to work around the fault, if the fault lasted that long.
+    #[serde(rename = "took_ms")]
+    pub latency_ms: Option<f64>,
+    /// Samples in which responses did not resume before healing.
     pub lost: usize,
-    /// Requests that failed, by what was said.
+    /// Number of failed requests by error message.
     pub failed: BTreeMap<String, u64>,
     /// Goals that were missed.
     pub missed: Vec<String>,
-    /// Goals that would be missed, were the usual gaps not as long.
-    pub unclear: Vec<String>,
+    /// Goals that cannot be evaluated, because the baseline already exceeds them.
+    #[serde(rename = "unclear")]
+    pub inconclusive: Vec<String>,
 }
 
-/// The rows of these samples.
-pub fn rows(samples: &[Sample], numbers: &mut Numbers) -> Vec<Row> {
-    let side = |it: &Sample| (it.fault, it.ask, !it.led);
-    let sides: BTreeSet<(Fault, Ask, bool)> = samples.iter().map(side).collect();
-    let of = |which: (Fault, Ask, bool)| {
-        let those: Vec<&Sample> = samples.iter().filter(|it| side(it) == which).collect();
-        row(which, &those, numbers)
+/// Groups samples into rows.
+pub fn rows(samples: &[Sample], rng: &mut RandomStream) -> Vec<Row> {
+    let side = |it: &Sample| (it.fault, it.op, !it.target_was_leader);
+    let sides: BTreeSet<(Fault, ProbeOp, bool)> = samples.iter().map(side).collect();
+    let row_for = |which: (Fault, ProbeOp, bool)| {
+        let group: Vec<&Sample> = samples.iter().filter(|it| side(it) == which).collect();
+        row(which, &group, rng)
     };
-    sides.into_iter().map(of).collect()
+    sides.into_iter().map(row_for).collect()
 }
 
-fn row((fault, ask, other): (Fault, Ask, bool), samples: &[&Sample], numbers: &mut Numbers) -> Row {
+fn row((fault, op, other): (Fault, ProbeOp, bool), samples: &[&Sample], rng: &mut RandomStream) -> Row {
     let mut rounds: BTreeMap<u32, Vec<f64>> = BTreeMap::new();
     let mut failed: BTreeMap<String, u64> = BTreeMap::new();
     for sample in samples {
@@ -85,100 +93,101 @@ fn row((fault, ask, other): (Fault, Ask, bool), samples: &[&Sample], numbers: &m
         }
     }
     let rounds: Vec<Vec<f64>> = rounds.into_values().collect();
-    let seen_to = samples.iter().copied().filter(|it| it.took_ms.is_some());
-    let seen_to: Vec<&Sample> = seen_to.collect();
+    let mitigated = samples.iter().copied().filter(|it| it.latency_ms.is_some());
+    let mitigated: Vec<&Sample> = mitigated.collect();
     let mut row = Row {
         fault,
-        ask,
-        led: !other,
+        op,
+        target_was_leader: !other,
         rounds: rounds.len(),
         samples: samples.len(),
-        pause: spread(samples, |it| it.pause_ms),
-        p50_between_ms: spread::bounds(&rounds, 50, numbers),
-        p99_between_ms: spread::bounds(&rounds, 99, numbers),
-        usual: spread(samples, |it| it.usual_ms),
-        mending: spread(samples, |it| it.mending_ms),
-        usual_took_ms: spread(samples, |it| it.usual_took_ms).p50_ms,
-        took_ms: (!seen_to.is_empty()).then(|| spread(&seen_to, |it| it.took_ms.unwrap_or_default()).p50_ms),
+        pause: percentiles(samples, |it| it.pause_ms),
+        p50_between_ms: stats::confidence_interval(&rounds, 50, rng),
+        p99_between_ms: stats::confidence_interval(&rounds, 99, rng),
+        baseline: percentiles(samples, |it| it.baseline_gap_ms),
+        healing: percentiles(samples, |it| it.healing_gap_ms),
+        baseline_latency_ms: percentiles(samples, |it| it.baseline_latency_ms).p50_ms,
+        latency_ms: (!mitigated.is_empty())
+            .then(|| percentiles(&mitigated, |it| it.latency_ms.unwrap_or_default()).p50_ms),
         lost: samples.iter().filter(|it| !it.recovered).count(),
         failed,
         missed: Vec::new(),
-        unclear: Vec::new(),
+        inconclusive: Vec::new(),
     };
-    (row.missed, row.unclear) = judge(&row, fault.goal());
+    (row.missed, row.inconclusive) = check_goals(&row, fault.goal());
     row
 }
 
-fn spread(samples: &[&Sample], of: fn(&Sample) -> f64) -> Spread {
-    let mut sorted: Vec<f64> = samples.iter().map(|it| of(it)).collect();
+fn percentiles(samples: &[&Sample], field: fn(&Sample) -> f64) -> Percentiles {
+    let mut sorted: Vec<f64> = samples.iter().map(|it| field(it)).collect();
     sorted.sort_unstable_by(f64::total_cmp);
-    let at = |part| spread::percentile(&sorted, part).unwrap_or_default();
-    Spread {
+    let at = |percent| stats::percentile(&sorted, percent).unwrap_or_default();
+    Percentiles {
         p50_ms: at(50),
         p99_ms: at(99),
         max_ms: at(100),
     }
 }
 
-/// Goals that were missed, and those of which nothing can be said: gaps without any fault are above the goal already, and
-/// what the fault adds to them is not.
-fn judge(row: &Row, goal: Goal) -> (Vec<String>, Vec<String>) {
-    let (mut missed, mut unclear) = (Vec::new(), Vec::new());
-    for (name, found, usual, wanted) in [
-        ("p50", row.pause.p50_ms, row.usual.p50_ms, goal.p50_ms),
-        ("p99", row.pause.p99_ms, row.usual.p99_ms, goal.p99_ms),
-        ("longest", row.pause.max_ms, row.usual.max_ms, goal.max_ms),
+/// Returns the missed goals and the inconclusive ones. A goal is inconclusive if the baseline gap already
+/// exceeds it and the fault adds no more than the goal.
+fn check_goals(row: &Row, goal: Goal) -> (Vec<String>, Vec<String>) {
+    let (mut missed, mut inconclusive) = (Vec::new(), Vec::new());
+    for (name, measured, baseline, limit) in [
+        ("p50", row.pause.p50_ms, row.baseline.p50_ms, goal.p50_ms),
+        ("p99", row.pause.p99_ms, row.baseline.p99_ms, goal.p99_ms),
+        ("longest", row.pause.max_ms, row.baseline.max_ms, goal.max_ms),
     ] {
-        let Some(wanted) = wanted.filter(|wanted| found > *wanted) else {
+        let Some(limit) = limit.filter(|limit| measured > *limit) else {
             continue;
         };
-        let text = format!("{name} {found:.0} ms, at most {wanted:.0}");
-        match usual > wanted && found <= usual + wanted {
-            true => unclear.push(format!("{text}, usual {usual:.0}")),
+        let text = format!("{name} {measured:.0} ms, limit {limit:.0}");
+        match baseline > limit && measured <= baseline + limit {
+            true => inconclusive.push(format!("{text}, baseline {baseline:.0}")),
             false => missed.push(text),
         }
     }
-    if let (Some(most), Some(took)) = (goal.slower, row.took_ms)
-        && took > most * row.usual_took_ms
+    if let (Some(max), Some(latency)) = (goal.latency_ratio, row.latency_ms)
+        && latency > max * row.baseline_latency_ms
     {
-        missed.push(format!("answers take more than {most} times as long as before"));
+        missed.push(format!("latency is more than {max} times the baseline"));
     }
     let failures = row.failures();
-    if goal.failed.is_some_and(|most| failures > most) {
+    if goal.failed.is_some_and(|max| failures > max) {
         missed.push(format!("{failures} requests failed"));
     }
-    (missed, unclear)
+    (missed, inconclusive)
 }
 
 impl Row {
-    /// Requests that failed.
+    /// Total number of failed requests.
     pub fn failures(&self) -> u64 {
         self.failed.values().sum()
     }
 
-    /// Whose pauses they are.
+    /// Label that says whether the target node led these partitions.
     pub fn side(&self) -> &'static str {
-        match self.led {
-            true => "led there",
+        match self.target_was_leader {
+            true => "on target",
             false => "others",
         }
     }
 }
 
-/// For people.
+/// Renders the rows as a text table.
 pub fn text(rows: &[Row]) -> String {
     let mut text = format!(
         "  {:<9} {:<5} {:<9} {:>6} {:>6}  {:<22} {:<22} {:>6} {:>6}  {:<11} {:>7}  goal\n",
         "fault",
-        "asked",
+        "op",
         "partition",
         "rounds",
         "pauses",
-        "p50 ms (95 in 100)",
-        "p99 ms (95 in 100)",
+        "p50 ms (95% CI)",
+        "p99 ms (95% CI)",
         "max ms",
-        "usual",
-        "mending max",
+        "base",
+        "healing max",
         "failed"
     );
     for row in rows {
@@ -186,41 +195,41 @@ pub fn text(rows: &[Row]) -> String {
             Some((low, high)) => format!("{value:.0} ({low:.0} to {high:.0})"),
             None => format!("{value:.0}"),
         };
-        let goal = match (row.missed.is_empty(), row.unclear.is_empty()) {
+        let goal = match (row.missed.is_empty(), row.inconclusive.is_empty()) {
             (false, _) => format!("MISSED: {}", row.missed.join("; ")),
-            (true, false) => format!("unclear: {}", row.unclear.join("; ")),
+            (true, false) => format!("inconclusive: {}", row.inconclusive.join("; ")),
             (true, true) if row.fault.goal() == Goal::default() => "none".to_owned(),
             (true, true) => "met".to_owned(),
         };
-        let took = row.took_ms.map_or_else(String::new, |took| {
+        let latency = row.latency_ms.map_or_else(String::new, |latency| {
             format!(
-                "; 99 of 100 answers within {took:.1} ms, before {:.1}",
-                row.usual_took_ms
+                "; p99 latency {latency:.1} ms, baseline {:.1}",
+                row.baseline_latency_ms
             )
         });
         let _ = writeln!(
             text,
-            "  {:<9} {:<5} {:<9} {:>6} {:>6}  {:<22} {:<22} {:>6.0} {:>6.0}  {:>11.0} {:>7}  {goal}{took}",
+            "  {:<9} {:<5} {:<9} {:>6} {:>6}  {:<22} {:<22} {:>6.0} {:>6.0}  {:>11.0} {:>7}  {goal}{latency}",
             row.fault.name(),
-            row.ask.name(),
+            row.op.name(),
             row.side(),
             row.rounds,
             row.samples,
             between(row.pause.p50_ms, row.p50_between_ms),
             between(row.pause.p99_ms, row.p99_between_ms),
             row.pause.max_ms,
-            row.usual.max_ms,
-            row.mending.max_ms,
+            row.baseline.max_ms,
+            row.healing.max_ms,
             row.failures(),
         );
     }
     for row in rows {
         let mut failed: Vec<(&String, &u64)> = row.failed.iter().collect();
         failed.sort_unstable_by_key(|(_, count)| std::cmp::Reverse(**count));
-        for (what, count) in failed.into_iter().take(PRINTED) {
-            let short: String = what.chars().take(LETTERS).collect();
-            let (fault, ask, side) = (row.fault.name(), row.ask.name(), row.side());
-            let _ = writeln!(text, "  {fault} {ask} {side}: {count} x {short}");
+        for (error, count) in failed.into_iter().take(MAX_PRINTED_ERRORS) {
+            let short: String = error.chars().take(MAX_ERROR_CHARS).collect();
+            let (fault, op, side) = (row.fault.name(), row.op.name(), row.side());
+            let _ = writeln!(text, "  {fault} {op} {side}: {count} x {short}");
         }
     }
     text

@@ -1,40 +1,40 @@
-//! Calls and crates that are not used in some place: nondeterminism in the pure core, openraft outside `raft`,
-//! unfinished code, skipped tests, tests that sleep for luck.
+//! Banned constructs: nondeterminism in the pure crates, openraft and RocksDB outside their wrapper crates,
+//! sockets outside `env`, unfinished code, ignored tests and fixed sleeps in tests.
 
 use super::finding::Finding;
 use super::source::{Source, Token};
 
-/// The crates that decide and never perform.
-const PURE: &[&str] = &["machine", "planner", "checker"];
+/// The crates that must be deterministic and free of side effects.
+const PURE_CRATES: &[&str] = &["machine", "planner", "checker"];
 
-/// What the pure crates never name outside their tests, each with what to do.
-const IMPURE: &[(&str, &str)] = &[
+/// The identifiers that the pure crates may use only in tests, each with the suggested fix.
+const IMPURE_IDENTIFIERS: &[(&str, &str)] = &[
     ("SystemTime", "take the time as an argument (`Stamp`)"),
     ("Instant", "take the time as an argument (`Stamp`)"),
     ("HashMap", "use BTreeMap: its order is the same on every replica"),
     ("HashSet", "use BTreeSet: its order is the same on every replica"),
     ("RandomState", "use a fixed hash (xxhash)"),
     ("rand", "take the random value as an argument of the command"),
-    ("tokio", "return an effect; the shell performs it"),
+    ("tokio", "return an effect; the caller performs it"),
     ("async", "be synchronous; return an effect"),
     ("await", "be synchronous; return an effect"),
-    ("tracing", "return what is to be said; the shell logs"),
-    ("println", "return what is to be said; the shell prints"),
-    ("eprintln", "return what is to be said; the shell prints"),
+    ("tracing", "return the information; the caller logs it"),
+    ("println", "return the information; the caller prints it"),
+    ("eprintln", "return the information; the caller prints it"),
     ("fs", "read through `View`"),
-    ("net", "return an effect; the shell performs it"),
-    ("thread", "be single-threaded; the shell decides where it runs"),
-    ("Mutex", "own the state; the shell locks"),
-    ("RwLock", "own the state; the shell locks"),
+    ("net", "return an effect; the caller performs it"),
+    ("thread", "be single-threaded; the caller decides where it runs"),
+    ("Mutex", "own the state; the caller does the locking"),
+    ("RwLock", "own the state; the caller does the locking"),
 ];
 
-/// A crate that one crate alone names: (crate in the source, its owner, what to do).
-const OWNED: &[(&str, &str, &str)] = &[
-    ("openraft", "raft", "use what crate `raft` offers"),
+/// Libraries that only one crate may use, as (library, wrapper crate, suggested fix).
+const WRAPPED_LIBRARIES: &[(&str, &str, &str)] = &[
+    ("openraft", "raft", "use the API of crate `raft`"),
     ("rocksdb", "storage", "use the traits of crate `storage`"),
 ];
 
-/// Sockets, which only the seam opens in production code.
+/// Socket types, which production code must use through `env::Net`.
 const SOCKETS: &[&str] = &[
     "TcpListener",
     "TcpStream",
@@ -43,10 +43,13 @@ const SOCKETS: &[&str] = &[
     "UnixStream",
 ];
 
-/// The crates that may open sockets themselves: the seam, its twin in the simulation, and what is never simulated.
-const OPEN_SOCKETS: &[&str] = &[
-    "env", "sim", "cli", "tests", "jepsen", "bench", "xtask", "examples",
+/// The crates that may open sockets directly: `env`, the simulator and those that are never simulated.
+const SOCKET_CRATES: &[&str] = &[
+    "env", "sim", "holdfast", "e2e", "jepsen", "bench", "xtask", "examples",
 ];
+
+/// The one other file that may open a UDP socket, which `env::Net` does not offer.
+const UDP_FILE: &str = "crates/lb/src/dns.rs";
 
 /// Checks one file.
 pub fn check(source: &Source<'_>) -> Vec<Finding> {
@@ -57,7 +60,7 @@ pub fn check(source: &Source<'_>) -> Vec<Finding> {
         let previous = at.checked_sub(1).map(|i| &tokens[i].0);
         let next = tokens.get(at + 1).map(|(token, _)| token);
         let finding = impure(source, word, *line, previous)
-            .or_else(|| owned(source, word, *line, next))
+            .or_else(|| wrapped_library(source, word, *line, next))
             .or_else(|| socket(source, word, *line))
             .or_else(|| unfinished(source, word, *line, next))
             .or_else(|| ignored(source, word, *line, at));
@@ -68,58 +71,60 @@ pub fn check(source: &Source<'_>) -> Vec<Finding> {
 }
 
 fn impure(source: &Source<'_>, word: &str, line: usize, previous: Option<&Token>) -> Option<Finding> {
-    if !PURE.contains(&source.crate_name()) || source.in_tests(line) {
+    if !PURE_CRATES.contains(&source.crate_name()) || source.in_tests(line) {
         return None;
     }
-    // `self.net` and `value.fs` are fields of ours, not modules.
-    if previous == Some(&Token::Mark('.')) && word != "await" {
+    // `self.net` and `value.fs` are fields, not modules.
+    if previous == Some(&Token::Punct('.')) && word != "await" {
         return None;
     }
-    let (_, instead) = IMPURE.iter().find(|(banned, _)| *banned == word)?;
+    let (_, fix) = IMPURE_IDENTIFIERS.iter().find(|(banned, _)| *banned == word)?;
     Some(Finding::new(
         source.path,
         line,
         format!("`{word}` in a pure crate"),
-        *instead,
+        *fix,
     ))
 }
 
-fn owned(source: &Source<'_>, word: &str, line: usize, next: Option<&Token>) -> Option<Finding> {
-    let (name, owner, instead) = OWNED
+fn wrapped_library(source: &Source<'_>, word: &str, line: usize, next: Option<&Token>) -> Option<Finding> {
+    let (name, owner, fix) = WRAPPED_LIBRARIES
         .iter()
         .find(|(name, owner, _)| *name == word && source.crate_name() != *owner)?;
     // A name followed by `::`, `;` or `as` is the crate; a variable of that name is harmless.
     let is_path =
-        matches!(next, Some(Token::Mark(':' | ';'))) || next == Some(&Token::Word("as".to_string()));
+        matches!(next, Some(Token::Punct(':' | ';'))) || next == Some(&Token::Word("as".to_string()));
     is_path.then(|| {
         Finding::new(
             source.path,
             line,
             format!("`{name}` outside crate `{owner}`"),
-            *instead,
+            *fix,
         )
     })
 }
 
 fn socket(source: &Source<'_>, word: &str, line: usize) -> Option<Finding> {
-    let free = OPEN_SOCKETS.contains(&source.crate_name()) || source.in_tests(line);
-    let instead = "connect and listen through `env::Net`, so that the simulator can cut it";
-    (!free && SOCKETS.contains(&word))
-        .then(|| Finding::new(source.path, line, format!("`{word}` outside the seam"), instead))
+    let allowed = SOCKET_CRATES.contains(&source.crate_name())
+        || source.in_tests(line)
+        || (source.path == UDP_FILE && word == "UdpSocket");
+    let fix = "connect and listen through `env::Net`, so that the simulator can inject network faults";
+    (!allowed && SOCKETS.contains(&word))
+        .then(|| Finding::new(source.path, line, format!("`{word}` bypasses crate `env`"), fix))
 }
 
 fn unfinished(source: &Source<'_>, word: &str, line: usize, next: Option<&Token>) -> Option<Finding> {
-    let instead = match word {
-        "todo" | "unimplemented" => "write it, or return an error that says so",
+    let fix = match word {
+        "todo" | "unimplemented" => "implement it, or return an error",
         "dbg" => "use tracing, or delete it",
         _ => return None,
     };
-    (next == Some(&Token::Mark('!'))).then(|| Finding::new(source.path, line, format!("`{word}!`"), instead))
+    (next == Some(&Token::Punct('!'))).then(|| Finding::new(source.path, line, format!("`{word}!`"), fix))
 }
 
 fn ignored(source: &Source<'_>, word: &str, line: usize, at: usize) -> Option<Finding> {
     let mark = |index: Option<usize>| match index.and_then(|index| source.tokens.get(index)) {
-        Some((Token::Mark(mark), _)) => *mark,
+        Some((Token::Punct(mark), _)) => *mark,
         _ => ' ',
     };
     let opens = mark(at.checked_sub(2)) == '#' && mark(at.checked_sub(1)) == '[';
@@ -127,14 +132,14 @@ fn ignored(source: &Source<'_>, word: &str, line: usize, at: usize) -> Option<Fi
         Finding::new(
             source.path,
             line,
-            "`#[ignore]`: a test nobody runs",
+            "`#[ignore]` disables a test",
             "make it run, or delete it",
         )
     })
 }
 
-/// In tests, `sleep` stands only in a loop that asks for a condition and has a deadline: a function that says
-/// `loop` or `while` before it sleeps, and one of these words anywhere.
+/// Test code may sleep only while polling with a deadline. As a heuristic, the function must have `loop` or
+/// `while` before the sleep, and one of these identifiers anywhere.
 const DEADLINE_WORDS: &[&str] = &[
     "deadline", "limit", "elapsed", "timeout", "end", "ends", "until", "patience",
 ];
@@ -158,12 +163,12 @@ fn sleeping_tests(source: &Source<'_>) -> Vec<Finding> {
 }
 
 fn sleeping_function(source: &Source<'_>, tokens: &[(Token, usize)]) -> Vec<Finding> {
-    let says = |words: &[&str]| {
+    let contains_any = |words: &[&str]| {
         tokens
             .iter()
             .any(|(token, _)| matches!(token, Token::Word(word) if words.contains(&word.as_str())))
     };
-    let bounded = says(DEADLINE_WORDS);
+    let bounded = contains_any(DEADLINE_WORDS);
     let mut looping = false;
     let mut findings = Vec::new();
     for pair in tokens.windows(2) {
@@ -172,14 +177,14 @@ fn sleeping_function(source: &Source<'_>, tokens: &[(Token, usize)]) -> Vec<Find
         };
         looping |= matches!(word.as_str(), "loop" | "while");
         let sleeps =
-            matches!(word.as_str(), "sleep" | "sleep_until" | "usleep") && pair[1].0 == Token::Mark('(');
+            matches!(word.as_str(), "sleep" | "sleep_until" | "usleep") && pair[1].0 == Token::Punct('(');
         if sleeps && source.in_tests(*line) && !(looping && bounded) {
-            let instead = "poll the condition in a loop that has a deadline";
+            let fix = "poll the condition in a loop that has a deadline";
             findings.push(Finding::new(
                 source.path,
                 *line,
-                format!("`{word}` in test code, for luck"),
-                instead,
+                format!("fixed `{word}` in test code"),
+                fix,
             ));
         }
     }

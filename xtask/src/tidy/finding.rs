@@ -1,24 +1,24 @@
-//! One fault: where it is, what it is, and what to do instead.
+//! The result type of all checks.
 
 use std::fmt;
 
-/// One fault of the tree.
+/// One violation, with its location and a suggested fix.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Finding {
     file: String,
     line: usize,
-    what: String,
-    instead: String,
+    problem: String,
+    fix: String,
 }
 
 impl Finding {
     /// `line` counts from 1; 0 means the whole file.
-    pub fn new(file: &str, line: usize, what: impl Into<String>, instead: impl Into<String>) -> Finding {
+    pub fn new(file: &str, line: usize, problem: impl Into<String>, fix: impl Into<String>) -> Finding {
         Finding {
             file: file.to_string(),
             line,
-            what: what.into(),
-            instead: instead.into(),
+            problem: problem.into(),
+            fix: fix.into(),
         }
     }
 }
@@ -27,11 +27,11 @@ impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{}:{}: {}; instead: {}",
+            "{}:{}: {}; fix: {}",
             self.file,
             self.line.max(1),
-            self.what,
-            self.instead
+            self.problem,
+            self.fix
         )
     }
 }

@@ -1,34 +1,27 @@
-//! Every Rust file says its purpose first, and no file is called `mod.rs`.
+//! Checks that every Rust file starts with a module comment and that none is named `mod.rs`.
 
 use super::finding::Finding;
 
-/// `foo.rs` beside `foo/`, never `foo/mod.rs`.
+/// Rejects `foo/mod.rs` in favour of `foo.rs` next to `foo/`.
 pub fn check_path(path: &str) -> Option<Finding> {
     let name = path.rsplit('/').next().unwrap_or(path);
-    (name == "mod.rs").then(|| {
-        Finding::new(
-            path,
-            0,
-            "file named mod.rs",
-            "name it after its folder, beside it",
-        )
-    })
+    (name == "mod.rs").then(|| Finding::new(path, 0, "file named mod.rs", "rename foo/mod.rs to foo.rs"))
 }
 
-/// The first line opens the module comment.
+/// Requires a module comment on the first line.
 pub fn check_text(path: &str, text: &str) -> Vec<Finding> {
-    let opens = text
+    let has_comment = text
         .lines()
         .next()
         .is_some_and(|line| line.starts_with("//! ") && line.len() > 8);
-    if opens {
+    if has_comment {
         Vec::new()
     } else {
         vec![Finding::new(
             path,
             1,
-            "does not open with its purpose",
-            "begin with `//! ` and a sentence",
+            "missing module comment",
+            "start the file with `//! ` and a sentence on its purpose",
         )]
     }
 }

@@ -1,7 +1,5 @@
-//! The layers of the workspace, as data, and the check that the crates' manifests keep to them.
-//!
-//! A crate may be split, merged or given another edge by an RFC that shows the picture before and after; this
-//! table changes with it (`docs/rfc/0001-workspace-layers.md`).
+//! The table of crate layers, and the check that the manifests follow it. docs/design/architecture-layers.md
+//! gives the reasons for the layers.
 
 use std::path::Path;
 
@@ -14,86 +12,62 @@ use super::finding::Finding;
 pub struct Row {
     layer: u8,
     name: &'static str,
-    may: &'static [&'static str],
+    allowed: &'static [&'static str],
 }
 
-const fn row(layer: u8, name: &'static str, may: &'static [&'static str]) -> Row {
-    Row { layer, name, may }
+const fn row(layer: u8, name: &'static str, allowed: &'static [&'static str]) -> Row {
+    Row { layer, name, allowed }
 }
 
-/// Everything below the server: layers 0 to 2.
-const BELOW: &[&str] = &[
-    "types", "env", "machine", "checker", "planner", "proto", "storage",
-];
+/// The crates that every feature crate may use, written as `+kernel` in a row.
+const KERNEL: &[&str] = &["types", "env", "machine", "proto", "storage", "raft", "node"];
 
-/// The table. Rows of crates that are not there yet hold their place.
+/// The layer table. A crate may depend only on crates of lower layers.
+#[rustfmt::skip]
 pub const LAYERS: &[Row] = &[
-    row(0, "types", &[]),
-    row(0, "env", &[]),
-    row(0, "base2histogram", &[]),
-    row(1, "machine", &["types"]),
-    row(1, "checker", &["types"]),
-    row(2, "planner", &["types", "machine"]),
-    row(2, "proto", &["types", "machine"]),
-    row(2, "storage", &["types", "machine"]),
-    row(3, "snapshot", &["types", "env", "machine", "proto", "storage"]),
-    row(3, "raft", &["types", "env", "machine", "proto", "storage"]),
-    row(3, "client", &["types", "env", "proto"]),
-    row(
-        4,
-        "server",
-        &[
-            "types", "env", "machine", "checker", "planner", "proto", "storage", "raft", "snapshot",
-        ],
-    ),
-    row(4, "agent", &["types", "env", "proto", "client"]),
-    row(4, "lb", &["types", "env", "proto", "client"]),
-    row(
-        5,
-        "workload",
-        &[
-            "types", "env", "machine", "checker", "proto", "storage", "snapshot", "client", "agent",
-        ],
-    ),
-    row(
-        5,
-        "cli",
-        &["+below", "server", "agent", "lb", "raft", "snapshot", "client"],
-    ),
-    row(5, "bench", &["types", "client"]),
-    row(5, "examples", &["client"]),
-    row(
-        6,
-        "sim",
-        &[
-            "+below", "server", "agent", "lb", "raft", "snapshot", "client", "workload",
-        ],
-    ),
-    row(
-        6,
-        "fuzzing",
-        &[
-            "types", "env", "machine", "proto", "storage", "raft", "snapshot", "server",
-        ],
-    ),
-    row(
-        6,
-        "tests",
-        &["types", "proto", "client", "checker", "machine", "storage"],
-    ),
-    row(
-        6,
-        "jepsen",
-        &[
-            "types", "env", "proto", "storage", "snapshot", "client", "checker", "workload",
-        ],
-    ),
-    row(6, "xtask", &[]),
+    row(0, "holdfast-id", &[]),
+    row(1, "types", &["holdfast-id"]),
+    row(1, "env", &[]),
+    row(1, "logsink", &[]),
+    row(1, "holdfast-api", &["holdfast-id"]),
+    row(1, "base2histogram", &[]),
+    row(1, "xtask", &[]),
+    row(2, "machine", &["types"]),
+    row(2, "checker", &["types"]),
+    row(2, "proto", &["holdfast-api"]),
+    row(2, "holdfast-client", &["holdfast-api"]),
+    row(3, "client", &["env", "holdfast-client"]),
+    row(3, "spec", &["types", "machine", "holdfast-api"]),
+    row(3, "planner", &["types", "machine", "checker"]),
+    row(3, "storage", &["types", "machine"]),
+    row(3, "etcd-snapshot", &["types", "machine"]),
+    row(4, "snapshot", &["types", "env", "machine", "holdfast-api", "storage"]),
+    row(4, "raft", &["types", "env", "machine", "proto", "storage"]),
+    row(4, "agent", &["types", "env", "logsink", "proto", "holdfast-client"]),
+    row(4, "lb", &["types", "env", "logsink", "proto", "holdfast-client"]),
+    row(5, "node", &["types", "env", "logsink", "machine", "proto", "storage", "raft"]),
+    row(6, "watch", &["+kernel"]),
+    row(6, "housekeeping", &["+kernel"]),
+    row(6, "cluster", &["+kernel", "planner"]),
+    row(7, "etcd", &["+kernel", "watch", "etcd-snapshot"]),
+    row(7, "orchestrator", &["+kernel", "planner", "watch"]),
+    row(7, "backup", &["+kernel", "planner", "snapshot", "cluster", "etcd-snapshot"]),
+    row(8, "server", &["+kernel", "watch", "housekeeping", "cluster", "etcd", "orchestrator", "backup", "logsink"]),
+    row(9, "holdfast", &["+kernel", "backup", "server", "agent", "lb", "spec", "holdfast-client", "logsink"]),
+    row(9, "released-client", &["types", "env", "client"]),
+    row(9, "examples", &["holdfast-client"]),
+    row(9, "bench", &["types", "holdfast-client"]),
+    row(5, "workload", &["types", "env", "machine", "checker", "proto", "storage", "snapshot", "agent"]),
+    row(9, "fuzz", &["+kernel", "snapshot", "watch", "etcd", "backup", "server", "etcd-snapshot"]),
+    row(9, "e2e", &["types", "proto", "holdfast-client", "checker", "machine", "storage"]),
+    row(10, "sim", &["+kernel", "snapshot", "backup", "server", "holdfast-client", "checker", "workload"]),
+    row(10, "jepsen", &["types", "env", "proto", "storage", "snapshot", "holdfast-client", "checker", "workload"]),
+    row(11, "workspace-features", &["sim", "e2e", "fuzz"]),
 ];
 
-/// Crates from outside that one crate, or a few, may name.
-const RESERVED: &[(&str, &[&str], &str)] = &[
-    ("openraft", &["raft"], "use what crate `raft` offers"),
+/// External crates that only some workspace crates may use, as (crate, allowed users, suggested fix).
+const RESTRICTED_DEPENDENCIES: &[(&str, &[&str], &str)] = &[
+    ("openraft", &["raft"], "use the API of crate `raft`"),
     ("rocksdb", &["storage"], "use the traits of crate `storage`"),
     (
         "librocksdb-sys",
@@ -102,16 +76,16 @@ const RESERVED: &[(&str, &[&str], &str)] = &[
     ),
     (
         "anyhow",
-        &["cli", "sim", "bench", "tests", "jepsen", "xtask"],
-        "name the failed operation with thiserror",
+        &["holdfast", "sim", "bench", "e2e", "jepsen", "xtask"],
+        "define an error type with thiserror",
     ),
 ];
 
-/// In the place of crates from outside, whose versions they have.
-const STAND_INS: &[&str] = &["base2histogram"];
+/// Local replacements of external crates. They must keep the version of the original.
+const PATCHED_CRATES: &[&str] = &["base2histogram"];
 
-/// What the pure crates may use besides each other.
-const PURE_OUTSIDE: &[&str] = &[
+/// The external crates that the pure crates may use.
+const PURE_DEPENDENCIES: &[&str] = &[
     "bytes",
     "prost",
     "thiserror",
@@ -120,8 +94,8 @@ const PURE_OUTSIDE: &[&str] = &[
     "proptest-state-machine",
 ];
 
-/// What `checker` may use besides: a recorded history is a file of its own, and one judge is another project's.
-const OF_HISTORIES: &[&str] = &["adya", "serde", "serde_json"];
+/// Additional dependencies of `checker`, for history files and a third-party anomaly checker.
+const CHECKER_DEPENDENCIES: &[&str] = &["adya", "serde", "serde_json"];
 
 /// Checks the manifests of the workspace at `root`.
 pub fn check(root: &Path) -> anyhow::Result<Vec<Finding>> {
@@ -131,7 +105,7 @@ pub fn check(root: &Path) -> anyhow::Result<Vec<Finding>> {
         .no_deps()
         .other_options(vec!["--offline".to_string()])
         .exec()
-        .context("read the workspace's metadata")?;
+        .context("failed to read the workspace metadata")?;
     let members: Vec<String> = metadata
         .packages
         .iter()
@@ -143,19 +117,26 @@ pub fn check(root: &Path) -> anyhow::Result<Vec<Finding>> {
             .manifest_path
             .strip_prefix(root)
             .map_or(package.manifest_path.as_str(), |p| p.as_str());
-        let text = std::fs::read_to_string(&package.manifest_path).with_context(|| format!("read {path}"))?;
+        let text = std::fs::read_to_string(&package.manifest_path)
+            .with_context(|| format!("failed to read {path}"))?;
         let dependencies = package
             .dependencies
             .iter()
             .map(|dependency| dependency.name.as_str());
-        findings.extend(edges(path, &text, package.name.as_ref(), dependencies, &members));
-        findings.extend(shape(path, &text, package));
+        findings.extend(check_dependencies(
+            path,
+            &text,
+            package.name.as_ref(),
+            dependencies,
+            &members,
+        ));
+        findings.extend(check_manifest(path, &text, package));
     }
     Ok(findings)
 }
 
-/// Judges the edges of one crate.
-pub fn edges<'a>(
+/// Checks the dependencies of one crate.
+pub fn check_dependencies<'a>(
     path: &str,
     text: &str,
     name: &str,
@@ -163,12 +144,12 @@ pub fn edges<'a>(
     members: &[String],
 ) -> Vec<Finding> {
     let Some(row) = LAYERS.iter().find(|row| row.name == name) else {
-        let instead = "write an RFC and add a row to xtask/src/tidy/layers.rs";
+        let fix = "add a row to xtask/src/tidy/layers.rs";
         return vec![Finding::new(
             path,
             0,
             format!("crate `{name}` is in no layer"),
-            instead,
+            fix,
         )];
     };
     let mut findings = Vec::new();
@@ -176,31 +157,34 @@ pub fn edges<'a>(
         let line = line_of(text, dependency);
         if members.iter().any(|member| member == dependency) {
             if !allows(row, dependency) {
-                let what = format!("`{name}` (layer {}) may not depend on `{dependency}`", row.layer);
-                let instead = format!("keep to {:?}, or write an RFC and change the table", row.may);
-                findings.push(Finding::new(path, line, what, instead));
+                let problem = format!("`{name}` (layer {}) may not depend on `{dependency}`", row.layer);
+                let fix = format!(
+                    "use only {:?}, or change the table and give the reason in docs/design",
+                    row.allowed
+                );
+                findings.push(Finding::new(path, line, problem, fix));
             }
             continue;
         }
-        let reserved = RESERVED
+        let reserved = RESTRICTED_DEPENDENCIES
             .iter()
-            .find(|(held, owners, _)| *held == dependency && !owners.contains(&name));
-        if let Some((_, owners, instead)) = reserved {
-            let what = format!(
-                "`{name}` may not name `{dependency}` (only {})",
+            .find(|(restricted, owners, _)| *restricted == dependency && !owners.contains(&name));
+        if let Some((_, owners, fix)) = reserved {
+            let problem = format!(
+                "`{name}` may not depend on `{dependency}` (only {})",
                 owners.join(", ")
             );
-            findings.push(Finding::new(path, line, what, *instead));
+            findings.push(Finding::new(path, line, problem, *fix));
         }
-        let of_histories = name == "checker" && OF_HISTORIES.contains(&dependency);
+        let checker_only = name == "checker" && CHECKER_DEPENDENCIES.contains(&dependency);
         let pure = ["machine", "planner", "checker"].contains(&name);
-        if pure && !of_histories && !PURE_OUTSIDE.contains(&dependency) {
-            let what = format!("pure crate `{name}` depends on `{dependency}`");
+        if pure && !checker_only && !PURE_DEPENDENCIES.contains(&dependency) {
+            let problem = format!("pure crate `{name}` depends on `{dependency}`");
             findings.push(Finding::new(
                 path,
                 line,
-                what,
-                format!("keep to {PURE_OUTSIDE:?}"),
+                problem,
+                format!("use only {PURE_DEPENDENCIES:?}"),
             ));
         }
     }
@@ -208,45 +192,51 @@ pub fn edges<'a>(
 }
 
 fn allows(row: &Row, dependency: &str) -> bool {
-    row.may.contains(&dependency) || (row.may.contains(&"+below") && BELOW.contains(&dependency))
+    row.allowed.contains(&dependency) || (row.allowed.contains(&"+kernel") && KERNEL.contains(&dependency))
 }
 
-/// Folder name is crate name, version 0.0.0, no features of ours, the workspace's lints.
-fn shape(path: &str, text: &str, package: &Package) -> Vec<Finding> {
+/// Checks a crate's directory name, version, Cargo features and lints.
+fn check_manifest(path: &str, text: &str, package: &Package) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let folder = package
+    let directory = package
         .manifest_path
         .parent()
         .and_then(|parent| parent.file_name())
         .unwrap_or("");
-    if folder != package.name.as_str() {
-        let what = format!("crate `{}` lives in folder `{folder}`", package.name);
-        findings.push(Finding::new(path, 0, what, "give both one name"));
+    if directory != package.name.as_str() && format!("holdfast-{directory}") != package.name.as_str() {
+        let problem = format!("crate `{}` is in directory `{directory}`", package.name);
+        findings.push(Finding::new(
+            path,
+            0,
+            problem,
+            "name the directory after the crate",
+        ));
     }
-    let stands_in = STAND_INS.contains(&package.name.as_str());
-    if package.version.to_string() != "0.0.0" && !stands_in {
-        let what = format!("version {}", package.version);
+    let is_patched = PATCHED_CRATES.contains(&package.name.as_str());
+    if !text.contains("version.workspace = true") && !is_patched {
+        let problem = format!("sets its own version, {}", package.version);
         findings.push(Finding::new(
             path,
             line_of(text, "version"),
-            what,
+            problem,
             "version.workspace = true",
         ));
     }
-    if !package.features.is_empty() {
-        let what = "declares Cargo features";
+    // The client's `etcd` feature lets its users build without `protoc`.
+    if !package.features.is_empty() && package.name != "holdfast-client" {
+        let problem = "declares Cargo features";
         findings.push(Finding::new(
             path,
             line_of(text, "[features]"),
-            what,
-            "build one program; choose at run time",
+            problem,
+            "select the behaviour at run time",
         ));
     }
     if !text.contains("[lints]\nworkspace = true") {
         findings.push(Finding::new(
             path,
             0,
-            "does not take the workspace's lints",
+            "does not inherit the workspace lints",
             "add [lints] workspace = true",
         ));
     }
@@ -262,26 +252,26 @@ fn line_of(text: &str, start: &str) -> usize {
 /// Prints the table.
 pub fn print() {
     for row in LAYERS {
-        println!("{} {:<9} {}", row.layer, row.name, row.may.join(" "));
+        println!("{} {:<16} {}", row.layer, row.name, row.allowed.join(" "));
     }
 }
 
-/// The crates of the table.
+/// Returns the names of the crates in the table.
 #[cfg(test)]
 pub fn members() -> impl Iterator<Item = &'static str> {
     LAYERS.iter().map(|row| row.name)
 }
 
-/// Invariant: a row names only crates of lower layers. Checked by the tests.
+/// Asserts that each row lists only crates of lower layers.
 #[cfg(test)]
 pub fn assert_ordered() {
     for row in LAYERS {
-        for name in row.may.iter().filter(|name| **name != "+below") {
+        for name in members().filter(|name| allows(row, name)) {
             let below = LAYERS
                 .iter()
-                .find(|other| other.name == *name)
-                .expect("a row for each name");
-            assert!(below.layer < row.layer, "{} names {}", row.name, below.name);
+                .find(|other| other.name == name)
+                .expect("every crate has a row");
+            assert!(below.layer < row.layer, "{} depends on {}", row.name, below.name);
         }
     }
 }

@@ -1,23 +1,23 @@
-//! Nothing in the tree may point at one person's machine or at a private package mirror: a checkout has to
-//! work anywhere. Also keeps the lock file on the public registry.
+//! Checks that a checkout works anywhere: no file may contain a machine-specific path or a private package
+//! mirror, and the lock file may use only the public registry.
 
 use super::finding::Finding;
 
-/// Folders of particular machines. Spelled in pieces, so that this file passes its own check.
-const FOLDERS: &[&str] = &[
+/// Machine-specific directories. The literals are split so that this file passes its own check.
+const MACHINE_DIRECTORIES: &[&str] = &[
     concat!("/wo", "rk/"),
     concat!("/ro", "ot/"),
     concat!("/fa", "rm/"),
 ];
 
-/// Parts of host names of private registries.
-const HOSTS: &[&str] = &[
+/// Fragments of the host names of private registries.
+const PRIVATE_HOSTS: &[&str] = &[
     concat!("artif", "actory"),
     concat!("pkg", ".dev"),
     concat!("nexus", "-repo"),
 ];
 
-/// The one source the lock file may name.
+/// The only source allowed in the lock file.
 const REGISTRY: &str = "registry+https://github.com/rust-lang/crates.io-index";
 
 /// Checks any text file.
@@ -25,35 +25,35 @@ pub fn check(path: &str, text: &str) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (index, line) in text.lines().enumerate() {
         let number = index + 1;
-        for folder in FOLDERS {
-            if starts_a_path(line, folder) {
-                let what = format!("names {folder}, a folder of one machine");
+        for directory in MACHINE_DIRECTORIES {
+            if starts_a_path(line, directory) {
+                let problem = format!("contains the machine-specific path {directory}");
                 findings.push(Finding::new(
                     path,
                     number,
-                    what,
-                    "take the place from an argument or variable",
+                    problem,
+                    "take the path from an argument or an environment variable",
                 ));
             }
         }
         let lower = line.to_lowercase();
-        for host in HOSTS {
+        for host in PRIVATE_HOSTS {
             if lower.contains(host) {
-                let what = format!("names the package host {host}");
+                let problem = format!("refers to the private package host {host}");
                 findings.push(Finding::new(
                     path,
                     number,
-                    what,
-                    "leave the registry to the machine's own settings",
+                    problem,
+                    "configure the registry outside the repository",
                 ));
             }
         }
         if path.ends_with("Cargo.lock") && line.starts_with("source = ") && !line.contains(REGISTRY) {
-            let what = format!("locks a dependency from elsewhere: {line}");
+            let problem = format!("locks a dependency outside crates.io: {line}");
             findings.push(Finding::new(
                 path,
                 number,
-                what,
+                problem,
                 "use the crate from the public registry",
             ));
         }
@@ -61,9 +61,9 @@ pub fn check(path: &str, text: &str) -> Vec<Finding> {
     findings
 }
 
-/// Whether `folder` stands in `line` as the beginning of an absolute path, not inside a longer one.
-fn starts_a_path(line: &str, folder: &str) -> bool {
-    line.match_indices(folder).any(|(at, _)| {
+/// Returns whether `directory` occurs in `line` at the start of an absolute path, not inside a longer one.
+fn starts_a_path(line: &str, directory: &str) -> bool {
+    line.match_indices(directory).any(|(at, _)| {
         let before = line[..at].chars().next_back();
         !before.is_some_and(|c| c.is_alphanumeric() || "._-})~*".contains(c))
     })

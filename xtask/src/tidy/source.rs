@@ -1,5 +1,5 @@
-//! Finds the files to check and parses one Rust file: its syntax tree, its tokens by line, and which lines
-//! are tests.
+//! Lists the files to check, and parses a Rust file into its syntax tree, its tokens and its test line
+//! ranges.
 
 use std::ops::RangeInclusive;
 use std::path::Path;
@@ -9,17 +9,21 @@ use anyhow::{Context, bail};
 use proc_macro2::{Delimiter, TokenStream, TokenTree};
 use syn::spanned::Spanned;
 
-/// The files that are, or are about to be, in the repository.
+/// Returns the tracked files and the untracked ones that are not ignored.
 pub fn tracked(root: &Path) -> anyhow::Result<Vec<String>> {
     let output = Command::new("git")
         .args(["ls-files", "--cached", "--others", "--exclude-standard", "-z"])
         .current_dir(root)
         .output()
-        .context("run git ls-files")?;
+        .context("failed to run git ls-files")?;
     if !output.status.success() {
-        bail!("git ls-files: {}", String::from_utf8_lossy(&output.stderr).trim());
+        bail!(
+            "git ls-files failed: {}",
+            String::from_utf8_lossy(&output.stderr).trim()
+        );
     }
-    let names = String::from_utf8(output.stdout).context("a file name is not UTF-8")?;
+    let names =
+        String::from_utf8(output.stdout).context("git ls-files returned a file name that is not UTF-8")?;
     let mut files: Vec<String> = names
         .split('\0')
         .filter(|name| !name.is_empty())
@@ -31,37 +35,37 @@ pub fn tracked(root: &Path) -> anyhow::Result<Vec<String>> {
     Ok(files)
 }
 
-/// The text of a file, or nothing if it is not text.
+/// Returns the content of a file, or `None` if it is not UTF-8 or no longer exists.
 pub fn read_text(root: &Path, path: &str) -> anyhow::Result<Option<String>> {
     let bytes = match std::fs::read(root.join(path)) {
         Ok(bytes) => bytes,
         // Another process may have moved it since it was listed.
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(error).with_context(|| format!("read {path}")),
+        Err(error) => return Err(error).with_context(|| format!("failed to read {path}")),
     };
     Ok(String::from_utf8(bytes).ok())
 }
 
-/// One token that matters to the checks. Literals and comments are left out.
+/// A token that the checks inspect. Literals and comments are omitted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Token {
     /// An identifier or keyword.
     Word(String),
     /// One character of punctuation, or an opening or closing bracket.
-    Mark(char),
+    Punct(char),
 }
 
 /// One parsed Rust file.
 pub struct Source<'a> {
-    /// Path from the root, with slashes.
+    /// The path relative to the repository root, with forward slashes.
     pub path: &'a str,
-    /// Lines in the file.
+    /// The number of lines in the file.
     pub lines: usize,
     /// The syntax tree.
     pub tree: syn::File,
     /// Every token with its line.
     pub tokens: Vec<(Token, usize)>,
-    /// The lines of inline test modules.
+    /// The line ranges of inline test modules.
     pub test_modules: Vec<RangeInclusive<usize>>,
 }
 
@@ -82,16 +86,16 @@ impl<'a> Source<'a> {
         })
     }
 
-    /// The crate the file belongs to.
+    /// Returns the name of the crate's directory.
     pub fn crate_name(&self) -> &str {
         let mut parts = self.path.split('/');
         match parts.next() {
-            Some("crates") => parts.next().unwrap_or(""),
+            Some("crates" | "tests" | "third_party") => parts.next().unwrap_or(""),
             first => first.unwrap_or(""),
         }
     }
 
-    /// Whether the whole file is tests.
+    /// Whether the file contains only tests.
     pub fn is_test_file(&self) -> bool {
         is_test_path(self.path)
     }
@@ -102,12 +106,12 @@ impl<'a> Source<'a> {
     }
 }
 
-/// `tests/…`, `…/tests/…` and `…/tests.rs` hold nothing but tests.
+/// `tests/e2e/…`, `…/tests/…` and `…/tests.rs` contain only tests.
 fn is_test_path(path: &str) -> bool {
-    path.starts_with("tests/") || path.contains("/tests/") || path.ends_with("/tests.rs")
+    path.starts_with("tests/e2e/") || path.contains("/tests/") || path.ends_with("/tests.rs")
 }
 
-/// The lines of `item` if it is a module with a body, compiled for tests only.
+/// Returns the line range of `item` if it is an inline module that is compiled only for tests.
 fn inline_tests(item: &syn::Item) -> Option<RangeInclusive<usize>> {
     let syn::Item::Mod(module) = item else { return None };
     module.content.as_ref()?;
@@ -121,7 +125,7 @@ fn inline_tests(item: &syn::Item) -> Option<RangeInclusive<usize>> {
     })
 }
 
-/// Whether an attribute is `#[cfg(test)]` or a `cfg` that asks for `test` among others.
+/// Whether an attribute is `#[cfg(test)]` or a compound `cfg` that mentions `test` without `not`.
 pub fn is_cfg_test(attribute: &syn::Attribute) -> bool {
     if !attribute.path().is_ident("cfg") {
         return false;
@@ -147,7 +151,7 @@ fn flatten(stream: TokenStream, into: &mut Vec<(Token, usize)>) {
                 let word = word.to_string();
                 into.push((Token::Word(word.trim_start_matches("r#").to_string()), line));
             }
-            TokenTree::Punct(mark) => into.push((Token::Mark(mark.as_char()), line)),
+            TokenTree::Punct(mark) => into.push((Token::Punct(mark.as_char()), line)),
             TokenTree::Literal(_) => {}
             TokenTree::Group(group) => {
                 let (open, close) = match group.delimiter() {
@@ -156,9 +160,9 @@ fn flatten(stream: TokenStream, into: &mut Vec<(Token, usize)>) {
                     Delimiter::Bracket => ('[', ']'),
                     Delimiter::None => (' ', ' '),
                 };
-                into.push((Token::Mark(open), line));
+                into.push((Token::Punct(open), line));
                 flatten(group.stream(), into);
-                into.push((Token::Mark(close), group.span_close().end().line));
+                into.push((Token::Punct(close), group.span_close().end().line));
             }
         }
     }

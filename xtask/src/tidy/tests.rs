@@ -1,16 +1,18 @@
-//! Every check on a few lines of made-up code: what it must find, and what it must leave alone.
+//! Tests each check on short snippets, both those it must report and those it must accept.
 
 use super::*;
 
-/// The lines at which checking `text` as `path` finds something that mentions `about`.
-fn lines(path: &str, text: &str, about: &str) -> Vec<usize> {
-    let found = check_rust(path, text).into_iter().chain(paths::check(path, text));
-    let shown = found
+/// Checks `text` as the file `path`, and returns the lines of the findings that contain `fragment`.
+fn lines(path: &str, text: &str, fragment: &str) -> Vec<usize> {
+    let found = check_rust(path, text, &mut Default::default())
+        .into_iter()
+        .chain(paths::check(path, text));
+    let messages = found
         .map(|finding| finding.to_string())
-        .filter(|shown| shown.contains(about));
-    shown
-        .map(|shown| {
-            shown
+        .filter(|message| message.contains(fragment));
+    messages
+        .map(|message| {
+            message
                 .split(':')
                 .nth(1)
                 .and_then(|line| line.parse().ok())
@@ -19,16 +21,25 @@ fn lines(path: &str, text: &str, about: &str) -> Vec<usize> {
         .collect()
 }
 
-fn check(path: &str, text: &str, about: &str, expected: &[usize]) {
-    assert_eq!(lines(path, text, about), expected, "{path}: {about}\n{text}");
+fn check(path: &str, text: &str, fragment: &str, expected: &[usize]) {
+    assert_eq!(
+        lines(path, text, fragment),
+        expected,
+        "{path}: {fragment}\n{text}"
+    );
 }
 
 #[test]
-fn a_file_opens_with_its_purpose() {
-    check("crates/x/src/lib.rs", "//! Does a thing.\n", "purpose", &[]);
-    check("crates/x/src/lib.rs", "use a;\n", "purpose", &[1]);
-    check("crates/x/src/lib.rs", "//!\n", "purpose", &[1]);
-    check("crates/x/src/lib.rs", "", "purpose", &[1]);
+fn file_needs_a_module_comment() {
+    check(
+        "crates/x/src/lib.rs",
+        "//! Does a thing.\n",
+        "module comment",
+        &[],
+    );
+    check("crates/x/src/lib.rs", "use a;\n", "module comment", &[1]);
+    check("crates/x/src/lib.rs", "//!\n", "module comment", &[1]);
+    check("crates/x/src/lib.rs", "", "module comment", &[1]);
 }
 
 #[test]
@@ -38,12 +49,12 @@ fn no_file_is_named_mod() {
 }
 
 #[test]
-fn functions_end_at_seventy_lines() {
+fn functions_are_limited_to_70_lines() {
     let function = |body: usize| format!("//! About it.\nfn long() {{\n{}}}\n", "    x();\n".repeat(body));
     check("crates/x/src/lib.rs", &function(68), "function", &[]);
     check("crates/x/src/lib.rs", &function(69), "function", &[2]);
     check("crates/x/src/lib/tests.rs", &function(69), "function", &[]);
-    check("tests/src/lib.rs", &function(69), "function", &[]);
+    check("tests/e2e/src/lib.rs", &function(69), "function", &[]);
     let method = function(69).replace("fn long", "impl A { fn long") + "}\n";
     check("crates/x/src/lib.rs", &method, "function", &[2]);
     let default = function(69).replace("fn long", "trait A { fn long") + "}\n";
@@ -57,7 +68,7 @@ fn documentation_does_not_lengthen_a_function() {
 }
 
 #[test]
-fn files_end_at_five_hundred_lines_before_tests() {
+fn files_are_limited_to_500_lines_before_tests() {
     let body = format!("//! About it.\n{}", "const A: u8 = 0;\n".repeat(499));
     check("crates/x/src/lib.rs", &body, "before tests", &[]);
     check(
@@ -82,7 +93,7 @@ fn files_end_at_five_hundred_lines_before_tests() {
 }
 
 #[test]
-fn long_inline_tests_move_out() {
+fn inline_tests_are_limited_to_100_lines() {
     let tests = |n: usize| {
         format!(
             "//! About it.\n#[cfg(test)]\nmod tests {{\n{}}}\n",
@@ -100,8 +111,8 @@ fn banned_words_in_names() {
     check(path, "//! About it.\nfn key_helpers() {}\n", "helper", &[2]);
     check(
         path,
-        "//! About it.\nstruct A { region_id: u8 }\n",
-        "region",
+        "//! About it.\nstruct A { tablet_id: u8 }\n",
+        "tablet",
         &[2],
     );
     check(
@@ -119,7 +130,7 @@ fn banned_words_in_names() {
     );
     check(
         path,
-        "//! About it.\n// The region manager.\nconst A: &str = \"helper\";\n",
+        "//! About it.\n// The tablet manager.\nconst A: &str = \"helper\";\n",
         "the word",
         &[],
     );
@@ -128,7 +139,7 @@ fn banned_words_in_names() {
 }
 
 #[test]
-fn names_are_taken_apart() {
+fn names_are_split_into_words() {
     assert_eq!(words::words_of("LeaseManager"), ["lease", "manager"]);
     assert_eq!(
         words::words_of("lease_manager-2.rs"),
@@ -138,7 +149,7 @@ fn names_are_taken_apart() {
 }
 
 #[test]
-fn the_pure_crates_are_pure() {
+fn pure_crates_reject_nondeterminism() {
     let clock = "//! About it.\nuse std::time::{Duration, Instant};\n";
     check("crates/machine/src/a.rs", clock, "Instant", &[2]);
     check("crates/planner/src/a.rs", clock, "Instant", &[2]);
@@ -167,7 +178,7 @@ fn the_pure_crates_are_pure() {
 }
 
 #[test]
-fn one_crate_names_openraft() {
+fn wrapped_libraries_stay_in_their_crate() {
     let text = "//! About openraft.\nuse openraft::Raft;\n";
     check("crates/raft/src/a.rs", text, "openraft", &[]);
     check("crates/server/src/a.rs", text, "outside crate", &[2]);
@@ -186,15 +197,15 @@ fn one_crate_names_openraft() {
 }
 
 #[test]
-fn sockets_are_opened_by_the_seam() {
+fn sockets_go_through_env() {
     let text = "//! About it.\nuse tokio::net::TcpStream;\n";
-    check("crates/server/src/a.rs", text, "seam", &[2]);
-    check("crates/env/src/net.rs", text, "seam", &[]);
-    check("crates/server/src/a/tests.rs", text, "seam", &[]);
+    check("crates/server/src/a.rs", text, "bypasses", &[2]);
+    check("crates/env/src/net.rs", text, "bypasses", &[]);
+    check("crates/server/src/a/tests.rs", text, "bypasses", &[]);
 }
 
 #[test]
-fn nothing_is_unfinished_or_skipped() {
+fn unfinished_code_and_ignored_tests_are_rejected() {
     let path = "crates/x/src/lib.rs";
     check(path, "//! About it.\nfn f() { todo!() }\n", "todo", &[2]);
     check(
@@ -225,31 +236,31 @@ fn nothing_is_unfinished_or_skipped() {
     check(
         path,
         "//! About it.\nfn f() { let ignore = [1]; g([ignore]); }\n",
-        "nobody",
+        "disables a test",
         &[],
     );
 }
 
 #[test]
-fn tests_wait_for_conditions() {
-    let asleep = "//! About it.\nfn f() { std::thread::sleep(d); }\n";
-    check("tests/tests/kill.rs", asleep, "sleep", &[2]);
-    check("crates/x/src/a/tests.rs", asleep, "sleep", &[2]);
-    check("crates/x/src/a.rs", asleep, "sleep", &[]);
+fn tests_may_sleep_only_while_polling() {
+    let fixed_sleep = "//! About it.\nfn f() { std::thread::sleep(d); }\n";
+    check("tests/e2e/tests/kill.rs", fixed_sleep, "sleep", &[2]);
+    check("crates/x/src/a/tests.rs", fixed_sleep, "sleep", &[2]);
+    check("crates/x/src/a.rs", fixed_sleep, "sleep", &[]);
     let polling = "//! About it.\nfn ready(limit: D) { loop { std::thread::sleep(d); } }\n";
-    check("tests/src/lib.rs", polling, "sleep", &[]);
+    check("tests/e2e/src/lib.rs", polling, "sleep", &[]);
     let endless = "//! About it.\nfn ready() { loop { std::thread::sleep(d); } }\nfn limit() {}\n";
-    check("tests/src/lib.rs", endless, "sleep", &[2]);
+    check("tests/e2e/src/lib.rs", endless, "sleep", &[2]);
 }
 
 #[test]
-fn no_machine_and_no_registry_is_named() {
-    let folder = concat!("//! About it.\n// see /wo", "rk/here\n");
-    check("crates/x/src/a.rs", folder, "one machine", &[2]);
+fn machine_paths_and_private_registries_are_rejected() {
+    let machine_path = concat!("//! About it.\n// see /wo", "rk/here\n");
+    check("crates/x/src/a.rs", machine_path, "machine-specific", &[2]);
     check(
         "crates/x/src/a.rs",
         concat!("//! About it.\n// see docs/wo", "rk/here\n"),
-        "one machine",
+        "machine-specific",
         &[],
     );
     let host = concat!("//! About it.\n// https://x.Artif", "actory.example\n");
@@ -259,17 +270,18 @@ fn no_machine_and_no_registry_is_named() {
 }
 
 #[test]
-fn the_layers_hold() {
+fn dependencies_follow_the_layer_table() {
     let members: Vec<String> = layers::members().map(str::to_string).collect();
     let found = |name: &str, dependency: &str| {
         let text = format!("[dependencies]\n{dependency}.workspace = true\n");
-        let findings = layers::edges("x/Cargo.toml", &text, name, [dependency].into_iter(), &members);
+        let findings =
+            layers::check_dependencies("x/Cargo.toml", &text, name, [dependency].into_iter(), &members);
         findings.iter().map(Finding::to_string).collect::<Vec<_>>()
     };
     assert!(found("machine", "types").is_empty());
-    assert!(found("cli", "storage").is_empty());
+    assert!(found("holdfast", "storage").is_empty());
     assert!(found("raft", "openraft").is_empty());
-    assert!(found("machine", "storage")[0].starts_with("x/Cargo.toml:2: `machine` (layer 1) may not depend"));
+    assert!(found("machine", "storage")[0].starts_with("x/Cargo.toml:2: `machine` (layer 2) may not depend"));
     assert!(found("bench", "server")[0].contains("may not depend on `server`"));
     assert!(found("server", "client")[0].contains("may not depend on `client`"));
     assert!(found("server", "openraft")[0].contains("only raft"));
@@ -279,6 +291,6 @@ fn the_layers_hold() {
 }
 
 #[test]
-fn a_table_row_only_looks_down() {
+fn rows_list_only_lower_layers() {
     layers::assert_ordered();
 }

@@ -1,5 +1,5 @@
-//! Words that say nothing, or that belong to other systems, are not used in names: those of files, items,
-//! fields and bindings. Names of other people's crates and methods are theirs.
+//! Bans vague words and other systems' terminology from the names of files, items, fields and bindings. Only
+//! declarations are checked, so names from external crates are unaffected.
 
 use proc_macro2::Ident;
 use syn::visit::Visit;
@@ -7,53 +7,56 @@ use syn::visit::Visit;
 use super::finding::Finding;
 use super::source::Source;
 
-/// Each banned word with what to say.
+/// The banned words, each with its replacement.
 pub const BANNED: &[(&str, &str)] = &[
-    ("region", "partition"),
     ("tablet", "partition"),
     ("master", "leader"),
-    ("manager", "the noun of what it does: registry, scheduler, router"),
-    ("helper", "the verb of what it does"),
-    ("util", "the thing it works on"),
-    ("misc", "the thing it holds"),
+    (
+        "manager",
+        "a noun for its role, such as registry, scheduler or router",
+    ),
+    ("helper", "a verb for what it does"),
+    ("util", "the name of what it operates on"),
+    ("misc", "the name of what it contains"),
 ];
 
-/// Checks the parts of a path.
+/// Checks each component of a path.
 pub fn check_path(path: &str) -> Vec<Finding> {
     path.split('/')
-        .flat_map(|part| judge(path, 0, "path", part))
+        .flat_map(|part| check_name(path, 0, "path", part))
         .collect()
 }
 
 /// Checks the names a file declares.
 pub fn check(source: &Source<'_>) -> Vec<Finding> {
-    let mut names = Names { declared: Vec::new() };
+    let mut names = NameCollector { declared: Vec::new() };
     names.visit_file(&source.tree);
-    let each = names.declared.iter();
-    each.flat_map(|(name, line)| judge(source.path, *line, "name", name))
+    let declared = names.declared.iter();
+    declared
+        .flat_map(|(name, line)| check_name(source.path, *line, "name", name))
         .collect()
 }
 
-fn judge(path: &str, line: usize, kind: &str, name: &str) -> Option<Finding> {
+fn check_name(path: &str, line: usize, kind: &str, name: &str) -> Option<Finding> {
     let words = words_of(name);
-    let (word, instead) = BANNED
+    let (word, replacement) = BANNED
         .iter()
-        .find(|(banned, _)| words.iter().any(|word| is(word, banned)))?;
+        .find(|(banned, _)| words.iter().any(|word| matches_word(word, banned)))?;
     Some(Finding::new(
         path,
         line,
         format!("{kind} `{name}` uses the word {word}"),
-        format!("say {instead}"),
+        format!("use {replacement}"),
     ))
 }
 
-/// The word itself or its plural.
-fn is(word: &str, banned: &str) -> bool {
+/// Whether `word` is `banned` or its plural.
+fn matches_word(word: &str, banned: &str) -> bool {
     word.strip_prefix(banned)
         .is_some_and(|rest| rest.is_empty() || rest == "s")
 }
 
-/// `snake_case`, `kebab-case`, `file.name` and `CamelCase` taken apart, in lower case.
+/// Splits `snake_case`, `kebab-case`, `file.name` and `CamelCase` into lowercase words.
 pub fn words_of(name: &str) -> Vec<String> {
     let mut words = vec![String::new()];
     let mut previous_lower = false;
@@ -71,17 +74,17 @@ pub fn words_of(name: &str) -> Vec<String> {
     words
 }
 
-struct Names {
+struct NameCollector {
     declared: Vec<(String, usize)>,
 }
 
-impl Names {
+impl NameCollector {
     fn add(&mut self, name: &Ident) {
         self.declared.push((name.to_string(), name.span().start().line));
     }
 }
 
-/// Writes a visitor method that records the name a node declares and goes on inside it.
+/// Generates visitor methods that record the name a node declares and then visit its children.
 macro_rules! declares {
     ($($method:ident $kind:ident ($node:ident) $name:expr;)*) => {
         $(fn $method(&mut self, $node: &'ast syn::$kind) {
@@ -91,7 +94,7 @@ macro_rules! declares {
     };
 }
 
-impl<'ast> Visit<'ast> for Names {
+impl<'ast> Visit<'ast> for NameCollector {
     declares! {
         visit_signature Signature (node) &node.ident;
         visit_item_struct ItemStruct (node) &node.ident;

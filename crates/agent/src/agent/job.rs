@@ -1,4 +1,5 @@
-//! What is asked of drivers. Each job ends with what its instance is then, or with why nobody knows.
+//! Background jobs that call drivers. Each yields the instance's new state, or an error if the outcome is
+//! unknown.
 
 use std::fs;
 use std::io;
@@ -7,29 +8,38 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use proto::driver::driver_server::Driver;
-use proto::driver::{Call, LaunchRequest, Start as Number, StopRequest};
+use proto::driver::{Call, LaunchRequest, Start as DriverStart, StopRequest};
 use tonic::{Request, Status};
 
-use super::{Agent, Key};
+use super::admission::Denial;
+use super::context::InstanceContext;
+use super::{Agent, InstanceKey};
 use crate::drivers;
-use crate::environment::{environment, replaced};
+use crate::expand::expand_command;
+use crate::group::files;
+use crate::group::hooks::create_owned_directory;
 use crate::service::Instance;
-use crate::start::Start;
-use crate::step::Has;
+use crate::start::StartId;
+use crate::step::ObservedState;
 
-/// What one that was not ordered has to end by itself.
+/// Grace period for stopping an instance that has no assignment.
 const STOP_GRACE_MS: u64 = 10_000;
 
-/// Work that is under way.
-pub type Job = Pin<Box<dyn Future<Output = Result<Has, String>> + Send>>;
+/// An in-flight step.
+pub type Job = Pin<Box<dyn Future<Output = Result<ObservedState, String>> + Send>>;
 
 impl Agent {
-    fn call(&self, (space, id): Key, start: Start, what: &str) -> (Option<Call>, Option<Number>) {
+    fn call(
+        &self,
+        (space, id): InstanceKey,
+        start: StartId,
+        operation: &str,
+    ) -> (Option<Call>, Option<DriverStart>) {
         let call = Call {
-            operation: format!("{what}-{space}-{id}-{start}"),
+            operation: format!("{operation}-{space}-{id}-{start}"),
             epoch: self.epoch,
         };
-        let number = Number {
+        let number = DriverStart {
             space,
             instance: id,
             number: start.0,
@@ -37,92 +47,136 @@ impl Agent {
         (Some(call), Some(number))
     }
 
-    /// Makes the ordered start.
-    pub(super) fn launch(&self, key: Key, instance: &Instance) -> Job {
-        let service = &self.services[&key.0];
-        let order = instance.order.clone().unwrap_or_default();
-        let launch = order.launch.unwrap_or_default();
-        let home = self.store.home(key.0, key.1);
-        let data = home.join("data");
-        let environment = environment(&self.around, service, instance, &data.to_string_lossy());
-        let (call, start) = self.call(key, Start(instance.start), "launch");
-        let request = LaunchRequest {
-            call,
-            start,
-            command: replaced(&launch.command, &environment),
-            environment,
-            directory: directory(&launch.directory, &data),
-            home: home.to_string_lossy().into_owned(),
-            settings: launch.settings,
-            cpu_milli: launch.cpu_milli,
-            memory_bytes: launch.memory_bytes,
-        };
+    /// Prepares the instance's directories and files, and launches the assigned start.
+    pub(super) fn launch(&self, key: InstanceKey, instance: &Instance) -> Job {
+        let (context, start) = (self.context(key, instance), StartId(instance.start));
+        let request = self.launch_request(key, instance, &context);
         let (driver, launches) = (self.driver(instance), self.launches.clone());
-        let blocking = self.env.blocking;
+        let (blocking, leftovers) = (self.env.blocking, self.kill_commands(key, instance));
         Box::pin(async move {
-            let _one_of_few = launches.acquire_owned().await;
-            let made = blocking.run(move || fs::create_dir_all(&data)).await.flatten();
-            made.map_err(|error| format!("cannot create its folder: {error}"))?;
-            let process = driver?.launch(Request::new(request)).await.map_err(said)?;
-            let read = drivers::read(process.into_inner());
-            read.map(|(_, has)| has)
-                .ok_or_else(|| "the driver does not say what it started".to_owned())
+            // A hook of the previous start must not act on this one.
+            leftovers.await;
+            let _permit = launches.acquire_owned().await;
+            let prepared = blocking.run(move || prepare_files(&context)).await.flatten();
+            let prepared =
+                prepared.map_err(|error| format!("cannot create the instance's files: {error}"))?;
+            if let Err(reason) = prepared {
+                return Ok(Denial::Failed(reason).outcome(start));
+            }
+            let process = driver?
+                .launch(Request::new(request))
+                .await
+                .map_err(describe_status)?;
+            let parsed = drivers::parse_process(process.into_inner());
+            parsed
+                .map(|(_, observed)| observed)
+                .ok_or_else(|| "the driver's launch response has no start id".to_owned())
         })
     }
 
-    /// Ends what runs.
-    pub(super) fn stop(&self, key: Key, instance: &Instance, has: Has, forget: bool) -> Job {
-        let last = has.start().unwrap_or(Start(instance.start));
+    fn launch_request(
+        &self,
+        key: InstanceKey,
+        instance: &Instance,
+        context: &InstanceContext,
+    ) -> LaunchRequest {
+        let launch = instance.launch().cloned().unwrap_or_default();
+        let (call, start) = self.call(key, StartId(instance.start), "launch");
+        let (paths, limits) = (&context.paths, launch.limits.unwrap_or_default());
+        let text = |path: &Path| path.to_string_lossy().into_owned();
+        let group = context.group.as_ref().map(|_| text(&paths.group()));
+        LaunchRequest {
+            call,
+            start,
+            command: expand_command(&launch.command, &context.environment),
+            environment: context.environment.clone(),
+            directory: match launch.directory.is_empty() {
+                true => text(&paths.data()),
+                false => launch.directory,
+            },
+            home: text(&paths.home),
+            settings: launch.settings,
+            cpu_milli: launch.cpu_milli,
+            memory_bytes: launch.memory_bytes,
+            data: text(&paths.data()),
+            ports: instance.ports.clone(),
+            user: launch.user,
+            cpu_limit_milli: limits.cpu_milli,
+            memory_limit_bytes: limits.memory_bytes,
+            stop_signal: launch.stop_signal,
+            mounts: [text(&paths.shared)].into_iter().chain(group).collect(),
+        }
+    }
+
+    /// Stops the instance. With `forget`, the driver also deletes its record of it.
+    pub(super) fn stop(
+        &self,
+        key: InstanceKey,
+        instance: &Instance,
+        observed: ObservedState,
+        forget: bool,
+    ) -> Job {
+        let last = observed.start().unwrap_or(StartId(instance.start));
         let (call, start) = self.call(key, last, "stop");
-        let launch = instance.order.as_ref().and_then(|order| order.launch.as_ref());
         let request = StopRequest {
             call,
             start,
-            grace_ms: launch.map_or(STOP_GRACE_MS, |launch| launch.stop_grace_ms),
+            grace_ms: instance
+                .launch()
+                .map_or(STOP_GRACE_MS, |launch| launch.stop_grace_ms),
             forget,
         };
-        let driver = self.driver(instance);
+        let (driver, leftovers) = (self.driver(instance), self.kill_commands(key, instance));
         Box::pin(async move {
-            driver?.stop(Request::new(request)).await.map_err(said)?;
+            driver?
+                .stop(Request::new(request))
+                .await
+                .map_err(describe_status)?;
+            leftovers.await;
             Ok(match forget {
-                true => Has::Nothing,
-                false => Has::Over {
+                true => ObservedState::Absent,
+                false => ObservedState::Finished {
                     start: last,
-                    ran: true,
-                    text: "it was stopped".to_owned(),
+                    has_run: true,
+                    text: "stopped by the agent".to_owned(),
                 },
             })
         })
     }
 
-    /// Removes an instance's own folder.
-    pub(super) fn remove(&self, (space, id): Key) -> Job {
-        let (home, blocking) = (self.store.home(space, id), self.env.blocking);
-        Box::pin(async move {
-            let removed = blocking.run(move || fs::remove_dir_all(home)).await.flatten();
-            match removed {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    Err(format!("cannot remove its folder: {error}"))
-                }
-                _ => Ok(Has::Nothing),
+    /// Kills what is left of an instance's hooks and role probes.
+    fn kill_commands(&self, key: InstanceKey, instance: &Instance) -> impl Future<Output = ()> + use<> {
+        let (runner, tags) = (
+            self.runner.clone(),
+            instance.has_commands.then(|| self.command_tags(key)),
+        );
+        async move {
+            for tag in tags.into_iter().flatten() {
+                runner.kill_tagged(tag).await;
             }
-        })
+        }
     }
 
     fn driver(&self, instance: &Instance) -> Result<Arc<dyn Driver>, String> {
         let driver = self.drivers.get(&instance.driver).cloned();
-        driver.ok_or_else(|| format!("this host has no driver {:?} any more", instance.driver))
+        driver.ok_or_else(|| format!("driver {:?} is no longer configured", instance.driver))
     }
 }
 
-/// Where an instance runs.
-pub fn directory(wanted: &str, data: &Path) -> String {
-    match wanted {
-        "" => data.to_string_lossy().into_owned(),
-        wanted => wanted.to_owned(),
+/// Creates what a start expects on disk. An I/O error is retried. The inner error fails the start.
+fn prepare_files(context: &InstanceContext) -> io::Result<Result<(), String>> {
+    fs::create_dir_all(context.paths.data())?;
+    if let Some(input) = &context.group
+        && let Some(error) = files::create(&context.paths.group(), input)?.error
+    {
+        return Ok(Err(error));
     }
+    fs::create_dir_all(&context.paths.shared)?;
+    // If the user is unknown or out of reach, the driver says so. It may also have users of its own.
+    let _ = create_owned_directory(&context.paths.shared, &context.user);
+    Ok(Ok(()))
 }
 
-fn said(status: Status) -> String {
+fn describe_status(status: Status) -> String {
     format!("{:?}: {}", status.code(), status.message())
 }

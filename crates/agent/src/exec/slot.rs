@@ -1,5 +1,6 @@
-//! One instance: its last start, and the process that came of it.
+//! Supervision of one instance: its latest start and the resulting processes.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Child;
 
@@ -7,182 +8,252 @@ use proto::driver::{LaunchRequest, Start, State};
 use rustix::process::Signal;
 use tokio::time::Instant;
 
-use super::mark::Mark;
-use super::record::Record;
-use super::table::{self, Stat};
-use super::{Shared, log, spawn};
+use super::marker::ProcessMarker;
+use super::record::StartRecord;
+use super::table::{self, ProcessStat};
+use super::{ExecState, cgroup, limits, log, spawn};
 use crate::files::{self, FileError};
 
-/// See above.
+/// An instance's persisted record and its in-memory process state.
 #[derive(Default)]
-pub struct Slot {
-    pub record: Record,
-    /// If this agent started it: nobody else is told how it ended.
+pub struct InstanceSlot {
+    pub record: StartRecord,
+    /// Set if this agent process spawned the instance. Only the parent can collect the exit status.
     child: Option<Child>,
-    /// It was asked to end, and what is left of it has time until then.
-    ending: Option<Instant>,
+    /// Set while a stop is in progress. Until this deadline, polling leaves the remaining processes alone.
+    stop_deadline: Option<Instant>,
+    /// Whether the main process exited successfully while others were running, as a daemon's parent does.
+    has_daemonized: bool,
+    /// Whether only the main process has been signalled. The others get SIGTERM once it has exited.
+    is_sigterm_pending: bool,
 }
 
-impl From<Record> for Slot {
-    fn from(record: Record) -> Slot {
-        Slot {
+impl From<StartRecord> for InstanceSlot {
+    fn from(record: StartRecord) -> InstanceSlot {
+        InstanceSlot {
             record,
-            ..Slot::default()
+            ..InstanceSlot::default()
         }
     }
 }
 
-impl Slot {
-    /// Makes a start. The error says that it was not begun.
+impl InstanceSlot {
+    /// Persists the start, then spawns its process. An error means that nothing was spawned.
     pub fn launch(
         &mut self,
-        shared: &Shared,
+        shared: &ExecState,
         start: &Start,
         request: &LaunchRequest,
     ) -> Result<(), FileError> {
-        let record = Record {
-            space: start.space,
-            instance: start.instance,
-            number: start.number,
-            state: State::Running.into(),
-            boot: shared.boot.clone(),
-            home: request.home.clone(),
-            ..Record::default()
+        let mark = ProcessMarker::from(start);
+        let limits = table::stop_signal(&request.stop_signal)
+            .and_then(|_| limits::plan(request, &shared.cgroup_name(&mark), shared.has_cgroups));
+        let limit_cgroups = limits
+            .iter()
+            .flatten()
+            .map(|limit| limit.cgroup.to_string_lossy());
+        let record = StartRecord {
+            boot_id: shared.boot_id.clone(),
+            cgroup: shared.cgroup(&mark),
+            limit_cgroups: limit_cgroups.map(String::from).collect(),
+            ..StartRecord::new(start, request)
         };
         files::write(&shared.path((start.space, start.instance)), &record)?;
-        *self = Slot::from(record);
-        match spawn::spawn(request, &Mark::from(start).text(&shared.owner)) {
+        *self = InstanceSlot::from(record);
+        let cgroup = self.record.cgroup();
+        match limits.and_then(|limits| spawn::spawn(request, &mark, &shared.owner, cgroup, &limits)) {
             Ok(child) => {
                 self.record.pid = child.id() as i32;
-                self.record.born = table::one(self.record.pid).map_or(0, |stat| stat.born);
+                self.record.start_time = table::get(self.record.pid).map_or(0, |stat| stat.start_time);
                 self.child = Some(child);
                 self.save(shared);
             }
-            Err(text) => self.over(shared, State::NotStarted, text),
+            Err(text) => self.finish(shared, State::NotStarted, text),
         }
         Ok(())
     }
 
-    /// Notices its end. What its first process has left behind goes too, and only then it is over.
-    pub fn look(&mut self, shared: &Shared) {
-        if !self.record.runs() || self.ending.is_some_and(|until| until > Instant::now()) {
+    /// Detects an exit, or rotates the log if the instance is running. When the main process exits, its
+    /// remaining processes are killed, and the start finishes only once they are gone. The same happens
+    /// when the kernel has killed any of them for exceeding the memory limit.
+    pub fn poll(&mut self, shared: &ExecState) {
+        if !self.record.is_running() || self.stop_deadline.is_some_and(|until| until > Instant::now()) {
             return;
         }
-        if let Some(how) = self.ended(shared) {
-            let rest = self.rest(shared);
-            if !rest.is_empty() {
-                return rest.into_iter().for_each(|pid| table::signal(pid, Signal::KILL));
+        // In this order, because the kernel counts a kill before the process exits.
+        let exit = self.exit_reason(shared);
+        let out_of_memory = self.out_of_memory();
+        if let Some(mut exit) = out_of_memory.clone().or(exit) {
+            let remaining = self.remaining_processes(shared);
+            if !remaining.is_empty() {
+                let status = self.child.as_mut().and_then(|child| child.try_wait().ok()?);
+                self.has_daemonized |= status.is_some_and(|status| status.success());
+                return remaining
+                    .into_iter()
+                    .for_each(|pid| table::signal(pid, Signal::KILL));
             }
-            let said = log::last_line(Path::new(&self.record.home));
-            let text = said.map_or(how.clone(), |said| format!("{how}; it said last: {said}"));
-            self.over(shared, State::Ended, text);
+            if self.exit_reason(shared).is_none() {
+                // The main process is still exiting, and has yet to be reaped.
+                return;
+            }
+            if self.has_daemonized && out_of_memory.is_none() {
+                exit.push_str("; killed its background processes (run the program in the foreground)");
+            }
+            let text = log::with_last_line(exit, Path::new(&self.record.home));
+            self.finish(shared, State::Ended, text);
         } else if !self.record.home.is_empty()
-            && let Err(error) = shared.logs.turn(Path::new(&self.record.home))
+            && let Err(error) = shared.logs.rotate(Path::new(&self.record.home))
         {
-            tracing::warn!(home = self.record.home, %error, "cannot put a log aside");
+            tracing::warn!(home = self.record.home, %error, "failed to rotate instance log");
         }
     }
 
-    /// Whether nothing of it runs any more. If something does, it gets the signal.
-    pub fn end(&mut self, shared: &Shared, signal: Option<Signal>, given_up: Instant) -> bool {
-        if !self.record.runs() {
+    /// Returns true once none of the instance's processes is running. Otherwise sends `signal`. A configured
+    /// stop signal replaces SIGTERM and goes to the main process alone, because it may mean something else to
+    /// the others: SIGINT makes a PostgreSQL backend stop waiting for its standby.
+    pub fn try_stop(&mut self, shared: &ExecState, signal: Option<Signal>, deadline: Instant) -> bool {
+        if !self.record.is_running() {
             return true;
         }
-        self.ending = Some(given_up);
-        if self.ended(shared).is_none() {
-            if let Some(signal) = signal {
-                table::signal_group(self.record.pid, signal);
+        self.stop_deadline = Some(deadline);
+        if self.exit_reason(shared).is_none() {
+            let configured = table::stop_signal(&self.record.stop_signal).ok().flatten();
+            if let Some(configured) = configured.filter(|_| signal == Some(Signal::TERM)) {
+                table::signal(self.record.pid, configured);
+                self.is_sigterm_pending = true;
+            } else if let Some(signal) = signal {
+                let group = self.record.pid;
+                // Many programs treat a second SIGTERM as a request to exit immediately.
+                let mut others = self.remaining_processes(shared);
+                others.retain(|pid| table::get(*pid).is_some_and(|stat| stat.group != group));
+                table::signal_group(group, signal);
+                others.into_iter().for_each(|pid| table::signal(pid, signal));
             }
             return false;
         }
-        let rest = self.rest(shared);
-        if rest.is_empty() {
-            self.over(shared, State::Ended, "it was stopped".to_owned());
+        let remaining = self.remaining_processes(shared);
+        if remaining.is_empty() {
+            self.finish(shared, State::Ended, "stopped by the agent".to_owned());
             return true;
         }
-        for pid in rest {
+        let signal = signal.or(std::mem::take(&mut self.is_sigterm_pending).then_some(Signal::TERM));
+        for pid in remaining {
             signal.into_iter().for_each(|signal| table::signal(pid, signal));
         }
         false
     }
 
-    /// A process bears the mark of one of its starts.
-    pub fn found(&mut self, shared: &Shared, mark: &Mark, stat: &Stat) {
-        let is_there = table::one(stat.pid).is_some_and(|now| now.born == stat.born && !now.is_dead);
-        let is_this = self.record.runs() && self.record.number == mark.number;
-        if !is_there || (is_this && self.record.pid != 0) {
+    /// Handles a process with this instance's marker: adopts it if its pid was never recorded, and kills it
+    /// if it belongs to a finished start.
+    pub fn adopt_or_kill(&mut self, shared: &ExecState, mark: &ProcessMarker, stat: &ProcessStat) {
+        let is_alive =
+            table::get(stat.pid).is_some_and(|now| now.start_time == stat.start_time && !now.is_zombie);
+        let is_this = self.record.is_running() && self.record.number == mark.number;
+        if !is_alive || (is_this && self.record.pid != 0) {
             return;
         }
-        if stat.leads() && (is_this || self.record.number == 0) {
-            tracing::info!(%mark, pid = stat.pid, "an instance was found that its agent had no time to note");
-            self.record = Record {
+        if stat.is_group_leader() && (is_this || self.record.number == 0) {
+            tracing::info!(%mark, pid = stat.pid, "adopting instance whose pid was not recorded");
+            self.record = StartRecord {
                 space: mark.space,
                 instance: mark.instance,
                 number: mark.number,
                 state: State::Running.into(),
                 pid: stat.pid,
-                born: stat.born,
-                boot: shared.boot.clone(),
-                home: self.record.home.clone(),
-                ..Record::default()
+                start_time: stat.start_time,
+                boot_id: shared.boot_id.clone(),
+                cgroup: self
+                    .record
+                    .cgroup()
+                    .map_or_else(|| shared.cgroup(mark), |_| self.record.cgroup.clone()),
+                ..self.record.clone()
             };
             return self.save(shared);
         }
-        tracing::warn!(%mark, pid = stat.pid, "what is left of a start that is over is killed");
+        tracing::warn!(%mark, pid = stat.pid, "killing leftover process of a finished start");
         table::signal(stat.pid, Signal::KILL);
     }
 
-    /// How its first process ended, if it has.
-    fn ended(&mut self, shared: &Shared) -> Option<String> {
+    /// Describes the kill, if the kernel has killed one of the processes for lack of memory.
+    fn out_of_memory(&self) -> Option<String> {
+        let limit = self.record.memory_limit;
+        (limit > 0 && self.record.cgroups().any(limits::has_oom_kill)).then(|| limits::out_of_memory(limit))
+    }
+
+    /// Describes how the main process exited, or returns `None` if it is still running.
+    fn exit_reason(&mut self, shared: &ExecState) -> Option<String> {
         if let Some(child) = &mut self.child {
             return child.try_wait().ok().flatten().map(|status| status.to_string());
         }
-        let Record {
-            pid, born, number, ..
+        let StartRecord {
+            pid,
+            start_time: started_at,
+            number,
+            ..
         } = self.record;
         if pid == 0 {
-            return Some("its agent died while it was being started".to_owned());
+            return Some("the agent died while starting the instance".to_owned());
         }
-        let is_it = |stat: Stat| stat.born == born && !stat.is_dead;
-        let is_ours = |mark: Mark| mark.number == number;
-        let runs = self.record.boot == shared.boot
-            && table::one(pid).is_some_and(is_it)
-            && Mark::of(pid, &shared.owner).is_none_or(is_ours);
-        (!runs).then(|| "it ended while its agent was away, so nobody knows how".to_owned())
+        let is_same_process = |stat: ProcessStat| stat.start_time == started_at && !stat.is_zombie;
+        let is_ours = |mark: ProcessMarker| mark.number == number;
+        let runs = self.record.boot_id == shared.boot_id
+            && table::get(pid).is_some_and(is_same_process)
+            && ProcessMarker::of_process(pid, &shared.owner).is_none_or(is_ours);
+        (!runs).then(|| "exit status unknown: started by an earlier agent process".to_owned())
     }
 
-    /// Processes that it has begun and that still run: of its group, or with its mark.
-    fn rest(&self, shared: &Shared) -> Vec<i32> {
-        let Record { pid, born, .. } = self.record;
-        let is_ours = |mark: Mark| (mark.space, mark.instance, mark.number) == self.key();
-        // The number of a group can be another one's only once the whole group is gone.
+    /// Returns the live processes that are in the instance's cgroup or process group, or have its marker or
+    /// one of its tags.
+    fn remaining_processes(&self, shared: &ExecState) -> BTreeSet<i32> {
+        let StartRecord {
+            pid,
+            start_time: started_at,
+            ..
+        } = self.record;
+        let (mark, owner) = (self.record.marker(), &shared.owner);
+        let tags = [
+            mark.tag(owner),
+            mark.probe_tag(owner),
+            mark.hook_tag(owner),
+            mark.role_probe_tag(owner),
+        ];
+        // A process group id cannot be reused until the entire group has exited.
         let is_group = pid != 0
-            && self.record.boot == shared.boot
-            && table::one(pid).is_none_or(|stat| stat.born == born);
+            && self.record.boot_id == shared.boot_id
+            && table::get(pid).is_none_or(|stat| stat.start_time == started_at);
         let all = table::all().into_iter();
-        let rest = all.filter(|stat| {
-            (is_group && stat.group == pid) || Mark::of(stat.pid, &shared.owner).is_some_and(is_ours)
+        let remaining = all.filter(|stat| {
+            (is_group && stat.group == pid)
+                || table::tag(stat.pid).is_some_and(|tag| tags.contains(&tag))
+                || ProcessMarker::of_process(stat.pid, &shared.owner).as_ref() == Some(&mark)
         });
-        rest.map(|stat| stat.pid).collect()
+        let in_cgroup = self.record.cgroups().flat_map(cgroup::members);
+        remaining.map(|stat| stat.pid).chain(in_cgroup).collect()
     }
 
-    fn key(&self) -> (u32, u64, u64) {
-        (self.record.space, self.record.instance, self.record.number)
-    }
-
-    fn over(&mut self, shared: &Shared, state: State, text: String) {
+    fn finish(&mut self, shared: &ExecState, state: State, text: String) {
         self.record.state = state.into();
         self.record.text = text;
         self.child = None;
-        self.ending = None;
+        self.stop_deadline = None;
+        // Saved first, because a cgroup holds the evidence of an out-of-memory kill.
         self.save(shared);
+        for path in self.record.cgroups() {
+            if let Err(error) = cgroup::remove(path) {
+                tracing::warn!(path = %path.display(), %error, "failed to remove a cgroup");
+            }
+        }
     }
 
-    /// What is not on disk is found out again by the next agent: the start itself is there.
-    fn save(&self, shared: &Shared) {
+    /// Persists the record on a best-effort basis. The start itself is already on disk, and the next agent
+    /// can rediscover the rest.
+    fn save(&self, shared: &ExecState) {
         let path = shared.path((self.record.space, self.record.instance));
         if let Err(error) = files::write(&path, &self.record) {
-            tracing::warn!(error = client::chain(&error), "an instance's state is not saved");
+            tracing::warn!(
+                error = holdfast_client::chain(&error),
+                "failed to persist instance state"
+            );
         }
     }
 }

@@ -1,62 +1,62 @@
-//! The kernel's table of processes, as `/proc` shows it.
+//! Access to the kernel's process table through `/proc`.
 
 use std::fs;
 
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
-/// One process.
+/// Selected fields of `/proc/PID/stat`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Stat {
+pub struct ProcessStat {
     pub pid: i32,
-    /// Number of its group: that of the process which began it.
+    /// The process group id, which is the pid of the group leader.
     pub group: i32,
-    /// Ticks since the host's start. With the number, it names one process for ever.
-    pub born: u64,
-    /// It has ended, and whoever started it has not looked yet.
-    pub is_dead: bool,
+    /// Start time in clock ticks since boot. Together with the pid, it identifies a process uniquely.
+    pub start_time: u64,
+    /// Whether the process is a zombie: exited, but not yet reaped.
+    pub is_zombie: bool,
 }
 
-impl Stat {
-    /// Whether it began its group.
-    pub fn leads(&self) -> bool {
+impl ProcessStat {
+    /// Returns whether this process is its group's leader.
+    pub fn is_group_leader(&self) -> bool {
         self.pid == self.group
     }
 }
 
-/// Which start of the host this is.
-pub fn boot() -> String {
+/// Returns the kernel's boot id.
+pub fn boot_id() -> String {
     let text = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     text.trim().to_owned()
 }
 
-/// One process, if it is there.
-pub fn one(pid: i32) -> Option<Stat> {
+/// Returns the process with this pid, if it exists.
+pub fn get(pid: i32) -> Option<ProcessStat> {
     parse(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
 }
 
-/// All that run.
-pub fn all() -> Vec<Stat> {
+/// Returns all live processes.
+pub fn all() -> Vec<ProcessStat> {
     let Ok(entries) = fs::read_dir("/proc") else {
         return Vec::new();
     };
     let pids = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
-    pids.filter_map(one).filter(|stat| !stat.is_dead).collect()
+    pids.filter_map(get).filter(|stat| !stat.is_zombie).collect()
 }
 
-/// `PID (NAME) STATE PARENT GROUP …`; the name may have anything in it.
-fn parse(text: &str) -> Option<Stat> {
+/// Parses `PID (NAME) STATE PARENT GROUP ...`. The name may contain any character.
+fn parse(text: &str) -> Option<ProcessStat> {
     let (pid, _) = text.split_once(' ')?;
     let (_, rest) = text.rsplit_once(')')?;
     let fields: Vec<&str> = rest.split_whitespace().collect();
-    Some(Stat {
+    Some(ProcessStat {
         pid: pid.parse().ok()?,
         group: fields.get(2)?.parse().ok()?,
-        born: fields.get(19)?.parse().ok()?,
-        is_dead: matches!(*fields.first()?, "Z" | "X"),
+        start_time: fields.get(19)?.parse().ok()?,
+        is_zombie: matches!(*fields.first()?, "Z" | "X"),
     })
 }
 
-/// A variable of the environment that a process was started with.
+/// Reads a variable from the environment that a process was started with.
 pub fn variable(pid: i32, name: &str) -> Option<String> {
     let environment = fs::read(format!("/proc/{pid}/environ")).ok()?;
     let mut variables = environment.split(|byte| *byte == 0);
@@ -64,19 +64,45 @@ pub fn variable(pid: i32, name: &str) -> Option<String> {
     String::from_utf8(value.to_vec()).ok()
 }
 
-/// Sends a signal to one process. One that is gone needs none.
+/// Reads a process's tag, which is its soft limit on file locks.
+pub fn tag(pid: i32) -> Option<u64> {
+    let limits = fs::read_to_string(format!("/proc/{pid}/limits")).ok()?;
+    let values = limits
+        .lines()
+        .find_map(|line| line.strip_prefix("Max file locks"))?;
+    values.split_whitespace().next()?.parse().ok()
+}
+
+/// Parses the name of a signal that may stop an instance. Returns `None` for an empty name.
+pub fn stop_signal(name: &str) -> Result<Option<Signal>, String> {
+    Ok(Some(match name {
+        "" => return Ok(None),
+        "SIGHUP" => Signal::HUP,
+        "SIGINT" => Signal::INT,
+        "SIGQUIT" => Signal::QUIT,
+        "SIGTERM" => Signal::TERM,
+        "SIGUSR1" => Signal::USR1,
+        "SIGUSR2" => Signal::USR2,
+        "SIGWINCH" => Signal::WINCH,
+        "SIGPWR" => Signal::POWER,
+        "SIGKILL" => Signal::KILL,
+        _ => return Err(format!("unknown stop signal {name:?}")),
+    }))
+}
+
+/// Sends a signal to one process. It is not an error if the process has exited.
 pub fn signal(pid: i32, signal: Signal) {
     let sent = Pid::from_raw(pid).map(|pid| kill_process(pid, signal));
     if let Some(Err(error)) = sent {
-        tracing::debug!(pid, %error, "cannot send a signal");
+        tracing::debug!(pid, %error, "failed to signal process");
     }
 }
 
-/// Sends a signal to a whole group.
+/// Sends a signal to a process group.
 pub fn signal_group(pid: i32, signal: Signal) {
     let sent = Pid::from_raw(pid).map(|pid| kill_process_group(pid, signal));
     if let Some(Err(error)) = sent {
-        tracing::debug!(pid, %error, "cannot send a signal to the group");
+        tracing::debug!(pid, %error, "failed to signal process group");
     }
 }
 
@@ -85,25 +111,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn processes_are_read_whatever_their_name() {
+    fn parses_names_with_spaces_and_parentheses() {
         let text = "12 (a) b) (c) S 1 10 10 0 -1 4194304 1 0 0 0 0 0 0 0 20 0 1 0 777 5 6";
-        let stat = Stat {
+        let stat = ProcessStat {
             pid: 12,
             group: 10,
-            born: 777,
-            is_dead: false,
+            start_time: 777,
+            is_zombie: false,
         };
         assert_eq!(parse(text), Some(stat));
-        assert!(parse(&text.replace(" S ", " Z ")).expect("whole").is_dead);
+        assert!(parse(&text.replace(" S ", " Z ")).expect("parses").is_zombie);
         assert_eq!(parse("12 (a"), None);
     }
 
     #[test]
-    fn this_process_is_there() {
-        let here = std::process::id() as i32;
-        let stat = one(here).expect("it runs");
+    fn finds_the_current_process() {
+        let own_pid = std::process::id() as i32;
+        let stat = get(own_pid).expect("it runs");
         assert!(all().contains(&stat), "{stat:?}");
-        assert_eq!(variable(here, "PATH"), std::env::var("PATH").ok());
-        assert!(!boot().is_empty());
+        assert_eq!(variable(own_pid, "PATH"), std::env::var("PATH").ok());
+        assert!(!boot_id().is_empty());
     }
 }

@@ -1,11 +1,11 @@
-//! Answers in a row: one alone says little.
+//! Success and failure thresholds: readiness changes only after enough consecutive identical results.
 
 use proto::v1::Probe;
 
-/// What was answered last, and how often.
+/// The latest probe result and how many times in a row it has occurred.
 #[derive(Debug)]
 pub struct Streak {
-    /// None: not known yet.
+    /// The current verdict, or `None` if there is none yet.
     ready: Option<bool>,
     last: bool,
     count: u32,
@@ -14,10 +14,10 @@ pub struct Streak {
 }
 
 impl Streak {
-    /// `begins`: it is known not to be ready.
-    pub fn new(probe: &Probe, begins: bool) -> Streak {
+    /// If `just_started`, the instance is known not to be ready.
+    pub fn new(probe: &Probe, just_started: bool) -> Streak {
         Streak {
-            ready: begins.then_some(false),
+            ready: just_started.then_some(false),
             last: false,
             count: 0,
             successes: probe.successes.max(1),
@@ -25,18 +25,23 @@ impl Streak {
         }
     }
 
-    /// Notes an answer. Says whether the instance is ready, if that is new.
-    pub fn note(&mut self, good: bool) -> Option<bool> {
-        self.count = match good == self.last {
+    /// Returns whether the instance is known not to be ready.
+    pub fn is_not_ready(&self) -> bool {
+        self.ready == Some(false)
+    }
+
+    /// Records a probe result. Returns the new readiness if it has changed.
+    pub fn record(&mut self, success: bool) -> Option<bool> {
+        self.count = match success == self.last {
             true => self.count.saturating_add(1),
             false => 1,
         };
-        self.last = good;
-        let enough = if good { self.successes } else { self.failures };
-        let is_new = self.count >= enough && self.ready != Some(good);
+        self.last = success;
+        let threshold = if success { self.successes } else { self.failures };
+        let is_new = self.count >= threshold && self.ready != Some(success);
         is_new.then(|| {
-            self.ready = Some(good);
-            good
+            self.ready = Some(success);
+            success
         })
     }
 }
@@ -45,24 +50,25 @@ impl Streak {
 mod tests {
     use super::*;
 
-    /// `+` and `-` are answers; wanted is what is said after each.
-    fn check(begins: bool, answers: &str, wanted: &str) {
+    /// `results` has `+` or `-` per probe. `expected` has what is reported after each: ready, not ready or
+    /// nothing.
+    fn check(just_started: bool, results: &str, expected: &str) {
         let probe = Probe {
             successes: 2,
             failures: 3,
             ..Probe::default()
         };
-        let mut streak = Streak::new(&probe, begins);
-        let said = answers.chars().map(|answer| match streak.note(answer == '+') {
+        let mut streak = Streak::new(&probe, just_started);
+        let reported = results.chars().map(|result| match streak.record(result == '+') {
             None => ' ',
             Some(true) => 'r',
             Some(false) => 'n',
         });
-        assert_eq!(said.collect::<String>(), wanted, "{answers}");
+        assert_eq!(reported.collect::<String>(), expected, "{results}");
     }
 
     #[test]
-    fn only_answers_in_a_row_change_something() {
+    fn only_consecutive_results_change_readiness() {
         check(true, "+-++--+---++", "   r     n r");
         check(true, "---++", "    r");
         check(false, "---++", "  n r");

@@ -1,4 +1,5 @@
-//! One host under orders that change, come late and are lost with its memory, and a driver whose answers get lost.
+//! Property test of the step function, with changing and delayed assignments, agent restarts and lost driver
+//! responses.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,63 +9,66 @@ use proto::v1::{Fence, HostOrders, Launch, Order};
 use super::*;
 use crate::service::Service;
 
-/// What can happen. Numbers choose an instance.
+/// An event in the model. Unless noted otherwise, the number selects an instance.
 #[derive(Clone, Debug)]
 enum Event {
-    /// Another instance is ordered.
-    More,
-    /// A new start, by another driver if so.
-    Renew(usize, bool),
-    /// It is to run, or not to.
+    /// A new instance is assigned.
+    Add,
+    /// An instance gets a new incarnation, on the other driver if the flag is set.
+    Reincarnate(usize, bool),
+    /// An instance is set to run or to stop.
     Run(usize, bool),
-    /// It is ordered no more.
+    /// An instance is unassigned.
     Drop(usize),
-    /// The newest orders arrive, or some from before.
-    Tell(usize),
-    /// The next step is made. What became of it is heard, not heard, or it never came to the driver.
-    Act(usize, Fate),
-    /// The driver says what it has.
-    Hear,
-    /// An instance ends by itself.
-    End(usize),
+    /// The agent receives the assignments from this many messages ago.
+    Deliver(usize),
+    /// The agent takes the next step. The driver call succeeds, loses its response, or never arrives.
+    Execute(usize, Delivery),
+    /// The agent polls the drivers.
+    Poll,
+    /// An instance exits on its own.
+    Exit(usize),
     /// The agent is killed and started again.
     Restart,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Fate {
-    Heard,
-    Lost,
-    Undone,
+enum Delivery {
+    Acknowledged,
+    ResponseLost,
+    RequestLost,
 }
 
 #[derive(Default)]
 struct World {
-    /// All orders there ever were.
-    told: Vec<HostOrders>,
-    orders: BTreeMap<u64, Order>,
+    /// Every assignment message sent so far.
+    sent: Vec<HostOrders>,
+    assignments: BTreeMap<u64, Order>,
     last: u64,
-    known: Service,
-    /// On disk: it outlives a restart.
+    service: Service,
+    /// The persisted state, which survives a restart.
     saved: Service,
-    has: BTreeMap<u64, Has>,
-    /// By driver and instance. A driver forgets nothing by itself.
-    drivers: BTreeMap<(String, u64), Has>,
-    started: BTreeSet<(u64, Start)>,
+    observed: BTreeMap<u64, ObservedState>,
+    /// Driver state by driver and instance. Drivers forget only when asked to.
+    drivers: BTreeMap<(String, u64), ObservedState>,
+    started: BTreeSet<(u64, StartId)>,
 }
 
 impl World {
     fn nth(&self, n: usize) -> Option<u64> {
-        self.orders.keys().copied().nth(n % self.orders.len().max(1))
+        self.assignments
+            .keys()
+            .copied()
+            .nth(n % self.assignments.len().max(1))
     }
 
-    fn happen(&mut self, event: &Event) {
+    fn apply(&mut self, event: &Event) {
         match event {
-            Event::More => {
+            Event::Add => {
                 self.last += 1;
-                self.orders.insert(self.last, order(self.last));
+                self.assignments.insert(self.last, order(self.last));
             }
-            Event::Renew(n, other) => self.change(*n, |order| {
+            Event::Reincarnate(n, other) => self.change(*n, |order| {
                 order.incarnation += 1;
                 let driver = if *other { "other" } else { "exec" };
                 order.launch = Some(launch(driver));
@@ -72,160 +76,172 @@ impl World {
             Event::Run(n, runs) => self.change(*n, |order| order.runs = *runs),
             Event::Drop(n) => {
                 let id = self.nth(*n);
-                id.and_then(|id| self.orders.remove(&id));
+                id.and_then(|id| self.assignments.remove(&id));
             }
-            Event::Tell(age) => self.tell(*age),
-            Event::Act(n, fate) => {
+            Event::Deliver(age) => self.deliver(*age),
+            Event::Execute(n, delivery) => {
                 let id = self
-                    .known
+                    .service
                     .instances
                     .keys()
                     .copied()
-                    .nth(n % self.known.instances.len().max(1));
+                    .nth(n % self.service.instances.len().max(1));
                 if let Some(id) = id {
-                    self.act(id, *fate);
+                    self.execute_step(id, *delivery);
                 }
             }
-            Event::Hear => self.hear(),
-            Event::End(n) => {
+            Event::Poll => self.poll(),
+            Event::Exit(n) => {
                 let running = self
                     .drivers
                     .values_mut()
-                    .filter(|has| matches!(has, Has::Running(_)));
+                    .filter(|has| matches!(has, ObservedState::Running(_)));
                 if let Some(has) = running.into_iter().nth(*n) {
-                    *has = over(has.start().expect("it runs"));
+                    *has = finished(has.start().expect("it runs"));
                 }
             }
             Event::Restart => {
-                self.known = self.saved.clone();
-                self.has.clear();
+                self.service = self.saved.clone();
+                self.observed.clear();
             }
         }
     }
 
     fn change(&mut self, n: usize, change: impl FnOnce(&mut Order)) {
         let id = self.nth(n);
-        id.and_then(|id| self.orders.get_mut(&id)).map(change);
+        id.and_then(|id| self.assignments.get_mut(&id)).map(change);
     }
 
-    fn tell(&mut self, age: usize) {
+    fn deliver(&mut self, age: usize) {
         let orders = HostOrders {
             fence: Some(Fence {
                 restore_epoch: 1,
                 owner_epoch: 1,
-                generation: self.told.len() as u64,
+                generation: self.sent.len() as u64,
             }),
-            orders: self.orders.values().cloned().collect(),
+            orders: self.assignments.values().cloned().collect(),
             ..HostOrders::default()
         };
-        self.told.push(orders);
-        let told = self.told[self.told.len().saturating_sub(1 + age)].clone();
-        // That older ones are refused is tested where it is decided.
-        let _ = self.known.take(1, told);
+        self.sent.push(orders);
+        let message = self.sent[self.sent.len().saturating_sub(1 + age)].clone();
+        // Rejection of stale assignments is tested in `service`.
+        let _ = self.service.apply(1, message);
     }
 
-    fn has(&self, id: u64) -> Has {
-        match self.known.instances[&id].driver.is_empty() {
-            true => Has::Nothing,
-            false => self.has.get(&id).cloned().unwrap_or(Has::Unknown),
+    fn observed(&self, id: u64) -> ObservedState {
+        match self.service.instances[&id].driver.is_empty() {
+            true => ObservedState::Absent,
+            false => self.observed.get(&id).cloned().unwrap_or(ObservedState::Unknown),
         }
     }
 
-    fn act(&mut self, id: u64, fate: Fate) {
-        let step = next(&self.known.instances[&id], &self.has(id));
-        let instance = self.known.instances.get_mut(&id).expect("known");
+    fn execute_step(&mut self, id: u64, delivery: Delivery) {
+        let step = next(&self.service.instances[&id], &self.observed(id));
+        let instance = self.service.instances.get_mut(&id).expect("known");
         match step {
             Step::Wait => return,
             Step::Launch => {
                 instance.driver = instance
-                    .order
+                    .assignment
                     .clone()
                     .and_then(|order| order.launch)
-                    .expect("it has one")
+                    .expect("has a launch spec")
                     .driver
             }
             Step::Remove => {
-                let nowhere = self.drivers.keys().all(|(_, instance)| *instance != id);
-                assert!(nowhere, "instance {id} was removed, and a driver has it");
-                self.known.instances.remove(&id);
+                let not_running = self.drivers.keys().all(|(_, instance)| *instance != id);
+                assert!(
+                    not_running,
+                    "instance {id} was removed while a driver still has it"
+                );
+                self.service.instances.remove(&id);
             }
             Step::Stop { .. } => {}
         }
-        self.saved = self.known.clone();
-        let Some(instance) = self.known.instances.get(&id) else {
+        self.saved = self.service.clone();
+        let Some(instance) = self.service.instances.get(&id) else {
             return;
         };
         let key = (instance.driver.clone(), id);
-        if !matches!(fate, Fate::Undone) {
+        if !matches!(delivery, Delivery::RequestLost) {
             match step {
-                Step::Launch => self.launch(key.clone(), Start(instance.start)),
+                Step::Launch => self.launch(key.clone(), StartId(instance.start)),
                 Step::Stop { forget: true } => drop(self.drivers.remove(&key)),
                 Step::Stop { forget: false } => {
                     let start = self.drivers[&key].start().expect("it was started");
-                    self.drivers.insert(key.clone(), over(start));
+                    self.drivers.insert(key.clone(), finished(start));
                 }
                 Step::Wait | Step::Remove => {}
             }
         }
-        let heard = match fate {
-            Fate::Heard => self.drivers.get(&key).cloned().unwrap_or(Has::Nothing),
-            Fate::Lost | Fate::Undone => Has::Unknown,
+        let observed = match delivery {
+            Delivery::Acknowledged => self.drivers.get(&key).cloned().unwrap_or(ObservedState::Absent),
+            Delivery::ResponseLost | Delivery::RequestLost => ObservedState::Unknown,
         };
-        self.has.insert(id, heard);
+        self.observed.insert(id, observed);
     }
 
-    /// As each driver does it.
-    fn launch(&mut self, key: (String, u64), start: Start) {
-        let before = self.drivers.get(&key).and_then(Has::start);
+    /// Models a driver's launch and asserts the invariants.
+    fn launch(&mut self, key: (String, u64), start: StartId) {
+        let before = self.drivers.get(&key).and_then(ObservedState::start);
         if before == Some(start) {
             return;
         }
-        let runs = |((_, id), has): (&(String, u64), &Has)| *id == key.1 && matches!(has, Has::Running(_));
+        let runs = |((_, id), has): (&(String, u64), &ObservedState)| {
+            *id == key.1 && matches!(has, ObservedState::Running(_))
+        };
         assert!(
             !self.drivers.iter().any(runs),
-            "{key:?} is started beside an older start"
+            "{key:?} was launched while an older start is running"
         );
         assert!(before < Some(start), "{key:?}: {start} after {before:?}");
         assert!(
             self.started.insert((key.1, start)),
-            "{key:?}: {start} is started twice"
+            "{key:?}: {start} was launched twice"
         );
-        self.drivers.insert(key, Has::Running(start));
+        self.drivers.insert(key, ObservedState::Running(start));
     }
 
-    fn hear(&mut self) {
-        for (id, instance) in &self.known.instances {
+    fn poll(&mut self) {
+        for (id, instance) in &self.service.instances {
             let has = self.drivers.get(&(instance.driver.clone(), *id));
-            self.has.insert(*id, has.cloned().unwrap_or(Has::Nothing));
+            self.observed
+                .insert(*id, has.cloned().unwrap_or(ObservedState::Absent));
         }
     }
 
-    /// Nothing goes wrong any more.
+    /// Runs without faults until the state converges.
     fn settle(&mut self) {
-        self.tell(0);
+        self.deliver(0);
         for _ in 0..6 {
-            self.hear();
-            let ids: Vec<u64> = self.known.instances.keys().copied().collect();
+            self.poll();
+            let ids: Vec<u64> = self.service.instances.keys().copied().collect();
             for id in ids {
-                self.act(id, Fate::Heard);
+                self.execute_step(id, Delivery::Acknowledged);
             }
         }
     }
 
     fn check(&self) {
-        let here: Vec<u64> = self.known.instances.keys().copied().collect();
-        let wanted: Vec<u64> = self.orders.keys().copied().collect();
-        assert_eq!(here, wanted, "instances that are here, and those that are to be");
-        for (id, order) in &self.orders {
-            let has = self.has(*id);
-            let start = Start::new(1, order.incarnation);
+        let local: Vec<u64> = self.service.instances.keys().copied().collect();
+        let assigned: Vec<u64> = self.assignments.keys().copied().collect();
+        assert_eq!(local, assigned, "local instances must match the assignments");
+        for (id, order) in &self.assignments {
+            let has = self.observed(*id);
+            let start = StartId::new(1, order.incarnation);
             match order.runs {
                 true => assert_eq!(has.start(), start, "instance {id} was not started"),
-                false => assert!(!matches!(has, Has::Running(_)), "instance {id} still runs"),
+                false => assert!(
+                    !matches!(has, ObservedState::Running(_)),
+                    "instance {id} still runs"
+                ),
             }
         }
-        let surplus = self.drivers.keys().find(|(_, id)| !self.orders.contains_key(id));
-        assert_eq!(surplus, None, "a driver still has it");
+        let surplus = self
+            .drivers
+            .keys()
+            .find(|(_, id)| !self.assignments.contains_key(id));
+        assert_eq!(surplus, None, "a driver still has an unassigned instance");
     }
 }
 
@@ -246,26 +262,30 @@ fn order(instance: u64) -> Order {
     }
 }
 
-fn over(start: Start) -> Has {
-    Has::Over {
+fn finished(start: StartId) -> ObservedState {
+    ObservedState::Finished {
         start,
-        ran: true,
+        has_run: true,
         text: String::new(),
     }
 }
 
 fn event() -> impl Strategy<Value = Event> {
-    let fate = prop_oneof![Just(Fate::Heard), Just(Fate::Lost), Just(Fate::Undone)];
-    let which = 0..4_usize;
+    let delivery = prop_oneof![
+        Just(Delivery::Acknowledged),
+        Just(Delivery::ResponseLost),
+        Just(Delivery::RequestLost)
+    ];
+    let index = 0..4_usize;
     prop_oneof![
-        1 => Just(Event::More),
-        2 => (which.clone(), any::<bool>()).prop_map(|(n, other)| Event::Renew(n, other)),
-        2 => (which.clone(), any::<bool>()).prop_map(|(n, runs)| Event::Run(n, runs)),
-        1 => which.clone().prop_map(Event::Drop),
-        4 => (0..3_usize).prop_map(Event::Tell),
-        8 => (which.clone(), fate).prop_map(|(n, fate)| Event::Act(n, fate)),
-        4 => Just(Event::Hear),
-        1 => which.prop_map(Event::End),
+        1 => Just(Event::Add),
+        2 => (index.clone(), any::<bool>()).prop_map(|(n, other)| Event::Reincarnate(n, other)),
+        2 => (index.clone(), any::<bool>()).prop_map(|(n, runs)| Event::Run(n, runs)),
+        1 => index.clone().prop_map(Event::Drop),
+        4 => (0..3_usize).prop_map(Event::Deliver),
+        8 => (index.clone(), delivery).prop_map(|(n, delivery)| Event::Execute(n, delivery)),
+        4 => Just(Event::Poll),
+        1 => index.prop_map(Event::Exit),
         1 => Just(Event::Restart),
     ]
 }
@@ -274,10 +294,10 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn each_start_is_made_once_and_all_becomes_as_ordered(events in prop::collection::vec(event(), 0..80)) {
+    fn starts_launch_once_and_state_converges(events in prop::collection::vec(event(), 0..80)) {
         let mut world = World::default();
         for event in &events {
-            world.happen(event);
+            world.apply(event);
         }
         world.settle();
         world.check();

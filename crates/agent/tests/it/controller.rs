@@ -1,4 +1,4 @@
-//! The part of a controller that hosts see: takes in what they say, and tells them what it was told to.
+//! A fake controller that records status reports and sends whatever the test tells it to.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use env::{Env, Incoming};
 use proto::metadata;
 use proto::v1::agents_server::{Agents, AgentsServer};
-use proto::v1::from_host::What as Said;
+use proto::v1::from_host::What as HostMessage;
 use proto::v1::to_host::What;
 use proto::v1::{
     FromHost, Host, HostFacts, HostHello, HostRequest, HostResponse, HostWelcome, ListHostsRequest,
@@ -23,23 +23,26 @@ use tokio_stream::{Stream, StreamExt};
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
-type Answers = Pin<Box<dyn Stream<Item = Result<ToHost, Status>> + Send>>;
+type ResponseStream = Pin<Box<dyn Stream<Item = Result<ToHost, Status>> + Send>>;
 
-/// What is shared with the streams.
+/// State shared between the test and the streams.
 #[derive(Default)]
-pub struct Seen {
+pub struct ControllerState {
     pub hello: Option<HostHello>,
     pub facts: BTreeMap<u32, HostFacts>,
-    /// The newest word about each service, for streams that come later.
-    pub told: BTreeMap<u32, What>,
+    pub heartbeats: u32,
+    /// The last log chunk received.
+    pub log: Vec<u8>,
+    /// The latest message for each service, replayed to streams that attach later.
+    pub sent: BTreeMap<u32, What>,
     streams: Vec<UnboundedSender<Result<ToHost, Status>>>,
 }
 
-/// One controller. It ends when dropped.
+/// A fake controller. Stops when dropped.
 pub struct Controller {
     pub address: String,
     cluster: u64,
-    pub seen: Arc<Mutex<Seen>>,
+    pub state: Arc<Mutex<ControllerState>>,
     stop: Option<oneshot::Sender<()>>,
     serving: JoinHandle<()>,
 }
@@ -47,12 +50,20 @@ pub struct Controller {
 impl Controller {
     /// Serves at `address`, as a controller of `cluster`.
     pub async fn start(address: &str, cluster: u64) -> Controller {
-        let listen = Env::production().net.listen(address).await.expect("a free port");
+        // A process that another test has just forked may still share the previous listener.
+        let deadline = Instant::now() + Duration::from_secs(10);
+        let listen = loop {
+            match Env::production().net.listen(address).await {
+                Ok(listen) => break listen,
+                Err(error) => assert!(Instant::now() < deadline, "cannot listen on {address}: {error}"),
+            }
+            sleep(Duration::from_millis(5)).await;
+        };
         let address = listen.local_address();
-        let seen = Arc::new(Mutex::new(Seen::default()));
+        let state = Arc::new(Mutex::new(ControllerState::default()));
         let service = AgentsServer::new(Service {
             cluster,
-            seen: seen.clone(),
+            state: state.clone(),
         });
         let serving = tonic::transport::Server::builder().add_service(service);
         let (stop, stopped) = oneshot::channel();
@@ -66,40 +77,41 @@ impl Controller {
         Controller {
             address,
             cluster,
-            seen,
+            state,
             stop: Some(stop),
             serving,
         }
     }
 
-    /// Ends it, and begins it anew at the same place, with nothing that it was told.
+    /// Restarts the controller at the same address, with empty state.
     pub async fn restart(&mut self) {
         self.become_cluster(self.cluster).await;
     }
 
-    /// The same, as a controller of another cluster.
+    /// Restarts the controller as a member of another cluster.
     pub async fn become_cluster(&mut self, cluster: u64) {
         self.stop().await;
         *self = Controller::start(&self.address.clone(), cluster).await;
     }
 
-    /// Ends it, with all its connections.
+    /// Stops the controller and closes all its connections.
     pub async fn stop(&mut self) {
         self.stop = None;
         let deadline = Instant::now() + Duration::from_secs(10);
         while !self.serving.is_finished() {
-            assert!(Instant::now() < deadline, "a host holds on to its connection");
-            self.seen.lock().expect("whole").streams.clear();
+            assert!(Instant::now() < deadline, "an agent did not disconnect");
+            self.state.lock().expect("not poisoned").streams.clear();
             sleep(Duration::from_millis(5)).await;
         }
     }
 
-    /// Tells all hosts, and those that come later.
-    pub fn tell(&self, space: u32, what: What) {
-        let mut seen = self.seen.lock().expect("whole");
-        seen.streams
+    /// Sends a message to all hosts, including those that attach later.
+    pub fn send(&self, space: u32, what: What) {
+        let mut state = self.state.lock().expect("not poisoned");
+        state
+            .streams
             .retain(|stream| stream.send(Ok(message(what.clone()))).is_ok());
-        seen.told.insert(space, what);
+        state.sent.insert(space, what);
     }
 }
 
@@ -115,57 +127,61 @@ fn message(what: What) -> ToHost {
 
 struct Service {
     cluster: u64,
-    seen: Arc<Mutex<Seen>>,
+    state: Arc<Mutex<ControllerState>>,
 }
 
 #[async_trait]
 impl Agents for Service {
-    type AttachStream = Answers;
+    type AttachStream = ResponseStream;
 
-    async fn attach(&self, request: Request<Streaming<FromHost>>) -> Result<Response<Answers>, Status> {
+    async fn attach(
+        &self,
+        request: Request<Streaming<FromHost>>,
+    ) -> Result<Response<ResponseStream>, Status> {
         let cluster: MetadataValue<Ascii> = format!("{:016x}", self.cluster).parse().expect("ascii");
-        let meant = request.metadata().get(metadata::CLUSTER);
-        if meant.is_some_and(|meant| *meant != cluster) {
+        let expected = request.metadata().get(metadata::CLUSTER);
+        if expected.is_some_and(|expected| *expected != cluster) {
             return Err(Status::failed_precondition("this is another cluster"));
         }
-        let (tell, told) = unbounded_channel();
+        let (sender, receiver) = unbounded_channel();
         let welcome = HostWelcome {
             host: 1,
             cluster_id: self.cluster,
         };
-        let _ = tell.send(Ok(message(What::Welcome(welcome))));
-        let mut seen = self.seen.lock().expect("whole");
-        for what in seen.told.values() {
-            let _ = tell.send(Ok(message(what.clone())));
+        let _ = sender.send(Ok(message(What::Welcome(welcome))));
+        let mut state = self.state.lock().expect("not poisoned");
+        for what in state.sent.values() {
+            let _ = sender.send(Ok(message(what.clone())));
         }
-        seen.streams.push(tell);
-        drop(seen);
-        let (seen, mut said) = (self.seen.clone(), request.into_inner());
+        state.streams.push(sender);
+        drop(state);
+        let (state, mut inbound) = (self.state.clone(), request.into_inner());
         tokio::spawn(async move {
-            while let Some(Ok(FromHost { what: Some(what) })) = said.next().await {
-                let mut seen = seen.lock().expect("whole");
+            while let Some(Ok(FromHost { what })) = inbound.next().await {
+                let mut state = state.lock().expect("not poisoned");
                 match what {
-                    Said::Hello(hello) => seen.hello = Some(hello),
-                    Said::Facts(facts) => drop(seen.facts.insert(facts.space, facts)),
-                    // Nobody here asks for one.
-                    Said::Log(_) => {}
+                    None => state.heartbeats += 1,
+                    Some(HostMessage::Hello(hello)) => state.hello = Some(hello),
+                    Some(HostMessage::Facts(facts)) => drop(state.facts.insert(facts.space, facts)),
+                    Some(HostMessage::Log(chunk)) => state.log = chunk.text,
                 }
             }
         });
-        let mut answer: Response<Answers> = Response::new(Box::pin(UnboundedReceiverStream::new(told)));
-        answer.metadata_mut().insert(metadata::CLUSTER, cluster);
-        Ok(answer)
+        let mut response: Response<ResponseStream> =
+            Response::new(Box::pin(UnboundedReceiverStream::new(receiver)));
+        response.metadata_mut().insert(metadata::CLUSTER, cluster);
+        Ok(response)
     }
 
     async fn list(&self, _: Request<ListHostsRequest>) -> Result<Response<ListHostsResponse>, Status> {
-        Err(Status::unimplemented("hosts do not ask this"))
+        Err(Status::unimplemented("not used by agents"))
     }
 
     async fn set_leaving(&self, _: Request<SetHostLeavingRequest>) -> Result<Response<Host>, Status> {
-        Err(Status::unimplemented("hosts do not ask this"))
+        Err(Status::unimplemented("not used by agents"))
     }
 
     async fn remove(&self, _: Request<HostRequest>) -> Result<Response<HostResponse>, Status> {
-        Err(Status::unimplemented("hosts do not ask this"))
+        Err(Status::unimplemented("not used by agents"))
     }
 }

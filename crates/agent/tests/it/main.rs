@@ -1,7 +1,16 @@
-//! Agents with real processes, under a controller that says what the test wants.
+//! Integration tests: a real agent and real processes, driven by a fake controller.
 
 mod controller;
+mod docker;
 mod drivers;
+mod groups;
+mod host;
 mod instances;
+mod options;
+mod probes;
+mod processes;
+mod resources;
 mod restarts;
-mod site;
+mod roles;
+mod setup;
+mod volumes;

@@ -1,4 +1,4 @@
-//! Agents that end and begin, controllers that go and come: what runs goes on.
+//! Tests that instances keep running across agent and controller restarts.
 
 use std::fs;
 
@@ -6,133 +6,129 @@ use proto::v1::HostForget;
 use proto::v1::ProcessState::{ProcessEnded, ProcessRunning};
 use proto::v1::to_host::What;
 
-use crate::site::{SPACE, Site, order, what};
+use crate::host::{SPACE, TestHost, assignments, is_alive, order};
 
-/// Says who it is at each start.
-const RUNS: &str = "echo $$ >> starts; exec sleep 60";
+/// Appends its pid to a file at each start.
+const SCRIPT: &str = "echo $$ >> starts; exec sleep 60";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_next_agent_takes_up_what_runs() {
-    let mut site = Site::start().await;
-    site.order(1, vec![order(1, 1, RUNS)]);
-    let before = site.wait(1, (1, ProcessRunning, true)).await;
-    let starts = site.read(1, "starts").await;
+async fn restarted_agent_adopts_running_instances() {
+    let mut host = TestHost::start().await;
+    host.assign(1, vec![order(1, 1, SCRIPT)]);
+    let before = host.wait(1, (1, ProcessRunning, true)).await;
+    let starts = host.read(1, "starts").await;
     for is_killed in [false, true] {
         match is_killed {
-            false => site.stop_agent().await,
-            true => site.kill_agent().await,
+            false => host.stop_agent().await,
+            true => host.kill_agent().await,
         }
-        // Nobody orders anything: what it knows is on its disk.
-        site.controller.restart().await;
-        site.start_agent();
-        assert_eq!(site.wait(1, (1, ProcessRunning, true)).await, before);
-        assert_eq!(site.read(1, "starts").await, starts, "it was started again");
+        // The restarted controller sends no assignments, so the agent must rely on its disk.
+        host.controller.restart().await;
+        host.start_agent();
+        assert_eq!(host.wait(1, (1, ProcessRunning, true)).await, before);
+        assert_eq!(host.read(1, "starts").await, starts, "it was started again");
     }
-    site.kill_agent().await;
+    host.kill_agent().await;
     kill(starts.trim());
-    site.start_agent();
-    site.wait(1, (1, ProcessEnded, false)).await;
-    site.order(2, vec![order(1, 2, RUNS)]);
-    site.wait(1, (2, ProcessRunning, true)).await;
-    site.order(3, vec![]);
-    site.wait_empty().await;
+    host.start_agent();
+    host.wait(1, (1, ProcessEnded, false)).await;
+    host.assign(2, vec![order(1, 2, SCRIPT)]);
+    host.wait(1, (2, ProcessRunning, true)).await;
+    host.assign(3, vec![]);
+    host.wait_empty().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn instances_go_on_without_controllers() {
-    let mut site = Site::start().await;
-    site.order(
+async fn instances_keep_running_without_controllers() {
+    let mut host = TestHost::start().await;
+    host.assign(
         1,
         vec![
-            order(1, 1, RUNS),
+            order(1, 1, SCRIPT),
             order(2, 1, "until [ -e end ]; do [ -e . ] && sleep 0.05; done"),
         ],
     );
     for instance in [1, 2] {
-        site.wait(instance, (1, ProcessRunning, true)).await;
+        host.wait(instance, (1, ProcessRunning, true)).await;
     }
-    site.controller.stop().await;
-    fs::write(site.place(2).join("end"), "").expect("written");
-    site.controller.restart().await;
-    site.wait(1, (1, ProcessRunning, true)).await;
-    site.wait(2, (1, ProcessEnded, false)).await;
-    assert_eq!(site.read(1, "starts").await.lines().count(), 1);
-    site.order(2, vec![]);
-    site.wait_empty().await;
+    host.controller.stop().await;
+    fs::write(host.work_dir(2).join("end"), "").expect("written");
+    host.controller.restart().await;
+    host.wait(1, (1, ProcessRunning, true)).await;
+    host.wait(2, (1, ProcessEnded, false)).await;
+    assert_eq!(host.read(1, "starts").await.lines().count(), 1);
+    host.assign(2, vec![]);
+    host.wait_empty().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_agent_goes_over_to_the_cluster_that_was_restored_from_its_own() {
-    let mut site = Site::start().await;
-    site.order(9, vec![order(1, 3, RUNS), order(2, 5, RUNS)]);
-    site.wait(1, (3, ProcessRunning, true)).await;
-    site.wait(2, (5, ProcessRunning, true)).await;
-    site.controller.become_cluster(10).await;
-    // Its snapshot is from before the second instance's last starts.
-    let mut restored = what(1, vec![order(1, 3, RUNS), order(2, 4, RUNS)]);
-    let What::Orders(orders) = &mut restored else {
-        panic!("these are no orders");
+async fn agent_switches_to_a_restored_cluster() {
+    let mut host = TestHost::start().await;
+    host.assign(9, vec![order(1, 3, SCRIPT), order(2, 5, SCRIPT)]);
+    host.wait(1, (3, ProcessRunning, true)).await;
+    host.wait(2, (5, ProcessRunning, true)).await;
+    host.controller.become_cluster(10).await;
+    // The snapshot predates the second instance's latest start.
+    let mut restored = assignments(1, vec![order(1, 3, SCRIPT), order(2, 4, SCRIPT)]);
+    let What::Orders(message) = &mut restored else {
+        panic!("expected assignments");
     };
-    orders.fence.as_mut().expect("there is one").restore_epoch = 2;
-    site.controller.tell(SPACE, restored);
-    site.wait(2, (4, ProcessRunning, true)).await;
-    site.wait(1, (3, ProcessRunning, true)).await;
+    message.fence.as_mut().expect("has a fence").restore_epoch = 2;
+    host.controller.send(SPACE, restored);
+    host.wait(2, (4, ProcessRunning, true)).await;
+    host.wait(1, (3, ProcessRunning, true)).await;
     assert_eq!(
-        site.read(1, "starts").await.lines().count(),
+        host.read(1, "starts").await.lines().count(),
         1,
         "it was started again"
     );
-    assert_eq!(site.read_lines(2, "starts", 2).await.lines().count(), 2);
-    site.controller
-        .tell(SPACE, What::Forget(HostForget { spaces: vec![SPACE] }));
-    site.wait_empty().await;
+    assert_eq!(host.read_lines(2, "starts", 2).await.lines().count(), 2);
+    host.controller
+        .send(SPACE, What::Forget(HostForget { spaces: vec![SPACE] }));
+    host.wait_empty().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_nobody_ordered_is_taken_up_or_goes_after_a_while() {
-    let mut site = Site::start().await;
-    site.order(1, vec![order(1, 1, RUNS), order(2, 1, RUNS)]);
+async fn orphans_are_adopted_or_removed_after_the_grace_period() {
+    let mut host = TestHost::start().await;
+    host.assign(1, vec![order(1, 1, SCRIPT), order(2, 1, SCRIPT)]);
     for instance in [1, 2] {
-        site.wait(instance, (1, ProcessRunning, true)).await;
+        host.wait(instance, (1, ProcessRunning, true)).await;
     }
-    let starts = site.read(1, "starts").await;
-    // The orders come again.
-    site.lose_agent_and_orders().await;
-    site.start_agent();
-    site.wait(1, (1, ProcessRunning, true)).await;
-    assert_eq!(site.read(1, "starts").await, starts, "it was started again");
-    // And now nobody knows them.
-    site.lose_agent_and_orders().await;
-    site.controller.restart().await;
-    site.start_agent();
-    site.wait(1, (1, ProcessRunning, false)).await;
-    site.wait_empty().await;
-    assert!(!is_there(starts.trim()), "it still runs");
-    assert!(!site.place(1).exists(), "its data is still there");
+    let starts = host.read(1, "starts").await;
+    // The controller resends the assignments.
+    host.lose_agent_and_assignments().await;
+    host.start_agent();
+    host.wait(1, (1, ProcessRunning, true)).await;
+    assert_eq!(host.read(1, "starts").await, starts, "it was started again");
+    // Now the controller has lost the assignments too.
+    host.lose_agent_and_assignments().await;
+    host.controller.restart().await;
+    host.start_agent();
+    host.wait(1, (1, ProcessRunning, false)).await;
+    host.wait_empty().await;
+    assert!(!is_alive(starts.trim()), "it still runs");
+    assert!(host.work_dir(1).join("starts").exists(), "its data is erased");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_data_directory_has_one_agent() {
-    let mut site = Site::start().await;
-    site.order(1, vec![order(1, 1, RUNS)]);
-    site.wait(1, (1, ProcessRunning, true)).await;
+async fn second_agent_on_a_data_directory_is_rejected() {
+    let mut host = TestHost::start().await;
+    host.assign(1, vec![order(1, 1, SCRIPT)]);
+    host.wait(1, (1, ProcessRunning, true)).await;
     let second = agent::run(
-        site.config.clone(),
+        host.config.clone(),
         env::Env::production(),
         std::future::pending(),
     );
-    let refused = second.await.expect_err("there is one already");
-    assert!(matches!(refused, agent::Error::InUse(_)), "{refused}");
-    site.order(2, vec![]);
-    site.wait_empty().await;
-    site.stop_agent().await;
+    let error = second.await.expect_err("the directory is locked");
+    assert!(matches!(error, agent::Error::InUse(_)), "{error}");
+    host.assign(2, vec![]);
+    host.wait_empty().await;
+    host.stop_agent().await;
 }
 
 fn kill(pid: &str) {
     let killed = std::process::Command::new("kill").args(["-KILL", pid]).status();
-    assert!(killed.expect("there is a program for it").success());
-}
-
-fn is_there(pid: &str) -> bool {
-    fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
+    assert!(killed.expect("`kill` is installed").success());
 }

@@ -1,85 +1,88 @@
-//! What each rule promises, of any set of instances.
+//! Properties of the balancing algorithms, for arbitrary sets of instances.
 
 use super::*;
 use proptest::prelude::*;
 
-/// Places, some of which may not be chosen. Numbers of instances are all different.
-fn places() -> impl Strategy<Value = Vec<Option<Candidate>>> {
-    let place = (any::<bool>(), 0..5u32, any::<bool>());
-    proptest::collection::vec(place, 0..12).prop_map(|places| {
-        let numbered = places.into_iter().zip(1..);
+/// Generates instances with distinct ids. `None` is an ineligible instance.
+fn candidates() -> impl Strategy<Value = Vec<Option<Candidate>>> {
+    let candidate = (any::<bool>(), 0..5u32, any::<bool>());
+    proptest::collection::vec(candidate, 0..12).prop_map(|candidates| {
+        let numbered = candidates.into_iter().zip(1..);
         numbered
-            .map(|((able, load, near), id)| {
-                able.then_some(Candidate {
+            .map(|((eligible, load, is_local), id)| {
+                eligible.then_some(Candidate {
                     id,
                     load,
-                    near,
-                    weight: WHOLE,
+                    is_local,
+                    weight: FULL_WEIGHT,
                 })
             })
             .collect()
     })
 }
 
-fn rules(key: u64) -> [Rule; 4] {
+fn rules(key: u64) -> [Algorithm; 4] {
     [
-        Rule::LeastLoad,
-        Rule::RoundRobin,
-        Rule::TwoChoices,
-        Rule::Affinity(key),
+        Algorithm::LeastLoad,
+        Algorithm::RoundRobin,
+        Algorithm::TwoChoices,
+        Algorithm::Affinity(key),
     ]
 }
 
-fn chosen(rule: Rule, number: u64, places: &[Option<Candidate>]) -> Option<Candidate> {
-    let place = choose(rule, places.len(), number, |place| places[place])?;
-    Some(places[place].expect("one that may have it"))
+fn chosen(rule: Algorithm, number: u64, candidates: &[Option<Candidate>]) -> Option<Candidate> {
+    let index = choose(rule, candidates.len(), number, |index| candidates[index])?;
+    Some(candidates[index].expect("an eligible instance"))
 }
 
 proptest! {
     #[test]
-    fn somebody_is_chosen_if_anybody_may_be(places in places(), number: u64, key: u64) {
-        let any = places.iter().any(Option::is_some);
+    fn an_instance_is_chosen_if_any_is_eligible(candidates in candidates(), number: u64, key: u64) {
+        let any = candidates.iter().any(Option::is_some);
         for rule in rules(key) {
-            prop_assert_eq!(chosen(rule, number, &places).is_some(), any, "{:?}", rule);
+            prop_assert_eq!(chosen(rule, number, &candidates).is_some(), any, "{:?}", rule);
         }
     }
 
     #[test]
-    fn nobody_has_less_to_do(places in places(), number: u64) {
-        if let Some(one) = chosen(Rule::LeastLoad, number, &places) {
-            prop_assert!(places.iter().flatten().all(|other| cost(&one) <= cost(other)));
+    fn least_load_picks_the_lowest_cost(candidates in candidates(), number: u64) {
+        if let Some(one) = chosen(Algorithm::LeastLoad, number, &candidates) {
+            prop_assert!(candidates.iter().flatten().all(|other| cost(&one) <= cost(other)));
         }
     }
 
     #[test]
-    fn of_two_the_busier_one_is_passed_over(places in places(), number: u64) {
-        let able: Vec<Candidate> = places.iter().flatten().copied().collect();
-        let most = able.iter().map(cost).max();
-        let busiest = able.iter().filter(|one| Some(cost(one)) == most).count();
-        if let Some(one) = chosen(Rule::TwoChoices, number, &places) {
-            prop_assert!(able.len() == 1 || busiest > 1 || Some(cost(&one)) != most);
+    fn two_choices_never_picks_the_busiest(candidates in candidates(), number: u64) {
+        let eligible: Vec<Candidate> = candidates.iter().flatten().copied().collect();
+        let max_cost = eligible.iter().map(cost).max();
+        let busiest = eligible.iter().filter(|one| Some(cost(one)) == max_cost).count();
+        if let Some(one) = chosen(Algorithm::TwoChoices, number, &candidates) {
+            prop_assert!(eligible.len() == 1 || busiest > 1 || Some(cost(&one)) != max_cost);
         }
     }
 
     #[test]
-    fn everybody_has_a_turn(places in places(), first in 0..u64::MAX / 2) {
-        let able: Vec<u64> = places.iter().flatten().map(|one| one.id).collect();
-        let turns = first..first + 3 * able.len() as u64;
-        let mut seen: Vec<u64> = turns
-            .filter_map(|number| chosen(Rule::RoundRobin, number, &places))
+    fn round_robin_is_even(candidates in candidates(), first in 0..u64::MAX / 2) {
+        let eligible: Vec<u64> = candidates.iter().flatten().map(|one| one.id).collect();
+        let turns = first..first + 3 * eligible.len() as u64;
+        let mut picked: Vec<u64> = turns
+            .filter_map(|number| chosen(Algorithm::RoundRobin, number, &candidates))
             .map(|one| one.id)
             .collect();
-        seen.sort();
-        let thrice: Vec<u64> = able.iter().flat_map(|id| [*id; 3]).collect();
-        prop_assert_eq!(seen, thrice);
+        picked.sort();
+        let thrice: Vec<u64> = eligible.iter().flat_map(|id| [*id; 3]).collect();
+        prop_assert_eq!(picked, thrice);
     }
 
     #[test]
-    fn only_the_keys_of_the_one_that_went_go_elsewhere(places in places(), gone: prop::sample::Index, key: u64) {
-        prop_assume!(!places.is_empty());
-        let mut fewer = places.clone();
-        let lost = fewer[gone.index(places.len())].take();
-        let (before, after) = (chosen(Rule::Affinity(key), 1, &places), chosen(Rule::Affinity(key), 2, &fewer));
+    fn removal_remaps_only_that_instances_keys(
+        candidates in candidates(), gone: prop::sample::Index, key: u64
+    ) {
+        prop_assume!(!candidates.is_empty());
+        let mut fewer = candidates.clone();
+        let lost = fewer[gone.index(candidates.len())].take();
+        let before = chosen(Algorithm::Affinity(key), 1, &candidates);
+        let after = chosen(Algorithm::Affinity(key), 2, &fewer);
         prop_assert!(before == after || before == lost);
     }
 }
@@ -88,19 +91,19 @@ fn equals(count: u64) -> Vec<Option<Candidate>> {
     let one = |id| Candidate {
         id,
         load: 0,
-        near: true,
-        weight: WHOLE,
+        is_local: true,
+        weight: FULL_WEIGHT,
     };
     (1..=count).map(|id| Some(one(id))).collect()
 }
 
 #[test]
-fn equals_get_about_the_same() {
-    let places = equals(10);
+fn equal_instances_get_similar_shares() {
+    let candidates = equals(10);
     for rule in 0..4 {
         let mut counts = [0_u32; 10];
         for number in 0..10_000 {
-            let one = chosen(rules(mix(number))[rule], number, &places).expect("there are ten");
+            let one = chosen(rules(mix(number))[rule], number, &candidates).expect("there are ten");
             counts[one.id as usize - 1] += 1;
         }
         assert!(
@@ -111,8 +114,8 @@ fn equals_get_about_the_same() {
 }
 
 #[test]
-fn the_own_zone_comes_first_until_it_has_twice_as_much_to_do() {
-    for (near, far, stays) in [
+fn local_zone_is_preferred_up_to_twice_the_load() {
+    for (local_load, remote_load, picks_local) in [
         (0, 0, true),
         (1, 0, true),
         (2, 0, false),
@@ -120,32 +123,68 @@ fn the_own_zone_comes_first_until_it_has_twice_as_much_to_do() {
         (4, 1, false),
         (9, 4, true),
     ] {
-        let places = [(1, near, true), (2, far, false)];
-        let places = places.map(|(id, load, near)| {
+        let candidates = [(1, local_load, true), (2, remote_load, false)];
+        let candidates = candidates.map(|(id, load, is_local)| {
             Some(Candidate {
                 id,
                 load,
-                near,
-                weight: WHOLE,
+                is_local,
+                weight: FULL_WEIGHT,
             })
         });
         for number in 0..2 {
-            let one = chosen(Rule::LeastLoad, number, &places).expect("there are two");
-            assert_eq!(one.near, stays, "{near} here, {far} there");
+            let one = chosen(Algorithm::LeastLoad, number, &candidates).expect("there are two");
+            assert_eq!(
+                one.is_local, picks_local,
+                "local load {local_load}, remote load {remote_load}"
+            );
         }
     }
 }
 
 #[test]
-fn one_of_less_weight_gets_as_much_less() {
-    let mut places = equals(4);
-    places[3] = places[3].map(|one| Candidate { weight: 10, ..one });
-    for rule in 0..4 {
-        let chosen = |number| chosen(rules(mix(number))[rule], number, &places).expect("there are four");
-        let light = (0..10_000).filter(|number| chosen(*number).id == 4).count();
-        assert!((200..300).contains(&light), "{rule}: {light} of 10,000");
+fn share_is_proportional_to_weight() {
+    let cases: [&[u32]; 6] = [
+        &[100, 100, 100, 10],
+        // A canary of 10 %, 50 %, and 20 % on two instances.
+        &[100, 100, 100, 33],
+        &[33, 33, 33, 100],
+        &[100, 100, 100, 100, 50, 50],
+        &[99, 1],
+        &[5],
+    ];
+    for (weights, rule) in cases
+        .into_iter()
+        .flat_map(|one| (0..4).map(move |rule| (one, rule)))
+    {
+        let mut candidates = equals(weights.len() as u64);
+        for (one, weight) in candidates.iter_mut().flatten().zip(weights) {
+            one.weight = *weight;
+        }
+        // Ineligible instances do not distort the shares.
+        candidates.extend([None; 3]);
+        let mut counts = vec![0; weights.len()];
+        for number in 0..50_000 {
+            let one = chosen(rules(mix(number))[rule], number, &candidates).expect("some are eligible");
+            counts[one.id as usize - 1] += 1;
+        }
+        for (count, weight) in counts.iter().zip(weights) {
+            let expected = 50_000 * weight / weights.iter().sum::<u32>();
+            assert!(
+                expected.abs_diff(*count) < expected / 10,
+                "{rule}: {counts:?} for {weights:?}"
+            );
+        }
     }
-    // Alone, or among its like, it gets all the same.
-    places[..3].fill(None);
-    assert!((0..100).all(|number| chosen(Rule::LeastLoad, number, &places).is_some()));
+}
+
+#[test]
+fn a_canary_takes_keys_only_for_itself() {
+    let stable = equals(4);
+    let mut with_canary = equals(5);
+    with_canary[4] = with_canary[4].map(|one| Candidate { weight: 44, ..one });
+    for rule in (0..1000).map(Algorithm::Affinity) {
+        let after = chosen(rule, 0, &with_canary);
+        assert!(after == with_canary[4] || after == chosen(rule, 0, &stable));
+    }
 }

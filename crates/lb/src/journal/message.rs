@@ -1,5 +1,5 @@
-//! Requests and answers as they are written down. Their fields are only ever added to: what an older load balancer wrote, a
-//! newer one finishes.
+//! The stored form of journaled requests and responses. Fields may only be added, because a newer load
+//! balancer must be able to finish a request that an older one stored.
 
 use bytes::Bytes;
 use http_body_util::Full;
@@ -8,12 +8,12 @@ use hyper::http::request::Parts;
 use hyper::{Request, Response, StatusCode};
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::body::{Reply, Upload};
+use crate::body::{RequestBody, ResponseBody};
 
-/// What an answer has that was not made for this request, but kept from an earlier one.
+/// Header that marks a response as replayed from the journal.
 const REPLAYED: HeaderName = HeaderName::from_static("idempotency-replayed");
 
-/// One header.
+/// An HTTP header.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Header {
     #[prost(string, tag = "1")]
@@ -22,9 +22,9 @@ pub struct Header {
     value: Bytes,
 }
 
-/// A request as an instance gets it.
+/// A request, already rewritten for the instance.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Asked {
+pub struct StoredRequest {
     #[prost(string, tag = "1")]
     method: String,
     /// Path and query.
@@ -36,24 +36,24 @@ pub struct Asked {
     content: Bytes,
 }
 
-/// What an instance answered.
+/// An instance's response.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Answered {
-    /// [`Asked::sum`] of its request.
+pub struct StoredResponse {
+    /// The [`StoredRequest::fingerprint`] of its request.
     #[prost(fixed64, tag = "1")]
-    pub sum: u64,
+    pub fingerprint: u64,
     #[prost(uint32, tag = "2")]
     status: u32,
     #[prost(message, repeated, tag = "3")]
     headers: Vec<Header>,
     #[prost(bytes = "bytes", tag = "4")]
     content: Bytes,
-    /// It was longer than what may be kept: only whoever asked first had it.
+    /// Whether the body was too large to store. Only the original client received it.
     #[prost(bool, tag = "5")]
-    pub lost: bool,
+    pub body_omitted: bool,
 }
 
-fn kept(headers: &HeaderMap) -> Vec<Header> {
+fn to_stored_headers(headers: &HeaderMap) -> Vec<Header> {
     let header = |(name, value): (&HeaderName, &HeaderValue)| Header {
         name: name.to_string(),
         value: Bytes::copy_from_slice(value.as_bytes()),
@@ -61,67 +61,72 @@ fn kept(headers: &HeaderMap) -> Vec<Header> {
     headers.iter().map(header).collect()
 }
 
-fn headers(kept: &[Header]) -> HeaderMap {
-    let header = |kept: &Header| {
+fn headers(stored: &[Header]) -> HeaderMap {
+    let header = |stored: &Header| {
         Some((
-            kept.name.parse().ok()?,
-            HeaderValue::from_bytes(&kept.value).ok()?,
+            stored.name.parse().ok()?,
+            HeaderValue::from_bytes(&stored.value).ok()?,
         ))
     };
-    kept.iter()
+    stored
+        .iter()
         .filter_map(header)
         .collect::<Vec<(HeaderName, _)>>()
         .into_iter()
         .collect()
 }
 
-impl Asked {
-    /// Of a request that is ready for instances.
-    pub fn of(head: &Parts, content: Bytes) -> Asked {
-        Asked {
+impl StoredRequest {
+    /// Captures a request that has been rewritten for the instance.
+    pub fn new(head: &Parts, content: Bytes) -> StoredRequest {
+        StoredRequest {
             method: head.method.to_string(),
             target: head.uri.to_string(),
-            headers: kept(&head.headers),
+            headers: to_stored_headers(&head.headers),
             content,
         }
     }
 
-    /// Tells requests apart that have one name: what they ask for, whoever asks and however.
-    pub fn sum(&self) -> u64 {
-        let mut sum = Xxh3::new();
+    /// Hashes the method, target and body, to detect a key reused for a different request. Headers are
+    /// excluded because they may differ between retries.
+    pub fn fingerprint(&self) -> u64 {
+        let mut hasher = Xxh3::new();
         for part in [self.method.as_bytes(), self.target.as_bytes(), &self.content] {
-            sum.update(&(part.len() as u64).to_le_bytes());
-            sum.update(part);
+            hasher.update(&(part.len() as u64).to_le_bytes());
+            hasher.update(part);
         }
-        sum.digest()
+        hasher.digest()
     }
 
-    /// The request again; `None` if it is none that this program understands.
-    pub fn request(&self) -> Option<Request<Upload>> {
+    /// Rebuilds the HTTP request. Returns `None` if the stored method or target is invalid.
+    pub fn request(&self) -> Option<Request<RequestBody>> {
         let request = Request::builder()
             .method(self.method.as_str())
             .uri(self.target.as_str());
-        let mut request = request.body(Upload::Kept(Full::new(self.content.clone()))).ok()?;
+        let mut request = request
+            .body(RequestBody::Buffered(Full::new(self.content.clone())))
+            .ok()?;
         *request.headers_mut() = headers(&self.headers);
         Some(request)
     }
 }
 
-impl Answered {
-    /// The answer to the request with this sum.
-    pub fn of<B>(sum: u64, answer: &Response<B>, content: Option<Bytes>) -> Answered {
-        Answered {
-            sum,
-            status: answer.status().as_u16().into(),
-            headers: kept(answer.headers()),
-            lost: content.is_none(),
+impl StoredResponse {
+    /// Captures the response to the request with this fingerprint. `content` is `None` if it is too large to
+    /// store.
+    pub fn new<B>(fingerprint: u64, response: &Response<B>, content: Option<Bytes>) -> StoredResponse {
+        StoredResponse {
+            fingerprint,
+            status: response.status().as_u16().into(),
+            headers: to_stored_headers(response.headers()),
+            body_omitted: content.is_none(),
             content: content.unwrap_or_default(),
         }
     }
 
-    /// The answer again.
-    pub fn response(&self) -> Response<Reply> {
-        let mut response = Response::new(Reply::kept(self.content.clone()));
+    /// Rebuilds the HTTP response.
+    pub fn response(&self) -> Response<ResponseBody> {
+        let mut response = Response::new(ResponseBody::buffered(self.content.clone()));
         let status = u16::try_from(self.status).ok();
         let status = status.and_then(|status| StatusCode::from_u16(status).ok());
         *response.status_mut() = status.unwrap_or(StatusCode::BAD_GATEWAY);
@@ -129,8 +134,8 @@ impl Answered {
         response
     }
 
-    /// The same for somebody who asks again.
-    pub fn replayed(&self) -> Response<Reply> {
+    /// Rebuilds the HTTP response for a retry, marked as replayed.
+    pub fn replayed(&self) -> Response<ResponseBody> {
         let mut response = self.response();
         let yes = HeaderValue::from_static("true");
         response.headers_mut().insert(REPLAYED, yes);
@@ -142,44 +147,49 @@ impl Answered {
 mod tests {
     use super::*;
 
-    fn asked(method: &str, target: &str, content: &'static str) -> Asked {
+    fn stored_request(method: &str, target: &str, content: &'static str) -> StoredRequest {
         let request = Request::builder()
             .method(method)
             .uri(target)
             .header("cookie", "a")
             .header("cookie", "b");
         let (head, ()) = request.body(()).expect("well formed").into_parts();
-        Asked::of(&head, Bytes::from(content))
+        StoredRequest::new(&head, Bytes::from(content))
     }
 
     #[test]
-    fn what_is_written_down_comes_back() {
-        let before = asked("POST", "/pay?from=a", "5 coins");
+    fn stored_messages_round_trip() {
+        let before = stored_request("POST", "/pay?from=a", "5 coins");
         let request = before.request().expect("a request");
         let (head, _) = request.into_parts();
-        assert_eq!(Asked::of(&head, Bytes::from("5 coins")), before);
+        assert_eq!(StoredRequest::new(&head, Bytes::from("5 coins")), before);
 
-        let answer = Response::builder().status(201).header("x-paid", "5");
-        let answer = answer.body(()).expect("well formed");
-        let kept = Answered::of(7, &answer, Some(Bytes::from("thanks")));
-        let again = kept.replayed();
+        let response = Response::builder().status(201).header("x-paid", "5");
+        let response = response.body(()).expect("well formed");
+        let stored = StoredResponse::new(7, &response, Some(Bytes::from("thanks")));
+        let replayed = stored.replayed();
         assert_eq!(
-            (again.status(), &again.headers()["x-paid"]),
-            (answer.status(), &answer.headers()["x-paid"])
+            (replayed.status(), &replayed.headers()["x-paid"]),
+            (response.status(), &response.headers()["x-paid"])
         );
-        assert!(again.headers().contains_key(REPLAYED) && !kept.response().headers().contains_key(REPLAYED));
+        assert!(
+            replayed.headers().contains_key(REPLAYED) && !stored.response().headers().contains_key(REPLAYED)
+        );
     }
 
     #[test]
-    fn another_request_has_another_sum() {
-        let one = asked("POST", "/pay", "5");
-        assert_eq!(one.sum(), asked("POST", "/pay", "5").sum());
+    fn different_requests_have_different_fingerprints() {
+        let one = stored_request("POST", "/pay", "5");
+        assert_eq!(
+            one.fingerprint(),
+            stored_request("POST", "/pay", "5").fingerprint()
+        );
         for other in [
-            asked("PUT", "/pay", "5"),
-            asked("POST", "/pay5", ""),
-            asked("POST", "/pay", "6"),
+            stored_request("PUT", "/pay", "5"),
+            stored_request("POST", "/pay5", ""),
+            stored_request("POST", "/pay", "6"),
         ] {
-            assert_ne!(one.sum(), other.sum(), "{other:?}");
+            assert_ne!(one.fingerprint(), other.fingerprint(), "{other:?}");
         }
     }
 }

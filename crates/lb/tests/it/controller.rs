@@ -1,28 +1,31 @@
-//! A controller as far as load balancers see one: it tells endpoints, and takes reports of load.
+//! A fake controller that streams endpoints and records load reports.
 
 use std::sync::{Arc, Mutex};
 
-use client::v1;
 use env::{Incoming, Net, TcpNet};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
+use holdfast_client::v1;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio_stream::wrappers::WatchStream;
+use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 use v1::endpoints_server::{Endpoints, EndpointsServer};
 use v1::services_server::{Services, ServicesServer};
 
-/// What all controllers of a cluster know.
+/// State shared by all fake controllers.
 #[derive(Clone, Default)]
 pub struct Cluster {
-    pub told: Arc<watch::Sender<v1::EndpointsChange>>,
+    pub endpoints: Arc<watch::Sender<v1::EndpointsChange>>,
     pub reports: Arc<Mutex<Vec<v1::LoadReport>>>,
+    /// Once cancelled, endpoint streams end, as they do when a controller has no leader.
+    pub isolated: CancellationToken,
 }
 
-/// One that runs, until this is dropped.
+/// A running controller. Stops when dropped.
 pub struct Controller {
     pub address: String,
     task: AbortHandle,
@@ -47,13 +50,13 @@ impl Cluster {
         Controller { address, task }
     }
 
-    /// Tells everybody something else.
-    pub fn tell(&self, change: impl FnOnce(&mut v1::EndpointsChange)) {
-        self.told.send_modify(|told| {
-            change(told);
-            told.revision += 1;
-            told.whole = true;
-            told.space = 7;
+    /// Modifies the endpoints and publishes them as a new revision.
+    pub fn publish(&self, change: impl FnOnce(&mut v1::EndpointsChange)) {
+        self.endpoints.send_modify(|endpoints| {
+            change(endpoints);
+            endpoints.revision += 1;
+            endpoints.whole = true;
+            endpoints.space = 7;
         });
     }
 }
@@ -66,13 +69,13 @@ impl Endpoints for Cluster {
         &self,
         _: Request<v1::WatchEndpointsRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        Ok(Response::new(
-            WatchStream::new(self.told.subscribe()).map(Ok).boxed(),
-        ))
+        let changes = WatchStream::new(self.endpoints.subscribe()).map(Ok);
+        let isolated = self.isolated.clone().cancelled_owned();
+        Ok(Response::new(changes.take_until(isolated).boxed()))
     }
 }
 
-// Spelled out as `async_trait` would: it does not look into macros.
+// Written in the form that `async_trait` generates, because it does not expand macros.
 macro_rules! refuse {
     ($($name:ident($request:ty) -> $answer:ty;)*) => {
         $(fn $name<'a, 'b>(&'a self, _: Request<$request>) -> BoxFuture<'b, Result<Response<$answer>, Status>>
@@ -90,7 +93,7 @@ impl Services for Cluster {
     type WatchStream = BoxStream<'static, Result<v1::ServiceView, Status>>;
 
     async fn get(&self, _: Request<v1::ServiceRequest>) -> Result<Response<v1::ServiceView>, Status> {
-        // In the middle of a piece: a report is due in ten seconds, and none before unless there is a reason.
+        // Just past the middle of a bucket, so the next periodic report is due in ten seconds.
         let now_ms = 5001;
         Ok(Response::new(v1::ServiceView {
             now_ms,

@@ -1,9 +1,9 @@
-//! gRPC: calls in both directions at once, and their trailers.
+//! Tests of gRPC: bidirectional streams and trailers.
 
-use client::v1;
 use env::{Incoming, Net, TcpNet};
 use futures::StreamExt;
 use futures::stream::BoxStream;
+use holdfast_client::v1;
 use tonic::transport::Server;
 use tonic::{Code, Request, Response, Status, Streaming};
 use v1::agents_client::AgentsClient;
@@ -11,7 +11,7 @@ use v1::agents_server::{Agents, AgentsServer};
 
 use crate::world::World;
 
-/// Answers each message, and ends with an error.
+/// Echoes each message and ends the stream with an error.
 struct Echo;
 
 #[tonic::async_trait]
@@ -22,7 +22,7 @@ impl Agents for Echo {
         &self,
         request: Request<Streaming<v1::FromHost>>,
     ) -> Result<Response<Self::AttachStream>, Status> {
-        let answers = request.into_inner().map(|message| match message?.what {
+        let responses = request.into_inner().map(|message| match message?.what {
             Some(v1::from_host::What::Facts(facts)) => {
                 let spaces = vec![facts.space];
                 let forget = v1::to_host::What::Forget(v1::HostForget { spaces });
@@ -30,7 +30,7 @@ impl Agents for Echo {
             }
             _ => Err(Status::aborted("enough")),
         });
-        Ok(Response::new(answers.boxed()))
+        Ok(Response::new(responses.boxed()))
     }
 
     async fn list(
@@ -50,7 +50,7 @@ impl Agents for Echo {
 }
 
 #[tokio::test]
-async fn calls_pass_with_their_trailers() {
+async fn calls_and_trailers_are_forwarded() {
     let world = World::new(
         0,
         v1::Traffic {
@@ -60,44 +60,44 @@ async fn calls_pass_with_their_trailers() {
     )
     .await;
     let mut client = AgentsClient::connect(world.uri("")).await.expect("connected");
-    let refused = client
+    let rejected = client
         .list(v1::ListHostsRequest {})
         .await
         .expect_err("there is no instance");
-    assert_eq!(refused.code(), Code::Unavailable);
-    assert!(refused.message().contains("no instance"), "{refused}");
+    assert_eq!(rejected.code(), Code::Unavailable);
+    assert!(rejected.message().contains("no instance"), "{rejected}");
 
     let listen = TcpNet.listen("127.0.0.1:0").await.expect("a free port");
     let address = listen.local_address();
     let serving = Server::builder().add_service(AgentsServer::new(Echo));
     tokio::spawn(serving.serve_with_incoming(Incoming::new(listen)));
-    world.cluster.tell(|told| {
-        told.traffic = Some(v1::Traffic::default());
-        told.endpoints = vec![v1::Endpoint {
+    world.cluster.publish(|change| {
+        change.traffic = Some(v1::Traffic::default());
+        change.endpoints = vec![v1::Endpoint {
             address,
             ..Default::default()
         }];
     });
-    // The first one may come before the news.
-    let limit = tokio::time::Instant::now() + crate::world::PATIENCE;
+    // Early calls may arrive before the endpoint change does.
+    let limit = tokio::time::Instant::now() + crate::world::TIMEOUT;
     while client
         .set_leaving(v1::SetHostLeavingRequest::default())
         .await
         .is_err()
     {
-        assert!(tokio::time::Instant::now() < limit, "no call passes");
+        assert!(tokio::time::Instant::now() < limit, "no call succeeded");
     }
     let lost = client
         .list(v1::ListHostsRequest {})
         .await
-        .expect_err("as it says");
+        .expect_err("the server returns an error");
     assert_eq!(
         (lost.code(), lost.message()),
         (Code::DataLoss, "nothing but trailers")
     );
 
     let (mut messages, sent) = futures::channel::mpsc::channel(1);
-    let mut answers = client.attach(sent).await.expect("begun").into_inner();
+    let mut responses = client.attach(sent).await.expect("the stream opens").into_inner();
     for space in 1..=3 {
         let facts = v1::from_host::What::Facts(v1::HostFacts {
             space,
@@ -107,12 +107,15 @@ async fn calls_pass_with_their_trailers() {
         futures::SinkExt::send(&mut messages, message)
             .await
             .expect("sent");
-        let answer = answers.message().await.expect("unbroken").expect("more");
-        assert!(matches!(answer.what, Some(v1::to_host::What::Forget(forget)) if forget.spaces == [space]));
+        let response = responses.message().await.expect("no stream error").expect("more");
+        assert!(matches!(response.what, Some(v1::to_host::What::Forget(forget)) if forget.spaces == [space]));
     }
     futures::SinkExt::send(&mut messages, v1::FromHost::default())
         .await
         .expect("sent");
-    let end = answers.message().await.expect_err("its end");
+    let end = responses
+        .message()
+        .await
+        .expect_err("the stream ends with an error");
     assert_eq!((end.code(), end.message()), (Code::Aborted, "enough"));
 }

@@ -1,6 +1,6 @@
-//! What the autoscaler is told.
+//! Tests of load reports for the autoscaler.
 
-use client::v1;
+use holdfast_client::v1;
 
 use crate::world::{World, wait_until};
 
@@ -11,11 +11,11 @@ async fn all_requests_are_reported_once() {
         assert_eq!(world.get("/").await.0, 200);
     }
     let reports = || world.cluster.reports.lock().expect("lock").clone();
-    wait_until("all are told", || {
+    wait_until("all requests are reported", || {
         reports().iter().map(|report| report.requests).sum::<u64>() >= 25
     })
     .await;
-    let sum = |of: fn(&v1::LoadReport) -> u64| reports().iter().map(of).sum::<u64>();
+    let sum = |field: fn(&v1::LoadReport) -> u64| reports().iter().map(field).sum::<u64>();
     assert_eq!(
         (sum(|report| report.requests), sum(|report| report.answered)),
         (25, 25)

@@ -1,41 +1,41 @@
-//! A load balancer that comes back serves at once: from its copy on disk, or from any controller.
+//! Tests that a restarted load balancer serves immediately, from its cache or from any controller.
 
 use std::time::Duration;
 
-use client::v1;
+use holdfast_client::v1;
 use tokio::time::Instant;
 
 use crate::world::{World, wait_until};
 
-/// From its start to the first answer.
-const AT_ONCE: Duration = Duration::from_millis(200);
+/// Maximum time from startup to the first response.
+const STARTUP_LIMIT: Duration = Duration::from_millis(200);
 
-/// Starts it again until it was quick once: this machine may be busy with something else for a moment.
-async fn is_quick(world: &mut World, listen: Option<String>, before: impl Fn(&World)) {
-    let mut took = Vec::new();
-    while took.len() < 10 {
+/// Restarts the load balancer until one restart is fast enough, to tolerate a briefly busy machine.
+async fn assert_fast_restart(world: &mut World, listen: Option<String>, before: impl Fn(&World)) {
+    let mut durations = Vec::new();
+    while durations.len() < 10 {
         world.kill().await;
         before(world);
-        let begun = Instant::now();
+        let started = Instant::now();
         world.start(listen.clone()).await;
         assert_eq!(world.get("/").await, (200, "1".to_owned()));
-        took.push(begun.elapsed());
-        if took.last() < Some(&AT_ONCE) {
+        durations.push(started.elapsed());
+        if durations.last() < Some(&STARTUP_LIMIT) {
             return;
         }
     }
-    panic!("it took {took:?}");
+    panic!("it took {durations:?}");
 }
 
 #[tokio::test]
-async fn it_needs_no_controller() {
+async fn restarts_without_a_controller() {
     let mut world = World::new(1, v1::Traffic::default()).await;
-    // The service says where to listen: nobody else needs to.
+    // The listen address comes from the service, so the restart needs no override.
     let traffic = v1::Traffic {
         listen: vec![world.address.clone()],
         ..Default::default()
     };
-    world.cluster.tell(|told| told.traffic = Some(traffic));
+    world.cluster.publish(|change| change.traffic = Some(traffic));
     let (file, address) = (world.data().join("endpoints"), world.address.clone());
     let is_written = || {
         let written = std::fs::read(&file).unwrap_or_default();
@@ -43,43 +43,47 @@ async fn it_needs_no_controller() {
             .windows(address.len())
             .any(|part| part == address.as_bytes())
     };
-    wait_until("it is written down", is_written).await;
+    wait_until("the cache is written", is_written).await;
     world.controller = None;
-    is_quick(&mut world, None, |_| {}).await;
+    assert_fast_restart(&mut world, None, |_| {}).await;
 }
 
 #[tokio::test]
-async fn it_needs_no_disk() {
+async fn restarts_without_a_cache() {
     let mut world = World::new(1, v1::Traffic::default()).await;
     let listen = Some(world.address.clone());
-    is_quick(&mut world, listen, |world| {
+    assert_fast_restart(&mut world, listen, |world| {
         std::fs::remove_dir_all(world.data()).expect("wiped");
     })
     .await;
 }
 
 #[tokio::test]
-async fn it_listens_where_the_service_says() {
+async fn listeners_follow_the_service_definition() {
     let mut world = World::new(1, v1::Traffic::default()).await;
-    let elsewhere = crate::world::free_address().await;
+    let other_address = crate::world::free_address().await;
     let listen = |address: &str| v1::Traffic {
         listen: vec![address.to_owned()],
         ..Default::default()
     };
     world
         .cluster
-        .tell(|told| told.traffic = Some(listen(&world.address)));
+        .publish(|change| change.traffic = Some(listen(&world.address)));
     world.start(None).await;
     assert_eq!(world.get("/").await.0, 200);
-    world.cluster.tell(|told| told.traffic = Some(listen(&elsewhere)));
-    let before = std::mem::replace(&mut world.address, elsewhere);
-    let limit = Instant::now() + crate::world::PATIENCE;
-    while env::Net::connect(&env::TcpNet, &world.address, AT_ONCE)
+    world
+        .cluster
+        .publish(|change| change.traffic = Some(listen(&other_address)));
+    let before = std::mem::replace(&mut world.address, other_address);
+    let limit = Instant::now() + crate::world::TIMEOUT;
+    while env::Net::connect(&env::TcpNet, &world.address, STARTUP_LIMIT)
         .await
         .is_err()
-        || env::Net::connect(&env::TcpNet, &before, AT_ONCE).await.is_ok()
+        || env::Net::connect(&env::TcpNet, &before, STARTUP_LIMIT)
+            .await
+            .is_ok()
     {
-        assert!(Instant::now() < limit, "it does not follow");
+        assert!(Instant::now() < limit, "the listener did not move");
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
     assert_eq!(world.get("/").await.0, 200);

@@ -1,4 +1,4 @@
-//! An instance: an HTTP server that does as the path says, and remembers what it was asked.
+//! A fake instance: an HTTP server whose behavior depends on the path, and which records its requests.
 
 use std::convert::Infallible;
 use std::io;
@@ -20,9 +20,9 @@ use tokio::sync::Notify;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 
-use crate::world::PATIENCE;
+use crate::world::TIMEOUT;
 
-/// One that runs until it is dropped: then its connections break, and new ones are refused.
+/// A running instance. Dropping it breaks its connections and refuses new ones.
 pub struct Instance {
     pub id: u64,
     pub address: String,
@@ -30,12 +30,14 @@ pub struct Instance {
     task: AbortHandle,
 }
 
-/// What it did, and what it waits for.
+/// State shared between the test and the server.
 #[derive(Default)]
 pub struct State {
-    pub asked: Mutex<Vec<String>>,
-    /// Has a request for `/wait` answered.
-    pub go_on: Notify,
+    pub requests: Mutex<Vec<String>>,
+    /// Releases a request for `/wait`.
+    pub release: Notify,
+    /// Each open connection holds a clone.
+    open: Arc<()>,
 }
 
 impl Drop for Instance {
@@ -54,11 +56,11 @@ impl Instance {
         let address = listen.local_address();
         let state = Arc::new(State::default());
         let mut incoming = Incoming::new(listen);
-        let seen = state.clone();
+        let shared = state.clone();
         let task = tokio::spawn(async move {
-            let mut guests = JoinSet::new();
+            let mut connections = JoinSet::new();
             while let Some(Ok(connection)) = incoming.next().await {
-                guests.spawn(serve(id, seen.clone(), connection));
+                connections.spawn(serve(id, shared.clone(), connection));
             }
         });
         Instance {
@@ -69,24 +71,30 @@ impl Instance {
         }
     }
 
-    /// Ends it, and waits until nobody is there.
+    /// Kills the instance and waits until its port is closed.
     pub async fn kill(self) {
         self.task.abort();
-        let limit = Instant::now() + PATIENCE;
-        while TcpNet.connect(&self.address, PATIENCE).await.is_ok() {
-            assert!(Instant::now() < limit, "it lives on");
+        let limit = Instant::now() + TIMEOUT;
+        while TcpNet.connect(&self.address, TIMEOUT).await.is_ok() {
+            assert!(Instant::now() < limit, "the instance is still listening");
             sleep(Duration::from_millis(1)).await;
         }
     }
 
-    /// What it was asked, in order.
-    pub fn asked(&self) -> Vec<String> {
-        self.state.asked.lock().expect("lock").clone()
+    /// Returns the number of open connections.
+    pub fn connections(&self) -> usize {
+        Arc::strong_count(&self.state.open) - 1
+    }
+
+    /// Returns the received requests, in order.
+    pub fn requests(&self) -> Vec<String> {
+        self.state.requests.lock().expect("lock").clone()
     }
 }
 
 async fn serve(id: u64, state: Arc<State>, connection: Connection) {
-    let service = service_fn(move |request| answer(id, state.clone(), request));
+    let _open = state.open.clone();
+    let service = service_fn(move |request| handle(id, state.clone(), request));
     let builder = Builder::new(TokioExecutor::new());
     let _ = builder
         .serve_connection_with_upgrades(TokioIo::new(connection), service)
@@ -99,26 +107,26 @@ fn text(text: impl Into<Bytes>) -> BoxBody<Bytes, hyper::Error> {
         .boxed()
 }
 
-async fn answer(
+async fn handle(
     id: u64,
     state: Arc<State>,
     mut request: Request<Body>,
 ) -> io::Result<Response<BoxBody<Bytes, hyper::Error>>> {
     let path = request.uri().path().to_owned();
-    let asked = format!("{} {path}", request.method());
-    state.asked.lock().expect("lock").push(asked);
+    let summary = format!("{} {path}", request.method());
+    state.requests.lock().expect("lock").push(summary);
     let mut response = Response::new(text(id.to_string()));
     match path.as_str() {
-        // All that comes, as it comes.
+        // Streams the request body back.
         "/echo" => *response.body_mut() = request.into_body().boxed(),
         "/head" => *response.body_mut() = text(format!("{:?} {:?}", request.version(), request.headers())),
-        "/wait" => state.go_on.notified().await,
-        "/break" => return Err(io::Error::other("on purpose")),
+        "/wait" => state.release.notified().await,
+        "/break" => return Err(io::Error::other("injected failure")),
         "/full" => *response.status_mut() = hyper::StatusCode::SERVICE_UNAVAILABLE,
         "/socket" => {
             let upgraded = hyper::upgrade::on(&mut request);
             tokio::spawn(async move {
-                let mut both = TokioIo::new(upgraded.await.expect("goes on"));
+                let mut both = TokioIo::new(upgraded.await.expect("upgraded"));
                 let mut word = [0; 5];
                 both.read_exact(&mut word).await.expect("a word");
                 word.reverse();

@@ -1,11 +1,13 @@
-//! One service: its instances, a controller that tells of them, a load balancer and its clients.
+//! Test fixture for one service: its instances, a fake controller, a load balancer and a client.
 
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
-use client::v1;
 use env::{Env, Net, TcpNet};
+use holdfast_client::v1;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::{Method, Request, Response};
@@ -21,23 +23,24 @@ use tokio_util::sync::CancellationToken;
 use crate::controller::{Cluster, Controller};
 use crate::server::Instance;
 
-/// Longest that anything here takes.
-pub const PATIENCE: Duration = Duration::from_secs(20);
+/// Timeout for every wait in these tests.
+pub const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// See the module. Dropped, the load balancer is as if killed.
+/// The fixture. Dropping it kills the load balancer.
 pub struct World {
     pub cluster: Cluster,
     pub controller: Option<Controller>,
     pub instances: Vec<Instance>,
-    pub folder: TempDir,
-    /// Where it listens, whoever tells it so.
+    pub dir: TempDir,
+    /// The load balancer's listen address, whether configured directly or by the service.
     pub address: String,
     pub balancer: Option<Balancer>,
     pub client: Client<HttpConnector, Full<Bytes>>,
 }
 
-/// One that runs.
+/// A running load balancer.
 pub struct Balancer {
+    pub monitor: lb::Monitor,
     pub stop: CancellationToken,
     pub task: JoinHandle<Result<(), lb::Error>>,
 }
@@ -48,17 +51,21 @@ impl Drop for Balancer {
     }
 }
 
-/// A client over HTTP/1.1, or HTTP/2 without being asked.
+/// Creates a client for HTTP/1.1, or for HTTP/2 with prior knowledge.
 pub fn client(http2: bool) -> Client<HttpConnector, Full<Bytes>> {
     Client::builder(TokioExecutor::new())
         .http2_only(http2)
         .build_http()
 }
 
-/// A port that nobody has.
+/// Returns a loopback address with an unused port. Each has an IP address of its own, so that no other socket
+/// takes the port while it is closed.
 pub async fn free_address() -> String {
+    static NEXT: AtomicU32 = AtomicU32::new(0);
+    let host = Ipv4Addr::new(127, 64 + (std::process::id() % 128) as u8, 0, 1).to_bits();
+    let host = Ipv4Addr::from_bits(host + NEXT.fetch_add(1, Relaxed));
     TcpNet
-        .bind("127.0.0.1:0")
+        .bind(&format!("{host}:0"))
         .await
         .expect("a free port")
         .local_address()
@@ -78,20 +85,20 @@ pub async fn text(response: Response<Incoming>) -> String {
         .into_body()
         .collect()
         .await
-        .expect("a whole answer")
+        .expect("a complete body")
         .to_bytes();
     String::from_utf8(content.to_vec()).expect("text")
 }
 
 impl World {
-    /// A service with so many instances.
+    /// Starts a service with the given number of instances.
     pub async fn new(instances: u64, traffic: v1::Traffic) -> World {
         let cluster = Cluster::default();
         let mut world = World {
             controller: Some(cluster.serve().await),
             cluster,
             instances: Vec::new(),
-            folder: tempfile::tempdir().expect("a folder"),
+            dir: tempfile::tempdir().expect("temp dir"),
             address: free_address().await,
             balancer: None,
             client: client(false),
@@ -99,14 +106,14 @@ impl World {
         for id in 1..=instances {
             world.instances.push(Instance::start(id).await);
         }
-        world.cluster.tell(|told| told.traffic = Some(traffic));
-        world.tell();
+        world.cluster.publish(|change| change.traffic = Some(traffic));
+        world.publish_endpoints();
         world.start(Some(world.address.clone())).await;
         world
     }
 
-    /// Tells where instances are now.
-    pub fn tell(&self) {
+    /// Publishes the current instances as endpoints.
+    pub fn publish_endpoints(&self) {
         let endpoint = |instance: &Instance| v1::Endpoint {
             instance: instance.id,
             incarnation: 1,
@@ -114,11 +121,29 @@ impl World {
             ..Default::default()
         };
         let endpoints = self.instances.iter().map(endpoint).collect();
-        self.cluster.tell(|told| told.endpoints = endpoints);
+        self.cluster.publish(|change| change.endpoints = endpoints);
+    }
+
+    /// Publishes a change and waits until the load balancer has applied it.
+    pub async fn publish_and_wait(&self, change: impl FnOnce(&mut v1::EndpointsChange)) {
+        self.cluster.publish(change);
+        let revision = self.cluster.endpoints.borrow().revision;
+        self.wait_for_metric(&format!("endpoints_revision {revision}"))
+            .await;
+    }
+
+    pub fn monitor(&self) -> lb::Monitor {
+        self.balancer.as_ref().expect("it runs").monitor.clone()
+    }
+
+    /// Waits until the metrics contain `line`, which omits their common prefix.
+    pub async fn wait_for_metric(&self, line: &str) {
+        let (monitor, line) = (self.monitor(), format!("\nholdfast_lb_{line}\n"));
+        wait_until(&line, || monitor.metrics().contains(&line)).await;
     }
 
     pub fn config(&self, listen: Option<String>) -> Config {
-        // Port 1 of the loopback refuses: the next one is asked.
+        // Loopback port 1 refuses connections, which exercises failover to the next controller.
         let controller = self
             .controller
             .as_ref()
@@ -128,6 +153,7 @@ impl World {
             namespace: "team".to_owned(),
             service: "web".to_owned(),
             listen,
+            dns: None,
             controllers: controllers.collect(),
             data_dir: self.data(),
             zone: String::new(),
@@ -136,64 +162,70 @@ impl World {
     }
 
     pub fn data(&self) -> PathBuf {
-        self.folder.path().join("lb")
+        self.dir.path().join("lb")
     }
 
-    /// Kills the load balancer, and waits until nobody listens.
+    /// Kills the load balancer and waits until its port is closed.
     pub async fn kill(&mut self) {
-        let limit = Instant::now() + PATIENCE;
+        let limit = Instant::now() + TIMEOUT;
         self.balancer = None;
-        while TcpNet.connect(&self.address, PATIENCE).await.is_ok() {
-            assert!(Instant::now() < limit, "it lives on");
+        while TcpNet.connect(&self.address, TIMEOUT).await.is_ok() {
+            assert!(Instant::now() < limit, "the load balancer is still listening");
             sleep(Duration::from_millis(1)).await;
         }
     }
 
-    /// Starts the load balancer, or kills it and starts it again, and waits until it listens.
+    /// Starts or restarts the load balancer and waits until it is listening.
     pub async fn start(&mut self, listen: Option<String>) {
+        self.start_with(self.config(listen)).await;
+    }
+
+    /// Like `start`, with any configuration.
+    pub async fn start_with(&mut self, config: Config) {
         self.kill().await;
-        let stop = CancellationToken::new();
-        let running = lb::run(
-            self.config(listen),
+        let (stop, monitor) = (CancellationToken::new(), lb::Monitor::default());
+        let running = lb::run_monitored(
+            config,
             Env::production(),
+            monitor.clone(),
             stop.clone().cancelled_owned(),
         );
         let task = tokio::spawn(running);
-        let limit = Instant::now() + PATIENCE;
-        while TcpNet.connect(&self.address, PATIENCE).await.is_err() {
+        let limit = Instant::now() + TIMEOUT;
+        while TcpNet.connect(&self.address, TIMEOUT).await.is_err() {
             assert!(
                 !task.is_finished() && Instant::now() < limit,
-                "it does not listen"
+                "the load balancer is not listening"
             );
             sleep(Duration::from_millis(2)).await;
         }
-        self.balancer = Some(Balancer { stop, task });
+        self.balancer = Some(Balancer { monitor, stop, task });
     }
 
     pub fn uri(&self, path: &str) -> String {
         format!("http://{}{path}", self.address)
     }
 
-    /// Status and content of an answer.
-    pub async fn ask(&self, method: Method, path: &str, content: &'static str) -> (u16, String) {
-        let asked = self.client.request(request(method, self.uri(path), content));
-        let response = timeout(PATIENCE, asked)
+    /// Sends a request and returns the response's status and body.
+    pub async fn send(&self, method: Method, path: &str, content: &'static str) -> (u16, String) {
+        let pending = self.client.request(request(method, self.uri(path), content));
+        let response = timeout(TIMEOUT, pending)
             .await
             .expect("in time")
-            .expect("an answer");
+            .expect("a response");
         (response.status().as_u16(), text(response).await)
     }
 
     pub async fn get(&self, path: &str) -> (u16, String) {
-        self.ask(Method::GET, path, "").await
+        self.send(Method::GET, path, "").await
     }
 }
 
-/// Waits until something is so.
-pub async fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let limit = Instant::now() + PATIENCE;
-    while !is_so() {
-        assert!(Instant::now() < limit, "never: {what}");
+/// Waits until `condition` returns true.
+pub async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    let limit = Instant::now() + TIMEOUT;
+    while !condition() {
+        assert!(Instant::now() < limit, "timed out waiting until {what}");
         sleep(Duration::from_millis(5)).await;
     }
 }

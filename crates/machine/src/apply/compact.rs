@@ -1,169 +1,192 @@
-//! Compaction: at once for readers, in bounded steps for the records.
+//! Compaction of MVCC history.
 //!
-//! A step walks the log from the last compaction's revision towards the new one. Each event it meets makes the
-//! older versions of its key superfluous; a deletion also itself, unless it is at the compact revision, where a
-//! watcher may still begin. So the work depends on what was written, not on how many keys there are.
+//! Removing history takes work proportional to its size, which is too much for one log entry. Compaction
+//! therefore has two phases. `Compact` only raises the compact revision, and reads below it fail immediately.
+//! The leader then proposes bounded `CompactStep` commands that remove the records. Removal goes through the
+//! log because the state hash covers every record.
+//!
+//! A step scans the revision log from a persistent cursor towards the compact revision. Each event makes the
+//! preceding version of its key obsolete. A tombstone is itself obsolete, unless it is exactly at the compact
+//! revision, where a watch may still start. The total work is thus proportional to the number of writes, not
+//! the number of keys.
+//!
+//! Invariants:
+//!
+//! - A step never changes the result of a read, a watch or `HashKV` at or above the compact revision.
+//! - When compaction is finished, each key has at most one version at or below the compact revision.
 
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
+use types::injected_bug::{self, InjectedBug};
 use types::limits;
-use types::planted::{self, Planted};
 
-use super::{Context, Stop, deletion, range, restore};
+use super::{CommandError, Context, deletion, range, restore};
 use crate::command::Compact;
-use crate::outcome::{Done, Effect, Empty, StepDone};
+use crate::outcome::{CommandResult, Effect, Empty, StepResult};
 use crate::record::key;
-use crate::record::kv::{self, Namespace, Pair, Place, Version};
+use crate::record::kv::{self, EventPosition, KvRecord, Namespace, Version};
 use crate::record::{Space, decode, encode};
 use crate::view::{View, ViewError};
 
-/// The command.
-pub(super) fn compact(context: &mut Context<'_>, space: Space, request: &Compact) -> Result<Done, Stop> {
-    let mut numbers = context.numbers(space)?.clone();
-    if request.revision <= numbers.compact_revision {
-        return Err(range::compacted(&numbers).into());
+/// Handles `Compact`.
+pub(super) fn compact(
+    context: &mut Context<'_>,
+    space: Space,
+    request: &Compact,
+) -> Result<CommandResult, CommandError> {
+    let mut metadata = context.metadata(space)?.clone();
+    if request.revision <= metadata.compact_revision {
+        return Err(range::compacted(&metadata).into());
     }
-    if request.revision > numbers.revision {
-        return Err(range::future(numbers.revision).into());
+    if request.revision > metadata.revision {
+        return Err(range::future(metadata.revision).into());
     }
-    numbers.compact(request.revision);
-    context.set_numbers(space, numbers);
+    metadata.compact(request.revision);
+    context.set_metadata(space, metadata);
     context.push_effect(Effect::Compaction {
         namespace: space.namespace.0,
     });
-    Ok(Done::Empty(Empty {}))
+    Ok(CommandResult::Empty(Empty {}))
 }
 
-/// The command: looks at no more than `records` events, and stops earlier once it has read many bytes.
-pub(super) fn step(context: &mut Context<'_>, space: Space, records: usize) -> Result<Done, Stop> {
-    let mut numbers = context.numbers(space)?.clone();
-    if !numbers.compaction_pending {
-        return Ok(Done::Step(StepDone {
+/// Handles `CompactStep`: examines at most `records` events, or fewer if it reaches the byte limit first.
+///
+/// The same command clears the data of a deleted namespace or an aborted restore.
+pub(super) fn step(
+    context: &mut Context<'_>,
+    space: Space,
+    records: usize,
+) -> Result<CommandResult, CommandError> {
+    let mut metadata = context.metadata(space)?.clone();
+    if !metadata.compaction_pending {
+        return Ok(CommandResult::Step(StepResult {
             remaining: false,
             removed: 0,
         }));
     }
-    if numbers.deleted {
+    if metadata.deleted {
         return deletion::clear(context, space, records);
     }
-    if numbers.restoring().is_some_and(|restored| restored.token == 0) {
-        return restore::clear(context, space, numbers, records);
+    if metadata.restoring().is_some_and(|restored| restored.token == 0) {
+        return restore::clear(context, space, metadata, records);
     }
-    let (met, mut next) = events(context, space, &numbers, records)?;
-    let before_bytes = numbers.total_bytes;
+    let (batch, mut next) = events(context, space, &metadata, records)?;
+    let before_bytes = metadata.total_bytes;
     let mut removed = 0;
-    for event in met {
-        // What an event makes superfluous may be much larger than the event.
-        if before_bytes - numbers.total_bytes >= limits::COMPACT_STEP_BYTES {
+    for event in batch {
+        // The version that an event makes obsolete may be much larger than the event itself.
+        if before_bytes - metadata.total_bytes >= limits::COMPACT_STEP_BYTES {
             next = Some((event.kv.mod_revision, event.sub));
             break;
         }
         if let Some(older) = predecessor(context, space, &event)? {
-            forget(context, space, &mut numbers, &older)?;
+            remove_version(context, space, &mut metadata, &older)?;
             removed += 1;
         }
-        let taken = planted::is(Planted::CompactedAlive) && event.kv.version % 4 == 3;
-        if (event.delete || taken) && event.kv.mod_revision < numbers.compact_revision {
-            forget(
+        let taken = injected_bug::is_enabled(InjectedBug::CompactedAlive) && event.kv.version % 4 == 3;
+        if (event.delete || taken) && event.kv.mod_revision < metadata.compact_revision {
+            remove_version(
                 context,
                 space,
-                &mut numbers,
-                &logged(context, space, event.place())?,
+                &mut metadata,
+                &require_log(context, space, event.position())?,
             )?;
             removed += 1;
         }
     }
-    numbers.compaction_pending = next.is_some();
-    (numbers.cursor_revision, numbers.cursor_sub) = next.unwrap_or((numbers.compact_revision, 0));
-    let remaining = numbers.compaction_pending;
-    context.set_numbers(space, numbers);
-    Ok(Done::Step(StepDone { remaining, removed }))
+    metadata.compaction_pending = next.is_some();
+    (metadata.cursor_revision, metadata.cursor_sub) = next.unwrap_or((metadata.compact_revision, 0));
+    let remaining = metadata.compaction_pending;
+    context.set_metadata(space, metadata);
+    Ok(CommandResult::Step(StepResult { remaining, removed }))
 }
 
-/// Where the next step begins; `None` if this one was the last.
+/// The position at which the next step starts; `None` if this step is the last.
 type Cursor = Option<(i64, u32)>;
 
-/// The next events at or below the compact revision, without their values.
+/// Returns the next events at or below the compact revision, with their values stripped.
 fn events(
     context: &Context<'_>,
     space: Space,
-    numbers: &Namespace,
+    metadata: &Namespace,
     limit: usize,
-) -> Result<(Vec<Pair>, Cursor), ViewError> {
-    let from = key::log(space, numbers.cursor_revision, numbers.cursor_sub);
-    let to = key::log(space, numbers.compact_revision + 1, 0);
-    let mut met = Vec::new();
-    let mut met_bytes = 0;
+) -> Result<(Vec<KvRecord>, Cursor), ViewError> {
+    let from = key::log(space, metadata.cursor_revision, metadata.cursor_sub);
+    let to = key::log(space, metadata.compact_revision + 1, 0);
+    let mut batch = Vec::new();
+    let mut scanned_bytes = 0;
     let mut next = None;
     context.overlay.scan(&from, &to, false, &mut |key, value| {
-        if met.len() == limit || met_bytes >= limits::COMPACT_STEP_BYTES {
+        if batch.len() == limit || scanned_bytes >= limits::COMPACT_STEP_BYTES {
             next = Some(key::split_log(&key[key::PREFIX_BYTES..]));
             return ControlFlow::Break(());
         }
-        let event = decode("a log record", Bytes::copy_from_slice(value)).map(|mut event: Pair| {
-            met_bytes += event.size_bytes();
+        let event = decode("a log record", Bytes::copy_from_slice(value)).map(|mut event: KvRecord| {
+            scanned_bytes += event.size_bytes();
             event.kv.value = Bytes::new();
-            // A copy: the key as decoded would keep the whole record.
+            // Copy the key, because the decoded slice would keep the whole record alive.
             event.kv.key = Bytes::copy_from_slice(&event.kv.key);
             event
         });
-        met.push(event);
+        batch.push(event);
         ControlFlow::Continue(())
     })?;
-    Ok((met.into_iter().collect::<Result<_, _>>()?, next.transpose()?))
+    Ok((batch.into_iter().collect::<Result<_, _>>()?, next.transpose()?))
 }
 
-/// The change of the event's key before the event, if that is still there. There is at most one: each event met earlier removed
-/// its own predecessor.
-fn predecessor(context: &Context<'_>, space: Space, event: &Pair) -> Result<Option<Pair>, ViewError> {
+/// Returns the version of the event's key that precedes the event, if it still exists. There is at most one,
+/// because each earlier event has already removed its own predecessor.
+fn predecessor(context: &Context<'_>, space: Space, event: &KvRecord) -> Result<Option<KvRecord>, ViewError> {
     if !event.delete && event.kv.version == 1 {
-        // A creation follows nothing, or a deletion that was met before it and, being below it, removed.
+        // A create is preceded by nothing, or by a tombstone that was already scanned and removed.
         return Ok(None);
     }
-    if let Some(place) = event.previous
-        && let Some(named) = read(context, space, place)?.filter(|named| named.kv.key == event.kv.key)
+    if let Some(position) = event.previous
+        && let Some(linked) = read(context, space, position)?.filter(|linked| linked.kv.key == event.kv.key)
     {
-        return Ok(Some(named));
+        return Ok(Some(linked));
     }
-    // It names none, or is met again. From the event downwards, past which lie only records already removed: a seek in every table.
+    // The event has no back pointer, or is being revisited. Fall back to a reverse scan from the event, which
+    // is expensive because it seeks in every SST.
     let found = kv::version_at(&context.overlay, space, &event.kv.key, event.kv.mod_revision - 1)?;
-    let logged = |(revision, Version { sub, .. })| logged(context, space, Place { revision, sub });
+    let logged =
+        |(revision, Version { sub, .. })| require_log(context, space, EventPosition { revision, sub });
     found.map(logged).transpose()
 }
 
-/// A record of the log, which the overlay keeps: removing it takes no second read.
-fn read(context: &Context<'_>, space: Space, place: Place) -> Result<Option<Pair>, ViewError> {
+/// Reads a log record through the overlay's cache, so that removing it needs no second read.
+fn read(context: &Context<'_>, space: Space, position: EventPosition) -> Result<Option<KvRecord>, ViewError> {
     let bytes = context
         .overlay
-        .read(&key::log(space, place.revision, place.sub))?;
+        .read(&key::log(space, position.revision, position.sub))?;
     bytes.map(|bytes| decode("a log record", bytes)).transpose()
 }
 
-/// The same of one that must be there.
-fn logged(context: &Context<'_>, space: Space, place: Place) -> Result<Pair, ViewError> {
+/// Reads a log record that must exist.
+fn require_log(context: &Context<'_>, space: Space, position: EventPosition) -> Result<KvRecord, ViewError> {
     let missing = || {
         ViewError::new(format!(
             "log record {}/{} of {space:?} is missing",
-            place.revision, place.sub
+            position.revision, position.sub
         ))
     };
-    read(context, space, place)?.ok_or_else(missing)
+    read(context, space, position)?.ok_or_else(missing)
 }
 
-/// Removes a change: its version, and its record in the log.
-fn forget(
+/// Removes an event's version record and log record.
+fn remove_version(
     context: &Context<'_>,
     space: Space,
-    numbers: &mut Namespace,
-    pair: &Pair,
+    metadata: &mut Namespace,
+    event: &KvRecord,
 ) -> Result<(), ViewError> {
-    let Place { revision, sub } = pair.place();
-    let version = key::version(space, &pair.kv.key, revision);
-    context.overlay.remove_known(version, encode(&pair.version()))?;
+    let EventPosition { revision, sub } = event.position();
+    let version = key::version(space, &event.kv.key, revision);
+    context.overlay.remove_known(version, encode(&event.version()))?;
     context.overlay.remove(key::log(space, revision, sub))?;
-    let left = numbers.total_bytes.checked_sub(pair.size_bytes());
-    numbers.total_bytes =
-        left.ok_or_else(|| ViewError::new(format!("bytes of {space:?} were miscounted")))?;
+    let left = metadata.total_bytes.checked_sub(event.size_bytes());
+    metadata.total_bytes =
+        left.ok_or_else(|| ViewError::new(format!("byte count of {space:?} would underflow")))?;
     Ok(())
 }

@@ -1,8 +1,11 @@
-//! The end of a key space whose namespace is gone from the map. Its number is never given again, so it is closed for ever, and
-//! who writes late is refused. What it held goes in steps of compaction, between other work.
+//! Deletes the key space of a namespace that was removed from the cluster map.
+//!
+//! A node with a stale map may still forward commands for the namespace. Its id is never reused, so a
+//! permanent tombstone closes the key space and late commands are rejected. Compaction steps remove the data,
+//! interleaved with other work.
 //!
 //! ```text
-//! whatever it is --NamespaceDelete--> closed --steps--> nothing is left but the mark that it is gone
+//! any state --NamespaceDelete--> closed --CompactStep...--> only the tombstone remains
 //! ```
 
 use std::ops::ControlFlow;
@@ -10,35 +13,37 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use types::limits;
 
-use super::{Context, Stop, refusal, session};
+use super::{CommandError, Context, refusal, session};
 use crate::command::Body;
-use crate::outcome::{Done, Effect, Empty, Refusal, RefusalKind, StepDone};
+use crate::outcome::{CommandResult, Effect, Empty, Refusal, RefusalKind, StepResult};
 use crate::record::Space;
 use crate::record::key::{self, Kind};
 use crate::record::kv::Namespace;
 use crate::view::{View, ViewError};
 
-/// What anybody is told who asks something of it.
+/// The refusal for any request to a deleted namespace.
 pub(crate) fn refused() -> Refusal {
     refusal(RefusalKind::NotFound, "this namespace was deleted")
 }
 
-/// Refuses a command for a key space that is gone, whoever sends it, unless it is about that.
+/// Rejects every command for a deleted key space, except those that carry out the deletion.
 pub(super) fn check(
     context: &mut Context<'_>,
     space: Space,
     body: &Body,
 ) -> Result<Option<Refusal>, ViewError> {
     let empties = matches!(body, Body::NamespaceDelete(_) | Body::CompactStep(_));
-    let closed = !empties && space.is_key_space() && context.numbers(space)?.deleted;
+    let closed = !empties && space.is_key_space() && context.metadata(space)?.deleted;
     Ok(closed.then(refused))
 }
 
-/// The command. Told again, it changes nothing.
-pub(super) fn delete(context: &mut Context<'_>, space: Space) -> Result<Done, Stop> {
-    let old = context.numbers(space)?.clone();
+/// Handles `NamespaceDelete`. Idempotent.
+pub(super) fn delete(context: &mut Context<'_>, space: Space) -> Result<CommandResult, CommandError> {
+    let old = context.metadata(space)?.clone();
     if !old.deleted {
-        context.overlay.put(key::gone(space), Bytes::new())?;
+        context
+            .overlay
+            .put(key::namespace_tombstone(space), Bytes::new())?;
         let closed = Namespace {
             deleted: true,
             compaction_pending: true,
@@ -46,45 +51,49 @@ pub(super) fn delete(context: &mut Context<'_>, space: Space) -> Result<Done, St
             compact_revision: old.revision,
             ..Namespace::default()
         };
-        context.set_numbers(space, closed);
+        context.set_metadata(space, closed);
         context.push_effect(Effect::Compaction {
             namespace: space.namespace.0,
         });
     }
-    Ok(Done::Empty(Empty {}))
+    Ok(CommandResult::Empty(Empty {}))
 }
 
-/// A step of compaction: keys with their history and leases first, then sessions, and with the last of them the numbers.
-pub(super) fn clear(context: &mut Context<'_>, space: Space, limit: usize) -> Result<Done, Stop> {
+/// One cleanup step. Removes keys, history and leases first, then sessions, and finally the metadata record.
+pub(super) fn clear(
+    context: &mut Context<'_>,
+    space: Space,
+    limit: usize,
+) -> Result<CommandResult, CommandError> {
     let mut removed = remove_records(context, space, limit)?;
     if removed == 0 {
-        removed = session::end_silent(context, space, u64::MAX)?.removed;
+        removed = session::expire_idle(context, space, u64::MAX)?.removed;
     }
     if removed == 0 {
-        context.remove_numbers(space)?;
+        context.remove_metadata(space)?;
     }
-    Ok(Done::Step(StepDone {
+    Ok(CommandResult::Step(StepResult {
         remaining: removed > 0,
         removed,
     }))
 }
 
-/// Removes the first records of keys and leases: so many, or fewer if they are large.
+/// Removes up to `limit` key and lease records, or fewer if they are large.
 fn remove_records(context: &Context<'_>, space: Space, limit: usize) -> Result<u64, ViewError> {
     let (from, _) = key::family(space, Kind::Head);
     let (_, to) = key::family(space, Kind::Samples);
     let overlay = &context.overlay;
-    let (mut met, mut met_bytes) = (Vec::new(), 0);
+    let (mut scanned, mut scanned_bytes) = (Vec::new(), 0);
     overlay.scan(&from, &to, false, &mut |key, value| {
-        met.push((Bytes::copy_from_slice(key), overlay.hash_of(key, value)));
-        met_bytes += (key.len() + value.len()) as u64;
-        match met.len() >= limit || met_bytes >= limits::COMPACT_STEP_BYTES {
+        scanned.push((Bytes::copy_from_slice(key), overlay.hash_of(key, value)));
+        scanned_bytes += (key.len() + value.len()) as u64;
+        match scanned.len() >= limit || scanned_bytes >= limits::COMPACT_STEP_BYTES {
             true => ControlFlow::Break(()),
             false => ControlFlow::Continue(()),
         }
     })?;
-    let removed = met.len() as u64;
-    for (key, hash) in met {
+    let removed = scanned.len() as u64;
+    for (key, hash) in scanned {
         overlay.remove_hashed(key, hash)?;
     }
     Ok(removed)

@@ -1,97 +1,103 @@
-//! Puts and deletes, alone or as parts of one revision.
+//! Puts and deletes, as single commands or as part of a larger revision.
+//!
+//! Do not reword the refusal messages that start with `etcdserver:`: etcd clients match on them.
 
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use prost::Message;
+use types::injected_bug::{self, InjectedBug};
 use types::limits;
-use types::planted::{self, Planted};
 
-use super::room::{Room, deleted_bytes, pair_bytes};
-use super::{Context, Stop, refusal};
-use crate::command::{DeleteRangeRequest, KeyValue, LINKED_FORMAT, PutRequest};
-use crate::outcome::{Deleted, Done, Event, EventKind, Events, Put, Refusal, RefusalKind};
+use super::budget::{ByteBudget, delete_cost_bytes, kv_cost_bytes};
+use super::{CommandError, Context, refusal};
+use crate::command::{DeleteRangeRequest, KeyValue, LINKED_HISTORY_FORMAT, PutRequest};
+use crate::outcome::{CommandResult, Deleted, Event, EventKind, Events, Put, Refusal, RefusalKind};
 use crate::record::key::{self, UserRange};
-use crate::record::kv::{self, Namespace, Pair, Place};
+use crate::record::kv::{self, EventPosition, KvRecord, Namespace};
 use crate::record::{Space, decode, encode};
 use crate::view::{View, ViewError};
 
-/// Changes of one revision being made. One that is refused once the first was made must be taken back, as those of a
-/// transaction are; a single put or delete never is.
+/// Builds one revision. If an operation is rejected after an earlier one has written, the caller must roll
+/// back the overlay, as transactions do. A single put or delete is always rejected before it writes.
 pub(super) struct Write<'c, 'v> {
     pub context: &'c mut Context<'v>,
     pub space: Space,
-    /// Numbers of the space as they will be, its revision excepted.
-    pub numbers: Namespace,
+    /// The key space's updated metadata. Its revision is incremented only by [`Write::finish`].
+    pub metadata: Namespace,
     events: Vec<Event>,
-    /// Of the previous pairs in `events`.
+    /// Total size of the previous key-values in `events`.
     previous_bytes: u64,
-    /// Whether there are none, since they would be too large.
-    cut: bool,
-    /// For the pairs in the answer.
-    pub answer: Room,
-    /// For deletions and for values that are kept.
-    changes: Room,
+    /// Whether previous key-values are omitted from the events because they are too large.
+    prev_kvs_omitted: bool,
+    /// Budget for the key-values in the response.
+    pub response_budget: ByteBudget,
+    /// Budget for deleted keys and for values rewritten by `ignore_value`.
+    change_budget: ByteBudget,
 }
 
 /// A key that is about to be deleted.
-struct Doomed {
+struct PendingDelete {
     key: Bytes,
-    /// Of its last put.
-    place: Place,
+    /// Position of the key's last put.
+    position: EventPosition,
     lease: i64,
     size_bytes: u64,
-    /// Of its head.
+    /// Hash of the key's head record.
     hash: u128,
-    /// Its pair, if anybody needs that.
+    /// The key-value, if the response or the watch event needs it.
     before: Option<KeyValue>,
 }
 
 impl<'c, 'v> Write<'c, 'v> {
     pub fn begin(context: &'c mut Context<'v>, space: Space) -> Result<Write<'c, 'v>, ViewError> {
-        let numbers = context.numbers(space)?.clone();
-        let room_bytes = context.room_bytes();
+        let metadata = context.metadata(space)?.clone();
+        let budget_bytes = context.budget_bytes();
         Ok(Write {
             context,
             space,
-            numbers,
+            metadata,
             events: Vec::new(),
             previous_bytes: 0,
-            cut: false,
-            answer: Room::of_answer(room_bytes),
-            changes: Room::of_changes(room_bytes),
+            prev_kvs_omitted: false,
+            response_budget: ByteBudget::for_response(budget_bytes),
+            change_budget: ByteBudget::for_changes(budget_bytes),
         })
     }
 
-    /// The revision that reads see now: the new one as soon as something was changed.
+    /// The revision that reads within this write see: the new one once anything has changed.
     pub fn current(&self) -> i64 {
-        self.numbers.revision + i64::from(!self.events.is_empty())
+        self.metadata.revision + i64::from(!self.events.is_empty())
     }
 
-    /// The revision that changes get.
+    /// The revision assigned to the changes.
     pub fn next(&self) -> i64 {
-        self.numbers.revision + 1
+        self.metadata.revision + 1
     }
 
-    /// The newest pair of a key, by the key of its record.
-    fn head(&self, place: &Bytes) -> Result<Option<Pair>, ViewError> {
-        let bytes = self.context.overlay.read(place)?;
-        bytes.map(|bytes| decode("a head", bytes)).transpose()
+    /// Reads a head record by its encoded key.
+    fn head(&self, head_key: &Bytes) -> Result<Option<KvRecord>, ViewError> {
+        let bytes = self.context.overlay.read(head_key)?;
+        bytes.map(|bytes| decode("a head record", bytes)).transpose()
     }
 
-    /// What a change says of the put before it. A build that does not know of that would come to other records.
-    fn link(&self, previous: Option<Place>) -> Option<Place> {
-        previous.filter(|_| self.context.state.format >= LINKED_FORMAT)
+    /// Returns the back pointer to store. It is omitted until the partition has seen the linked format,
+    /// because replicas of an older build would write different records.
+    fn link(&self, previous: Option<EventPosition>) -> Option<EventPosition> {
+        previous.filter(|_| self.context.state.format >= LINKED_HISTORY_FORMAT)
     }
 
     /// Writes a key.
-    pub fn put(&mut self, request: &PutRequest) -> Result<Put, Stop> {
-        let place = key::head(self.space, &request.key);
-        let (previous, before) = self.head(&place)?.map(|pair| (pair.place(), pair.kv)).unzip();
-        let told = request.prev_kv && !planted::is(Planted::PreviousForgotten);
-        let prev_kv = before.as_ref().filter(|_| told).cloned();
-        if let Some(told) = &prev_kv {
-            self.answer.take(pair_bytes(told))?;
+    pub fn put(&mut self, request: &PutRequest) -> Result<Put, CommandError> {
+        let head_key = key::head(self.space, &request.key);
+        let (previous, before) = self
+            .head(&head_key)?
+            .map(|record| (record.position(), record.kv))
+            .unzip();
+        let returned = request.prev_kv && !injected_bug::is_enabled(InjectedBug::PreviousForgotten);
+        let prev_kv = before.as_ref().filter(|_| returned).cloned();
+        if let Some(returned) = &prev_kv {
+            self.response_budget.charge(kv_cost_bytes(returned))?;
         }
         let revision = self.next();
         let mut kv = KeyValue {
@@ -106,7 +112,7 @@ impl<'c, 'v> Write<'c, 'v> {
             kv.create_revision = before.create_revision;
             kv.version = before.version + 1;
             if request.ignore_value {
-                self.changes.take(pair_bytes(before))?;
+                self.change_budget.charge(kv_cost_bytes(before))?;
                 kv.value = before.value.clone();
             }
             if request.ignore_lease {
@@ -114,110 +120,118 @@ impl<'c, 'v> Write<'c, 'v> {
             }
         }
         self.attach(&kv, before.as_ref())?;
-        let pair = Pair {
+        let record = KvRecord {
             kv,
             sub: self.events.len() as u32,
             delete: false,
             previous: self.link(previous),
         };
-        let encoded = encode(&pair);
-        self.context.overlay.put(place, encoded.clone())?;
-        self.numbers.live_bytes += pair.size_bytes();
+        let encoded = encode(&record);
+        self.context.overlay.put(head_key, encoded.clone())?;
+        self.metadata.live_bytes += record.size_bytes();
         match &before {
-            Some(before) => self.numbers.live_bytes -= (before.key.len() + before.value.len()) as u64,
-            None => self.numbers.keys += 1,
+            Some(before) => self.metadata.live_bytes -= (before.key.len() + before.value.len()) as u64,
+            None => self.metadata.keys += 1,
         }
-        self.record(EventKind::Put, pair, encoded, before)?;
+        self.record(EventKind::Put, record, encoded, before)?;
         Ok(Put { prev_kv })
     }
 
-    fn delete(&mut self, doomed: Doomed) -> Result<(), ViewError> {
-        let place = key::head(self.space, &doomed.key);
-        self.context.overlay.remove_hashed(place, doomed.hash)?;
-        if doomed.lease != 0 {
+    fn delete(&mut self, pending: PendingDelete) -> Result<(), ViewError> {
+        let head_key = key::head(self.space, &pending.key);
+        self.context.overlay.remove_hashed(head_key, pending.hash)?;
+        if pending.lease != 0 {
             self.context.overlay.remove_known(
-                key::attachment(self.space, doomed.lease, &doomed.key),
+                key::attachment(self.space, pending.lease, &pending.key),
                 Bytes::new(),
             )?;
         }
         let kv = KeyValue {
-            key: doomed.key,
+            key: pending.key,
             mod_revision: self.next(),
             ..Default::default()
         };
-        let pair = Pair {
+        let record = KvRecord {
             kv,
             sub: self.events.len() as u32,
             delete: true,
-            previous: self.link(Some(doomed.place)),
+            previous: self.link(Some(pending.position)),
         };
-        let encoded = encode(&pair);
-        self.numbers.keys -= 1;
-        self.numbers.live_bytes -= doomed.size_bytes;
-        if doomed.before.is_none() {
-            self.cut_events();
+        let encoded = encode(&record);
+        self.metadata.keys -= 1;
+        self.metadata.live_bytes -= pending.size_bytes;
+        if pending.before.is_none() {
+            self.omit_prev_kvs();
         }
-        self.record(EventKind::Delete, pair, encoded, doomed.before)
+        self.record(EventKind::Delete, record, encoded, pending.before)
     }
 
-    /// Deletes a range. What is refused is refused before anything is deleted.
-    pub fn delete_range(&mut self, request: &DeleteRangeRequest) -> Result<Deleted, Stop> {
+    /// Deletes a range. Any rejection happens before the first key is deleted.
+    pub fn delete_range(&mut self, request: &DeleteRangeRequest) -> Result<Deleted, CommandError> {
         let range = UserRange::new(&request.key, &request.range_end);
-        let mut doomed = self.doomed(&range, request.prev_kv)?;
-        let deleted = doomed.len() as i64;
+        let mut pending = self.collect_deletes(&range, request.prev_kv)?;
+        let deleted = pending.len() as i64;
         let prev_kvs = match request.prev_kv {
-            true => doomed.iter().filter_map(|doomed| doomed.before.clone()).collect(),
+            true => pending
+                .iter()
+                .filter_map(|pending| pending.before.clone())
+                .collect(),
             false => Vec::new(),
         };
-        if planted::is(Planted::LastKeySpared) && doomed.len() > 1 {
-            doomed.pop();
+        if injected_bug::is_enabled(InjectedBug::LastKeySpared) && pending.len() > 1 {
+            pending.pop();
         }
-        for doomed in doomed {
-            self.delete(doomed)?;
+        for pending in pending {
+            self.delete(pending)?;
         }
         Ok(Deleted { deleted, prev_kvs })
     }
 
-    /// The keys of a range, ascending; with their pairs if these are asked for, or are few enough for events.
-    fn doomed(&mut self, range: &UserRange, asked: bool) -> Result<Vec<Doomed>, Stop> {
-        let (answer, changes) = (&mut self.answer, &mut self.changes);
-        let (mut met, mut met_bytes, cut) = (Vec::new(), self.previous_bytes, self.cut);
+    /// Collects the keys in a range, in order. Their values are kept if the request needs them or if they are
+    /// small enough for watch events.
+    fn collect_deletes(
+        &mut self,
+        range: &UserRange,
+        wants_prev_kv: bool,
+    ) -> Result<Vec<PendingDelete>, CommandError> {
+        let (response_budget, change_budget) = (&mut self.response_budget, &mut self.change_budget);
+        let (mut deletes, mut prev_bytes, omitted) = (Vec::new(), self.previous_bytes, self.prev_kvs_omitted);
         let overlay = &self.context.overlay;
-        each_head(self.context, self.space, range, &mut |place, value| {
-            let pair: Pair = decode("a head", Bytes::copy_from_slice(value))?;
-            let kv = &pair.kv;
-            changes.take(deleted_bytes(&kv.key))?;
-            if asked {
-                answer.take(pair_bytes(kv))?;
+        each_head(self.context, self.space, range, &mut |head_key, value| {
+            let record: KvRecord = decode("a head record", Bytes::copy_from_slice(value))?;
+            let kv = &record.kv;
+            change_budget.charge(delete_cost_bytes(&kv.key))?;
+            if wants_prev_kv {
+                response_budget.charge(kv_cost_bytes(kv))?;
             }
-            met_bytes += bytes_of(kv);
-            let needed = asked || (!cut && met_bytes <= limits::WATCH_PREVIOUS_BYTES);
-            met.push(Doomed {
-                // A copy: the key as decoded would keep the whole record.
+            prev_bytes += bytes_of(kv);
+            let needed = wants_prev_kv || (!omitted && prev_bytes <= limits::WATCH_PREV_KV_BYTES);
+            deletes.push(PendingDelete {
+                // Copy the key, because the decoded slice would keep the whole record alive.
                 key: Bytes::copy_from_slice(&kv.key),
-                place: pair.place(),
+                position: record.position(),
                 lease: kv.lease,
                 size_bytes: bytes_of(kv),
-                hash: overlay.hash_of(place, value),
-                before: needed.then_some(pair.kv),
+                hash: overlay.hash_of(head_key, value),
+                before: needed.then_some(record.kv),
             });
             Ok(ControlFlow::Continue(()))
         })?;
-        Ok(met)
+        Ok(deletes)
     }
 
-    /// Whether there is room to delete one key more.
+    /// Whether the budget allows deleting one more key.
     pub fn can_delete(&self, user_key: &[u8]) -> bool {
-        self.changes.fits(deleted_bytes(user_key))
+        self.change_budget.fits(delete_cost_bytes(user_key))
     }
 
-    /// Deletes a key that is attached to a lease, which ends.
-    pub fn delete_attached(&mut self, user_key: &[u8], lease: i64) -> Result<(), Stop> {
+    /// Deletes a key attached to a lease that is being revoked or expired.
+    pub fn delete_attached(&mut self, user_key: &[u8], lease: i64) -> Result<(), CommandError> {
         let range = UserRange::One(Bytes::copy_from_slice(user_key));
-        match self.doomed(&range, false)?.pop() {
-            Some(doomed) if doomed.lease == lease => Ok(self.delete(doomed)?),
+        match self.collect_deletes(&range, false)?.pop() {
+            Some(pending) if pending.lease == lease => Ok(self.delete(pending)?),
             _ => Err(ViewError::new(format!(
-                "key {user_key:02x?} is attached to lease {lease}, and does not say so"
+                "key {user_key:02x?} is attached to lease {lease}, but its head record disagrees"
             ))
             .into()),
         }
@@ -241,85 +255,89 @@ impl<'c, 'v> Write<'c, 'v> {
         Ok(())
     }
 
-    /// Version, log record and event of one change.
+    /// Writes the version and log records of one change and queues its watch event.
     fn record(
         &mut self,
         kind: EventKind,
-        pair: Pair,
+        entry: KvRecord,
         encoded: Bytes,
         prev_kv: Option<KeyValue>,
     ) -> Result<(), ViewError> {
-        let revision = pair.kv.mod_revision;
-        let version = pair.version();
+        let revision = entry.kv.mod_revision;
+        let version = entry.version();
         let overlay = &self.context.overlay;
-        overlay.insert(key::version(self.space, &pair.kv.key, revision), encode(&version))?;
-        overlay.insert(key::log(self.space, revision, pair.sub), encoded)?;
-        self.numbers.total_bytes += pair.size_bytes();
+        overlay.insert(
+            key::version(self.space, &entry.kv.key, revision),
+            encode(&version),
+        )?;
+        overlay.insert(key::log(self.space, revision, entry.sub), encoded)?;
+        self.metadata.total_bytes += entry.size_bytes();
         self.previous_bytes += prev_kv.as_ref().map_or(0, bytes_of);
-        if self.previous_bytes > limits::WATCH_PREVIOUS_BYTES {
-            self.cut_events();
+        if self.previous_bytes > limits::WATCH_PREV_KV_BYTES {
+            self.omit_prev_kvs();
         }
         self.events.push(Event {
             kind,
-            kv: pair.kv,
-            prev_kv: prev_kv.filter(|_| !self.cut),
+            kv: entry.kv,
+            prev_kv: prev_kv.filter(|_| !self.prev_kvs_omitted),
         });
         Ok(())
     }
 
-    /// Leaves previous pairs out of the revision's events.
-    fn cut_events(&mut self) {
-        if !self.cut {
-            self.cut = true;
+    /// Drops the previous key-values from all events of this revision.
+    fn omit_prev_kvs(&mut self) {
+        if !self.prev_kvs_omitted {
+            self.prev_kvs_omitted = true;
             self.events.iter_mut().for_each(|event| event.prev_kv = None);
         }
     }
 
-    /// Ends the revision: it is raised if anything changed.
+    /// Completes the write. The revision is incremented only if something changed.
     pub fn finish(mut self) {
-        self.context.grown_bytes += self.answer.taken_bytes() + self.changes.taken_bytes();
+        self.context.used_bytes += self.response_budget.used_bytes() + self.change_budget.used_bytes();
         if !self.events.is_empty() {
-            let stuck = planted::is(Planted::RevisionStuck) && self.numbers.revision % 20 == 19;
-            self.numbers.revision += i64::from(!stuck);
+            let stuck =
+                injected_bug::is_enabled(InjectedBug::RevisionStuck) && self.metadata.revision % 20 == 19;
+            self.metadata.revision += i64::from(!stuck);
             self.context.push_events(Events {
                 namespace: self.space.namespace.0,
-                revision: self.numbers.revision,
+                revision: self.metadata.revision,
                 events: self.events,
-                cut: self.cut,
+                prev_kvs_omitted: self.prev_kvs_omitted,
             });
-            if planted::is(Planted::RevisionBack) && self.numbers.revision % 20 == 0 {
-                self.numbers.revision -= 10;
+            if injected_bug::is_enabled(InjectedBug::RevisionBack) && self.metadata.revision % 20 == 0 {
+                self.metadata.revision -= 10;
             }
         }
-        self.context.set_numbers(self.space, self.numbers);
+        self.context.set_metadata(self.space, self.metadata);
     }
 }
 
-/// Whether a visit goes on, or why the command ends.
-type Met = Result<ControlFlow<()>, Stop>;
+/// A visitor's result: whether to continue the scan, or the error that ends the command.
+type VisitResult = Result<ControlFlow<()>, CommandError>;
 
-/// Visits the heads of a range, ascending, one at a time.
+/// Visits the head records of a range in key order, one at a time.
 pub(super) fn each_head(
     context: &Context<'_>,
     space: Space,
     range: &UserRange,
-    visit: &mut dyn FnMut(&[u8], &[u8]) -> Met,
-) -> Result<(), Stop> {
+    visit: &mut dyn FnMut(&[u8], &[u8]) -> VisitResult,
+) -> Result<(), CommandError> {
     let overlay = &context.overlay;
     let UserRange::One(user_key) = range else {
         let (from, to) = range.heads(space);
-        let mut stop = None;
-        overlay.scan(&from, &to, false, &mut |place, value| {
-            visit(place, value).unwrap_or_else(|why| {
-                stop = Some(why);
+        let mut failure = None;
+        overlay.scan(&from, &to, false, &mut |head_key, value| {
+            visit(head_key, value).unwrap_or_else(|error| {
+                failure = Some(error);
                 ControlFlow::Break(())
             })
         })?;
-        return stop.map_or(Ok(()), Err);
+        return failure.map_or(Ok(()), Err);
     };
-    let place = key::head(space, user_key);
-    if let Some(value) = overlay.get(&place)? {
-        let _ = visit(&place, &value)?;
+    let head_key = key::head(space, user_key);
+    if let Some(value) = overlay.get(&head_key)? {
+        let _ = visit(&head_key, &value)?;
     }
     Ok(())
 }
@@ -328,16 +346,16 @@ fn bytes_of(kv: &KeyValue) -> u64 {
     (kv.key.len() + kv.value.len()) as u64
 }
 
-/// What is wrong with a put whatever the state.
+/// Stateless validation of a put.
 pub(super) fn check_put(request: &PutRequest) -> Result<(), Refusal> {
     if request.key.is_empty() {
         return Err(refusal(RefusalKind::EmptyKey, "etcdserver: key is not provided"));
     }
     if request.key.len() > limits::KEY_BYTES {
         let text = format!(
-            "the key has {} bytes, the limit is {}",
-            request.key.len(),
-            limits::KEY_BYTES
+            "key must be at most {} bytes, got {}",
+            limits::KEY_BYTES,
+            request.key.len()
         );
         return Err(refusal(RefusalKind::Invalid, text));
     }
@@ -350,7 +368,7 @@ pub(super) fn check_put(request: &PutRequest) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// What is wrong with a delete whatever the state.
+/// Stateless validation of a delete.
 pub(super) fn check_delete(request: &DeleteRangeRequest) -> Result<(), Refusal> {
     if request.key.is_empty() {
         return Err(refusal(RefusalKind::EmptyKey, "etcdserver: key is not provided"));
@@ -358,7 +376,7 @@ pub(super) fn check_delete(request: &DeleteRangeRequest) -> Result<(), Refusal> 
     Ok(())
 }
 
-/// Refuses what is too large for a log entry.
+/// Rejects a request that is too large for a log entry.
 pub(super) fn check_size(encoded_bytes: usize) -> Result<(), Refusal> {
     if encoded_bytes > limits::REQUEST_BYTES {
         return Err(refusal(RefusalKind::Invalid, "etcdserver: request is too large"));
@@ -366,16 +384,17 @@ pub(super) fn check_size(encoded_bytes: usize) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Refuses what the namespace has no room for.
-pub(super) fn check_quota(numbers: &Namespace, more_bytes: u64) -> Result<(), Refusal> {
-    let quota = numbers.quota_bytes();
-    let held = numbers
+/// Rejects a write that would exceed the namespace's quota.
+pub(super) fn check_quota(metadata: &Namespace, more_bytes: u64) -> Result<(), Refusal> {
+    let quota = metadata.quota_bytes();
+    let used = metadata
         .leases
         .saturating_mul(limits::LEASE_BYTES)
-        .saturating_add(numbers.total_bytes);
-    if more_bytes > 0 && held.saturating_add(more_bytes) > quota {
-        let text = format!("the namespace holds {held} of at most {quota} bytes");
-        return Err(super::refusal_at(
+        .saturating_add(metadata.total_bytes);
+    if more_bytes > 0 && used.saturating_add(more_bytes) > quota {
+        let text =
+            format!("namespace quota exceeded: {used} of {quota} bytes used, {more_bytes} more needed");
+        return Err(super::refusal_with_detail(
             RefusalKind::NoSpace,
             text,
             quota.min(i64::MAX as u64) as i64,
@@ -384,8 +403,8 @@ pub(super) fn check_quota(numbers: &Namespace, more_bytes: u64) -> Result<(), Re
     Ok(())
 }
 
-/// Refuses a lease that does not exist.
-pub(super) fn check_lease(context: &Context<'_>, space: Space, id: i64) -> Result<(), Stop> {
+/// Rejects a reference to a lease that does not exist.
+pub(super) fn check_lease(context: &Context<'_>, space: Space, id: i64) -> Result<(), CommandError> {
     if id != 0 && context.overlay.read(&key::lease(space, id))?.is_none() {
         return Err(refusal(
             RefusalKind::LeaseNotFound,
@@ -396,8 +415,12 @@ pub(super) fn check_lease(context: &Context<'_>, space: Space, id: i64) -> Resul
     Ok(())
 }
 
-/// Refuses to keep the value or lease of a key that does not exist.
-pub(super) fn check_kept(context: &Context<'_>, space: Space, request: &PutRequest) -> Result<(), Stop> {
+/// Rejects `ignore_value` and `ignore_lease` for a key that does not exist.
+pub(super) fn check_key_exists(
+    context: &Context<'_>,
+    space: Space,
+    request: &PutRequest,
+) -> Result<(), CommandError> {
     let keeps = request.ignore_value || request.ignore_lease;
     if keeps && context.overlay.get(&key::head(space, &request.key))?.is_none() {
         return Err(refusal(RefusalKind::KeyNotFound, "etcdserver: key not found").into());
@@ -405,39 +428,43 @@ pub(super) fn check_kept(context: &Context<'_>, space: Space, request: &PutReque
     Ok(())
 }
 
-/// Bytes that a put adds; the value that it keeps is written anew.
+/// Bytes that a put adds to the history. With `ignore_value`, the existing value is stored again.
 pub(super) fn put_bytes(context: &Context<'_>, space: Space, request: &PutRequest) -> Result<u64, ViewError> {
-    let kept = match request.ignore_value {
-        true => kv::head(&context.overlay, space, &request.key)?.map_or(0, |pair| pair.kv.value.len()),
+    let existing_bytes = match request.ignore_value {
+        true => kv::head(&context.overlay, space, &request.key)?.map_or(0, |record| record.kv.value.len()),
         false => 0,
     };
-    Ok((request.key.len() + request.value.len() + kept) as u64)
+    Ok((request.key.len() + request.value.len() + existing_bytes) as u64)
 }
 
-/// The command.
-pub(super) fn put(context: &mut Context<'_>, space: Space, request: &PutRequest) -> Result<Done, Stop> {
+/// Handles `Put`.
+pub(super) fn put(
+    context: &mut Context<'_>,
+    space: Space,
+    request: &PutRequest,
+) -> Result<CommandResult, CommandError> {
     check_put(request)?;
     check_size(request.encoded_len())?;
     let bytes = put_bytes(context, space, request)?;
-    check_quota(context.numbers(space)?, bytes)?;
+    check_quota(context.metadata(space)?, bytes)?;
     check_lease(context, space, request.lease)?;
-    check_kept(context, space, request)?;
+    check_key_exists(context, space, request)?;
     let mut write = Write::begin(context, space)?;
-    let done = write.put(request)?;
+    let result = write.put(request)?;
     write.finish();
-    Ok(Done::Put(done))
+    Ok(CommandResult::Put(result))
 }
 
-/// The command.
+/// Handles `DeleteRange`.
 pub(super) fn delete_range(
     context: &mut Context<'_>,
     space: Space,
     request: &DeleteRangeRequest,
-) -> Result<Done, Stop> {
+) -> Result<CommandResult, CommandError> {
     check_delete(request)?;
     check_size(request.encoded_len())?;
     let mut write = Write::begin(context, space)?;
     let deleted = write.delete_range(request)?;
     write.finish();
-    Ok(Done::Deleted(deleted))
+    Ok(CommandResult::Deleted(deleted))
 }

@@ -1,26 +1,49 @@
-//! Leases, on the machine's clock.
+//! Leases and the partition clock.
+//!
+//! All replicas must expire a lease at the same log position, so none of them may consult a local clock.
+//! Instead the leader stamps each batch with the *partition clock*, and `apply` keeps the maximum. The leader
+//! logs a `Tick` about once a second while leases exist. A new leader continues from the applied clock plus
+//! the time since it applied that entry, capped at one second. An outage therefore does not count against
+//! leases, and a leader change does not reset them.
+//!
+//! Unlike in etcd, keep-alives go through the log. Expiry is also a command: the leader finds overdue leases
+//! in the deadline index and proposes `LeaseExpire` with the generation it saw. See docs/design/leases.md.
+//!
+//! Invariants:
+//!
+//! - A lease never expires before its deadline on the partition clock.
+//! - A keep-alive increments the generation, so an expiry proposed before it has no effect.
+//! - A lease past its deadline cannot be renewed, even if `LeaseExpire` has not been applied yet.
+//! - A lease's keys are deleted in one revision, unless they exceed the command's byte budget. In that case
+//!   the lease stays overdue and further `LeaseExpire` commands delete the rest.
+//!
+//! Do not reword the refusal messages: etcd clients match on them.
 
+use types::injected_bug::{self, InjectedBug};
 use types::limits;
-use types::planted::{self, Planted};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::kv_write::{self, Write};
-use super::{Context, Stop, refusal};
+use super::{CommandError, Context, refusal};
 use crate::command::{LeaseExpire, LeaseGrant};
-use crate::outcome::{Done, Empty, LeaseDone, Refusal, RefusalKind, StepDone};
+use crate::outcome::{CommandResult, Empty, LeaseResult, Refusal, RefusalKind, StepResult};
 use crate::record::lease::{Deadline, Lease};
 use crate::record::{Space, decode, encode, key};
 use crate::view::ViewError;
 
-/// The command.
-pub(super) fn grant(context: &mut Context<'_>, space: Space, request: &LeaseGrant) -> Result<Done, Stop> {
+/// Handles `LeaseGrant`.
+pub(super) fn grant(
+    context: &mut Context<'_>,
+    space: Space,
+    request: &LeaseGrant,
+) -> Result<CommandResult, CommandError> {
     if request.ttl_s > limits::LEASE_TTL_MAX_S {
         return Err(refusal(RefusalKind::LeaseTtlTooLarge, "etcdserver: too large lease TTL").into());
     }
-    let mut numbers = context.numbers(space)?.clone();
-    kv_write::check_quota(&numbers, limits::LEASE_BYTES)?;
+    let mut metadata = context.metadata(space)?.clone();
+    kv_write::check_quota(&metadata, limits::LEASE_BYTES)?;
     let id = match request.id {
-        0 => draw(context, space, &mut numbers.lease_draws)?,
+        0 => allocate_id(context, space, &mut metadata.lease_id_counter)?,
         id if read(context, space, id)?.is_some() => {
             return Err(refusal(RefusalKind::LeaseExists, "etcdserver: lease already exists").into());
         }
@@ -34,28 +57,38 @@ pub(super) fn grant(context: &mut Context<'_>, space: Space, request: &LeaseGran
         generation: 1,
     };
     write(context, space, &lease)?;
-    numbers.leases += 1;
-    context.set_numbers(space, numbers);
-    Ok(Done::Lease(LeaseDone { id, ttl_s }))
+    metadata.leases += 1;
+    context.set_metadata(space, metadata);
+    Ok(CommandResult::Lease(LeaseResult { id, ttl_s }))
 }
 
-/// The command.
-pub(super) fn revoke(context: &mut Context<'_>, space: Space, id: i64) -> Result<Done, Stop> {
+/// Handles `LeaseRevoke`.
+pub(super) fn revoke(
+    context: &mut Context<'_>,
+    space: Space,
+    id: i64,
+) -> Result<CommandResult, CommandError> {
     let lease = existing(context, space, id)?;
-    if !end(context, space, &lease)? {
-        // It is due now, so that nobody can renew it and the rest goes as if it had expired.
-        let over = Lease {
+    if !delete_lease(context, space, &lease)? {
+        // Keys remain. Move the deadline to now, so that the lease cannot be renewed and expiry deletes the
+        // rest.
+        let overdue = Lease {
             deadline_ms: lease.deadline_ms.min(context.clock_ms()),
             ..lease
         };
-        forget_deadline(context, space, &lease)?;
-        write(context, space, &over)?;
+        remove_deadline(context, space, &lease)?;
+        write(context, space, &overdue)?;
     }
-    Ok(Done::Empty(Empty {}))
+    Ok(CommandResult::Empty(Empty {}))
 }
 
-/// The command. A lease past its deadline is over, though it is not ended yet: nobody can bring it back.
-pub(super) fn keep_alive(context: &mut Context<'_>, space: Space, id: i64) -> Result<Done, Stop> {
+/// Handles `LeaseKeepAlive`. A lease past its deadline cannot be renewed, even though its record still
+/// exists.
+pub(super) fn keep_alive(
+    context: &mut Context<'_>,
+    space: Space,
+    id: i64,
+) -> Result<CommandResult, CommandError> {
     let old = existing(context, space, id)?;
     if old.deadline_ms <= context.clock_ms() {
         return Err(not_found().into());
@@ -65,32 +98,37 @@ pub(super) fn keep_alive(context: &mut Context<'_>, space: Space, id: i64) -> Re
         generation: old.generation + 1,
         ..old
     };
-    forget_deadline(context, space, &old)?;
+    remove_deadline(context, space, &old)?;
     write(context, space, &renewed)?;
-    Ok(Done::Lease(LeaseDone {
+    Ok(CommandResult::Lease(LeaseResult {
         id,
         ttl_s: renewed.ttl_s,
     }))
 }
 
-/// The command. Void if the lease was renewed or ended since; `remaining` says whether to repeat it.
-pub(super) fn expire(context: &mut Context<'_>, space: Space, request: &LeaseExpire) -> Result<Done, Stop> {
+/// Handles `LeaseExpire`. Has no effect if the lease was renewed or removed since it was proposed. A result
+/// with `remaining` set means that the command must be repeated.
+pub(super) fn expire(
+    context: &mut Context<'_>,
+    space: Space,
+    request: &LeaseExpire,
+) -> Result<CommandResult, CommandError> {
     let lease = read(context, space, request.id)?;
-    let due = lease
+    let expired = lease
         .filter(|lease| lease.generation == request.generation && lease.deadline_ms <= context.clock_ms());
-    if let Some(lease) = due
-        && !end(context, space, &lease)?
+    if let Some(lease) = expired
+        && !delete_lease(context, space, &lease)?
     {
-        return Ok(Done::Step(StepDone {
+        return Ok(CommandResult::Step(StepResult {
             remaining: true,
             removed: 0,
         }));
     }
-    Ok(Done::Empty(Empty {}))
+    Ok(CommandResult::Empty(Empty {}))
 }
 
 fn deadline(context: &Context<'_>, ttl_s: i64) -> u64 {
-    let second_ms = if planted::is(Planted::LeaseEarly) {
+    let second_ms = if injected_bug::is_enabled(InjectedBug::LeaseEarly) {
         500
     } else {
         1000
@@ -108,7 +146,7 @@ pub(super) fn read(context: &Context<'_>, space: Space, id: i64) -> Result<Optio
         .transpose()
 }
 
-fn existing(context: &Context<'_>, space: Space, id: i64) -> Result<Lease, Stop> {
+fn existing(context: &Context<'_>, space: Space, id: i64) -> Result<Lease, CommandError> {
     read(context, space, id)?.ok_or_else(|| not_found().into())
 }
 
@@ -119,12 +157,13 @@ fn not_found() -> Refusal {
     )
 }
 
-/// A free id, from a counter that only grows, spread over the positive numbers as etcd's random ones are.
-fn draw(context: &Context<'_>, space: Space, draws: &mut u64) -> Result<i64, ViewError> {
+/// Allocates an unused id by hashing a monotonic counter. Ids are deterministic, but spread over the positive
+/// range like etcd's.
+fn allocate_id(context: &Context<'_>, space: Space, counter: &mut u64) -> Result<i64, ViewError> {
     loop {
-        *draws += 1;
+        *counter += 1;
         let mut seed = key::single(space, key::Kind::Lease).to_vec();
-        seed.extend_from_slice(&draws.to_be_bytes());
+        seed.extend_from_slice(&counter.to_be_bytes());
         let id = (xxh3_64(&seed) & i64::MAX as u64) as i64;
         if id != 0 && read(context, space, id)?.is_none() {
             return Ok(id);
@@ -143,7 +182,7 @@ pub(super) fn write(context: &Context<'_>, space: Space, lease: &Lease) -> Resul
     )
 }
 
-pub(super) fn forget_deadline(context: &Context<'_>, space: Space, lease: &Lease) -> Result<(), ViewError> {
+pub(super) fn remove_deadline(context: &Context<'_>, space: Space, lease: &Lease) -> Result<(), ViewError> {
     let index = key::deadline(space, lease.deadline_ms, lease.id);
     context.overlay.remove_known(
         index,
@@ -153,10 +192,10 @@ pub(super) fn forget_deadline(context: &Context<'_>, space: Space, lease: &Lease
     )
 }
 
-/// Deletes the attached keys in one revision, then the lease. If there are too many for that, it deletes some and returns
-/// false.
-fn end(context: &mut Context<'_>, space: Space, lease: &Lease) -> Result<bool, Stop> {
-    const KEYS: usize = (limits::GROWN_BYTES / limits::DELETED_KEY_BYTES) as usize;
+/// Deletes the attached keys in one revision, then the lease. If the keys exceed the budget, deletes as many
+/// as fit and returns false.
+fn delete_lease(context: &mut Context<'_>, space: Space, lease: &Lease) -> Result<bool, CommandError> {
+    const KEYS: usize = (limits::WRITE_BUDGET_BYTES / limits::DELETED_KEY_BYTES) as usize;
     let keys = crate::record::lease::first_keys(&context.overlay, space, lease.id, KEYS + 1)?;
     let mut write = Write::begin(context, space)?;
     for key in keys {
@@ -166,11 +205,11 @@ fn end(context: &mut Context<'_>, space: Space, lease: &Lease) -> Result<bool, S
         }
         write.delete_attached(&key, lease.id)?;
     }
-    let leases = write.numbers.leases.checked_sub(1);
-    write.numbers.leases =
-        leases.ok_or_else(|| ViewError::new(format!("leases of {space:?} were miscounted")))?;
+    let leases = write.metadata.leases.checked_sub(1);
+    write.metadata.leases =
+        leases.ok_or_else(|| ViewError::new(format!("lease count of {space:?} would underflow")))?;
     write.finish();
-    forget_deadline(context, space, lease)?;
+    remove_deadline(context, space, lease)?;
     context.overlay.remove(key::lease(space, lease.id))?;
     Ok(true)
 }

@@ -1,12 +1,16 @@
-//! Changes of the cluster's records. Preconditions are checked here, at apply: a plan made from an older state is
-//! refused, never merged.
+//! Applies changes to the cluster map.
+//!
+//! Preconditions are checked at apply time. A plan computed from an older state is rejected, never merged.
+//!
+//! Do not reword the refusal messages here or in the submodules: sessions cache them, so they are replicated
+//! state (see [`mod@crate::apply`]).
 
 use types::epoch::SLOT_MAP_SINCE;
 use types::limits;
 
-use super::{Context, Stop, refusal, refusal_at};
+use super::{CommandError, Context, refusal, refusal_with_detail};
 use crate::command::NamespaceSettings;
-use crate::outcome::{Allocated, Done, Effect, Empty, Refusal, RefusalKind};
+use crate::outcome::{Allocated, CommandResult, Effect, Empty, Refusal, RefusalKind};
 use crate::record::key::{self, Kind};
 use crate::record::meta::{
     self as records, Bootstrap, Change, Cluster, MetaCommand, Namespace, Node, NodeState, Partition, Replica,
@@ -15,18 +19,19 @@ use crate::record::meta::{
 use crate::record::{Space, encode};
 use crate::view::ViewError;
 
+mod alarms;
 mod hosts;
 mod namespaces;
 mod nodes;
 mod replicas;
 mod snapshots;
 
-/// The command: the change, and if it changed anything of the map, its revision.
-pub(super) fn meta(context: &mut Context<'_>, command: &MetaCommand) -> Result<Done, Stop> {
+/// Handles `Meta`. Increments the map's revision if the map changed.
+pub(super) fn meta(context: &mut Context<'_>, command: &MetaCommand) -> Result<CommandResult, CommandError> {
     let change = command
         .change
         .as_ref()
-        .expect("checked before anything is executed");
+        .expect("unknown commands fail before dispatch");
     let cluster = records::cluster(&context.overlay)?;
     let mut cluster = match (change, cluster) {
         (Change::Bootstrap(_), Some(cluster)) => {
@@ -42,7 +47,7 @@ pub(super) fn meta(context: &mut Context<'_>, command: &MetaCommand) -> Result<D
         context,
         cluster: &mut cluster,
     };
-    let done = match change {
+    let result = match change {
         Change::Bootstrap(request) => edit.bootstrap(request),
         Change::AdmitNode(request) => edit.admit(request),
         Change::NodeStarted(request) => edit.started(request),
@@ -55,7 +60,7 @@ pub(super) fn meta(context: &mut Context<'_>, command: &MetaCommand) -> Result<D
         Change::SetFrozen(request) => edit.set_frozen(request.frozen),
         Change::RaiseVersion(request) => edit.raise_version(request.version),
         Change::MoveReplica(request) => edit.move_replica(request),
-        Change::Note(request) => Ok(Done::Allocated(Allocated {
+        Change::Noop(request) => Ok(CommandResult::Allocated(Allocated {
             id: request.token,
             generation: 0,
         })),
@@ -64,6 +69,8 @@ pub(super) fn meta(context: &mut Context<'_>, command: &MetaCommand) -> Result<D
         Change::PutHost(request) => edit.put_host(request),
         Change::SetHostLeaving(request) => edit.set_host_leaving(request),
         Change::RemoveHost(request) => edit.remove_host(request),
+        Change::SetAlarm(request) => edit.set_alarm(request),
+        Change::PinLeader(request) => edit.pin_leader(*request),
     }?;
     if cluster.map_revision != before {
         context
@@ -71,7 +78,7 @@ pub(super) fn meta(context: &mut Context<'_>, command: &MetaCommand) -> Result<D
             .put(key::single(Space::PARTITION, Kind::Cluster), encode(&cluster))?;
         context.push_effect(Effect::MetaChanged);
     }
-    Ok(done)
+    Ok(result)
 }
 
 /// Revision of the map; 0 before bootstrap.
@@ -102,10 +109,12 @@ fn new_cluster(request: &Bootstrap) -> Result<Cluster, Refusal> {
         partitions: request.partitions,
         frozen: false,
         last_host: 0,
+        alarms: Vec::new(),
+        leader_pins: Vec::new(),
     })
 }
 
-/// One change being made. Writes only after its last refusal.
+/// One change in progress. There is no rollback, so handlers must finish validating before they write.
 struct Edit<'c, 'v> {
     context: &'c mut Context<'v>,
     cluster: &'c mut Cluster,
@@ -118,7 +127,7 @@ impl Edit<'_, '_> {
             .put(key::number(Space::PARTITION, kind, id), encode(record))
     }
 
-    /// To be called once by each change that changes something.
+    /// Increments the map's revision. Every handler that modifies the map must call this.
     fn changed(&mut self) {
         self.cluster.map_revision += 1;
     }
@@ -135,25 +144,25 @@ impl Edit<'_, '_> {
         }
     }
 
-    fn partition(&self, id: u32) -> Result<Partition, Stop> {
+    fn partition(&self, id: u32) -> Result<Partition, CommandError> {
         records::partition(&self.context.overlay, id)?
             .ok_or_else(|| refusal(RefusalKind::NotFound, format!("there is no partition {id}")).into())
     }
 
-    /// A partition whose generation is the one a plan was made from, if it was made from one.
-    fn partition_at(&self, id: u32, generation: u64) -> Result<Partition, Stop> {
+    /// Reads a partition and checks that it is at `generation`, unless that is 0.
+    fn partition_at(&self, id: u32, generation: u64) -> Result<Partition, CommandError> {
         let partition = self.partition(id)?;
         if generation != 0 && partition.generation != generation {
             let text = format!(
                 "partition {id} is at generation {}, not {generation}",
                 partition.generation
             );
-            return Err(refusal_at(RefusalKind::Stale, text, partition.generation as i64).into());
+            return Err(refusal_with_detail(RefusalKind::Stale, text, partition.generation as i64).into());
         }
         Ok(partition)
     }
 
-    /// Writes a partition with changed replicas.
+    /// Writes a partition whose replicas changed, and returns its new generation.
     fn put_partition(&mut self, mut partition: Partition) -> Result<u64, ViewError> {
         let voters = partition.replicas.iter().filter(|replica| replica.voter).count();
         assert!(voters > 0, "partition {} is left without a voter", partition.id);
@@ -162,7 +171,7 @@ impl Edit<'_, '_> {
         Ok(partition.generation)
     }
 
-    fn node(&self, id: u64) -> Result<Node, Stop> {
+    fn node(&self, id: u64) -> Result<Node, CommandError> {
         let node = records::node(&self.context.overlay, id)?;
         let node = node.ok_or_else(|| refusal(RefusalKind::NotFound, format!("there is no node {id}")))?;
         if node.state() == NodeState::Removed {
@@ -171,14 +180,14 @@ impl Edit<'_, '_> {
         Ok(node)
     }
 
-    /// Refuses a node that does not understand what the cluster writes.
+    /// Rejects a node that does not support the cluster version.
     fn check_version(&self, node: &Node) -> Result<(), Refusal> {
         if node.version < self.cluster.version {
             let text = format!(
                 "the node understands version {}, the cluster is at {}",
                 node.version, self.cluster.version
             );
-            return Err(refusal_at(
+            return Err(refusal_with_detail(
                 RefusalKind::Invalid,
                 text,
                 i64::from(self.cluster.version),
@@ -187,7 +196,7 @@ impl Edit<'_, '_> {
         Ok(())
     }
 
-    fn bootstrap(&mut self, request: &Bootstrap) -> Result<Done, Stop> {
+    fn bootstrap(&mut self, request: &Bootstrap) -> Result<CommandResult, CommandError> {
         let Some(node) = &request.node else {
             return Err(refusal(RefusalKind::Invalid, "bootstrap without a node").into());
         };
@@ -223,8 +232,8 @@ impl Edit<'_, '_> {
         }
         if request.version >= SLOT_MAP_SINCE.0 {
             let slots = encode(&SlotMap::spread(request.partitions));
-            let place = key::single(Space::PARTITION, Kind::Slots);
-            self.context.overlay.put(place, slots)?;
+            let slots_key = key::single(Space::PARTITION, Kind::Slots);
+            self.context.overlay.put(slots_key, slots)?;
         }
         let id = self.cluster.next_namespace;
         self.cluster.next_namespace += 1;
@@ -237,32 +246,32 @@ impl Edit<'_, '_> {
         };
         self.put(Kind::NamespaceEntry, u64::from(id), &namespace)?;
         self.changed();
-        Ok(Done::Allocated(Allocated { id: 1, generation: 1 }))
+        Ok(CommandResult::Allocated(Allocated { id: 1, generation: 1 }))
     }
 
-    fn raise_version(&mut self, version: u32) -> Result<Done, Stop> {
+    fn raise_version(&mut self, version: u32) -> Result<CommandResult, CommandError> {
         let nodes = records::nodes(&self.context.overlay)?;
-        let mut held = nodes.iter().filter(|node| node.state() != NodeState::Removed);
-        if let Some(node) = held.find(|node| node.version < version) {
+        let mut members = nodes.iter().filter(|node| node.state() != NodeState::Removed);
+        if let Some(node) = members.find(|node| node.version < version) {
             let text = format!(
                 "node {} understands version {}, not {version}",
                 node.id, node.version
             );
-            return Err(refusal_at(RefusalKind::Stale, text, node.id as i64).into());
+            return Err(refusal_with_detail(RefusalKind::Stale, text, node.id as i64).into());
         }
         if version > self.cluster.version {
             self.cluster.version = version;
             self.changed();
         }
-        Ok(Done::Empty(Empty {}))
+        Ok(CommandResult::Empty(Empty {}))
     }
 
-    fn set_frozen(&mut self, frozen: bool) -> Result<Done, Stop> {
+    fn set_frozen(&mut self, frozen: bool) -> Result<CommandResult, CommandError> {
         if self.cluster.frozen != frozen {
             self.cluster.frozen = frozen;
             self.changed();
         }
-        Ok(Done::Empty(Empty {}))
+        Ok(CommandResult::Empty(Empty {}))
     }
 }
 

@@ -1,24 +1,29 @@
-//! Settings of a key space.
+//! Applies a key space's quota and retention settings.
 
-use super::{Context, Stop, refusal};
+use super::{CommandError, Context, refusal};
 use crate::command::NamespaceSettings;
-use crate::outcome::{Done, Empty, RefusalKind};
+use crate::outcome::{CommandResult, Empty, RefusalKind};
 use crate::record::Space;
 
-/// The command. It may come late, or twice: settings older than those known change nothing.
+/// Handles `NamespaceConfigure`. It may be delayed or duplicated, so settings of an older generation are
+/// ignored.
 pub(super) fn configure(
     context: &mut Context<'_>,
     space: Space,
     settings: &NamespaceSettings,
-) -> Result<Done, Stop> {
+) -> Result<CommandResult, CommandError> {
     if settings.retain_revisions < 0 {
-        return Err(refusal(RefusalKind::Invalid, "retain_revisions is negative").into());
+        let text = format!(
+            "retain_revisions must not be negative, got {}",
+            settings.retain_revisions
+        );
+        return Err(refusal(RefusalKind::Invalid, text).into());
     }
-    let mut numbers = context.numbers(space)?.clone();
-    let known = numbers.settings.map_or(0, |settings| settings.generation);
-    if settings.generation >= known && numbers.settings.as_ref() != Some(settings) {
-        numbers.settings = Some(*settings);
-        context.set_numbers(space, numbers);
+    let mut metadata = context.metadata(space)?.clone();
+    let stored_generation = metadata.settings.map_or(0, |settings| settings.generation);
+    if settings.generation >= stored_generation && metadata.settings.as_ref() != Some(settings) {
+        metadata.settings = Some(*settings);
+        context.set_metadata(space, metadata);
     }
-    Ok(Done::Empty(Empty {}))
+    Ok(CommandResult::Empty(Empty {}))
 }

@@ -1,11 +1,22 @@
-//! Filling a key space from a snapshot. Of each key there is the newest pair only, as after a compaction: the history before
-//! counts as compacted.
+//! Restores one key space from a snapshot into a running cluster.
+//!
+//! A key space is too large for one log entry, but clients must never see part of it. The restore is
+//! therefore a sequence of numbered steps (produced by [`crate::restore::SpaceCopy`]), and the key space
+//! rejects clients until the last one. Only the latest version of each key is restored, and all earlier
+//! history counts as compacted. An [`import`] takes the same steps, but keeps the history.
 //!
 //! ```text
-//! nothing in it --Begin--> being restored --Fill, Fill, ...--> --Publish--> open
-//!                              `--GiveUp--> steps of compaction --> nothing in it
+//! empty --Begin--> restoring --Fill...--> --Publish--> open
+//!                      `--Abort--> CompactStep... --> empty
 //! ```
-//! Must never: change a key space that is open, but for taking one in which there is nothing.
+//!
+//! Invariants:
+//!
+//! - A restore never modifies an open key space, except that `Begin` reserves an empty one.
+//! - Steps apply once and in order. A repeated step has no effect.
+//! - The token fences out the steps of an aborted or superseded restore.
+
+mod import;
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -13,167 +24,212 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use types::limits;
 
-use super::{Context, Stop, deletion, lease, refusal, refusal_at};
+use super::{CommandError, Context, deletion, lease, refusal, refusal_with_detail};
 use crate::command::{Restore, RestoreBegin, RestoreFill, RestoreStep, RestoredLease};
-use crate::outcome::{Done, Effect, Empty, Events, Refusal, RefusalKind, StepDone};
+use crate::outcome::{CommandResult, Effect, Empty, Events, Refusal, RefusalKind, StepResult};
 use crate::record::key::{self, Kind};
-use crate::record::kv::{Namespace, Pair, Restored, Version};
+use crate::record::kv::{KvRecord, Namespace, RestoreProgress, Version};
 use crate::record::lease::Lease;
 use crate::record::{Space, decode, encode};
-use crate::restore::REVISIONS;
+use crate::restore::REVISION_JUMP;
 use crate::view::{View, ViewError};
 
-/// Refuses what clients ask of a key space that is being restored, or that is gone.
-pub(crate) fn check_open(numbers: &Namespace) -> Result<(), Refusal> {
-    if numbers.deleted {
+/// Rejects client requests to a key space that is being restored or was deleted.
+pub(crate) fn check_open(metadata: &Namespace) -> Result<(), Refusal> {
+    if metadata.deleted {
         return Err(deletion::refused());
     }
-    match numbers.restoring() {
+    match metadata.restoring() {
         None => Ok(()),
-        Some(restored) => Err(refusal_at(
+        Some(restored) => Err(refusal_with_detail(
             RefusalKind::Restoring,
-            "this namespace is being restored from a snapshot, and not open yet",
+            "namespace is being restored from a snapshot; retry when the restore completes",
             restored.token as i64,
         )),
     }
 }
 
-/// The command.
-pub(super) fn restore(context: &mut Context<'_>, space: Space, request: &Restore) -> Result<Done, Stop> {
+/// Handles `Restore`.
+pub(super) fn restore(
+    context: &mut Context<'_>,
+    space: Space,
+    request: &Restore,
+) -> Result<CommandResult, CommandError> {
     let step = request
         .step
         .as_ref()
-        .expect("checked before anything is executed");
-    let numbers = context.numbers(space)?.clone();
-    let known = numbers
-        .restored
-        .filter(|known| known.token == request.token && known.token != 0);
-    let next = known.map_or(0, |known| known.steps);
-    match (known, step) {
-        (Some(known), RestoreStep::GiveUp(_)) if !known.published => give_up(context, space, numbers, known),
-        (_, RestoreStep::GiveUp(_)) => {}
-        (Some(_), _) if request.number < next => {}
-        (Some(known), _) if request.number == next && !known.published => {
-            take(context, space, numbers, known, step)?;
+        .expect("unknown commands fail before dispatch");
+    let metadata = context.metadata(space)?.clone();
+    let progress = metadata
+        .restore
+        .filter(|progress| progress.token == request.token && progress.token != 0);
+    let next = progress.map_or(0, |progress| progress.steps);
+    match (progress, step) {
+        (Some(progress), RestoreStep::Abort(_)) if !progress.published => {
+            abort(context, space, metadata, progress)
         }
-        (None, RestoreStep::Begin(_)) if request.number == next && request.token != 0 => {
-            let restored = Restored {
+        (_, RestoreStep::Abort(_)) => {}
+        (Some(_), _) if request.number < next => {}
+        (Some(progress), _) if request.number == next && !progress.published => {
+            apply_step(context, space, metadata, progress, step)?;
+        }
+        (None, RestoreStep::Begin(_) | RestoreStep::Import(_))
+            if request.number == next && request.token != 0 =>
+        {
+            let restored = RestoreProgress {
                 token: request.token,
-                ..Restored::default()
+                ..RestoreProgress::default()
             };
-            take(context, space, numbers, restored, step)?;
+            apply_step(context, space, metadata, restored, step)?;
         }
         _ => {
-            let text = "this restore was given up, or another one has taken its place";
+            let text = "restore was aborted or superseded by another restore";
             return Err(refusal(RefusalKind::Stale, text).into());
         }
     }
-    Ok(Done::Empty(Empty {}))
+    Ok(CommandResult::Empty(Empty {}))
 }
 
-fn give_up(context: &mut Context<'_>, space: Space, mut numbers: Namespace, known: Restored) {
-    numbers.restored = Some(Restored { token: 0, ..known });
-    numbers.compaction_pending = true;
-    context.set_numbers(space, numbers);
+fn abort(context: &mut Context<'_>, space: Space, mut metadata: Namespace, progress: RestoreProgress) {
+    metadata.restore = Some(RestoreProgress { token: 0, ..progress });
+    metadata.compaction_pending = true;
+    context.set_metadata(space, metadata);
     context.push_effect(Effect::Compaction {
         namespace: space.namespace.0,
     });
 }
 
-/// Does the next step.
-fn take(
+/// Applies the next step.
+fn apply_step(
     context: &mut Context<'_>,
     space: Space,
-    mut numbers: Namespace,
-    mut restored: Restored,
+    mut metadata: Namespace,
+    mut restored: RestoreProgress,
     step: &RestoreStep,
-) -> Result<(), Stop> {
+) -> Result<(), CommandError> {
     match step {
-        RestoreStep::Begin(request) => begin(&mut numbers, request)?,
+        RestoreStep::Begin(request) if restored.import.is_none() => begin(&mut metadata, request)?,
+        RestoreStep::Import(request) if restored.steps == 0 => {
+            check_target(&metadata, request.revision)?;
+            import::begin(&mut metadata, request)?;
+            restored.import = Some(*request);
+        }
+        RestoreStep::Begin(_) | RestoreStep::Import(_) => {
+            return Err(refusal(RefusalKind::Invalid, "the restore has already begun").into());
+        }
         RestoreStep::Fill(request) => {
-            check(context, space, &numbers, request)?;
-            fill(context, space, &mut numbers, request)?;
+            check_leases(request)?;
+            match &restored.import {
+                Some(source) => import::fill(context, space, &mut metadata, source, request)?,
+                None => {
+                    check_keys(context, space, &metadata, request)?;
+                    fill_leases(context, space, &mut metadata, request)?;
+                    for record in &request.records {
+                        insert_key(context, space, &mut metadata, record)?;
+                    }
+                }
+            }
         }
         RestoreStep::Publish(_) => {
             restored.published = true;
-            // Who has watched since before the beginning is sent to history, and told that it is compacted.
+            if let Some(source) = &restored.import {
+                import::publish(&mut metadata, source);
+            }
+            // This sends watchers that predate the restore to history, where they get a compaction error.
             context.push_events(Events {
                 namespace: space.namespace.0,
-                revision: numbers.revision,
+                revision: metadata.revision,
                 events: Vec::new(),
-                cut: true,
+                prev_kvs_omitted: true,
             });
         }
-        RestoreStep::GiveUp(_) => unreachable!("it is no step among the others"),
+        RestoreStep::Abort(_) => unreachable!("the caller handles aborts"),
     }
     restored.steps += 1;
     restored.used_ms = context.clock_ms();
-    numbers.restored = Some(restored);
-    context.set_numbers(space, numbers);
+    metadata.restore = Some(restored);
+    context.set_metadata(space, metadata);
     Ok(())
 }
 
-fn begin(numbers: &mut Namespace, request: &RestoreBegin) -> Result<(), Refusal> {
-    check_open(numbers)?;
-    if numbers.total_bytes > 0 || numbers.leases > 0 {
-        let text = "this namespace has keys, leases or a history already: restore under another name";
+/// Rejects a target that is in use, and an invalid source revision.
+fn check_target(metadata: &Namespace, revision: i64) -> Result<(), Refusal> {
+    check_open(metadata)?;
+    if metadata.total_bytes > 0 || metadata.leases > 0 {
+        let text = "namespace already has keys, leases or history; restore under another name";
         return Err(refusal(RefusalKind::AlreadyExists, text));
     }
-    if !(1..i64::MAX / 2).contains(&request.revision) {
-        let text = format!("{} is no revision", request.revision);
+    if !(1..i64::MAX / 2).contains(&revision) {
+        let text = format!("cannot restore: invalid source revision {revision}");
         return Err(refusal(RefusalKind::Invalid, text));
     }
-    // Beyond what anybody has seen here or there, with room for what comes.
-    numbers.revision = numbers.revision.max(request.revision) + REVISIONS as i64;
-    numbers.compact_revision = numbers.revision;
-    numbers.compaction_pending = false;
-    (numbers.cursor_revision, numbers.cursor_sub) = (numbers.revision, 0);
     Ok(())
 }
 
-/// Refuses, before anything is changed, what would not agree with itself or with what is there.
-fn check(
+fn begin(metadata: &mut Namespace, request: &RestoreBegin) -> Result<(), Refusal> {
+    check_target(metadata, request.revision)?;
+    // Jump well past any revision that a client can have seen in the source or the target.
+    metadata.revision = metadata.revision.max(request.revision) + REVISION_JUMP as i64;
+    metadata.compact_revision = metadata.revision;
+    metadata.compaction_pending = false;
+    (metadata.cursor_revision, metadata.cursor_sub) = (metadata.revision, 0);
+    Ok(())
+}
+
+fn check_leases(request: &RestoreFill) -> Result<(), Refusal> {
+    let is_invalid =
+        |lease: &&RestoredLease| lease.id == 0 || !(1..=limits::LEASE_TTL_MAX_S).contains(&lease.ttl_s);
+    match request.leases.iter().find(is_invalid) {
+        Some(lease) => Err(refusal(
+            RefusalKind::Invalid,
+            format!("cannot restore {lease:?}: invalid id or TTL"),
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Rejects a fill step that is inconsistent in itself or with the existing records, before anything is
+/// written.
+fn check_keys(
     context: &Context<'_>,
     space: Space,
-    numbers: &Namespace,
+    metadata: &Namespace,
     request: &RestoreFill,
-) -> Result<(), Stop> {
-    let invalid = |text: String| Err(Stop::from(refusal(RefusalKind::Invalid, text)));
-    let granted = 1..=limits::LEASE_TTL_MAX_S;
-    if let Some(lease) = request
-        .leases
-        .iter()
-        .find(|lease| lease.id == 0 || !granted.contains(&lease.ttl_s))
-    {
-        return invalid(format!("{lease:?} cannot be restored"));
-    }
+) -> Result<(), CommandError> {
+    let invalid = |text: String| Err(CommandError::from(refusal(RefusalKind::Invalid, text)));
     let leases: BTreeSet<i64> = request.leases.iter().map(|lease| lease.id).collect();
-    let (mut before, mut places) = (Bytes::new(), BTreeSet::new());
-    for pair in &request.pairs {
-        let (kv, place) = (&pair.kv, (pair.kv.mod_revision, pair.sub));
-        let sound = kv.key > before
+    let (mut before, mut positions) = (Bytes::new(), BTreeSet::new());
+    for record in &request.records {
+        let (kv, position) = (&record.kv, (record.kv.mod_revision, record.sub));
+        let valid = kv.key > before
             && kv.key.len() <= limits::KEY_BYTES
-            && !pair.delete
-            && pair.previous.is_none()
-            && (1..=numbers.revision).contains(&kv.mod_revision)
-            && places.insert(place)
+            && !record.delete
+            && record.previous.is_none()
+            && (1..=metadata.revision).contains(&kv.mod_revision)
+            && positions.insert(position)
             && context.overlay.get(&key::head(space, &kv.key))?.is_none()
-            && context.overlay.get(&key::log(space, place.0, place.1))?.is_none();
-        let held = kv.lease == 0
+            && context
+                .overlay
+                .get(&key::log(space, position.0, position.1))?
+                .is_none();
+        let has_lease = kv.lease == 0
             || leases.contains(&kv.lease)
             || context.overlay.get(&key::lease(space, kv.lease))?.is_some();
-        if !sound || !held {
-            return invalid(format!("key {:?} cannot be restored at {place:?}", kv.key));
+        if !valid || !has_lease {
+            return invalid(format!(
+                "cannot restore key {:?} at {position:?}: invalid record or unknown lease",
+                kv.key
+            ));
         }
         before = kv.key.clone();
     }
     Ok(())
 }
 
-fn fill(
+fn fill_leases(
     context: &Context<'_>,
     space: Space,
-    numbers: &mut Namespace,
+    metadata: &mut Namespace,
     request: &RestoreFill,
 ) -> Result<(), ViewError> {
     for RestoredLease {
@@ -183,8 +239,8 @@ fn fill(
     } in request.leases.iter().copied()
     {
         match lease::read(context, space, id)? {
-            Some(old) => lease::forget_deadline(context, space, &old)?,
-            None => numbers.leases += 1,
+            Some(old) => lease::remove_deadline(context, space, &old)?,
+            None => metadata.leases += 1,
         }
         let restored = Lease {
             id,
@@ -194,28 +250,52 @@ fn fill(
         };
         lease::write(context, space, &restored)?;
     }
-    for pair in &request.pairs {
-        for (key, value) in records(space, pair) {
-            context.overlay.insert(key, value)?;
-        }
-        numbers.keys += 1;
-        numbers.live_bytes += pair.size_bytes();
-        numbers.total_bytes += pair.size_bytes();
-    }
     Ok(())
 }
 
-/// All records of a key of which there is only this pair.
-fn records(space: Space, pair: &Pair) -> Vec<(Bytes, Bytes)> {
-    let (kv, encoded) = (&pair.kv, encode(pair));
+/// Writes the latest version of a live key.
+fn insert_key(
+    context: &Context<'_>,
+    space: Space,
+    metadata: &mut Namespace,
+    record: &KvRecord,
+) -> Result<(), ViewError> {
+    for (key, value) in records(space, record) {
+        context.overlay.insert(key, value)?;
+    }
+    metadata.keys += 1;
+    metadata.live_bytes += record.size_bytes();
+    metadata.total_bytes += record.size_bytes();
+    Ok(())
+}
+
+/// Undoes [`insert_key`].
+fn remove_key(
+    context: &Context<'_>,
+    space: Space,
+    metadata: &mut Namespace,
+    record: &KvRecord,
+) -> Result<(), ViewError> {
+    for (key, value) in records(space, record) {
+        context.overlay.remove_known(key, value)?;
+    }
+    metadata.keys -= 1;
+    metadata.live_bytes -= record.size_bytes();
+    metadata.total_bytes -= record.size_bytes();
+    Ok(())
+}
+
+/// Returns all records of a key that has only this one version.
+fn records(space: Space, record: &KvRecord) -> Vec<(Bytes, Bytes)> {
+    let (kv, encoded) = (&record.kv, encode(record));
     let version = Version {
-        sub: pair.sub,
+        sub: record.sub,
         delete: false,
     };
     let mut records = vec![
         (key::head(space, &kv.key), encoded.clone()),
         (key::version(space, &kv.key, kv.mod_revision), encode(&version)),
-        (key::log(space, kv.mod_revision, pair.sub), encoded),
+        (key::log(space, kv.mod_revision, record.sub), encoded),
     ];
     if kv.lease != 0 {
         records.push((key::attachment(space, kv.lease, &kv.key), Bytes::new()));
@@ -223,59 +303,60 @@ fn records(space: Space, pair: &Pair) -> Vec<(Bytes, Bytes)> {
     records
 }
 
-/// A step of compaction where a restore was given up: keys go first, then leases, and with the last of them the restore.
+/// One cleanup step for an aborted restore. Removes keys first, then leases, and finally the restore's
+/// progress.
 pub(super) fn clear(
     context: &mut Context<'_>,
     space: Space,
-    mut numbers: Namespace,
+    mut metadata: Namespace,
     limit: usize,
-) -> Result<Done, Stop> {
-    let pairs: Vec<Pair> = some(context, space, Kind::Head, limit)?;
-    for pair in &pairs {
-        for (key, value) in records(space, pair) {
-            context.overlay.remove_known(key, value)?;
+) -> Result<CommandResult, CommandError> {
+    let is_import = metadata.restore.is_some_and(|restore| restore.import.is_some());
+    let kind = if is_import { Kind::Log } else { Kind::Head };
+    let keys: Vec<KvRecord> = first_records(context, space, kind, limit)?;
+    for record in &keys {
+        match is_import {
+            true => import::remove(context, space, &mut metadata, record)?,
+            false => remove_key(context, space, &mut metadata, record)?,
         }
-        numbers.keys -= 1;
-        numbers.live_bytes -= pair.size_bytes();
-        numbers.total_bytes -= pair.size_bytes();
     }
-    let leases: Vec<Lease> = match pairs.is_empty() {
-        true => some(context, space, Kind::Lease, limit)?,
+    let leases: Vec<Lease> = match keys.is_empty() {
+        true => first_records(context, space, Kind::Lease, limit)?,
         false => Vec::new(),
     };
     for lease in &leases {
-        lease::forget_deadline(context, space, lease)?;
+        lease::remove_deadline(context, space, lease)?;
         context.overlay.remove(key::lease(space, lease.id))?;
-        numbers.leases -= 1;
+        metadata.leases -= 1;
     }
-    let removed = (pairs.len() + leases.len()) as u64;
+    let removed = (keys.len() + leases.len()) as u64;
     if removed == 0 {
-        numbers.restored = None;
-        numbers.compaction_pending = false;
+        metadata.restore = None;
+        metadata.compaction_pending = false;
     }
-    context.set_numbers(space, numbers);
-    Ok(Done::Step(StepDone {
+    context.set_metadata(space, metadata);
+    Ok(CommandResult::Step(StepResult {
         remaining: removed > 0,
         removed,
     }))
 }
 
-/// The first records of a family: so many, or fewer if they are large.
-fn some<M: prost::Message + Default>(
+/// Reads the first `limit` records of a family, or fewer if they are large.
+fn first_records<M: prost::Message + Default>(
     context: &Context<'_>,
     space: Space,
     kind: Kind,
     limit: usize,
 ) -> Result<Vec<M>, ViewError> {
     let (from, to) = key::family(space, kind);
-    let (mut met, mut met_bytes) = (Vec::new(), 0);
+    let (mut scanned, mut scanned_bytes) = (Vec::new(), 0);
     context.overlay.scan(&from, &to, false, &mut |_, value| {
-        met.push(decode("a record", Bytes::copy_from_slice(value)));
-        met_bytes += value.len() as u64;
-        match met.len() >= limit || met_bytes >= limits::COMPACT_STEP_BYTES {
+        scanned.push(decode("a record", Bytes::copy_from_slice(value)));
+        scanned_bytes += value.len() as u64;
+        match scanned.len() >= limit || scanned_bytes >= limits::COMPACT_STEP_BYTES {
             true => ControlFlow::Break(()),
             false => ControlFlow::Continue(()),
         }
     })?;
-    met.into_iter().collect()
+    scanned.into_iter().collect()
 }

@@ -1,48 +1,54 @@
-//! Changes of services. Each is one revision of the service's key space, whole or not at all; everything is checked before
-//! anything is written.
+//! Applies service commands. Each command is validated first and then written atomically, as one revision of
+//! the service's key space.
+//!
+//! Do not reword the event texts or the refusal messages here or in the submodules. The key space stores the
+//! former and sessions cache the latter, so both are replicated state (see [`mod@crate::apply`]).
 
+mod desired_state;
+mod group;
 mod job;
 mod operation;
 mod step;
-mod wish;
+mod volume;
 
 use std::collections::BTreeMap;
+use std::rc::Rc;
 
 use bytes::Bytes;
 use types::limits;
 
 use super::kv_write::Write;
-use super::{Context, Stop, refusal, refusal_at};
+use super::{CommandError, Context, refusal, refusal_with_detail};
 use crate::command::{DeleteRangeRequest, PutRequest};
-use crate::outcome::{Allocated, Done, Effect, Refusal, RefusalKind};
+use crate::outcome::{Allocated, CommandResult, Effect, Refusal, RefusalKind};
 use crate::record::{Space, encode, kv};
 use crate::service::record::SERVICE;
-use crate::service::{Change, Event, Family, Service, ServiceCommand, read};
+use crate::service::{Change, Event, Family, Service, ServiceCommand, Spec, read, truncate_text};
 use crate::view::ViewError;
 
-/// Refuses what clients write to a key space that is a service's: only its commands do.
-pub(super) fn check_plain(numbers: &kv::Namespace) -> Result<(), Refusal> {
-    match numbers.service {
+/// Rejects client writes to a service's key space, which only service commands may change.
+pub(super) fn check_not_service(metadata: &kv::Namespace) -> Result<(), Refusal> {
+    match metadata.service {
         false => Ok(()),
         true => Err(refusal(
             RefusalKind::Invalid,
-            "these are the records of a service, which `holdfast service` changes",
+            "the key space of a service is read-only; use `holdfast service` to change it",
         )),
     }
 }
 
-/// The command.
+/// Handles `Service`.
 pub(super) fn service(
     context: &mut Context<'_>,
     space: Space,
     command: &ServiceCommand,
-) -> Result<Done, Stop> {
+) -> Result<CommandResult, CommandError> {
     let change = command
         .change
         .as_ref()
-        .expect("checked before anything is executed");
-    let known = read::service(&context.overlay, space)?;
-    let service = match (change, &known) {
+        .expect("unknown commands fail before dispatch");
+    let stored = read::service(&context.overlay, space)?;
+    let service = match (change, &stored) {
         (Change::Apply(_), None) => {
             check_unused(context, space)?;
             Service {
@@ -51,24 +57,26 @@ pub(super) fn service(
             }
         }
         (_, Some(service)) => service.clone(),
-        (_, None) => return Err(refusal(RefusalKind::NotFound, "there is no such service").into()),
+        (_, None) => return Err(refusal(RefusalKind::NotFound, "service not found").into()),
     };
     let mut edit = Edit {
         context,
         space,
-        known,
+        stored,
         service,
         records: BTreeMap::new(),
-        is_planned_from: !is_of_jobs(change),
+        force: command.force,
+        specs: BTreeMap::new(),
+        bumps_generation: !is_job_change(change),
     };
-    let done = match change {
+    let result = match change {
         Change::Apply(request) => edit.apply(request),
-        Change::Want(request) => edit.want(request),
+        Change::SetDesired(request) => edit.set_desired(request),
         Change::Scale(request) => edit.scale(request),
         Change::Rollback(request) => edit.rollback(request),
         Change::Restart(request) => edit.restart(request),
-        Change::Instance(request) => edit.wish(request),
-        Change::Remove(request) => edit.remove_for_good(request),
+        Change::Instance(request) => edit.set_instance_intent(request),
+        Change::Remove(request) => edit.remove_and_scale_down(request),
         Change::Claim(request) => edit.claim(request),
         Change::Step(request) => edit.step(request),
         Change::Begin(request) => edit.begin(request),
@@ -78,44 +86,72 @@ pub(super) fn service(
         Change::PutState(request) => edit.put_state(request),
         Change::SubmitJob(request) => edit.submit_job(request),
         Change::ClaimJob(request) => edit.claim_job(request),
-        Change::TellJob(request) => edit.tell_job(request),
+        Change::ReportJob(request) => edit.report_job(request),
         Change::CancelJob(request) => edit.cancel_job(request),
         Change::Expire(request) => edit.expire(request),
+        Change::Reconcile(request) => edit.reconcile(request),
+        Change::AttachVolume(request) => edit.attach_volume(request),
+        Change::DeleteVolume(id) => edit.delete_volume(*id),
+        Change::Promote(_) => edit.promote(),
+        Change::Switchover(request) => edit.switchover(request),
+        Change::SkipHook(id) => edit.skip_hook(id),
+        Change::StartBackup(_) => edit.start_backup(),
     }?;
     edit.write()?;
-    Ok(done)
+    Ok(result)
 }
 
-fn is_of_jobs(change: &Change) -> bool {
-    use Change::{CancelJob, ClaimJob, SubmitJob, TellJob};
-    matches!(change, SubmitJob(_) | ClaimJob(_) | TellJob(_) | CancelJob(_))
+fn is_job_change(change: &Change) -> bool {
+    use Change::{CancelJob, ClaimJob, ReportJob, SubmitJob};
+    matches!(change, SubmitJob(_) | ClaimJob(_) | ReportJob(_) | CancelJob(_))
 }
 
-/// A service begins where nothing is, or where one was restored.
-fn check_unused(context: &mut Context<'_>, space: Space) -> Result<(), Stop> {
-    let numbers = context.numbers(space)?;
-    if numbers.keys > 0 {
-        let text = "this key space has keys of its own, and cannot be a service's";
+/// A service can be created only in a key space without keys.
+fn check_unused(context: &mut Context<'_>, space: Space) -> Result<(), CommandError> {
+    let metadata = context.metadata(space)?;
+    if metadata.keys > 0 {
+        let text = "cannot create the service: its key space already contains keys";
         return Err(refusal(RefusalKind::Invalid, text).into());
     }
     Ok(())
 }
 
-/// One change being made. Nothing is written before [`Edit::write`].
+/// One change in progress. Nothing is written before [`Edit::write`].
 struct Edit<'c, 'v> {
     context: &'c mut Context<'v>,
     space: Space,
-    /// As it is; `None` if it is being created.
-    known: Option<Service>,
-    /// As it will be.
+    /// The stored service record; `None` if the service is being created.
+    stored: Option<Service>,
+    /// The updated service record.
     service: Service,
-    /// The other records that change, as they will be. `None`: gone.
+    /// The other changed records by key. `None` deletes the record.
     records: BTreeMap<Bytes, Option<Bytes>>,
-    /// Whether plans that were made before it are stale.
-    is_planned_from: bool,
+    /// Whether the change increments the generation, which invalidates earlier plans.
+    bumps_generation: bool,
+    /// See [`ServiceCommand::force`].
+    force: bool,
+    /// The specs decoded so far, by version.
+    specs: BTreeMap<u64, Option<Rc<Spec>>>,
 }
 
 impl Edit<'_, '_> {
+    /// The spec of a stored version.
+    fn spec(&mut self, number: u64) -> Result<Option<Rc<Spec>>, ViewError> {
+        if let Some(known) = self.specs.get(&number) {
+            return Ok(known.clone());
+        }
+        let version = read::version(&self.context.overlay, self.space, number)?;
+        let spec = version.map(|version| Rc::new(version.spec));
+        self.specs.insert(number, spec.clone());
+        Ok(spec)
+    }
+
+    /// The spec of the desired version of an existing service.
+    fn desired_spec(&mut self) -> Result<Rc<Spec>, CommandError> {
+        let number = self.service.version;
+        require_found("version", number, self.spec(number))
+    }
+
     fn put<M: prost::Message>(&mut self, key: Bytes, record: &M) {
         self.records.insert(key, Some(encode(record)));
     }
@@ -124,8 +160,9 @@ impl Edit<'_, '_> {
         self.records.insert(key, None);
     }
 
-    /// Notes for people what became of an instance, or, with 0, of the service. The newest are kept.
-    fn note(&mut self, instance: u64, from: &str, to: &str, text: &str) {
+    /// Records an event for an instance, or for the service if `instance` is 0, and evicts the oldest beyond
+    /// the limit. All three strings are stored, so callers must not reword them.
+    fn record_event(&mut self, instance: u64, from: &str, to: &str, text: &str) {
         self.service.last.event += 1;
         let number = self.service.last.event;
         let event = Event {
@@ -134,7 +171,7 @@ impl Edit<'_, '_> {
             instance,
             from: from.to_owned(),
             to: to.to_owned(),
-            text: cut(text),
+            text: truncate_text(text),
         };
         self.put(Family::Event.key(number), &event);
         if let Some(old) = number.checked_sub(limits::SERVICE_EVENTS) {
@@ -142,25 +179,28 @@ impl Edit<'_, '_> {
         }
     }
 
-    /// Refuses who does not look after the service, or does not any more.
+    /// Fencing: rejects a caller whose epoch is not the current owner's.
     fn check_epoch(&self, epoch: u64) -> Result<(), Refusal> {
-        let now = self.service.owner.as_ref().map_or(0, |owner| owner.epoch);
-        if epoch == now && epoch != 0 {
+        let current = self.service.owner.as_ref().map_or(0, |owner| owner.epoch);
+        if epoch == current && epoch != 0 {
             return Ok(());
         }
         let text = match &self.service.owner {
-            Some(owner) => format!("{} looks after it, with epoch {now}, not {epoch}", owner.name),
-            None => "nobody looks after it yet: claim it first".to_owned(),
+            Some(owner) => format!(
+                "stale owner epoch {epoch}: the service is owned by {} at epoch {current}",
+                owner.name
+            ),
+            None => "service has no owner; claim it first".to_owned(),
         };
-        Err(refusal_at(RefusalKind::StaleEpoch, text, now as i64))
+        Err(refusal_with_detail(RefusalKind::StaleEpoch, text, current as i64))
     }
 
     /// Writes everything as one revision, if anything changed.
-    fn write(mut self) -> Result<(), Stop> {
-        if self.known.as_ref() == Some(&self.service) && self.records.is_empty() {
+    fn write(mut self) -> Result<(), CommandError> {
+        if self.stored.as_ref() == Some(&self.service) && self.records.is_empty() {
             return Ok(());
         }
-        if self.is_planned_from {
+        if self.bumps_generation {
             self.service.generation += 1;
         }
         self.context.push_effect(Effect::ServiceChanged {
@@ -168,11 +208,11 @@ impl Edit<'_, '_> {
         });
         self.records
             .insert(Bytes::from_static(SERVICE), Some(encode(&self.service)));
-        self.context.overlay.mark();
+        self.context.overlay.savepoint();
         let written = write(self.context, self.space, self.records);
         match &written {
-            Ok(()) => self.context.overlay.keep(),
-            Err(_) => self.context.overlay.take_back(),
+            Ok(()) => self.context.overlay.release_savepoint(),
+            Err(_) => self.context.overlay.rollback(),
         }
         written
     }
@@ -182,9 +222,9 @@ fn write(
     context: &mut Context<'_>,
     space: Space,
     records: BTreeMap<Bytes, Option<Bytes>>,
-) -> Result<(), Stop> {
+) -> Result<(), CommandError> {
     let mut write = Write::begin(context, space)?;
-    write.numbers.service = true;
+    write.metadata.service = true;
     for (key, value) in records {
         match value {
             Some(value) => {
@@ -206,22 +246,26 @@ fn write(
     Ok(())
 }
 
-fn allocated(id: u64, generation: u64) -> Done {
-    Done::Allocated(Allocated { id, generation })
+fn allocated(id: u64, generation: u64) -> CommandResult {
+    CommandResult::Allocated(Allocated { id, generation })
 }
 
-/// As much of a sentence as is kept.
-fn cut(text: &str) -> String {
-    let most = limits::SERVICE_TEXT_BYTES;
-    let end = (0..=most.min(text.len()))
-        .rev()
-        .find(|end| text.is_char_boundary(*end));
-    text[..end.unwrap_or(0)].to_owned()
+/// Rejects a request whose `field` is `size` bytes long, if that is more than `limit`.
+fn check_size(field: &str, size: usize, limit: usize) -> Result<(), Refusal> {
+    if size > limit {
+        let text = format!("{field} must be at most {limit} bytes, got {size}");
+        return Err(refusal(RefusalKind::Invalid, text));
+    }
+    Ok(())
 }
 
-/// What is there of something that was asked for by its number.
-fn found<T>(what: &str, number: u64, record: Result<Option<T>, ViewError>) -> Result<T, Stop> {
-    record?.ok_or_else(|| refusal(RefusalKind::NotFound, format!("there is no {what} {number}")).into())
+/// Unwraps a record that was looked up by number, or rejects the command with `NotFound`.
+fn require_found<T>(
+    what: &str,
+    number: u64,
+    record: Result<Option<T>, ViewError>,
+) -> Result<T, CommandError> {
+    record?.ok_or_else(|| refusal(RefusalKind::NotFound, format!("{what} {number} not found")).into())
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Cases that the model test does not reach: limits, time, sessions' windows, formats, housekeeping.
+//! Cases that the model test does not cover: limits, time, session windows, formats and housekeeping.
 
 use bytes::Bytes;
 use types::limits;
@@ -10,11 +10,11 @@ use crate::query::*;
 use crate::record::{self, Space};
 use crate::testing::{Replica, SPACE, command, put, refusal_of};
 use crate::view::{View, ViewError, Visit};
-use crate::{ApplyError, Stamp};
+use crate::{ApplyError, LogPosition};
 
 mod bounds;
-mod damage;
-mod greedy;
+mod budgets;
+mod corruption;
 mod housekeeping;
 mod large;
 mod session;
@@ -33,7 +33,7 @@ fn op(body: Body) -> RequestOp {
         Body::Put(put) => Operation::Put(put),
         Body::DeleteRange(delete) => Operation::DeleteRange(delete),
         Body::Txn(txn) => Operation::Txn(txn),
-        other => panic!("{other:?} is no operation"),
+        other => panic!("{other:?} is not a transaction operation"),
     };
     RequestOp {
         operation: Some(operation),
@@ -55,10 +55,10 @@ fn nest(depth: usize) -> Body {
     }
 }
 
-fn numbers(replica: &Replica) -> NamespaceInfo {
-    match replica.ask(Ask::Namespace(Empty {})) {
-        Told::Namespace(info) => info,
-        other => panic!("asked for numbers, told {other:?}"),
+fn namespace_info(replica: &Replica) -> NamespaceInfo {
+    match replica.query(QueryKind::Namespace(Empty {})) {
+        QueryResult::Namespace(info) => info,
+        other => panic!("expected namespace info, got {other:?}"),
     }
 }
 
@@ -143,18 +143,18 @@ fn malformed_requests_are_refused_and_change_nothing() {
     let mut replica = Replica::default();
     for (body, expected) in cases {
         assert_eq!(replica.refusal(body.clone()), expected, "{body:?}");
-        assert_eq!(numbers(&replica).revision, 1);
+        assert_eq!(namespace_info(&replica).revision, 1);
         assert_eq!(
             replica.view.len(),
             1 + usize::from(expected.is_none() && replica.view.len() == 2)
         );
     }
     assert_eq!(replica.refusal(txn(many(limits::TXN_OPERATIONS))), None);
-    assert_eq!(numbers(&replica).revision, 2);
+    assert_eq!(namespace_info(&replica).revision, 2);
 }
 
 #[test]
-fn what_only_a_newer_build_knows_stops_the_node() {
+fn unknown_formats_and_commands_fail_the_batch() {
     let replica = Replica::default();
     let unknown = Command {
         body: None,
@@ -178,27 +178,27 @@ fn what_only_a_newer_build_knows_stops_the_node() {
         },
     ];
     for batch in batches {
-        let known = batch.commands.iter().any(Command::is_known);
-        assert!(!known, "what stops a node must not reach a log");
-        let result = crate::apply(&replica.view, Stamp::default(), &batch);
+        let expected = batch.commands.iter().any(Command::is_known);
+        assert!(!expected, "an unknown command must not count as known");
+        let result = crate::apply(&replica.view, LogPosition::default(), &batch);
         assert!(matches!(result, Err(ApplyError::Unsupported(_))), "{result:?}");
     }
     assert!(command(SPACE, Body::Tick(Tick {})).is_known());
-    // The same of a state that a newer build has written.
+    // A state written by a newer build is unsupported too.
     let mut replica = Replica::default();
-    replica.done(put("a", "1", 0));
+    replica.execute(put("a", "1", 0));
     let newer = record::state::State {
         format: BATCH_FORMAT + 1,
         ..record::state::read(&replica.view).expect("memory never fails")
     };
     let key = record::key::single(Space::PARTITION, record::key::Kind::State);
     replica.view.put(key, record::encode(&newer));
-    let result = crate::apply(&replica.view, Stamp::default(), &Batch::default());
+    let result = crate::apply(&replica.view, LogPosition::default(), &Batch::default());
     assert!(matches!(result, Err(ApplyError::Unsupported(_))), "{result:?}");
 }
 
 #[test]
-fn keys_live_in_key_spaces_only() {
+fn invalid_key_spaces_are_rejected() {
     let mut replica = Replica::default();
     for (slot, namespace) in [(4096, 1), (65535, 1), (70_000, 1), (5, 0)] {
         let reply = replica.reply(Command {
@@ -206,19 +206,22 @@ fn keys_live_in_key_spaces_only() {
             namespace,
             ..command(SPACE, put("a", "v", 0))
         });
-        assert_eq!(refusal_of(&reply.done.expect("done")), Some(RefusalKind::Invalid));
-        let ask = Some(Ask::Namespace(Empty {}));
-        let answer = crate::answer(
+        assert_eq!(
+            refusal_of(&reply.result.expect("done")),
+            Some(RefusalKind::Invalid)
+        );
+        let kind = Some(QueryKind::Namespace(Empty {}));
+        let response = crate::execute_query(
             &replica.view,
             &Query {
                 slot,
                 namespace,
-                ask,
+                kind,
                 clock_ms: 0,
             },
         )
         .expect("memory never fails");
-        assert!(matches!(answer.told, Some(Told::Refused(_))));
+        assert!(matches!(response.result, Some(QueryResult::Refused(_))));
     }
 }
 
@@ -236,9 +239,11 @@ fn settings_of_an_older_generation_change_nothing() {
         "these are the defaults"
     );
     assert!(space(&replica).is_outdated(&settings(1, 10)));
-    for (generation, quota_bytes, known) in [(2, 20, 20), (1, 10, 20), (0, 5, 20), (2, 20, 20), (3, 30, 30)] {
-        replica.done(Body::NamespaceConfigure(settings(generation, quota_bytes)));
-        assert_eq!(space(&replica).quota_bytes(), known, "at {generation}");
+    for (generation, quota_bytes, expected) in
+        [(2, 20, 20), (1, 10, 20), (0, 5, 20), (2, 20, 20), (3, 30, 30)]
+    {
+        replica.execute(Body::NamespaceConfigure(settings(generation, quota_bytes)));
+        assert_eq!(space(&replica).quota_bytes(), expected, "at {generation}");
     }
     for (generation, outdated) in [(2, false), (3, false), (4, true)] {
         assert_eq!(space(&replica).is_outdated(&settings(generation, 0)), outdated);
@@ -246,7 +251,7 @@ fn settings_of_an_older_generation_change_nothing() {
 }
 
 #[test]
-fn a_quota_refuses_writes_until_compaction_makes_room() {
+fn quota_rejects_writes_until_compaction_frees_space() {
     let mut replica = Replica::default();
     let settings = NamespaceSettings {
         quota_bytes: 100,
@@ -262,13 +267,13 @@ fn a_quota_refuses_writes_until_compaction_makes_room() {
     assert_eq!(replica.refusal(two), Some(RefusalKind::NoSpace));
     let grant = Body::LeaseGrant(LeaseGrant { id: 1, ttl_s: 10 });
     assert_eq!(replica.refusal(grant), Some(RefusalKind::NoSpace));
-    assert_eq!(numbers(&replica).total_bytes, 90);
+    assert_eq!(namespace_info(&replica).total_bytes, 90);
     assert_eq!(replica.refusal(Body::Compact(Compact { revision: 4 })), None);
     assert_eq!(record::kv::compaction_pending(&replica.view), Ok(vec![SPACE]));
     let mut removed = 0;
     loop {
-        match replica.done(Body::CompactStep(CompactStep { records: 1 })) {
-            Done::Step(step) => {
+        match replica.execute(Body::CompactStep(CompactStep { records: 1 })) {
+            CommandResult::Step(step) => {
                 removed += step.removed;
                 if !step.remaining {
                     break;
@@ -277,7 +282,7 @@ fn a_quota_refuses_writes_until_compaction_makes_room() {
             other => panic!("{other:?}"),
         }
     }
-    assert_eq!((removed, numbers(&replica).total_bytes), (2, 30));
+    assert_eq!((removed, namespace_info(&replica).total_bytes), (2, 30));
     assert_eq!(record::kv::compaction_pending(&replica.view), Ok(vec![]));
     assert_eq!(replica.put("a", &value), 5);
     assert_eq!(
@@ -288,10 +293,10 @@ fn a_quota_refuses_writes_until_compaction_makes_room() {
 }
 
 #[test]
-fn leases_end_by_command_on_the_machines_clock() {
+fn leases_expire_by_command_on_the_partition_clock() {
     let mut replica = Replica::default();
-    let granted = replica.done(Body::LeaseGrant(LeaseGrant { id: 0, ttl_s: 0 }));
-    let Done::Lease(LeaseDone { id, ttl_s }) = granted else {
+    let granted = replica.execute(Body::LeaseGrant(LeaseGrant { id: 0, ttl_s: 0 }));
+    let CommandResult::Lease(LeaseResult { id, ttl_s }) = granted else {
         panic!("{granted:?}")
     };
     assert!(id > 0 && ttl_s == limits::LEASE_TTL_MIN_S);
@@ -301,18 +306,21 @@ fn leases_end_by_command_on_the_machines_clock() {
     ]);
     assert_eq!(record::lease::next_deadline(&replica.view), Ok(Some(2000)));
     replica.clock_ms = 1999;
-    assert_eq!(record::lease::due(&replica.view, replica.clock_ms, 9), Ok(vec![]));
+    assert_eq!(
+        record::lease::expired(&replica.view, replica.clock_ms, 9),
+        Ok(vec![])
+    );
     assert!(matches!(
-        replica.done(Body::LeaseKeepAlive(LeaseId { id })),
-        Done::Lease(_)
+        replica.execute(Body::LeaseKeepAlive(LeaseId { id })),
+        CommandResult::Lease(_)
     ));
     replica.clock_ms = 2500;
-    // Of a generation that was renewed since: void.
-    replica.done(Body::LeaseExpire(LeaseExpire { id, generation: 1 }));
-    assert_eq!(numbers(&replica).leases, 1);
-    // A clock that falls back does not; an expiry before the deadline is void.
+    // An expiry for a generation before the renewal has no effect.
+    replica.execute(Body::LeaseExpire(LeaseExpire { id, generation: 1 }));
+    assert_eq!(namespace_info(&replica).leases, 1);
+    // The partition clock does not go backwards, and an expiry before the deadline has no effect.
     replica.clock_ms = 0;
-    replica.done(Body::LeaseExpire(LeaseExpire { id, generation: 2 }));
+    replica.execute(Body::LeaseExpire(LeaseExpire { id, generation: 2 }));
     assert_eq!(
         record::state::read(&replica.view)
             .expect("memory never fails")
@@ -320,18 +328,18 @@ fn leases_end_by_command_on_the_machines_clock() {
         2500
     );
     replica.clock_ms = 3999;
-    let due = record::lease::due(&replica.view, replica.clock_ms, 9).expect("memory never fails");
+    let due = record::lease::expired(&replica.view, replica.clock_ms, 9).expect("memory never fails");
     assert_eq!(
         due.iter().map(|due| (due.id, due.generation)).collect::<Vec<_>>(),
         vec![(id, 2)]
     );
-    // Past its deadline nobody can bring it back, though it is still there.
-    let late = replica.done(Body::LeaseKeepAlive(LeaseId { id }));
+    // An overdue lease cannot be renewed, even though it still exists.
+    let late = replica.execute(Body::LeaseKeepAlive(LeaseId { id }));
     assert_eq!(refusal_of(&late), Some(RefusalKind::LeaseNotFound));
-    assert_eq!(numbers(&replica).leases, 1);
-    let before = numbers(&replica).revision;
-    replica.done(Body::LeaseExpire(LeaseExpire { id, generation: 2 }));
-    let info = numbers(&replica);
+    assert_eq!(namespace_info(&replica).leases, 1);
+    let before = namespace_info(&replica).revision;
+    replica.execute(Body::LeaseExpire(LeaseExpire { id, generation: 2 }));
+    let info = namespace_info(&replica);
     assert_eq!((info.leases, info.keys, info.revision), (0, 0, before + 1));
     let kinds: Vec<_> = replica.outcome.events[0]
         .events
@@ -350,22 +358,22 @@ fn retention_by_count_and_by_age() {
         retain_ms: 64_000,
         ..Default::default()
     };
-    replica.done(Body::NamespaceConfigure(settings));
+    replica.execute(Body::NamespaceConfigure(settings));
     for at in 0..40 {
         replica.clock_ms = at * 1000;
         replica.put("a", "v");
     }
-    let wanted = |replica: &Replica, clock_ms| record::kv::auto_compact(&replica.view, clock_ms);
-    assert_eq!(wanted(&replica, 40_000), Ok(vec![]));
-    // Revision r was written at (r - 2) seconds; what is older than 64 s may go.
-    assert_eq!(wanted(&replica, 64_000 + 10_000), Ok(vec![(SPACE, 12)]));
+    let targets = |replica: &Replica, clock_ms| record::kv::auto_compaction_targets(&replica.view, clock_ms);
+    assert_eq!(targets(&replica, 40_000), Ok(vec![]));
+    // Revision r was written at (r - 2) seconds. Anything older than 64 s can be compacted.
+    assert_eq!(targets(&replica, 64_000 + 10_000), Ok(vec![(SPACE, 12)]));
     for _ in 0..20 {
         replica.put("a", "v");
     }
-    assert_eq!(wanted(&replica, 40_000), Ok(vec![(SPACE, 11)]));
+    assert_eq!(targets(&replica, 40_000), Ok(vec![(SPACE, 11)]));
     assert_eq!(replica.refusal(Body::Compact(Compact { revision: 11 })), None);
-    assert_eq!(wanted(&replica, 40_000), Ok(vec![]));
-    // The samples stay bounded, however long it goes on.
+    assert_eq!(targets(&replica, 40_000), Ok(vec![]));
+    // The number of samples stays bounded over time.
     for at in 40..500 {
         replica.clock_ms = at * 1000;
         replica.put("a", "v");
@@ -373,12 +381,12 @@ fn retention_by_count_and_by_age() {
     let samples = record::kv::samples(&replica.view, SPACE)
         .expect("memory never fails")
         .samples;
-    assert!(samples.len() <= record::kv::SAMPLES && samples.is_sorted_by_key(|sample| sample.clock_ms));
-    assert!(wanted(&replica, 500_000).expect("memory never fails")[0].1 > 400);
+    assert!(samples.len() <= record::kv::MAX_SAMPLES && samples.is_sorted_by_key(|sample| sample.clock_ms));
+    assert!(targets(&replica, 500_000).expect("memory never fails")[0].1 > 400);
 }
 
 #[test]
-fn spaces_do_not_see_each_other() {
+fn key_spaces_are_isolated() {
     let mut replica = Replica::default();
     let other = Space::new(types::Slot(3), types::NamespaceId(1));
     replica.put("a", "here");
@@ -392,7 +400,10 @@ fn spaces_do_not_see_each_other() {
     let (sum, records) =
         record::state::recompute_slot(&replica.view, types::Slot(3)).expect("memory never fails");
     let state = record::state::read(&replica.view).expect("memory never fails");
-    assert_eq!((sum, records as usize), (state.sum(), replica.view.len() - 1));
+    assert_eq!(
+        (sum, records as usize),
+        (state.records_hash(), replica.view.len() - 1)
+    );
     let later = record::state::State {
         index: state.index + 1,
         ..state
@@ -400,18 +411,18 @@ fn spaces_do_not_see_each_other() {
     assert_ne!(state.digest(), later.digest());
 }
 
-/// Found by fuzzing: a session under the partition's slot and a namespace was counted, and then found by nobody.
+/// A session under the partition's slot with a nonzero namespace would be counted, but no scan would find it.
 #[test]
 fn the_partition_has_no_namespaces() {
     let mut replica = Replica::default();
     let mut open = command(Space::PARTITION, Body::SessionOpen(SessionOpen {}));
     (open.client_id, open.namespace) = (77, 1);
-    let done = replica.reply(open).done.expect("always done");
-    assert_eq!(refusal_of(&done), Some(RefusalKind::Invalid));
+    let result = replica.reply(open).result.expect("a reply has a result");
+    assert_eq!(refusal_of(&result), Some(RefusalKind::Invalid));
 }
 
 #[test]
-fn reads_in_a_transaction_see_what_it_did() {
+fn transaction_reads_its_own_writes() {
     let mut replica = Replica::default();
     replica.put("a", "1");
     let get = RequestOp {
@@ -424,35 +435,42 @@ fn reads_in_a_transaction_see_what_it_did() {
         success: vec![get.clone()],
         ..Default::default()
     };
-    assert!(matches!(replica.ask(Ask::Txn(read_only)), Told::Txn(done) if done.responses[0].revision == 2));
+    assert!(
+        matches!(replica.query(QueryKind::Txn(read_only)), QueryResult::Txn(result) if result.responses[0].revision == 2)
+    );
     let writing = TxnRequest {
         success: vec![op(put("a", "2", 0))],
         ..Default::default()
     };
-    assert!(matches!(replica.ask(Ask::Txn(writing)), Told::Refused(_)));
-    let done = replica.done(txn(vec![get.clone(), op(put("a", "2", 0)), get]));
-    let Done::Txn(done) = done else { panic!("{done:?}") };
-    let seen: Vec<_> = done
+    assert!(matches!(
+        replica.query(QueryKind::Txn(writing)),
+        QueryResult::Refused(_)
+    ));
+    let result = replica.execute(txn(vec![get.clone(), op(put("a", "2", 0)), get]));
+    let CommandResult::Txn(result) = result else {
+        panic!("{result:?}")
+    };
+    let revisions: Vec<_> = result
         .responses
         .iter()
-        .map(|response| match &response.done {
-            Some(OperationDone::Range(range)) => (response.revision, range.kvs[0].mod_revision),
+        .map(|response| match &response.result {
+            Some(OperationResult::Range(range)) => (response.revision, range.kvs[0].mod_revision),
             _ => (response.revision, 0),
         })
         .collect();
-    assert_eq!(seen, vec![(2, 2), (3, 0), (3, 3)]);
+    assert_eq!(revisions, vec![(2, 2), (3, 0), (3, 3)]);
 }
 
 #[test]
 fn a_watch_at_the_compact_revision_sees_its_deletion() {
     let mut replica = Replica::default();
     replica.put("a", "1");
-    replica.done(delete("a", b""));
+    replica.execute(delete("a", b""));
     replica.put("b", "1");
-    replica.done(Body::Compact(Compact { revision: 3 }));
+    replica.execute(Body::Compact(Compact { revision: 3 }));
     let history = |replica: &Replica, from| {
         let all = Bytes::from_static(b"\0");
-        replica.ask(Ask::History(AskHistory {
+        replica.query(QueryKind::History(HistoryQuery {
             from,
             key: all.clone(),
             range_end: all,
@@ -461,39 +479,39 @@ fn a_watch_at_the_compact_revision_sees_its_deletion() {
         }))
     };
     for _ in 0..2 {
-        let Told::History(told) = history(&replica, 3) else {
+        let QueryResult::History(page) = history(&replica, 3) else {
             panic!("not compacted")
         };
-        assert_eq!((told.events.len(), told.through), (1, 3));
-        assert!(told.events[0].delete && told.events[0].prev_kv.is_none());
-        replica.done(Body::CompactStep(CompactStep { records: 100 }));
+        assert_eq!((page.events.len(), page.through), (1, 3));
+        assert!(page.events[0].delete && page.events[0].prev_kv.is_none());
+        replica.execute(Body::CompactStep(CompactStep { records: 100 }));
     }
-    let Told::Refused(refusal) = history(&replica, 2) else {
+    let QueryResult::Refused(refusal) = history(&replica, 2) else {
         panic!("compacted")
     };
     assert_eq!((refusal.kind(), refusal.detail), (RefusalKind::Compacted, 3));
 }
 
-/// Counts the records that scans meet, and the bytes of all values read.
-struct Counting<'a> {
+/// A view that counts scans, the records they visit, and the bytes of all values read.
+struct CountingView<'a> {
     view: &'a MemView,
     scans: std::cell::Cell<usize>,
-    met: std::cell::Cell<usize>,
+    scanned: std::cell::Cell<usize>,
     value_bytes: std::cell::Cell<usize>,
 }
 
-impl Counting<'_> {
-    fn new(view: &MemView) -> Counting<'_> {
-        Counting {
+impl CountingView<'_> {
+    fn new(view: &MemView) -> CountingView<'_> {
+        CountingView {
             view,
             scans: std::cell::Cell::default(),
-            met: std::cell::Cell::default(),
+            scanned: std::cell::Cell::default(),
             value_bytes: std::cell::Cell::default(),
         }
     }
 }
 
-impl View for Counting<'_> {
+impl View for CountingView<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
         let value = self.view.get(key)?;
         let bytes = value.as_ref().map_or(0, Bytes::len);
@@ -504,7 +522,7 @@ impl View for Counting<'_> {
     fn scan(&self, from: &[u8], to: &[u8], reverse: bool, visit: Visit<'_>) -> Result<(), ViewError> {
         self.scans.set(self.scans.get() + 1);
         self.view.scan(from, to, reverse, &mut |key, value| {
-            self.met.set(self.met.get() + 1);
+            self.scanned.set(self.scanned.get() + 1);
             self.value_bytes.set(self.value_bytes.get() + value.len());
             visit(key, value)
         })
@@ -512,7 +530,7 @@ impl View for Counting<'_> {
 }
 
 #[test]
-fn compacting_one_key_with_many_versions_costs_what_its_events_cost() {
+fn compacting_a_hot_key_is_linear_in_its_versions() {
     const VERSIONS: usize = 1500;
     let mut replica = Replica::default();
     replica.batch(
@@ -520,9 +538,9 @@ fn compacting_one_key_with_many_versions_costs_what_its_events_cost() {
             .map(|_| command(SPACE, put("hot", "v", 0)))
             .collect(),
     );
-    let revision = numbers(&replica).revision;
-    replica.done(Body::Compact(Compact { revision }));
-    let view = Counting::new(&replica.view);
+    let revision = namespace_info(&replica).revision;
+    replica.execute(Body::Compact(Compact { revision }));
+    let view = CountingView::new(&replica.view);
     let step = Body::CompactStep(CompactStep {
         records: VERSIONS as u32,
     });
@@ -532,18 +550,18 @@ fn compacting_one_key_with_many_versions_costs_what_its_events_cost() {
         wall_ms: 0,
         commands: vec![command(SPACE, step)],
     };
-    let stamp = Stamp {
+    let stamp = LogPosition {
         term: 1,
         index: replica.index + 1,
     };
     let outcome = crate::apply(&view, stamp, &batch).expect("memory never fails");
-    let Some(Done::Step(step)) = &outcome.replies[0].done else {
+    let Some(CommandResult::Step(step)) = &outcome.replies[0].result else {
         panic!("{:?}", outcome.replies)
     };
     assert_eq!((step.remaining, step.removed), (false, VERSIONS as u64 - 1));
     assert!(
-        view.met.get() <= 3 * VERSIONS,
-        "met {} records for {VERSIONS} events",
-        view.met.get()
+        view.scanned.get() <= 3 * VERSIONS,
+        "scanned {} records for {VERSIONS} events",
+        view.scanned.get()
     );
 }

@@ -1,24 +1,28 @@
-//! Transactions. As in etcd, every compare (of nested transactions too) is decided on the state before, then every
-//! operation of the branches taken is checked, then all of them are executed as one revision. What grows too large
-//! meanwhile is taken back.
+//! Transactions.
+//!
+//! As in etcd, all compares, including nested ones, are first evaluated against the state before the
+//! transaction. The operations of the selected branches are then validated, and finally executed as one
+//! revision. A transaction that exceeds its byte budget during execution is rolled back.
+//!
+//! Do not reword the refusal messages: etcd clients match on them.
 
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use prost::Message;
+use types::injected_bug::{self, InjectedBug};
 use types::limits;
-use types::planted::{self, Planted};
 
 use super::kv_write::{self, Write};
-use super::{Context, Stop, range, refusal};
-use crate::command::{Compare, KeyValue, Operation, OperationDone, RequestOp, ResponseOp, TxnRequest};
-use crate::outcome::{Refusal, RefusalKind, TxnDone};
+use super::{CommandError, Context, range, refusal};
+use crate::command::{Compare, KeyValue, Operation, OperationResult, RequestOp, ResponseOp, TxnRequest};
+use crate::outcome::{Refusal, RefusalKind, TxnResult};
 use crate::record::key::UserRange;
-use crate::record::kv::{Namespace, Pair};
+use crate::record::kv::{KvRecord, Namespace};
 use crate::record::{Space, decode};
-use crate::touched::Touched;
+use crate::write_set::WriteSet;
 
-/// Which branch is taken, and the same of the transactions in that branch, in order.
+/// The branch that a transaction takes, and in order those of the transactions nested in that branch.
 struct Path {
     success: bool,
     nested: Vec<Path>,
@@ -35,43 +39,47 @@ impl Path {
 }
 
 /// Executes a transaction.
-pub(crate) fn txn(context: &mut Context<'_>, space: Space, request: &TxnRequest) -> Result<TxnDone, Stop> {
+pub(crate) fn txn(
+    context: &mut Context<'_>,
+    space: Space,
+    request: &TxnRequest,
+) -> Result<TxnResult, CommandError> {
     check(request, limits::TXN_OPERATIONS, limits::TXN_DEPTH)?;
-    intervals(&request.success)?;
-    intervals(&request.failure)?;
+    check_intervals(&request.success)?;
+    check_intervals(&request.failure)?;
     kv_write::check_size(request.encoded_len())?;
-    let numbers = context.numbers(space)?.clone();
-    let path = decide(context, space, request)?;
+    let metadata = context.metadata(space)?.clone();
+    let path = select_branches(context, space, request)?;
     let mut bytes = 0;
-    each_taken(request, &path, &mut |operation| {
+    for_each_selected(request, &path, &mut |operation| {
         if let Operation::Put(put) = operation {
             bytes += kv_write::put_bytes(context, space, put)?;
         }
         Ok(())
     })?;
-    kv_write::check_quota(&numbers, bytes)?;
-    each_taken(request, &path, &mut |operation| {
+    kv_write::check_quota(&metadata, bytes)?;
+    for_each_selected(request, &path, &mut |operation| {
         check_put_state(context, space, operation)
     })?;
-    each_taken(request, &path, &mut |operation| {
-        check_range_state(&numbers, operation)
+    for_each_selected(request, &path, &mut |operation| {
+        check_range_state(&metadata, operation)
     })?;
-    context.overlay.mark();
+    context.overlay.savepoint();
     let mut write = Write::begin(context, space)?;
     match execute(&mut write, request, &path) {
-        Ok(done) => {
+        Ok(result) => {
             write.finish();
-            context.overlay.keep();
-            Ok(done)
+            context.overlay.release_savepoint();
+            Ok(result)
         }
-        Err(stop) => {
-            context.overlay.take_back();
-            Err(stop)
+        Err(error) => {
+            context.overlay.rollback();
+            Err(error)
         }
     }
 }
 
-/// Whether a transaction can change anything.
+/// Whether either branch of a transaction contains a write.
 pub(crate) fn writes(request: &TxnRequest) -> bool {
     request
         .success
@@ -84,14 +92,14 @@ pub(crate) fn writes(request: &TxnRequest) -> bool {
         })
 }
 
-/// What is wrong with a transaction whatever the state.
+/// Stateless validation of a transaction.
 fn check(request: &TxnRequest, operations: usize, depth: usize) -> Result<(), Refusal> {
-    let most = request
+    let longest = request
         .compare
         .len()
         .max(request.success.len())
         .max(request.failure.len());
-    if most > operations || depth == 0 {
+    if longest > operations || depth == 0 {
         return Err(refusal(
             RefusalKind::TooManyOperations,
             "etcdserver: too many operations in txn request",
@@ -105,48 +113,50 @@ fn check(request: &TxnRequest, operations: usize, depth: usize) -> Result<(), Re
             Some(Operation::Range(request)) => range::check(request)?,
             Some(Operation::Put(request)) => kv_write::check_put(request)?,
             Some(Operation::DeleteRange(request)) => kv_write::check_delete(request)?,
-            Some(Operation::Txn(request)) => check(request, operations - most, depth - 1)?,
-            // etcd's answer to an operation without content.
+            Some(Operation::Txn(request)) => check(request, operations - longest, depth - 1)?,
+            // This is what etcd returns for an empty operation.
             None => return Err(refusal(RefusalKind::KeyNotFound, "etcdserver: key not found")),
         }
     }
     Ok(())
 }
 
-/// Refuses a list of operations that may change one key twice (etcd's `checkIntervals`; stricter in two cases that
-/// etcd lets through: a delete "from key on", and deletes of one nested transaction against puts of an earlier one).
-fn intervals(operations: &[RequestOp]) -> Result<Touched<Bytes>, Refusal> {
-    let mut touched = Touched::default();
+/// Rejects a list of operations that could modify a key twice, like etcd's `checkIntervals`.
+///
+/// It is stricter in two cases that etcd accepts: an open-ended delete, and a delete in one nested
+/// transaction that overlaps a put in an earlier one.
+fn check_intervals(operations: &[RequestOp]) -> Result<WriteSet<Bytes>, Refusal> {
+    let mut write_set = WriteSet::default();
     for op in operations {
-        let mut these = Touched::default();
+        let mut op_writes = WriteSet::default();
         match &op.operation {
-            Some(Operation::Put(put)) => these.put(put.key.clone()),
+            Some(Operation::Put(put)) => op_writes.put(put.key.clone()),
             Some(Operation::DeleteRange(delete)) => {
-                let (begin, end) = UserRange::new(&delete.key, &delete.range_end).ends();
-                these.delete(begin, end);
+                let (begin, end) = UserRange::new(&delete.key, &delete.range_end).bounds();
+                op_writes.delete(begin, end);
             }
             Some(Operation::Txn(nested)) => {
-                // Only one of the branches is taken, so that they may share keys.
-                these = intervals(&nested.success)?;
-                these.unite(intervals(&nested.failure)?);
+                // Only one branch runs, so the two may write the same keys.
+                op_writes = check_intervals(&nested.success)?;
+                op_writes.merge(check_intervals(&nested.failure)?);
             }
             Some(Operation::Range(_)) | None => {}
         }
-        if touched.is_met_by_puts_of(&these) || these.is_met_by_puts_of(&touched) {
+        if write_set.conflicts_with_puts_of(&op_writes) || op_writes.conflicts_with_puts_of(&write_set) {
             return Err(refusal(
                 RefusalKind::DuplicateKey,
                 "etcdserver: duplicate key given in txn request",
             ));
         }
-        touched.unite(these);
+        write_set.merge(op_writes);
     }
-    Ok(touched)
+    Ok(write_set)
 }
 
-fn decide(context: &Context<'_>, space: Space, request: &TxnRequest) -> Result<Path, Stop> {
+fn select_branches(context: &Context<'_>, space: Space, request: &TxnRequest) -> Result<Path, CommandError> {
     let mut success = true;
     for compare in &request.compare {
-        if !holds(context, space, compare)? {
+        if !evaluate_compare(context, space, compare)? {
             success = false;
             break;
         }
@@ -157,20 +167,21 @@ fn decide(context: &Context<'_>, space: Space, request: &TxnRequest) -> Result<P
     };
     for op in path.branch(request) {
         if let Some(Operation::Txn(nested)) = &op.operation {
-            path.nested.push(decide(context, space, nested)?);
+            path.nested.push(select_branches(context, space, nested)?);
         }
     }
     Ok(path)
 }
 
-/// A compare of a range holds if it holds for every key; one of nothing compares with an empty pair, values excepted.
-fn holds(context: &Context<'_>, space: Space, compare: &Compare) -> Result<bool, Stop> {
+/// Evaluates a compare. Over a range, it must be true for every key. If no key matches, it is evaluated
+/// against an empty key-value, except that a value compare is false.
+fn evaluate_compare(context: &Context<'_>, space: Space, compare: &Compare) -> Result<bool, CommandError> {
     const VALUE: i32 = 3;
     let range = UserRange::new(&compare.key, &compare.range_end);
     let mut all = None;
     kv_write::each_head(context, space, &range, &mut |_, value| {
-        let pair: Pair = decode("a head", Bytes::copy_from_slice(value))?;
-        let holds = holds_for(compare, &pair.kv);
+        let record: KvRecord = decode("a head record", Bytes::copy_from_slice(value))?;
+        let holds = compare_kv(compare, &record.kv);
         all = Some(holds);
         Ok(if holds {
             ControlFlow::Continue(())
@@ -178,14 +189,16 @@ fn holds(context: &Context<'_>, space: Space, compare: &Compare) -> Result<bool,
             ControlFlow::Break(())
         })
     })?;
-    Ok(all.unwrap_or_else(|| compare.target != VALUE && holds_for(compare, &KeyValue::default())))
+    Ok(all.unwrap_or_else(|| compare.target != VALUE && compare_kv(compare, &KeyValue::default())))
 }
 
-fn holds_for(compare: &Compare, kv: &KeyValue) -> bool {
+fn compare_kv(compare: &Compare, kv: &KeyValue) -> bool {
     let order = match compare.target {
         0 => kv.version.cmp(&compare.number),
         1 => kv.create_revision.cmp(&compare.number),
-        2 if planted::is(Planted::CompareIgnored) && kv.version > 0 => std::cmp::Ordering::Equal,
+        2 if injected_bug::is_enabled(InjectedBug::CompareIgnored) && kv.version > 0 => {
+            std::cmp::Ordering::Equal
+        }
         2 => kv.mod_revision.cmp(&compare.number),
         3 => kv.value.cmp(&compare.value),
         4 => kv.lease.cmp(&compare.number),
@@ -200,20 +213,18 @@ fn holds_for(compare: &Compare, kv: &KeyValue) -> bool {
     }
 }
 
-/// Visits the operations of the branches taken, those of nested transactions in their place.
-fn each_taken(
+/// Visits the operations of the selected branches in execution order, descending into nested transactions.
+fn for_each_selected(
     request: &TxnRequest,
     path: &Path,
-    visit: &mut dyn FnMut(&Operation) -> Result<(), Stop>,
-) -> Result<(), Stop> {
+    visit: &mut dyn FnMut(&Operation) -> Result<(), CommandError>,
+) -> Result<(), CommandError> {
     let mut nested = path.nested.iter();
     for operation in path.branch(request).iter().filter_map(|op| op.operation.as_ref()) {
         match operation {
             Operation::Txn(inner) => {
-                let path = nested
-                    .next()
-                    .expect("one path per nested transaction, by `decide`");
-                each_taken(inner, path, visit)?;
+                let path = nested.next().expect("there is one path per nested transaction");
+                for_each_selected(inner, path, visit)?;
             }
             Operation::Range(_) | Operation::Put(_) | Operation::DeleteRange(_) => visit(operation)?,
         }
@@ -221,65 +232,65 @@ fn each_taken(
     Ok(())
 }
 
-fn check_put_state(context: &Context<'_>, space: Space, operation: &Operation) -> Result<(), Stop> {
+fn check_put_state(context: &Context<'_>, space: Space, operation: &Operation) -> Result<(), CommandError> {
     if let Operation::Put(put) = operation {
-        kv_write::check_kept(context, space, put)?;
+        kv_write::check_key_exists(context, space, put)?;
         kv_write::check_lease(context, space, put.lease)?;
     }
     Ok(())
 }
 
-fn check_range_state(numbers: &Namespace, operation: &Operation) -> Result<(), Stop> {
+fn check_range_state(metadata: &Namespace, operation: &Operation) -> Result<(), CommandError> {
     if let Operation::Range(request) = operation {
-        // Unlike alone, a negative revision in a transaction is one that was compacted, once anything was.
-        if request.revision < 0 && (numbers.compact_revision > 0 || request.revision < -1) {
-            return Err(range::compacted(numbers).into());
+        // As in etcd, and unlike in a standalone range, a negative revision counts as compacted. The
+        // exception is -1 before the first compaction.
+        if request.revision < 0 && (metadata.compact_revision > 0 || request.revision < -1) {
+            return Err(range::compacted(metadata).into());
         }
-        range::revision_of(request.revision, numbers, numbers.revision)?;
+        range::revision_of(request.revision, metadata, metadata.revision)?;
     }
     Ok(())
 }
 
-fn execute(write: &mut Write<'_, '_>, request: &TxnRequest, path: &Path) -> Result<TxnDone, Stop> {
+fn execute(write: &mut Write<'_, '_>, request: &TxnRequest, path: &Path) -> Result<TxnResult, CommandError> {
     let branch = path.branch(request);
     let mut nested = path.nested.iter();
     let mut responses = Vec::with_capacity(branch.len());
     for operation in branch.iter().filter_map(|op| op.operation.as_ref()) {
-        let (revision, done) = match operation {
+        let (revision, result) = match operation {
             Operation::Range(request) => {
                 let current = write.current();
                 let found = range::range(
                     &write.context.overlay,
                     write.space,
-                    &write.numbers,
+                    &write.metadata,
                     current,
                     request,
-                    &mut write.answer,
+                    write.context.range_options(),
+                    &mut write.response_budget,
                 )?;
-                (current, OperationDone::Range(found))
+                (current, OperationResult::Range(found))
             }
             Operation::Put(request) => {
-                let done = write.put(request)?;
-                (write.next(), OperationDone::Put(done))
+                let result = write.put(request)?;
+                (write.next(), OperationResult::Put(result))
             }
             Operation::DeleteRange(request) => {
                 let deleted = write.delete_range(request)?;
-                (write.current(), OperationDone::Deleted(deleted))
+                (write.current(), OperationResult::Deleted(deleted))
             }
             Operation::Txn(request) => {
-                let path = nested
-                    .next()
-                    .expect("one path per nested transaction, by `decide`");
-                // etcd leaves the header of a nested answer empty.
-                (0, OperationDone::Txn(execute(write, request, path)?))
+                let path = nested.next().expect("there is one path per nested transaction");
+                // etcd leaves the header of a nested response empty.
+                (0, OperationResult::Txn(execute(write, request, path)?))
             }
         };
         responses.push(ResponseOp {
             revision,
-            done: Some(done),
+            result: Some(result),
         });
     }
-    Ok(TxnDone {
+    Ok(TxnResult {
         succeeded: path.success,
         responses,
     })

@@ -1,43 +1,74 @@
-//! Filling a key space from a snapshot, through the log.
+//! Commands that restore a key space from a snapshot through the Raft log.
+
+use types::ClusterVersion;
+use types::epoch::{IMPORT_SINCE, NAMESPACE_RESTORE_SINCE};
 
 use crate::outcome::Empty;
-use crate::record::kv::Pair;
+use crate::record::kv::KvRecord;
 
-/// One step of a restore. They are numbered: one that was taken changes nothing any more.
+/// One step of a restore. Steps are numbered, so a repeated step has no effect.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Restore {
-    /// Drawn at random by whoever restores, so that another restore is known from this one.
+    /// Random id chosen by the caller, which distinguishes this restore from any other.
     #[prost(uint64, tag = "1")]
     pub token: u64,
-    /// From 0, which is the beginning.
+    /// Step number. `Begin` or `Import` is step 0.
     #[prost(uint64, tag = "2")]
     pub number: u64,
-    /// `None`: a step that this build does not know.
-    #[prost(oneof = "RestoreStep", tags = "3, 4, 5, 6")]
+    /// `None` means that this build does not know the step's kind.
+    #[prost(oneof = "RestoreStep", tags = "3, 4, 5, 6, 7")]
     pub step: Option<RestoreStep>,
 }
 
-/// Closed list.
+impl Restore {
+    /// See [`super::Command::min_cluster_version`].
+    pub(super) fn min_cluster_version(&self) -> ClusterVersion {
+        match self.step {
+            Some(RestoreStep::Import(_)) => IMPORT_SINCE,
+            _ => NAMESPACE_RESTORE_SINCE,
+        }
+    }
+}
+
+/// The kinds of restore step.
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub enum RestoreStep {
-    /// Takes a key space in which there is nothing. From then on its clients are refused.
+    /// Reserves an empty key space. Client requests are rejected from then on.
     #[prost(message, tag = "3")]
     Begin(RestoreBegin),
-    /// Some of what is to be in it.
+    /// Adds a chunk of leases and keys.
     #[prost(message, tag = "4")]
     Fill(RestoreFill),
-    /// Opens it, with everything in it.
+    /// Completes the restore and opens the key space to clients.
     #[prost(message, tag = "5")]
     Publish(Empty),
-    /// Gives it up, whatever its number: what is there goes in steps of compaction, then clients are served again.
+    /// Aborts the restore, regardless of the step number. Compaction steps remove the partial data, and then
+    /// clients are served again.
     #[prost(message, tag = "6")]
-    GiveUp(Empty),
+    Abort(Empty),
+    /// Like `Begin`, for a restore that keeps the source's revision and history. Requires cluster version 9.
+    #[prost(message, tag = "7")]
+    Import(RestoreImport),
+}
+
+/// See [`RestoreStep::Import`].
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub struct RestoreImport {
+    /// Revision of the source.
+    #[prost(int64, tag = "1")]
+    pub revision: i64,
+    /// Compact revision of the source, or 0.
+    #[prost(int64, tag = "2")]
+    pub compact_revision: i64,
+    /// Whether to make the revision jump and compact the history, as other restores do.
+    #[prost(bool, tag = "3")]
+    pub bump_revision: bool,
 }
 
 /// See [`RestoreStep::Begin`].
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct RestoreBegin {
-    /// The revision that the keys were at.
+    /// Revision of the source key space.
     #[prost(int64, tag = "1")]
     pub revision: i64,
 }
@@ -45,15 +76,19 @@ pub struct RestoreBegin {
 /// See [`RestoreStep::Fill`].
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RestoreFill {
-    /// In any order. One that is there already gets another deadline.
+    /// In any order. A lease that already exists gets the new deadline.
     #[prost(message, repeated, tag = "1")]
     pub leases: Vec<RestoredLease>,
-    /// Newest pairs, ascending by key; their leases are there before them, or come with them.
+    /// The latest version of each key, sorted by key. Their leases must be in this step or an earlier one.
+    /// In an import, these are instead the puts and deletes of the history, newest first across all steps.
     #[prost(message, repeated, tag = "2")]
-    pub pairs: Vec<Pair>,
+    pub records: Vec<KvRecord>,
 }
 
-/// A lease, whatever clock it was on.
+/// A lease with a relative deadline, independent of any partition clock.
+///
+/// The `Debug` output of this type appears in a rejection message that sessions can cache, so the type and
+/// its fields must keep their names (see [`mod@crate::apply`]).
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct RestoredLease {
     #[prost(int64, tag = "1")]
@@ -61,7 +96,7 @@ pub struct RestoredLease {
     /// Granted time to live, in seconds.
     #[prost(int64, tag = "2")]
     pub ttl_s: i64,
-    /// What is left of it from now on.
+    /// Time left, counted from when the step is applied.
     #[prost(uint64, tag = "3")]
     pub remaining_ms: u64,
 }

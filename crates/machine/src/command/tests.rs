@@ -1,4 +1,4 @@
-//! Which commands a cluster may log, and which go first.
+//! Tests of version gating and priority of commands.
 
 use super::*;
 use crate::outcome::Empty;
@@ -19,11 +19,11 @@ fn meta(change: Change) -> Command {
 }
 
 fn service(change: Option<ServiceChange>) -> Command {
-    of(Body::Service(Box::new(ServiceCommand { change })))
+    of(Body::Service(Box::new(ServiceCommand { change, force: false })))
 }
 
 #[test]
-fn a_command_waits_until_every_node_knows_it() {
+fn commands_are_gated_by_cluster_version() {
     let snapshots = |change| meta(Change::Snapshots(snapshot::Command { change: Some(change) }));
     for (command, since) in [
         (of(Body::Tick(Tick::default())), 1),
@@ -35,12 +35,16 @@ fn a_command_waits_until_every_node_knows_it() {
         (of(Body::NamespaceDelete(Empty {})), 4),
         (service(None), 5),
     ] {
-        assert_eq!(command.since(), ClusterVersion(since), "{command:?}");
+        assert_eq!(
+            command.min_cluster_version(),
+            ClusterVersion(since),
+            "{command:?}"
+        );
     }
 }
 
 #[test]
-fn what_a_newer_build_asks_is_not_known() {
+fn commands_from_a_newer_build_are_unknown() {
     let begin = Restore {
         step: Some(RestoreStep::Begin(RestoreBegin::default())),
         ..Restore::default()
@@ -61,7 +65,7 @@ fn what_a_newer_build_asks_is_not_known() {
 }
 
 #[test]
-fn what_keeps_leases_right_goes_first() {
+fn ticks_and_keep_alives_are_urgent() {
     for (body, is_urgent) in [
         (Body::Tick(Tick::default()), true),
         (Body::LeaseKeepAlive(LeaseId::default()), true),

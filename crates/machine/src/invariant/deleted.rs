@@ -1,6 +1,6 @@
-//! What is left of a key space whose namespace was deleted is on its way out.
+//! Checks that a deleted key space has its tombstone and is scheduled for cleanup.
 
-use super::Faults;
+use super::Violations;
 use crate::record::Space;
 use crate::record::kv::{self, Namespace};
 use crate::view::{View, ViewError};
@@ -8,12 +8,12 @@ use crate::view::{View, ViewError};
 pub(super) fn check(
     view: &dyn View,
     space: Space,
-    numbers: &Namespace,
-    faults: &mut Faults,
+    metadata: &Namespace,
+    violations: &mut Violations,
 ) -> Result<(), ViewError> {
-    let marked = kv::is_gone(view, space)?;
-    faults.unless(marked && numbers.compaction_pending, || {
-        format!("{space:?}: it was deleted, and what is left stays: {numbers:?}")
+    let marked = kv::is_deleted(view, space)?;
+    violations.require(marked && metadata.compaction_pending, || {
+        format!("{space:?}: deleted, but the tombstone is missing or no cleanup is pending: {metadata:?}")
     });
     Ok(())
 }

@@ -1,42 +1,47 @@
-//! Heads, versions and the log of a key space say the same; its numbers are their sums; nothing that a finished
-//! compaction should have removed is left.
+//! Checks that a key space's heads, versions, log and counters agree, and that a finished compaction has left
+//! nothing obsolete.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{Faults, family};
+use super::{Violations, family};
 use crate::record::key::{self, Kind};
-use crate::record::kv::{self, Namespace, Pair, Place, Version};
+use crate::record::kv::{self, EventPosition, KvRecord, Namespace, Version};
 use crate::record::{Space, decode};
 use crate::view::{View, ViewError};
 
 type Versions = BTreeMap<Bytes, Vec<(i64, Version)>>;
 
-pub(super) fn check(view: &dyn View, space: Space, faults: &mut Faults) -> Result<(), ViewError> {
-    let numbers = kv::namespace(view, space)?;
-    faults.unless(
-        numbers.compact_revision <= numbers.revision && numbers.revision >= 1,
-        || format!("{space:?}: impossible revisions {numbers:?}"),
+pub(super) fn check(view: &dyn View, space: Space, violations: &mut Violations) -> Result<(), ViewError> {
+    let mut metadata = kv::namespace(view, space)?;
+    violations.require(
+        metadata.compact_revision <= metadata.revision && metadata.revision >= 1,
+        || format!("{space:?}: impossible revisions {metadata:?}"),
     );
-    let untouched = numbers.restoring().is_none() || numbers.revision == numbers.compact_revision;
-    faults.unless(untouched, || {
-        format!("{space:?}: written to while it is being restored: {numbers:?}")
+    if let Some(import) = metadata.restoring().and_then(|restore| restore.import) {
+        // An import sets the revisions, and starts compaction, only when it is published.
+        (metadata.revision, metadata.compact_revision) = (import.revision, import.revision);
+        metadata.compaction_pending = true;
+    }
+    let untouched = metadata.restoring().is_none() || metadata.revision == metadata.compact_revision;
+    violations.require(untouched, || {
+        format!("{space:?}: written to while it is being restored: {metadata:?}")
     });
     let versions = versions(view, space)?;
-    let log = log(view, space, &numbers, &versions, faults)?;
-    heads(view, space, &numbers, &versions, &log, faults)?;
+    let log = log(view, space, &metadata, &versions, violations)?;
+    heads(view, space, &metadata, &versions, &log, violations)?;
     for (key, versions) in &versions {
         for (revision, version) in versions {
-            faults.unless(log.contains_key(&(*revision, version.sub)), || {
+            violations.require(log.contains_key(&(*revision, version.sub)), || {
                 format!(
                     "{space:?}: version {revision}/{} of {key:?} has no log record",
                     version.sub
                 )
             });
         }
-        if !numbers.compaction_pending {
-            compacted(space, &numbers, key, versions, faults);
+        if !metadata.compaction_pending {
+            compacted(space, &metadata, key, versions, violations);
         }
     }
     Ok(())
@@ -46,7 +51,7 @@ fn versions(view: &dyn View, space: Space) -> Result<Versions, ViewError> {
     let mut versions = Versions::new();
     for (family_key, value) in family(view, space, Kind::Version)? {
         let (escaped, revision) = key::split_version(&family_key)?;
-        let version = decode("a version", value)?;
+        let version = decode("a version record", value)?;
         versions
             .entry(key::unescape(escaped)?)
             .or_default()
@@ -58,41 +63,44 @@ fn versions(view: &dyn View, space: Space) -> Result<Versions, ViewError> {
 fn log(
     view: &dyn View,
     space: Space,
-    numbers: &Namespace,
+    metadata: &Namespace,
     versions: &Versions,
-    faults: &mut Faults,
-) -> Result<BTreeMap<(i64, u32), Pair>, ViewError> {
+    violations: &mut Violations,
+) -> Result<BTreeMap<(i64, u32), KvRecord>, ViewError> {
     let mut log = BTreeMap::new();
     let mut total = 0;
     for (family_key, value) in family(view, space, Kind::Log)? {
         let at = key::split_log(&family_key)?;
-        let pair: Pair = decode("a log record", value)?;
-        total += pair.size_bytes();
-        faults.unless(
-            (pair.kv.mod_revision, pair.sub) == at && at.0 <= numbers.revision,
-            || format!("{space:?}: log record {at:?} says {pair:?}"),
+        let record: KvRecord = decode("a log record", value)?;
+        total += record.size_bytes();
+        violations.require(
+            (record.kv.mod_revision, record.sub) == at && at.0 <= metadata.revision,
+            || format!("{space:?}: log record {at:?} has mismatched contents {record:?}"),
         );
-        let of_key = versions.get(&pair.kv.key).map_or(&[][..], Vec::as_slice);
+        let key_versions = versions.get(&record.kv.key).map_or(&[][..], Vec::as_slice);
         let version = Version {
             sub: at.1,
-            delete: pair.delete,
+            delete: record.delete,
         };
-        let indexed = of_key.contains(&(at.0, version));
-        faults.unless(indexed, || {
-            format!("{space:?}: log record {at:?} of {:?} has no version", pair.kv.key)
+        let indexed = key_versions.contains(&(at.0, version));
+        violations.require(indexed, || {
+            format!(
+                "{space:?}: log record {at:?} of {:?} has no version",
+                record.kv.key
+            )
         });
-        let before = of_key.iter().rfind(|(revision, _)| *revision < at.0);
-        if let (Some(named), Some(&(revision, Version { sub, .. }))) = (pair.previous, before) {
-            faults.unless(named == Place { revision, sub }, || {
-                format!("{space:?}: log record {at:?} follows {revision}/{sub}, and names {named:?}")
+        let before = key_versions.iter().rfind(|(revision, _)| *revision < at.0);
+        if let (Some(previous), Some(&(revision, Version { sub, .. }))) = (record.previous, before) {
+            violations.require(previous == EventPosition { revision, sub }, || {
+                format!("{space:?}: log record {at:?} follows {revision}/{sub}, but points to {previous:?}")
             });
         }
-        log.insert(at, pair);
+        log.insert(at, record);
     }
-    faults.unless(total == numbers.total_bytes, || {
+    violations.require(total == metadata.total_bytes, || {
         format!(
-            "{space:?}: {} bytes are counted, the log has {total}",
-            numbers.total_bytes
+            "{space:?}: total_bytes is {}, but the log holds {total} bytes",
+            metadata.total_bytes
         )
     });
     Ok(log)
@@ -101,22 +109,22 @@ fn log(
 fn heads(
     view: &dyn View,
     space: Space,
-    numbers: &Namespace,
+    metadata: &Namespace,
     versions: &Versions,
-    log: &BTreeMap<(i64, u32), Pair>,
-    faults: &mut Faults,
+    log: &BTreeMap<(i64, u32), KvRecord>,
+    violations: &mut Violations,
 ) -> Result<(), ViewError> {
     let (mut keys, mut live) = (0, 0);
     for (family_key, value) in family(view, space, Kind::Head)? {
-        let pair: Pair = decode("a head", value)?;
+        let record: KvRecord = decode("a head record", value)?;
         keys += 1;
-        live += pair.size_bytes();
-        faults.unless(pair.kv.key == family_key && !pair.delete, || {
-            format!("{space:?}: the head of {family_key:?} says {pair:?}")
+        live += record.size_bytes();
+        violations.require(record.kv.key == family_key && !record.delete, || {
+            format!("{space:?}: the head of {family_key:?} has mismatched contents {record:?}")
         });
         let newest = versions.get(&family_key).and_then(|versions| versions.last());
-        let at = (pair.kv.mod_revision, pair.sub);
-        faults.unless(
+        let at = (record.kv.mod_revision, record.sub);
+        violations.require(
             newest.is_some_and(|(revision, version)| (*revision, version.sub) == at),
             || {
                 format!(
@@ -124,30 +132,31 @@ fn heads(
                 )
             },
         );
-        faults.unless(log.get(&at) == Some(&pair), || {
+        violations.require(log.get(&at) == Some(&record), || {
             format!("{space:?}: the head of {family_key:?} differs from log record {at:?}")
         });
     }
-    faults.unless((keys, live) == (numbers.keys, numbers.live_bytes), || {
-        format!("{space:?}: {keys} keys of {live} bytes are there, counted are {numbers:?}")
+    violations.require((keys, live) == (metadata.keys, metadata.live_bytes), || {
+        format!("{space:?}: found {keys} keys with {live} bytes, but the metadata is {metadata:?}")
     });
     let alive = |versions: &&Vec<(i64, Version)>| versions.last().is_some_and(|(_, version)| !version.delete);
     let alive = versions.values().filter(alive).count() as u64;
-    faults.unless(alive == keys, || {
-        format!("{space:?}: {alive} keys end alive, {keys} have heads")
+    violations.require(alive == keys, || {
+        format!("{space:?}: {alive} keys have a live latest version, but {keys} have heads")
     });
     Ok(())
 }
 
-/// After compaction, one version at most below the compact revision is left of a key, and it is live there.
+/// After compaction, a key has at most one version at or below the compact revision, and no tombstone below
+/// it.
 fn compacted(
     space: Space,
-    numbers: &Namespace,
+    metadata: &Namespace,
     key: &Bytes,
     versions: &[(i64, Version)],
-    faults: &mut Faults,
+    violations: &mut Violations,
 ) {
-    let compact = numbers.compact_revision;
+    let compact = metadata.compact_revision;
     let below: Vec<_> = versions
         .iter()
         .filter(|(revision, _)| *revision <= compact)
@@ -156,7 +165,7 @@ fn compacted(
         || below
             .iter()
             .any(|(revision, version)| version.delete && *revision < compact);
-    faults.unless(!superfluous, || {
-        format!("{space:?}: {key:?} keeps {below:?}, compacted at {compact}")
+    violations.require(!superfluous, || {
+        format!("{space:?}: {key:?} still has versions {below:?} after compaction at {compact}")
     });
 }

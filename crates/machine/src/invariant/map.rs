@@ -1,17 +1,19 @@
-//! The cluster's records: ids below their allocators, replicas on nodes that are there, a voter in each partition, each slot
-//! in a partition.
+//! Checks the cluster map: ids are below their allocators, replicas are on existing nodes, each partition has
+//! a voter, and each slot belongs to a partition.
 
 use std::collections::BTreeSet;
 
-use super::Faults;
+use super::Violations;
 use crate::record::meta::{self, NodeState};
 use crate::view::{View, ViewError};
 
-pub(super) fn check(view: &dyn View, faults: &mut Faults) -> Result<(), ViewError> {
+pub(super) fn check(view: &dyn View, violations: &mut Violations) -> Result<(), ViewError> {
     let map = meta::read(view)?;
     let Some(cluster) = &map.cluster else {
         let empty = map.nodes.is_empty() && map.partitions.is_empty() && map.namespaces.is_empty();
-        faults.unless(empty, || "there are cluster records, and no cluster".into());
+        violations.require(empty, || {
+            "the cluster map has entries but no cluster record".into()
+        });
         return Ok(());
     };
     let present: BTreeSet<u64> = map
@@ -21,17 +23,17 @@ pub(super) fn check(view: &dyn View, faults: &mut Faults) -> Result<(), ViewErro
         .map(|node| node.id)
         .collect();
     for node in &map.nodes {
-        faults.unless(node.id < cluster.next_node, || {
+        violations.require(node.id < cluster.next_node, || {
             format!("node {} is past its allocator", node.id)
         });
     }
     let incarnations: BTreeSet<u64> = map.nodes.iter().map(|node| node.incarnation).collect();
-    faults.unless(incarnations.len() == map.nodes.len(), || {
+    violations.require(incarnations.len() == map.nodes.len(), || {
         "two nodes share an incarnation".into()
     });
-    faults.unless(map.partitions.len() == cluster.partitions as usize + 1, || {
+    violations.require(map.partitions.len() == cluster.partitions as usize + 1, || {
         format!(
-            "{} partitions are wanted, {} are there",
+            "expected {} partitions, found {}",
             cluster.partitions + 1,
             map.partitions.len()
         )
@@ -39,13 +41,13 @@ pub(super) fn check(view: &dyn View, faults: &mut Faults) -> Result<(), ViewErro
     let mut replicas = BTreeSet::new();
     for partition in &map.partitions {
         let id = partition.id;
-        faults.unless(partition.replicas.iter().any(|replica| replica.voter), || {
+        violations.require(partition.replicas.iter().any(|replica| replica.voter), || {
             format!("partition {id} has no voter")
         });
-        moves(partition, faults);
+        moves(partition, violations);
         let mut nodes = BTreeSet::new();
         for replica in &partition.replicas {
-            faults.unless(
+            violations.require(
                 replica.id < cluster.next_replica && replicas.insert(replica.id),
                 || {
                     format!(
@@ -54,29 +56,35 @@ pub(super) fn check(view: &dyn View, faults: &mut Faults) -> Result<(), ViewErro
                     )
                 },
             );
-            faults.unless(
+            violations.require(
                 present.contains(&replica.node) && nodes.insert(replica.node),
                 || {
                     format!(
-                        "replica {} of partition {id} is on node {}",
+                        "replica {} of partition {id} is on node {}, which is missing or listed twice",
                         replica.id, replica.node
                     )
                 },
             );
         }
     }
-    namespaces(&map, cluster, faults);
-    slots(&map.slots, cluster, faults);
+    namespaces(&map, cluster, violations);
+    slots(&map.slots, cluster, violations);
     Ok(())
 }
 
-/// Who is replaced is there, by one heir; and who replaces is replaced by another only, so that a chain has an end.
-fn moves(partition: &meta::Partition, faults: &mut Faults) {
+/// Checks that each replaced replica exists and has one replacement, and that replacements form no cycle.
+fn moves(partition: &meta::Partition, violations: &mut Violations) {
     let mut replaced = BTreeSet::new();
-    for heir in partition.replicas.iter().filter(|replica| replica.replaces != 0) {
-        let there = partition.replicas.iter().any(|other| other.id == heir.replaces);
-        faults.unless(there && replaced.insert(heir.replaces), || {
-            format!("replica {} replaces {}, gone or taken", heir.id, heir.replaces)
+    for replacement in partition.replicas.iter().filter(|replica| replica.replaces != 0) {
+        let exists = partition
+            .replicas
+            .iter()
+            .any(|other| other.id == replacement.replaces);
+        violations.require(exists && replaced.insert(replacement.replaces), || {
+            format!(
+                "replica {} replaces {}, which is missing or already being replaced",
+                replacement.id, replacement.replaces
+            )
         });
     }
     let mut left = replaced.clone();
@@ -91,37 +99,43 @@ fn moves(partition: &meta::Partition, faults: &mut Faults) {
             next = leaving.replaces;
         }
     }
-    faults.unless(left.is_empty(), || {
-        format!("in partition {} nobody stays in place of {left:?}", partition.id)
+    violations.require(left.is_empty(), || {
+        format!(
+            "partition {}: the replacements of {left:?} form a cycle",
+            partition.id
+        )
     });
 }
 
-fn namespaces(map: &meta::ClusterMap, cluster: &meta::Cluster, faults: &mut Faults) {
+fn namespaces(map: &meta::ClusterMap, cluster: &meta::Cluster, violations: &mut Violations) {
     let names: BTreeSet<&str> = map
         .namespaces
         .iter()
         .map(|namespace| namespace.name.as_str())
         .collect();
-    faults.unless(names.len() == map.namespaces.len(), || {
+    violations.require(names.len() == map.namespaces.len(), || {
         "two namespaces share a name".into()
     });
     for namespace in &map.namespaces {
-        faults.unless(namespace.id < cluster.next_namespace, || {
+        violations.require(namespace.id < cluster.next_namespace, || {
             format!("namespace {} is past its allocator", namespace.name)
         });
     }
 }
 
-fn slots(slots: &meta::SlotMap, cluster: &meta::Cluster, faults: &mut Faults) {
+fn slots(slots: &meta::SlotMap, cluster: &meta::Cluster, violations: &mut Violations) {
     let ranges = &slots.ranges;
-    let from_the_first = ranges.first().is_none_or(|range| range.first == 0);
-    faults.unless(
-        from_the_first && ranges.is_sorted_by(|one, next| one.first < next.first),
-        || "the ranges of slots are not in order".into(),
+    let starts_at_zero = ranges.first().is_none_or(|range| range.first == 0);
+    violations.require(
+        starts_at_zero && ranges.is_sorted_by(|one, next| one.first < next.first),
+        || "the slot ranges are not in order or do not start at slot 0".into(),
     );
     for range in ranges {
-        faults.unless((1..=cluster.partitions).contains(&range.partition), || {
-            format!("slot {} is in partition {}", range.first, range.partition)
+        violations.require((1..=cluster.partitions).contains(&range.partition), || {
+            format!(
+                "slot {} is in partition {}, which is not a data partition",
+                range.first, range.partition
+            )
         });
     }
 }

@@ -1,81 +1,100 @@
-//! The records of a service agree: what load balancers are told is what the instances say, nothing has a number that was not
-//! given out, and no two instances are in one place.
+//! Checks a service's records: endpoints match the instances, every id was allocated, and ordinals are
+//! unique.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Faults;
+use super::Violations;
 use crate::record::{Space, kv};
-use crate::service::{Endpoint, Event, Everything, Family, JobState, read};
+use crate::service::{Endpoint, Event, Family, JobState, ServiceRecords, read};
 use crate::view::{View, ViewError};
 
-pub(super) fn check(view: &dyn View, space: Space, faults: &mut Faults) -> Result<(), ViewError> {
+pub(super) fn check(view: &dyn View, space: Space, violations: &mut Violations) -> Result<(), ViewError> {
     if !kv::namespace(view, space)?.service {
         return Ok(());
     }
-    let Some(all) = read::everything(view, space)? else {
-        faults.add(format!("{space:?} is a service's, and has none"));
+    let Some(all) = read::service_records(view, space)? else {
+        violations.add(format!(
+            "{space:?} is marked as a service but has no service record"
+        ));
         return Ok(());
     };
     let (service, last) = (&all.service, all.service.last);
-    faults.unless(all.spec().is_some(), || {
-        format!("{space:?}: version {} is wanted, and not there", service.version)
+    violations.require(all.spec().is_some(), || {
+        format!("{space:?}: desired version {} is missing", service.version)
     });
     let mut endpoints = BTreeMap::new();
-    let mut places = BTreeSet::new();
+    let mut ordinals = BTreeSet::new();
     for instance in &all.instances {
         let id = instance.id;
-        faults.unless(id <= last.instance, || {
-            format!("{space:?}: instance {id} has a number that was not given out")
+        violations.require(id <= last.instance, || {
+            format!("{space:?}: instance {id} is past its allocator")
         });
-        faults.unless(!instance.has_place() || places.insert(instance.ordinal), || {
-            format!("{space:?}: two instances have ordinal {}", instance.ordinal)
-        });
-        let version = all.version(instance.version);
-        faults.unless(version.is_some(), || {
+        violations.require(
+            !instance.holds_ordinal() || ordinals.insert((instance.group_id(), instance.ordinal)),
+            || format!("{space:?}: two instances have ordinal {}", instance.ordinal),
+        );
+        let version = all.part(instance.version, &instance.component);
+        violations.require(version.is_some(), || {
             format!(
-                "{space:?}: instance {id} is of version {}, which is gone",
+                "{space:?}: instance {id} refers to missing version {}",
                 instance.version
             )
         });
-        let endpoint = version.and_then(|version| instance.endpoint(&service.status, &version.spec));
+        let group = all.groups.get(&instance.group_id());
+        violations.require(
+            group.map_or(instance.component.is_empty(), |group| {
+                group.instances.contains(&id)
+            }),
+            || format!("{space:?}: instance {id} is missing from its group"),
+        );
+        let status = group.map_or(&service.status, |group| &group.status);
+        let endpoint = version.and_then(|spec| instance.endpoint(status, spec));
         endpoints.extend(endpoint.map(|endpoint| (id, endpoint)));
     }
-    let told: Vec<Endpoint> = read::all(view, space, Family::Endpoint)?;
-    faults.unless(told.iter().eq(endpoints.values()), || {
-        format!("{space:?}: load balancers are told {told:?}, instances say {endpoints:?}")
+    let stored: Vec<Endpoint> = read::all(view, space, Family::Endpoint)?;
+    violations.require(stored.iter().eq(endpoints.values()), || {
+        format!("{space:?}: the stored endpoints are {stored:?}, but the instances imply {endpoints:?}")
     });
     let events: Vec<Event> = read::all(view, space, Family::Event)?;
-    faults.unless(events.iter().all(|event| event.number <= last.event), || {
-        format!("{space:?}: an event has a number that was not given out")
+    violations.require(events.iter().all(|event| event.number <= last.event), || {
+        format!("{space:?}: an event is past its allocator")
     });
-    check_jobs(view, space, &all, faults)?;
-    let most = types::limits::SERVICE_EVENTS as usize;
-    faults.unless(events.len() <= most, || {
-        format!("{space:?}: {} events", events.len())
+    check_jobs(view, space, &all, violations)?;
+    let limit = types::limits::SERVICE_EVENTS as usize;
+    violations.require(events.len() <= limit, || {
+        format!("{space:?}: {} events exceed the retention limit", events.len())
     });
     Ok(())
 }
 
-fn check_jobs(view: &dyn View, space: Space, all: &Everything, faults: &mut Faults) -> Result<(), ViewError> {
+fn check_jobs(
+    view: &dyn View,
+    space: Space,
+    all: &ServiceRecords,
+    violations: &mut Violations,
+) -> Result<(), ViewError> {
     let jobs = read::jobs(view, space)?;
-    let open = jobs.iter().filter(|job| !job.state().is_over()).count();
+    let open = jobs.iter().filter(|job| !job.state().is_terminal()).count();
     let counted = &all.service.jobs;
-    faults.unless(open == counted.open as usize, || {
-        format!("{space:?}: {open} jobs are open, and {} counted", counted.open)
-    });
-    faults.unless(jobs.len() == open + counted.over.len(), || {
+    violations.require(open == counted.open as usize, || {
         format!(
-            "{space:?}: {} jobs, {open} open, {:?} over",
+            "{space:?}: {open} jobs are open, but the open count is {}",
+            counted.open
+        )
+    });
+    violations.require(jobs.len() == open + counted.finished.len(), || {
+        format!(
+            "{space:?}: found {} jobs, but {open} are open and the finished ones are {:?}",
             jobs.len(),
-            counted.over
+            counted.finished
         )
     });
     for instance in all.instances.iter().filter(|instance| instance.job != 0) {
         let job = jobs.iter().find(|job| job.id == instance.job);
         let has = job.is_some_and(|job| job.state() == JobState::Claimed && job.instance == instance.id);
-        faults.unless(has, || {
+        violations.require(has, || {
             format!(
-                "{space:?}: instance {} is at job {}: {job:?}",
+                "{space:?}: instance {} has not claimed its job {}: {job:?}",
                 instance.id, instance.job
             )
         });

@@ -1,16 +1,16 @@
-//! Sessions, their replies and the idle index agree.
+//! Checks that sessions, their cached replies and the idle index agree.
 
 use std::collections::BTreeMap;
 
-use super::{Faults, family};
+use super::{Violations, family};
 use crate::outcome::Reply;
 use crate::record::key::{self, Kind};
-use crate::record::session::{Session, WINDOW};
+use crate::record::session::{REPLY_WINDOW, Session};
 use crate::record::{Space, decode};
 use crate::view::{View, ViewError};
 
-/// Returns how many sessions there are.
-pub(super) fn check(view: &dyn View, space: Space, faults: &mut Faults) -> Result<u64, ViewError> {
+/// Returns the number of sessions in `space`.
+pub(super) fn check(view: &dyn View, space: Space, violations: &mut Violations) -> Result<u64, ViewError> {
     let mut sessions = BTreeMap::new();
     for (family_key, value) in family(view, space, Kind::Session)? {
         sessions.insert(
@@ -21,10 +21,10 @@ pub(super) fn check(view: &dyn View, space: Space, faults: &mut Faults) -> Resul
     for (family_key, value) in family(view, space, Kind::SessionReply)? {
         let (client, seq) = (key::number_at(&family_key, 0)?, key::number_at(&family_key, 8)?);
         decode::<Reply>("a session's reply", value)?;
-        let kept = sessions
-            .get(&client)
-            .is_some_and(|session| seq <= session.last_seq && seq.saturating_add(WINDOW) > session.last_seq);
-        faults.unless(kept, || {
+        let in_window = sessions.get(&client).is_some_and(|session| {
+            seq <= session.last_seq && seq.saturating_add(REPLY_WINDOW) > session.last_seq
+        });
+        violations.require(in_window, || {
             format!("{space:?}: a reply to {client}/{seq} outlived its session's window")
         });
     }
@@ -35,13 +35,13 @@ pub(super) fn check(view: &dyn View, space: Space, faults: &mut Faults) -> Resul
         let agrees = sessions
             .get(&client)
             .is_some_and(|session| session.idle_unit == unit);
-        faults.unless(agrees, || {
+        violations.require(agrees, || {
             format!("{space:?}: the idle index of session {client} is stale")
         });
     }
-    faults.unless(indexed == sessions.len(), || {
+    violations.require(indexed == sessions.len(), || {
         format!(
-            "{space:?}: {indexed} sessions are indexed, {} are there",
+            "{space:?}: {indexed} sessions are indexed, but {} exist",
             sessions.len()
         )
     });

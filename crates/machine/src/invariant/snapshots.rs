@@ -1,120 +1,129 @@
-//! Snapshot jobs: each partition that a job wants is in one place, a job's state is what its parts say, and no number is past
-//! its allocator.
+//! Checks snapshot jobs: each requested partition is in exactly one task or part, a job's state matches its
+//! parts, and no id is past its allocator.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use types::limits;
 
-use super::Faults;
+use super::Violations;
 use crate::record::meta;
-use crate::record::snapshot::{self as records, Job, JobState, Numbers, Part, PartState, Snapshots, Task};
+use crate::record::snapshot::{
+    self as records, Job, JobState, Part, PartState, SnapshotCounters, Snapshots, Task,
+};
 use crate::view::{View, ViewError};
 
-pub(super) fn check(view: &dyn View, faults: &mut Faults) -> Result<(), ViewError> {
+pub(super) fn check(view: &dyn View, violations: &mut Violations) -> Result<(), ViewError> {
     let all = records::read(view)?;
     let partitions = meta::cluster(view)?.map_or(0, |cluster| cluster.partitions);
-    let mut wanted: BTreeMap<u64, BTreeSet<u32>> = BTreeMap::new();
+    let mut pending: BTreeMap<u64, BTreeSet<u32>> = BTreeMap::new();
     for task in &all.tasks {
-        tasks(task, partitions, &all.numbers, faults);
-        for want in &task.wants {
-            faults.unless(wanted.entry(want.job).or_default().insert(task.partition), || {
-                format!("job {} wants partition {} twice", want.job, task.partition)
-            });
+        tasks(task, partitions, &all.counters, violations);
+        for waiter in &task.waiters {
+            violations.require(
+                pending.entry(waiter.job).or_default().insert(task.partition),
+                || format!("job {} waits for partition {} twice", waiter.job, task.partition),
+            );
         }
     }
     let mut sets = BTreeSet::new();
     for job in &all.jobs {
-        let past = job.id > all.numbers.last_job || job.set > all.numbers.last_set;
-        faults.unless(!past && (job.set == 0 || sets.insert(job.set)), || {
+        let past = job.id > all.counters.last_job || job.set > all.counters.last_set;
+        violations.require(!past && (job.set == 0 || sets.insert(job.set)), || {
             format!(
                 "job {} or its set {} is past its allocator, or not unique",
                 job.id, job.set
             )
         });
         let parts = records::parts(view, job.id)?;
-        jobs(job, &parts, &wanted.remove(&job.id).unwrap_or_default(), faults);
+        jobs(
+            job,
+            &parts,
+            &pending.remove(&job.id).unwrap_or_default(),
+            violations,
+        );
     }
-    faults.unless(wanted.is_empty(), || {
-        format!("partitions are taken for jobs that are not there: {wanted:?}")
+    violations.require(pending.is_empty(), || {
+        format!("snapshot tasks refer to missing jobs: {pending:?}")
     });
-    faults.unless(all.jobs.len() <= limits::SNAPSHOT_JOBS, || {
-        format!("{} snapshot jobs are kept", all.jobs.len())
+    violations.require(all.jobs.len() <= limits::SNAPSHOT_JOBS, || {
+        format!("{} snapshot jobs exceed the retention limit", all.jobs.len())
     });
-    kept(&all, partitions, faults);
+    check_latest_and_schedules(&all, partitions, violations);
     Ok(())
 }
 
-fn tasks(task: &Task, partitions: u32, numbers: &Numbers, faults: &mut Faults) {
+fn tasks(task: &Task, partitions: u32, counters: &SnapshotCounters, violations: &mut Violations) {
     let id = task.partition;
-    faults.unless(!task.wants.is_empty() && id <= partitions, || {
-        format!("partition {id} is taken for nobody, or does not exist")
+    violations.require(!task.waiters.is_empty() && id <= partitions, || {
+        format!("the task of partition {id} has no waiters, or the partition does not exist")
     });
     let few = |failures: usize| failures < limits::SNAPSHOT_FAILURES;
-    let wants = task.wants.iter().all(|want| few(want.failures as usize));
-    faults.unless(wants && task.failures.len() <= limits::SNAPSHOT_FAILURES, || {
-        format!("partition {id} has failed too often to be still wanted")
-    });
-    if let Some(now) = &task.running {
-        let attempts = task.first_attempt..=numbers.last_attempt;
-        faults.unless(attempts.contains(&now.attempt), || {
+    let below_limit = task.waiters.iter().all(|waiter| few(waiter.failures as usize));
+    violations.require(
+        below_limit && task.failures.len() <= limits::SNAPSHOT_FAILURES,
+        || format!("the task of partition {id} is past the failure limit"),
+    );
+    if let Some(running) = &task.running {
+        let attempts = task.first_attempt..=counters.last_attempt;
+        violations.require(attempts.contains(&running.attempt), || {
             format!(
                 "attempt {} at partition {id} is not one of {attempts:?}",
-                now.attempt
+                running.attempt
             )
         });
     }
 }
 
-/// `wanted`: the partitions whose tasks name the job.
-fn jobs(job: &Job, parts: &[Part], wanted: &BTreeSet<u32>, faults: &mut Faults) {
+/// `pending` holds the partitions whose tasks list the job as a waiter.
+fn jobs(job: &Job, parts: &[Part], pending: &BTreeSet<u32>, violations: &mut Violations) {
     let (id, state) = (job.id, job.state());
     let count = |state| parts.iter().filter(|part| part.state() == state).count();
     let (taken, failed) = (count(PartState::Taken), count(PartState::Failed));
-    faults.unless(
+    violations.require(
         (taken, failed) == (job.taken as usize, job.failed as usize),
-        || format!("job {id} has {taken} parts taken and {failed} failed, and counts others"),
+        || format!("job {id} has {taken} parts taken and {failed} failed, but its counters differ"),
     );
-    let both = parts.iter().find(|part| wanted.contains(&part.partition));
-    faults.unless(
-        both.is_none() && parts.len() + wanted.len() == job.parts as usize,
+    let both = parts.iter().find(|part| pending.contains(&part.partition));
+    violations.require(
+        both.is_none() && parts.len() + pending.len() == job.parts as usize,
         || {
             format!(
-                "job {id} is about {} partitions, {} are over and {} are wanted",
+                "job {id} covers {} partitions, but {} are finished and {} are pending",
                 job.parts,
                 parts.len(),
-                wanted.len()
+                pending.len()
             )
         },
     );
     let all = taken == parts.len();
-    let sound = match state {
-        JobState::Running => !wanted.is_empty(),
-        JobState::Publishing => all && wanted.is_empty() && job.set != 0 && job.with_set,
-        JobState::Done => all && wanted.is_empty() && job.with_set != job.manifest.is_empty(),
-        JobState::Failed => wanted.is_empty() && (failed > 0 || job.set != 0),
-        JobState::Cancelled => wanted.is_empty() && taken + failed < parts.len(),
+    let consistent = match state {
+        JobState::Running => !pending.is_empty(),
+        JobState::Publishing => all && pending.is_empty() && job.set != 0 && job.with_set,
+        JobState::Done => all && pending.is_empty() && job.with_set != job.manifest.is_empty(),
+        JobState::Failed => pending.is_empty() && (failed > 0 || job.set != 0),
+        JobState::Cancelled => pending.is_empty() && taken + failed < parts.len(),
     };
-    faults.unless(sound, || {
+    violations.require(consistent, || {
         format!("job {id} is {state:?}, with {taken} parts taken and {failed} failed")
     });
-    faults.unless(state.is_over() || job.ended_ms == 0, || {
-        format!("job {id} is {state:?}, and ended at {}", job.ended_ms)
+    violations.require(state.is_terminal() || job.ended_ms == 0, || {
+        format!("job {id} is {state:?}, but ended at {}", job.ended_ms)
     });
 }
 
-/// What outlives jobs.
-fn kept(all: &Snapshots, partitions: u32, faults: &mut Faults) {
+/// Checks the records that outlive jobs: latest snapshots and schedules.
+fn check_latest_and_schedules(all: &Snapshots, partitions: u32, violations: &mut Violations) {
     for latest in &all.latest {
-        let known = latest.partition <= partitions && latest.attempt <= all.numbers.last_attempt;
-        faults.unless(known && !latest.taken.manifest.is_empty(), || {
-            format!("the newest snapshot of partition {} cannot be", latest.partition)
+        let in_range = latest.partition <= partitions && latest.attempt <= all.counters.last_attempt;
+        violations.require(in_range && !latest.taken.manifest.is_empty(), || {
+            format!("the latest snapshot of partition {} is invalid", latest.partition)
         });
     }
     for schedule in &all.schedules {
-        let known = schedule.job <= all.numbers.last_job && schedule.generation <= all.numbers.revision;
-        faults.unless(known, || {
+        let in_range = schedule.job <= all.counters.last_job && schedule.generation <= all.counters.revision;
+        violations.require(in_range, || {
             format!(
-                "the snapshot schedule of namespace {} is ahead",
+                "the snapshot schedule of namespace {} is ahead of the job id or revision counter",
                 schedule.namespace
             )
         });

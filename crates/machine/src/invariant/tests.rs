@@ -1,11 +1,11 @@
-//! Each property notices damage: a check that cannot fail proves nothing.
+//! Tests that each invariant check detects corruption.
 
 use crate::MemView;
 use crate::command::{Body, Compact, DeleteRangeRequest, LeaseGrant};
 use crate::record::key::{self, Kind};
-use crate::record::kv::{self, Namespace, Pair, Version};
+use crate::record::kv::{self, KvRecord, Namespace, Version};
 use crate::record::lease::Deadline;
-use crate::record::session::{Session, WINDOW};
+use crate::record::session::{REPLY_WINDOW, Session};
 use crate::record::{Space, encode};
 use crate::testing::{Replica, SPACE, command, put};
 
@@ -15,8 +15,8 @@ mod snapshots;
 
 fn replica() -> Replica {
     let mut replica = Replica::default();
-    replica.done(Body::LeaseGrant(LeaseGrant { id: 4, ttl_s: 60 }));
-    replica.done(put("a", "1", 4));
+    replica.execute(Body::LeaseGrant(LeaseGrant { id: 4, ttl_s: 60 }));
+    replica.execute(put("a", "1", 4));
     replica.put("b", "1");
     replica.put("a", "2");
     replica.reply(crate::Command {
@@ -26,47 +26,50 @@ fn replica() -> Replica {
     replica
 }
 
-/// Whether a fault that says `text` is found.
+/// Whether the check reports a violation containing `text`.
 fn found(view: &MemView, text: &str) -> bool {
-    let faults = super::check(view).expect("readable");
-    faults.iter().any(|fault| fault.contains(text))
+    let violations = super::check(view).expect("readable");
+    violations.iter().any(|violation| violation.contains(text))
 }
 
-/// One record is something else: the fault that says `text` is found, and was not there before.
-fn check(sound: &MemView, key: bytes::Bytes, value: bytes::Bytes, text: &str) {
-    assert_eq!(super::check(sound).expect("readable"), Vec::<String>::new());
-    let mut damaged = sound.clone();
-    damaged.put(key.clone(), value);
-    let faults = super::check(&damaged).expect("readable");
+/// Checks that `valid` has no violations, and that overwriting one record causes one containing `text`.
+fn check(valid: &MemView, key: bytes::Bytes, value: bytes::Bytes, text: &str) {
+    assert_eq!(super::check(valid).expect("readable"), Vec::<String>::new());
+    let mut corrupt = valid.clone();
+    corrupt.put(key.clone(), value);
+    let violations = super::check(&corrupt).expect("readable");
     assert!(
-        found(&damaged, text),
-        "{key:02x?} damaged, {text:?} not in {faults:?}"
+        found(&corrupt, text),
+        "{key:02x?} corrupted, but {text:?} not in {violations:?}"
     );
 }
 
 #[test]
-fn any_lost_record_is_noticed() {
-    let sound = replica().view;
-    let keys: Vec<_> = sound.iter().map(|(key, _)| key.clone()).collect();
+fn detects_any_missing_record() {
+    let valid = replica().view;
+    let keys: Vec<_> = valid.iter().map(|(key, _)| key.clone()).collect();
     assert!(keys.len() > 10);
     for key in keys {
-        let mut damaged = sound.clone();
-        damaged.remove(&key);
-        let faults = super::check(&damaged).expect("readable");
+        let mut corrupt = valid.clone();
+        corrupt.remove(&key);
+        let violations = super::check(&corrupt).expect("readable");
         let kind = key[key::PREFIX_BYTES - 1];
-        // Samples are in the hash alone.
+        // The loss of these records shows only in the state hash.
         let least = if kind == Kind::Samples as u8 || kind == Kind::State as u8 {
             1
         } else {
             2
         };
-        assert!(faults.len() >= least, "{key:02x?} lost, and only {faults:?}");
+        assert!(
+            violations.len() >= least,
+            "{key:02x?} removed, but the only violations are {violations:?}"
+        );
     }
 }
 
 #[test]
-fn wrong_records_are_noticed() {
-    let sound = replica().view;
+fn detects_wrong_records() {
+    let valid = replica().view;
     let cases = [
         (
             key::single(SPACE, Kind::Namespace),
@@ -89,76 +92,87 @@ fn wrong_records_are_noticed() {
         (key::number(Space::PARTITION, Kind::Node, 1), bytes::Bytes::new()),
     ];
     for (key, value) in cases {
-        let mut damaged = sound.clone();
-        damaged.put(key.clone(), value);
-        let faults = super::check(&damaged).expect("readable");
-        assert!(faults.len() >= 2, "{key:02x?} damaged, and only {faults:?}");
+        let mut corrupt = valid.clone();
+        corrupt.put(key.clone(), value);
+        let violations = super::check(&corrupt).expect("readable");
+        assert!(
+            violations.len() >= 2,
+            "{key:02x?} corrupted, but the only violations are {violations:?}"
+        );
     }
 }
 
 #[test]
-fn no_more_faults_are_listed_than_somebody_reads() {
-    let mut damaged = replica().view;
+fn violation_list_is_bounded() {
+    let mut corrupt = replica().view;
     for deadline_ms in 1..400 {
-        damaged.put(key::deadline(SPACE, deadline_ms, 4), bytes::Bytes::new());
+        corrupt.put(key::deadline(SPACE, deadline_ms, 4), bytes::Bytes::new());
     }
-    assert_eq!(super::check(&damaged).expect("readable").len(), 300);
+    assert_eq!(super::check(&corrupt).expect("readable").len(), 300);
 }
 
 #[test]
-fn impossible_revisions_are_noticed() {
-    let sound = replica().view;
-    let numbers = kv::namespace(&sound, SPACE).expect("readable");
+fn detects_impossible_revisions() {
+    let valid = replica().view;
+    let metadata = kv::namespace(&valid, SPACE).expect("readable");
     for (revision, compact_revision) in [(4, 5), (0, 0)] {
         let wrong = Namespace {
             revision,
             compact_revision,
-            ..numbers.clone()
+            ..metadata.clone()
         };
         let key = key::single(SPACE, Kind::Namespace);
-        check(&sound, key, encode(&wrong), "impossible revisions");
+        check(&valid, key, encode(&wrong), "impossible revisions");
     }
 }
 
 #[test]
-fn a_log_record_elsewhere_than_it_says_is_noticed() {
-    let sound = replica().view;
-    let pair = kv::logged(&sound, SPACE, 3, 0).expect("readable");
-    let elsewhere = |revision, sub| (key::log(SPACE, revision, sub), encode(&pair));
-    for (key, value) in [elsewhere(3, 1), elsewhere(2, 0)] {
-        check(&sound, key, value, "says");
+fn detects_misplaced_log_record() {
+    let valid = replica().view;
+    let event = kv::require_log(&valid, SPACE, 3, 0).expect("readable");
+    let misplaced = |revision, sub| (key::log(SPACE, revision, sub), encode(&event));
+    for (key, value) in [misplaced(3, 1), misplaced(2, 0)] {
+        check(&valid, key, value, "mismatched contents");
     }
-    let mut late = pair.clone();
+    let mut late = event.clone();
     late.kv.mod_revision = 5;
-    check(&sound, key::log(SPACE, 5, 0), encode(&late), "says");
+    check(
+        &valid,
+        key::log(SPACE, 5, 0),
+        encode(&late),
+        "mismatched contents",
+    );
 }
 
 #[test]
-fn a_change_that_names_another_than_the_one_before_is_noticed() {
-    let sound = replica().view;
+fn detects_wrong_back_pointer() {
+    let valid = replica().view;
     // "a" was written at 2 and 4, "b" at 3.
-    let mut pair = kv::logged(&sound, SPACE, 4, 0).expect("readable");
-    pair.previous = Some(kv::Place { revision: 3, sub: 0 });
-    check(&sound, key::log(SPACE, 4, 0), encode(&pair), "follows 2/0");
+    let mut event = kv::require_log(&valid, SPACE, 4, 0).expect("readable");
+    event.previous = Some(kv::EventPosition { revision: 3, sub: 0 });
+    check(&valid, key::log(SPACE, 4, 0), encode(&event), "follows 2/0");
 }
 
 #[test]
-fn a_head_of_another_key_or_of_a_deletion_is_noticed() {
-    let sound = replica().view;
-    let head = kv::head(&sound, SPACE, b"b").expect("readable").expect("there");
+fn detects_head_with_wrong_key_or_tombstone() {
+    let valid = replica().view;
+    let head = kv::head(&valid, SPACE, b"b").expect("readable").expect("exists");
     let mut other = head.clone();
     other.kv.key = "a".into();
-    let deleted = Pair { delete: true, ..head };
+    let deleted = KvRecord { delete: true, ..head };
     for wrong in [other, deleted] {
-        let says = format!("the head of {:?} says", bytes::Bytes::from("b"));
-        check(&sound, key::head(SPACE, b"b"), encode(&wrong), &says);
+        let message = format!(
+            "the head of {:?} has mismatched contents",
+            bytes::Bytes::from("b")
+        );
+        check(&valid, key::head(SPACE, b"b"), encode(&wrong), &message);
     }
 }
 
 #[test]
-fn what_compaction_should_have_removed_is_noticed() {
+fn detects_versions_that_survived_compaction() {
     let mut replica = replica();
-    replica.done(Body::DeleteRange(DeleteRangeRequest {
+    replica.execute(Body::DeleteRange(DeleteRangeRequest {
         key: "b".into(),
         ..Default::default()
     }));
@@ -168,17 +182,17 @@ fn what_compaction_should_have_removed_is_noticed() {
         ..kv::namespace(&replica.view, SPACE).expect("readable")
     };
     let key = key::single(SPACE, Kind::Namespace);
-    let kept = |name: &'static str| format!("{:?} keeps", bytes::Bytes::from(name));
+    let kept = |name: &'static str| format!("{:?} still has versions", bytes::Bytes::from(name));
     for (revision, a, b) in [(3, false, false), (4, true, false), (5, true, true)] {
-        let mut damaged = replica.view.clone();
-        damaged.put(key.clone(), encode(&finished(revision)));
-        assert_eq!(found(&damaged, &kept("a")), a, "compacted at {revision}");
-        assert_eq!(found(&damaged, &kept("b")), b, "compacted at {revision}");
+        let mut corrupt = replica.view.clone();
+        corrupt.put(key.clone(), encode(&finished(revision)));
+        assert_eq!(found(&corrupt, &kept("a")), a, "compacted at {revision}");
+        assert_eq!(found(&corrupt, &kept("b")), b, "compacted at {revision}");
     }
-    // Of a deletion, nothing is left once it is below.
+    // No tombstone may remain below the compact revision.
     replica.put("c", "1");
-    replica.done(Body::Compact(Compact { revision: 6 }));
-    replica.done(Body::CompactStep(crate::command::CompactStep { records: 100 }));
+    replica.execute(Body::Compact(Compact { revision: 6 }));
+    replica.execute(Body::CompactStep(crate::command::CompactStep { records: 100 }));
     let version = Version { sub: 0, delete: true };
     check(
         &replica.view,
@@ -189,33 +203,33 @@ fn what_compaction_should_have_removed_is_noticed() {
 }
 
 #[test]
-fn a_deadline_that_differs_from_its_lease_is_noticed() {
-    let sound = replica().view;
+fn detects_stale_deadline_entry() {
+    let valid = replica().view;
     for (deadline_ms, generation) in [(60_000, 2), (60_001, 1)] {
         let key = key::deadline(SPACE, deadline_ms, 4);
-        check(&sound, key, encode(&Deadline { generation }), "is stale");
+        check(&valid, key, encode(&Deadline { generation }), "is stale");
     }
 }
 
 #[test]
-fn an_attachment_to_no_lease_is_noticed() {
-    let sound = replica().view;
+fn detects_attachment_to_missing_lease() {
+    let valid = replica().view;
     let key = key::attachment(SPACE, 9, b"b");
-    check(&sound, key, bytes::Bytes::new(), "names no lease");
+    check(&valid, key, bytes::Bytes::new(), "refers to missing lease");
 }
 
 #[test]
-fn a_reply_outside_of_its_sessions_window_is_noticed() {
-    let mut sound = replica().view;
-    let last_seq = WINDOW + 10;
-    let known = crate::record::session::read(&sound, SPACE, 5).expect("readable");
+fn detects_reply_outside_the_session_window() {
+    let mut valid = replica().view;
+    let last_seq = REPLY_WINDOW + 10;
+    let stored = crate::record::session::read(&valid, SPACE, 5).expect("readable");
     let session = Session {
         last_seq,
-        ..known.expect("opened")
+        ..stored.expect("opened")
     };
-    sound.put(key::number(SPACE, Kind::Session, 5), encode(&session));
+    valid.put(key::number(SPACE, Kind::Session, 5), encode(&session));
     for (seq, outlived) in [(10, true), (11, false), (last_seq, false), (last_seq + 1, true)] {
-        let mut view = sound.clone();
+        let mut view = valid.clone();
         view.put(
             key::numbers(SPACE, Kind::SessionReply, 5, seq),
             bytes::Bytes::new(),

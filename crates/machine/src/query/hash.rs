@@ -1,4 +1,4 @@
-//! A hash of a key space's history that does not depend on how far compaction has removed records.
+//! etcd's `HashKV`: a hash of a key space's history that does not depend on the progress of compaction.
 
 use std::ops::ControlFlow;
 
@@ -7,7 +7,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::HashKv;
 use crate::record::key;
-use crate::record::kv::{self, Namespace, Pair};
+use crate::record::kv::{self, KvRecord, Namespace};
 use crate::record::{Space, decode};
 use crate::view::{View, ViewError};
 
@@ -15,49 +15,54 @@ use crate::view::{View, ViewError};
 pub(super) fn hash(
     view: &dyn View,
     space: Space,
-    numbers: &Namespace,
+    metadata: &Namespace,
     revision: i64,
 ) -> Result<HashKv, ViewError> {
     let from = key::log(space, 0, 0);
     let to = key::log(space, revision + 1, 0);
     let mut hash = Xxh3::new();
-    let mut damage = None;
+    let mut failure = None;
     view.scan(&from, &to, false, &mut |key, value| {
-        match kept(view, space, numbers, value) {
+        match survives_compaction(view, space, metadata, value) {
             Ok(true) => {
-                // The revision and sub, then the event.
+                // Hash the revision and sub-revision, then the event.
                 hash.update(&key[key::PREFIX_BYTES..]);
                 hash.update(&(value.len() as u32).to_le_bytes());
                 hash.update(value);
             }
             Ok(false) => {}
             Err(error) => {
-                damage = Some(error);
+                failure = Some(error);
                 return ControlFlow::Break(());
             }
         }
         ControlFlow::Continue(())
     })?;
-    match damage {
+    match failure {
         Some(error) => Err(error),
         None => Ok(HashKv {
             hash: hash.digest() as u32,
-            compact_revision: numbers.compact_revision,
+            compact_revision: metadata.compact_revision,
             hash_revision: revision,
         }),
     }
 }
 
 /// Whether compaction keeps this event.
-fn kept(view: &dyn View, space: Space, numbers: &Namespace, value: &[u8]) -> Result<bool, ViewError> {
-    if !numbers.compaction_pending {
+fn survives_compaction(
+    view: &dyn View,
+    space: Space,
+    metadata: &Namespace,
+    value: &[u8],
+) -> Result<bool, ViewError> {
+    if !metadata.compaction_pending {
         return Ok(true);
     }
-    let event: Pair = decode("a log record", Bytes::copy_from_slice(value))?;
+    let event: KvRecord = decode("a log record", Bytes::copy_from_slice(value))?;
     let at = event.kv.mod_revision;
-    if at >= numbers.compact_revision {
+    if at >= metadata.compact_revision {
         return Ok(true);
     }
-    let newest = kv::version_at(view, space, &event.kv.key, numbers.compact_revision)?;
+    let newest = kv::version_at(view, space, &event.kv.key, metadata.compact_revision)?;
     Ok(!event.delete && newest.is_some_and(|(newest, _)| newest == at))
 }

@@ -1,4 +1,7 @@
-//! What answers promise beyond agreeing with the model: how much one reads, and that hashes tell histories apart.
+//! Query properties that the model test does not cover: limits on how much is read, and the sensitivity of
+//! hashes.
+
+mod scaling;
 
 use bytes::Bytes;
 use types::limits;
@@ -9,15 +12,15 @@ use crate::record::{encode, kv};
 use crate::testing::{Replica, SPACE, command, put};
 
 fn history(replica: &Replica, from: i64, key: &'static str, limit_bytes: u64) -> (Vec<i64>, i64) {
-    let told = replica.ask(Ask::History(AskHistory {
+    let result = replica.query(QueryKind::History(HistoryQuery {
         from,
         key: key.into(),
         range_end: Bytes::new(),
         limit_bytes,
         prev_kv: false,
     }));
-    let Told::History(history) = told else {
-        panic!("asked for history, told {told:?}")
+    let QueryResult::History(history) = result else {
+        panic!("expected history, got {result:?}")
     };
     let events = history.events.iter().flat_map(|event| &event.kv);
     (events.map(|kv| kv.mod_revision).collect(), history.through)
@@ -29,7 +32,7 @@ fn history_stops_after_the_revision_that_exceeds_the_limit() {
     for _ in 0..4 {
         replica.put("a", "a value longer than the key of its record");
     }
-    let first = kv::logged(&replica.view, SPACE, 2, 0).expect("memory never fails");
+    let first = kv::require_log(&replica.view, SPACE, 2, 0).expect("memory never fails");
     let bytes = encode(&first).len() as u64;
     assert_eq!(history(&replica, 1, "a", bytes - 1), (vec![2], 2));
     assert_eq!(history(&replica, 1, "a", bytes), (vec![2, 3], 3));
@@ -37,9 +40,9 @@ fn history_stops_after_the_revision_that_exceeds_the_limit() {
     assert_eq!(history(&replica, 1, "a", 1 << 20), (vec![2, 3, 4, 5], 5));
 }
 
-/// A watch of little in a large history gets an answer now and then, so that it can be told how far it is.
+/// A narrow watch over a large history gets periodic responses, so that it can report progress.
 #[test]
-fn history_that_nobody_asked_for_is_read_in_parts() {
+fn history_scan_is_bounded_without_matches() {
     let mut replica = Replica::default();
     let value = "v".repeat(1024 * 1024);
     assert!(value.len() < limits::REQUEST_BYTES);
@@ -47,27 +50,31 @@ fn history_that_nobody_asked_for_is_read_in_parts() {
         replica.put("large", &value);
     }
     replica.put("a", "v");
-    assert_eq!(history(&replica, 1, "a", 1000), (vec![], 5), "four of a megabyte");
+    assert_eq!(
+        history(&replica, 1, "a", 1000),
+        (vec![], 5),
+        "four 1 MiB values scanned"
+    );
     assert_eq!(history(&replica, 6, "a", 1000), (vec![8], 8));
 }
 
 fn with_previous(replica: &Replica, from: i64) -> History {
     let all = Bytes::from_static(b"\0");
-    match replica.ask(Ask::History(AskHistory {
+    match replica.query(QueryKind::History(HistoryQuery {
         from,
         key: all.clone(),
         range_end: all,
         limit_bytes: 1 << 20,
         prev_kv: true,
     })) {
-        Told::History(history) => history,
-        other => panic!("asked for history, told {other:?}"),
+        QueryResult::History(history) => history,
+        other => panic!("expected history, got {other:?}"),
     }
 }
 
-/// Deletions are small, what was deleted is not.
+/// A tombstone is small, but its previous value may be large.
 #[test]
-fn previous_pairs_count_where_history_stops() {
+fn prev_kvs_count_against_the_history_limit() {
     let mut replica = Replica::default();
     let value = "v".repeat(600 << 10);
     let mut body = |body| replica.reply(command(SPACE, body)).revision;
@@ -86,16 +93,16 @@ fn previous_pairs_count_where_history_stops() {
         body(delete(&format!("k{n:02}"), ""));
     }
     let rest = body(delete("k", "l"));
-    let told = with_previous(&replica, first);
-    assert_eq!((told.events.len(), told.through), (2, first + 1));
-    // A revision is told whole, however large, if an answer can carry it.
-    let told = with_previous(&replica, rest);
-    assert_eq!((told.events.len(), told.through), (24, rest));
-    assert!(told.events.iter().all(|event| event.prev_kv.is_some()));
+    let result = with_previous(&replica, first);
+    assert_eq!((result.events.len(), result.through), (2, first + 1));
+    // A revision is returned complete, even beyond the limit, if it fits in a response.
+    let result = with_previous(&replica, rest);
+    assert_eq!((result.events.len(), result.through), (24, rest));
+    assert!(result.events.iter().all(|event| event.prev_kv.is_some()));
 }
 
 #[test]
-fn a_revision_whose_previous_pairs_no_answer_carries_is_told_without() {
+fn history_omits_oversized_prev_kvs() {
     let mut replica = Replica::default();
     let value = "v".repeat(1 << 20);
     let puts = (0..40).map(|n| command(SPACE, put(&format!("k{n:02}"), &value, 0)));
@@ -103,48 +110,49 @@ fn a_revision_whose_previous_pairs_no_answer_carries_is_told_without() {
     let first = replica.put("a", "1") + 1;
     replica.put("a", "2");
     let all = Bytes::from_static(b"\0");
-    replica.done(Body::DeleteRange(crate::command::DeleteRangeRequest {
+    replica.execute(Body::DeleteRange(crate::command::DeleteRangeRequest {
         key: all.clone(),
         range_end: all,
         prev_kv: false,
     }));
-    let told = with_previous(&replica, first);
-    assert_eq!((told.events.len(), told.through), (1, first));
-    assert!(told.events[0].prev_kv.is_some());
-    let told = with_previous(&replica, first + 1);
-    assert_eq!((told.events.len(), told.through), (41, first + 1));
+    let result = with_previous(&replica, first);
+    assert_eq!((result.events.len(), result.through), (1, first));
+    assert!(result.events[0].prev_kv.is_some());
+    let result = with_previous(&replica, first + 1);
+    assert_eq!((result.events.len(), result.through), (41, first + 1));
     assert!(
-        told.events
+        result
+            .events
             .iter()
             .all(|event| event.delete && event.prev_kv.is_none())
     );
 }
 
 #[test]
-fn an_earlier_revision_shows_what_lived_then() {
+fn range_at_a_past_revision_returns_the_keys_live_then() {
     let mut replica = Replica::default();
     let all = Bytes::from_static(b"\0");
     for key in ["a", "b", "c"] {
         replica.put(key, "v");
     }
     for key in ["c", "a"] {
-        let gone = crate::command::DeleteRangeRequest {
+        let request = crate::command::DeleteRangeRequest {
             key: key.into(),
             ..Default::default()
         };
-        replica.done(Body::DeleteRange(gone));
+        replica.execute(Body::DeleteRange(request));
     }
     replica.put("c", "w");
     let expected = ["a", "ab", "abc", "ab", "b", "bc"];
     for (revision, expected) in (2..).zip(expected) {
-        let told = replica.ask(Ask::Range(RangeRequest {
+        let result = replica.query(QueryKind::Range(RangeRequest {
             key: all.clone(),
             range_end: all.clone(),
             revision,
             ..Default::default()
         }));
-        let Told::Range(range) = told else {
-            panic!("asked for a range, told {told:?}")
+        let QueryResult::Range(range) = result else {
+            panic!("expected a range, got {result:?}")
         };
         let keys: Vec<_> = range.kvs.iter().map(|kv| kv.key.clone()).collect();
         assert_eq!(keys.concat(), expected.as_bytes(), "at {revision}");
@@ -152,22 +160,22 @@ fn an_earlier_revision_shows_what_lived_then() {
 }
 
 fn hash(replica: &Replica, revision: i64) -> HashKv {
-    match replica.ask(Ask::HashKv(AskRevision { revision })) {
-        Told::HashKv(hash) => hash,
-        other => panic!("asked for a hash, told {other:?}"),
+    match replica.query(QueryKind::HashKv(HashKvQuery { revision })) {
+        QueryResult::HashKv(hash) => hash,
+        other => panic!("expected a hash, got {other:?}"),
     }
 }
 
 #[test]
-fn hashes_tell_histories_apart_up_to_their_revision() {
+fn hash_kv_distinguishes_histories_up_to_its_revision() {
     let mut replica = Replica::default();
     let mut hashes = Vec::new();
     for value in ["1", "2", "3"] {
         let revision = replica.put("a", value);
-        let told = hash(&replica, 0);
-        assert_eq!((told.compact_revision, told.hash_revision), (0, revision));
-        assert!(!hashes.contains(&told.hash), "{told:?}, before it {hashes:?}");
-        hashes.push(told.hash);
+        let result = hash(&replica, 0);
+        assert_eq!((result.compact_revision, result.hash_revision), (0, revision));
+        assert!(!hashes.contains(&result.hash), "{result:?} is among {hashes:?}");
+        hashes.push(result.hash);
     }
     for (revision, expected) in (2..).zip(&hashes) {
         assert_eq!(hash(&replica, revision).hash, *expected, "at {revision}");
@@ -177,31 +185,31 @@ fn hashes_tell_histories_apart_up_to_their_revision() {
     assert_ne!(
         hash(&other, 0).hash,
         hashes[0],
-        "of the same keys at the same revisions"
+        "same keys and revisions, different values"
     );
-    // It is of what is kept, whether or not the rest is removed yet.
-    replica.done(Body::Compact(Compact { revision: 4 }));
+    // The hash covers what compaction retains, whether or not the rest has been removed yet.
+    replica.execute(Body::Compact(Compact { revision: 4 }));
     let pending = hash(&replica, 0);
     assert_ne!(pending.hash, hashes[2]);
-    replica.done(Body::CompactStep(CompactStep { records: 100 }));
+    replica.execute(Body::CompactStep(CompactStep { records: 100 }));
     assert_eq!(hash(&replica, 0), pending);
 }
 
 #[test]
-fn a_lease_is_told_with_its_keys_if_they_are_asked_for() {
+fn lease_query_returns_keys_on_request() {
     let mut replica = Replica::default();
-    replica.done(Body::LeaseGrant(crate::command::LeaseGrant { id: 4, ttl_s: 60 }));
-    // Longer than what stands before it in its record's key.
+    replica.execute(Body::LeaseGrant(crate::command::LeaseGrant { id: 4, ttl_s: 60 }));
+    // Longer than the prefix that precedes it in the attachment's key.
     let key = "a key of some length";
     replica.reply(command(SPACE, put(key, "v", 4)));
     for (keys, expected) in [(true, vec![Bytes::from(key)]), (false, vec![])] {
-        let told = replica.ask(Ask::Lease(AskLease { id: 4, keys }));
+        let result = replica.query(QueryKind::Lease(LeaseQuery { id: 4, keys }));
         let expected = LeaseInfo {
             id: 4,
             granted_s: 60,
             remaining_ms: 60_000,
             keys: expected,
         };
-        assert_eq!(told, Told::Lease(expected));
+        assert_eq!(result, QueryResult::Lease(expected));
     }
 }

@@ -1,76 +1,78 @@
-//! The key codec. Layout, big-endian so that bytes order as numbers:
+//! Encoding of record keys. Integers are big-endian, so byte order matches numeric order.
 //!
 //! ```text
 //! slot u16 | namespace u32 | kind u8 | family key
 //! ```
-//! User keys stand last and raw where nothing follows them, else escaped (`00` as `00 FF`, end `00 01`), which
-//! keeps their order. Kinds are never reused.
+//!
+//! A *family* is all records of one kind in one space, and the *family key* is the part that depends on the
+//! kind. A user key is stored raw if it is the last component. Otherwise it is escaped (`00` becomes `00 FF`,
+//! and `00 01` terminates it), which preserves order. Kind values are never reused.
 
 use bytes::Bytes;
 
 use super::Space;
 use crate::view::ViewError;
 
-/// Families of records.
+/// The kinds of record. Each is documented as "family key: value".
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Kind {
-    /// `-` : numbers of a namespace. The lowest kind, so that it stands first in its space.
+    /// No key: the key space's metadata. This is the lowest kind, so it sorts first in its space.
     Namespace = 0x01,
-    /// user key : newest pair.
+    /// User key: the latest key-value.
     Head = 0x02,
-    /// escaped user key, mod revision : where in the log.
+    /// Escaped user key and mod revision: the position in the revision log.
     Version = 0x03,
-    /// revision, sub : event.
+    /// Revision and sub-revision: the event.
     Log = 0x04,
-    /// lease id : lease.
+    /// Lease id: the lease.
     Lease = 0x05,
-    /// lease id, user key : attachment.
+    /// Lease id and user key: empty. Attaches the key to the lease.
     Attachment = 0x06,
-    /// deadline, lease id : generation.
+    /// Deadline and lease id: the lease's generation.
     Deadline = 0x07,
-    /// `-` : which revision was current when.
+    /// No key: samples of the revision over time.
     Samples = 0x08,
-    /// client id : session.
+    /// Client id: the session.
     Session = 0x09,
-    /// client id, seq : reply.
+    /// Client id and sequence number: the cached reply.
     SessionReply = 0x0a,
-    /// minute of last use, client id : nothing.
+    /// Minute of last use and client id: empty. Indexes sessions for expiry.
     SessionIdle = 0x0b,
-    /// `-` : clock and hash of the partition.
+    /// No key: the partition's clock and state hash.
     State = 0x40,
-    /// slot, namespace id : nothing. The namespace was deleted, and its key space is closed.
-    Gone = 0x41,
-    /// `-` : the cluster.
+    /// Slot and namespace id: empty. Marks the key space of a deleted namespace as closed.
+    NamespaceTombstone = 0x41,
+    /// No key: the cluster record.
     Cluster = 0x60,
-    /// node id : node.
+    /// Node id: the node.
     Node = 0x61,
-    /// partition id : partition.
+    /// Partition id: the partition.
     Partition = 0x62,
-    /// namespace id : name and settings.
+    /// Namespace id: the name and settings.
     NamespaceEntry = 0x63,
-    /// `-` : numbers of snapshot jobs.
+    /// No key: the counters for snapshot jobs.
     Snapshots = 0x64,
-    /// job : job.
+    /// Job id: the snapshot job.
     SnapshotJob = 0x65,
-    /// job, partition : what the job has of it.
+    /// Job id and partition id: the job's result for that partition.
     SnapshotPart = 0x66,
-    /// partition : who wants it taken, and who takes it.
+    /// Partition id: the task that is snapshotting the partition.
     SnapshotTask = 0x67,
-    /// partition : its newest snapshot.
+    /// Partition id: its latest snapshot.
     SnapshotLatest = 0x68,
-    /// namespace id : when it is taken.
+    /// Namespace id: its snapshot schedule.
     SnapshotSchedule = 0x69,
-    /// `-` : which partition holds which slot.
+    /// No key: the mapping from slots to partitions.
     Slots = 0x6a,
-    /// host id : host.
+    /// Host id: the host.
     Host = 0x6b,
 }
 
-/// Bytes before the family key.
+/// Length of the prefix that precedes the family key.
 pub const PREFIX_BYTES: usize = 7;
 
-/// Start of a key of `kind`, with room for `more` bytes.
+/// Returns the key prefix for `kind`, with capacity for `more` bytes.
 fn start(space: Space, kind: Kind, more: usize) -> Vec<u8> {
     let mut key = Vec::with_capacity(PREFIX_BYTES + more);
     key.extend_from_slice(&space.slot.0.to_be_bytes());
@@ -79,7 +81,7 @@ fn start(space: Space, kind: Kind, more: usize) -> Vec<u8> {
     key
 }
 
-/// A key without family key.
+/// A key with an empty family key.
 pub fn single(space: Space, kind: Kind) -> Bytes {
     start(space, kind, 0).into()
 }
@@ -99,11 +101,11 @@ pub fn numbers(space: Space, kind: Kind, first: u64, second: u64) -> Bytes {
     key.into()
 }
 
-/// The mark of a key space whose namespace was deleted. Among the partition's own records, so that it costs nobody who looks
-/// through key spaces; the slot comes first, so that it can go where the slot goes.
-pub fn gone(space: Space) -> Bytes {
+/// Key of the tombstone for a deleted namespace. It is stored with the partition's own records, so scans over
+/// key spaces do not visit it. The slot comes first so that the tombstone can move with its slot.
+pub fn namespace_tombstone(space: Space) -> Bytes {
     let (slot, namespace) = (u64::from(space.slot.0), u64::from(space.namespace.0));
-    numbers(Space::PARTITION, Kind::Gone, slot, namespace)
+    numbers(Space::PARTITION, Kind::NamespaceTombstone, slot, namespace)
 }
 
 /// All records of a family: `from` inclusive, `to` exclusive.
@@ -114,7 +116,7 @@ pub fn family(space: Space, kind: Kind) -> (Bytes, Bytes) {
     (from.into(), to.into())
 }
 
-/// The first possible key of a space, and of the one after it (`None` after the last).
+/// The lowest key of a space, and the lowest key of the next space (`None` for the last space).
 pub fn space(space: Space) -> (Bytes, Option<Bytes>) {
     let mut from = Vec::with_capacity(PREFIX_BYTES);
     from.extend_from_slice(&space.slot.0.to_be_bytes());
@@ -124,7 +126,7 @@ pub fn space(space: Space) -> (Bytes, Option<Bytes>) {
     (from.into(), next)
 }
 
-/// Slot, namespace and kind of a key.
+/// Splits a key into its space, kind and family key.
 pub fn split(key: &[u8]) -> Result<(Space, u8, &[u8]), ViewError> {
     if key.len() < PREFIX_BYTES {
         return Err(ViewError::new(format!("key {key:02x?} is too short")));
@@ -134,7 +136,7 @@ pub fn split(key: &[u8]) -> Result<(Space, u8, &[u8]), ViewError> {
     Ok((Space::new(slot, namespace), key[6], &key[PREFIX_BYTES..]))
 }
 
-/// The number at `offset` of a family key.
+/// Decodes the `u64` at `offset` in a family key.
 pub fn number_at(family_key: &[u8], offset: usize) -> Result<u64, ViewError> {
     let bytes = family_key
         .get(offset..offset + 8)
@@ -144,14 +146,14 @@ pub fn number_at(family_key: &[u8], offset: usize) -> Result<u64, ViewError> {
         .ok_or_else(|| ViewError::new(format!("family key {family_key:02x?} is too short")))
 }
 
-/// Newest pair of a user key.
+/// Key of the head record of a user key.
 pub fn head(space: Space, user_key: &[u8]) -> Bytes {
     let mut key = start(space, Kind::Head, user_key.len());
     key.extend_from_slice(user_key);
     key.into()
 }
 
-/// One version of a user key. Without revision: a bound below all its versions.
+/// Key of one version of a user key. Revision 0 gives a lower bound for all its versions.
 pub fn version(space: Space, user_key: &[u8], revision: i64) -> Bytes {
     let mut key = version_start(space, user_key);
     key.extend_from_slice(&(revision.max(0) as u64).to_be_bytes());
@@ -164,7 +166,7 @@ fn version_start(space: Space, user_key: &[u8]) -> Vec<u8> {
     key
 }
 
-/// One event of the revision log.
+/// Key of one event in the revision log.
 pub fn log(space: Space, revision: i64, sub: u32) -> Bytes {
     let mut key = start(space, Kind::Log, 12);
     key.extend_from_slice(&(revision.max(0) as u64).to_be_bytes());
@@ -172,7 +174,7 @@ pub fn log(space: Space, revision: i64, sub: u32) -> Bytes {
     key.into()
 }
 
-/// Revision and sub of a log key.
+/// Decodes the revision and sub-revision of a log key.
 pub fn split_log(family_key: &[u8]) -> Result<(i64, u32), ViewError> {
     let revision = number_at(family_key, 0)?;
     let sub = family_key
@@ -183,34 +185,34 @@ pub fn split_log(family_key: &[u8]) -> Result<(i64, u32), ViewError> {
         .ok_or_else(|| ViewError::new(format!("log key {family_key:02x?} is too short")))
 }
 
-/// Escaped user key (terminator included) and revision of a version key.
+/// Splits a version key into the escaped user key, including its terminator, and the revision.
 pub fn split_version(family_key: &[u8]) -> Result<(&[u8], i64), ViewError> {
     let at = family_key.len().checked_sub(8);
     let at = at.ok_or_else(|| ViewError::new(format!("version key {family_key:02x?} is too short")))?;
     Ok((&family_key[..at], number_at(family_key, at)? as i64))
 }
 
-/// Lease ids may be negative; this keeps their order.
+/// Flips the sign bit so that negative lease ids sort correctly as unsigned bytes.
 fn lease_number(id: i64) -> u64 {
     (id as u64) ^ (1 << 63)
 }
 
-/// The inverse of the order-preserving form of a lease id.
+/// Decodes a lease id from its order-preserving form.
 pub fn lease_id(number: u64) -> i64 {
     (number ^ (1 << 63)) as i64
 }
 
-/// A lease.
+/// Key of a lease.
 pub fn lease(space: Space, id: i64) -> Bytes {
     number(space, Kind::Lease, lease_number(id))
 }
 
-/// A lease's place in the deadline index.
+/// Key of a lease's entry in the deadline index.
 pub fn deadline(space: Space, deadline_ms: u64, id: i64) -> Bytes {
     numbers(space, Kind::Deadline, deadline_ms, lease_number(id))
 }
 
-/// A key attached to a lease.
+/// Key of the record that attaches a user key to a lease.
 pub fn attachment(space: Space, id: i64, user_key: &[u8]) -> Bytes {
     let mut key = start(space, Kind::Attachment, 8 + user_key.len());
     key.extend_from_slice(&lease_number(id).to_be_bytes());
@@ -218,7 +220,7 @@ pub fn attachment(space: Space, id: i64, user_key: &[u8]) -> Bytes {
     key.into()
 }
 
-/// All attachments of a lease.
+/// Key range of all attachments of a lease.
 pub fn attachments(space: Space, id: i64) -> (Bytes, Bytes) {
     let from = attachment(space, id, b"");
     let to = match lease_number(id).checked_add(1) {
@@ -241,7 +243,7 @@ pub fn escape(user_key: &[u8], out: &mut Vec<u8>) {
 
 /// Undoes [`escape`].
 pub fn unescape(escaped: &[u8]) -> Result<Bytes, ViewError> {
-    let damaged = || ViewError::new(format!("escaped key {escaped:02x?} is damaged"));
+    let corrupt = || ViewError::new(format!("escaped key {escaped:02x?} is corrupt"));
     let mut out = Vec::with_capacity(escaped.len());
     let mut rest = escaped;
     loop {
@@ -255,12 +257,12 @@ pub fn unescape(escaped: &[u8]) -> Result<Bytes, ViewError> {
                 out.push(*byte);
                 rest = tail;
             }
-            _ => return Err(damaged()),
+            _ => return Err(corrupt()),
         }
     }
 }
 
-/// A range of user keys, as etcd writes it: key and `range_end`.
+/// A range of user keys, decoded from etcd's `key` and `range_end`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum UserRange {
     /// Empty `range_end`.
@@ -272,7 +274,7 @@ pub enum UserRange {
 }
 
 impl UserRange {
-    /// From a request's two fields.
+    /// Interprets a request's `key` and `range_end`.
     pub fn new(key: &Bytes, range_end: &Bytes) -> UserRange {
         match range_end.as_ref() {
             [] => UserRange::One(key.clone()),
@@ -281,12 +283,12 @@ impl UserRange {
         }
     }
 
-    /// Whether it holds every key there can be.
+    /// Whether the range covers every possible key.
     pub fn is_all(&self) -> bool {
         matches!(self, UserRange::From(key) if key.as_ref() <= [0].as_slice())
     }
 
-    /// Whether `key` is in it.
+    /// Whether the range contains `key`.
     pub fn contains(&self, key: &[u8]) -> bool {
         match self {
             UserRange::One(one) => one.as_ref() == key,
@@ -295,8 +297,8 @@ impl UserRange {
         }
     }
 
-    /// Its first possible key, and the first key past it unless it has no end.
-    pub fn ends(&self) -> (Bytes, Option<Bytes>) {
+    /// The inclusive start of the range, and its exclusive end unless it is unbounded.
+    pub fn bounds(&self) -> (Bytes, Option<Bytes>) {
         match self {
             UserRange::One(key) => {
                 let mut next = Vec::with_capacity(key.len() + 1);
@@ -309,7 +311,7 @@ impl UserRange {
         }
     }
 
-    /// Bounds among head records.
+    /// The corresponding range of head record keys.
     pub fn heads(&self, space: Space) -> (Bytes, Bytes) {
         match self {
             UserRange::One(key) => {
@@ -322,7 +324,7 @@ impl UserRange {
         }
     }
 
-    /// Bounds among version records.
+    /// The corresponding range of version record keys.
     pub fn versions(&self, space: Space) -> (Bytes, Bytes) {
         match self {
             UserRange::One(key) => {

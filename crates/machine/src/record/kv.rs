@@ -1,12 +1,22 @@
-//! Records of one key space: its numbers, heads, versions, the revision log, and which revision was when.
+//! The MVCC records of one key space.
+//!
+//! Three record families serve three access patterns. Heads serve reads at the current revision. Versions
+//! index the history by key, for reads at a past revision. The revision log (not to be confused with the Raft
+//! log) orders the history by revision, for watches and compaction.
 //!
 //! ```text
-//! head     user key            -> Pair        newest pair of each live key
-//! version  user key, revision  -> Version     where in the log; tombstones too
-//! log      revision, sub       -> Pair        what happened
+//! head     user key            -> KvRecord    latest state of each live key
+//! version  user key, revision  -> Version     position in the log, including tombstones
+//! log      revision, sub       -> KvRecord    the put or delete event
 //! ```
-//! Invariant: each version has its log record and the other way round; each head equals its newest version, which
-//! is no tombstone; what a pair names as previous is the version before it, if one is left (`invariant::check`).
+//!
+//! `sub` is the sub-revision: the index of an event within its revision.
+//!
+//! Invariants, checked by `invariant::check`:
+//!
+//! - Versions and log records correspond one to one.
+//! - A head equals the log record of its key's latest version, which is not a tombstone.
+//! - If [`KvRecord::previous`] is set, it points to the key's preceding version, unless that was compacted.
 
 use std::ops::ControlFlow;
 
@@ -18,25 +28,25 @@ use super::{Space, decode, encode};
 use crate::command::{KeyValue, NamespaceSettings};
 use crate::view::{View, ViewError};
 
-/// Numbers of a key space.
+/// The metadata of a key space: revisions, usage counters and settings.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Namespace {
-    /// Current revision; 1 while nothing was written.
+    /// Current revision; 1 before the first write.
     #[prost(int64, tag = "1")]
     pub revision: i64,
-    /// Reads below it are refused; 0: none compacted.
+    /// Reads below this revision are rejected; 0 if nothing was compacted.
     #[prost(int64, tag = "2")]
     pub compact_revision: i64,
     /// Whether records of compacted revisions are still to be removed.
     #[prost(bool, tag = "3")]
     pub compaction_pending: bool,
-    /// Next log record that compaction looks at: revision.
+    /// Revision of the next log record that compaction will examine.
     #[prost(int64, tag = "4")]
     pub cursor_revision: i64,
-    /// And sub.
+    /// Sub-revision of that record.
     #[prost(uint32, tag = "5")]
     pub cursor_sub: u32,
-    /// Live keys.
+    /// Number of live keys.
     #[prost(uint64, tag = "6")]
     pub keys: u64,
     /// Bytes of live keys and values.
@@ -45,44 +55,47 @@ pub struct Namespace {
     /// Bytes of all keys and values in the log.
     #[prost(uint64, tag = "8")]
     pub total_bytes: u64,
-    /// Leases.
+    /// Number of leases.
     #[prost(uint64, tag = "9")]
     pub leases: u64,
-    /// Lease ids drawn so far.
+    /// Counter from which lease ids are derived. It only increases.
     #[prost(uint64, tag = "10")]
-    pub lease_draws: u64,
+    pub lease_id_counter: u64,
     /// Quota and retention.
     #[prost(message, optional, tag = "11")]
     pub settings: Option<NamespaceSettings>,
-    /// Clock of the newest sample.
+    /// Partition clock at the latest [`Sample`].
     #[prost(uint64, tag = "12")]
     pub sampled_ms: u64,
-    /// The restore that fills it, or has filled it.
+    /// The restore that is populating or has populated this key space.
     #[prost(message, optional, tag = "13")]
-    pub restored: Option<Restored>,
-    /// The namespace was deleted: nobody is served any more, and what is there is being removed.
+    pub restore: Option<RestoreProgress>,
+    /// The namespace was deleted. Requests are rejected and its records are being removed.
     #[prost(bool, tag = "14")]
     pub deleted: bool,
-    /// It holds the records of a service, which clients only read.
+    /// The key space holds a service's records and is read-only for clients.
     #[prost(bool, tag = "15")]
     pub service: bool,
 }
 
-/// A restore, as the key space that it fills knows it.
+/// The progress of a restore, stored in its target key space.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
-pub struct Restored {
-    /// Whose steps are taken; 0: nobody's any more, and what they have brought is being removed.
+pub struct RestoreProgress {
+    /// Token of the restore; 0 if it was aborted and its partial data is being removed.
     #[prost(uint64, tag = "1")]
     pub token: u64,
-    /// Steps taken.
+    /// Number of steps applied.
     #[prost(uint64, tag = "2")]
     pub steps: u64,
-    /// Machine clock at the last of them.
+    /// Partition clock at the last step.
     #[prost(uint64, tag = "3")]
     pub used_ms: u64,
-    /// Whether that was the last there is: clients are served.
+    /// Whether the restore is complete and clients are served.
     #[prost(bool, tag = "4")]
     pub published: bool,
+    /// Set if the restore is an import.
+    #[prost(message, optional, tag = "5")]
+    pub import: Option<crate::command::RestoreImport>,
 }
 
 impl Namespace {
@@ -93,10 +106,10 @@ impl Namespace {
         }
     }
 
-    /// Refuses reads below `revision` from now on. Records that are thereby superfluous go in steps (`CompactStep`).
+    /// Rejects reads below `revision` from now on. `CompactStep` commands remove the obsolete records later.
     pub(crate) fn compact(&mut self, revision: i64) {
-        // Deletions at the old compact revision were kept, and are now to be met again: those too that a step has passed
-        // which ended amid that revision.
+        // Tombstones at the old compact revision were kept and must now be revisited. Rewind the cursor to
+        // the start of that revision, even if a step stopped partway through it.
         if self.cursor_revision >= self.compact_revision {
             (self.cursor_revision, self.cursor_sub) = (self.compact_revision, 0);
         }
@@ -104,26 +117,27 @@ impl Namespace {
         self.compaction_pending = true;
     }
 
-    /// The restore that is not over; until it is, no client is served.
-    pub fn restoring(&self) -> Option<&Restored> {
-        self.restored.as_ref().filter(|restored| !restored.published)
+    /// Returns the unfinished restore, if any. No client is served while there is one.
+    pub fn restoring(&self) -> Option<&RestoreProgress> {
+        self.restore.as_ref().filter(|restored| !restored.published)
     }
 
-    /// Whether the partition has not heard of `wanted`, settings of the map, and would act otherwise if it had.
-    pub fn is_outdated(&self, wanted: &NamespaceSettings) -> bool {
+    /// Whether the settings `desired` from the cluster map must be sent to the partition: they are newer than
+    /// the stored ones or, if none are stored, differ from the defaults.
+    pub fn is_outdated(&self, desired: &NamespaceSettings) -> bool {
         match &self.settings {
-            Some(known) => known.generation < wanted.generation,
+            Some(stored) => stored.generation < desired.generation,
             None => {
                 let defaults = NamespaceSettings {
-                    generation: wanted.generation,
+                    generation: desired.generation,
                     ..NamespaceSettings::default()
                 };
-                *wanted != defaults
+                *desired != defaults
             }
         }
     }
 
-    /// Bytes it may hold.
+    /// The effective quota.
     pub fn quota_bytes(&self) -> u64 {
         match self.settings.as_ref().map_or(0, |settings| settings.quota_bytes) {
             0 => limits::NAMESPACE_QUOTA_BYTES,
@@ -153,45 +167,46 @@ impl Namespace {
     }
 }
 
-/// A pair as a head holds it, or what happened to it as the log does; both are the same bytes after a put.
+/// A key-value as stored in a head record or a log record. For a put, both have the same bytes.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Pair {
-    /// The pair; key and mod revision only if deleted.
+pub struct KvRecord {
+    /// A tombstone has only the key and the mod revision.
     #[prost(message, required, tag = "1")]
     pub kv: KeyValue,
-    /// Place within its revision.
+    /// Index of the event within its revision.
     #[prost(uint32, tag = "2")]
     pub sub: u32,
     /// Whether the key was deleted.
     #[prost(bool, tag = "3")]
     pub delete: bool,
-    /// The put that it has replaced or deleted, which may have been compacted since. `None` of a new key, and of what was restored
-    /// or was written by a cluster older than [`types::epoch::LINKED_HISTORY_SINCE`].
+    /// Position of the put that this event overwrote or deleted, which may have been compacted since. `None`
+    /// for a new key, for a restored key, and for events written at a cluster version below
+    /// [`types::epoch::LINKED_HISTORY_SINCE`].
     #[prost(message, optional, tag = "4")]
-    pub previous: Option<Place>,
+    pub previous: Option<EventPosition>,
 }
 
-/// Where in the log something has happened.
+/// The position of an event in the revision log.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct Place {
-    /// Its revision.
+pub struct EventPosition {
+    /// The event's revision.
     #[prost(int64, tag = "1")]
     pub revision: i64,
-    /// Its place within that.
+    /// Index of the event within its revision.
     #[prost(uint32, tag = "2")]
     pub sub: u32,
 }
 
-impl Pair {
-    /// Where it has happened.
-    pub fn place(&self) -> Place {
-        Place {
+impl KvRecord {
+    /// The position of this event in the revision log.
+    pub fn position(&self) -> EventPosition {
+        EventPosition {
             revision: self.kv.mod_revision,
             sub: self.sub,
         }
     }
 
-    /// What the record of its version holds.
+    /// The version record for this event.
     pub(crate) fn version(&self) -> Version {
         Version {
             sub: self.sub,
@@ -199,46 +214,46 @@ impl Pair {
         }
     }
 
-    /// What it counts against the quota.
+    /// Bytes that count against the quota.
     pub fn size_bytes(&self) -> u64 {
         (self.kv.key.len() + self.kv.value.len()) as u64
     }
 }
 
-/// Where a version is.
+/// An index entry that, with the revision in its key, points to a log record.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct Version {
-    /// Its place within its revision.
+    /// Index of the event within its revision.
     #[prost(uint32, tag = "1")]
     pub sub: u32,
-    /// Whether it is a deletion.
+    /// Whether the version is a tombstone.
     #[prost(bool, tag = "2")]
     pub delete: bool,
 }
 
-/// Which revision was current when, ascending.
+/// Samples of the revision over time, oldest first, for retention by age.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Samples {
-    /// At most [`SAMPLES`].
+    /// At most [`MAX_SAMPLES`].
     #[prost(message, repeated, tag = "1")]
     pub samples: Vec<Sample>,
 }
 
-/// One of [`Samples`].
+/// The revision of a key space at one point in time.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct Sample {
-    /// Machine clock.
+    /// Partition clock.
     #[prost(uint64, tag = "1")]
     pub clock_ms: u64,
-    /// Revision current then.
+    /// The revision at that time.
     #[prost(int64, tag = "2")]
     pub revision: i64,
 }
 
-/// Samples kept; they are [`SAMPLES`]`/2` to the retention time apart.
-pub const SAMPLES: usize = 128;
+/// Maximum number of samples per key space. They are spaced so that half of them span the retention period.
+pub const MAX_SAMPLES: usize = 128;
 
-/// The numbers of a key space; those of an unused one if it has no record.
+/// Reads a key space's metadata. A key space without a record gets the initial metadata.
 pub fn namespace(view: &dyn View, space: Space) -> Result<Namespace, ViewError> {
     match view.get(&key::single(space, Kind::Namespace))? {
         Some(bytes) => decode("a namespace record", bytes),
@@ -246,35 +261,35 @@ pub fn namespace(view: &dyn View, space: Space) -> Result<Namespace, ViewError> 
     }
 }
 
-/// The numbers of a key space that has no record of them: nothing was written yet, or nothing will be any more.
+/// The metadata of a key space that has no record, because it was never written or was deleted.
 pub(crate) fn without_record(view: &dyn View, space: Space) -> Result<Namespace, ViewError> {
     Ok(Namespace {
-        deleted: is_gone(view, space)?,
+        deleted: is_deleted(view, space)?,
         ..Namespace::unused()
     })
 }
 
 /// Whether the namespace was deleted.
-pub(crate) fn is_gone(view: &dyn View, space: Space) -> Result<bool, ViewError> {
-    Ok(view.get(&key::gone(space))?.is_some())
+pub(crate) fn is_deleted(view: &dyn View, space: Space) -> Result<bool, ViewError> {
+    Ok(view.get(&key::namespace_tombstone(space))?.is_some())
 }
 
-/// The newest pair of a key.
-pub fn head(view: &dyn View, space: Space, user_key: &[u8]) -> Result<Option<Pair>, ViewError> {
+/// Reads the latest state of a live key.
+pub fn head(view: &dyn View, space: Space, user_key: &[u8]) -> Result<Option<KvRecord>, ViewError> {
     view.get(&key::head(space, user_key))?
-        .map(|bytes| decode("a head", bytes))
+        .map(|bytes| decode("a head record", bytes))
         .transpose()
 }
 
-/// A record of the log.
-pub fn log(view: &dyn View, space: Space, revision: i64, sub: u32) -> Result<Option<Pair>, ViewError> {
+/// Reads a record of the revision log.
+pub fn log(view: &dyn View, space: Space, revision: i64, sub: u32) -> Result<Option<KvRecord>, ViewError> {
     view.get(&key::log(space, revision, sub))?
         .map(|bytes| decode("a log record", bytes))
         .transpose()
 }
 
-/// A record of the log that a version names.
-pub fn logged(view: &dyn View, space: Space, revision: i64, sub: u32) -> Result<Pair, ViewError> {
+/// Reads a log record that a version points to. A missing record is an error.
+pub fn require_log(view: &dyn View, space: Space, revision: i64, sub: u32) -> Result<KvRecord, ViewError> {
     log(view, space, revision, sub)?.ok_or_else(|| {
         ViewError::new(format!(
             "log record {revision}/{sub} of namespace {} is missing",
@@ -283,7 +298,7 @@ pub fn logged(view: &dyn View, space: Space, revision: i64, sub: u32) -> Result<
     })
 }
 
-/// The newest version of a key at or below `revision`.
+/// Returns the latest version of a key at or below `revision`.
 pub fn version_at(
     view: &dyn View,
     space: Space,
@@ -301,18 +316,23 @@ pub fn version_at(
         return Ok(None);
     };
     let (_, at) = key::split_version(&key[key::PREFIX_BYTES..])?;
-    Ok(Some((at, decode("a version", value)?)))
+    Ok(Some((at, decode("a version record", value)?)))
 }
 
-/// The pair of a key as it was at `revision`, if it existed then.
-pub fn pair_at(view: &dyn View, space: Space, key: &[u8], revision: i64) -> Result<Option<Pair>, ViewError> {
+/// Returns the state of a key at `revision`, if the key existed then.
+pub fn record_at(
+    view: &dyn View,
+    space: Space,
+    key: &[u8],
+    revision: i64,
+) -> Result<Option<KvRecord>, ViewError> {
     match version_at(view, space, key, revision)? {
-        Some((at, version)) if !version.delete => logged(view, space, at, version.sub).map(Some),
+        Some((at, version)) if !version.delete => require_log(view, space, at, version.sub).map(Some),
         Some(_) | None => Ok(None),
     }
 }
 
-/// Samples of a key space.
+/// Reads a key space's revision samples.
 pub fn samples(view: &dyn View, space: Space) -> Result<Samples, ViewError> {
     match view.get(&key::single(space, Kind::Samples))? {
         Some(bytes) => decode("a samples record", bytes),
@@ -324,7 +344,7 @@ pub(crate) fn encode_samples(samples: &Samples) -> Bytes {
     encode(samples)
 }
 
-/// Key spaces with compacted revisions whose records are still there; the leader proposes a step for each.
+/// Returns the key spaces with compacted records left to remove. The leader proposes a step for each.
 pub fn compaction_pending(view: &dyn View) -> Result<Vec<Space>, ViewError> {
     let mut pending = Vec::new();
     for space in super::state::namespaces_in(view)? {
@@ -335,41 +355,41 @@ pub fn compaction_pending(view: &dyn View) -> Result<Vec<Space>, ViewError> {
     Ok(pending)
 }
 
-/// Key spaces that their retention would compact now, each with the revision to compact at.
-pub fn auto_compact(view: &dyn View, clock_ms: u64) -> Result<Vec<(Space, i64)>, ViewError> {
-    let mut wanted = Vec::new();
+/// Returns the key spaces that exceed their retention, each with the revision to compact to.
+pub fn auto_compaction_targets(view: &dyn View, clock_ms: u64) -> Result<Vec<(Space, i64)>, ViewError> {
+    let mut targets = Vec::new();
     for space in super::state::namespaces_in(view)? {
-        let numbers = namespace(view, space)?;
-        let retain = numbers.retain_revisions();
+        let metadata = namespace(view, space)?;
+        let retain = metadata.retain_revisions();
         let mut target = 0;
-        // A tenth late, so that a steady writer is not compacted at each look.
-        if numbers.revision - numbers.compact_revision > retain.saturating_add(retain / 10) {
-            target = numbers.revision - retain;
+        // Allow 10% of slack, so that a steady writer is not compacted on every check.
+        if metadata.revision - metadata.compact_revision > retain.saturating_add(retain / 10) {
+            target = metadata.revision - retain;
         }
-        if numbers.sampled_ms != 0 {
-            let before = clock_ms.saturating_sub(numbers.retain_ms());
+        if metadata.sampled_ms != 0 {
+            let before = clock_ms.saturating_sub(metadata.retain_ms());
             let samples = samples(view, space)?.samples;
             let aged = samples.iter().rev().find(|sample| sample.clock_ms <= before);
             target = target.max(aged.map_or(0, |sample| sample.revision));
         }
-        if target > numbers.compact_revision && target <= numbers.revision {
-            wanted.push((space, target));
+        if target > metadata.compact_revision && target <= metadata.revision {
+            targets.push((space, target));
         }
     }
-    Ok(wanted)
+    Ok(targets)
 }
 
-/// Key spaces whose restore was silent for too long, each with its token; the leader gives them up.
-pub fn abandoned(view: &dyn View, clock_ms: u64) -> Result<Vec<(Space, u64)>, ViewError> {
-    let mut silent = Vec::new();
+/// Returns the key spaces whose restore has timed out, each with its token. The leader aborts these restores.
+pub fn abandoned_restores(view: &dyn View, clock_ms: u64) -> Result<Vec<(Space, u64)>, ViewError> {
+    let mut timed_out = Vec::new();
     for space in super::state::namespaces_in(view)? {
-        let numbers = namespace(view, space)?;
-        let restoring = numbers.restoring().filter(|restored| restored.token != 0);
+        let metadata = namespace(view, space)?;
+        let restoring = metadata.restoring().filter(|restored| restored.token != 0);
         if let Some(restored) = restoring
-            && restored.used_ms.saturating_add(limits::RESTORE_SILENT_MS) <= clock_ms
+            && restored.used_ms.saturating_add(limits::RESTORE_IDLE_TIMEOUT_MS) <= clock_ms
         {
-            silent.push((space, restored.token));
+            timed_out.push((space, restored.token));
         }
     }
-    Ok(silent)
+    Ok(timed_out)
 }

@@ -1,4 +1,5 @@
-//! Leases, what is attached to them, and the index of their deadlines. Deadlines are on the partition's clock.
+//! Lease records, their attached keys and the deadline index. Deadlines are on the partition clock; see
+//! `apply::lease` for how leases expire.
 
 use std::ops::ControlFlow;
 
@@ -11,16 +12,16 @@ use crate::view::{View, ViewError};
 /// A lease.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct Lease {
-    /// Its id.
+    /// Lease id.
     #[prost(int64, tag = "1")]
     pub id: i64,
     /// Granted time to live, in seconds.
     #[prost(int64, tag = "2")]
     pub ttl_s: i64,
-    /// When it ends unless renewed, on the machine's clock.
+    /// When the lease expires unless renewed, on the partition clock.
     #[prost(uint64, tag = "3")]
     pub deadline_ms: u64,
-    /// Raised by each renewal, so that an expiry proposed before one is void.
+    /// Incremented by each renewal, which invalidates any expiry proposed before it.
     #[prost(uint64, tag = "4")]
     pub generation: u64,
 }
@@ -33,32 +34,32 @@ pub struct Deadline {
     pub generation: u64,
 }
 
-/// A lease past its deadline.
+/// An entry of the deadline index. [`expired`] returns those whose deadline has passed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Due {
-    /// Where it is.
+pub struct DeadlineEntry {
+    /// The lease's key space.
     pub space: Space,
-    /// Its id.
+    /// Lease id.
     pub id: i64,
-    /// The generation to name in `LeaseExpire`.
+    /// The generation to pass in `LeaseExpire`.
     pub generation: u64,
-    /// When it was due.
+    /// The deadline, on the partition clock.
     pub deadline_ms: u64,
 }
 
-/// A lease, if there is one with this id.
+/// Reads a lease by id.
 pub fn read(view: &dyn View, space: Space, id: i64) -> Result<Option<Lease>, ViewError> {
     view.get(&key::lease(space, id))?
         .map(|bytes| decode("a lease", bytes))
         .transpose()
 }
 
-/// Keys attached to a lease, ascending.
+/// Returns the keys attached to a lease, in key order.
 pub fn keys(view: &dyn View, space: Space, id: i64) -> Result<Vec<Bytes>, ViewError> {
     first_keys(view, space, id, usize::MAX)
 }
 
-/// The same, at most `limit`.
+/// Returns the first `limit` keys attached to a lease.
 pub(crate) fn first_keys(
     view: &dyn View,
     space: Space,
@@ -78,16 +79,17 @@ pub(crate) fn first_keys(
     Ok(keys)
 }
 
-/// Ids of all leases of a key space, those that end first first.
+/// Returns the ids of all leases in a key space, earliest deadline first.
 pub fn ids(view: &dyn View, space: Space) -> Result<Vec<i64>, ViewError> {
-    let mut met = Vec::new();
+    let mut entries = Vec::new();
     let end = key::family(space, Kind::Deadline).1;
-    deadlines(view, space, &end, usize::MAX, &mut met)?;
-    Ok(met.into_iter().map(|lease| lease.id).collect())
+    deadlines(view, space, &end, usize::MAX, &mut entries)?;
+    Ok(entries.into_iter().map(|lease| lease.id).collect())
 }
 
-/// Leases whose deadline is at or before `clock_ms`, at most `limit`, the oldest first within each key space.
-pub fn due(view: &dyn View, clock_ms: u64, limit: usize) -> Result<Vec<Due>, ViewError> {
+/// Returns up to `limit` leases with a deadline at or before `clock_ms`, earliest first within each key
+/// space.
+pub fn expired(view: &dyn View, clock_ms: u64, limit: usize) -> Result<Vec<DeadlineEntry>, ViewError> {
     let mut due = Vec::new();
     for space in super::state::namespaces_in(view)? {
         if due.len() >= limit {
@@ -99,9 +101,9 @@ pub fn due(view: &dyn View, clock_ms: u64, limit: usize) -> Result<Vec<Due>, Vie
         );
         deadlines(view, space, &to, limit, &mut due)?;
         if due.len() > before {
-            // Where a restore is not over, they end after it; those of a deleted namespace go with it.
-            let numbers = super::kv::namespace(view, space)?;
-            if numbers.restoring().is_some() || numbers.deleted {
+            // Leases do not expire during a restore. Those of a deleted namespace are removed with it.
+            let metadata = super::kv::namespace(view, space)?;
+            if metadata.restoring().is_some() || metadata.deleted {
                 due.truncate(before);
             }
         }
@@ -109,48 +111,55 @@ pub fn due(view: &dyn View, clock_ms: u64, limit: usize) -> Result<Vec<Due>, Vie
     Ok(due)
 }
 
-/// The earliest deadline of the partition; `None` if it has no lease. While there is one, the clock must be logged.
+/// Returns the earliest lease deadline in the partition. While there is one, the leader must keep advancing
+/// the clock through the log.
 pub fn next_deadline(view: &dyn View) -> Result<Option<u64>, ViewError> {
     let mut first: Option<u64> = None;
     for space in super::state::namespaces_in(view)? {
-        let mut met = Vec::new();
-        deadlines(view, space, &key::family(space, Kind::Deadline).1, 1, &mut met)?;
-        if let Some(next) = met.first() {
+        let mut entries = Vec::new();
+        deadlines(
+            view,
+            space,
+            &key::family(space, Kind::Deadline).1,
+            1,
+            &mut entries,
+        )?;
+        if let Some(next) = entries.first() {
             first = Some(first.map_or(next.deadline_ms, |first| first.min(next.deadline_ms)));
         }
     }
     Ok(first)
 }
 
-/// Appends the entries of the deadline index before `to`, until `into` has `limit`.
+/// Appends the deadline index entries before `to`, until `into` has `limit` entries.
 fn deadlines(
     view: &dyn View,
     space: Space,
     to: &[u8],
     limit: usize,
-    into: &mut Vec<Due>,
+    into: &mut Vec<DeadlineEntry>,
 ) -> Result<(), ViewError> {
     let (from, _) = key::family(space, Kind::Deadline);
-    let mut damage = None;
+    let mut failure = None;
     view.scan(&from, to, false, &mut |key, value| {
         match deadline(space, key, value) {
             Ok(due) => into.push(due),
-            Err(error) => damage = Some(error),
+            Err(error) => failure = Some(error),
         }
-        if damage.is_some() || into.len() >= limit {
+        if failure.is_some() || into.len() >= limit {
             ControlFlow::Break(())
         } else {
             ControlFlow::Continue(())
         }
     })?;
-    damage.map_or(Ok(()), Err)
+    failure.map_or(Ok(()), Err)
 }
 
 /// Decodes one entry of the deadline index.
-pub(crate) fn deadline(space: Space, key: &[u8], value: &[u8]) -> Result<Due, ViewError> {
+pub(crate) fn deadline(space: Space, key: &[u8], value: &[u8]) -> Result<DeadlineEntry, ViewError> {
     let family_key = &key[key::PREFIX_BYTES..];
     let entry: Deadline = decode("a deadline", Bytes::copy_from_slice(value))?;
-    Ok(Due {
+    Ok(DeadlineEntry {
         space,
         id: key::lease_id(key::number_at(family_key, 8)?),
         generation: entry.generation,

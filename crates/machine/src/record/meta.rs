@@ -1,8 +1,9 @@
-//! The cluster's own records, in partition 0: nodes, partitions, namespaces, policy, allocators; and the commands
-//! that change them.
+//! The cluster map, stored in partition 0: nodes, partitions, namespaces, hosts, policy and id allocators.
+//! Also defines the commands that change it.
 
-mod given;
+mod alarm;
 mod host;
+mod namespace_ids;
 mod read;
 mod slots;
 
@@ -11,8 +12,9 @@ use types::limits;
 
 use crate::command::NamespaceSettings;
 
-pub use given::Given;
+pub use alarm::{Alarm, AlarmKind, SetAlarm};
 pub use host::{Host, PutHost, RemoveHost, SetHostLeaving};
+pub use namespace_ids::NamespaceIds;
 pub use read::{cluster, host, hosts, namespace, namespaces, node, nodes, partition, partitions, read};
 pub use slots::{SlotMap, SlotRange};
 
@@ -37,59 +39,59 @@ pub struct Node {
     /// Highest [`types::epoch::CLUSTER_VERSION`] the node understands.
     #[prost(uint32, tag = "7")]
     pub version: u32,
-    /// Process starts seen, so that an old copy of its directory is recognised.
+    /// Number of times the node has started. A lower count reveals a stale copy of its data directory.
     #[prost(uint64, tag = "8")]
     pub boots: u64,
     #[prost(string, tag = "9")]
     pub name: String,
 }
 
-/// What the cluster wants of a node.
+/// The desired state of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum NodeState {
-    /// Takes replicas and leaders.
+    /// Eligible for replicas and leadership.
     Active = 0,
     /// Its replicas are being moved away.
     Draining = 1,
-    /// Gone for good; its id is never reused.
+    /// Permanently removed. Its id is never reused.
     Removed = 2,
 }
 
-/// A partition and where it should be.
+/// A partition and its desired placement.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Partition {
     #[prost(uint32, tag = "1")]
     pub id: u32,
-    /// Raised by each change of `replicas`; a plan names the one it was made from.
+    /// Incremented whenever `replicas` changes. A plan carries the generation it was computed from.
     #[prost(uint64, tag = "2")]
     pub generation: u64,
-    /// Wanted replicas. The partition's leader moves the Raft membership towards them.
+    /// The desired replicas. The partition's leader reconciles the Raft membership with them.
     #[prost(message, repeated, tag = "3")]
     pub replicas: Vec<Replica>,
 }
 
-/// One wanted replica.
+/// One desired replica.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Replica {
     #[prost(uint64, tag = "1")]
     pub id: u64,
     #[prost(uint64, tag = "2")]
     pub node: u64,
-    /// Votes, or only follows.
+    /// Voter if true, learner otherwise.
     #[prost(bool, tag = "3")]
     pub voter: bool,
-    /// The one replica that begins the group alone, at the partition's creation.
+    /// Whether this replica bootstraps the Raft group, as its only member, when the partition is created.
     #[prost(bool, tag = "4")]
     pub founder: bool,
-    /// The replica of this partition that goes once this one has caught up; 0 for none.
+    /// The replica of this partition to remove once this one has caught up; 0 for none.
     #[prost(uint64, tag = "5")]
     pub replaces: u64,
 }
 
 impl Partition {
-    /// The replica that takes the place of `replica`, which is thereby leaving.
-    pub fn heir(&self, replica: u64) -> Option<&Replica> {
+    /// Returns the replica that is replacing `replica`, if that one is being moved.
+    pub fn replacement_for(&self, replica: u64) -> Option<&Replica> {
         self.replicas.iter().find(|other| other.replaces == replica)
     }
 
@@ -112,24 +114,26 @@ pub struct Namespace {
     pub generation: u64,
 }
 
-/// The namespace of clients that name none. Every cluster has it.
+/// The namespace for clients that do not specify one. Every cluster has it.
 pub const DEFAULT_NAMESPACE: &str = "default";
 
-/// Between a namespace's name and that of its service, in the name of the service's key space.
-pub const SERVICE_MARK: char = '/';
+/// Separates the namespace from the service in the name of a service's key space.
+pub const SERVICE_SEPARATOR: char = '/';
 
 /// The name of a service's key space.
 pub fn service_space(namespace: &str, service: &str) -> String {
-    format!("{namespace}{SERVICE_MARK}{service}")
+    format!("{namespace}{SERVICE_SEPARATOR}{service}")
 }
 
-/// Namespace and service that a key space is of, if it is a service's.
+/// Splits the name of a service's key space into namespace and service. Returns `None` for other names.
 pub fn service_of(name: &str) -> Option<(&str, &str)> {
-    name.split_once(SERVICE_MARK)
+    name.split_once(SERVICE_SEPARATOR)
 }
 
-/// What is wrong with a name for a namespace.
-pub fn fault_of_name(name: &str) -> Option<String> {
+/// Returns a validation error if `name` is not a valid namespace name.
+///
+/// Do not reword the message: `apply` returns it in replies that sessions cache (see [`mod@crate::apply`]).
+pub fn name_error(name: &str) -> Option<String> {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     let fits = (1..=limits::NAMESPACE_NAME_BYTES).contains(&name.len());
     (!fits || !name.chars().all(plain)).then(|| {
@@ -141,7 +145,7 @@ pub fn fault_of_name(name: &str) -> Option<String> {
 }
 
 impl Namespace {
-    /// The settings as the partition that holds the keys is told them: with their generation.
+    /// The settings to send to the partition that holds the keys, tagged with this record's generation.
     pub fn configuration(&self) -> NamespaceSettings {
         NamespaceSettings {
             generation: self.generation,
@@ -150,17 +154,17 @@ impl Namespace {
     }
 }
 
-/// The cluster: one record.
+/// The singleton cluster record.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Cluster {
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// Format every node understands.
+    /// The cluster version, which every node supports.
     #[prost(uint32, tag = "2")]
     pub version: u32,
     #[prost(uint64, tag = "3")]
     pub restore_epoch: u64,
-    /// Revision of the map: raised by every meta command that changed something of it.
+    /// Revision of the cluster map, incremented by every command that changes the map.
     #[prost(uint64, tag = "4")]
     pub map_revision: u64,
     #[prost(uint64, tag = "5")]
@@ -169,28 +173,43 @@ pub struct Cluster {
     pub next_replica: u64,
     #[prost(uint32, tag = "7")]
     pub next_namespace: u32,
-    /// Partitions beside the meta partition. Which slots each holds: [`SlotMap`].
+    /// Number of partitions, not counting the meta partition. [`SlotMap`] assigns slots to them.
     #[prost(uint32, tag = "8")]
     pub partitions: u32,
-    /// The balancer changes nothing while set.
+    /// Disables the balancer while set.
     #[prost(bool, tag = "9")]
     pub frozen: bool,
     #[prost(uint64, tag = "10")]
     pub last_host: u64,
+    /// The alarms that clients have raised, sorted.
+    #[prost(message, repeated, tag = "11")]
+    pub alarms: Vec<Alarm>,
+    /// Sorted by partition, with at most one for each.
+    #[prost(message, repeated, tag = "12")]
+    pub leader_pins: Vec<LeaderPin>,
 }
 
-/// A change of the cluster's records.
+/// The node that an operator has chosen to lead a partition. The balancer leaves the leadership there.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub struct LeaderPin {
+    #[prost(uint32, tag = "1")]
+    pub partition: u32,
+    #[prost(uint64, tag = "2")]
+    pub node: u64,
+}
+
+/// A command that changes the cluster's metadata.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct MetaCommand {
     #[prost(
         oneof = "Change",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20"
     )]
     pub change: Option<Change>,
 }
 
 impl MetaCommand {
-    /// Whether this build knows what it asks.
+    /// Whether this build knows the command's kind.
     pub fn is_known(&self) -> bool {
         match &self.change {
             Some(Change::Snapshots(command)) => command.change.is_some(),
@@ -199,72 +218,86 @@ impl MetaCommand {
     }
 }
 
-/// Closed list. Where a change names a `generation`, it is that of the record a plan was made from; 0 is a person's
-/// wish, which holds at whatever generation it meets.
+/// The kinds of meta command.
+///
+/// A `generation` field is an optimistic concurrency check against the record that the plan was computed
+/// from. Operator requests pass 0, which skips the check.
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub enum Change {
-    /// First command of a cluster: the cluster record, its first node (id 1), partitions `0..=n` founded there,
-    /// and namespace `default`. Refused with `AlreadyExists` if there is a cluster record.
+    /// The first command of a cluster. Creates the cluster record, node 1, partitions `0..=n` on that node,
+    /// and the namespace `default`. Fails with `AlreadyExists` if there is a cluster record.
     #[prost(message, tag = "1")]
     Bootstrap(Bootstrap),
-    /// Admit a node: allocates its id (reply `Allocated`) unless one is asked for; a known incarnation gets its
-    /// id again. An id taken by another incarnation, or removed, is refused (`AlreadyExists` / `Stale`).
-    /// Also gives the node a learner replica of partition 0.
+    /// Admits a node and gives it a replica of partition 0. Replies `Allocated` with the requested id or a
+    /// new one; a known incarnation gets its existing id. Fails with `AlreadyExists` if another incarnation
+    /// has the id, and with `Stale` if the node was removed.
     #[prost(message, tag = "2")]
     AdmitNode(Node),
-    /// A known node started: addresses, version, boots. Fewer boots than known: `Stale`.
+    /// Records a known node's addresses, version and boot count at startup. Fails with `Stale` if the boot
+    /// count is lower than the recorded one.
     #[prost(message, tag = "3")]
     NodeStarted(Node),
-    /// Active or draining.
+    /// Sets a node to active or draining.
     #[prost(message, tag = "4")]
     SetNodeState(SetNodeState),
-    /// Forget a node that holds no replica any more (else refused `Stale`), for ever.
+    /// Permanently removes a node. Fails with `Stale` if it still holds a replica.
     #[prost(message, tag = "5")]
     RemoveNode(NodeRef),
-    /// Add a replica (id allocated, reply `Allocated`), if `generation` matches.
+    /// Adds a replica if `generation` matches. Replies `Allocated` with its id.
     #[prost(message, tag = "6")]
     AddReplica(AddReplica),
-    /// Remove a replica from the wanted ones, if `generation` matches. The last voter cannot be removed. What was to
-    /// take its place takes over what it was to replace.
+    /// Removes a desired replica if `generation` matches. The last voter cannot be removed. The removed
+    /// replica's replacement, if any, inherits its `replaces`.
     #[prost(message, tag = "7")]
     RemoveReplica(RemoveReplica),
-    /// Vote or only follow, if `generation` matches.
+    /// Makes a replica a voter or a learner, if `generation` matches.
     #[prost(message, tag = "8")]
     SetVoter(SetVoter),
-    /// Create (id 0; reply `Allocated`) or change a namespace, or the key space of a service ([`service_space`]).
+    /// Creates (with id 0) or updates a namespace, or the key space of a service ([`service_space`]). Replies
+    /// `Allocated` with its id.
     #[prost(message, tag = "9")]
     PutNamespace(Namespace),
-    /// Freeze or thaw the balancer.
+    /// Disables or enables the balancer.
     #[prost(message, tag = "10")]
     SetFrozen(SetFrozen),
-    /// Raise the cluster's version: from then on commands of that version may be logged, and no node that does not
-    /// understand it is admitted. Refused (`Stale`) while a node does not.
+    /// Raises the cluster version. Commands of that version may then be proposed, and older nodes are no
+    /// longer admitted. Fails with `Stale` while any node does not support the version.
     #[prost(message, tag = "11")]
     RaiseVersion(RaiseVersion),
-    /// Want a replica on one node in place of the one on another, which goes once the new one has caught up. Told
-    /// again while that lasts or afterwards, it changes nothing. Reply `Allocated`: the replica on the target.
+    /// Moves a replica between nodes. The old replica is removed once the new one has caught up. Idempotent,
+    /// both during and after the move. Replies `Allocated` with the replica on the target node.
     #[prost(message, tag = "12")]
     MoveReplica(MoveReplica),
-    /// Changes nothing. Sent under a session once something that is no command is through, so that its retry finds the
-    /// number used up (`record::session::is_new`) and does not do it again. The reply is `Allocated`.
+    /// Only consumes a session sequence number. It is proposed after an action that is not itself a command,
+    /// such as a leadership transfer, so that a retry finds the number used (`record::session::is_new`) and
+    /// does not repeat the action. Replies `Allocated`.
     #[prost(message, tag = "13")]
-    Note(Note),
-    /// Of snapshot jobs. Leaves the map's revision alone: they have their own. Since version 2.
+    Noop(Noop),
+    /// Changes snapshot jobs. They have their own revision, so the map's is unchanged. Requires cluster
+    /// version 2.
     #[prost(message, tag = "14")]
     Snapshots(super::snapshot::Command),
-    /// Forget a namespace, and its snapshot schedule. Reply `Allocated`: the number that it had, which is never used again. What
-    /// it held is removed by the partition that holds it (`Body::NamespaceDelete`). Since version 4.
+    /// Removes a namespace and its snapshot schedule. Replies `Allocated` with its id, which is never reused.
+    /// The partition that holds its data removes that separately (`Body::NamespaceDelete`). Requires cluster
+    /// version 4.
     #[prost(message, tag = "15")]
     DeleteNamespace(DeleteNamespace),
-    /// Register a host, or tell what it is like now. Reply `Allocated`: its id. Since version 5.
+    /// Registers a host or updates its record. Replies `Allocated` with its id. Requires cluster version 5.
     #[prost(message, tag = "16")]
     PutHost(PutHost),
-    /// Have a host emptied, or used again. Since version 5.
+    /// Starts or stops draining a host. Requires cluster version 5.
     #[prost(message, tag = "17")]
     SetHostLeaving(SetHostLeaving),
-    /// Forget a host for ever. Since version 5.
+    /// Permanently removes a host. Requires cluster version 5.
     #[prost(message, tag = "18")]
     RemoveHost(RemoveHost),
+    /// Raises or disarms an alarm. Requires cluster version 9.
+    #[prost(message, tag = "19")]
+    SetAlarm(SetAlarm),
+    /// Replaces a partition's leader pin. It does not transfer the leadership. Fails with `Invalid` if the node
+    /// holds no voting replica of the partition. Requires cluster version 9.
+    #[prost(message, tag = "20")]
+    PinLeader(LeaderPin),
 }
 
 /// See [`Change::DeleteNamespace`].
@@ -361,42 +394,54 @@ pub struct MoveReplica {
     pub partition: u32,
     #[prost(uint64, tag = "2")]
     pub generation: u64,
-    /// The node that gives its replica up.
+    /// The source node.
     #[prost(uint64, tag = "3")]
     pub from: u64,
-    /// The node that is to hold one. It may hold one already.
+    /// The target node. It may already hold a replica of the partition.
     #[prost(uint64, tag = "4")]
     pub to: u64,
 }
 
-/// See [`Change::Note`].
+/// See [`Change::Noop`].
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Note {
-    /// Comes back in the reply. Logs of before have it; nothing needs it any more.
+pub struct Noop {
+    /// Echoed in the reply, so that a retry in the same session gets the value of the first attempt.
     #[prost(uint64, tag = "1")]
     pub token: u64,
 }
 
-/// Everything partition 0 says about the cluster, read in one go by `record::meta` readers.
+/// The complete cluster map, as returned by [`read()`].
 #[derive(Clone, PartialEq, Default, Debug)]
 pub struct ClusterMap {
     /// `None` before bootstrap.
     pub cluster: Option<Cluster>,
-    /// Ascending by id; removed ones included.
+    /// Sorted by id, including removed nodes.
     pub nodes: Vec<Node>,
-    /// Ascending by id, the meta partition first.
+    /// Sorted by id, so the meta partition comes first.
     pub partitions: Vec<Partition>,
-    /// Ascending by name.
+    /// Sorted by name.
     pub namespaces: Vec<Namespace>,
-    /// Which partition holds which slot: [`ClusterMap::partition_of`].
+    /// The mapping from slots to partitions. Use [`ClusterMap::partition_of`] to query it.
     pub slots: SlotMap,
-    /// Ascending by id.
+    /// Sorted by id.
     pub hosts: Vec<Host>,
 }
 
 impl ClusterMap {
-    /// The format that every node understands; 0 of a map that has no cluster yet.
+    /// The cluster version, or 0 before bootstrap.
     pub fn version(&self) -> ClusterVersion {
         ClusterVersion(self.cluster.as_ref().map_or(0, |cluster| cluster.version))
+    }
+
+    /// The alarms that clients have raised, in all namespaces.
+    pub fn alarms(&self) -> &[Alarm] {
+        self.cluster.as_ref().map_or(&[], |cluster| &cluster.alarms)
+    }
+
+    /// The node to which a partition's leadership is pinned. It may no longer hold a replica.
+    pub fn pinned_leader(&self, partition: u32) -> Option<u64> {
+        let pins = &self.cluster.as_ref()?.leader_pins;
+        let index = pins.binary_search_by_key(&partition, |pin| pin.partition).ok()?;
+        Some(pins[index].node)
     }
 }

@@ -1,7 +1,8 @@
-//! Sessions of the native API: which writes of a client were executed, and what was answered.
+//! Session records of the native API: which of a client's writes were executed, and their replies.
 //!
-//! Replies are kept for the newest [`WINDOW`] sequence numbers. Within the window, a number without a reply was
-//! never executed; below it nothing is known any more, and the write is refused.
+//! Replies are cached for the latest [`REPLY_WINDOW`] sequence numbers. Within the window, a number without a
+//! reply was never executed. Below the window the outcome is unknown, so the write is rejected. See
+//! `apply::session` for the protocol.
 
 use std::ops::ControlFlow;
 
@@ -10,60 +11,68 @@ use super::{Space, decode, state};
 use crate::outcome::Reply;
 use crate::view::{View, ViewError};
 
-/// Replies kept per session.
-pub const WINDOW: u64 = 32;
+/// Number of sequence numbers per session for which replies are cached.
+pub const REPLY_WINDOW: u64 = 32;
 
-/// Idle sessions are indexed by this unit, so that the index changes at most once a minute per session.
+/// Granularity of the idle index. A session's index entry changes at most once per unit.
 pub const IDLE_UNIT_MS: u64 = 60_000;
 
-/// A session.
+/// A client session.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct Session {
     /// Highest sequence number executed.
     #[prost(uint64, tag = "1")]
     pub last_seq: u64,
-    /// Machine clock at its last command.
+    /// Partition clock at the session's last command.
     #[prost(uint64, tag = "2")]
     pub used_ms: u64,
-    /// Its place in the idle index: minute.
+    /// The session's bucket in the idle index: `used_ms / IDLE_UNIT_MS`.
     #[prost(uint64, tag = "3")]
     pub idle_unit: u64,
-    /// [`State::restores`](super::state::State::restores) when it was opened. With fewer than now, its client followed another
-    /// cluster: what is known is still answered, and nothing new is executed.
+    /// [`State::restores`](super::state::State::restores) when the session was opened. If it is lower than
+    /// the current count, the session belongs to the cluster that this one was restored from. It still
+    /// returns cached replies, but executes no new command.
     #[prost(uint64, tag = "4")]
     pub restores: u64,
 }
 
 impl Session {
-    /// Whether that number is too late: if it was executed, nobody knows any more.
-    pub fn has_forgotten(&self, seq: u64) -> bool {
-        seq.saturating_add(WINDOW) <= self.last_seq
+    /// Whether `seq` is too old to tell if it was executed.
+    pub fn is_below_window(&self, seq: u64) -> bool {
+        seq.saturating_add(REPLY_WINDOW) <= self.last_seq
     }
 }
 
-/// A session, if it is known.
+/// Reads a session by client id.
 pub fn read(view: &dyn View, space: Space, client_id: u64) -> Result<Option<Session>, ViewError> {
     let bytes = view.get(&key::number(space, Kind::Session, client_id))?;
     bytes.map(|bytes| decode("a session", bytes)).transpose()
 }
 
-/// The reply kept for a sequence number.
+/// Reads the cached reply for a sequence number.
 pub fn reply(view: &dyn View, space: Space, client_id: u64, seq: u64) -> Result<Option<Reply>, ViewError> {
     let bytes = view.get(&key::numbers(space, Kind::SessionReply, client_id, seq))?;
     bytes.map(|bytes| decode("a session's reply", bytes)).transpose()
 }
 
-/// Whether a command of that number would be executed now, and neither refused nor answered as it was before.
+/// Whether a command with this sequence number would be executed, rather than rejected or served from the
+/// cache.
 pub fn is_new(view: &dyn View, space: Space, client_id: u64, seq: u64) -> Result<bool, ViewError> {
     let Some(session) = read(view, space, client_id)? else {
         return Ok(false);
     };
-    let taken = seq != 0 && !session.has_forgotten(seq) && session.restores == state::read(view)?.restores;
-    Ok(taken && reply(view, space, client_id, seq)?.is_none())
+    let accepted =
+        seq != 0 && !session.is_below_window(seq) && session.restores == state::read(view)?.restores;
+    Ok(accepted && reply(view, space, client_id, seq)?.is_none())
 }
 
-/// Clients of a space that were silent since before `since_ms`, at most `limit`.
-pub fn silent_in(view: &dyn View, space: Space, since_ms: u64, limit: usize) -> Result<Vec<u64>, ViewError> {
+/// Returns up to `limit` clients whose sessions were last used before `since_ms`.
+pub fn idle_clients(
+    view: &dyn View,
+    space: Space,
+    since_ms: u64,
+    limit: usize,
+) -> Result<Vec<u64>, ViewError> {
     let (from, _) = key::family(space, Kind::SessionIdle);
     let to = key::number(
         space,
@@ -71,7 +80,7 @@ pub fn silent_in(view: &dyn View, space: Space, since_ms: u64, limit: usize) -> 
         (since_ms / IDLE_UNIT_MS).saturating_add(1),
     );
     let mut candidates = Vec::new();
-    let mut damage = None;
+    let mut failure = None;
     view.scan(
         &from,
         &to,
@@ -82,28 +91,29 @@ pub fn silent_in(view: &dyn View, space: Space, since_ms: u64, limit: usize) -> 
                 ControlFlow::Continue(())
             }
             Err(error) => {
-                damage = Some(error);
+                failure = Some(error);
                 ControlFlow::Break(())
             }
         },
     )?;
-    if let Some(error) = damage {
+    if let Some(error) = failure {
         return Err(error);
     }
-    let mut silent = Vec::new();
+    let mut idle = Vec::new();
     for client_id in candidates {
-        if silent.len() >= limit {
+        if idle.len() >= limit {
             break;
         }
         if read(view, space, client_id)?.is_some_and(|session| session.used_ms < since_ms) {
-            silent.push(client_id);
+            idle.push(client_id);
         }
     }
-    Ok(silent)
+    Ok(idle)
 }
 
-/// Spaces with sessions silent since before `since_ms`; the leader proposes `SessionExpire` in each.
-pub fn silent(view: &dyn View, since_ms: u64) -> Result<Vec<Space>, ViewError> {
+/// Returns the spaces that have sessions last used before `since_ms`. The leader proposes `SessionExpire` in
+/// each.
+pub fn spaces_with_idle_sessions(view: &dyn View, since_ms: u64) -> Result<Vec<Space>, ViewError> {
     if super::state::read(view)?.sessions == 0 {
         return Ok(Vec::new());
     }
@@ -111,7 +121,7 @@ pub fn silent(view: &dyn View, since_ms: u64) -> Result<Vec<Space>, ViewError> {
     spaces.push(Space::PARTITION);
     let mut found = Vec::new();
     for space in spaces {
-        if !silent_in(view, space, since_ms, 1)?.is_empty() {
+        if !idle_clients(view, space, since_ms, 1)?.is_empty() {
             found.push(space);
         }
     }

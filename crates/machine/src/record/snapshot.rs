@@ -1,17 +1,20 @@
-//! Snapshot jobs, in partition 0: who wants which partitions taken, who takes them, and what came of it.
+//! Snapshot jobs, stored in partition 0.
 //!
-//! A *job* is what somebody asked for. A *task* is one partition being taken, once, for every job that wants it: a second
-//! job joins by being named there. A *part* is what a job has of one partition when that is over. A partition of a running
-//! job is therefore in its task or among the job's parts, never in both (`invariant::snapshots`).
+//! A *job* is a request to snapshot some partitions. A *task* snapshots one partition on behalf of every job
+//! that is waiting for it, so a later job joins the existing task as another *waiter*. An *attempt* is one
+//! execution of a task on one node. A *part* is a job's final result for one partition. Each partition of a
+//! running job is therefore either in a task or among the job's parts, never both (`invariant::snapshots`).
 //!
 //! ```text
-//! task   waiting --Assign--> running --Report of a failure, Fail--> waiting
-//!        either  --Report of a snapshot--> over for the jobs that it is new enough for
-//!        either  --so many failures that a job has seen--> over for that job
-//!        either  --Cancel--> over for that job; without jobs it is gone, and who takes it stops
+//! task   waiting --Assign--> running --Report(failure) or Fail--> waiting
+//!        either  --Report(snapshot)--> done for each job that the snapshot is recent enough for
+//!        either  --a job reaches its failure limit--> failed for that job
+//!        either  --Cancel--> ended for that job; a task without jobs is deleted and its node stops
 //! job    see `JobState`
 //! ```
-//! Whoever leads the meta partition goes on from these records alone; so does a node that finds itself named in a task.
+//!
+//! These records are the only state. A new meta leader resumes from them, and so does a node that finds a
+//! task assigned to it. See docs/design/snapshots.md.
 
 mod command;
 mod read;
@@ -21,45 +24,46 @@ use bytes::Bytes;
 use types::limits;
 
 pub use command::{
-    Assign, Assigned, Begin, Change, Command, Fail, Failed, Finish, JobRef, Outcome, PutSchedule, Report,
-    Reported, SetLimits, Wanted,
+    Assign, AttemptReport, Begin, Change, Command, Fail, Finish, JobRef, Outcome, PutSchedule, Report,
+    RequestedPartition, SetLimits, TaskAssignment, TaskFailure,
 };
 pub use read::{
-    Snapshots, job, jobs, latest, latest_of, numbers, parts, read, schedule, schedules, task, tasks,
-    wants_clock,
+    Snapshots, counters, job, jobs, latest, latest_of, needs_clock, parts, read, schedule, schedules, task,
+    tasks,
 };
-pub use state::{Happened, JobState};
+pub use state::{JobEvent, JobState};
 
-/// Allocators, which only grow, and how often anything of jobs has changed: one record.
+/// A singleton record with the revision of the snapshot records and their monotonic id allocators.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct Numbers {
-    /// Raised by each command that changed something here. The map's revision is not: its watchers have no use for jobs.
+pub struct SnapshotCounters {
+    /// Incremented by each command that changes snapshot records. It is separate from the map's revision,
+    /// because watchers of the map do not care about jobs.
     #[prost(uint64, tag = "1")]
     pub revision: u64,
     #[prost(uint64, tag = "2")]
     pub last_job: u64,
-    /// Attempts are numbered for the whole cluster, so that none is taken for another, however late it reports.
+    /// Attempt ids are unique across the cluster, so a late report is never mistaken for another attempt's.
     #[prost(uint64, tag = "3")]
     pub last_attempt: u64,
-    /// The number of the newest set, which is its name in the repository. One that was not published leaves a gap.
+    /// Id of the latest snapshot set, which is also its name in the repository. Unpublished sets leave gaps.
     #[prost(uint64, tag = "4")]
     pub last_set: u64,
-    /// What an operator has set with [`Change::SetLimits`]; 0: nothing.
+    /// The operator's limit from [`Change::SetLimits`]; 0 if unset.
     #[prost(uint32, tag = "5")]
-    pub attempts_set: u32,
+    pub attempts_override: u32,
 }
 
-impl Numbers {
-    /// Attempts that may be under way at once in the whole cluster.
+impl SnapshotCounters {
+    /// Maximum number of concurrent attempts in the cluster.
     pub fn attempts_max(&self) -> usize {
-        match self.attempts_set {
+        match self.attempts_override {
             0 => limits::SNAPSHOT_ATTEMPTS,
             set => set as usize,
         }
     }
 }
 
-/// What somebody asked for.
+/// A request to snapshot a set of partitions.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Job {
     #[prost(uint64, tag = "1")]
@@ -68,72 +72,72 @@ pub struct Job {
     pub state: i32,
     #[prost(enumeration = "Cause", tag = "3")]
     pub cause: i32,
-    /// The namespace it is about, or whose schedule began it; 0 for the whole cluster.
+    /// The namespace that the job covers or whose schedule started it; 0 for the whole cluster.
     #[prost(uint32, tag = "4")]
     pub namespace: u32,
     #[prost(message, repeated, tag = "5")]
     pub labels: Vec<Label>,
-    /// The machine's clock at its begin.
+    /// Start time on the partition clock.
     #[prost(uint64, tag = "6")]
-    pub begun_ms: u64,
-    /// The same for people, since 1970.
+    pub started_ms: u64,
+    /// Start time in milliseconds since the Unix epoch.
     #[prost(uint64, tag = "7")]
-    pub begun_wall_ms: u64,
-    /// The machine's clock when all its parts were taken; 0 before.
+    pub started_wall_ms: u64,
+    /// Partition clock when the last part completed; 0 until then.
     #[prost(uint64, tag = "8")]
     pub taken_ms: u64,
-    /// The machine's clock at its end; 0 before.
+    /// End time on the partition clock; 0 until the job ends.
     #[prost(uint64, tag = "9")]
     pub ended_ms: u64,
-    /// The same for people.
+    /// End time in milliseconds since the Unix epoch.
     #[prost(uint64, tag = "10")]
     pub ended_wall_ms: u64,
-    /// Partitions wanted.
+    /// Number of partitions requested.
     #[prost(uint32, tag = "11")]
     pub parts: u32,
-    /// Of these, taken.
+    /// Number of partitions snapshotted.
     #[prost(uint32, tag = "12")]
     pub taken: u32,
-    /// Of these, given up.
+    /// Number of partitions that failed permanently.
     #[prost(uint32, tag = "13")]
     pub failed: u32,
-    /// Sent to the repository for it. What a joined task sent counts for each of its jobs.
+    /// Bytes uploaded to the repository. A shared task's bytes count for each of its jobs.
     #[prost(uint64, tag = "14")]
     pub sent_bytes: u64,
-    /// Found there already.
+    /// Bytes that were already in the repository.
     #[prost(uint64, tag = "15")]
     pub reused_bytes: u64,
-    /// Whether its snapshots are published together, as a set.
+    /// Whether the job's snapshots are published together as a set.
     #[prost(bool, tag = "16")]
     pub with_set: bool,
-    /// The set's number, given once all parts are taken; 0 before. Whoever publishes it finds by this name whether somebody
-    /// did already.
+    /// The set's id, allocated once all parts are complete; 0 until then. The publisher uses it to check
+    /// whether the set was already published.
     #[prost(uint64, tag = "17")]
     pub set: u64,
     /// Hash of the set's manifest, once published.
     #[prost(bytes = "bytes", tag = "18")]
     pub manifest: Bytes,
-    /// Why there is no set, if that is what failed.
+    /// The error, if publishing the set failed.
     #[prost(string, tag = "19")]
     pub text: String,
 }
 
-/// Why a job was begun. 4 was a cause that nothing ever had; no other may get it.
+/// What triggered a job. The value 4 is reserved and must not be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum Cause {
-    /// Somebody asked.
+    /// An explicit request.
     Manual = 0,
-    /// Its schedule's interval is over.
+    /// The schedule's interval elapsed.
     Interval = 1,
-    /// So many entries since the last.
+    /// The schedule's threshold of log entries since the last snapshot was reached.
     Entries = 2,
-    /// So many bytes since the last.
+    /// The schedule's threshold of bytes written since the last snapshot was reached.
     Bytes = 3,
 }
 
 impl Cause {
-    /// Whether only a schedule begins such a job.
+    /// Whether such a job is started by a schedule.
     pub fn is_scheduled(self) -> bool {
         match self {
             Cause::Manual => false,
@@ -142,7 +146,7 @@ impl Cause {
     }
 }
 
-/// A word about a job, for people and for who looks for it.
+/// A user-defined label, for display and filtering.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Label {
     #[prost(string, tag = "1")]
@@ -151,26 +155,26 @@ pub struct Label {
     pub value: String,
 }
 
-/// What a job has of one partition.
+/// A job's result for one partition.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Part {
     #[prost(uint32, tag = "1")]
     pub partition: u32,
     #[prost(enumeration = "PartState", tag = "2")]
     pub state: i32,
-    /// The node that took it, or where it failed last; 0 for none.
+    /// The node that took the snapshot, or on which the last attempt failed; 0 for none.
     #[prost(uint64, tag = "3")]
     pub node: u64,
-    /// The attempt that took it.
+    /// The successful attempt.
     #[prost(uint64, tag = "4")]
     pub attempt: u64,
-    /// What was taken.
+    /// The snapshot, on success.
     #[prost(message, optional, tag = "5")]
     pub taken: Option<Taken>,
-    /// The last failure, if it was given up.
+    /// The last failure, if the part failed.
     #[prost(message, optional, tag = "6")]
     pub failure: Option<Failure>,
-    /// Failures while this job waited.
+    /// Number of failed attempts while this job was waiting.
     #[prost(uint32, tag = "7")]
     pub failures: u32,
 }
@@ -179,21 +183,21 @@ pub struct Part {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum PartState {
-    /// The job was cancelled before.
+    /// The job was cancelled first.
     Cancelled = 0,
-    /// It is in the repository.
+    /// The snapshot is in the repository.
     Taken = 1,
-    /// Given up after too many failures.
+    /// Too many attempts failed.
     Failed = 2,
 }
 
-/// A partition's snapshot, as the node that took it tells.
+/// A completed snapshot of one partition, as reported by the node that took it.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Taken {
     /// Hash of its manifest, which is its name in the repository.
     #[prost(bytes = "bytes", tag = "1")]
     pub manifest: Bytes,
-    /// The log id whose state it is.
+    /// `term` and `index` identify the last log entry that the snapshot includes.
     #[prost(uint64, tag = "2")]
     pub term: u64,
     #[prost(uint64, tag = "3")]
@@ -206,166 +210,171 @@ pub struct Taken {
     pub reused_bytes: u64,
     #[prost(uint64, tag = "7")]
     pub duration_ms: u64,
-    /// [`crate::record::state::State::written_bytes`] of it.
+    /// The snapshot's [`crate::record::state::State::written_bytes`].
     #[prost(uint64, tag = "8")]
     pub written_bytes: u64,
 }
 
-/// Why a partition was not taken.
+/// The reason a snapshot attempt failed.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Failure {
-    /// Where; 0 if it was nowhere.
+    /// The node on which it failed; 0 if none was assigned.
     #[prost(uint64, tag = "1")]
     pub node: u64,
     #[prost(enumeration = "FailureCause", tag = "2")]
     pub cause: i32,
-    /// For people.
+    /// Human-readable error.
     #[prost(string, tag = "3")]
     pub text: String,
 }
 
-/// Kinds of failure, as metrics count them.
+/// Failure categories, used as metric labels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum FailureCause {
-    /// Something else.
+    /// Any other failure.
     Other = 0,
-    /// The node went away, or took too long.
+    /// The node became unreachable or timed out.
     NodeLost = 1,
-    /// No replica could take it.
+    /// No replica was able to take the snapshot.
     NoReplica = 2,
-    /// What was taken, or could be, is older than what is wanted.
+    /// The snapshot, or every available replica, is behind the required log index.
     TooOld = 3,
-    /// The repository refused, or could not be reached.
+    /// The repository rejected a request or was unreachable.
     Repository = 4,
-    /// The node's disk failed, or has no room.
+    /// The node's disk failed or is full.
     Disk = 5,
-    /// The replica is damaged.
-    Damaged = 6,
+    /// The replica is corrupt.
+    Corrupt = 6,
 }
 
-/// A partition being taken.
+/// A pending or running snapshot of one partition.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Task {
     #[prost(uint32, tag = "1")]
     pub partition: u32,
-    /// New whenever it is assigned or fails; what a plan was made from. Never used again, not by a later task either.
+    /// Changes on every assignment and failure, and is never reused, even by a later task. A plan carries the
+    /// generation it was computed from.
     #[prost(uint64, tag = "2")]
     pub generation: u64,
-    /// Who wants it; never empty.
+    /// The jobs waiting for this task; never empty.
     #[prost(message, repeated, tag = "3")]
-    pub wants: Vec<Want>,
-    /// The machine's clock when the first of them came.
+    pub waiters: Vec<Waiter>,
+    /// Partition clock when the task was created.
     #[prost(uint64, tag = "4")]
-    pub begun_ms: u64,
-    /// The machine's clock when it was assigned or failed last.
+    pub started_ms: u64,
+    /// Partition clock at the last assignment or failure.
     #[prost(uint64, tag = "5")]
     pub since_ms: u64,
-    /// The first number that an attempt of this task can have: an earlier one was made for somebody else.
+    /// The lowest attempt id that can belong to this task. Earlier attempts belong to earlier tasks.
     #[prost(uint64, tag = "6")]
     pub first_attempt: u64,
-    /// Who takes it now; absent while it waits.
+    /// The running attempt; `None` while the task is waiting.
     #[prost(message, optional, tag = "7")]
-    pub running: Option<Running>,
-    /// The last failures, oldest first, at most [`types::limits::SNAPSHOT_FAILURES`].
+    pub running: Option<RunningAttempt>,
+    /// The latest failures, oldest first, at most [`types::limits::SNAPSHOT_FAILURES`].
     #[prost(message, repeated, tag = "8")]
     pub failures: Vec<Failure>,
 }
 
-/// A job that wants a partition.
+/// A job that is waiting for a task.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct Want {
+pub struct Waiter {
     #[prost(uint64, tag = "1")]
     pub job: u64,
-    /// The state must be that of this log index, or a later one.
+    /// The snapshot must include at least this log index.
     #[prost(uint64, tag = "2")]
     pub min_index: u64,
-    /// Failures since it came.
+    /// Number of failed attempts since the job joined the task.
     #[prost(uint32, tag = "3")]
     pub failures: u32,
 }
 
-/// An attempt under way.
+/// An attempt in progress.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct Running {
+pub struct RunningAttempt {
     #[prost(uint64, tag = "1")]
     pub attempt: u64,
     #[prost(uint64, tag = "2")]
     pub node: u64,
-    /// The node waits until its replica has applied this.
+    /// The node waits until its replica has applied this index.
     #[prost(uint64, tag = "3")]
     pub min_index: u64,
 }
 
-/// The newest snapshot of a partition. Outlives the job: dispatch, schedules and the metric of age go by it.
+/// The latest snapshot of a partition. It outlives its job, because dispatch, schedules and the snapshot age
+/// metric depend on it.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Latest {
+pub struct LatestSnapshot {
     #[prost(uint32, tag = "1")]
     pub partition: u32,
-    /// The node whose files it is made of: only there a next one can reuse them.
+    /// The node that took it. Only a later snapshot on the same node can reuse its files.
     #[prost(uint64, tag = "2")]
     pub node: u64,
     #[prost(uint64, tag = "3")]
     pub attempt: u64,
-    /// The cluster's, since log indexes begin anew with a restore.
+    /// The cluster's restore epoch. Log indexes are comparable only within one epoch.
     #[prost(uint64, tag = "4")]
     pub restore_epoch: u64,
-    /// The machine's clock when the attempt began.
+    /// Start time of the attempt on the partition clock.
     #[prost(uint64, tag = "5")]
-    pub begun_ms: u64,
-    /// The same for people.
+    pub started_ms: u64,
+    /// Start time in milliseconds since the Unix epoch.
     #[prost(uint64, tag = "6")]
-    pub begun_wall_ms: u64,
+    pub started_wall_ms: u64,
     #[prost(message, required, tag = "7")]
     pub taken: Taken,
 }
 
-/// When a namespace's partitions, or with namespace 0 all of them, are taken without being asked for.
+/// The automatic snapshot schedule of a namespace, or of the whole cluster if `namespace` is 0.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Schedule {
     #[prost(uint32, tag = "1")]
     pub namespace: u32,
-    /// New with each change, and with each job begun by it: of two leaders only one begins it.
+    /// Changes on every update and whenever the schedule starts a job, so two leaders cannot both start that
+    /// job.
     #[prost(uint64, tag = "2")]
     pub generation: u64,
     #[prost(message, required, tag = "3")]
     pub settings: ScheduleSettings,
-    /// The last job begun by it; 0 for none.
+    /// The last job that the schedule started; 0 for none.
     #[prost(uint64, tag = "4")]
     pub job: u64,
-    /// When the last regular one began, on the machine's clock, those left out that failed; 0 for none.
+    /// Start time, on the partition clock, of the last interval job that ended without failing; 0 for none.
     #[prost(uint64, tag = "5")]
-    pub regular_ms: u64,
-    /// The same for people, and for the time during which no clock of the machine ran.
+    pub last_interval_ms: u64,
+    /// The same time on the wall clock. It is used for display, and covers periods in which the partition
+    /// clock was stopped.
     #[prost(uint64, tag = "6")]
-    pub regular_wall_ms: u64,
+    pub last_interval_wall_ms: u64,
 }
 
-/// What an operator sets. Zero switches a trigger or a bound off.
+/// The operator's settings for a schedule. Zero disables a trigger or a limit.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct ScheduleSettings {
-    /// All its partitions, so often.
+    /// Snapshots all covered partitions at this interval.
     #[prost(uint64, tag = "1")]
     pub interval_ms: u64,
-    /// Each partition after so many log entries.
+    /// Snapshots a partition after this many log entries.
     #[prost(uint64, tag = "2")]
     pub entries: u64,
-    /// Each partition after so many bytes written.
+    /// Snapshots a partition after this many bytes were written.
     #[prost(uint64, tag = "3")]
     pub bytes: u64,
-    /// Sets kept.
+    /// Number of sets to retain.
     #[prost(uint32, tag = "4")]
     pub keep_last: u32,
-    /// Sets kept by age.
+    /// Age up to which sets are retained.
     #[prost(uint64, tag = "5")]
     pub keep_ms: u64,
-    /// Minute of the day, in UTC, from which jobs may begin.
+    /// Start of the daily window in which jobs may start, in minutes after midnight UTC.
     #[prost(uint32, tag = "6")]
     pub from_minute: u32,
-    /// Minute until which; the same as `from_minute`: always. A smaller one is on the next day.
+    /// End of the window. If equal to `from_minute`, jobs may start at any time. If smaller, the window wraps
+    /// past midnight.
     #[prost(uint32, tag = "7")]
     pub until_minute: u32,
-    /// Begins nothing while set.
+    /// While set, the schedule starts no jobs.
     #[prost(bool, tag = "8")]
     pub paused: bool,
 }

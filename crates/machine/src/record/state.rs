@@ -1,7 +1,14 @@
-//! The partition's own record: clock, position, and the hash of all other records.
+//! The partition's state record: the clock, the log position and the state hash.
 //!
-//! Invariant: `State::sum` is the wrapping sum of one hash per record, this one excepted ([`recompute`], checked
-//! by `invariant::check`). `State::digest` also covers this record.
+//! The consistency check has to compare replicas without scanning them. The state hash is therefore a
+//! multiset hash: the wrapping sum of a 128-bit XXH3 hash of each record. A change subtracts the hash of the
+//! old record and adds that of the new one, so `apply` maintains it at a cost proportional to the changes.
+//! The sum does not depend on order, and can also be computed for a single slot. It detects accidental
+//! divergence and is not cryptographic.
+//!
+//! Invariant: [`State::records_hash`] equals [`recompute`], which covers every record except this one
+//! (checked by `invariant::check`). [`State::digest`] covers this record as well. Every stored byte counts,
+//! so all builds that can share a cluster must produce identical records.
 
 use std::ops::ControlFlow;
 
@@ -11,66 +18,67 @@ use super::key::{self, Kind};
 use super::{Space, decode, encode};
 use crate::view::{View, ViewError};
 
-/// Clock, position and hash.
+/// The partition's clock, log position and state hash.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct State {
     /// The newest format among the batches applied: see [`crate::command::batch_format`].
     #[prost(uint32, tag = "1")]
     pub format: u32,
-    /// The machine's clock.
+    /// The partition clock: the highest `clock_ms` of any applied batch.
     #[prost(uint64, tag = "2")]
     pub clock_ms: u64,
-    /// The leader's wall clock at the last batch, for people only.
+    /// The leader's wall clock at the last batch. No timeout depends on it.
     #[prost(uint64, tag = "3")]
     pub wall_ms: u64,
     /// Term of the last batch.
     #[prost(uint64, tag = "4")]
     pub term: u64,
-    /// Log index of the last batch: hashes compare only where these are equal.
+    /// Log index of the last batch. Hashes are comparable only at the same index.
     #[prost(uint64, tag = "5")]
     pub index: u64,
-    /// Sessions in the partition.
+    /// Number of sessions in the partition.
     #[prost(uint64, tag = "6")]
     pub sessions: u64,
-    /// Upper half of the hash of all other records.
+    /// Upper 64 bits of the hash of all other records.
     #[prost(fixed64, tag = "7")]
-    pub sum_high: u64,
-    /// Lower half of it.
+    pub hash_high: u64,
+    /// Lower 64 bits of that hash.
     #[prost(fixed64, tag = "8")]
-    pub sum_low: u64,
-    /// Bytes of all batches applied since the partition began: it only grows. What was written since a snapshot is the
-    /// difference to what its state says, whoever led or was restarted meanwhile.
+    pub hash_low: u64,
+    /// Total bytes of all batches ever applied. Subtracting a snapshot's value gives the bytes written since
+    /// that snapshot, regardless of leader changes and restarts.
     #[prost(uint64, tag = "9")]
     pub written_bytes: u64,
-    /// How often a new cluster began with this state: sessions opened before the last time execute nothing any more.
+    /// Number of cluster restores that this state has been through. Sessions opened before the latest one
+    /// execute no new commands.
     #[prost(uint64, tag = "10")]
     pub restores: u64,
 }
 
 impl State {
     /// The multiset hash of all other records.
-    pub fn sum(&self) -> u128 {
-        u128::from(self.sum_high) << 64 | u128::from(self.sum_low)
+    pub fn records_hash(&self) -> u128 {
+        u128::from(self.hash_high) << 64 | u128::from(self.hash_low)
     }
 
-    /// Sets [`State::sum`].
-    pub(crate) fn set_sum(&mut self, sum: u128) {
-        self.sum_high = (sum >> 64) as u64;
-        self.sum_low = sum as u64;
+    /// Sets [`State::records_hash`].
+    pub(crate) fn set_records_hash(&mut self, sum: u128) {
+        self.hash_high = (sum >> 64) as u64;
+        self.hash_low = sum as u64;
     }
 
-    /// One number that two replicas at the same index must share.
+    /// A hash of the entire state. Replicas at the same log index must have the same digest.
     pub fn digest(&self) -> u128 {
         xxh3_128(&encode(self))
     }
 }
 
-/// Key of the record.
+/// Key of the state record.
 pub fn state_key() -> bytes::Bytes {
     key::single(Space::PARTITION, Kind::State)
 }
 
-/// The record, or an empty one before the first batch.
+/// Reads the state record. Returns the default before the first batch.
 pub fn read(view: &dyn View) -> Result<State, ViewError> {
     match view.get(&state_key())? {
         Some(bytes) => decode("the state record", bytes),
@@ -78,15 +86,16 @@ pub fn read(view: &dyn View) -> Result<State, ViewError> {
     }
 }
 
-/// Hashes records one by one; keeps its buffer.
+/// Hashes individual records, reusing one buffer.
 #[derive(Default)]
 pub(crate) struct RecordHash {
     buffer: Vec<u8>,
 }
 
 impl RecordHash {
-    /// The hash of one record.
-    pub fn of(&mut self, key: &[u8], value: &[u8]) -> u128 {
+    /// Hashes one record. The key's length is included so that the boundary between key and value is
+    /// unambiguous.
+    pub fn hash(&mut self, key: &[u8], value: &[u8]) -> u128 {
         self.buffer.clear();
         self.buffer.extend_from_slice(&(key.len() as u32).to_le_bytes());
         self.buffer.extend_from_slice(key);
@@ -95,21 +104,21 @@ impl RecordHash {
     }
 }
 
-/// Computes [`State::sum`] anew from every record of the view.
+/// Computes [`State::records_hash`] from scratch by scanning the view.
 pub fn recompute(view: &dyn View) -> Result<u128, ViewError> {
     let own = state_key();
     let mut hash = RecordHash::default();
     let mut sum = 0u128;
     view.scan(&[], &[0xff; 8], false, &mut |key, value| {
         if key != own.as_ref() {
-            sum = sum.wrapping_add(hash.of(key, value));
+            sum = sum.wrapping_add(hash.hash(key, value));
         }
         ControlFlow::Continue(())
     })?;
     Ok(sum)
 }
 
-/// Hash and number of the records of one slot, for a restore or a move.
+/// Returns the hash and the count of one slot's records, for a restore or a move.
 pub fn recompute_slot(view: &dyn View, slot: types::Slot) -> Result<(u128, u64), ViewError> {
     let from = slot.0.to_be_bytes();
     let to = slot
@@ -119,25 +128,25 @@ pub fn recompute_slot(view: &dyn View, slot: types::Slot) -> Result<(u128, u64),
     let mut hash = RecordHash::default();
     let (mut sum, mut records) = (0u128, 0u64);
     view.scan(&from, &to, false, &mut |key, value| {
-        sum = sum.wrapping_add(hash.of(key, value));
+        sum = sum.wrapping_add(hash.hash(key, value));
         records += 1;
         ControlFlow::Continue(())
     })?;
     Ok((sum, records))
 }
 
-/// Every space with records of key spaces, ascending (those of the partition itself excepted).
+/// Returns every space that has records, in key order, except the partition's own.
 pub fn namespaces_in(view: &dyn View) -> Result<Vec<Space>, ViewError> {
     let mut found = Vec::new();
     let mut from = bytes::Bytes::new();
     let end = types::Slot::PARTITION.0.to_be_bytes();
     loop {
-        let mut met = None;
+        let mut first = None;
         view.scan(&from, &end, false, &mut |key, _| {
-            met = Some(key::split(key).map(|(space, _, _)| space));
+            first = Some(key::split(key).map(|(space, _, _)| space));
             ControlFlow::Break(())
         })?;
-        let Some(space) = met.transpose()? else {
+        let Some(space) = first.transpose()? else {
             return Ok(found);
         };
         found.push(space);
@@ -158,12 +167,12 @@ mod tests {
         for (key, value) in puts {
             replica.put(key, value);
         }
-        read(&replica.view).expect("memory never fails").sum()
+        read(&replica.view).expect("memory never fails").records_hash()
     }
 
-    /// Replicas are compared by it: one that is the same for all states would find them all equal.
+    /// A hash that ignored its input would make all replicas look consistent.
     #[test]
-    fn the_state_hash_tells_keys_and_values_apart() {
+    fn state_hash_depends_on_keys_and_values() {
         let one = sum([("a", "1"), ("b", "2")]);
         assert_eq!(one, sum([("a", "1"), ("b", "2")]));
         for other in [
@@ -175,6 +184,6 @@ mod tests {
             assert_ne!(one, sum(other), "{other:?}");
         }
         let mut hash = RecordHash::default();
-        assert_ne!(hash.of(b"ab", b"c"), hash.of(b"a", b"bc"));
+        assert_ne!(hash.hash(b"ab", b"c"), hash.hash(b"a", b"bc"));
     }
 }

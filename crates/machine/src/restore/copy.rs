@@ -1,9 +1,12 @@
-//! One key space of a snapshot, as the commands that make another one of it in a cluster that runs.
+//! Turns one key space of a snapshot into the commands that recreate it in a running cluster.
 //!
 //! ```text
-//! Begin -> leases, whose time stands still -> pairs -> leases again, with the time that is left -> Publish
+//! Begin -> leases (frozen) -> keys -> leases again (with their remaining TTL) -> Publish
 //! ```
-//! So it does not matter to a lease how long the keys take. Sessions stay behind: who holds one has it with the old key space.
+//!
+//! Leases come first because keys refer to them. They are sent again at the end so that the time spent
+//! copying keys does not count against them. Sessions are not copied, because they belong to the source key
+//! space.
 
 use std::ops::ControlFlow;
 
@@ -14,85 +17,86 @@ use types::limits;
 use crate::command::{Restore, RestoreBegin, RestoreFill, RestoreStep, RestoredLease};
 use crate::outcome::Empty;
 use crate::record::key::{self, Kind};
-use crate::record::kv::{self, Namespace, Pair};
+use crate::record::kv::{self, KvRecord, Namespace};
 use crate::record::lease::Lease;
 use crate::record::{Space, decode, state};
 use crate::view::{View, ViewError};
 
-/// What a small record costs beside its bytes: it becomes several.
-const RECORD_BYTES: usize = 128;
+/// Overhead charged per record, since each one expands to several records when applied.
+const RECORD_OVERHEAD_BYTES: usize = 128;
 
-/// Where a copy is.
+/// The next phase of a copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Next {
+enum CopyPhase {
     Begin,
-    /// From a record's key on.
+    /// This phase and the next two hold the record key to resume from.
     Leases(Bytes),
-    Pairs(Bytes),
+    Keys(Bytes),
     Deadlines(Bytes),
     Publish,
-    Nothing,
+    Finished,
 }
 
-/// A key space on its way.
+/// A cursor that produces the restore commands for one key space.
 #[derive(Debug, Clone)]
 pub struct SpaceCopy {
     source: Space,
-    numbers: Namespace,
+    metadata: Namespace,
     clock_ms: u64,
     token: u64,
     steps: u64,
-    next: Next,
+    next: CopyPhase,
 }
 
 impl SpaceCopy {
-    /// Of the key space `source` in `view`. `token` is drawn at random. `None`: it was being restored itself, and is not whole.
+    /// Starts a copy of the key space `source` in `view`. `token` must be random. Returns `None` if the
+    /// source is incomplete because it was itself being restored.
     pub fn new(view: &dyn View, source: Space, token: u64) -> Result<Option<SpaceCopy>, ViewError> {
-        let numbers = kv::namespace(view, source)?;
+        let metadata = kv::namespace(view, source)?;
         let clock_ms = state::read(view)?.clock_ms;
-        Ok(numbers.restoring().is_none().then_some(SpaceCopy {
+        Ok(metadata.restoring().is_none().then_some(SpaceCopy {
             source,
-            numbers,
+            metadata,
             clock_ms,
             token,
             steps: 0,
-            next: Next::Begin,
+            next: CopyPhase::Begin,
         }))
     }
 
-    /// The numbers of the key space that is copied.
-    pub fn numbers(&self) -> &Namespace {
-        &self.numbers
+    /// The source key space's metadata.
+    pub fn metadata(&self) -> &Namespace {
+        &self.metadata
     }
 
-    /// The next command, of the same view; `None` after the last.
+    /// Returns the next command, or `None` after the last. Every call must pass the same view.
     pub fn step(&mut self, view: &dyn View) -> Result<Option<Restore>, ViewError> {
         let first = |kind| key::family(self.source, kind).0;
         let (step, next) = match &self.next {
-            Next::Begin => {
-                let revision = self.numbers.revision;
+            CopyPhase::Begin => {
+                let revision = self.metadata.revision;
                 let begin = RestoreStep::Begin(RestoreBegin { revision });
-                (begin, Next::Leases(first(Kind::Lease)))
+                (begin, CopyPhase::Leases(first(Kind::Lease)))
             }
-            Next::Leases(from) => {
+            CopyPhase::Leases(from) => {
                 let (leases, more) = self.leases(view, from, false)?;
-                let next = more.map_or_else(|| Next::Pairs(first(Kind::Head)), Next::Leases);
+                let next = more.map_or_else(|| CopyPhase::Keys(first(Kind::Head)), CopyPhase::Leases);
                 (leases, next)
             }
-            Next::Pairs(from) => {
-                let (mut pairs, more) = some::<Pair>(view, from, self.source, Kind::Head)?;
-                // History stays behind.
-                pairs.iter_mut().for_each(|pair| pair.previous = None);
+            CopyPhase::Keys(from) => {
+                let (mut records, more) = read_chunk::<KvRecord>(view, from, self.source, Kind::Head)?;
+                // History is not copied, so the back pointers would dangle.
+                records.iter_mut().for_each(|record| record.previous = None);
                 let leases = Vec::new();
-                let next = more.map_or_else(|| Next::Deadlines(first(Kind::Lease)), Next::Pairs);
-                (RestoreStep::Fill(RestoreFill { leases, pairs }), next)
+                let next = more.map_or_else(|| CopyPhase::Deadlines(first(Kind::Lease)), CopyPhase::Keys);
+                (RestoreStep::Fill(RestoreFill { leases, records }), next)
             }
-            Next::Deadlines(from) => {
+            CopyPhase::Deadlines(from) => {
                 let (leases, more) = self.leases(view, from, true)?;
-                (leases, more.map_or(Next::Publish, Next::Deadlines))
+                (leases, more.map_or(CopyPhase::Publish, CopyPhase::Deadlines))
             }
-            Next::Publish => (RestoreStep::Publish(Empty {}), Next::Nothing),
-            Next::Nothing => return Ok(None),
+            CopyPhase::Publish => (RestoreStep::Publish(Empty {}), CopyPhase::Finished),
+            CopyPhase::Finished => return Ok(None),
         };
         self.next = next;
         self.steps += 1;
@@ -103,12 +107,12 @@ impl SpaceCopy {
         }))
     }
 
-    /// The command that ends it before its end.
-    pub fn give_up(&self) -> Restore {
+    /// Returns the command that aborts the restore.
+    pub fn abort(&self) -> Restore {
         Restore {
             token: self.token,
             number: self.steps,
-            step: Some(RestoreStep::GiveUp(Empty {})),
+            step: Some(RestoreStep::Abort(Empty {})),
         }
     }
 
@@ -118,7 +122,7 @@ impl SpaceCopy {
         from: &[u8],
         running: bool,
     ) -> Result<(RestoreStep, Option<Bytes>), ViewError> {
-        let (leases, more) = some::<Lease>(view, from, self.source, Kind::Lease)?;
+        let (leases, more) = read_chunk::<Lease>(view, from, self.source, Kind::Lease)?;
         let restored = |lease: Lease| RestoredLease {
             id: lease.id,
             ttl_s: lease.ttl_s,
@@ -129,29 +133,30 @@ impl SpaceCopy {
         };
         let fill = RestoreFill {
             leases: leases.into_iter().map(restored).collect(),
-            pairs: Vec::new(),
+            records: Vec::new(),
         };
         Ok((RestoreStep::Fill(fill), more))
     }
 }
 
-/// Records of a family from a key on, as many as one step carries, and the key of the next.
-fn some<M: Message + Default>(
+/// Reads as many records of a family as fit in one step, starting at `from`. Also returns the key to resume
+/// from.
+fn read_chunk<M: Message + Default>(
     view: &dyn View,
     from: &[u8],
     source: Space,
     kind: Kind,
 ) -> Result<(Vec<M>, Option<Bytes>), ViewError> {
-    let (mut met, mut met_bytes, mut next) = (Vec::new(), 0, None);
+    let (mut chunk, mut chunk_bytes, mut next) = (Vec::new(), 0, None);
     view.scan(from, &key::family(source, kind).1, false, &mut |key, value| {
-        // A large one goes alone: with others it might be too large for a command.
-        met_bytes += value.len() + RECORD_BYTES;
-        if met_bytes > limits::RESTORE_STEP_BYTES && !met.is_empty() {
+        // A large record gets its own step, because with others it might exceed the size limit of a command.
+        chunk_bytes += value.len() + RECORD_OVERHEAD_BYTES;
+        if chunk_bytes > limits::RESTORE_STEP_BYTES && !chunk.is_empty() {
             next = Some(Bytes::copy_from_slice(key));
             return ControlFlow::Break(());
         }
-        met.push(decode("a record", Bytes::copy_from_slice(value)));
+        chunk.push(decode("a record", Bytes::copy_from_slice(value)));
         ControlFlow::Continue(())
     })?;
-    Ok((met.into_iter().collect::<Result<_, _>>()?, next))
+    Ok((chunk.into_iter().collect::<Result<_, _>>()?, next))
 }

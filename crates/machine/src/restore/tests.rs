@@ -1,4 +1,5 @@
-//! What users wrote is there afterwards, whoever followed the old cluster is told that it is gone, and no number comes twice.
+//! Tests that a cluster restore preserves user data, fences clients of the old cluster and never reuses an
+//! id.
 
 mod copy;
 
@@ -8,8 +9,8 @@ use types::{NamespaceId, Slot};
 use super::*;
 use crate::command::*;
 use crate::invariant;
-use crate::outcome::{Done, RefusalKind};
-use crate::query::{Ask, AskHistory, AskLease, Told};
+use crate::outcome::{CommandResult, RefusalKind};
+use crate::query::{HistoryQuery, LeaseQuery, QueryKind, QueryResult};
 use crate::record::meta::{AddReplica, Bootstrap, MetaCommand};
 use crate::record::snapshot as jobs;
 use crate::testing::{Replica as Machine, SPACE, command, put};
@@ -18,8 +19,8 @@ const CLIENT: u64 = 9;
 
 fn commit(machine: &mut Machine, changes: Vec<Change>) {
     machine.view.commit(&changes);
-    let faults = invariant::check(&machine.view).expect("memory never fails");
-    assert_eq!(faults, Vec::<String>::new());
+    let violations = invariant::check(&machine.view).expect("memory never fails");
+    assert_eq!(violations, Vec::<String>::new());
 }
 
 fn restored(mut machine: Machine) -> Machine {
@@ -28,52 +29,52 @@ fn restored(mut machine: Machine) -> Machine {
     machine
 }
 
-fn pairs(machine: &Machine) -> Vec<KeyValue> {
+fn all_kvs(machine: &Machine) -> Vec<KeyValue> {
     let all = RangeRequest {
         key: "\0".into(),
         range_end: "\0".into(),
         ..Default::default()
     };
-    match machine.ask(Ask::Range(all)) {
-        Told::Range(range) => range.kvs,
+    match machine.query(QueryKind::Range(all)) {
+        QueryResult::Range(range) => range.kvs,
         other => panic!("{other:?}"),
     }
 }
 
-/// Events from a revision on.
+/// Counts the events from revision `from` on.
 fn history(machine: &Machine, from: i64) -> Result<usize, RefusalKind> {
     let (key, range_end) = ("\0".into(), "\0".into());
-    let ask = AskHistory {
+    let query = HistoryQuery {
         from,
         key,
         range_end,
         limit_bytes: 1 << 20,
         prev_kv: false,
     };
-    match machine.ask(Ask::History(ask)) {
-        Told::History(history) => Ok(history.events.len()),
-        Told::Refused(refusal) => Err(refusal.kind()),
+    match machine.query(QueryKind::History(query)) {
+        QueryResult::History(history) => Ok(history.events.len()),
+        QueryResult::Refused(refusal) => Err(refusal.kind()),
         other => panic!("{other:?}"),
     }
 }
 
-fn lease(machine: &Machine, id: i64) -> Told {
-    machine.ask(Ask::Lease(AskLease { id, keys: true }))
+fn lease(machine: &Machine, id: i64) -> QueryResult {
+    machine.query(QueryKind::Lease(LeaseQuery { id, keys: true }))
 }
 
 fn grant(machine: &mut Machine) -> i64 {
-    match machine.done(Body::LeaseGrant(LeaseGrant { id: 0, ttl_s: 60 })) {
-        Done::Lease(lease) => lease.id,
+    match machine.execute(Body::LeaseGrant(LeaseGrant { id: 0, ttl_s: 60 })) {
+        CommandResult::Lease(lease) => lease.id,
         other => panic!("{other:?}"),
     }
 }
 
-/// Removes what is compacted; returns how much that was.
+/// Runs compaction steps to completion and returns the number of records removed.
 fn compact(machine: &mut Machine) -> u64 {
     let mut all = 0;
     loop {
-        match machine.done(Body::CompactStep(CompactStep { records: 3 })) {
-            Done::Step(step) => {
+        match machine.execute(Body::CompactStep(CompactStep { records: 3 })) {
+            CommandResult::Step(step) => {
                 all += step.removed;
                 if !step.remaining {
                     return all;
@@ -84,7 +85,7 @@ fn compact(machine: &mut Machine) -> u64 {
     }
 }
 
-fn of_session(seq: u64, body: Body) -> Command {
+fn in_session(seq: u64, body: Body) -> Command {
     Command {
         client_id: CLIENT,
         seq,
@@ -93,52 +94,52 @@ fn of_session(seq: u64, body: Body) -> Command {
 }
 
 #[test]
-fn what_users_have_stays_and_its_history_is_compacted() {
+fn restore_keeps_user_data_and_compacts_history() {
     let mut old = Machine {
         clock_ms: 5_000,
         ..Machine::default()
     };
-    old.reply(of_session(0, Body::SessionOpen(SessionOpen {})));
-    let first = old.reply(of_session(1, put("a", "1", 0)));
+    old.reply(in_session(0, Body::SessionOpen(SessionOpen {})));
+    let first = old.reply(in_session(1, put("a", "1", 0)));
     let id = grant(&mut old);
-    old.done(put("b", "1", id));
+    old.execute(put("b", "1", id));
     old.put("b2", "1");
     let last = old.put("a", "2");
     old.clock_ms += 20_000;
-    old.done(Body::Tick(Tick {}));
-    let (before, held) = (pairs(&old), lease(&old, id));
+    old.execute(Body::Tick(Tick {}));
+    let (before, held) = (all_kvs(&old), lease(&old, id));
 
     let mut new = restored(old);
-    assert_eq!((pairs(&new), lease(&new, id)), (before.clone(), held));
+    assert_eq!((all_kvs(&new), lease(&new, id)), (before.clone(), held));
     for from in [1, last, last + 1, last + 1_000] {
         assert_eq!(history(&new, from), Err(RefusalKind::Compacted), "from {from}");
     }
     assert_eq!(
-        new.reply(of_session(1, put("a", "1", 0))),
+        new.reply(in_session(1, put("a", "1", 0))),
         first,
-        "the first answer"
+        "the cached reply"
     );
-    assert_eq!(pairs(&new), before);
+    assert_eq!(all_kvs(&new), before);
     assert_eq!(compact(&mut new), 1, "the older version of a");
-    assert_eq!(pairs(&new), before);
+    assert_eq!(all_kvs(&new), before);
     let next = new.put("a", "3");
-    assert_eq!(next, last + REVISIONS as i64 + 1);
+    assert_eq!(next, last + REVISION_JUMP as i64 + 1);
     assert_eq!(history(&new, next), Ok(1));
 }
 
 #[test]
-fn a_key_space_that_was_written_to_too_late_goes_on_too() {
+fn revision_jumps_in_key_spaces_without_records() {
     let unused = Space::new(Slot(8), NamespaceId(6));
     let mut machine = Machine::default();
     machine.put("a", "1");
     let changes = keys(&machine.view, &[unused, SPACE]).expect("memory never fails");
     commit(&mut machine, changes);
     let reply = machine.reply(command(unused, put("a", "1", 0)));
-    assert_eq!(reply.revision, REVISIONS as i64 + 2);
+    assert_eq!(reply.revision, REVISION_JUMP as i64 + 2);
 }
 
 #[test]
-fn leases_drawn_since_are_not_drawn_again() {
+fn lease_ids_are_not_reused_after_restore() {
     let mut old = Machine::default();
     grant(&mut old);
     let mut new = restored(Machine {
@@ -150,38 +151,38 @@ fn leases_drawn_since_are_not_drawn_again() {
     assert!((0..20).all(|_| !since.contains(&grant(&mut new))));
 }
 
-/// What became of a command.
+/// Applies a command and returns the kind of refusal, if any.
 fn refused(machine: &mut Machine, command: Command) -> Option<RefusalKind> {
-    let done = machine.reply(command).done.expect("always done");
-    crate::testing::refusal_of(&done)
+    let result = machine.reply(command).result.expect("a reply has a result");
+    crate::testing::refusal_of(&result)
 }
 
 #[test]
 fn late_writers_of_the_old_cluster_are_refused() {
     let open = || Body::SessionOpen(SessionOpen {});
     let mut old = Machine::default();
-    old.reply(of_session(0, open()));
-    let first = old.reply(of_session(1, put("a", "1", 0)));
+    old.reply(in_session(0, open()));
+    let first = old.reply(in_session(1, put("a", "1", 0)));
     let mut new = restored(old);
     let expired = Some(RefusalKind::SessionExpired);
     for (seq, expected) in [(1, None), (2, expired), (2, expired), (1, None)] {
-        let told = refused(&mut new, of_session(seq, put("a", "2", 0)));
-        assert_eq!(told, expected, "seq {seq}");
-        // Whoever opens it once more is the same client.
-        new.reply(of_session(0, open()));
+        let actual = refused(&mut new, in_session(seq, put("a", "2", 0)));
+        assert_eq!(actual, expected, "seq {seq}");
+        // Reopening the session does not lift the fence.
+        new.reply(in_session(0, open()));
     }
-    assert_eq!(new.reply(of_session(1, put("a", "1", 0))), first);
-    assert_eq!(pairs(&new)[0].value, "1");
+    assert_eq!(new.reply(in_session(1, put("a", "1", 0))), first);
+    assert_eq!(all_kvs(&new)[0].value, "1");
 
     let other = |seq, body| Command {
         client_id: CLIENT + 1,
-        ..of_session(seq, body)
+        ..in_session(seq, body)
     };
     new.reply(other(0, open()));
     assert_eq!(refused(&mut new, other(1, put("a", "3", 0))), None);
     let mut newer = restored(new);
     assert_eq!(refused(&mut newer, other(2, put("a", "4", 0))), expired);
-    assert_eq!(pairs(&newer)[0].value, "3");
+    assert_eq!(all_kvs(&newer)[0].value, "3");
 }
 
 #[derive(Debug, Clone)]
@@ -189,18 +190,18 @@ enum Step {
     Put(u8),
     Delete(u8),
     Compact(i64),
-    Forget,
+    RemoveHistory,
     Restore,
 }
 
 proptest! {
-    /// At any point of a compaction, and again and again.
+    /// A restore may happen at any point of a compaction, and repeatedly.
     #[test]
-    fn any_history_is_as_good(steps in prop::collection::vec(prop_oneof![
+    fn restore_preserves_keys_for_any_history(steps in prop::collection::vec(prop_oneof![
         6 => (0u8..4).prop_map(Step::Put),
         2 => (0u8..4).prop_map(Step::Delete),
         1 => (0i64..6).prop_map(Step::Compact),
-        1 => Just(Step::Forget),
+        1 => Just(Step::RemoveHistory),
         1 => Just(Step::Restore),
     ], 0..40)) {
         let mut machine = Machine::default();
@@ -210,35 +211,37 @@ proptest! {
                 Step::Put(key) => revision = machine.put(&format!("k{key}"), "v"),
                 Step::Delete(key) => {
                     let key = format!("k{key}").into();
-                    machine.done(Body::DeleteRange(DeleteRangeRequest { key, ..Default::default() }));
+                    machine.execute(Body::DeleteRange(DeleteRangeRequest { key, ..Default::default() }));
                 }
                 Step::Compact(back) => {
-                    machine.done(Body::Compact(Compact { revision: revision - back }));
+                    machine.execute(Body::Compact(Compact { revision: revision - back }));
                 }
-                Step::Forget => {
-                    machine.done(Body::CompactStep(CompactStep { records: 2 }));
+                Step::RemoveHistory => {
+                    machine.execute(Body::CompactStep(CompactStep { records: 2 }));
                 }
                 Step::Restore => machine = restored(machine),
             }
         }
-        let before = pairs(&machine);
+        let before = all_kvs(&machine);
         let mut machine = restored(machine);
-        prop_assert_eq!(&pairs(&machine), &before);
+        prop_assert_eq!(&all_kvs(&machine), &before);
         compact(&mut machine);
-        prop_assert_eq!(pairs(&machine), before);
+        prop_assert_eq!(all_kvs(&machine), before);
     }
 }
 
-fn change(machine: &mut Machine, change: meta::Change) -> Done {
+fn change(machine: &mut Machine, change: meta::Change) -> CommandResult {
     let body = Body::Meta(MetaCommand { change: Some(change) });
     let reply = machine.reply(command(Space::PARTITION, body));
-    let done = reply.done.expect("always done");
-    assert!(crate::testing::refusal_of(&done).is_none(), "{done:?}");
-    done
+    let result = reply.result.expect("a reply has a result");
+    assert!(crate::testing::refusal_of(&result).is_none(), "{result:?}");
+    result
 }
 
-fn snapshots(machine: &mut Machine, told: jobs::Change) {
-    let command = jobs::Command { change: Some(told) };
+fn snapshots(machine: &mut Machine, snapshot_change: jobs::Change) {
+    let command = jobs::Command {
+        change: Some(snapshot_change),
+    };
     change(machine, meta::Change::Snapshots(command));
 }
 
@@ -250,7 +253,7 @@ fn node(incarnation: u64) -> Node {
     }
 }
 
-/// Two nodes, three partitions, a job under way, a schedule, two namespaces.
+/// A cluster with two nodes, three partitions, a running snapshot job, a schedule and two extra namespaces.
 fn cluster() -> Machine {
     let mut machine = Machine::default();
     change(
@@ -272,12 +275,12 @@ fn cluster() -> Machine {
             voter: true,
         }),
     );
-    let wanted = (0..=2).map(|partition| jobs::Wanted {
+    let requested = (0..=2).map(|partition| jobs::RequestedPartition {
         partition,
         min_index: 0,
     });
     let begin = jobs::Begin {
-        wanted: wanted.collect(),
+        partitions: requested.collect(),
         with_set: true,
         ..Default::default()
     };
@@ -303,7 +306,7 @@ fn namespace(machine: &mut Machine, name: &str) -> u64 {
         ..Namespace::default()
     };
     match change(machine, meta::Change::PutNamespace(namespace)) {
-        Done::Allocated(allocated) => allocated.id,
+        CommandResult::Allocated(allocated) => allocated.id,
         other => panic!("{other:?}"),
     }
 }
@@ -313,14 +316,14 @@ fn read(machine: &Machine) -> ClusterMap {
 }
 
 #[test]
-fn a_cluster_begins_again_on_one_node() {
+fn restored_cluster_starts_on_one_node() {
     let mut old = cluster();
     let mut new = Machine {
         view: old.view.clone(),
         index: old.index,
         ..Machine::default()
     };
-    // After the snapshot of the meta partition, and before the set was published.
+    // These changes happen after the meta partition's snapshot and before the set is published.
     let late = namespace(&mut old, "late");
     let name = "gone".to_owned();
     change(
@@ -336,8 +339,8 @@ fn a_cluster_begins_again_on_one_node() {
     let changes = plan.cluster(&new.view).expect("memory never fails");
     commit(&mut new, changes);
 
-    let (before, now) = (map.cluster.expect("founded"), read(&new));
-    let cluster = now.cluster.expect("founded");
+    let (before, now) = (map.cluster.expect("bootstrapped"), read(&new));
+    let cluster = now.cluster.expect("bootstrapped");
     assert_eq!((cluster.id, cluster.restore_epoch), (8, before.restore_epoch + 1));
     assert_eq!(now.nodes.len(), 1, "{:?}", now.nodes);
     assert_eq!((now.nodes[0].id, now.nodes[0].incarnation), (1, 5));
@@ -364,10 +367,10 @@ fn a_cluster_begins_again_on_one_node() {
 }
 
 #[test]
-fn what_the_old_cluster_numbered_since_is_not_numbered_so_again() {
+fn counters_and_generations_jump_after_restore() {
     let mut machine = cluster();
-    let numbers = |machine: &Machine| {
-        let jobs = jobs::numbers(&machine.view).expect("memory never fails");
+    let counters = |machine: &Machine| {
+        let jobs = jobs::counters(&machine.view).expect("memory never fails");
         let generation = read(machine).namespaces[1].generation;
         [
             jobs.revision,
@@ -377,16 +380,16 @@ fn what_the_old_cluster_numbered_since_is_not_numbered_so_again() {
             generation,
         ]
     };
-    let before = numbers(&machine);
+    let before = counters(&machine);
     let plan = Plan::new(read(&machine), ClusterId(8), Incarnation(5)).expect("there is a cluster");
     let changes = plan.cluster(&machine.view).expect("memory never fails");
     commit(&mut machine, changes);
-    assert_eq!(numbers(&machine), before.map(|number| number + NUMBERS));
+    assert_eq!(counters(&machine), before.map(|number| number + ID_JUMP));
 }
 
 #[test]
 fn late_changes_of_the_old_cluster_are_refused() {
-    let of_client = |seq, body| Command {
+    let in_meta_session = |seq, body| Command {
         client_id: CLIENT,
         seq,
         ..command(Space::PARTITION, body)
@@ -396,20 +399,20 @@ fn late_changes_of_the_old_cluster_are_refused() {
         Body::Meta(MetaCommand { change })
     };
     let mut machine = cluster();
-    machine.reply(of_client(0, Body::SessionOpen(SessionOpen {})));
-    assert_eq!(refused(&mut machine, of_client(1, freeze(true))), None);
+    machine.reply(in_meta_session(0, Body::SessionOpen(SessionOpen {})));
+    assert_eq!(refused(&mut machine, in_meta_session(1, freeze(true))), None);
     let plan = Plan::new(read(&machine), ClusterId(8), Incarnation(5)).expect("there is a cluster");
     let changes = plan.cluster(&machine.view).expect("memory never fails");
     commit(&mut machine, changes);
-    // Nor is anything done that is no command.
+    // Actions that are not commands are fenced too.
     let new = crate::record::session::is_new(&machine.view, Space::PARTITION, CLIENT, 2);
     assert_eq!(new, Ok(false));
-    let late = refused(&mut machine, of_client(2, freeze(false)));
+    let late = refused(&mut machine, in_meta_session(2, freeze(false)));
     assert_eq!(late, Some(RefusalKind::SessionExpired));
     assert_eq!(
-        refused(&mut machine, of_client(1, freeze(true))),
+        refused(&mut machine, in_meta_session(1, freeze(true))),
         None,
-        "it is known"
+        "the reply is cached"
     );
-    assert!(read(&machine).cluster.expect("founded").frozen);
+    assert!(read(&machine).cluster.expect("bootstrapped").frozen);
 }

@@ -1,127 +1,210 @@
-//! What can be asked of a service. People and their programs say what they want; its owner, and nobody else, says what is done
-//! about it, in steps.
+//! Commands for services. Users set the desired state, and only the service's owner writes the steps that
+//! implement it.
 
 use types::ClusterVersion;
-use types::epoch::SERVICES_SINCE;
+use types::epoch::{SERVICES_SINCE, VOLUMES_SINCE};
 
+use super::group::{Group, GroupId, SwitchoverRequest};
 use super::job::JobState;
 use super::load::{Load, Report};
 use super::operation::{Operation, OperationState};
-use super::record::{Instance, Status, Wish};
+use super::record::{Instance, InstanceIntent, Rollout, Status};
 use super::spec::Spec;
 use super::state::Desired;
-use crate::apply::refusal_at;
-use crate::outcome::{Refusal, RefusalKind};
+use super::volume::{Volume, VolumeId};
+use crate::apply::refusal_with_detail;
+use crate::outcome::{Empty, Refusal, RefusalKind};
 
-/// A change of a service, whose key space the command names.
+/// A change to the service whose key space the command addresses.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ServiceCommand {
     #[prost(
         oneof = "Change",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26"
     )]
     pub change: Option<Change>,
+    /// Applies the change even if it abandons the only copy of an instance's data.
+    #[prost(bool, tag = "100")]
+    pub force: bool,
 }
 
-/// Closed list. All but the owner's can be told again, and change nothing then.
+impl From<Change> for ServiceCommand {
+    fn from(change: Change) -> ServiceCommand {
+        ServiceCommand {
+            change: Some(change),
+            force: false,
+        }
+    }
+}
+
+/// The kinds of service command.
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub enum Change {
-    /// Create it, or give it a new version. The same as what is wanted already is none. Reply `Allocated`: the version.
+    /// Creates the service or adds a version. A spec equal to the desired one adds no version. Replies
+    /// `Allocated` with the version number.
     #[prost(message, tag = "1")]
     Apply(Box<Apply>),
-    /// Run, pause, delete. A deleted one takes no other wish.
+    /// Runs, pauses or deletes the service. Deletion cannot be undone.
     #[prost(message, tag = "2")]
-    Want(Want),
-    /// A number of instances, whatever the version says; none: as it says.
+    SetDesired(SetDesired),
+    /// Overrides the number of instances, or with `None` returns to the spec's number.
     #[prost(message, tag = "3")]
     Scale(Scale),
-    /// An older version again. Reply `Allocated`: which.
+    /// Returns to an earlier version. Replies `Allocated` with its number.
     #[prost(message, tag = "4")]
     Rollback(Rollback),
-    /// Start all instances anew.
+    /// Restarts all instances.
     #[prost(message, tag = "5")]
     Restart(Restart),
-    /// Of one instance.
+    /// Sets the desired state of one instance.
     #[prost(message, tag = "6")]
-    Instance(WishFor),
-    /// Look after it from now on. Refused (`Stale`) while another owner's time is not over. Reply `Allocated`: the epoch.
+    Instance(SetInstanceIntent),
+    /// Claims ownership. Fails with `Stale` while another owner's claim is valid. Replies `Allocated` with
+    /// the owner epoch.
     #[prost(message, tag = "7")]
     Claim(Claim),
-    /// The owner's next step, whole or not at all. Refused (`Stale`) from an older epoch, or planned from an older generation.
+    /// Applies the owner's next step atomically. Fails with `StaleEpoch` for a former owner, and with `Stale`
+    /// if it was planned from another generation.
     #[prost(message, tag = "8")]
     Step(Step),
-    /// Begin an operation; under a known token, the one that there is. Reply `Allocated`: its number.
+    /// Starts an operation, or returns the existing one with the same token. Replies `Allocated` with its id.
     #[prost(message, tag = "9")]
     Begin(Begin),
-    /// Move an operation on, or end it.
+    /// Advances or ends an operation.
     #[prost(message, tag = "10")]
     Advance(Advance),
-    /// Ask for an operation to be called off.
+    /// Requests cancellation of an operation.
     #[prost(message, tag = "11")]
     Cancel(Cancel),
-    /// What a load balancer or an instance has seen.
+    /// Records a load report from a load balancer or an instance.
     #[prost(message, tag = "12")]
     Report(Report),
-    /// What an owner of its own remembers of scaling.
+    /// Stores an external owner's autoscaler state.
     #[prost(message, tag = "13")]
     PutState(PutState),
-    /// A job for its instances; under a known token, the one that there is. Reply `Allocated`: its number.
+    /// Submits a job, or returns the existing one with the same token. Replies `Allocated` with its id.
     #[prost(message, tag = "14")]
     SubmitJob(SubmitJob),
-    /// The next job for a worker, or the one that it has. Reply `Allocated`: its number; 0: there is none.
+    /// Claims the next job for a worker, or returns the one it holds. Replies `Allocated` with the job's id,
+    /// or 0 if none is available.
     #[prost(message, tag = "15")]
     ClaimJob(ClaimJob),
-    /// A worker is still at its job, or has ended it. Refused (`Stale`) if the job is not its own any more.
+    /// Renews a worker's claim or records the job's result. Fails with `Stale` if the worker no longer holds
+    /// the job.
     #[prost(message, tag = "16")]
-    TellJob(TellJob),
-    /// Calls a job off. Its worker finds out when it tells of it.
+    ReportJob(ReportJob),
+    /// Cancels a job. Its worker finds out on its next report.
     #[prost(message, tag = "17")]
     CancelJob(CancelJob),
-    /// The leader found this operation past its deadline. Nothing if it is over, or has more time by now.
+    /// Fails an operation that the leader found past its deadline. Has no effect if the operation has ended
+    /// or is not overdue.
     #[prost(message, tag = "18")]
     Expire(Expire),
-    /// An instance goes, and its place with it: there is one fewer. Reply `Allocated`: how many are wanted now.
+    /// Removes an instance and scales down by one. Replies `Allocated` with the new desired number of
+    /// instances.
     #[prost(message, tag = "19")]
     Remove(Remove),
+    /// Like `Step`, and also changes groups and volumes.
+    #[prost(message, tag = "20")]
+    Reconcile(Box<Reconcile>),
+    /// Replaces an instance by one that uses a retained volume. Replies `Allocated` with the new instance's id.
+    #[prost(message, tag = "21")]
+    AttachVolume(AttachVolume),
+    /// Releases a retained volume, so that its host erases it.
+    #[prost(message, tag = "22")]
+    DeleteVolume(VolumeId),
+    /// Lets a canary update continue.
+    #[prost(message, tag = "23")]
+    Promote(Empty),
+    /// Requests another primary for a group. Replies `Allocated` with the group's current term.
+    #[prost(message, tag = "24")]
+    Switchover(Switchover),
+    /// Declares a group's pending lifecycle hook successful.
+    #[prost(message, tag = "25")]
+    SkipHook(GroupId),
+    /// Starts a backup, unless one is in progress. Replies `Allocated` with the id of its operation.
+    #[prost(message, tag = "26")]
+    StartBackup(Empty),
 }
 
 impl ServiceCommand {
-    /// See [`crate::Command::since`].
-    pub(crate) fn since(&self) -> ClusterVersion {
-        SERVICES_SINCE
+    /// Whether applying the command a second time, even after other commands, is harmless. Commands that set a
+    /// desired state do not qualify, because they would overwrite a newer one.
+    pub fn is_repeatable(&self) -> bool {
+        match &self.change {
+            Some(Change::Apply(_) | Change::SetDesired(_) | Change::Scale(_) | Change::Rollback(_)) => false,
+            Some(Change::Instance(_) | Change::Remove(_) | Change::Advance(_) | Change::PutState(_))
+            | None => false,
+            Some(Change::AttachVolume(_) | Change::DeleteVolume(_) | Change::Promote(_)) => false,
+            Some(Change::Switchover(_) | Change::SkipHook(_) | Change::StartBackup(_)) => false,
+            Some(Change::Reconcile(_)) => true,
+            Some(Change::SubmitJob(submit)) => !submit.token.is_empty(),
+            Some(Change::Restart(_) | Change::Claim(_) | Change::Step(_) | Change::Begin(_)) => true,
+            Some(Change::Cancel(_) | Change::Expire(_) | Change::Report(_)) => true,
+            Some(Change::ClaimJob(_) | Change::ReportJob(_) | Change::CancelJob(_)) => true,
+        }
+    }
+
+    /// See [`crate::Command::min_cluster_version`].
+    pub(crate) fn min_cluster_version(&self) -> ClusterVersion {
+        let is_newer = match &self.change {
+            Some(Change::Apply(apply)) => apply.spec.has_newer_fields(),
+            Some(Change::Step(step)) => {
+                let rollout = step.status.as_ref().and_then(|status| status.rollout.as_ref());
+                let is_canary = |rollout: &Rollout| {
+                    rollout.canary || rollout.canary_weight != 0 || rollout.stable_weight != 0
+                };
+                step.instances.iter().any(Instance::has_newer_fields) || rollout.is_some_and(is_canary)
+            }
+            Some(Change::Reconcile(_) | Change::AttachVolume(_) | Change::DeleteVolume(_)) => true,
+            Some(
+                Change::Promote(_) | Change::Switchover(_) | Change::SkipHook(_) | Change::StartBackup(_),
+            ) => true,
+            _ => false,
+        };
+        if is_newer { VOLUMES_SINCE } else { SERVICES_SINCE }
     }
 }
 
 /// See [`Change::Apply`].
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Apply {
-    /// Filled ([`Spec::filled`]).
+    /// Must have its defaults applied ([`Spec::with_defaults`]).
     #[prost(message, required, tag = "1")]
     pub spec: Spec,
-    /// Refused (`Stale`) unless this version is the wanted one; 0: whichever is.
+    /// If not 0, the command fails with `Stale` unless this is the desired version.
     #[prost(uint64, tag = "2")]
     pub version: u64,
-    /// Refused (`AlreadyExists`) if there is one.
+    /// Fails with `AlreadyExists` if the service exists with a different spec.
     #[prost(bool, tag = "3")]
     pub create_only: bool,
 }
 
 impl Apply {
-    /// Why it cannot become a new version where this one is wanted; `None` for that: there is no such service.
-    pub fn refused(&self, wanted: Option<u64>) -> Option<Refusal> {
-        let now = wanted.unwrap_or(0);
-        if wanted.is_some() && self.create_only {
-            let text = "there is such a service, and it is specified otherwise";
-            return Some(refusal_at(RefusalKind::AlreadyExists, text, now as i64));
+    /// Checks `create_only` and `version` against the desired version, which is `None` if the service does
+    /// not exist.
+    pub fn check_preconditions(&self, desired: Option<u64>) -> Option<Refusal> {
+        let current = desired.unwrap_or(0);
+        if desired.is_some() && self.create_only {
+            let text = "service already exists with a different spec";
+            return Some(refusal_with_detail(
+                RefusalKind::AlreadyExists,
+                text,
+                current as i64,
+            ));
         }
-        let text = format!("version {now} is the wanted one, not {}", self.version);
-        (self.version != 0 && self.version != now).then(|| refusal_at(RefusalKind::Stale, text, now as i64))
+        let text = format!(
+            "version conflict: expected version {}, but the desired version is {current}",
+            self.version
+        );
+        (self.version != 0 && self.version != current)
+            .then(|| refusal_with_detail(RefusalKind::Stale, text, current as i64))
     }
 }
 
-/// See [`Change::Want`].
+/// See [`Change::SetDesired`].
 #[derive(Clone, Copy, PartialEq, prost::Message)]
-pub struct Want {
+pub struct SetDesired {
     #[prost(enumeration = "Desired", tag = "1")]
     pub desired: i32,
 }
@@ -136,7 +219,7 @@ pub struct Scale {
 /// See [`Change::Rollback`].
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct Rollback {
-    /// 0: the last one that proved itself, and is not the wanted one.
+    /// 0 selects the last known good version, which must differ from the desired one.
     #[prost(uint64, tag = "1")]
     pub version: u64,
 }
@@ -144,18 +227,19 @@ pub struct Rollback {
 /// See [`Change::Restart`].
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct Restart {
-    /// What [`super::Service::restarts`] is to be: one more than whoever asks has seen, so that a retry asks for nothing else.
+    /// The new value of [`super::Service::restarts`]: one more than the caller has read, so a retry does not
+    /// restart again.
     #[prost(uint64, tag = "1")]
     pub restarts: u64,
 }
 
 /// See [`Change::Instance`].
 #[derive(Clone, Copy, PartialEq, prost::Message)]
-pub struct WishFor {
+pub struct SetInstanceIntent {
     #[prost(uint64, tag = "1")]
     pub instance: u64,
-    #[prost(enumeration = "Wish", tag = "2")]
-    pub wish: i32,
+    #[prost(enumeration = "InstanceIntent", tag = "2")]
+    pub intent: i32,
 }
 
 /// See [`Change::Remove`].
@@ -168,44 +252,93 @@ pub struct Remove {
 /// See [`Change::Claim`].
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Claim {
-    /// Who. The same one gets the same epoch again while its time lasts.
+    /// The claimant's name. The current owner keeps its epoch when it claims again.
     #[prost(string, tag = "1")]
     pub owner: String,
-    /// How long nobody else can claim it; 0: anybody can.
+    /// How long the claim is exclusive. With 0, another claimant can take over at any time.
     #[prost(uint64, tag = "2")]
     pub ttl_ms: u64,
-    /// The cluster's. A higher one than the service has seen: what its hosts have may be newer than what is known of it here.
+    /// The cluster's restore epoch. If it is higher than the service's, hosts may have seen ids that were
+    /// allocated after the snapshot, so the allocators jump ahead.
     #[prost(uint64, tag = "3")]
     pub restore_epoch: u64,
 }
 
-/// See [`Change::Step`]. Records stand as they are to be.
+/// See [`Change::Step`]. Each record is given in full, with its new contents.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Step {
-    /// The owner's.
+    /// The owner's epoch, used as a fencing token.
     #[prost(uint64, tag = "1")]
     pub epoch: u64,
-    /// [`super::Service::generation`] that it was planned from.
+    /// The [`super::Service::generation`] that the step was planned from.
     #[prost(uint64, tag = "2")]
     pub generation: u64,
-    /// None: as it is.
+    /// `None` leaves the status unchanged.
     #[prost(message, optional, tag = "3")]
     pub status: Option<Status>,
-    /// The changed ones, and new ones with id 0.
+    /// Changed instances, and new ones with id 0.
     #[prost(message, repeated, tag = "4")]
     pub instances: Vec<Instance>,
-    /// Those that are gone.
+    /// Ids of the instances to remove.
     #[prost(uint64, repeated, tag = "5")]
     pub removed: Vec<u64>,
-    /// The changed ones. New ones are begun.
+    /// Changed operations. One with the next unallocated id is created.
     #[prost(message, repeated, tag = "6")]
     pub operations: Vec<Operation>,
-    /// None: as it is.
+    /// `None` leaves the autoscaler state unchanged.
     #[prost(message, optional, boxed, tag = "7")]
     pub load: Option<Box<Load>>,
-    /// Back to this version, since the wanted one has failed; 0: as it is.
+    /// Rolls back to this version because the desired one failed; 0 for no rollback.
     #[prost(uint64, tag = "8")]
     pub version: u64,
+}
+
+/// See [`Change::Reconcile`].
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Reconcile {
+    /// For a service with components it has no instances, because those belong to the groups.
+    #[prost(message, required, tag = "1")]
+    pub step: Step,
+    #[prost(message, repeated, tag = "2")]
+    pub groups: Vec<GroupStep>,
+    /// New and changed volume records.
+    #[prost(message, repeated, tag = "3")]
+    pub volumes: Vec<Volume>,
+    /// Volumes that have been erased, or that an instance uses again.
+    #[prost(message, repeated, tag = "4")]
+    pub removed_volumes: Vec<VolumeId>,
+}
+
+/// The changes to one group. A terminated group without instances is deleted.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct GroupStep {
+    #[prost(message, required, tag = "1")]
+    pub group: Group,
+    /// Changed instances, and new ones with id 0.
+    #[prost(message, repeated, tag = "2")]
+    pub instances: Vec<Instance>,
+    /// Ids of the instances to remove.
+    #[prost(uint64, repeated, tag = "3")]
+    pub removed: Vec<u64>,
+}
+
+/// See [`Change::AttachVolume`].
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub struct AttachVolume {
+    #[prost(message, required, tag = "1")]
+    pub volume: VolumeId,
+    /// The instance to replace; 0 selects the one with the volume's ordinal.
+    #[prost(uint64, tag = "2")]
+    pub instance: u64,
+}
+
+/// See [`Change::Switchover`].
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Switchover {
+    #[prost(message, required, tag = "1")]
+    pub group: GroupId,
+    #[prost(message, required, tag = "2")]
+    pub request: SwitchoverRequest,
 }
 
 /// See [`Change::Begin`].
@@ -221,7 +354,7 @@ pub struct Begin {
     pub target: String,
     #[prost(bytes = "bytes", tag = "5")]
     pub data: bytes::Bytes,
-    /// From now on: it has failed if it is not over by then. 0: no end.
+    /// The operation fails unless it ends within this time. 0 means no timeout.
     #[prost(uint64, tag = "6")]
     pub timeout_ms: u64,
 }
@@ -233,7 +366,7 @@ pub struct Advance {
     pub epoch: u64,
     #[prost(uint64, tag = "2")]
     pub operation: u64,
-    /// The step that it is to be at: the one it is at is another attempt of it, one more is the next one.
+    /// The current step number for another attempt at it, or the next number to advance.
     #[prost(uint64, tag = "3")]
     pub step: u64,
     #[prost(enumeration = "OperationState", tag = "4")]
@@ -270,28 +403,28 @@ pub struct SubmitJob {
 /// See [`Change::ClaimJob`].
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ClaimJob {
-    /// Who. It has one job at a time: asked again, the same one.
+    /// The worker's name. A worker holds one job at a time, and claiming again returns that job.
     #[prost(string, tag = "1")]
     pub worker: String,
-    /// The instance that it is; 0: none.
+    /// The instance in which the worker runs; 0 for none.
     #[prost(uint64, tag = "2")]
     pub instance: u64,
-    /// How long it is its own without a word.
+    /// How long the claim lasts without renewal.
     #[prost(uint64, tag = "3")]
     pub ttl_ms: u64,
 }
 
-/// See [`Change::TellJob`].
+/// See [`Change::ReportJob`].
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct TellJob {
+pub struct ReportJob {
     #[prost(uint64, tag = "1")]
     pub job: u64,
     #[prost(string, tag = "2")]
     pub worker: String,
-    /// `Claimed`: it is at it. `Done` or `Failed`: it has ended it.
+    /// `Claimed` renews the claim. `Done` or `Failed` ends the job.
     #[prost(enumeration = "JobState", tag = "3")]
     pub state: i32,
-    /// Of one that it is at: from now on.
+    /// For a renewal, the claim's new duration from now.
     #[prost(uint64, tag = "4")]
     pub ttl_ms: u64,
     #[prost(string, tag = "5")]

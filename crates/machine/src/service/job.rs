@@ -1,64 +1,64 @@
-//! Work for the instances of a service, each piece for one of them. Whoever is at it has it under a claim that ends by itself:
-//! a job whose worker died is claimed once more.
+//! A service's job queue. A worker holds a job under a claim that expires unless renewed, so the job of a
+//! dead worker can be claimed again.
 
-/// One job.
+/// A unit of work for one worker.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Job {
-    /// Never given again.
+    /// Never reused.
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// Chosen by whoever submits it: submitted again under the same one, it is the same one. Empty: it has none.
+    /// Idempotency key chosen by the submitter; empty for none.
     #[prost(string, tag = "2")]
     pub token: String,
-    /// What is to be done, in the words of who submits it.
+    /// The job's input, opaque to Holdfast.
     #[prost(string, tag = "3")]
     pub data: String,
     #[prost(enumeration = "JobState", tag = "4")]
     pub state: i32,
-    /// Who is or was at it last.
+    /// The current or last worker.
     #[prost(string, tag = "5")]
     pub worker: String,
-    /// The instance that the worker is; 0: none.
+    /// The instance in which the worker runs; 0 for none.
     #[prost(uint64, tag = "6")]
     pub instance: u64,
-    /// Machine clock at which the claim ends.
+    /// When the claim expires, on the partition clock.
     #[prost(uint64, tag = "7")]
     pub until_ms: u64,
-    /// How often it was claimed.
+    /// Number of times the job was claimed.
     #[prost(uint32, tag = "8")]
     pub claims: u32,
-    /// What came of it, in the words of its worker.
+    /// The worker's output, opaque to Holdfast.
     #[prost(string, tag = "9")]
     pub result: String,
-    /// Why it failed, for people.
+    /// Human-readable reason for a failure.
     #[prost(string, tag = "10")]
     pub text: String,
-    /// Wall clock.
+    /// Milliseconds since the Unix epoch, like `ended_wall_ms`.
     #[prost(uint64, tag = "11")]
     pub submitted_wall_ms: u64,
     #[prost(uint64, tag = "12")]
     pub ended_wall_ms: u64,
 }
 
-/// How a job stands.
+/// The state of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum JobState {
-    /// Nobody is at it.
+    /// Not claimed yet.
     Waiting = 0,
-    /// Somebody is, until its claim ends.
+    /// Held by a worker until the claim expires.
     Claimed = 1,
-    /// It is done.
+    /// Completed successfully.
     Done = 2,
-    /// It could not be done, or its workers have died.
+    /// The worker reported a failure, or too many claims expired.
     Failed = 3,
-    /// Somebody has called it off.
+    /// Cancelled by a user.
     Cancelled = 4,
 }
 
 impl JobState {
-    /// Whether nothing more comes of it.
-    pub fn is_over(self) -> bool {
+    /// Whether the state is final.
+    pub fn is_terminal(self) -> bool {
         match self {
             JobState::Waiting | JobState::Claimed => false,
             JobState::Done | JobState::Failed | JobState::Cancelled => true,
@@ -66,13 +66,13 @@ impl JobState {
     }
 }
 
-/// Jobs in numbers.
+/// A summary of a service's jobs.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Jobs {
-    /// Those that are not over.
+    /// Number of waiting or claimed jobs.
     #[prost(uint32, tag = "1")]
     pub open: u32,
-    /// Those that are over and kept, in the order in which they ended.
+    /// Ids of the retained finished jobs, in the order in which they ended.
     #[prost(uint64, repeated, tag = "2")]
-    pub over: Vec<u64>,
+    pub finished: Vec<u64>,
 }

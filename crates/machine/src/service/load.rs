@@ -1,74 +1,76 @@
-//! What an autoscaler remembers. It is in the log: another controller goes on with the same windows and delays.
+//! Autoscaler state. It is replicated, so a new owner continues with the same windows and delays.
 
 use super::spec::Measure;
 
-/// Load of the last minutes, and what was decided by it.
+/// Recent load and the scaling decisions based on it.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Load {
-    /// Ascending, each [`types::limits::LOAD_BUCKET_MS`] long; those without reports are missing.
+    /// Oldest first, each [`types::limits::LOAD_BUCKET_MS`] long. Periods without reports have no bucket.
     #[prost(message, repeated, tag = "1")]
     pub buckets: Vec<Bucket>,
-    /// Machine clock since when more instances have been asked for than there are to be; 0: they are not.
+    /// Partition clock since which the load has called for more instances; 0 if it does not.
     #[prost(uint64, tag = "2")]
-    pub more_since_ms: u64,
-    /// The same of fewer.
+    pub scale_up_since_ms: u64,
+    /// Partition clock since which the load has called for fewer instances; 0 if it does not.
     #[prost(uint64, tag = "3")]
-    pub fewer_since_ms: u64,
-    /// The newest decisions, ascending.
+    pub scale_down_since_ms: u64,
+    /// The latest decisions, oldest first.
     #[prost(message, repeated, tag = "4")]
     pub decisions: Vec<Decision>,
-    /// Written by an owner of its own ([`super::Change::PutState`]); controllers do not read it.
+    /// Opaque state of an external owner ([`super::Change::PutState`]). The built-in controller does not read
+    /// it.
     #[prost(bytes = "bytes", tag = "5")]
     pub state: bytes::Bytes,
 }
 
-/// What was reported for a few seconds, all reporters together.
+/// All reports for one period of a few seconds.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Bucket {
-    /// Machine clock at its beginning.
+    /// Start of the period on the partition clock.
     #[prost(uint64, tag = "1")]
-    pub begun_ms: u64,
+    pub started_ms: u64,
     #[prost(message, repeated, tag = "2")]
     pub reports: Vec<Report>,
 }
 
-/// What one load balancer or instance has seen since its last report.
+/// The load that one load balancer or instance has observed in the current bucket.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Report {
-    /// Who. A later report of the same one in the same bucket takes its place, so that one sent twice counts once.
+    /// The reporter's name. A later report in the same bucket replaces the earlier one, so retries count
+    /// once.
     #[prost(string, tag = "1")]
     pub reporter: String,
-    /// Requests begun since the beginning of the bucket.
+    /// Requests started since the start of the bucket.
     #[prost(uint64, tag = "2")]
     pub requests: u64,
-    /// Requests under way or waiting, now.
+    /// Requests currently in flight or queued.
     #[prost(uint64, tag = "3")]
     pub in_flight: u64,
-    /// Time that the answered ones took, all together.
+    /// Total latency of the completed requests.
     #[prost(uint64, tag = "4")]
     pub latency_us: u64,
-    /// Answered since the beginning of the bucket.
+    /// Requests completed since the start of the bucket.
     #[prost(uint64, tag = "5")]
-    pub answered: u64,
-    /// [`Measure::Own`]: thousandths by name.
+    pub completed: u64,
+    /// Custom metrics ([`Measure::Custom`]) by name, in thousandths.
     #[prost(btree_map = "string, uint64", tag = "6")]
-    pub own: std::collections::BTreeMap<String, u64>,
+    pub custom: std::collections::BTreeMap<String, u64>,
 }
 
-/// Why the number of instances was changed.
+/// A change in the number of instances, with its reason.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Decision {
-    /// Wall clock, for people.
+    /// Milliseconds since the Unix epoch, for display.
     #[prost(uint64, tag = "1")]
     pub wall_ms: u64,
     #[prost(uint32, tag = "2")]
     pub from: u32,
     #[prost(uint32, tag = "3")]
     pub to: u32,
-    /// What decided.
+    /// The metric that determined the decision.
     #[prost(enumeration = "Measure", tag = "4")]
     pub measure: i32,
-    /// A sentence with the figures.
+    /// Human-readable explanation, including the measured values.
     #[prost(string, tag = "5")]
     pub text: String,
 }

@@ -1,74 +1,74 @@
-//! What is half done. An operation is in the log before anything happens outside, and names the step that it is at: whoever
-//! looks after the service next goes on there.
+//! Long-running operations on a service. An operation is committed before it has any external effect and
+//! records its current step, so the next owner can resume it.
 
-/// One operation.
+/// A resumable, multi-step operation.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Operation {
-    /// Never given again.
+    /// Never reused.
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// What it does; controllers' own are `update`, `rollback`, `restart`, `pause`, `resume`, `scale` and `delete`.
+    /// The built-in kinds are `update`, `rollback`, `restart`, `pause`, `resume`, `scale` and `delete`.
     #[prost(string, tag = "2")]
     pub kind: String,
-    /// Chosen by whoever begins it: begun again under the same one, it is the same one.
+    /// Idempotency key chosen by the caller.
     #[prost(string, tag = "3")]
     pub token: String,
-    /// What it is about, in the words of whoever does it.
+    /// What the operation acts on, in a form that the owner chooses.
     #[prost(string, tag = "4")]
     pub target: String,
-    /// Raised by each step.
+    /// The current step number.
     #[prost(uint64, tag = "5")]
     pub step: u64,
-    /// Tries of this step.
+    /// Number of attempts at the current step.
     #[prost(uint64, tag = "6")]
     pub attempt: u64,
-    /// Of the owner that has it.
+    /// Epoch of the owner that last advanced the operation.
     #[prost(uint64, tag = "7")]
     pub epoch: u64,
     #[prost(enumeration = "OperationState", tag = "8")]
     pub state: i32,
-    /// What its next step needs to know.
+    /// Opaque state for the next step.
     #[prost(bytes = "bytes", tag = "9")]
     pub data: bytes::Bytes,
-    /// How it stands, or ended.
+    /// Human-readable progress or result.
     #[prost(string, tag = "10")]
     pub text: String,
-    /// Machine clock from which on it has failed, unless it was over before; 0: never.
+    /// Partition clock at which the operation fails unless it has ended; 0 for no deadline.
     #[prost(uint64, tag = "11")]
     pub deadline_ms: u64,
-    /// Wall clock at its beginning and end.
+    /// Milliseconds since the Unix epoch, like `ended_wall_ms`.
     #[prost(uint64, tag = "12")]
-    pub begun_wall_ms: u64,
+    pub started_wall_ms: u64,
     #[prost(uint64, tag = "13")]
     pub ended_wall_ms: u64,
 }
 
 impl Operation {
-    /// Whether its time is over before it is. Nobody can bring it to a good end any more.
-    pub fn is_late(&self, now_ms: u64) -> bool {
-        self.deadline_ms != 0 && self.deadline_ms <= now_ms && !self.state().is_over()
+    /// Whether the deadline passed before the operation ended. It can then only fail.
+    pub fn is_overdue(&self, now_ms: u64) -> bool {
+        self.deadline_ms != 0 && self.deadline_ms <= now_ms && !self.state().is_terminal()
     }
 }
 
-/// How an operation stands.
+/// The state of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum OperationState {
-    /// Under way.
+    /// In progress.
     Running = 0,
-    /// Somebody wants it to end; whoever does it undoes what must be undone.
+    /// Cancellation was requested. The owner undoes whatever has to be undone.
     Cancelling = 1,
-    /// All is as it was to be.
+    /// Completed successfully.
     Done = 2,
-    /// It is not.
+    /// Failed or timed out.
     Failed = 3,
-    /// It was called off.
+    /// Cancellation is complete.
     Cancelled = 4,
 }
 
 impl OperationState {
-    /// Whether nothing more comes of it.
-    pub fn is_over(self) -> bool {
+    /// Whether the state is final.
+    pub fn is_terminal(self) -> bool {
         match self {
             OperationState::Running | OperationState::Cancelling => false,
             OperationState::Done | OperationState::Failed | OperationState::Cancelled => true,

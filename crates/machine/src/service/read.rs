@@ -1,137 +1,203 @@
-//! Reads records of services.
+//! Functions that read a service's records.
 
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use prost::Message;
 
+use super::command::Reconcile;
+use super::group::{GROUPS, Group, GroupId};
 use super::job::Job;
 use super::load::Load;
 use super::operation::Operation;
-use super::record::{
-    self, Everything, Family, Instance, LOAD, Last, SERVICE, Service, TRAFFIC, Token, Version,
-};
+use super::record::{self, Family, IdAllocators, Instance, LOAD, SERVICE, Service, TRAFFIC, Token, Version};
+use super::records::ServiceRecords;
 use super::spec::Traffic;
+use super::volume::{VOLUMES, Volume, VolumeId};
 use crate::record::key::UserRange;
-use crate::record::kv::{self, Pair};
+use crate::record::kv::{self, KvRecord};
 use crate::record::{Space, decode, encode};
 use crate::view::{View, ViewError};
 
-/// The service that the key space is of, if it is one's.
+/// Reads the service record; `None` if the key space holds no service.
 pub fn service(view: &dyn View, space: Space) -> Result<Option<Service>, ViewError> {
     one(view, space, SERVICE)
 }
 
-/// How requests reach instances now.
+/// Reads the traffic settings of the desired version.
 pub fn traffic(view: &dyn View, space: Space) -> Result<Option<Traffic>, ViewError> {
     one(view, space, TRAFFIC)
 }
 
-/// One instance.
+/// Reads an instance by id.
 pub fn instance(view: &dyn View, space: Space, id: u64) -> Result<Option<Instance>, ViewError> {
     one(view, space, &Family::Instance.key(id))
 }
 
-/// All instances, ascending by number.
+/// Reads all instances, sorted by id.
 pub fn instances(view: &dyn View, space: Space) -> Result<Vec<Instance>, ViewError> {
     all(view, space, Family::Instance)
 }
 
-/// One version.
+/// Reads a version by number.
 pub fn version(view: &dyn View, space: Space, number: u64) -> Result<Option<Version>, ViewError> {
     one(view, space, &Family::Version.key(number))
 }
 
-/// All versions that are kept, ascending.
+/// Reads all retained versions, oldest first.
 pub fn versions(view: &dyn View, space: Space) -> Result<Vec<Version>, ViewError> {
     all(view, space, Family::Version)
 }
 
-/// One operation.
+/// Reads an operation by id.
 pub fn operation(view: &dyn View, space: Space, id: u64) -> Result<Option<Operation>, ViewError> {
     one(view, space, &Family::Operation.key(id))
 }
 
-/// All operations that are kept, ascending.
+/// Reads all retained operations, sorted by id.
 pub fn operations(view: &dyn View, space: Space) -> Result<Vec<Operation>, ViewError> {
     all(view, space, Family::Operation)
 }
 
-/// One job.
+/// Reads a job by id.
 pub fn job(view: &dyn View, space: Space, id: u64) -> Result<Option<Job>, ViewError> {
     one(view, space, &Family::Job.key(id))
 }
 
-/// All jobs that are kept, in the order in which they were submitted.
+/// Reads all retained jobs in submission order.
 pub fn jobs(view: &dyn View, space: Space) -> Result<Vec<Job>, ViewError> {
     all(view, space, Family::Job)
 }
 
-/// The job that was submitted under a token.
-pub fn job_of(view: &dyn View, space: Space, token: &str) -> Result<Option<u64>, ViewError> {
+/// Returns the id of the job that was submitted with `token`.
+pub fn job_by_token(view: &dyn View, space: Space, token: &str) -> Result<Option<u64>, ViewError> {
     let found: Option<Token> = one(view, space, &record::token(token))?;
     Ok(found.map(|token| token.job))
 }
 
-/// What the autoscaler remembers.
+/// Reads the autoscaler state.
 pub fn load(view: &dyn View, space: Space) -> Result<Load, ViewError> {
     Ok(one(view, space, LOAD)?.unwrap_or_default())
 }
 
-/// Everything that a plan is made from; `None`: there is no service here.
-pub fn everything(view: &dyn View, space: Space) -> Result<Option<Everything>, ViewError> {
+/// Reads all records that the planner needs; `None` if the key space holds no service.
+pub fn service_records(view: &dyn View, space: Space) -> Result<Option<ServiceRecords>, ViewError> {
     let Some(service) = service(view, space)? else {
         return Ok(None);
     };
-    Ok(Some(Everything {
+    Ok(Some(ServiceRecords {
         service,
         versions: versions(view, space)?,
         instances: instances(view, space)?,
         operations: operations(view, space)?,
         load: load(view, space)?,
+        volumes: range(view, space, VOLUMES)?,
+        groups: groups(view, space)?
+            .into_iter()
+            .map(|group| (group.id.clone(), group))
+            .collect(),
     }))
 }
 
-/// The record under one key.
+/// Brings `records` up to date, given that the only change since they were read is `step`, for a service with
+/// components. It reads only the groups that the step changed.
+pub fn refresh(
+    view: &dyn View,
+    space: Space,
+    records: &mut ServiceRecords,
+    step: &Reconcile,
+) -> Result<(), ViewError> {
+    records.service = service(view, space)?.unwrap_or_default();
+    if !step.step.operations.is_empty() {
+        records.operations = operations(view, space)?;
+    }
+    if !step.volumes.is_empty() || !step.removed_volumes.is_empty() {
+        records.volumes = range(view, space, VOLUMES)?;
+    }
+    for changed in &step.groups {
+        let id = &changed.group.id;
+        let before = records.groups.remove(id).unwrap_or_default();
+        let after = group(view, space, id)?;
+        let current = after.iter().flat_map(|group| &group.instances);
+        for id in before.instances.iter().chain(current).collect::<BTreeSet<_>>() {
+            let index = records.instances.binary_search_by_key(id, |instance| instance.id);
+            match (index, instance(view, space, *id)?) {
+                (Ok(index), Some(instance)) => records.instances[index] = instance,
+                (Ok(index), None) => drop(records.instances.remove(index)),
+                (Err(index), Some(instance)) => records.instances.insert(index, instance),
+                (Err(_), None) => {}
+            }
+        }
+        records.groups.extend(after.map(|group| (id.clone(), group)));
+    }
+    Ok(())
+}
+
+/// Reads one group.
+pub fn group(view: &dyn View, space: Space, id: &GroupId) -> Result<Option<Group>, ViewError> {
+    one(view, space, &id.key())
+}
+
+/// Reads all groups.
+pub fn groups(view: &dyn View, space: Space) -> Result<Vec<Group>, ViewError> {
+    range(view, space, GROUPS)
+}
+
+/// Reads the record of a volume that no instance uses.
+pub fn volume(view: &dyn View, space: Space, id: VolumeId) -> Result<Option<Volume>, ViewError> {
+    one(view, space, &id.key())
+}
+
+/// Reads the record under one key.
 fn one<M: prost::Message + Default>(
     view: &dyn View,
     space: Space,
     key: &[u8],
 ) -> Result<Option<M>, ViewError> {
-    let pair = kv::head(view, space, key)?;
-    pair.map(|pair| decode("a service's record", pair.kv.value))
+    let head = kv::head(view, space, key)?;
+    head.map(|head| decode("a service's record", head.kv.value))
         .transpose()
 }
 
-/// All records of a family.
+/// Reads all records of a family.
 pub(crate) fn all<M: prost::Message + Default>(
     view: &dyn View,
     space: Space,
     family: Family,
 ) -> Result<Vec<M>, ViewError> {
     let (from, to) = family.range();
-    let (from, to) = UserRange::Until(from, to).heads(space);
+    range(view, space, (&from, &to))
+}
+
+fn range<M: prost::Message + Default>(
+    view: &dyn View,
+    space: Space,
+    (from, to): (&[u8], &[u8]),
+) -> Result<Vec<M>, ViewError> {
+    let keys = UserRange::Until(Bytes::copy_from_slice(from), Bytes::copy_from_slice(to));
+    let (from, to) = keys.heads(space);
     let mut found = Vec::new();
     view.scan(&from, &to, false, &mut |_, value| {
         found.push(Bytes::copy_from_slice(value));
         ControlFlow::Continue(())
     })?;
     let record = |value| {
-        let pair: Pair = decode("a head", value)?;
-        decode("a service's record", pair.kv.value)
+        let head: KvRecord = decode("a head record", value)?;
+        decode("a service's record", head.kv.value)
     };
     found.into_iter().map(record).collect()
 }
 
-/// Of a planted fault: takes out of a record, if it is a service's own, what that service has given out.
-pub fn forget_numbers(record: &mut Bytes) {
-    if let Ok(mut pair) = Pair::decode(record.clone())
-        && pair.kv.key == SERVICE
-        && let Ok(mut service) = Service::decode(pair.kv.value)
+/// Resets the id allocators if `record` is an encoded service record. Used only by an injected bug.
+pub fn reset_allocators(record: &mut Bytes) {
+    if let Ok(mut head) = KvRecord::decode(record.clone())
+        && head.kv.key == SERVICE
+        && let Ok(mut service) = Service::decode(head.kv.value)
     {
-        service.last = Last::default();
-        pair.kv.value = encode(&service);
-        *record = encode(&pair);
+        service.last = IdAllocators::default();
+        head.kv.value = encode(&service);
+        *record = encode(&head);
     }
 }
 
@@ -141,26 +207,26 @@ mod tests {
     use crate::command::KeyValue;
 
     #[test]
-    fn what_a_service_has_given_out_is_forgotten_and_nothing_else() {
-        let pair = |key: &[u8], instance| {
+    fn reset_allocators_changes_only_the_service_record() {
+        let head = |key: &[u8], instance| {
             let mut service = Service {
                 generation: 7,
                 ..Service::default()
             };
             service.last.instance = instance;
-            encode(&Pair {
+            encode(&KvRecord {
                 kv: KeyValue {
                     key: Bytes::copy_from_slice(key),
                     value: encode(&service),
                     ..KeyValue::default()
                 },
-                ..Pair::default()
+                ..KvRecord::default()
             })
         };
         for (key, left) in [(SERVICE, 0), (LOAD, 5)] {
-            let mut record = pair(key, 5);
-            forget_numbers(&mut record);
-            assert_eq!(record, pair(key, left));
+            let mut record = head(key, 5);
+            reset_allocators(&mut record);
+            assert_eq!(record, head(key, left));
         }
     }
 }

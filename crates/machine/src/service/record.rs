@@ -1,37 +1,43 @@
-//! The records of a service. It has a key space to itself, registered in the map as `namespace/service`, so they are kept as
-//! pairs under these keys: watched, read, compacted, snapshotted and restored as any other.
+//! The records of a service.
+//!
+//! Each service has its own key space, registered in the cluster map as `namespace/service`. Its records are
+//! ordinary key-values there, so watches, reads, compaction, snapshots and restores work on them unchanged.
 //!
 //! ```text
-//! service                 Service      one; written by every change, so that its mod revision is the newest of all
-//! version/NUMBER          Version      what it was to be, whole
+//! service                 Service      written by every change, so its mod revision is the highest
+//! version/NUMBER          Version      a complete spec
 //! instance/NUMBER         Instance
-//! endpoint                Traffic      how requests reach endpoints, as the wanted version has it
-//! endpoint/NUMBER         Endpoint     those instances that take requests: what load balancers watch, with the one above
-//! operation/NUMBER        Operation    what is half done
-//! event/NUMBER            Event        what became of what, the newest
-//! job/NUMBER              Job          work for its instances
-//! token/TOKEN             Token        the job that was submitted under it
-//! load                    Load         what the autoscaler remembers
+//! endpoint                Traffic      traffic settings of the desired version; load balancers watch it
+//! endpoint/NUMBER         Endpoint     an instance that serves requests; load balancers watch it
+//! operation/NUMBER        Operation    a long-running operation
+//! event/NUMBER            Event        a recent state change
+//! job/NUMBER              Job          a unit of work for the instances
+//! token/TOKEN             Token        the job submitted with this idempotency key
+//! group/COMPONENT/SHARD   Group        one shard of one component
+//! volume/HOST/NUMBER      Volume       a data directory that no instance uses
+//! load                    Load         autoscaler state
 //! ```
-//! Numbers are 16 hexadecimal digits, so that keys order as they do.
+//!
+//! `NUMBER` is 16 hexadecimal digits, so keys sort numerically.
+
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
 use super::job::Jobs;
-use super::load::Load;
 use super::spec::{Mode, Spec};
 use super::state::{Cause, Desired, Health, InstanceState, Phase};
 
-/// The key of the service itself.
+/// Key of the [`Service`] record.
 pub const SERVICE: &[u8] = b"service";
-/// The key of its load.
+/// Key of the [`super::Load`] record.
 pub const LOAD: &[u8] = b"load";
-/// The key of what the wanted version says of traffic. [`ENDPOINTS`] has it, too.
+/// Key of the desired version's traffic settings. It lies within [`ENDPOINTS`].
 pub const TRAFFIC: &[u8] = b"endpoint";
-/// All that load balancers watch: the first key, and the one past the last.
+/// The key range that load balancers watch: inclusive start, exclusive end.
 pub const ENDPOINTS: (&[u8], &[u8]) = (b"endpoint", b"endpoint0");
 
-/// Families of records with numbers.
+/// The kinds of record that are keyed by a number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Family {
     /// [`Version`].
@@ -65,15 +71,15 @@ impl Family {
         format!("{}/{number:016x}", self.name()).into()
     }
 
-    /// The number in the key of a record.
+    /// Parses the number in a key of this family.
     pub fn number(self, key: &[u8]) -> Option<u64> {
         let number = key.strip_prefix(self.name().as_bytes())?.strip_prefix(b"/")?;
         u64::from_str_radix(std::str::from_utf8(number).ok()?, 16).ok()
     }
 
-    /// All of them: the first key and the one past the last, as a range request has it.
+    /// The family's `key` and `range_end` for a range request.
     pub fn range(self) -> (Bytes, Bytes) {
-        // `0` follows `/`.
+        // `0` is the byte after `/`.
         (
             format!("{}/", self.name()).into(),
             format!("{}0", self.name()).into(),
@@ -81,110 +87,116 @@ impl Family {
     }
 }
 
-/// The key of a job's token.
+/// Key of the record for a job's idempotency token.
 pub fn token(token: &str) -> Bytes {
     format!("token/{token}").into()
 }
 
-/// Which job a token is of.
+/// Maps an idempotency token to its job.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct Token {
     #[prost(uint64, tag = "1")]
     pub job: u64,
 }
 
-/// The service.
+/// The root record of a service.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Service {
-    /// Raised by every change of anything of it but its jobs; a plan names the one it was made from.
+    /// Incremented by every change except job changes. A plan carries the generation it was computed from.
     #[prost(uint64, tag = "1")]
     pub generation: u64,
     #[prost(enumeration = "Desired", tag = "2")]
     pub desired: i32,
-    /// The version that is wanted. Not the newest one after it was taken back.
+    /// The desired version. After a rollback it is not the latest one.
     #[prost(uint64, tag = "3")]
     pub version: u64,
-    /// A number of instances that somebody asked for; none: as the version says.
+    /// A manual override of the number of instances. With `None`, the spec decides.
     #[prost(uint32, optional, tag = "4")]
     pub scaled: Option<u32>,
-    /// Raised when all instances are to be started anew.
+    /// Incremented to request a restart of all instances.
     #[prost(uint64, tag = "5")]
     pub restarts: u64,
-    /// Who looks after it.
+    /// The current owner.
     #[prost(message, optional, tag = "6")]
     pub owner: Option<Owner>,
-    /// What its owner says of it.
+    /// The status, written by the owner.
     #[prost(message, required, tag = "7")]
     pub status: Status,
-    /// Allocators, which only grow.
+    /// Monotonic id allocators.
     #[prost(message, required, tag = "8")]
-    pub last: Last,
-    /// Wall clock at its creation.
+    pub last: IdAllocators,
+    /// Creation time in milliseconds since the Unix epoch.
     #[prost(uint64, tag = "9")]
     pub created_wall_ms: u64,
-    /// The cluster's, when it was last claimed.
+    /// The highest cluster restore epoch that a claim has carried.
     #[prost(uint64, tag = "10")]
     pub restore_epoch: u64,
     #[prost(message, required, tag = "11")]
     pub jobs: Jobs,
+    /// The `Rollout.operation` of the last update that was promoted through `Rollouts.Promote`.
+    #[prost(uint64, tag = "12")]
+    pub promoted: u64,
 }
 
-/// Who looks after a service.
+/// The controller that manages a service.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Owner {
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Raised with each claim. Whoever acts for the service names it, and a lower one is refused everywhere.
+    /// Fencing token, incremented on every change of owner. All of the owner's actions carry it, and the
+    /// state machine and the hosts reject older ones.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
-    /// Machine clock until which nobody else can claim it. 0: anybody can, at any time.
+    /// Partition clock until which the claim is exclusive. With 0, another claimant can take over at any
+    /// time.
     #[prost(uint64, tag = "3")]
     pub until_ms: u64,
 }
 
-/// What the owner of a service decides.
+/// The part of a service's state that its owner writes.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Status {
     #[prost(enumeration = "Phase", tag = "1")]
     pub phase: i32,
     #[prost(enumeration = "Health", tag = "2")]
     pub health: i32,
-    /// Instances wanted now: by the autoscaler, within the version's bounds.
+    /// The current target number of instances, set by the autoscaler within the spec's bounds.
     #[prost(uint32, tag = "3")]
     pub instances: u32,
-    /// Of a change that moves all requests at once: its version, once they are moved. See [`Status::sends_to`].
+    /// In a blue-green rollout, this becomes the new version when traffic switches. See
+    /// [`Status::routes_to`].
     #[prost(uint64, tag = "4")]
     pub serving: u64,
-    /// The newest version that has proved itself; 0: none yet.
+    /// The last known good version; 0 if there is none yet.
     #[prost(uint64, tag = "5")]
-    pub good: u64,
-    /// The change from one version to another that is under way.
+    pub last_good: u64,
+    /// The rollout in progress.
     #[prost(message, optional, tag = "6")]
     pub rollout: Option<Rollout>,
-    /// Why it is as it is, for people.
+    /// Human-readable explanation of the status.
     #[prost(string, tag = "7")]
     pub reason: String,
-    /// The newest, ascending. Where they were is avoided for a while.
+    /// Recent host failures, oldest first. Placement avoids those hosts and zones for a while.
     #[prost(message, repeated, tag = "8")]
-    pub troubles: Vec<Trouble>,
+    pub host_failures: Vec<HostFailure>,
 }
 
-/// A host was lost, or did not start an instance.
+/// A host was lost or failed to start an instance.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Trouble {
+pub struct HostFailure {
     #[prost(uint64, tag = "1")]
     pub host: u64,
-    /// [`Instance::zone`] there: the host itself may not be known any more.
+    /// The host's [`Instance::zone`], copied because the host's record may be removed.
     #[prost(string, tag = "2")]
     pub zone: String,
-    /// Machine clock.
+    /// Partition clock.
     #[prost(uint64, tag = "3")]
     pub at_ms: u64,
 }
 
-/// Numbers given out last.
+/// The last id allocated of each kind.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
-pub struct Last {
+pub struct IdAllocators {
     #[prost(uint64, tag = "1")]
     pub version: u64,
     #[prost(uint64, tag = "2")]
@@ -193,18 +205,18 @@ pub struct Last {
     pub operation: u64,
     #[prost(uint64, tag = "4")]
     pub event: u64,
-    /// Owners' epochs.
+    /// The last owner epoch.
     #[prost(uint64, tag = "5")]
     pub epoch: u64,
     #[prost(uint64, tag = "6")]
     pub job: u64,
 }
 
-impl Last {
-    /// What a restored service gives out is beyond anything that was given out after its snapshot. Versions and events go on:
-    /// nobody outside knows them by their numbers.
+impl IdAllocators {
+    /// After a restore, jumps past any id that can have been allocated since the snapshot. Version and event
+    /// numbers do not jump, because nothing outside the cluster refers to them.
     pub fn jump(&mut self) {
-        const NUMBERS: u64 = 1_000_000;
+        const ID_JUMP: u64 = 1_000_000;
         let outside = [
             &mut self.instance,
             &mut self.operation,
@@ -212,12 +224,12 @@ impl Last {
             &mut self.job,
         ];
         for last in outside {
-            *last = last.saturating_add(NUMBERS);
+            *last = last.saturating_add(ID_JUMP);
         }
     }
 }
 
-/// Instances are being replaced. The mode is that at its beginning, whatever was applied since.
+/// A replacement of instances in progress. Its mode is fixed when it starts, even if a later spec changes it.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Rollout {
     #[prost(uint64, tag = "1")]
@@ -226,27 +238,36 @@ pub struct Rollout {
     pub to: u64,
     #[prost(enumeration = "Mode", tag = "3")]
     pub mode: i32,
-    /// The service's [`Service::restarts`] that it brings.
+    /// The [`Service::restarts`] value of the new instances.
     #[prost(uint64, tag = "4")]
     pub restarts: u64,
-    /// Machine clock.
+    /// Start time on the partition clock.
     #[prost(uint64, tag = "5")]
-    pub begun_ms: u64,
-    /// Failures of instances of the new version.
+    pub started_ms: u64,
+    /// Number of failures among the new version's instances.
     #[prost(uint32, tag = "6")]
     pub failures: u32,
-    /// Machine clock since when all are replaced and ready; 0: they are not.
+    /// Partition clock since which all instances have been replaced and ready; 0 if they are not.
     #[prost(uint64, tag = "7")]
     pub ready_ms: u64,
-    /// Back to what was good before.
+    /// Whether this is a rollback to the last known good version.
     #[prost(bool, tag = "8")]
-    pub back: bool,
-    /// Number of the [`super::Operation`] that people see.
+    pub is_rollback: bool,
+    /// Id of the [`super::Operation`] that represents the rollout to users.
     #[prost(uint64, tag = "9")]
     pub operation: u64,
+    /// Whether the update is held at its canary instances.
+    #[prost(bool, tag = "10")]
+    pub canary: bool,
+    /// During a canary with a traffic share, the `Endpoint.weight` of the new instances. Otherwise 0.
+    #[prost(uint32, tag = "11")]
+    pub canary_weight: u32,
+    /// During a canary with a traffic share, the `Endpoint.weight` of the other instances. Otherwise 0.
+    #[prost(uint32, tag = "12")]
+    pub stable_weight: u32,
 }
 
-/// One version.
+/// An immutable version of a service's spec.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Version {
     #[prost(uint64, tag = "1")]
@@ -255,86 +276,110 @@ pub struct Version {
     pub spec: Spec,
     #[prost(uint64, tag = "3")]
     pub created_wall_ms: u64,
-    /// Who applied it.
+    /// Reserved for the user who applied it. Always empty, because there is no authentication.
     #[prost(string, tag = "4")]
     pub principal: String,
 }
 
-/// One instance. Its number is never given again; an address is where it is, and not who it is.
+/// An instance of a service. It is identified by its id, which is never reused, and not by its address.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Instance {
-    /// In a step: 0 for a new one, which is given a number.
+    /// In a step, 0 creates a new instance and allocates its id.
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// Its place among the instances, from 0 on. Whoever takes its place has it too.
+    /// Index among the service's instances, starting at 0. A replacement inherits it.
     #[prost(uint32, tag = "2")]
     pub ordinal: u32,
-    /// Only grows, with each start. Each start is made once: an agent that has made it makes it never again.
+    /// Increases with each start. An agent starts a given incarnation at most once.
     #[prost(uint64, tag = "3")]
     pub incarnation: u64,
     #[prost(enumeration = "InstanceState", tag = "4")]
     pub state: i32,
-    /// Of which version it is, or will be at its next start.
+    /// The version that it runs, or will run at its next start.
     #[prost(uint64, tag = "5")]
     pub version: u64,
     /// [`Service::restarts`] at its last start.
     #[prost(uint64, tag = "6")]
     pub restarts: u64,
-    /// 0: none yet.
+    /// Host id; 0 if not placed yet.
     #[prost(uint64, tag = "7")]
     pub host: u64,
-    /// Machine clock since when it has been in this state.
+    /// Partition clock at which it entered its current state.
     #[prost(uint64, tag = "8")]
     pub since_ms: u64,
     /// Whether this incarnation was ever ready.
     #[prost(bool, tag = "9")]
     pub was_ready: bool,
-    /// Machine clock before which it is not started.
+    /// Partition clock before which it must not be started (restart backoff).
     #[prost(uint64, tag = "10")]
     pub start_ms: u64,
-    /// Machine clock at its last failures, ascending: as many as count for its budget.
+    /// Partition clock at each recent failure that counts against the restart budget, oldest first.
     #[prost(uint64, repeated, tag = "11")]
     pub failures_ms: Vec<u64>,
     #[prost(enumeration = "Cause", tag = "12")]
     pub cause: i32,
-    /// What was said about the cause.
+    /// Human-readable detail about `cause`.
     #[prost(string, tag = "13")]
     pub text: String,
-    #[prost(enumeration = "Wish", tag = "14")]
-    pub wish: i32,
-    /// Where it listens: `host:port` by the port's name. Known once it was started, and kept.
+    /// The desired state of this instance.
+    #[prost(enumeration = "InstanceIntent", tag = "14")]
+    pub intent: i32,
+    /// `host:port` by port name. Set at the first start and kept afterwards.
     #[prost(btree_map = "string, string", tag = "15")]
-    pub addresses: std::collections::BTreeMap<String, String>,
-    /// The label of its host that load balancers prefer by.
+    pub addresses: BTreeMap<String, String>,
+    /// The host's zone label, which load balancers use to prefer nearby instances.
     #[prost(string, tag = "16")]
     pub zone: String,
-    /// Machine clock since when nothing was heard of its host; 0: something is.
+    /// Partition clock since which its host has been unreachable; 0 if the host is reachable.
     #[prost(uint64, tag = "17")]
-    pub silent_ms: u64,
-    /// The job that it is at; 0: none. No step changes it.
+    pub unreachable_since_ms: u64,
+    /// The job that it is working on; 0 for none. Steps never change this field.
     #[prost(uint64, tag = "18")]
     pub job: u64,
-    /// Whether it has run on its host, which has its data since.
+    /// Whether it has run on its host, in which case the host holds its data.
     #[prost(bool, tag = "19")]
-    pub ran: bool,
-    /// Somebody has removed it, and its place with it: there is one fewer since.
+    pub has_run: bool,
+    /// Whether a user removed it without replacement, which scaled the service down by one.
     #[prost(bool, tag = "20")]
-    pub for_good: bool,
+    pub removed_permanently: bool,
+    /// ID of its data directory if it took over that of an earlier instance. Otherwise 0.
+    #[prost(uint64, tag = "21")]
+    pub volume: u64,
+    /// Whether it is stateful, and therefore waits for its host instead of being replaced.
+    #[prost(bool, tag = "22")]
+    pub pinned: bool,
+    /// Whether it is being replaced on a more suitable host.
+    #[prost(bool, tag = "23")]
+    pub moving: bool,
+    /// Name of its component. Empty for a service without components.
+    #[prost(string, tag = "24")]
+    pub component: String,
+    /// Number of its shard. `ordinal` counts within the shard.
+    #[prost(uint32, tag = "25")]
+    pub shard: u32,
+    /// `primary` or `replica`. Empty if it has no role at present.
+    #[prost(string, tag = "26")]
+    pub role: String,
+    /// Those of the hooks `member_join`, `member_leave` and `pre_terminate` that have succeeded for it.
+    #[prost(string, repeated, tag = "27")]
+    pub completed_hooks: Vec<String>,
 }
 
-/// What is wanted of one instance.
+/// The desired state of one instance.
+///
+/// Do not rename the variants: `apply` formats them into replicated state (see [`mod@crate::apply`]).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
-pub enum Wish {
-    /// As of the service.
+pub enum InstanceIntent {
+    /// Follows the service's desired state.
     Same = 0,
-    /// Somebody has put it offline.
+    /// Taken offline by a user.
     Offline = 1,
-    /// It is to go, with its data.
+    /// To be deleted. Its volume is retained.
     Gone = 2,
 }
 
-/// Where requests can go. What changes here is what load balancers are told.
+/// An address that can receive requests. Load balancers watch these records.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Endpoint {
     #[prost(uint64, tag = "1")]
@@ -348,118 +393,47 @@ pub struct Endpoint {
     pub zone: String,
     #[prost(uint64, tag = "5")]
     pub version: u64,
-    /// It finishes what it has, and gets nothing new.
+    /// The instance finishes in-flight requests but gets no new ones.
     #[prost(bool, tag = "6")]
     pub draining: bool,
-    /// As its version has it.
+    /// The traffic weight of the instance's version.
     #[prost(uint32, tag = "7")]
     pub weight: u32,
+    /// Name of the instance's component. Empty for a service without components.
+    #[prost(string, tag = "8")]
+    pub component: String,
+    /// Number of its shard.
+    #[prost(uint32, tag = "9")]
+    pub shard: u32,
+    /// `primary` or `replica`. Empty without roles.
+    #[prost(string, tag = "10")]
+    pub role: String,
+    /// Ordinal within its shard. 0 for a service without components.
+    #[prost(uint32, tag = "11")]
+    pub ordinal: u32,
+    /// All of its addresses, by port name. Empty for a service without components.
+    #[prost(btree_map = "string, string", tag = "12")]
+    pub addresses: BTreeMap<String, String>,
 }
 
-/// What became of an instance or of the service.
+/// A state change of an instance or of the service, for display.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Event {
     #[prost(uint64, tag = "1")]
     pub number: u64,
-    /// Wall clock, for people.
+    /// Milliseconds since the Unix epoch.
     #[prost(uint64, tag = "2")]
     pub wall_ms: u64,
-    /// 0: of the service.
+    /// Instance id; 0 if the event concerns the whole service.
     #[prost(uint64, tag = "3")]
     pub instance: u64,
-    /// What it was, and what it is: names of states.
+    /// `from` and `to` name the old and the new state.
     #[prost(string, tag = "4")]
     pub from: String,
     #[prost(string, tag = "5")]
     pub to: String,
     #[prost(string, tag = "6")]
     pub text: String,
-}
-
-/// Everything of a service that a plan is made from.
-#[derive(Debug, Clone, PartialEq, Default)]
-pub struct Everything {
-    /// The service.
-    pub service: Service,
-    /// Ascending; the wanted one is among them, and those of instances.
-    pub versions: Vec<Version>,
-    /// Ascending by number.
-    pub instances: Vec<Instance>,
-    /// Ascending by number.
-    pub operations: Vec<super::Operation>,
-    /// What the autoscaler remembers.
-    pub load: Load,
-}
-
-impl Everything {
-    /// One of its versions.
-    pub fn version(&self, number: u64) -> Option<&Version> {
-        let place = self
-            .versions
-            .binary_search_by_key(&number, |version| version.number);
-        place.ok().map(|place| &self.versions[place])
-    }
-
-    /// The operation under way whose time is over first.
-    pub fn first_to_expire(&self) -> Option<&super::Operation> {
-        let operations = self.operations.iter();
-        let timed = operations.filter(|one| one.deadline_ms != 0 && !one.state().is_over());
-        timed.min_by_key(|one| one.deadline_ms)
-    }
-
-    /// What is wanted.
-    pub fn spec(&self) -> Option<&Spec> {
-        self.version(self.service.version).map(|version| &version.spec)
-    }
-}
-
-impl Status {
-    /// Whether an instance that is ready takes requests. Where all are to move at once, either all new ones do or all others.
-    pub fn sends_to(&self, instance: &Instance) -> bool {
-        let switch = self.rollout.as_ref();
-        let switch = switch.filter(|rollout| rollout.mode() == Mode::BlueGreen);
-        switch.is_none_or(|rollout| rollout.brings(instance) == (self.serving == rollout.to))
-    }
-}
-
-impl Rollout {
-    /// Whether an instance is one of the new ones.
-    pub fn brings(&self, instance: &Instance) -> bool {
-        self.to == instance.version && self.restarts == instance.restarts
-    }
-}
-
-impl Instance {
-    /// Whether it counts as one of the wanted ones, and has its ordinal to itself.
-    pub fn has_place(&self) -> bool {
-        let wanted = self.wish() != Wish::Gone;
-        wanted && !matches!(self.state(), InstanceState::Lost | InstanceState::Quarantined)
-    }
-
-    /// How load balancers see it, if they do.
-    pub fn endpoint(&self, status: &Status, spec: &Spec) -> Option<Endpoint> {
-        let draining = match self.state() {
-            InstanceState::Ready => false,
-            InstanceState::Draining => true,
-            _ => return None,
-        };
-        if !status.sends_to(self) {
-            return None;
-        }
-        let wanted = match spec.traffic.port.as_str() {
-            "" => spec.launch.ports.first()?.name.as_str(),
-            name => name,
-        };
-        Some(Endpoint {
-            instance: self.id,
-            incarnation: self.incarnation,
-            address: self.addresses.get(wanted)?.clone(),
-            zone: self.zone.clone(),
-            version: self.version,
-            draining,
-            weight: spec.traffic.weight,
-        })
-    }
 }
 
 #[cfg(test)]

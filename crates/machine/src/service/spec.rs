@@ -1,19 +1,21 @@
-//! What a service should be: written once for each version, whole, and never changed.
+//! The spec of a service. Each version stores a complete, immutable copy.
 //!
-//! These messages are those of `proto/holdfast/v1/services.proto`, tag for tag, so that what a client sends is what is kept.
-//! What a client leaves out is filled in before it is kept ([`Spec::filled`]): a later build with other defaults changes no
-//! service that runs.
+//! These messages match `proto/holdfast/v1/services.proto` tag for tag, so what a client sends is what is
+//! stored. Defaults are applied before storing ([`Spec::with_defaults`]), so a build with different defaults
+//! does not change running services.
 
 use std::collections::BTreeMap;
 
-use types::limits;
-
 use super::schedule::{ScalingSchedule, Window};
+use super::workload::{
+    BackupPolicy, Canary, Component, FileTemplate, Hook, HttpOptions, InstanceOverride, Listener,
+    Preemptible, ResourceLimits, Roles, Setup, VolumePolicy,
+};
 
 /// One version of a service's specification.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Spec {
-    /// What runs. An instance that was launched from another one is replaced; all else changes without that.
+    /// What to run. Changing it replaces the instances; all other fields change in place.
     #[prost(message, required, tag = "1")]
     pub launch: Launch,
     #[prost(message, required, tag = "2")]
@@ -26,21 +28,54 @@ pub struct Spec {
     pub update: Update,
     #[prost(message, required, tag = "6")]
     pub traffic: Traffic,
-    /// When its instances are stopped, whatever is wanted else.
+    /// Windows during which all instances are stopped, regardless of other settings.
     #[prost(message, repeated, tag = "7")]
     pub downtime: Vec<Window>,
-    /// Controllers leave it to its owner, somebody else's program, which claims it and writes each step.
+    /// The service is managed by an external controller, which claims it and writes each step.
     #[prost(bool, tag = "8")]
     pub external: bool,
-    /// When there are to be other numbers of instances than `scaling` says. Of those that hold at one time, the first one counts.
+    /// Scheduled overrides of the bounds in `scaling`. The first matching entry wins.
     #[prost(message, repeated, tag = "9")]
     pub schedule: Vec<ScalingSchedule>,
+    /// Makes the service stateful. If unset, its instances can be replaced on other hosts.
+    #[prost(message, optional, tag = "10")]
+    pub volume: Option<VolumePolicy>,
+    /// Without `volume`, how long data that an instance leaves behind is retained, in milliseconds.
+    #[prost(uint64, optional, tag = "11")]
+    pub retain_data_ms: Option<u64>,
+    /// Settings that differ for some ordinals.
+    #[prost(message, repeated, tag = "12")]
+    pub overrides: Vec<InstanceOverride>,
+    /// The parts of the service, at most 32. If there are any, the service itself has no program, and only
+    /// `downtime`, `backup` and `restore_from` apply besides.
+    #[prost(message, repeated, tag = "13")]
+    pub components: Vec<Component>,
+    /// Gives each group a primary. Only in a component.
+    #[prost(message, optional, tag = "14")]
+    pub roles: Option<Roles>,
+    /// Lifecycle hooks by name: `bootstrap`, `member_join`, `member_leave`, `fence`, `promote`, `follow`,
+    /// `switchover`, `shard_add`, `shard_remove`, `dump`, `load`, `reconfigure` and `pre_terminate`. Only
+    /// in a component.
+    #[prost(btree_map = "string, message", tag = "15")]
+    pub hooks: BTreeMap<String, Hook>,
+    /// Files in the directory `HOLDFAST_FILES`, by name. Only in a component.
+    #[prost(btree_map = "string, message", tag = "16")]
+    pub files: BTreeMap<String, FileTemplate>,
+    /// If true, an instance starts only while all those with lower ordinals pass their readiness probe.
+    #[prost(bool, tag = "17")]
+    pub ordered_start: bool,
+    /// Schedule and retention of backups. Only with components.
+    #[prost(message, optional, tag = "18")]
+    pub backup: Option<BackupPolicy>,
+    /// A backup, as `NAMESPACE/SERVICE/ID`, that the first groups load instead of bootstrapping.
+    #[prost(string, tag = "19")]
+    pub restore_from: String,
 }
 
-/// What an agent starts.
+/// How an agent starts an instance.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Launch {
-    /// Who starts it: `exec` runs a process.
+    /// The driver that starts it. `exec` runs a process.
     #[prost(string, tag = "1")]
     pub driver: String,
     /// Program and arguments. `$NAME` and `${NAME}` are replaced by the instance's environment.
@@ -48,143 +83,162 @@ pub struct Launch {
     pub command: Vec<String>,
     #[prost(btree_map = "string, string", tag = "3")]
     pub environment: BTreeMap<String, String>,
-    /// Where it runs; empty: in the instance's own data directory, which stays as long as the instance.
+    /// Working directory. Empty selects the instance's data directory.
     #[prost(string, tag = "4")]
     pub directory: String,
     #[prost(message, repeated, tag = "5")]
     pub ports: Vec<Port>,
-    /// For the driver.
+    /// Driver-specific settings.
     #[prost(btree_map = "string, string", tag = "6")]
     pub settings: BTreeMap<String, String>,
-    /// How it is found out that an instance is ready; none: as soon as it runs.
+    /// Readiness probe. Without one, an instance is ready as soon as it runs.
     #[prost(message, optional, tag = "7")]
     pub probe: Option<Probe>,
-    /// Thousandths of a processor that a host must have left for it.
+    /// CPU request in millicores, used for placement.
     #[prost(uint64, tag = "8")]
     pub cpu_milli: u64,
-    /// Memory that a host must have left for it.
+    /// Memory request, used for placement.
     #[prost(uint64, tag = "9")]
     pub memory_bytes: u64,
-    /// Between asking it to end (SIGTERM) and ending it (SIGKILL).
+    /// Grace period between SIGTERM and SIGKILL.
     #[prost(uint64, tag = "10")]
     pub stop_grace_ms: u64,
+    /// Prepares a host before the first start there.
+    #[prost(message, optional, tag = "11")]
+    pub setup: Option<Setup>,
+    /// The signal that asks the instance to stop, such as `SIGINT`.
+    #[prost(string, tag = "12")]
+    pub stop_signal: String,
+    /// The user that the instance, its probes and its hooks run as: `NAME`, `UID` or `UID:GID`.
+    #[prost(string, tag = "13")]
+    pub user: String,
+    /// Enforced limits. A host that cannot enforce them rejects the start.
+    #[prost(message, optional, tag = "14")]
+    pub limits: Option<ResourceLimits>,
+    /// Number of devices of each kind that the instance gets for its exclusive use.
+    #[prost(btree_map = "string, uint32", tag = "15")]
+    pub devices: BTreeMap<String, u32>,
 }
 
-/// A port that the instance listens on, told to it as `PORT_NAME`, the first one as `PORT` too.
+/// A port that the instance listens on. It is passed in the variable `PORT_NAME`, and the first one also in
+/// `PORT`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Port {
     #[prost(string, tag = "1")]
     pub name: String,
-    /// 0: the agent picks a free one, which the instance keeps.
+    /// With 0, the agent picks a free port and the instance keeps it.
     #[prost(uint32, tag = "2")]
     pub port: u32,
 }
 
-/// A question that an instance answers when it is ready.
+/// A readiness probe.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Probe {
-    #[prost(oneof = "Ask", tags = "1, 2, 3")]
-    pub ask: Option<Ask>,
-    /// Before the first one.
+    #[prost(oneof = "ProbeAction", tags = "1, 2, 3")]
+    pub action: Option<ProbeAction>,
+    /// Delay before the first probe.
     #[prost(uint64, tag = "4")]
     pub initial_delay_ms: u64,
     #[prost(uint64, tag = "5")]
     pub period_ms: u64,
     #[prost(uint64, tag = "6")]
     pub timeout_ms: u64,
-    /// Answers in a row after which it is ready.
+    /// Consecutive successes after which the instance is ready.
     #[prost(uint32, tag = "7")]
     pub successes: u32,
-    /// Failures in a row after which it is not.
+    /// Consecutive failures after which the instance is not ready.
     #[prost(uint32, tag = "8")]
     pub failures: u32,
-    /// An instance that was never ready for so long has failed.
+    /// Startup timeout: an instance that has not become ready within this time has failed.
     #[prost(uint64, tag = "9")]
     pub deadline_ms: u64,
-    /// An instance that was ready, and then not for so long, has failed.
+    /// An instance that was ready and then stays unready for this long has failed.
     #[prost(uint64, tag = "10")]
-    pub patience_ms: u64,
+    pub unready_timeout_ms: u64,
+    /// Method, headers and body of an HTTP check.
+    #[prost(message, optional, tag = "11")]
+    pub http_options: Option<HttpOptions>,
 }
 
-/// Kinds of questions.
+/// The kinds of probe.
 #[derive(Clone, PartialEq, prost::Oneof)]
-pub enum Ask {
-    /// GET; ready if the status is 2xx or 3xx.
+pub enum ProbeAction {
+    /// Sends a GET request. Succeeds on a 2xx or 3xx status.
     #[prost(message, tag = "1")]
-    Http(HttpAsk),
-    /// Ready if the port, by its name, takes connections; empty: the first one.
+    Http(HttpProbe),
+    /// Succeeds if the named port accepts a connection. An empty name selects the first port.
     #[prost(string, tag = "2")]
     Tcp(String),
-    /// Ready if it ends with status 0.
+    /// Runs a command. Succeeds on exit status 0.
     #[prost(message, tag = "3")]
-    Exec(ExecAsk),
+    Exec(ExecProbe),
 }
 
-/// See [`Ask::Http`].
+/// See [`ProbeAction::Http`].
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct HttpAsk {
-    /// By name; empty: the first one.
+pub struct HttpProbe {
+    /// Port name; empty selects the first port.
     #[prost(string, tag = "1")]
     pub port: String,
     #[prost(string, tag = "2")]
     pub path: String,
 }
 
-/// See [`Ask::Exec`].
+/// See [`ProbeAction::Exec`].
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct ExecAsk {
+pub struct ExecProbe {
     #[prost(string, repeated, tag = "1")]
     pub command: Vec<String>,
 }
 
-/// How many instances.
+/// The number of instances and how it follows the load.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Scaling {
     #[prost(uint32, tag = "1")]
     pub min: u32,
-    /// The same as `min`: a fixed number.
+    /// If equal to `min`, the number is fixed.
     #[prost(uint32, tag = "2")]
     pub max: u32,
-    /// What an instance is to have of one of these, at most. The one that asks for most instances decides.
+    /// Per-instance load targets. The one that requires the most instances wins.
     #[prost(message, repeated, tag = "3")]
     pub targets: Vec<Target>,
-    /// What is asked for must last so long before there are more.
+    /// How long the load must call for more instances before scaling up.
     #[prost(uint64, tag = "4")]
     pub up_delay_ms: u64,
-    /// The same before there are fewer.
+    /// How long the load must call for fewer instances before scaling down.
     #[prost(uint64, tag = "5")]
     pub down_delay_ms: u64,
-    /// Load is the mean over so long.
+    /// The load is averaged over this window.
     #[prost(uint64, tag = "6")]
     pub window_ms: u64,
 }
 
-/// A measure and what an instance can take of it.
+/// A metric and its target value per instance.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Target {
     #[prost(enumeration = "Measure", tag = "1")]
     pub measure: i32,
-    /// Thousandths, for one instance. Of latency: for all, in microseconds.
+    /// Target per instance, in thousandths. For latency, the target over all instances, in microseconds.
     #[prost(uint64, tag = "2")]
     pub milli: u64,
-    /// Of [`Measure::Own`]: its name.
+    /// The metric's name, for [`Measure::Custom`].
     #[prost(string, tag = "3")]
     pub name: String,
 }
 
-/// What load balancers and instances report.
+/// The metrics that a service can scale by.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum Measure {
-    /// Requests in a second.
+    /// Requests per second.
     Requests = 0,
-    /// Requests that are being answered, or wait.
+    /// Requests in flight or queued.
     InFlight = 1,
-    /// The mean time of an answer.
+    /// Mean response time.
     Latency = 2,
-    /// A number that whoever knows it reports under a name of its own.
-    Own = 3,
-    /// Jobs that wait or are being done.
+    /// A custom metric, reported by name.
+    Custom = 3,
+    /// Jobs that are waiting or claimed.
     Jobs = 4,
 }
 
@@ -194,200 +248,150 @@ pub struct Placement {
     /// Labels that a host must have.
     #[prost(btree_map = "string, string", tag = "1")]
     pub labels: BTreeMap<String, String>,
-    /// Instances are spread over hosts with different values of this label, as far as there are; empty: over hosts.
+    /// Instances are spread over the values of this host label, as far as possible. Empty spreads them over
+    /// hosts.
     #[prost(string, tag = "2")]
     pub spread_by: String,
-    /// Only after so long without news of a host its instances are placed elsewhere.
+    /// How long a host may be unreachable before its instances are rescheduled.
     #[prost(uint64, tag = "3")]
     pub host_grace_ms: u64,
+    /// A host label whose value no two instances of a group share. `host` means that they share no host.
+    #[prost(string, tag = "4")]
+    pub anti_affinity: String,
+    /// Prefers preemptible hosts. If unset, they are not used.
+    #[prost(message, optional, tag = "5")]
+    pub preemptible: Option<Preemptible>,
 }
 
-/// What happens to an instance that ended by itself.
+/// The restart policy for an instance that exits on its own.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Restarts {
-    /// So many within the window; one more, and it has failed for good.
+    /// Restarts allowed within `window_ms`. After one more failure the instance has failed permanently.
     #[prost(uint32, optional, tag = "1")]
     pub max: Option<u32>,
     #[prost(uint64, tag = "2")]
     pub window_ms: u64,
-    /// Pause before the first restart, doubled with each further one.
+    /// Delay before the first restart. It doubles with each further restart.
     #[prost(uint64, tag = "3")]
     pub backoff_min_ms: u64,
     #[prost(uint64, tag = "4")]
     pub backoff_max_ms: u64,
-    /// Each pause is up to so many percent shorter, so that instances that failed together do not start together.
+    /// Each delay is shortened by up to this percentage, so instances that failed together do not restart
+    /// together.
     #[prost(uint32, optional, tag = "5")]
     pub jitter_percent: Option<u32>,
-    /// One that was ready for so long before it failed has no failures behind it.
+    /// An instance that stays ready for this long has its failure count reset.
     #[prost(uint64, tag = "6")]
     pub reset_ms: u64,
 }
 
-/// How a new version takes the place of the old one.
+/// The update strategy.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Update {
     #[prost(enumeration = "Mode", tag = "1")]
     pub mode: i32,
-    /// Instances that may be missing meanwhile. One is always moved.
+    /// Instances that may be unavailable during the update. At least one is always replaced at a time.
     #[prost(uint32, tag = "2")]
     pub max_unavailable: u32,
-    /// Instances beyond the number wanted.
+    /// Instances allowed above the desired number during the update.
     #[prost(uint32, tag = "3")]
     pub max_surge: u32,
-    /// Failures of the new version after which the one before comes back; 0: it never does by itself.
+    /// Failures of the new version that trigger a rollback. 0 disables automatic rollback.
     #[prost(uint32, optional, tag = "4")]
     pub max_failures: Option<u32>,
-    /// So long all must have been ready before the new version counts as good.
+    /// How long all new instances must be ready before the version counts as good.
     #[prost(uint64, optional, tag = "5")]
     pub bake_ms: Option<u64>,
-    /// Leave one failed instance of a version that is taken back, for a look.
+    /// After a rollback, keeps one failed instance for debugging.
     #[prost(bool, tag = "6")]
     pub keep_failed: bool,
+    /// Holds a rolling update after its first instances.
+    #[prost(message, optional, tag = "7")]
+    pub canary: Option<Canary>,
+    /// Allows the automatic rollback of a stateful service, onto data that the newer version may have
+    /// changed.
+    #[prost(bool, tag = "8")]
+    pub rollback_data: bool,
+    /// Number of shards of a component that are updated concurrently.
+    #[prost(uint32, tag = "9")]
+    pub max_shards: u32,
 }
 
 /// See [`Update::mode`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum Mode {
-    /// A few at a time; meanwhile both versions have traffic.
+    /// Replaces a few instances at a time. Both versions receive traffic during the update.
     Rolling = 0,
-    /// All new ones beside the old ones; then all traffic at once.
+    /// Starts all new instances next to the old ones, then switches all traffic in one step.
     BlueGreen = 1,
 }
 
-/// How requests reach instances.
+/// Load balancer settings.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Traffic {
     #[prost(enumeration = "Balance", tag = "1")]
     pub balance: i32,
-    /// Of [`Balance::Affinity`]: `header:NAME` or `cookie:NAME`.
+    /// For [`Balance::Affinity`]: `header:NAME` or `cookie:NAME`.
     #[prost(string, tag = "2")]
     pub affinity: String,
-    /// The port that requests go to, by name; empty: the first one.
+    /// Name of the port that receives requests; empty selects the first port.
     #[prost(string, tag = "3")]
     pub port: String,
     /// Where load balancers listen, `host:port`.
     #[prost(string, repeated, tag = "4")]
     pub listen: Vec<String>,
-    /// An instance that is to end gets no new requests, and has so long for those that it has.
+    /// How long a stopping instance may finish its in-flight requests. It gets no new ones.
     #[prost(uint64, optional, tag = "5")]
     pub drain_ms: Option<u64>,
-    /// Requests that are held while there is no instance.
+    /// Maximum number of requests queued while no instance is available.
     #[prost(uint32, tag = "6")]
-    pub held: u32,
-    /// How long.
+    pub queue_size: u32,
+    /// Maximum time that such a request is queued.
     #[prost(uint64, tag = "7")]
-    pub held_ms: u64,
-    /// Requests that are recorded before they are sent, so that each is finished once; none: not at all.
+    pub queue_timeout_ms: u64,
+    /// If set, requests are journaled before they are forwarded, so that each completes once.
     #[prost(message, optional, tag = "8")]
     pub journal: Option<Journal>,
-    /// What an instance gets of requests, in percent of what it would get among equals: a new version can begin with few.
+    /// An instance's share of traffic, as a percentage of an equal share. It lets a new version start with
+    /// little.
     #[prost(uint32, tag = "9")]
     pub weight: u32,
+    /// TCP listeners. In `EndpointsChange.traffic`, those of all components, with one entry per shard.
+    #[prost(message, repeated, tag = "10")]
+    pub listeners: Vec<Listener>,
+    /// In `EndpointsChange.traffic`, the component that receives HTTP requests. Output only.
+    #[prost(string, tag = "11")]
+    pub component: String,
 }
 
 /// See [`Traffic::balance`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum Balance {
-    /// The one with the fewest requests under way.
+    /// Picks the instance with the fewest in-flight requests.
     LeastLoad = 0,
     RoundRobin = 1,
-    /// The less busy of two drawn ones.
+    /// Picks the less loaded of two random instances (power of two choices).
     TwoChoices = 2,
-    /// The same one for the same header or cookie.
+    /// Picks the same instance for the same header or cookie value.
     Affinity = 3,
 }
 
-/// Bounds of the record of unfinished requests.
+/// Settings of the journal of unfinished requests.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Journal {
-    /// The header that names a request; empty: `idempotency-key`.
+    /// The header that identifies a request. Defaults to `idempotency-key`.
     #[prost(string, tag = "1")]
     pub header: String,
     #[prost(uint32, tag = "2")]
     pub requests: u32,
-    /// Of one request or answer.
+    /// Maximum size of one request or response.
     #[prost(uint64, tag = "3")]
     pub bytes: u64,
-    /// How long an answer is kept.
+    /// How long a response is retained.
     #[prost(uint64, tag = "4")]
     pub keep_ms: u64,
-}
-
-fn fill<T: Default + PartialEq>(value: &mut T, default: T) {
-    if *value == T::default() {
-        *value = default;
-    }
-}
-
-impl Spec {
-    /// With everything that was left out.
-    pub fn filled(mut self) -> Spec {
-        self.launch.fill();
-        self.scaling.fill();
-        fill(&mut self.placement.host_grace_ms, limits::HOST_GRACE_MS);
-        fill(&mut self.restarts.max, Some(5));
-        fill(&mut self.restarts.window_ms, 10 * 60 * 1000);
-        fill(&mut self.restarts.backoff_min_ms, 1000);
-        fill(&mut self.restarts.backoff_max_ms, 60 * 1000);
-        fill(&mut self.restarts.jitter_percent, Some(20));
-        fill(&mut self.restarts.reset_ms, self.restarts.window_ms);
-        if self.update.max_unavailable == 0 && self.update.max_surge == 0 {
-            self.update.max_unavailable = 1;
-        }
-        fill(&mut self.update.max_failures, Some(3));
-        fill(&mut self.update.bake_ms, Some(10 * 1000));
-        self.traffic.fill();
-        self
-    }
-
-    /// Whether the number of instances follows the load.
-    pub fn scales(&self) -> bool {
-        self.scaling.min < self.scaling.max
-    }
-}
-
-impl Launch {
-    fn fill(&mut self) {
-        fill(&mut self.driver, "exec".to_owned());
-        fill(&mut self.stop_grace_ms, 10 * 1000);
-        if let Some(probe) = &mut self.probe {
-            fill(&mut probe.period_ms, 2000);
-            fill(&mut probe.timeout_ms, 1000);
-            fill(&mut probe.successes, 1);
-            fill(&mut probe.failures, 3);
-            fill(&mut probe.deadline_ms, 20 * 60 * 1000);
-            fill(&mut probe.patience_ms, 3 * 60 * 1000);
-        }
-    }
-}
-
-impl Scaling {
-    fn fill(&mut self) {
-        if self.min == 0 && self.max == 0 {
-            (self.min, self.max) = (1, 1);
-        }
-        fill(&mut self.max, self.min);
-        fill(&mut self.up_delay_ms, 30 * 1000);
-        fill(&mut self.down_delay_ms, 5 * 60 * 1000);
-        fill(&mut self.window_ms, 60 * 1000);
-    }
-}
-
-impl Traffic {
-    fn fill(&mut self) {
-        fill(&mut self.drain_ms, Some(10 * 1000));
-        fill(&mut self.held, 1000);
-        fill(&mut self.held_ms, 60 * 1000);
-        fill(&mut self.weight, 100);
-        if let Some(journal) = &mut self.journal {
-            fill(&mut journal.header, "idempotency-key".to_owned());
-            fill(&mut journal.requests, 1000);
-            fill(&mut journal.bytes, 64 * 1024);
-            fill(&mut journal.keep_ms, 10 * 60 * 1000);
-        }
-    }
 }
 
 #[cfg(test)]

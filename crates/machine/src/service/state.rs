@@ -1,45 +1,48 @@
-//! What a service and its instances can be, and what can become what. A move that is not in these tables is refused where it
-//! is applied, whoever asks for it.
+//! The states of services and instances, and the allowed transitions. `apply` rejects any other transition,
+//! regardless of the caller.
+//!
+//! Do not rename the variants of [`Desired`], [`Phase`] or [`InstanceState`]. `apply` formats them into
+//! events, which are replicated state (see [`mod@crate::apply`]).
 
-/// What is wanted of a service.
+/// The desired state of a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum Desired {
     /// Its instances run.
     Running = 0,
-    /// None runs, and nothing is forgotten: ids, ordinals, hosts, ports, data and versions stay.
+    /// No instance runs, but ids, ordinals, hosts, ports, data and versions are kept.
     Paused = 1,
-    /// It goes, with all that it has; for good.
+    /// The service and all its data are permanently deleted.
     Deleted = 2,
 }
 
-/// What is being done with a service.
+/// The lifecycle phase of a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum Phase {
-    /// Nobody has looked after it yet.
+    /// Not reconciled yet.
     Registered = 0,
-    /// Its first instances are being brought up.
+    /// Its first instances are starting.
     Initializing = 1,
-    /// All is as wanted, or being kept so.
+    /// Steady state: the owner maintains the desired instances.
     Running = 2,
     /// Instances are being replaced.
     Updating = 3,
-    /// The same, with those of the version before.
+    /// Instances are being replaced with the previous version.
     RollingBack = 4,
-    /// Its instances are being stopped, to stay.
+    /// Its instances are being stopped but kept.
     Stopping = 5,
-    /// None runs.
+    /// No instance runs.
     Stopped = 6,
     /// Its instances are being removed.
     Terminating = 7,
-    /// It has none any more: its records can go.
+    /// No instances remain, and its records can be deleted.
     Terminated = 8,
 }
 
 impl Phase {
-    /// Whether this may follow.
-    pub fn may_become(self, next: Phase) -> bool {
+    /// Whether the transition to `next` is allowed.
+    pub fn can_transition_to(self, next: Phase) -> bool {
         use Phase::*;
         let after: &[Phase] = match self {
             Registered => &[Initializing, Stopping, Stopped, Terminating, Terminated],
@@ -56,52 +59,52 @@ impl Phase {
     }
 }
 
-/// How a service does, as its clients see it.
+/// The health of a service from its clients' point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum Health {
-    /// Nothing is known yet.
+    /// Not determined yet.
     Unknown = 0,
-    /// As many instances are ready as are wanted.
+    /// The desired number of instances is ready.
     Ready = 1,
-    /// Some are.
+    /// Some instances are ready, but fewer than desired.
     Degraded = 2,
-    /// None is, and none is wanted.
+    /// No instance is ready, and none is desired.
     Idle = 3,
-    /// None is.
+    /// No instance is ready, although some are desired.
     NoneReady = 4,
 }
 
-/// What an instance is.
+/// The lifecycle state of an instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum InstanceState {
-    /// Waits for a host, or for its next start.
+    /// Waiting for a host or for its next start.
     Pending = 0,
-    /// Its host is told to start it.
+    /// Its host has been instructed to start it.
     Provisioning = 1,
-    /// It runs, and was not ready yet.
+    /// Running, but not ready yet.
     Starting = 2,
-    /// It takes requests.
+    /// Serving requests.
     Ready = 3,
-    /// It was ready, and is not.
+    /// Was ready earlier, but is not now.
     NotReady = 4,
-    /// It gets no new requests, and finishes those that it has.
+    /// Finishing in-flight requests without receiving new ones.
     Draining = 5,
-    /// Its host is told to stop it.
+    /// Its host has been instructed to stop it.
     Terminating = 6,
-    /// It does not run, and keeps ordinal, host, ports and data.
+    /// Stopped, but keeps its ordinal, host, ports and data.
     Offline = 7,
-    /// It failed, and is left for a look as it is, without requests. Of a service that is paused it does not run, either.
+    /// Failed and kept as it is for debugging, without traffic. It is stopped while the service is paused.
     Quarantined = 8,
-    /// It failed too often, and does not run.
+    /// Stopped after too many failures.
     Failed = 9,
-    /// Nothing was heard of its host for too long: another one has its place.
+    /// Its host was unreachable for too long, and it is replaced by another instance.
     Lost = 10,
 }
 
 impl InstanceState {
-    /// All of them.
+    /// All states.
     pub const ALL: [InstanceState; 11] = [
         InstanceState::Pending,
         InstanceState::Provisioning,
@@ -116,12 +119,12 @@ impl InstanceState {
         InstanceState::Lost,
     ];
 
-    /// Whether this may follow.
-    pub fn may_become(self, next: InstanceState) -> bool {
+    /// Whether the transition to `next` is allowed.
+    pub fn can_transition_to(self, next: InstanceState) -> bool {
         use InstanceState::*;
         let after: &[InstanceState] = match self {
             Pending => &[Provisioning, Offline, Failed],
-            // What has ended by itself waits for its next start.
+            // An instance that exits on its own returns to `Pending` for its next start.
             Provisioning => &[Starting, Ready, Pending, Terminating, Quarantined, Failed, Lost],
             Starting => &[Ready, Pending, Draining, Terminating, Quarantined, Failed, Lost],
             Ready => &[
@@ -135,19 +138,19 @@ impl InstanceState {
             ],
             NotReady => &[Ready, Pending, Draining, Terminating, Quarantined, Failed, Lost],
             Draining => &[Terminating, Pending, Failed, Lost],
-            // Stopped for another start, to stay, or after too many failures.
+            // It was stopped for a restart, to go offline, or after too many failures.
             Terminating => &[Pending, Offline, Failed, Lost],
             Offline => &[Pending],
             Quarantined => &[Terminating, Failed, Lost],
             Failed => &[Pending, Offline],
-            // Its host is back. It is kept if nobody has taken its place.
+            // Its host has returned. The instance is kept unless it was already replaced.
             Lost => &[NotReady, Draining, Terminating],
         };
         self == next || after.contains(&next)
     }
 
-    /// Whether its record may go: nothing of it is anywhere, or its host is gone.
-    pub fn may_go(self) -> bool {
+    /// Whether the instance's record may be removed, because it is stopped or its host is lost.
+    pub fn is_removable(self) -> bool {
         use InstanceState::*;
         match self {
             Pending | Terminating | Offline | Failed | Lost => true,
@@ -155,8 +158,8 @@ impl InstanceState {
         }
     }
 
-    /// Whether its host is to have it running.
-    pub fn is_to_run(self) -> bool {
+    /// Whether the instance's host should be running it.
+    pub fn should_run(self) -> bool {
         use InstanceState::*;
         match self {
             Provisioning | Starting | Ready | NotReady | Draining | Quarantined | Lost => true,
@@ -165,58 +168,63 @@ impl InstanceState {
     }
 }
 
-/// Why an instance failed, or was stopped.
+/// Why an instance failed or was stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum Cause {
-    /// It did not.
+    /// It has neither failed nor been stopped.
     None = 0,
     /// It could not be started.
     Launch = 1,
-    /// It ended by itself.
-    Ended = 2,
-    /// It was never ready in time.
+    /// It exited on its own.
+    Exited = 2,
+    /// It did not become ready before the startup deadline.
     Deadline = 3,
-    /// It was ready, and then not for too long.
+    /// It was ready, and then failed its probe for too long.
     Probe = 4,
-    /// Nothing was heard of its host.
+    /// Its host was unreachable.
     HostLost = 5,
-    /// Somebody, or a plan, wanted it so.
-    Wanted = 6,
+    /// A user or the planner stopped it.
+    Requested = 6,
 }
 
-/// What is said of an instance that was to run, and that its host has not any more though nobody had it stopped.
-pub const MISSED: &str = "its host does not have it any more";
+/// The event text for an instance that should be running but has disappeared from its host.
+///
+/// Do not reword it: it is stored in instances and events, and readers of those records compare against it.
+pub const MISSING_ON_HOST: &str = "its host does not have it any more";
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn whatever_runs_can_be_stopped_and_whatever_is_stopped_can_go() {
+    fn every_instance_state_can_reach_removal() {
         for state in InstanceState::ALL {
-            let leads_out = state.may_go()
+            let has_exit = state.is_removable()
                 || InstanceState::ALL
                     .iter()
-                    .any(|next| *next != state && state.may_become(*next) && next.may_go());
-            assert!(leads_out, "{state:?} has no way out");
+                    .any(|next| *next != state && state.can_transition_to(*next) && next.is_removable());
+            assert!(has_exit, "{state:?} has no way out");
         }
     }
 
     #[test]
-    fn nothing_that_may_be_running_goes_unseen() {
+    fn running_instances_must_be_stopped_before_removal() {
         use InstanceState::*;
         for state in [Provisioning, Starting, Ready, NotReady, Draining, Quarantined] {
-            assert!(state.is_to_run() && !state.may_go(), "{state:?}");
-            assert!(!state.may_become(Offline), "{state:?} was not stopped");
+            assert!(state.should_run() && !state.is_removable(), "{state:?}");
+            assert!(
+                !state.can_transition_to(Offline),
+                "{state:?} must be stopped before it goes offline"
+            );
         }
     }
 
     #[test]
-    fn a_service_that_is_deleted_does_not_come_back() {
+    fn deleted_service_cannot_be_revived() {
         for next in [Phase::Running, Phase::Initializing, Phase::Stopped] {
-            assert!(!Phase::Terminating.may_become(next), "{next:?}");
-            assert!(!Phase::Terminated.may_become(next), "{next:?}");
+            assert!(!Phase::Terminating.can_transition_to(next), "{next:?}");
+            assert!(!Phase::Terminated.can_transition_to(next), "{next:?}");
         }
     }
 }

@@ -1,8 +1,8 @@
-//! One revision of the model, as it is being made.
+//! Builds one revision of the reference model.
 
 use super::*;
 
-/// One revision being made.
+/// A revision in progress.
 pub(super) struct Edit<'m> {
     model: &'m mut Model,
     map: Map,
@@ -19,46 +19,46 @@ impl<'m> Edit<'m> {
         }
     }
 
-    pub(super) fn run(&mut self, taken: &Taken) -> TxnDone {
+    pub(super) fn run(&mut self, taken: &SelectedBranch) -> TxnResult {
         let next = self.model.revision + 1;
         let mut responses = Vec::new();
         for op in &taken.ops {
-            let (revision, done) = match op {
+            let (revision, result) = match op {
                 Step::Plain(Operation::Put(put)) => {
                     let before = self.put(put).filter(|_| put.prev_kv);
-                    (next, OperationDone::Put(Put { prev_kv: before }))
+                    (next, OperationResult::Put(Put { prev_kv: before }))
                 }
                 Step::Plain(Operation::DeleteRange(delete)) => {
                     let keys: Vec<Bytes> = self
                         .map
                         .keys()
-                        .filter(|key| holds(&delete.key, &delete.range_end, key))
+                        .filter(|key| range_contains(&delete.key, &delete.range_end, key))
                         .cloned()
                         .collect();
-                    let gone: Vec<KeyValue> = keys.iter().map(|key| self.delete(key)).collect();
-                    let deleted = gone.len() as i64;
-                    let prev_kvs = if delete.prev_kv { gone } else { Vec::new() };
+                    let removed: Vec<KeyValue> = keys.iter().map(|key| self.delete(key)).collect();
+                    let deleted = removed.len() as i64;
+                    let prev_kvs = if delete.prev_kv { removed } else { Vec::new() };
                     (
                         self.current(),
-                        OperationDone::Deleted(Deleted { deleted, prev_kvs }),
+                        OperationResult::Deleted(Deleted { deleted, prev_kvs }),
                     )
                 }
                 Step::Plain(Operation::Range(request)) if request.revision <= 0 => {
-                    (self.current(), OperationDone::Range(range(&self.map, request)))
+                    (self.current(), OperationResult::Range(range(&self.map, request)))
                 }
                 Step::Plain(Operation::Range(request)) => (
                     self.current(),
-                    OperationDone::Range(range(&self.model.at[&request.revision], request)),
+                    OperationResult::Range(range(&self.model.at[&request.revision], request)),
                 ),
                 Step::Plain(Operation::Txn(_)) => unreachable!("resolved before"),
-                Step::Nested(taken) => (0, OperationDone::Txn(self.run(taken))),
+                Step::Nested(taken) => (0, OperationResult::Txn(self.run(taken))),
             };
             responses.push(ResponseOp {
                 revision,
-                done: Some(done),
+                result: Some(result),
             });
         }
-        TxnDone {
+        TxnResult {
             succeeded: taken.success,
             responses,
         }

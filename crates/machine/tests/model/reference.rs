@@ -1,4 +1,4 @@
-//! A simple model of one key space: a map per revision, and nothing else. It says what the machine must answer.
+//! A reference model of one key space, which stores a full map per revision. It defines the expected replies.
 
 use std::collections::BTreeMap;
 
@@ -30,29 +30,29 @@ pub struct Session {
     pub used_ms: u64,
 }
 
-/// The whole model.
+/// The model's state.
 #[derive(Clone, Debug, Default)]
 pub struct Model {
     pub clock_ms: u64,
     pub revision: i64,
     pub compact: i64,
-    /// What was there at each revision.
+    /// The contents at each revision.
     pub at: BTreeMap<i64, Map>,
     pub events: BTreeMap<i64, Vec<Event>>,
     pub leases: BTreeMap<i64, Lease>,
     pub sessions: BTreeMap<u64, Session>,
-    /// Nobody is served any more.
+    /// The namespace was deleted, and requests are rejected.
     pub deleted: bool,
 }
 
-fn refused(kind: RefusalKind) -> Done {
-    Done::Refused(Refusal {
+fn refused(kind: RefusalKind) -> CommandResult {
+    CommandResult::Refused(Refusal {
         kind: kind as i32,
         ..Default::default()
     })
 }
 
-pub fn holds(key: &Bytes, end: &Bytes, probe: &Bytes) -> bool {
+pub fn range_contains(key: &Bytes, end: &Bytes, probe: &Bytes) -> bool {
     match end.as_ref() {
         [] => probe == key,
         [0] => probe >= key,
@@ -78,11 +78,11 @@ impl Model {
         if self.deleted && !matches!(body, Body::NamespaceDelete(_)) {
             return self.reply(refused(RefusalKind::NotFound));
         }
-        let about = matches!(
+        let sessionless = matches!(
             body,
             Body::SessionOpen(_) | Body::SessionExpire(_) | Body::NamespaceDelete(_)
         );
-        if command.client_id != 0 && !about {
+        if command.client_id != 0 && !sessionless {
             let Some(session) = self.sessions.get(&command.client_id) else {
                 return self.reply(refused(RefusalKind::SessionExpired));
             };
@@ -90,15 +90,15 @@ impl Model {
                 return self.reply(refused(RefusalKind::SessionExpired));
             }
             if let Some(reply) = session.replies.get(&command.seq).cloned() {
-                self.sessions.get_mut(&command.client_id).expect("there").used_ms = self.clock_ms;
+                self.sessions.get_mut(&command.client_id).expect("exists").used_ms = self.clock_ms;
                 return reply;
             }
         }
-        let done = self.body(command.client_id, body);
-        let reply = self.reply(done);
-        if command.client_id != 0 && !about {
+        let result = self.body(command.client_id, body);
+        let reply = self.reply(result);
+        if command.client_id != 0 && !sessionless {
             let clock_ms = self.clock_ms;
-            let session = self.sessions.get_mut(&command.client_id).expect("there");
+            let session = self.sessions.get_mut(&command.client_id).expect("exists");
             session.used_ms = clock_ms;
             session.last = session.last.max(command.seq);
             session.replies.insert(command.seq, reply.clone());
@@ -108,14 +108,14 @@ impl Model {
         reply
     }
 
-    fn reply(&self, done: Done) -> Reply {
+    fn reply(&self, result: CommandResult) -> Reply {
         Reply {
             revision: if self.deleted { 0 } else { self.revision },
-            done: Some(done),
+            result: Some(result),
         }
     }
 
-    fn body(&mut self, client_id: u64, body: &Body) -> Done {
+    fn body(&mut self, client_id: u64, body: &Body) -> CommandResult {
         match body {
             Body::Put(put) => self.one(RequestOp {
                 operation: Some(Operation::Put(put.clone())),
@@ -123,14 +123,14 @@ impl Model {
             Body::DeleteRange(delete) => self.one(RequestOp {
                 operation: Some(Operation::DeleteRange(delete.clone())),
             }),
-            Body::Txn(txn) => self.txn(txn).map_or_else(refused, Done::Txn),
+            Body::Txn(txn) => self.txn(txn).map_or_else(refused, CommandResult::Txn),
             Body::Compact(compact) if compact.revision <= self.compact => refused(RefusalKind::Compacted),
             Body::Compact(compact) if compact.revision > self.revision => {
                 refused(RefusalKind::FutureRevision)
             }
             Body::Compact(compact) => {
                 self.compact = compact.revision;
-                Done::Empty(Empty {})
+                CommandResult::Empty(Empty {})
             }
             Body::LeaseGrant(grant) if self.leases.contains_key(&grant.id) => {
                 refused(RefusalKind::LeaseExists)
@@ -146,25 +146,25 @@ impl Model {
                         generation: 1,
                     },
                 );
-                Done::Lease(LeaseDone { id: grant.id, ttl_s })
+                CommandResult::Lease(LeaseResult { id: grant.id, ttl_s })
             }
             Body::LeaseRevoke(lease) if self.leases.contains_key(&lease.id) => {
                 self.end_lease(lease.id);
-                Done::Empty(Empty {})
+                CommandResult::Empty(Empty {})
             }
             Body::LeaseKeepAlive(lease)
                 if self
                     .leases
                     .get(&lease.id)
-                    .is_some_and(|known| known.deadline_ms > self.clock_ms) =>
+                    .is_some_and(|stored| stored.deadline_ms > self.clock_ms) =>
             {
                 let clock_ms = self.clock_ms;
-                let known = self.leases.get_mut(&lease.id).expect("there");
-                known.deadline_ms = clock_ms + known.ttl_s as u64 * 1000;
-                known.generation += 1;
-                Done::Lease(LeaseDone {
+                let stored = self.leases.get_mut(&lease.id).expect("exists");
+                stored.deadline_ms = clock_ms + stored.ttl_s as u64 * 1000;
+                stored.generation += 1;
+                CommandResult::Lease(LeaseResult {
                     id: lease.id,
-                    ttl_s: known.ttl_s,
+                    ttl_s: stored.ttl_s,
                 })
             }
             Body::LeaseRevoke(_) | Body::LeaseKeepAlive(_) => refused(RefusalKind::LeaseNotFound),
@@ -175,28 +175,28 @@ impl Model {
                 if due {
                     self.end_lease(expire.id);
                 }
-                Done::Empty(Empty {})
+                CommandResult::Empty(Empty {})
             }
             Body::SessionOpen(_) => {
                 let clock_ms = self.clock_ms;
                 self.sessions.entry(client_id).or_default().used_ms = clock_ms;
-                Done::Empty(Empty {})
+                CommandResult::Empty(Empty {})
             }
             Body::SessionExpire(expire) => {
                 let before = self.sessions.len();
-                let since = expire.silent_since_ms.min(self.clock_ms);
+                let since = expire.idle_since_ms.min(self.clock_ms);
                 self.sessions.retain(|_, session| session.used_ms >= since);
                 let removed = (before - self.sessions.len()) as u64;
-                Done::Step(StepDone {
+                CommandResult::Step(StepResult {
                     remaining: false,
                     removed,
                 })
             }
-            Body::Tick(_) | Body::NamespaceConfigure(_) => Done::Empty(Empty {}),
+            Body::Tick(_) | Body::NamespaceConfigure(_) => CommandResult::Empty(Empty {}),
             Body::NamespaceDelete(_) => {
                 self.deleted = true;
                 self.leases.clear();
-                Done::Empty(Empty {})
+                CommandResult::Empty(Empty {})
             }
             Body::CompactStep(_) | Body::Meta(_) | Body::Restore(_) | Body::Service(_) => {
                 unreachable!("not generated here")
@@ -219,8 +219,9 @@ impl Model {
         edit.finish();
     }
 
-    /// One operation alone is a transaction of it, except for the order of its checks.
-    fn one(&mut self, op: RequestOp) -> Done {
+    /// A single operation behaves like a transaction that contains only it, except for the order of its
+    /// checks.
+    fn one(&mut self, op: RequestOp) -> CommandResult {
         let txn = TxnRequest {
             success: vec![op.clone()],
             ..Default::default()
@@ -231,23 +232,25 @@ impl Model {
         {
             return refused(RefusalKind::LeaseNotFound);
         }
-        let mut done = match self.txn(&txn) {
-            Ok(done) => done,
+        let mut result = match self.txn(&txn) {
+            Ok(result) => result,
             Err(kind) => return refused(kind),
         };
-        match done.responses.remove(0).done.expect("one") {
-            OperationDone::Put(put) => Done::Put(put),
-            OperationDone::Deleted(deleted) => Done::Deleted(deleted),
-            OperationDone::Range(_) | OperationDone::Txn(_) => unreachable!("not asked alone"),
+        match result.responses.remove(0).result.expect("one") {
+            OperationResult::Put(put) => CommandResult::Put(put),
+            OperationResult::Deleted(deleted) => CommandResult::Deleted(deleted),
+            OperationResult::Range(_) | OperationResult::Txn(_) => {
+                unreachable!("only puts and deletes run alone")
+            }
         }
     }
 
-    fn txn(&mut self, txn: &TxnRequest) -> Result<TxnDone, RefusalKind> {
+    fn txn(&mut self, txn: &TxnRequest) -> Result<TxnResult, RefusalKind> {
         self.shape(txn)?;
         for branch in [&txn.success, &txn.failure] {
-            touched(branch)?;
+            write_set(branch)?;
         }
-        let taken = self.taken(txn);
+        let taken = self.select_branch(txn);
         let mut ops = Vec::new();
         flatten(&taken, &mut ops);
         for op in &ops {
@@ -272,9 +275,9 @@ impl Model {
             }
         }
         let mut edit = Edit::new(self);
-        let done = edit.run(&taken);
+        let result = edit.run(&taken);
         edit.finish();
-        Ok(done)
+        Ok(result)
     }
 
     fn shape(&self, txn: &TxnRequest) -> Result<(), RefusalKind> {
@@ -293,13 +296,13 @@ impl Model {
         Ok(())
     }
 
-    /// The transaction with only the branches taken left, all under `success`; `failure` says which by being empty.
-    fn taken(&self, txn: &TxnRequest) -> Taken {
+    /// Evaluates the compares and returns the selected branch, with nested transactions resolved too.
+    fn select_branch(&self, txn: &TxnRequest) -> SelectedBranch {
         let success = txn.compare.iter().all(|compare| {
             let kvs: Vec<_> = self
                 .now()
                 .values()
-                .filter(|kv| holds(&compare.key, &compare.range_end, &kv.key))
+                .filter(|kv| range_contains(&compare.key, &compare.range_end, &kv.key))
                 .collect();
             if kvs.is_empty() {
                 return compare.target != 3 && compares(compare, &KeyValue::default());
@@ -310,16 +313,16 @@ impl Model {
         let ops = branch
             .iter()
             .map(|op| match op.operation.clone().expect("generated") {
-                Operation::Txn(nested) => Step::Nested(self.taken(&nested)),
+                Operation::Txn(nested) => Step::Nested(self.select_branch(&nested)),
                 operation => Step::Plain(operation),
             });
-        Taken {
+        SelectedBranch {
             success,
             ops: ops.collect(),
         }
     }
 
-    /// A range at the current state or an earlier one.
+    /// A range read at the current or a past revision.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, RefusalKind> {
         if self.deleted {
             return Err(RefusalKind::NotFound);
@@ -346,7 +349,7 @@ impl Model {
             return Err(RefusalKind::Compacted);
         }
         let events = self.events.range(from..).flat_map(|(_, events)| events);
-        let events = events.filter(|event| holds(key, end, &event.kv.key));
+        let events = events.filter(|event| range_contains(key, end, &event.kv.key));
         Ok(events
             .map(|event| HistoryEvent {
                 delete: event.kind == EventKind::Delete,
@@ -384,17 +387,17 @@ impl Model {
     }
 }
 
-struct Taken {
+struct SelectedBranch {
     success: bool,
     ops: Vec<Step>,
 }
 
 enum Step {
     Plain(Operation),
-    Nested(Taken),
+    Nested(SelectedBranch),
 }
 
-fn flatten<'t>(taken: &'t Taken, into: &mut Vec<&'t Operation>) {
+fn flatten<'t>(taken: &'t SelectedBranch, into: &mut Vec<&'t Operation>) {
     for op in &taken.ops {
         match op {
             Step::Plain(operation) => into.push(operation),
@@ -403,25 +406,25 @@ fn flatten<'t>(taken: &'t Taken, into: &mut Vec<&'t Operation>) {
     }
 }
 
-/// Puts (range end empty) and deletes of a list, refused if two of them can meet on a key.
-fn touched(ops: &[RequestOp]) -> Result<Vec<(bool, Bytes, Bytes)>, RefusalKind> {
+/// Returns `(is_put, key, range_end)` for each write in a list. Fails if a put overlaps another write.
+fn write_set(ops: &[RequestOp]) -> Result<Vec<(bool, Bytes, Bytes)>, RefusalKind> {
     let mut all: Vec<(bool, Bytes, Bytes)> = Vec::new();
     for op in ops {
-        let these = match op.operation.as_ref().expect("generated") {
+        let op_writes = match op.operation.as_ref().expect("generated") {
             Operation::Put(put) => vec![(true, put.key.clone(), Bytes::new())],
             Operation::DeleteRange(delete) => vec![(false, delete.key.clone(), delete.range_end.clone())],
             Operation::Txn(nested) => {
-                let mut both = touched(&nested.success)?;
-                both.extend(touched(&nested.failure)?);
+                let mut both = write_set(&nested.success)?;
+                both.extend(write_set(&nested.failure)?);
                 both
             }
             Operation::Range(_) => Vec::new(),
         };
-        for (put, key, end) in &these {
+        for (put, key, end) in &op_writes {
             for (other_put, other_key, other_end) in &all {
                 let meets = match (put, other_put) {
-                    (true, _) => holds(other_key, other_end, key),
-                    (false, true) => holds(key, end, other_key),
+                    (true, _) => range_contains(other_key, other_end, key),
+                    (false, true) => range_contains(key, end, other_key),
                     (false, false) => false,
                 };
                 if meets {
@@ -429,7 +432,7 @@ fn touched(ops: &[RequestOp]) -> Result<Vec<(bool, Bytes, Bytes)>, RefusalKind> 
                 }
             }
         }
-        all.extend(these);
+        all.extend(op_writes);
     }
     Ok(all)
 }
@@ -448,7 +451,7 @@ fn compares(compare: &Compare, kv: &KeyValue) -> bool {
 fn range(map: &Map, request: &RangeRequest) -> RangeResponse {
     let mut kvs: Vec<KeyValue> = map
         .values()
-        .filter(|kv| holds(&request.key, &request.range_end, &kv.key))
+        .filter(|kv| range_contains(&request.key, &request.range_end, &kv.key))
         .cloned()
         .collect();
     let count = kvs.len() as i64;

@@ -1,22 +1,22 @@
-//! Tables for the balancer.
+//! Table-driven tests for leader balancing.
 
 use std::collections::BTreeSet;
 
-use machine::record::meta::{ClusterMap, Node, Partition, Replica};
+use machine::record::meta::{Cluster, ClusterMap, LeaderPin, Node, Partition, Replica};
 use types::{NodeId, PartitionId, ReplicaId};
 
 use super::plan_leaders;
-use crate::input::{Observed, PartitionSeen, Policy};
+use crate::input::{ObservedCluster, ObservedPartition, PlacementPolicy};
 
-fn cluster(nodes: u64, leaders: &[u64]) -> (ClusterMap, Observed) {
+fn cluster(nodes: u64, leaders: &[u64]) -> (ClusterMap, ObservedCluster) {
     let mut map = ClusterMap::default();
-    let mut seen = Observed::default();
+    let mut observed = ObservedCluster::default();
     for id in 1..=nodes {
         map.nodes.push(Node {
             id,
             ..Default::default()
         });
-        seen.alive.insert(NodeId(id));
+        observed.alive.insert(NodeId(id));
     }
     for (n, leader) in leaders.iter().enumerate() {
         let replicas: Vec<Replica> = (1..=nodes)
@@ -33,106 +33,111 @@ fn cluster(nodes: u64, leaders: &[u64]) -> (ClusterMap, Observed) {
             generation: 1,
             replicas,
         });
-        let group = PartitionSeen {
+        let group = ObservedPartition {
             leader: Some(NodeId(*leader)),
             caught_up: voters.clone(),
             voters,
             learners: BTreeSet::new(),
         };
-        seen.partitions.insert(PartitionId(n as u32), group);
+        observed.partitions.insert(PartitionId(n as u32), group);
     }
-    (map, seen)
+    (map, observed)
 }
 
-fn check(nodes: u64, leaders: &[u64], avoid: &[u64], wanted: &[usize]) {
-    let (map, mut seen) = cluster(nodes, leaders);
-    seen.avoid_leaders = avoid.iter().map(|id| NodeId(*id)).collect();
+fn check(nodes: u64, leaders: &[u64], avoid: &[u64], expected: &[usize]) {
+    let (map, mut observed) = cluster(nodes, leaders);
+    observed.avoid_leaders = avoid.iter().map(|id| NodeId(*id)).collect();
     let plan = plan_leaders(
         &map,
-        &seen,
-        &Policy {
+        &observed,
+        &PlacementPolicy {
             transfers: 1000,
-            ..Policy::default()
+            ..PlacementPolicy::default()
         },
     );
     for step in &plan {
-        seen.partitions.get_mut(&step.partition).expect("known").leader = Some(step.to);
+        observed
+            .partitions
+            .get_mut(&step.partition)
+            .expect("it exists")
+            .leader = Some(step.to);
     }
     let counts: Vec<usize> = (1..=nodes)
         .map(|node| {
-            seen.partitions
+            observed
+                .partitions
                 .values()
                 .filter(|group| group.leader == Some(NodeId(node)))
                 .count()
         })
         .collect();
-    assert_eq!(counts, wanted, "plan {plan:?}");
+    assert_eq!(counts, expected, "plan {plan:?}");
 }
 
 #[test]
-fn all_on_one_node_spread_evenly() {
+fn leaders_on_one_node_spread_evenly() {
     check(3, &[1; 16], &[], &[6, 5, 5]);
 }
 
 #[test]
-fn even_stays() {
-    let (map, seen) = cluster(3, &[1, 2, 3, 1, 2, 3, 1]);
-    assert_eq!(plan_leaders(&map, &seen, &Policy::default()), vec![]);
+fn balanced_cluster_needs_no_transfers() {
+    let (map, observed) = cluster(3, &[1, 2, 3, 1, 2, 3, 1]);
+    assert_eq!(plan_leaders(&map, &observed, &PlacementPolicy::default()), vec![]);
 }
 
 #[test]
-fn forbidden_node_loses_all() {
+fn ineligible_node_loses_all_leaders() {
     check(3, &[1, 1, 2, 3], &[1], &[0, 2, 2]);
 }
 
 #[test]
 fn lagging_replicas_are_not_chosen() {
-    let (map, mut seen) = cluster(2, &[1, 1, 1]);
-    for group in seen.partitions.values_mut() {
+    let (map, mut observed) = cluster(2, &[1, 1, 1]);
+    for group in observed.partitions.values_mut() {
         group.caught_up.clear();
     }
-    assert_eq!(plan_leaders(&map, &seen, &Policy::default()), vec![]);
+    assert_eq!(plan_leaders(&map, &observed, &PlacementPolicy::default()), vec![]);
 }
 
-/// Found by mutation: nothing asked for fewer moves than were worth making.
 #[test]
-fn no_plan_moves_more_leaders_than_the_policy_says() {
-    let (map, seen) = cluster(3, &[1; 16]);
+fn plan_respects_transfer_limit() {
+    let (map, observed) = cluster(3, &[1; 16]);
     for transfers in [0, 1, 4] {
-        let policy = Policy {
+        let policy = PlacementPolicy {
             transfers,
-            ..Policy::default()
+            ..PlacementPolicy::default()
         };
-        assert_eq!(plan_leaders(&map, &seen, &policy).len(), transfers);
+        assert_eq!(plan_leaders(&map, &observed, &policy).len(), transfers);
     }
 }
 
-/// The first transfer of a plan, as what goes where.
-fn first(map: &ClusterMap, seen: &Observed) -> Option<(u32, u64, u64)> {
-    let plan = plan_leaders(map, seen, &Policy::default());
+/// Returns the plan's first transfer as (partition, from, to).
+fn first(map: &ClusterMap, observed: &ObservedCluster) -> Option<(u32, u64, u64)> {
+    let plan = plan_leaders(map, observed, &PlacementPolicy::default());
     plan.first()
         .map(|step| (step.partition.0, step.from.0, step.to.0))
 }
 
 #[test]
-fn a_forbidden_node_is_relieved_before_anything_is_evened_out() {
+fn ineligible_node_is_evacuated_before_balancing() {
     for leaders in [&[2, 2, 2, 2, 2, 2, 1, 3][..], &[2, 1], &[2, 2, 2, 2, 2, 2, 1]] {
-        let (map, mut seen) = cluster(3, leaders);
-        seen.avoid_leaders.insert(NodeId(1));
-        let moved = first(&map, &seen).expect("there is something to move");
+        let (map, mut observed) = cluster(3, leaders);
+        observed.avoid_leaders.insert(NodeId(1));
+        let moved = first(&map, &observed).expect("a transfer is planned");
         assert_eq!(moved.1, 1, "{leaders:?}: {moved:?}");
     }
 }
 
 #[test]
-fn several_forbidden_nodes_lose_all() {
+fn several_ineligible_nodes_lose_all_leaders() {
     check(4, &[1, 1, 2, 3], &[1, 2], &[0, 0, 2, 2]);
 }
 
 #[test]
-fn the_transfer_that_evens_out_most_comes_first() {
-    // Partition 0 can go from five leaders to three, partition 8 from four to none.
-    let (mut map, mut seen) = cluster(4, &[1, 1, 1, 1, 1, 3, 3, 3, 2, 2, 2, 2]);
+fn largest_imbalance_is_fixed_first() {
+    // Partition 0 can move from a node with five leaders to one with three, and partition 8 from a node with
+    // four to one with none.
+    let (mut map, mut observed) = cluster(4, &[1, 1, 1, 1, 1, 3, 3, 3, 2, 2, 2, 2]);
     let on = |replica: &Replica, nodes: &[u64]| nodes.contains(&replica.node);
     for partition in &mut map.partitions {
         let nodes: &[u64] = match partition.id {
@@ -144,11 +149,36 @@ fn the_transfer_that_evens_out_most_comes_first() {
         };
         partition.replicas.retain(|replica| on(replica, nodes));
     }
-    assert_eq!(first(&map, &seen), Some((8, 2, 4)));
-    // Whichever comes first in the map.
+    assert_eq!(first(&map, &observed), Some((8, 2, 4)));
+    // The order of partitions in the map does not matter.
     map.partitions.swap(0, 8);
-    assert_eq!(first(&map, &seen), Some((8, 2, 4)));
-    // With nobody to take it, the smaller step is made.
-    seen.alive.remove(&NodeId(4));
-    assert_eq!(first(&map, &seen), Some((0, 1, 3)));
+    assert_eq!(first(&map, &observed), Some((8, 2, 4)));
+    // When the best target is dead, the next best transfer is chosen.
+    observed.alive.remove(&NodeId(4));
+    assert_eq!(first(&map, &observed), Some((0, 1, 3)));
+}
+
+#[test]
+fn a_pinned_leader_stays_while_its_node_is_eligible() {
+    let (mut map, mut observed) = cluster(3, &[1, 1, 1]);
+    let leader_pins = [(0, 1), (1, 3)].map(|(partition, node)| LeaderPin { partition, node });
+    map.cluster = Some(Cluster {
+        leader_pins: leader_pins.to_vec(),
+        ..Cluster::default()
+    });
+    let moves = |observed: &ObservedCluster, ignore_pins| {
+        let policy = PlacementPolicy {
+            ignore_pins,
+            ..PlacementPolicy::default()
+        };
+        let plan = plan_leaders(&map, observed, &policy);
+        plan.iter()
+            .map(|step| (step.partition.0, step.to.0))
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(moves(&observed, false), [(1, 3), (2, 2)]);
+    assert_eq!(moves(&observed, true), [(0, 2), (1, 3)]);
+    observed.avoid_leaders.insert(NodeId(1));
+    observed.alive.remove(&NodeId(3));
+    assert_eq!(moves(&observed, false), [(0, 2), (1, 2), (2, 2)]);
 }

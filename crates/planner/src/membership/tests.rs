@@ -1,29 +1,35 @@
-//! Tables for single steps.
+//! Table-driven tests for single membership changes.
 
 use machine::record::meta::{Partition, Replica};
 use types::{NodeId, ReplicaId};
 
-use super::{Change, Members, next_change};
+use super::{GroupMembership, MembershipChange, next_change};
 
 fn ids(list: &[u64]) -> std::collections::BTreeSet<ReplicaId> {
     list.iter().map(|id| ReplicaId(*id)).collect()
 }
 
-/// Replica n is on node n, and so are n + 10, n + 20 and so on; the leader is the first voter.
-fn check(wanted: &[(u64, bool)], voters: &[u64], learners: &[u64], caught_up: &[u64], change: Change) {
-    check_more(wanted, voters, learners, caught_up, false, false, change);
+/// Replicas n, n + 10, n + 20 and so on are on node n. The first voter is the leader.
+fn check(
+    desired: &[(u64, bool)],
+    voters: &[u64],
+    learners: &[u64],
+    caught_up: &[u64],
+    change: MembershipChange,
+) {
+    check_with_flags(desired, voters, learners, caught_up, false, false, change);
 }
 
-fn check_more(
-    wanted: &[(u64, bool)],
+fn check_with_flags(
+    desired: &[(u64, bool)],
     voters: &[u64],
     learners: &[u64],
     caught_up: &[u64],
     joint: bool,
-    impatient: bool,
-    change: Change,
+    allow_partial: bool,
+    change: MembershipChange,
 ) {
-    let replicas = wanted
+    let replicas = desired
         .iter()
         .map(|(id, voter)| Replica {
             id: *id,
@@ -37,8 +43,8 @@ fn check_more(
         generation: 1,
         replicas,
     };
-    let members = Members {
-        own: ReplicaId(voters[0]),
+    let members = GroupMembership {
+        leader: ReplicaId(voters[0]),
         voters: ids(voters),
         learners: ids(learners),
         caught_up: ids(caught_up),
@@ -49,152 +55,226 @@ fn check_more(
             .map(|id| (ReplicaId(*id), NodeId(id % 10)))
             .collect(),
     };
-    assert_eq!(next_change(&partition, &members, impatient), change);
+    assert_eq!(next_change(&partition, &members, allow_partial), change);
 }
 
 const ALL: &[(u64, bool)] = &[(1, true), (2, true), (3, true)];
 
 #[test]
-fn one_becomes_three_in_one_change_of_voters() {
-    check(ALL, &[1], &[], &[1], Change::AddLearner(ReplicaId(2), NodeId(2)));
+fn one_voter_grows_to_three_in_one_change() {
+    check(
+        ALL,
+        &[1],
+        &[],
+        &[1],
+        MembershipChange::AddLearner(ReplicaId(2), NodeId(2)),
+    );
     check(
         ALL,
         &[1],
         &[2],
         &[1, 2],
-        Change::AddLearner(ReplicaId(3), NodeId(3)),
+        MembershipChange::AddLearner(ReplicaId(3), NodeId(3)),
     );
-    check(ALL, &[1], &[2, 3], &[1, 2], Change::Wait);
-    check_more(
+    check(ALL, &[1], &[2, 3], &[1, 2], MembershipChange::Wait);
+    check_with_flags(
         ALL,
         &[1],
         &[2, 3],
         &[1, 2],
         false,
         true,
-        Change::SetVoters(ids(&[1, 2])),
+        MembershipChange::SetVoters(ids(&[1, 2])),
     );
-    check(ALL, &[1], &[2, 3], &[1, 2, 3], Change::SetVoters(ids(&[1, 2, 3])));
-    check_more(
+    check(
+        ALL,
+        &[1],
+        &[2, 3],
+        &[1, 2, 3],
+        MembershipChange::SetVoters(ids(&[1, 2, 3])),
+    );
+    check_with_flags(
         ALL,
         &[1, 2, 3],
         &[],
         &[1, 2, 3],
         true,
         false,
-        Change::SetVoters(ids(&[1, 2, 3])),
+        MembershipChange::SetVoters(ids(&[1, 2, 3])),
     );
-    check(ALL, &[1, 2, 3], &[], &[1], Change::Done);
+    check(ALL, &[1, 2, 3], &[], &[1], MembershipChange::Done);
 }
 
-/// A change to what is there already would be an entry for nothing, and another, and another.
+/// Proposing the current configuration again would append useless entries forever.
 #[test]
-fn a_leader_that_is_to_go_waits_for_an_heir() {
-    check(&[(2, true), (3, true)], &[1, 2, 3], &[], &[1], Change::Wait);
+fn departing_leader_waits_for_transfer_target() {
+    check(
+        &[(2, true), (3, true)],
+        &[1, 2, 3],
+        &[],
+        &[1],
+        MembershipChange::Wait,
+    );
 }
 
 #[test]
-fn leader_hands_over_before_it_goes() {
+fn leader_transfers_leadership_before_removal() {
     let moved = &[(2, true), (3, true), (4, true)];
     check(
         moved,
         &[1, 2, 3],
         &[4],
         &[1, 2, 3, 4],
-        Change::HandOver(ReplicaId(2)),
+        MembershipChange::TransferLeadership(ReplicaId(2)),
     );
     check(
         moved,
         &[2, 1, 3],
         &[4],
         &[1, 2, 3, 4],
-        Change::SetVoters(ids(&[2, 3, 4])),
+        MembershipChange::SetVoters(ids(&[2, 3, 4])),
     );
     check(
         moved,
         &[2, 3, 4],
         &[1],
         &[1, 2, 3, 4],
-        Change::RemoveLearner(ReplicaId(1)),
+        MembershipChange::RemoveLearner(ReplicaId(1)),
     );
-    check(&[(2, true)], &[1], &[2], &[1, 2], Change::SetVoters(ids(&[1, 2])));
+    check(
+        &[(2, true)],
+        &[1],
+        &[2],
+        &[1, 2],
+        MembershipChange::SetVoters(ids(&[1, 2])),
+    );
     check(
         &[(2, true)],
         &[1, 2],
         &[],
         &[1, 2],
-        Change::HandOver(ReplicaId(2)),
+        MembershipChange::TransferLeadership(ReplicaId(2)),
     );
 }
 
 #[test]
-fn a_change_half_done_ends_before_its_leader_hands_over() {
-    let wanted = &[(2, true)];
-    let both = Change::SetVoters(ids(&[1, 2]));
-    check_more(wanted, &[1, 2], &[], &[1, 2], true, false, both);
+fn joint_consensus_completes_before_leadership_transfer() {
+    let desired = &[(2, true)];
+    let both = MembershipChange::SetVoters(ids(&[1, 2]));
+    check_with_flags(desired, &[1, 2], &[], &[1, 2], true, false, both);
 }
 
 #[test]
 fn learners_stay_learners() {
-    check(&[(1, true), (2, false)], &[1], &[2], &[], Change::Done);
+    check(&[(1, true), (2, false)], &[1], &[2], &[], MembershipChange::Done);
     check(
         &[(1, true), (2, false)],
         &[1, 2],
         &[],
         &[1, 2],
-        Change::SetVoters(ids(&[1])),
+        MembershipChange::SetVoters(ids(&[1])),
     );
 }
 
-/// A node that was emptied, or whose replica was damaged, is to hold another replica before the group has dropped the
-/// first.
+/// After a drain or corruption, a node can be assigned a new replica before the group has removed its old
+/// one.
 #[test]
-fn what_stands_in_the_way_on_its_node_goes_first() {
-    let again = &[(1, true), (2, true), (13, true)];
+fn obsolete_member_on_same_node_is_removed_first() {
+    let reassigned = &[(1, true), (2, true), (13, true)];
     let clear = |voters: &[u64], learners: &[u64], caught_up: &[u64], change| {
-        check(again, voters, learners, caught_up, change);
+        check(reassigned, voters, learners, caught_up, change);
     };
-    clear(&[1, 2], &[3, 13], &[1, 2, 3], Change::RemoveLearner(ReplicaId(3)));
-    clear(&[1, 2, 3], &[13], &[1, 2, 3], Change::SetVoters(ids(&[1, 2])));
-    clear(&[3, 1, 2], &[13], &[1, 2, 3], Change::HandOver(ReplicaId(1)));
-    clear(&[1, 2, 3], &[], &[1, 2, 3], Change::SetVoters(ids(&[1, 2])));
-    // Nobody to lead instead: what was wanted from the start goes on.
-    clear(&[3, 1, 2], &[13], &[3], Change::Wait);
-    // The first is away: as ever.
-    clear(&[1, 2], &[13], &[1, 2], Change::Wait);
-    clear(&[1, 2], &[13], &[1, 2, 13], Change::SetVoters(ids(&[1, 2, 13])));
-    // It has begun already, so nothing was in its way.
+    clear(
+        &[1, 2],
+        &[3, 13],
+        &[1, 2, 3],
+        MembershipChange::RemoveLearner(ReplicaId(3)),
+    );
+    clear(
+        &[1, 2, 3],
+        &[13],
+        &[1, 2, 3],
+        MembershipChange::SetVoters(ids(&[1, 2])),
+    );
+    clear(
+        &[3, 1, 2],
+        &[13],
+        &[1, 2, 3],
+        MembershipChange::TransferLeadership(ReplicaId(1)),
+    );
+    clear(
+        &[1, 2, 3],
+        &[],
+        &[1, 2, 3],
+        MembershipChange::SetVoters(ids(&[1, 2])),
+    );
+    // There is no transfer target, so the regular change proceeds, which here means waiting.
+    clear(&[3, 1, 2], &[13], &[3], MembershipChange::Wait);
+    // The old replica is already removed, so the regular rules apply.
+    clear(&[1, 2], &[13], &[1, 2], MembershipChange::Wait);
+    clear(
+        &[1, 2],
+        &[13],
+        &[1, 2, 13],
+        MembershipChange::SetVoters(ids(&[1, 2, 13])),
+    );
+    // The new replica has already started, so the old one does not block it.
     clear(
         &[1, 2, 3],
         &[13],
         &[1, 2, 13],
-        Change::SetVoters(ids(&[1, 2, 13])),
+        MembershipChange::SetVoters(ids(&[1, 2, 13])),
     );
-    clear(&[1, 2, 13], &[3], &[1, 2, 3], Change::RemoveLearner(ReplicaId(3)));
+    clear(
+        &[1, 2, 13],
+        &[3],
+        &[1, 2, 3],
+        MembershipChange::RemoveLearner(ReplicaId(3)),
+    );
 }
 
-/// The group can write as it is; from the moment in which such a change is written it could not.
+/// The group can commit now, but would stall as soon as such a change was appended.
 #[test]
-fn voters_are_not_changed_to_a_set_whose_majority_is_out_of_reach() {
+fn voter_change_requires_reachable_majority() {
     let two = &[(1, true), (2, true)];
-    check(two, &[1, 2, 3], &[], &[1, 3], Change::Wait);
-    check(two, &[1, 2, 3], &[], &[1, 2], Change::SetVoters(ids(&[1, 2])));
-    // The leader is to go, and so stays in for now.
-    check(&[(2, true), (3, true)], &[1, 2, 3], &[], &[1], Change::Wait);
-    // What stands in another one's way as well.
-    let again = &[(1, true), (2, true), (13, true)];
-    check(again, &[1, 2, 3], &[], &[1, 3], Change::Wait);
-    // What is half done is gone on with.
-    check_more(
+    check(two, &[1, 2, 3], &[], &[1, 3], MembershipChange::Wait);
+    check(
+        two,
+        &[1, 2, 3],
+        &[],
+        &[1, 2],
+        MembershipChange::SetVoters(ids(&[1, 2])),
+    );
+    // A departing leader stays a voter for now.
+    check(
+        &[(2, true), (3, true)],
+        &[1, 2, 3],
+        &[],
+        &[1],
+        MembershipChange::Wait,
+    );
+    // The rule also applies to removing a member that blocks a new replica.
+    let reassigned = &[(1, true), (2, true), (13, true)];
+    check(reassigned, &[1, 2, 3], &[], &[1, 3], MembershipChange::Wait);
+    // A joint configuration is completed regardless.
+    check_with_flags(
         two,
         &[1, 2, 3],
         &[],
         &[1, 3],
         true,
         false,
-        Change::SetVoters(ids(&[1, 2])),
+        MembershipChange::SetVoters(ids(&[1, 2])),
     );
-    // Two have caught up, but of four.
+    // Two caught-up voters are not a majority of four.
     let four = &[(1, true), (2, true), (3, true), (4, true)];
-    check_more(four, &[1, 2, 3], &[4], &[1, 4], false, true, Change::Wait);
+    check_with_flags(
+        four,
+        &[1, 2, 3],
+        &[4],
+        &[1, 4],
+        false,
+        true,
+        MembershipChange::Wait,
+    );
 }

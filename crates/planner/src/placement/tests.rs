@@ -1,4 +1,4 @@
-//! Placement against a model that carries plans out at once or leaves some waiting.
+//! Tests placement against a model cluster that executes plans, fully or in part.
 
 mod moves;
 mod plans;
@@ -10,12 +10,12 @@ use proptest::prelude::*;
 use types::{NodeId, PartitionId, ReplicaId};
 
 use super::{Step, plan_placement};
-use crate::input::{Observed, Policy};
+use crate::input::{ObservedCluster, PlacementPolicy};
 
-/// A cluster whose memberships follow what is wanted.
+/// A model cluster whose Raft memberships follow the cluster map.
 struct Model {
     map: ClusterMap,
-    seen: Observed,
+    observed: ObservedCluster,
     next: u64,
     steps: usize,
 }
@@ -41,7 +41,7 @@ impl Model {
         }
         let mut model = Model {
             map,
-            seen: Observed::default(),
+            observed: ObservedCluster::default(),
             next,
             steps: 0,
         };
@@ -56,23 +56,27 @@ impl Model {
             id,
             ..Default::default()
         });
-        self.seen.alive.insert(NodeId(id));
+        self.observed.alive.insert(NodeId(id));
     }
 
-    fn state(&mut self, id: u64, state: NodeState) {
+    fn set_state(&mut self, id: u64, state: NodeState) {
         let node = self
             .map
             .nodes
             .iter_mut()
             .find(|node| node.id == id)
-            .expect("known");
+            .expect("it exists");
         node.state = state as i32;
     }
 
-    /// The groups reach what is wanted.
+    /// Converges every group's membership to the cluster map.
     fn settle(&mut self) {
         for partition in &self.map.partitions {
-            let group = self.seen.partitions.entry(PartitionId(partition.id)).or_default();
+            let group = self
+                .observed
+                .partitions
+                .entry(PartitionId(partition.id))
+                .or_default();
             let ids = |voter: bool| -> BTreeSet<ReplicaId> {
                 partition
                     .replicas
@@ -83,7 +87,7 @@ impl Model {
             };
             (group.voters, group.learners) = (ids(true), ids(false));
             group.caught_up = group.voters.union(&group.learners).copied().collect();
-            self.seen.ripe.insert(PartitionId(partition.id));
+            self.observed.surplus_expired.insert(PartitionId(partition.id));
             group.leader = partition
                 .replicas
                 .iter()
@@ -100,7 +104,7 @@ impl Model {
             .partitions
             .iter_mut()
             .find(|p| p.id == id.0)
-            .expect("known");
+            .expect("it exists");
         let generation = match &step {
             Step::Add { generation, .. }
             | Step::Move { generation, .. }
@@ -132,23 +136,23 @@ impl Model {
                     .replicas
                     .iter()
                     .find(|r| r.node == from.0)
-                    .expect("known");
-                let heir = Replica {
+                    .expect("it exists");
+                let replacement = Replica {
                     id: self.next,
                     node: to.0,
                     voter: old.voter,
                     replaces: old.id,
                     ..Replica::default()
                 };
-                partition.replicas.push(heir);
+                partition.replicas.push(replacement);
                 self.next += 1;
             }
             Step::Remove { replica, .. } => {
-                let left = partition.replicas.iter().position(|r| r.id == replica.0);
-                let gone = left.map_or(0, |place| partition.replicas.remove(place).replaces);
-                let heir = partition.replicas.iter_mut().find(|r| r.replaces == replica.0);
-                if let Some(heir) = heir {
-                    heir.replaces = gone;
+                let position = partition.replicas.iter().position(|r| r.id == replica.0);
+                let replaced = position.map_or(0, |index| partition.replicas.remove(index).replaces);
+                let replacement = partition.replicas.iter_mut().find(|r| r.replaces == replica.0);
+                if let Some(replacement) = replacement {
+                    replacement.replaces = replaced;
                 }
                 assert!(
                     partition.replicas.iter().any(|r| r.voter),
@@ -160,7 +164,7 @@ impl Model {
                     .replicas
                     .iter_mut()
                     .find(|r| r.id == replica.0)
-                    .expect("known");
+                    .expect("it exists");
                 found.voter = voter;
                 assert!(
                     partition.replicas.iter().any(|r| r.voter),
@@ -170,20 +174,20 @@ impl Model {
         }
     }
 
-    /// Plans and performs until nothing is left to do.
+    /// Plans and executes steps until the plan is empty.
     fn converge(&mut self) {
         for _ in 0..10_000 {
             self.settle();
-            let plan = plan_placement(&self.map, &self.seen, &Policy::default());
+            let plan = plan_placement(&self.map, &self.observed, &PlacementPolicy::default());
             if plan.is_empty() {
                 return;
             }
             plan.into_iter().for_each(|step| self.perform(step));
         }
-        panic!("does not converge");
+        panic!("placement did not converge");
     }
 
-    /// A person moves some replica of a partition to a node that has none of it.
+    /// Starts an operator's move of a replica to node `to`, if that node can take it.
     fn begin_move(&mut self, n: usize, to: u64) {
         let partition = &self.map.partitions[1 + n % (self.map.partitions.len() - 1)];
         let active = |id: u64| {
@@ -193,7 +197,7 @@ impl Model {
         let staying = partition
             .replicas
             .iter()
-            .find(|replica| partition.heir(replica.id).is_none());
+            .find(|replica| partition.replacement_for(replica.id).is_none());
         let holds = partition.replicas.iter().any(|replica| replica.node == to);
         if let (Some(old), true, false) = (staying, active(to), holds) {
             self.perform(Step::Move {
@@ -201,7 +205,7 @@ impl Model {
                 generation: partition.generation,
                 from: NodeId(old.node),
                 to: NodeId(to),
-                reason: "asked for",
+                reason: "operator request",
             });
         }
     }
@@ -248,16 +252,16 @@ impl Model {
 }
 
 #[test]
-fn three_fresh_nodes_get_everything_in_the_fewest_steps() {
+fn three_new_nodes_converge_in_fewest_steps() {
     let mut model = Model::new(3, 16);
     model.converge();
     model.check_placed();
-    // Two replicas for each of 16 partitions; the meta partition: two learners, then two votes.
+    // Two additions for each of 16 partitions, plus two learners and two promotions in the meta partition.
     assert_eq!(model.steps, 16 * 2 + 2 + 2);
 }
 
 #[test]
-fn single_node_stays() {
+fn single_node_needs_no_steps() {
     let mut model = Model::new(1, 4);
     model.converge();
     assert_eq!(model.steps, 0);
@@ -271,19 +275,19 @@ fn fourth_node_takes_its_share_then_drains_to_nothing() {
     model.converge();
     model.check_placed();
     assert_eq!(model.counts()[&4], 12);
-    model.state(4, NodeState::Draining);
+    model.set_state(4, NodeState::Draining);
     model.converge();
     model.check_placed();
     assert!(!model.counts().contains_key(&4));
 }
 
 #[test]
-fn a_full_node_gets_no_replica() {
+fn full_node_gets_no_replica() {
     let mut model = Model::new(4, 8);
-    model.seen.full.insert(NodeId(2));
+    model.observed.full.insert(NodeId(2));
     model.converge();
     assert_eq!(model.counts()[&2], 0);
-    model.seen.full.clear();
+    model.observed.full.clear();
     model.converge();
     model.check_placed();
 }
@@ -293,34 +297,33 @@ fn nothing_is_planned_without_a_leader() {
     let mut model = Model::new(3, 4);
     model.settle();
     model
-        .seen
+        .observed
         .partitions
         .values_mut()
         .for_each(|group| group.leader = None);
     assert_eq!(
-        plan_placement(&model.map, &model.seen, &Policy::default()),
+        plan_placement(&model.map, &model.observed, &PlacementPolicy::default()),
         vec![]
     );
 }
 
-/// Found by mutation: the bound on moves for balance was tested by nothing.
 #[test]
-fn balance_moves_few_replicas_at_once() {
+fn rebalancing_limits_concurrent_moves() {
     let mut model = Model::new(3, 40);
     model.settle();
     model.converge();
     model.join(4);
     // The meta partition comes first.
-    let plan = plan_placement(&model.map, &model.seen, &Policy::default());
+    let plan = plan_placement(&model.map, &model.observed, &PlacementPolicy::default());
     assert_eq!(plan.len(), 1, "{plan:?}");
     plan.into_iter().for_each(|step| model.perform(step));
     model.settle();
     for changes_in_flight in [4, 8, 16] {
-        let policy = Policy {
+        let policy = PlacementPolicy {
             changes_in_flight,
-            ..Policy::default()
+            ..PlacementPolicy::default()
         };
-        let plan = plan_placement(&model.map, &model.seen, &policy);
+        let plan = plan_placement(&model.map, &model.observed, &policy);
         let spread = plan
             .iter()
             .filter(|step| matches!(step, Step::Move { .. }))
@@ -329,32 +332,35 @@ fn balance_moves_few_replicas_at_once() {
     }
 }
 
-/// Found by mutation: a voter of the meta partition on a leaving node votes on until enough others have caught up.
 #[test]
-fn the_meta_partition_keeps_a_leaving_voter_until_others_have_caught_up() {
+fn draining_meta_voter_stays_until_others_catch_up() {
     let mut model = Model::new(4, 1);
     model.converge();
     let replicas = &mut model.map.partitions[0].replicas;
     replicas.iter_mut().for_each(|replica| replica.voter = true);
     let lagging = replicas.iter().find(|replica| replica.node == 3);
-    let lagging = ReplicaId(lagging.expect("on every node").id);
+    let lagging = ReplicaId(lagging.expect("every node has a meta replica").id);
     model.settle();
-    model.state(2, NodeState::Draining);
+    model.set_state(2, NodeState::Draining);
     let demoted = |model: &Model| {
-        let plan = plan_placement(&model.map, &model.seen, &Policy::default());
+        let plan = plan_placement(&model.map, &model.observed, &PlacementPolicy::default());
         plan.iter().any(|step| {
             step.partition() == PartitionId::META && matches!(step, Step::SetVoter { voter: false, .. })
         })
     };
-    assert!(demoted(&model), "three others have caught up");
-    let group = model.seen.partitions.get_mut(&PartitionId::META).expect("seen");
+    assert!(demoted(&model), "three other voters have caught up");
+    let group = model
+        .observed
+        .partitions
+        .get_mut(&PartitionId::META)
+        .expect("it is observed");
     group.caught_up.remove(&lagging);
-    assert!(!demoted(&model), "two others have");
+    assert!(!demoted(&model), "only two other voters have caught up");
 }
 
-/// With the one that lives gone first, the one that stays would have no majority.
+/// Removing the live replica first would leave the remaining voters without a quorum.
 #[test]
-fn of_two_nodes_that_leave_the_dead_one_goes_first() {
+fn dead_draining_node_is_removed_before_live_one() {
     let mut model = Model::new(3, 1);
     model.converge();
     let replicas = model.map.partitions.iter().flat_map(|it| it.replicas.clone());
@@ -362,32 +368,36 @@ fn of_two_nodes_that_leave_the_dead_one_goes_first() {
         .filter(|it| it.node == 3)
         .map(|it| ReplicaId(it.id))
         .collect();
-    model.seen.alive.remove(&NodeId(3));
+    model.observed.alive.remove(&NodeId(3));
     let settle = |model: &mut Model| {
         model.settle();
-        for group in model.seen.partitions.values_mut() {
+        for group in model.observed.partitions.values_mut() {
             group.caught_up.retain(|id| !dead.contains(id));
         }
     };
-    let plan = |model: &Model| plan_placement(&model.map, &model.seen, &Policy::default());
+    let plan = |model: &Model| plan_placement(&model.map, &model.observed, &PlacementPolicy::default());
     settle(&mut model);
-    model.state(2, NodeState::Draining);
-    assert_eq!(plan(&model), [], "the dead one is to stay");
-    model.state(3, NodeState::Draining);
+    model.set_state(2, NodeState::Draining);
+    assert_eq!(
+        plan(&model),
+        [],
+        "the dead node is not draining, so quorum needs node 2"
+    );
+    model.set_state(3, NodeState::Draining);
     let first = plan(&model);
-    let gone = first.iter().filter(|step| match step {
+    let replaced = first.iter().filter(|step| match step {
         Step::Remove { replica, .. } | Step::SetVoter { replica, .. } => dead.contains(replica),
         Step::Add { .. } | Step::Move { .. } => false,
     });
-    assert_eq!((gone.count(), first.len()), (2, 2), "{first:?}");
+    assert_eq!((replaced.count(), first.len()), (2, 2), "{first:?}");
     first.into_iter().for_each(|step| model.perform(step));
     settle(&mut model);
     let second = plan(&model);
-    assert_eq!(second.len(), 2, "the other one: {second:?}");
+    assert_eq!(second.len(), 2, "the live node is removed next: {second:?}");
 }
 
 #[test]
-fn surplus_goes_only_when_ripe_and_not_frozen() {
+fn surplus_is_removed_only_after_grace_period_and_unless_frozen() {
     let mut model = Model::new(3, 1);
     model.converge();
     model.join(4);
@@ -399,7 +409,7 @@ fn surplus_goes_only_when_ripe_and_not_frozen() {
     };
     model.map.partitions[1].replicas.push(extra);
     model.settle();
-    model.seen.ripe.clear();
+    model.observed.surplus_expired.clear();
     let no_spread = |steps: Vec<Step>| {
         steps
             .into_iter()
@@ -407,90 +417,103 @@ fn surplus_goes_only_when_ripe_and_not_frozen() {
             .collect::<Vec<_>>()
     };
     assert_eq!(
-        no_spread(plan_placement(&model.map, &model.seen, &Policy::default())),
+        no_spread(plan_placement(
+            &model.map,
+            &model.observed,
+            &PlacementPolicy::default()
+        )),
         vec![]
     );
-    model.seen.ripe.insert(PartitionId(1));
-    let frozen = Policy {
+    model.observed.surplus_expired.insert(PartitionId(1));
+    let frozen = PlacementPolicy {
         frozen: true,
-        ..Policy::default()
+        ..PlacementPolicy::default()
     };
     assert_eq!(
-        no_spread(plan_placement(&model.map, &model.seen, &frozen)),
+        no_spread(plan_placement(&model.map, &model.observed, &frozen)),
         vec![]
     );
-    let steps = no_spread(plan_placement(&model.map, &model.seen, &Policy::default()));
+    let steps = no_spread(plan_placement(
+        &model.map,
+        &model.observed,
+        &PlacementPolicy::default(),
+    ));
     assert!(matches!(steps[..], [Step::Remove { .. }]), "{steps:?}");
 }
 
-/// Of the first partition.
-fn planned(model: &Model, policy: &Policy) -> Vec<Step> {
-    let steps = plan_placement(&model.map, &model.seen, policy);
+/// Returns the steps planned for partition 1.
+fn planned(model: &Model, policy: &PlacementPolicy) -> Vec<Step> {
+    let steps = plan_placement(&model.map, &model.observed, policy);
     steps.into_iter().filter(|step| step.partition().0 == 1).collect()
 }
 
 #[test]
-fn broken_replica_is_replaced_under_a_new_id() {
+fn corrupt_replica_is_replaced_under_new_id() {
     let mut model = Model::new(3, 1);
     model.converge();
-    let broken = model.map.partitions[1].replicas[1].clone();
-    model.seen.broken.insert(ReplicaId(broken.id));
+    let corrupt = model.map.partitions[1].replicas[1].clone();
+    model.observed.corrupt.insert(ReplicaId(corrupt.id));
     model.converge();
     model.check_placed();
-    assert!(model.map.partitions[1].replicas.iter().all(|r| r.id != broken.id));
+    assert!(
+        model.map.partitions[1]
+            .replicas
+            .iter()
+            .all(|r| r.id != corrupt.id)
+    );
 }
 
 #[derive(Debug, Clone)]
-enum Act {
+enum Event {
     Join,
     Drain(u64),
     Undrain(u64),
-    Break(usize),
+    Corrupt(usize),
     Move(usize, u64),
     Wait,
 }
 
-fn act() -> impl Strategy<Value = Act> {
+fn event_strategy() -> impl Strategy<Value = Event> {
     prop_oneof![
-        Just(Act::Join),
-        (1u64..8).prop_map(Act::Drain),
-        (1u64..8).prop_map(Act::Undrain),
-        (0usize..200).prop_map(Act::Break),
-        (0usize..200, 1u64..8).prop_map(|(n, to)| Act::Move(n, to)),
-        Just(Act::Wait),
+        Just(Event::Join),
+        (1u64..8).prop_map(Event::Drain),
+        (1u64..8).prop_map(Event::Undrain),
+        (0usize..200).prop_map(Event::Corrupt),
+        (0usize..200, 1u64..8).prop_map(|(n, to)| Event::Move(n, to)),
+        Just(Event::Wait),
     ]
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
-    fn converges_whatever_happens(partitions in 1u32..24, acts in proptest::collection::vec(act(), 1..12)) {
+    fn converges_after_random_events(partitions in 1u32..24, acts in proptest::collection::vec(event_strategy(), 1..12)) {
         let mut model = Model::new(3, partitions);
         for act in acts {
             let known = model.map.nodes.len() as u64;
             let active = model.map.nodes.iter().filter(|n| n.state == NodeState::Active as i32).count();
             match act {
-                Act::Join if known < 7 => model.join(known + 1),
-                Act::Drain(id) if id <= known && active > 1 => model.state(id, NodeState::Draining),
-                Act::Undrain(id) if id <= known => model.state(id, NodeState::Active),
-                Act::Break(n) => {
+                Event::Join if known < 7 => model.join(known + 1),
+                Event::Drain(id) if id <= known && active > 1 => model.set_state(id, NodeState::Draining),
+                Event::Undrain(id) if id <= known => model.set_state(id, NodeState::Active),
+                Event::Corrupt(n) => {
                     let all: Vec<u64> =
                         model.map.partitions.iter().skip(1).flat_map(|p| &p.replicas).map(|r| r.id).collect();
-                    model.seen.broken.insert(ReplicaId(all[n % all.len()]));
+                    model.observed.corrupt.insert(ReplicaId(all[n % all.len()]));
                 }
-                Act::Move(n, to) => model.begin_move(n, to),
-                Act::Join | Act::Drain(_) | Act::Undrain(_) | Act::Wait => {}
+                Event::Move(n, to) => model.begin_move(n, to),
+                Event::Join | Event::Drain(_) | Event::Undrain(_) | Event::Wait => {}
             }
-            // One plan carried out now, the rest later: events meet half-done moves.
+            // Execute only one plan, so that later events hit moves in progress.
             model.settle();
-            for step in plan_placement(&model.map, &model.seen, &Policy::default()) {
+            for step in plan_placement(&model.map, &model.observed, &PlacementPolicy::default()) {
                 model.perform(step);
             }
         }
         model.converge();
         let active = model.map.nodes.iter().filter(|n| n.state == NodeState::Active as i32).count();
         for partition in &model.map.partitions[1..] {
-            let broken_left = partition.replicas.iter().any(|r| model.seen.broken.contains(&ReplicaId(r.id)));
+            let broken_left = partition.replicas.iter().any(|r| model.observed.corrupt.contains(&ReplicaId(r.id)));
             if !broken_left {
                 let voters = partition.replicas.iter().filter(|r| r.voter).count();
                 prop_assert_eq!(voters, active.min(3), "partition {}", partition.id);

@@ -1,180 +1,242 @@
-//! As many instances as are wanted: new ones, and those that go.
+//! Adds and removes instances to match the desired count, and handles host drains and per-instance requests.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use machine::service::spec::Mode;
-use machine::service::{Cause, Instance, InstanceState, Wish};
+use machine::service::{Cause, Instance, InstanceIntent, InstanceState};
 
-use super::{Aim, Planning};
+use super::{Goal, ServicePlanner};
 
-impl Planning<'_> {
-    pub(super) fn count(&mut self) {
-        self.welcome();
-        match self.aim() {
-            Aim::Run(wanted) => {
-                self.grant_wishes();
-                self.keep(wanted);
+impl ServicePlanner<'_> {
+    pub(super) fn reconcile_count(&mut self) {
+        self.reinstate_lost();
+        match self.goal() {
+            Goal::Run(desired) => {
+                self.apply_instance_requests();
+                self.relocate(desired);
+                self.restart_for_files();
+                self.resize(desired);
             }
-            Aim::Rest => {
-                // What is left for a look stays what it is. Its host stops it all the same: see `orders`.
+            Goal::Pause => {
+                // A quarantined instance keeps its state. Its host still stops it; see `assignments`.
                 for id in self.ids(|instance| instance.state() != InstanceState::Quarantined) {
-                    self.rest(id, "the service is paused");
+                    self.take_offline(id, "service paused");
                 }
             }
-            Aim::Go => {
+            Goal::Delete => {
+                let is_shard = self.directive.is_some_and(|directive| !directive.erases);
                 for id in self.ids(|_| true) {
-                    self.go(id, "the service is deleted");
+                    self.remove(
+                        id,
+                        if is_shard {
+                            "shard removed"
+                        } else {
+                            "service deleted"
+                        },
+                    );
                 }
             }
         }
-        for id in self.ids(|instance| instance.wish() == Wish::Gone) {
-            self.go(id, "it is to go");
+        for id in self.ids(|instance| instance.intent() == InstanceIntent::Gone) {
+            self.remove(id, "marked for removal");
         }
     }
 
-    fn ids(&self, which: impl Fn(&Instance) -> bool) -> Vec<u64> {
-        let instances = self.instances.values().filter(|instance| which(instance));
+    pub(super) fn ids(&self, predicate: impl Fn(&Instance) -> bool) -> Vec<u64> {
+        let instances = self.instances.values().filter(|instance| predicate(instance));
         instances.map(|instance| instance.id).collect()
     }
 
-    /// What people want of single instances.
-    fn grant_wishes(&mut self) {
-        for id in self.ids(|instance| instance.wish() == Wish::Offline) {
-            self.rest(id, "put offline");
+    /// Applies operators' requests to take single instances offline or bring them back.
+    fn apply_instance_requests(&mut self) {
+        for id in self.ids(|instance| instance.intent() == InstanceIntent::Offline) {
+            // The CLI compares this text with its own label for offline instances, to avoid printing it
+            // twice.
+            self.take_offline(id, "put offline");
         }
-        let back = |instance: &Instance| {
-            let wanted = instance.wish() == Wish::Same;
-            let again = instance.state() == InstanceState::Failed && instance.failures_ms.is_empty();
-            wanted && (again || instance.state() == InstanceState::Offline)
+        let should_resume = |instance: &Instance| {
+            let desired = instance.intent() == InstanceIntent::Same;
+            let was_reset = instance.state() == InstanceState::Failed && instance.failures_ms.is_empty();
+            desired && (was_reset || instance.state() == InstanceState::Offline)
         };
-        for id in self.ids(back) {
-            self.become_state(id, InstanceState::Pending, Cause::Wanted, "wanted again");
+        for id in self.ids(should_resume) {
+            self.transition(
+                id,
+                InstanceState::Pending,
+                Cause::Requested,
+                "brought back online",
+            );
         }
     }
 
-    /// Stops an instance that stays.
-    fn rest(&mut self, id: u64, text: &str) {
+    /// Stops an instance and keeps its record.
+    fn take_offline(&mut self, id: u64, text: &str) {
         match self.instances[&id].state() {
             InstanceState::Pending | InstanceState::Failed => {
-                self.become_state(id, InstanceState::Offline, Cause::Wanted, text);
+                self.transition(id, InstanceState::Offline, Cause::Requested, text);
             }
             _ => self.stop(id, text),
         }
     }
 
-    /// Stops an instance that goes once it is stopped.
-    fn go(&mut self, id: u64, text: &str) {
+    /// Stops an instance and marks it for deletion once it has stopped.
+    fn remove(&mut self, id: u64, text: &str) {
         self.instances
             .entry(id)
-            .and_modify(|gone| gone.set_wish(Wish::Gone));
+            .and_modify(|removed| removed.set_intent(InstanceIntent::Gone));
         self.stop(id, text);
     }
 
-    /// Adds what is missing, and has go what is too much. While versions change, some are beside the number wanted.
-    fn keep(&mut self, wanted: usize) {
-        let beside = self.leave(wanted);
-        let places = self.ids(Instance::has_place);
-        let missing = (wanted + beside).saturating_sub(places.len() + self.added.len());
+    /// Adds missing instances and removes surplus ones. Rollouts and drains may exceed the desired count.
+    fn resize(&mut self, desired: usize) {
+        let drain_surge = self.drain_hosts(desired);
+        let active = self.ids(Instance::holds_ordinal);
+        let missing = (desired + drain_surge).saturating_sub(active.len() + self.added.len());
         let surge = match &self.status.rollout {
+            Some(_) if self.is_canary_waiting() => 0,
             Some(rollout) if rollout.mode() == Mode::Rolling => self.spec.update.max_surge as usize,
             _ => 0,
         };
-        let room = match &self.status.rollout {
-            None if beside == 0 => missing,
-            _ => (wanted + surge + beside).saturating_sub(self.here()),
+        let headroom = match &self.status.rollout {
+            None if drain_surge == 0 => missing,
+            // A removed instance waits for its replacement to copy the data.
+            _ if self.spec.is_replicated() && surge == 0 => missing,
+            _ => (desired + surge + drain_surge).saturating_sub(self.count_for_surge()),
         };
-        for _ in 0..missing.min(room) {
+        for _ in 0..missing.min(headroom) {
             self.add();
         }
-        // Where all new ones stand beside all old ones, neither take the others' places: they would come and go for ever.
-        let is_apart = |id: &u64| {
+        // In a blue-green rollout, old and new instances are trimmed separately. Counted together, they would
+        // be created and removed forever.
+        let is_green = |id: &u64| {
             let rollout = self.status.rollout.as_ref();
             let rollout = rollout.filter(|rollout| rollout.mode() == Mode::BlueGreen);
-            rollout.is_some_and(|rollout| rollout.brings(&self.instances[id]))
+            rollout.is_some_and(|rollout| rollout.includes(&self.instances[id]))
         };
-        let (new, others): (Vec<u64>, Vec<u64>) = places.into_iter().partition(is_apart);
-        self.trim(new, wanted);
-        self.trim(others, wanted + surge + beside);
+        let (new, others): (Vec<u64>, Vec<u64>) = active.into_iter().partition(is_green);
+        self.trim(new, desired);
+        self.trim(others, desired + surge + drain_surge);
     }
 
-    /// Has instances go whose host is to have none, as far as others are ready. Returns how many more than are wanted there may be
-    /// for that. While versions change, it waits: new ones do not come to such a host anyway.
-    fn leave(&mut self, wanted: usize) -> usize {
-        let hosts = self.input.hosts;
-        let leaves = |instance: &Instance| {
-            let host = hosts.get(&instance.host);
-            instance.has_place() && instance.state().is_to_run() && host.is_some_and(|host| host.leaving)
+    /// Removes instances from draining hosts as their replacements become ready, and returns how many extra
+    /// instances may exist for that purpose. Does nothing during a rollout, whose new instances avoid
+    /// draining hosts anyway.
+    fn drain_hosts(&mut self, desired: usize) -> usize {
+        let on_draining_host = |instance: &Instance| {
+            instance.holds_ordinal() && instance.state().should_run() && self.is_leaving_host(instance)
         };
-        let mut leaving = self.ids(leaves);
-        if leaving.is_empty() || self.status.rollout.is_some() {
+        let mut draining = self.ids(on_draining_host);
+        if draining.is_empty() || (self.status.rollout.is_some() && !self.is_canary_waiting()) {
             return 0;
         }
-        let stays = |instance: &Instance| {
-            instance.has_place() && instance.state() == InstanceState::Ready && !leaves(instance)
+        let is_retained = |instance: &Instance| {
+            instance.holds_ordinal()
+                && instance.state() == InstanceState::Ready
+                && !on_draining_host(instance)
         };
-        let needed = self.to_be_ready(wanted).saturating_sub(self.ids(stays).len());
-        leaving.sort_by_key(|id| Reverse(worth(self.instances[id].state())));
-        let unneeded = leaving.split_off(needed.min(leaving.len()));
+        let needed = self
+            .expected_ready(desired)
+            .saturating_sub(self.ids(is_retained).len());
+        draining.sort_by_key(|id| Reverse(scale_down_rank(self.instances[id].state())));
+        let unneeded = draining.split_off(needed.min(draining.len()));
         for id in unneeded {
-            self.go(id, "its host is to have none");
+            let is_moving = self.instances[&id].moving;
+            self.remove(
+                id,
+                if is_moving {
+                    "replaced on a more suitable host"
+                } else {
+                    "host is draining"
+                },
+            );
         }
         let step = (self.spec.update.max_surge as usize).max(1);
-        leaving.len().min(step)
+        draining.len().min(step)
     }
 
-    /// Has those go that are missed least, until so many are left.
-    fn trim(&mut self, mut ids: Vec<u64>, wanted: usize) {
-        let surplus = ids.len().saturating_sub(wanted);
+    /// Scales `ids` down to `desired` instances, removing the least valuable first.
+    fn trim(&mut self, mut ids: Vec<u64>, desired: usize) {
+        let surplus = ids.len().saturating_sub(desired);
         ids.sort_by_key(|id| {
             let instance = &self.instances[id];
+            // Without copies, each ordinal has data of its own, so the highest goes whatever its state.
+            let is_unique = instance.pinned && !self.spec.is_replicated();
             (
-                worth(instance.state()),
-                // Who is at a job goes after who has none.
+                instance.id == self.group.replication.primary,
+                Reverse(if is_unique { instance.ordinal } else { 0 }),
+                scale_down_rank(instance.state()),
+                // Idle instances are removed before those working on a job.
                 instance.job != 0,
                 instance.version,
                 Reverse(instance.ordinal),
             )
         });
         for id in ids.into_iter().take(surplus.min(self.limits.stopping)) {
-            self.go(id, "fewer are wanted");
+            let is_rollout = self.status.rollout.is_some() && !self.is_current(&self.instances[&id]);
+            self.edit(id, |instance| {
+                instance.removed_permanently |= instance.pinned && !is_rollout
+            });
+            self.remove(id, "scaled down");
         }
     }
 
-    /// Instances whose host is back have their place again, unless somebody has taken it.
-    fn welcome(&mut self) {
-        for id in self.ids(|instance| instance.state() == InstanceState::Lost && self.is_heard(instance.host))
+    /// Reinstates lost instances whose host is reachable again, or removes them if their ordinal is taken.
+    fn reinstate_lost(&mut self) {
+        for id in
+            self.ids(|instance| instance.state() == InstanceState::Lost && self.is_reachable(instance.host))
         {
             let ordinal = self.instances[&id].ordinal;
             let mut others = self.instances.values().chain(&self.added);
-            if others.any(|other| other.has_place() && other.ordinal == ordinal) {
-                self.go(id, "another one has its place");
+            if others.any(|other| other.id != id && other.holds_ordinal() && other.ordinal == ordinal) {
+                self.remove(id, "replaced while its host was unreachable");
             } else {
-                self.become_state(id, InstanceState::NotReady, Cause::None, "its host is back");
+                self.transition(
+                    id,
+                    InstanceState::NotReady,
+                    Cause::None,
+                    "host is reachable again",
+                );
             }
         }
     }
 
-    /// A new instance of what is wanted, in the first free place.
+    /// Adds an instance of the desired version with the lowest free ordinal.
     pub(super) fn add(&mut self) {
-        let known = self.instances.values().filter(|instance| instance.has_place());
-        let taken: BTreeSet<u32> = known
+        let active = self
+            .instances
+            .values()
+            .filter(|instance| instance.holds_ordinal());
+        let taken: BTreeSet<u32> = active
             .chain(&self.added)
             .map(|instance| instance.ordinal)
             .collect();
         let ordinal = (0..).find(|ordinal| !taken.contains(ordinal));
-        let service = &self.input.all.service;
-        self.added.push(Instance {
+        let service = &self.input.records.service;
+        let mut new = Instance {
             ordinal: ordinal.unwrap_or(u32::MAX),
             version: service.version,
             restarts: service.restarts,
+            pinned: self.spec.volume.is_some(),
+            component: self.group.id.component.clone(),
+            shard: self.group.id.shard,
             ..Instance::default()
-        });
+        };
+        if self.canary_budget() == 0 {
+            new.version = self
+                .status
+                .rollout
+                .as_ref()
+                .map_or(new.version, |rollout| rollout.from);
+        }
+        if self.reuse_volume(&mut new) {
+            self.added.push(new);
+        }
     }
 }
 
-/// Which instances are missed least: the lowest go first.
-fn worth(state: InstanceState) -> u8 {
+/// Ranks instance states for scaling down. The lowest rank is removed first.
+fn scale_down_rank(state: InstanceState) -> u8 {
     match state {
         InstanceState::Failed | InstanceState::Lost | InstanceState::Quarantined => 0,
         InstanceState::Pending | InstanceState::Terminating | InstanceState::Draining => 1,
@@ -182,7 +244,7 @@ fn worth(state: InstanceState) -> u8 {
         InstanceState::Starting => 3,
         InstanceState::NotReady => 4,
         InstanceState::Ready => 5,
-        // Somebody has put it there to come back.
+        // An operator took it offline and expects to bring it back.
         InstanceState::Offline => 6,
     }
 }

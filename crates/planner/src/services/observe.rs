@@ -1,49 +1,76 @@
-//! What hosts report becomes states of instances.
+//! Turns host reports and timeouts into instance state transitions, and applies the restart policy.
 
-use machine::service::{Cause, Instance, InstanceState, MISSED, Trouble, Wish};
-use types::limits::{HOST_TROUBLE_MS, HOST_TROUBLES};
+use machine::service::defaults::{DRAIN_MS, SHORT_DRAIN_MS};
+use machine::service::{
+    Cause, HostFailure, Instance, InstanceIntent, InstanceState, MISSING_ON_HOST, Spec, truncate_text,
+};
+use types::limits::{HOST_FAILURE_TTL_MS, HOST_FAILURES};
 
-use super::{Aim, Planning, Process};
+use super::{Goal, ObservedInstance, ProcessStatus, ServicePlanner};
 
-impl Planning<'_> {
+/// The shortest drain. Load balancers learn of a drain independently of the agent, and may lag behind it.
+const DRAIN_MIN_MS: u64 = 1000;
+
+impl ServicePlanner<'_> {
     pub(super) fn observe(&mut self) {
         let ids: Vec<u64> = self.instances.keys().copied().collect();
+        let is_stateful = self.spec.volume.is_some();
         for id in ids {
+            // An instance that is being removed keeps its setting.
+            self.edit(id, |instance| {
+                if instance.holds_ordinal() {
+                    instance.pinned = is_stateful;
+                }
+            });
             self.observe_host(id);
             self.observe_instance(id);
         }
     }
 
-    /// An instance whose host is silent for too long has its place taken. Before that nothing is known, and nothing changes.
+    /// Marks an instance as lost once its host has been unreachable for the grace period, so that it is
+    /// replaced, or waits for its host if it is pinned. Until then the instance keeps its state.
     fn observe_host(&mut self, id: u64) {
         let instance = &self.instances[&id];
-        if !instance.state().is_to_run() && instance.state() != InstanceState::Terminating {
+        let may_run = instance.state().should_run() || instance.state() == InstanceState::Terminating;
+        if !may_run && !instance.has_pinned_data() {
             return;
         }
-        let (state, host, silent_ms) = (instance.state(), instance.host, instance.silent_ms);
-        if self.input.hosts.get(&host).is_some_and(|host| host.awaited) {
+        let (state, host, unreachable_since_ms) =
+            (instance.state(), instance.host, instance.unreachable_since_ms);
+        if self
+            .input
+            .hosts
+            .get(&host)
+            .is_some_and(|host| host.reachability_unknown)
+        {
             return;
         }
         let now_ms = self.input.now_ms.max(1);
         let is_known = self.input.hosts.contains_key(&host);
-        let silent_ms = match (self.is_heard(host), silent_ms) {
+        let unreachable_since_ms = match (self.is_reachable(host), unreachable_since_ms) {
             (true, _) => 0,
             (false, 0) => now_ms,
             (false, since_ms) => since_ms,
         };
         self.instances
             .entry(id)
-            .and_modify(|instance| instance.silent_ms = silent_ms);
-        if silent_ms == 0 || state == InstanceState::Lost {
+            .and_modify(|instance| instance.unreachable_since_ms = unreachable_since_ms);
+        if unreachable_since_ms == 0 || state == InstanceState::Lost || !may_run {
             return;
         }
-        if !is_known || self.passed(silent_ms, self.spec.placement.host_grace_ms) {
-            let text = format!("nothing was heard of host {host}");
-            self.become_state(id, InstanceState::Lost, Cause::HostLost, &text);
-            // One that was heard until somebody removed it is no loss, and one that had several instances is one loss.
-            let mut known = self.status.troubles.iter();
-            if silent_ms < now_ms && !known.any(|known| known.host == host && known.at_ms >= silent_ms) {
-                self.note_trouble(id);
+        if !is_known || self.has_elapsed(unreachable_since_ms, self.spec.placement.host_grace_ms) {
+            let text = match self.instances[&id].has_pinned_data() {
+                true => self.waiting_for_volume(host),
+                false => format!("host {host} is unreachable"),
+            };
+            self.transition(id, InstanceState::Lost, Cause::HostLost, &text);
+            // Record one loss per outage, however many instances the host had, and none if the host was
+            // reachable until an operator removed it.
+            let mut entry = self.status.host_failures.iter();
+            if unreachable_since_ms < now_ms
+                && !entry.any(|entry| entry.host == host && entry.at_ms >= unreachable_since_ms)
+            {
+                self.record_host_failure(id);
             }
         }
     }
@@ -51,175 +78,248 @@ impl Planning<'_> {
     fn observe_instance(&mut self, id: u64) {
         use InstanceState::*;
         let instance = self.instances[&id].clone();
-        let seen = self.input.seen.get(&id);
-        let Some(seen) = seen.filter(|seen| seen.incarnation >= instance.incarnation) else {
-            return self.wait_for(&instance);
+        let report = self.input.reports.get(&id);
+        let Some(report) = report.filter(|report| report.incarnation >= instance.incarnation) else {
+            return self.check_timeout(&instance);
         };
-        if seen.incarnation > instance.incarnation && instance.state() != Terminating {
-            return self.outrun(&instance);
+        if report.incarnation > instance.incarnation && instance.state() != Terminating {
+            return self.restart_after_restore(&instance);
         }
-        if !seen.addresses.is_empty() {
-            let known = self.instances.entry(id);
-            known.and_modify(|instance| instance.addresses.clone_from(&seen.addresses));
+        if !report.addresses.is_empty() {
+            let entry = self.instances.entry(id);
+            entry.and_modify(|instance| instance.addresses.clone_from(&report.addresses));
         }
-        match (instance.state(), &seen.process) {
-            (Pending | Offline | Failed | Quarantined, _) | (Lost, Process::Running { .. }) => {}
-            (Provisioning | Starting | NotReady, Process::Running { ready: true }) => {
-                self.become_state(id, Ready, Cause::None, "");
-                self.instances
-                    .entry(id)
-                    .and_modify(|instance| (instance.was_ready, instance.ran) = (true, true));
+        match (instance.state(), &report.process) {
+            (Pending | Offline | Failed | Quarantined, _) | (Lost, ProcessStatus::Running { .. }) => {}
+            // It is reinstated when its host is reachable, and then restarted like any other.
+            (Lost, _) if instance.holds_ordinal() => {}
+            (Provisioning | Starting | Ready | NotReady, ProcessStatus::Running { ready }) => {
+                self.observe_readiness(&instance, report, *ready);
             }
-            (Provisioning, Process::Running { ready: false }) => {
-                self.become_state(id, Starting, Cause::None, "");
-                self.instances
-                    .entry(id)
-                    .and_modify(|instance| instance.ran = true);
-            }
-            (Ready, Process::Running { ready: false }) => {
-                self.become_state(id, NotReady, Cause::None, "its probe fails");
-            }
-            (_, Process::Running { .. }) => self.wait_for(&instance),
-            (Terminating, _) => self.stopped(&instance),
-            (Draining, _) => self.become_state(id, Terminating, Cause::Wanted, &instance.text),
-            // It was told to run. That it does not is news from before, or its host has lost it.
-            (Provisioning, Process::Stopped) => self.wait_for(&instance),
-            (_, Process::Stopped) => self.failed(&instance, Cause::Ended, MISSED),
-            (_, Process::Refused(text)) => {
+            (_, ProcessStatus::Running { .. }) => self.check_timeout(&instance),
+            (Terminating, _) => self.handle_stopped(&instance),
+            (Draining, _) => self.transition(id, Terminating, Cause::Requested, &instance.text),
+            // The instance should run, so "stopped" is either a stale report or means that the host lost it.
+            (Provisioning, ProcessStatus::Stopped) => self.check_timeout(&instance),
+            (_, ProcessStatus::Stopped) => self.handle_failure(&instance, Cause::Exited, MISSING_ON_HOST),
+            (_, ProcessStatus::Rejected(text)) => {
                 let start_ms = self
                     .input
                     .now_ms
                     .saturating_add(self.spec.restarts.backoff_min_ms);
-                let known = self.instances.entry(id);
-                known.and_modify(|instance| instance.start_ms = start_ms);
-                self.become_state(id, Pending, Cause::Launch, text);
+                let entry = self.instances.entry(id);
+                entry.and_modify(|instance| instance.start_ms = start_ms);
+                self.transition(id, Pending, Cause::Launch, text);
             }
-            (_, Process::NotStarted(text)) => self.failed(&instance, Cause::Launch, text),
-            (_, Process::Ended(text)) => self.failed(&instance, Cause::Ended, text),
+            (_, ProcessStatus::LaunchFailed(text)) => self.handle_failure(&instance, Cause::Launch, text),
+            (_, ProcessStatus::Exited(text)) => self.handle_failure(&instance, Cause::Exited, text),
         }
     }
 
-    /// Its host has a later start of it than there is here: the service was restored from an older state. It is started once more,
-    /// since nobody knows what that one is.
-    fn outrun(&mut self, instance: &Instance) {
+    /// A running instance is ready if its probe succeeds and its group needs nothing more from it. Only a failing
+    /// probe times out, because a restart would not help with the rest.
+    fn observe_readiness(&mut self, instance: &Instance, report: &ObservedInstance, passes_probe: bool) {
+        use InstanceState::*;
+        let gate = self
+            .lifecycle_gate(instance)
+            .or_else(|| self.role_gate(instance).map(str::to_owned));
+        let is_gated = gate.is_some();
+        let unready = match report.probe_error.as_str() {
+            _ if passes_probe => gate,
+            "" if instance.was_ready || instance.state() == Ready => {
+                Some("readiness probe failed".to_owned())
+            }
+            "" => Some(String::new()),
+            error => Some(format!("readiness probe failed: {error}")),
+        };
+        let id = instance.id;
+        self.edit(id, |instance| instance.has_run = true);
+        match (instance.state(), unready) {
+            (Ready, None) => {}
+            (_, None) => {
+                self.transition(id, Ready, Cause::None, "");
+                self.edit(id, |instance| instance.was_ready = true);
+            }
+            (Provisioning, Some(text)) => self.transition(id, Starting, Cause::None, &text),
+            (Ready, Some(text)) => self.transition(id, NotReady, Cause::None, &text),
+            (_, Some(text)) => {
+                if !text.is_empty() && !self.has_transitioned(id) {
+                    self.edit(id, |instance| instance.text = truncate_text(&text));
+                }
+                if !passes_probe && !is_gated {
+                    self.check_timeout(instance);
+                }
+            }
+        }
+    }
+
+    /// How long an instance drains. That is much less than its limit once it has no connections.
+    fn drain_ms(&self, instance: &Instance, spec: &Spec) -> u64 {
+        let limit_ms = spec.traffic.drain_ms();
+        let report = self.input.reports.get(&instance.id);
+        let is_legacy = self
+            .input
+            .hosts
+            .get(&instance.host)
+            .is_some_and(|host| host.legacy);
+        if spec.launch.ports.is_empty() {
+            0
+        } else if report.is_some_and(|report| report.idle && report.incarnation == instance.incarnation) {
+            limit_ms.min(DRAIN_MIN_MS)
+        } else if limit_ms == DRAIN_MS && (is_legacy || self.goal() == Goal::Delete) {
+            SHORT_DRAIN_MS
+        } else {
+            limit_ms
+        }
+    }
+
+    /// Restarts an instance whose host reports a later incarnation than the record, which happens after a
+    /// restore from an older state. The configuration of that later process is unknown.
+    fn restart_after_restore(&mut self, instance: &Instance) {
         use InstanceState::*;
         if matches!(
             instance.state(),
             Provisioning | Starting | Ready | NotReady | Draining
         ) {
-            let text = "its host has a later start of it, from before a restore";
-            self.become_state(instance.id, Pending, Cause::Wanted, text);
+            let text = "restarting: host has a later incarnation from before a restore";
+            self.transition(instance.id, Pending, Cause::Requested, text);
         }
     }
 
-    /// What ends by time alone.
-    fn wait_for(&mut self, instance: &Instance) {
+    /// Applies the timeout of the instance's current state.
+    fn check_timeout(&mut self, instance: &Instance) {
         use InstanceState::*;
         let (id, since_ms) = (instance.id, instance.since_ms);
         let spec = self
             .input
-            .all
+            .records
             .version(instance.version)
             .map_or(self.spec, |version| &version.spec);
         let probe = spec.launch.probe.as_ref();
         match instance.state() {
             Draining => {
-                if self.passed(since_ms, spec.traffic.drain_ms()) && self.may_stop(instance.host) {
-                    self.become_state(id, Terminating, Cause::Wanted, &instance.text);
+                if self.has_elapsed(since_ms, self.drain_ms(instance, spec)) && self.may_stop(instance.host) {
+                    self.transition(id, Terminating, Cause::Requested, &instance.text);
                 }
             }
             Starting => {
                 if let Some(probe) = probe
-                    && self.passed(since_ms, probe.deadline_ms)
+                    && self.has_elapsed(since_ms, probe.deadline_ms)
                 {
-                    self.give_up(instance, Cause::Deadline, "it was never ready");
+                    self.stop_unhealthy(instance, Cause::Deadline, "not ready within the startup deadline");
                 }
             }
             NotReady => {
                 if let Some(probe) = probe
-                    && self.passed(since_ms, probe.patience_ms)
+                    && self.has_elapsed(since_ms, probe.unready_timeout_ms)
                 {
-                    self.give_up(instance, Cause::Probe, "it was not ready for too long");
+                    self.stop_unhealthy(instance, Cause::Probe, "readiness probe failed for too long");
                 }
             }
             Provisioning => {
-                if self.is_heard(instance.host) && self.passed(since_ms, self.limits.launching_ms) {
+                let setup_ms = spec.launch.setup.as_ref().map_or(0, |setup| setup.timeout_ms);
+                if self.is_reachable(instance.host)
+                    && !instance.has_pinned_data()
+                    && self.has_elapsed(since_ms, self.limits.launch_timeout_ms.saturating_add(setup_ms))
+                {
                     self.count_failure(instance);
-                    self.note_trouble(id);
-                    let known = self.instances.entry(id);
-                    known.and_modify(|instance| instance.set_wish(Wish::Gone));
-                    self.become_state(id, Terminating, Cause::Launch, "its host does not start it");
+                    self.record_host_failure(id);
+                    let entry = self.instances.entry(id);
+                    entry.and_modify(|instance| instance.set_intent(InstanceIntent::Gone));
+                    self.transition(
+                        id,
+                        Terminating,
+                        Cause::Launch,
+                        "timed out waiting for the host to launch it",
+                    );
                 }
             }
             Pending | Ready | Terminating | Offline | Quarantined | Failed | Lost => {}
         }
     }
 
-    /// It runs and is of no use: it is stopped, or left for a look.
-    fn give_up(&mut self, instance: &Instance, cause: Cause, text: &str) {
-        let next = match self.is_kept(instance) {
+    /// Stops or quarantines an instance that is running but unhealthy.
+    fn stop_unhealthy(&mut self, instance: &Instance, cause: Cause, text: &str) {
+        let next = match self.should_quarantine(instance) {
             true => InstanceState::Quarantined,
             false if self.may_stop(instance.host) => InstanceState::Terminating,
             false => return,
         };
         self.count_failure(instance);
-        self.become_state(instance.id, next, cause, text);
+        let text = match self
+            .input
+            .reports
+            .get(&instance.id)
+            .map(|report| report.probe_error.as_str())
+        {
+            None | Some("") => text.to_owned(),
+            Some(error) => format!("{text}: {error}"),
+        };
+        self.transition(instance.id, next, cause, &text);
     }
 
-    /// Whether a failed instance is left for a look: one of a new version, if that is wanted.
-    fn is_kept(&self, instance: &Instance) -> bool {
+    /// Whether to keep a failed instance for inspection. With `keep_failed`, a service keeps at most one, and
+    /// only one that a rollout created.
+    fn should_quarantine(&self, instance: &Instance) -> bool {
         let mut others = self.instances.values();
-        let kept = others.any(|other| other.state() == InstanceState::Quarantined);
-        self.spec.update.keep_failed && !kept && self.is_new(instance)
+        let has_quarantined = others.any(|other| other.state() == InstanceState::Quarantined);
+        self.spec.update.keep_failed
+            && !instance.pinned
+            && !has_quarantined
+            && self.is_rollout_target(instance)
     }
 
-    /// It does not run, though it should: another start, if its budget has one.
-    fn failed(&mut self, instance: &Instance, cause: Cause, text: &str) {
+    /// Handles an instance that should be running but is not. It is restarted if its restart budget allows.
+    fn handle_failure(&mut self, instance: &Instance, cause: Cause, text: &str) {
         if instance.state() == InstanceState::Lost {
-            // Somebody has its place by now.
+            // It has been replaced by now.
             self.instances
                 .entry(instance.id)
-                .and_modify(|lost| lost.set_wish(Wish::Gone));
-            return self.become_state(instance.id, InstanceState::Terminating, cause, text);
+                .and_modify(|lost| lost.set_intent(InstanceIntent::Gone));
+            return self.transition(instance.id, InstanceState::Terminating, cause, text);
         }
         self.count_failure(instance);
-        if cause == Cause::Launch {
-            self.note_trouble(instance.id);
+        if cause == Cause::Exited && instance.pinned {
+            self.edit(instance.id, |instance| instance.has_run = true);
         }
-        match cause == Cause::Ended && self.is_kept(instance) {
-            true => self.become_state(instance.id, InstanceState::Quarantined, cause, text),
-            false => self.try_again(instance.id, cause, text),
+        if cause == Cause::Launch {
+            self.record_host_failure(instance.id);
+        }
+        match cause == Cause::Exited && self.should_quarantine(instance) {
+            true => self.transition(instance.id, InstanceState::Quarantined, cause, text),
+            false => self.schedule_restart(instance.id, cause, text),
         }
     }
 
-    /// Its host says that it is stopped, as it was told.
-    fn stopped(&mut self, instance: &Instance) {
+    /// Handles a host's confirmation that a terminating instance has stopped.
+    fn handle_stopped(&mut self, instance: &Instance) {
         let id = instance.id;
-        if instance.wish() == Wish::Gone || self.aim() == Aim::Go {
+        if instance.intent() == InstanceIntent::Gone || self.goal() == Goal::Delete {
             self.instances
                 .entry(id)
-                .and_modify(|gone| gone.set_wish(Wish::Gone));
-            return self.become_state(id, InstanceState::Offline, Cause::Wanted, &instance.text);
+                .and_modify(|removed| removed.set_intent(InstanceIntent::Gone));
+            return self.transition(id, InstanceState::Offline, Cause::Requested, &instance.text);
         }
         match instance.cause() {
-            Cause::Deadline | Cause::Probe => self.try_again(id, instance.cause(), &instance.text),
-            _ if instance.wish() == Wish::Offline || self.aim() == Aim::Rest => {
-                self.become_state(id, InstanceState::Offline, Cause::Wanted, &instance.text);
+            Cause::Deadline | Cause::Probe => self.schedule_restart(id, instance.cause(), &instance.text),
+            _ if instance.intent() == InstanceIntent::Offline || self.goal() == Goal::Pause => {
+                self.transition(id, InstanceState::Offline, Cause::Requested, &instance.text);
             }
             _ => {
-                self.become_state(id, InstanceState::Pending, Cause::Wanted, &instance.text);
+                self.transition(id, InstanceState::Pending, Cause::Requested, &instance.text);
                 if self.is_current(instance) {
-                    // Somebody has thought better of it: its failures count as before.
-                    let known = self.instances.entry(id);
-                    known.and_modify(|again| (again.start_ms, again.was_ready) = (0, false));
+                    // The stop was revoked, for example by a resume. Earlier failures still count.
+                    let entry = self.instances.entry(id);
+                    entry.and_modify(|restarted| (restarted.start_ms, restarted.was_ready) = (0, false));
                 } else {
-                    self.renew(id);
+                    self.update_in_place(id);
                 }
             }
         }
     }
 
-    fn try_again(&mut self, id: u64, cause: Cause, text: &str) {
+    /// Schedules a restart with exponential backoff and jitter, or fails the instance if its budget is spent.
+    fn schedule_restart(&mut self, id: u64, cause: Cause, text: &str) {
         let restarts = &self.spec.restarts;
         let (max, window_ms) = (restarts.max() as usize, restarts.window_ms);
         let now_ms = self.input.now_ms;
@@ -231,35 +331,35 @@ impl Planning<'_> {
             .retain(|failed_ms| failed_ms.saturating_add(window_ms) > now_ms);
         let failures = instance.failures_ms.len();
         if failures > max {
-            let text = format!("{text}; it failed {failures} times");
-            return self.become_state(id, InstanceState::Failed, cause, &text);
+            let text = format!("{text}; failed {failures} times, not restarting");
+            return self.transition(id, InstanceState::Failed, cause, &text);
         }
         let doublings = failures.saturating_sub(1).min(16);
-        let pause_ms = (restarts.backoff_min_ms << doublings).min(restarts.backoff_max_ms);
-        let pause_ms =
-            pause_ms - pause_ms * u64::from(restarts.jitter_percent()) * chance(instance) / 100_000;
-        instance.start_ms = now_ms.saturating_add(pause_ms);
+        let backoff_ms = (restarts.backoff_min_ms << doublings).min(restarts.backoff_max_ms);
+        let backoff_ms = backoff_ms
+            - backoff_ms * u64::from(restarts.jitter_percent()) * jitter_permille(instance) / 100_000;
+        instance.start_ms = now_ms.saturating_add(backoff_ms);
         instance.was_ready = false;
-        self.become_state(id, InstanceState::Pending, cause, text);
+        self.transition(id, InstanceState::Pending, cause, text);
     }
 
     fn count_failure(&mut self, instance: &Instance) {
         let now_ms = self.input.now_ms;
-        let most = types::limits::RESTARTS_COUNTED + 1;
-        // Those that it was ready for long after have nothing to do with it.
+        let max_history = types::limits::RESTART_BUDGET_MAX + 1;
+        // Earlier failures are cleared if the instance has since been ready for `reset_ms`.
         let reset_ms = self.spec.restarts.reset_ms;
-        let is_new = reset_ms > 0
+        let resets_failures = reset_ms > 0
             && instance.state() == InstanceState::Ready
             && instance.since_ms.saturating_add(reset_ms) <= now_ms;
         self.instances.entry(instance.id).and_modify(|failed| {
-            if is_new {
+            if resets_failures {
                 failed.failures_ms.clear();
             }
             failed.failures_ms.push(now_ms);
-            let surplus = failed.failures_ms.len().saturating_sub(most);
+            let surplus = failed.failures_ms.len().saturating_sub(max_history);
             failed.failures_ms.drain(..surplus);
         });
-        if self.is_new(instance)
+        if self.is_rollout_target(instance)
             && let Some(rollout) = &mut self.status.rollout
         {
             rollout.failures += 1;
@@ -267,30 +367,31 @@ impl Planning<'_> {
         }
     }
 
-    /// Remembers where a host was lost, or did not start an instance: for a while others are better places.
-    fn note_trouble(&mut self, id: u64) {
+    /// Records a lost host or a failed launch, so that placement prefers other hosts and zones for a while.
+    fn record_host_failure(&mut self, id: u64) {
         let now_ms = self.input.now_ms;
         let instance = &self.instances[&id];
-        let troubles = &mut self.status.troubles;
-        troubles.retain(|known| known.at_ms.saturating_add(HOST_TROUBLE_MS) > now_ms);
-        troubles.push(Trouble {
+        let host_failures = &mut self.status.host_failures;
+        host_failures.retain(|entry| entry.at_ms.saturating_add(HOST_FAILURE_TTL_MS) > now_ms);
+        host_failures.push(HostFailure {
             host: instance.host,
             zone: instance.zone.clone(),
             at_ms: now_ms,
         });
-        let surplus = troubles.len().saturating_sub(HOST_TROUBLES);
-        troubles.drain(..surplus);
+        let surplus = host_failures.len().saturating_sub(HOST_FAILURES);
+        host_failures.drain(..surplus);
     }
 
-    /// Whether it is one of those that a rollout brings.
-    pub(super) fn is_new(&self, instance: &Instance) -> bool {
+    /// Whether the instance belongs to the target of the current rollout.
+    pub(super) fn is_rollout_target(&self, instance: &Instance) -> bool {
         let rollout = self.status.rollout.as_ref();
-        rollout.is_some_and(|rollout| rollout.brings(instance))
+        rollout.is_some_and(|rollout| rollout.includes(instance))
     }
 }
 
-/// A number below 1000 that is another one for each start: what failed together is not to start together.
-fn chance(instance: &Instance) -> u64 {
+/// Returns a deterministic jitter below 1000 that differs for each incarnation, so that instances that failed
+/// together do not restart together.
+fn jitter_permille(instance: &Instance) -> u64 {
     let mixed = (instance.id ^ instance.incarnation.rotate_left(32)).wrapping_mul(0x9E37_79B9_7F4A_7C15);
     (mixed >> 32) % 1000
 }

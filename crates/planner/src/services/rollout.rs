@@ -1,61 +1,78 @@
-//! Instances of another version, or from before a restart, are replaced: a few at a time where they are, by new ones beside
-//! them, or all at once. The mode is that at the beginning; whoever comes next goes on by the instances that there are.
+//! Rollouts: replaces instances that run another version or predate a restart request.
+//!
+//! - A rolling update replaces a few instances at a time. It restarts them in place within `max_unavailable`,
+//!   or starts up to `max_surge` new instances before it removes old ones.
+//! - A blue-green update starts a full set of new instances, switches all traffic to them when they are
+//!   ready, and removes the old ones after the bake time.
+//!
+//! A rollout completes when all desired instances have been ready for the bake time, and its version becomes
+//! the last good version. After `max_failures` instance failures, or on cancellation, the service is rolled
+//! back to the last good version. A rollback is itself a rollout, but is never rolled back. A newer change
+//! supersedes the rollout in progress.
+//!
+//! The mode is recorded when the rollout starts, and progress is derived from the instances that exist. A new
+//! leader therefore resumes the rollout in the same mode.
 
 use machine::service::spec::Mode;
-use machine::service::{Cause, Instance, InstanceState, Operation, OperationState, Rollout, Wish};
+use machine::service::{
+    Cause, Instance, InstanceIntent, InstanceState, Operation, OperationState, Rollout, Spec,
+};
 
-use super::{Aim, Planning};
+use super::{Goal, ServicePlanner};
 
-impl Planning<'_> {
+impl ServicePlanner<'_> {
     pub(super) fn roll_out(&mut self) {
-        self.stamp();
-        let Aim::Run(wanted) = self.aim() else {
+        self.adopt_equivalent_version();
+        let Goal::Run(desired) = self.goal() else {
             return;
         };
         self.begin_rollout();
         let Some(rollout) = self.status.rollout.clone() else {
             return;
         };
-        if self.fails(&rollout) {
+        if self.try_roll_back(&rollout) {
             return;
         }
         match rollout.mode() {
             Mode::Rolling => {
-                self.roll(wanted);
-                self.end_rollout(self.to_be_ready(wanted));
+                self.advance_canary(desired);
+                if !self.is_canary_waiting() {
+                    self.advance_rolling(desired);
+                }
+                self.end_rollout(self.expected_ready(desired));
             }
             Mode::BlueGreen => {
-                self.renew_offline();
-                let wanted = self.to_be_ready(wanted);
-                self.switch(&rollout, wanted);
-                self.end_rollout(wanted);
+                self.update_offline();
+                let desired = self.expected_ready(desired);
+                self.advance_blue_green(&rollout, desired);
+                self.end_rollout(desired);
             }
         }
     }
 
-    /// Where two versions start the same, an instance of the one is one of the other.
-    fn stamp(&mut self) {
-        let wanted = self.input.all.service.version;
-        let all = self.input.all;
+    /// Moves instances to the desired version without a restart if its launch specification is identical.
+    fn adopt_equivalent_version(&mut self) {
+        let desired = self.input.records.service.version;
+        let all = self.input.records;
         for instance in self.instances.values_mut() {
             let is_same = all
                 .version(instance.version)
-                .is_some_and(|version| version.spec.launch == self.spec.launch);
-            if instance.version != wanted && is_same {
-                instance.version = wanted;
+                .is_some_and(|version| !self.spec.restarts_instance(&version.spec, instance.ordinal));
+            if instance.version != desired && is_same {
+                instance.version = desired;
             }
         }
     }
 
-    /// Whether an instance runs, or will, what is wanted.
+    /// Whether the instance has the desired version and restart count.
     pub(super) fn is_current(&self, instance: &Instance) -> bool {
-        let service = &self.input.all.service;
+        let service = &self.input.records.service;
         instance.version == service.version && instance.restarts == service.restarts
     }
 
-    /// What is not started yet, or starts next, is what is wanted now.
-    pub(super) fn renew(&mut self, id: u64) {
-        let service = &self.input.all.service;
+    /// Makes the instance's next start use the desired version, and resets its failures and backoff.
+    pub(super) fn update_in_place(&mut self, id: u64) {
+        let service = &self.input.records.service;
         self.instances.entry(id).and_modify(|instance| {
             instance.version = service.version;
             instance.restarts = service.restarts;
@@ -65,23 +82,23 @@ impl Planning<'_> {
         });
     }
 
-    /// The instances that have a place and are to be replaced.
+    /// Returns the instances that hold an ordinal and need replacing.
     fn stale(&self) -> Vec<u64> {
         let stale = self
             .instances
             .values()
-            .filter(|instance| instance.has_place() && !self.is_current(instance));
+            .filter(|instance| instance.holds_ordinal() && !self.is_current(instance));
         stale.map(|instance| instance.id).collect()
     }
 
     fn begin_rollout(&mut self) {
-        let service = &self.input.all.service;
-        let known = self.status.rollout.as_ref();
-        let is_known =
-            known.is_some_and(|known| known.to == service.version && known.restarts == service.restarts);
-        let first = self.instances.is_empty() && self.status.good == 0 && known.is_none();
+        let service = &self.input.records.service;
+        let existing = self.status.rollout.as_ref();
+        let is_ongoing = existing
+            .is_some_and(|existing| existing.to == service.version && existing.restarts == service.restarts);
+        let first = self.instances.is_empty() && self.status.last_good == 0 && existing.is_none();
         let stale = self.stale();
-        if is_known || (stale.is_empty() && known.is_none() && !first) {
+        if is_ongoing || (stale.is_empty() && existing.is_none() && !first) {
             return;
         }
         let from = stale
@@ -89,138 +106,176 @@ impl Planning<'_> {
             .filter_map(|id| self.instances.get(id))
             .map(|old| old.version)
             .max();
-        let back = known.is_some_and(|known| known.from == service.version && known.to != known.from);
-        let kind = match (back, from) {
+        let is_rollback =
+            existing.is_some_and(|existing| existing.from == service.version && existing.to != existing.from);
+        let kind = match (is_rollback, from) {
             (true, _) => "rollback",
             (false, Some(from)) if from == service.version => "restart",
             (false, Some(_)) => "update",
             (false, None) => "start",
         };
         self.end_operation(
-            known.map_or(0, |known| known.operation),
+            existing.map_or(0, |existing| existing.operation),
             OperationState::Cancelled,
-            "another change came",
+            "superseded by a newer change",
         );
         let operation = service.last.operation + 1;
-        self.operations.push(Operation {
-            id: operation,
-            kind: kind.to_owned(),
-            token: format!("{kind}-{operation}"),
-            target: format!("version {}", service.version),
-            ..Operation::default()
-        });
-        // Whatever runs keeps the traffic to itself, also where an earlier change had just moved it.
+        self.operations
+            .push(rollout_operation(operation, kind, service.version));
+        let has_good_version = ![0, service.version].contains(&self.status.last_good);
+        // Route to all ready instances again, even if a superseded rollout had just switched the traffic.
         self.status.serving = 0;
         self.status.rollout = Some(Rollout {
             from: from.unwrap_or(0),
             to: service.version,
             mode: self.spec.update.mode,
             restarts: service.restarts,
-            begun_ms: self.input.now_ms,
+            started_ms: self.input.now_ms,
             failures: 0,
             ready_ms: 0,
-            back,
+            is_rollback,
             operation,
+            canary: self.spec.update.canary.is_some() && kind == "update" && has_good_version,
+            ..Rollout::default()
         });
     }
 
-    /// Ends the operation of a rollout, if it is there and under way.
+    /// Ends a rollout's operation, if it exists and is still open.
     fn end_operation(&mut self, id: u64, state: OperationState, text: &str) {
-        let known = self.input.all.operations.iter().find(|known| known.id == id);
-        if let Some(known) = known.filter(|known| !known.state().is_over()) {
+        let existing = self
+            .input
+            .records
+            .operations
+            .iter()
+            .find(|existing| existing.id == id);
+        if let Some(existing) = existing.filter(|existing| !existing.state().is_terminal()) {
             self.operations.push(Operation {
                 state: state as i32,
                 text: text.to_owned(),
-                ..known.clone()
+                ..existing.clone()
             });
         }
     }
 
-    /// Takes a version back that has failed too often, or was called off, if there is one to go back to.
-    fn fails(&mut self, rollout: &Rollout) -> bool {
-        let (good, most) = (self.status.good, self.spec.update.max_failures());
-        let operations = &self.input.all.operations;
-        let called_off = operations
-            .iter()
-            .any(|known| known.id == rollout.operation && known.state() == OperationState::Cancelling);
-        let fails = (most > 0 && rollout.failures >= most) || called_off;
-        if !fails || rollout.back || good == 0 || good == rollout.to {
+    /// Starts a rollback if the rollout has failed too often or was cancelled, and there is a good version to
+    /// return to. Returns whether it did.
+    fn try_roll_back(&mut self, rollout: &Rollout) -> bool {
+        let (good, max_failures) = (self.status.last_good, self.spec.update.max_failures());
+        let operations = &self.input.records.operations;
+        let cancelled = operations.iter().any(|existing| {
+            existing.id == rollout.operation && existing.state() == OperationState::Cancelling
+        });
+        let should_roll_back = (max_failures > 0 && rollout.failures >= max_failures) || cancelled;
+        if !should_roll_back || rollout.is_rollback || good == 0 || good == rollout.to {
             return false;
         }
-        let text = match called_off {
-            true => "called off".to_owned(),
-            false => format!("{} failures of version {}", rollout.failures, rollout.to),
+        let (to, failures) = (rollout.to, rollout.failures);
+        let previous = self.input.records.version(good);
+        // The groups of a service are rolled back together.
+        if self.directive.is_some() {
+            return false;
+        }
+        if previous.is_some_and(|previous| !may_roll_back(self.spec, &previous.spec, cancelled)) {
+            self.blocked = Some(format!(
+                "version {to} failed and is not rolled back, because it may have changed the data; apply a fix, or run \
+                 `holdfast service rollback`"
+            ));
+            return false;
+        }
+        let text = match cancelled {
+            true => format!("rollout of version {to} cancelled; rolled back to version {good}"),
+            false => {
+                format!("version {to} failed; rolled back to version {good} (instance failures: {failures})")
+            }
         };
-        self.back_to = good;
-        self.status.reason = format!("back to version {good}: {text}");
-        let state = if called_off {
+        self.rollback_to = good;
+        self.status.reason.clone_from(&text);
+        let state = if cancelled {
             OperationState::Cancelled
         } else {
             OperationState::Failed
         };
         self.end_operation(rollout.operation, state, &text);
         if let Some(rollout) = &mut self.status.rollout {
-            // So that what follows is known for the way back.
+            // `begin_rollout` recognizes the next rollout as a rollback by this.
             rollout.from = good;
             rollout.operation = 0;
         }
         true
     }
 
-    /// A few at a time: where they are, or, with surge, by new ones beside them.
-    fn roll(&mut self, wanted: usize) {
+    /// Advances a rolling update, in place or with surge instances.
+    fn advance_rolling(&mut self, desired: usize) {
         let update = &self.spec.update;
-        let (missing_max, surge) = (update.max_unavailable as usize, update.max_surge as usize);
+        let (mut budget, surge) = (self.canary_budget(), update.max_surge as usize);
+        // An old instance that a canary removed early would be replaced by another old one, without end.
+        let max_unavailable = if budget != usize::MAX && surge > 0 {
+            0
+        } else {
+            update.max_unavailable as usize
+        };
         let mut stale = self.stale();
-        // Those that take no requests first, then from the last place on.
+        // Replace instances that are not ready first, then from the highest ordinal down, and the primary last.
         stale.sort_by_key(|id| {
             let instance = &self.instances[id];
             (
+                instance.id == self.group.replication.primary && !has_no_process(instance),
                 instance.state() == InstanceState::Ready,
                 std::cmp::Reverse(instance.ordinal),
             )
         });
-        let ready = |planning: &Self| {
-            let ready = planning
-                .instances
-                .values()
-                .filter(|one| one.has_place() && one.state() == InstanceState::Ready);
-            ready.count()
+        let ready = |planner: &Self| {
+            planner
+                .holders()
+                .filter(|other| other.state() == InstanceState::Ready)
+                .count()
         };
         if surge > 0 {
-            let more = (wanted + surge).saturating_sub(self.here()).min(stale.len());
-            for _ in 0..more {
+            let to_add = (desired + surge)
+                .saturating_sub(self.count_for_surge())
+                .min(stale.len())
+                .min(budget);
+            budget -= to_add;
+            for _ in 0..to_add {
                 self.add();
             }
         }
         for id in stale {
             let instance = &self.instances[&id];
             let takes_requests = instance.state() == InstanceState::Ready;
-            if takes_requests && ready(self) + missing_max <= self.to_be_ready(wanted) {
+            if takes_requests && ready(self) + max_unavailable <= self.expected_ready(desired) {
                 break;
             }
-            if !takes_requests && self.bringing() >= missing_max.max(surge).max(1) {
-                // A bad version must not take more places than it may.
+            if !takes_requests && self.count_unready_current() >= max_unavailable.max(surge).max(1) {
+                // Limit how many instances a bad version can take over before one of them is ready.
                 break;
             }
             if surge > 0 && takes_requests {
-                self.instances
-                    .entry(id)
-                    .and_modify(|old| old.set_wish(Wish::Gone));
+                self.edit(id, |old| old.set_intent(InstanceIntent::Gone));
+            } else if budget == 0 {
+                continue;
+            } else {
+                budget -= 1;
             }
-            if instance_is_still(&self.instances[&id]) {
-                self.renew(id);
+            if has_no_process(&self.instances[&id]) {
+                self.update_in_place(id);
                 if self.instances[&id].state() == InstanceState::Failed {
-                    self.become_state(id, InstanceState::Pending, Cause::Wanted, "another version");
+                    let text = "retrying with the desired version";
+                    self.transition(id, InstanceState::Pending, Cause::Requested, text);
                 }
             } else {
-                self.stop(id, "another version takes its place");
+                self.stop(id, "being replaced by a rollout");
+                // The primary's turn must not come before that of a replica that had to wait.
+                if self.spec.roles.is_some() && !self.has_transitioned(id) {
+                    break;
+                }
             }
         }
     }
 
-    /// Instances that take room: those on their way out do too, until they are stopped.
-    pub(super) fn here(&self) -> usize {
+    /// Counts the instances that matter for the surge limit, including removed ones that have not stopped
+    /// yet.
+    pub(super) fn count_for_surge(&self) -> usize {
         use InstanceState::*;
         let runs = |instance: &Instance| {
             let state = instance.state();
@@ -229,41 +284,44 @@ impl Planning<'_> {
                 Provisioning | Starting | Ready | NotReady | Draining | Terminating
             )
         };
-        let here = self
+        let counted = self
             .instances
             .values()
-            .filter(|instance| instance.has_place() || runs(instance));
-        here.count() + self.added.len()
+            .filter(|instance| instance.holds_ordinal() || runs(instance));
+        counted.count() + self.added.len()
     }
 
-    /// New instances that are to be ready, and are not yet.
-    fn bringing(&self) -> usize {
+    /// Counts up-to-date instances that should be ready but are not yet.
+    fn count_unready_current(&self) -> usize {
         let new = self
             .instances
             .values()
-            .filter(|instance| instance.has_place() && self.is_current(instance));
-        new.filter(|instance| instance.state() != InstanceState::Ready && instance.wish() != Wish::Offline)
-            .count()
+            .filter(|instance| instance.holds_ordinal() && self.is_current(instance));
+        new.filter(|instance| {
+            instance.state() != InstanceState::Ready && instance.intent() != InstanceIntent::Offline
+        })
+        .count()
             + self.added.len()
     }
 
-    /// What somebody has put offline stays, and comes back as what is wanted then.
-    fn renew_offline(&mut self) {
+    /// Updates offline instances in place, so that they run the desired version when they come back.
+    fn update_offline(&mut self) {
         for id in self.stale() {
             let instance = &self.instances[&id];
-            if instance.wish() == Wish::Offline && instance_is_still(instance) {
-                self.renew(id);
+            if instance.intent() == InstanceIntent::Offline && has_no_process(instance) {
+                self.update_in_place(id);
             }
         }
     }
 
-    /// All new ones beside the old ones; then all traffic at once, and after a while the old ones go.
-    fn switch(&mut self, rollout: &Rollout, wanted: usize) {
+    /// Advances a blue-green update: starts the new instances, switches traffic, and removes the old
+    /// instances after the bake time.
+    fn advance_blue_green(&mut self, rollout: &Rollout, desired: usize) {
         let new: Vec<&Instance> = self
             .instances
             .values()
-            .filter(|instance| instance.has_place() && self.is_current(instance))
-            .filter(|instance| instance.wish() != Wish::Offline)
+            .filter(|instance| instance.holds_ordinal() && self.is_current(instance))
+            .filter(|instance| instance.intent() != InstanceIntent::Offline)
             .collect();
         let is_ready = |instance: &Instance| instance.state() == InstanceState::Ready;
         let ready = new.iter().filter(|instance| is_ready(instance)).count();
@@ -271,45 +329,46 @@ impl Planning<'_> {
             .instances
             .values()
             .filter(|instance| !self.is_current(instance));
-        let is_alone = !old.clone().any(is_ready);
-        for _ in new.len()..wanted {
+        let no_old_ready = !old.clone().any(is_ready);
+        for _ in new.len()..desired {
             self.add();
         }
-        // Some are better than none.
-        if ready >= wanted || (is_alone && ready > 0) {
+        // Switch early if no old instance is ready: partial capacity is better than none.
+        if ready >= desired || (no_old_ready && ready > 0) {
             self.status.serving = rollout.to;
         }
-        if ready >= wanted && self.is_baked() {
-            let goes = |id: &u64| self.instances[id].wish() != Wish::Offline;
-            for id in self.stale().into_iter().filter(goes).collect::<Vec<_>>() {
+        if ready >= desired && self.is_baked() {
+            let is_removable = |id: &u64| self.instances[id].intent() != InstanceIntent::Offline;
+            for id in self.stale().into_iter().filter(is_removable).collect::<Vec<_>>() {
                 self.instances
                     .entry(id)
-                    .and_modify(|old| old.set_wish(Wish::Gone));
-                self.stop(id, "another version has its traffic");
+                    .and_modify(|old| old.set_intent(InstanceIntent::Gone));
+                self.stop(id, "traffic switched to the new instances");
             }
         }
     }
 
-    /// Whether all have been ready for long enough.
+    /// Whether all new instances have been ready for the bake time.
     fn is_baked(&mut self) -> bool {
         let since_ms = self.status.rollout.as_ref().map_or(0, |rollout| rollout.ready_ms);
-        since_ms != 0 && self.passed(since_ms, self.spec.update.bake_ms())
+        since_ms != 0 && self.has_elapsed(since_ms, self.spec.update.bake_ms())
     }
 
-    fn end_rollout(&mut self, wanted: usize) {
+    fn end_rollout(&mut self, desired: usize) {
         let current = self
             .instances
             .values()
-            .filter(|instance| instance.has_place() && self.is_current(instance));
+            .filter(|instance| instance.holds_ordinal() && self.is_current(instance));
         let ready = current
             .filter(|instance| instance.state() == InstanceState::Ready)
             .count();
         let now_ms = self.input.now_ms.max(1);
-        let Some(rollout) = &mut self.status.rollout else {
+        let Some(rollout) = self.status.rollout.as_mut().filter(|rollout| !rollout.canary) else {
             return;
         };
-        let (to, operation, is_switch) = (rollout.to, rollout.operation, rollout.mode() == Mode::BlueGreen);
-        if ready < wanted {
+        let (to, operation, is_blue_green) =
+            (rollout.to, rollout.operation, rollout.mode() == Mode::BlueGreen);
+        if ready < desired {
             rollout.ready_ms = 0;
             return;
         }
@@ -320,16 +379,48 @@ impl Planning<'_> {
             return;
         }
         self.status.rollout = None;
-        self.status.good = to;
-        if is_switch {
+        self.status.last_good = to;
+        if is_blue_green {
             self.status.serving = 0;
         }
         self.end_operation(operation, OperationState::Done, "");
     }
 }
 
-/// Nothing of it runs, so that its next start can be another one.
-fn instance_is_still(instance: &Instance) -> bool {
+/// The operation that represents a rollout to users.
+pub(crate) fn rollout_operation(id: u64, kind: &str, version: u64) -> Operation {
+    Operation {
+        id,
+        kind: kind.to_owned(),
+        token: format!("{kind}-{id}"),
+        target: format!("version {version}"),
+        ..Operation::default()
+    }
+}
+
+/// Whether the planner may return from `failed` to `good` by itself. It never abandons a volume for that, and it
+/// starts an older program on newer data only if the spec allows it or the update was `cancelled`.
+pub(crate) fn may_roll_back(failed: &Spec, good: &Spec, cancelled: bool) -> bool {
+    let keeps_volumes = good.volume.is_some()
+        && good.scaling.min >= failed.scaling.min
+        && good.update.max_surge == 0
+        && good.update.mode() == Mode::Rolling;
+    let may_restart = cancelled || failed.update.rollback_data || !good.restarts_any(failed);
+    let own = failed.volume.is_none() || (keeps_volumes && may_restart);
+    own && failed
+        .components
+        .iter()
+        .all(|component| match good.component(&component.name) {
+            Some(old) => {
+                (old.shards >= component.shards || component.spec.volume.is_none())
+                    && may_roll_back(&component.spec, &old.spec, cancelled)
+            }
+            None => component.spec.volume.is_none(),
+        })
+}
+
+/// Whether the instance has no process, so that its version can be changed in place.
+fn has_no_process(instance: &Instance) -> bool {
     match instance.state() {
         InstanceState::Pending | InstanceState::Offline | InstanceState::Failed => true,
         InstanceState::Provisioning

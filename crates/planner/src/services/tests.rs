@@ -1,22 +1,28 @@
-//! Services on hosts that die, are cut off, and whose instances crash, while the controllers that plan change.
+//! Scenario tests for services, with host failures, network partitions, crashing instances and changes of
+//! owner.
 
+mod autoscaling;
 mod bounds;
-mod chance;
-mod changes;
-mod defects;
-mod load;
+mod canary;
+mod failure_modes;
+mod hosts;
 mod observe;
 mod place;
+mod random;
 mod rollouts;
 mod scene;
-mod standing;
+mod status;
 mod stops;
+mod updates;
+mod volumes;
 mod world;
 
-use machine::service::command::{Change, Claim, ClaimJob, Remove, Restart, Scale, SubmitJob, Want, WishFor};
+use machine::service::command::{
+    Change, Claim, ClaimJob, Remove, Restart, Scale, SetDesired, SetInstanceIntent, SubmitJob,
+};
 use machine::service::load::Report;
 use machine::service::spec::{Measure, Target};
-use machine::service::{Desired, Health, InstanceState, Phase, Wish};
+use machine::service::{Desired, Health, InstanceIntent, InstanceState, Phase};
 use world::World;
 
 #[test]
@@ -24,7 +30,7 @@ fn instances_come_up_spread_over_zones() {
     let mut world = World::new();
     world.apply("good", |spec| spec.scaling.min = 4);
     world.settle();
-    let all = world.all();
+    let all = world.records();
     assert_eq!(all.service.status.phase(), Phase::Running);
     assert_eq!(all.service.status.health(), Health::Ready);
     let ordinals: Vec<u32> = all.instances.iter().map(|instance| instance.ordinal).collect();
@@ -39,33 +45,33 @@ fn instances_come_up_spread_over_zones() {
 }
 
 #[test]
-fn a_paused_service_comes_back_as_it_was() {
+fn paused_service_resumes_with_same_instances() {
     let mut world = World::new();
     world.apply("good", |spec| spec.scaling.min = 3);
     world.settle();
-    let who = |world: &World| -> Vec<(u64, u32, u64, u64)> {
-        let instances = world.all().instances.into_iter();
+    let identities = |world: &World| -> Vec<(u64, u32, u64, u64)> {
+        let instances = world.records().instances.into_iter();
         instances
-            .map(|one| (one.id, one.ordinal, one.host, one.version))
+            .map(|instance| (instance.id, instance.ordinal, instance.host, instance.version))
             .collect()
     };
-    let before = who(&world);
-    let want = |desired: Desired| {
-        Change::Want(Want {
+    let before = identities(&world);
+    let set_desired = |desired: Desired| {
+        Change::SetDesired(SetDesired {
             desired: desired as i32,
         })
     };
-    world.tell(want(Desired::Paused));
+    world.commit(set_desired(Desired::Paused));
     world.settle();
-    assert_eq!(world.all().service.status.phase(), Phase::Stopped);
+    assert_eq!(world.records().service.status.phase(), Phase::Stopped);
     assert_eq!(world.running(), 0);
-    world.tell(want(Desired::Running));
+    world.commit(set_desired(Desired::Running));
     world.settle();
-    assert_eq!(who(&world), before);
+    assert_eq!(identities(&world), before);
     assert_eq!(world.running(), 3);
-    world.tell(want(Desired::Deleted));
+    world.commit(set_desired(Desired::Deleted));
     world.settle();
-    let all = world.all();
+    let all = world.records();
     assert_eq!(
         (all.service.status.phase(), all.instances.len()),
         (Phase::Terminated, 0)
@@ -74,39 +80,39 @@ fn a_paused_service_comes_back_as_it_was() {
 }
 
 #[test]
-fn a_silent_host_loses_its_instances_after_its_grace_and_not_before() {
+fn unreachable_host_loses_instances_only_after_grace_period() {
     let mut world = World::new();
     world.apply("good", |spec| {
         spec.scaling.min = 2;
         spec.placement.host_grace_ms = 20_000;
     });
     world.settle();
-    let host = world.all().instances[0].host;
-    world.cut(host);
-    let cut_ms = world.clock_ms;
+    let host = world.records().instances[0].host;
+    world.disconnect(host);
+    let disconnected_ms = world.clock_ms;
     while world
-        .all()
+        .records()
         .instances
         .iter()
-        .all(|one| one.state() != InstanceState::Lost)
+        .all(|instance| instance.state() != InstanceState::Lost)
     {
         world.round(500);
     }
-    let after_ms = world.clock_ms - cut_ms;
+    let after_ms = world.clock_ms - disconnected_ms;
     assert!((20_000..=22_000).contains(&after_ms), "{after_ms} ms");
-    world.settle_but(host);
-    assert_eq!(world.ready(), 2, "another one has its place");
+    world.settle_without(host);
+    assert_eq!(world.ready(), 2, "the lost instance is replaced");
     world.heal(host);
     world.settle();
     assert_eq!(
-        (world.running(), world.all().instances.len()),
+        (world.running(), world.records().instances.len()),
         (2, 2),
-        "the surplus is gone"
+        "the surplus instance is removed"
     );
 }
 
 #[test]
-fn what_crashes_backs_off_and_stops_at_its_budget_whoever_plans() {
+fn crash_backoff_and_budget_survive_owner_changes() {
     let mut world = World::new();
     world.apply("crash", |spec| {
         spec.restarts.max = Some(3);
@@ -117,10 +123,10 @@ fn what_crashes_backs_off_and_stops_at_its_budget_whoever_plans() {
     let mut starts = Vec::new();
     let mut owner = 0;
     while world
-        .all()
+        .records()
         .instances
         .iter()
-        .all(|one| one.state() != InstanceState::Failed)
+        .all(|instance| instance.state() != InstanceState::Failed)
     {
         let before = world.launches();
         world.round(100);
@@ -133,51 +139,54 @@ fn what_crashes_backs_off_and_stops_at_its_budget_whoever_plans() {
     let pauses: Vec<u64> = starts.windows(2).map(|two| (two[1] - two[0]) / 1000).collect();
     assert_eq!(pauses, [1, 2, 3]);
     world.round(100_000);
-    assert_eq!(world.launches(), 4, "it has failed for good");
-    let wish = Wish::Same as i32;
-    world.tell(Change::Instance(WishFor { instance: 1, wish }));
+    assert_eq!(world.launches(), 4, "a failed instance is not restarted");
+    let intent = InstanceIntent::Same as i32;
+    world.commit(Change::Instance(SetInstanceIntent { instance: 1, intent }));
     world.round(100);
     world.round(100);
-    assert_eq!(world.launches(), 5, "somebody wants it again");
+    assert_eq!(world.launches(), 5, "an operator brought it back online");
 }
 
 #[test]
-fn offline_keeps_place_and_host_and_online_brings_both_back() {
+fn offline_instance_keeps_ordinal_and_host() {
     let mut world = World::new();
     world.apply("good", |spec| spec.scaling.min = 3);
     world.settle();
-    let before = world.all().instances[1].clone();
-    let wish = |wish: Wish| {
-        let (instance, wish) = (before.id, wish as i32);
-        Change::Instance(WishFor { instance, wish })
+    let before = world.records().instances[1].clone();
+    let set_intent = |intent: InstanceIntent| {
+        let (instance, intent) = (before.id, intent as i32);
+        Change::Instance(SetInstanceIntent { instance, intent })
     };
-    world.tell(wish(Wish::Offline));
+    world.commit(set_intent(InstanceIntent::Offline));
     world.settle();
-    let now = world.all().instances[1].clone();
+    let now = world.records().instances[1].clone();
     assert_eq!(
         (now.state(), now.ordinal, now.host),
         (InstanceState::Offline, before.ordinal, before.host)
     );
     assert_eq!(world.running(), 2);
-    world.tell(wish(Wish::Same));
+    world.commit(set_intent(InstanceIntent::Same));
     world.settle();
-    assert_eq!((world.running(), world.all().instances[1].host), (3, before.host));
+    assert_eq!(
+        (world.running(), world.records().instances[1].host),
+        (3, before.host)
+    );
 }
 
 #[test]
-fn the_one_that_is_named_goes_for_good_and_the_others_stay_as_they_are() {
+fn removing_named_instance_leaves_others_untouched() {
     let mut world = World::new();
     world.apply("good", |spec| spec.scaling.min = 4);
     world.settle();
-    // What is offline goes with its place, too.
-    for (instance, wish) in [(1, Wish::Same), (3, Wish::Offline)] {
-        let wish = wish as i32;
-        world.tell(Change::Instance(WishFor { instance, wish }));
+    // Removing an offline instance lowers the count too.
+    for (instance, intent) in [(1, InstanceIntent::Same), (3, InstanceIntent::Offline)] {
+        let intent = intent as i32;
+        world.commit(Change::Instance(SetInstanceIntent { instance, intent }));
         world.settle();
-        world.tell(Change::Remove(Remove { instance }));
+        world.commit(Change::Remove(Remove { instance }));
         world.settle_with(|world| assert!(world.ready() >= 2));
     }
-    let all = world.all();
+    let all = world.records();
     let left: Vec<(u64, u64)> = all
         .instances
         .iter()
@@ -188,24 +197,24 @@ fn the_one_that_is_named_goes_for_good_and_the_others_stay_as_they_are() {
 }
 
 #[test]
-fn a_zone_that_loses_hosts_again_and_again_gets_fewer_instances_whoever_plans() {
+fn unreliable_zone_gets_fewer_instances_across_owner_changes() {
     let mut world = World::new();
     world.apply("good", |spec| spec.scaling.min = 4);
     world.settle();
-    for turn in 0..3 {
-        let instances = world.all().instances;
-        let lost = instances.iter().find(|one| one.zone == "b");
-        let host = lost.expect("the zone is not forbidden").host;
-        world.cut(host);
-        world.settle_but(host);
+    for round in 0..3 {
+        let instances = world.records().instances;
+        let lost = instances.iter().find(|instance| instance.zone == "b");
+        let host = lost.expect("the zone is not excluded").host;
+        world.disconnect(host);
+        world.settle_without(host);
         world.heal(host);
-        world.claim(&format!("owner {turn}"));
+        world.claim(&format!("owner {round}"));
         world.settle();
     }
-    world.tell(Change::Scale(Scale { instances: Some(8) }));
+    world.commit(Change::Scale(Scale { instances: Some(8) }));
     world.settle();
-    let instances = world.all().instances;
-    let in_zone = |zone: &str| instances.iter().filter(|one| one.zone == zone).count();
+    let instances = world.records().instances;
+    let in_zone = |zone: &str| instances.iter().filter(|instance| instance.zone == zone).count();
     assert!(
         in_zone("b") > 0 && in_zone("a") > in_zone("b") + 1,
         "{instances:#?}"
@@ -213,13 +222,13 @@ fn a_zone_that_loses_hosts_again_and_again_gets_fewer_instances_whoever_plans() 
 }
 
 #[test]
-fn all_are_started_anew_a_few_at_a_time() {
+fn restart_replaces_instances_one_at_a_time() {
     let mut world = World::new();
     world.apply("good", |spec| spec.scaling.min = 3);
     world.settle();
-    world.tell(Change::Restart(Restart { restarts: 1 }));
+    world.commit(Change::Restart(Restart { restarts: 1 }));
     world.settle_with(|world| assert!(world.ready() >= 2, "one at a time"));
-    let all = world.all();
+    let all = world.records();
     assert!(
         all.instances
             .iter()
@@ -228,7 +237,7 @@ fn all_are_started_anew_a_few_at_a_time() {
 }
 
 #[test]
-fn an_autoscaler_goes_on_where_another_controller_stopped() {
+fn autoscaler_state_survives_owner_changes() {
     let mut world = World::new();
     world.apply("good", |spec| {
         (spec.scaling.min, spec.scaling.max) = (1, 5);
@@ -240,11 +249,11 @@ fn an_autoscaler_goes_on_where_another_controller_stopped() {
         });
     });
     world.settle();
-    let begun_ms = world.clock_ms;
+    let start_ms = world.clock_ms;
     let mut owner = 0;
-    while world.all().service.status.instances == 1 {
+    while world.records().service.status.instances == 1 {
         let requests = 350;
-        world.tell(Change::Report(Report {
+        world.commit(Change::Report(Report {
             reporter: "lb".into(),
             requests,
             ..Report::default()
@@ -252,24 +261,27 @@ fn an_autoscaler_goes_on_where_another_controller_stopped() {
         owner += 1;
         world.claim(&format!("owner {owner}"));
         world.round(10_000);
-        assert!(world.clock_ms - begun_ms < 200_000, "it never grows");
+        assert!(world.clock_ms - start_ms < 200_000, "the service never scaled up");
     }
-    let all = world.all();
+    let all = world.records();
     assert!(
         (3..=4).contains(&all.service.status.instances),
         "{:?}",
         all.load.decisions
     );
-    assert!(world.clock_ms - begun_ms >= 60_000, "before its delay");
-    let said = &all.load.decisions.last().expect("it is noted").text;
-    assert!(said.contains("requests a second"), "{said}");
-    world.tell(Change::Scale(Scale { instances: Some(2) }));
+    assert!(
+        world.clock_ms - start_ms >= 60_000,
+        "scaled up before the delay elapsed"
+    );
+    let reason = &all.load.decisions.last().expect("a decision is recorded").text;
+    assert!(reason.contains("requests per second"), "{reason}");
+    world.commit(Change::Scale(Scale { instances: Some(2) }));
     world.settle();
-    assert_eq!(world.running(), 2, "whoever asks for a number gets it");
+    assert_eq!(world.running(), 2, "an explicit count overrides the autoscaler");
 }
 
 #[test]
-fn jobs_bring_instances_and_those_without_one_go_first() {
+fn jobs_scale_up_and_idle_instances_are_removed_first() {
     let mut world = World::new();
     world.apply("good", |spec| {
         (spec.scaling.min, spec.scaling.max) = (0, 5);
@@ -283,35 +295,40 @@ fn jobs_bring_instances_and_those_without_one_go_first() {
     world.settle();
     assert_eq!(world.running(), 0);
     for token in ["a", "b", "c"] {
-        world.tell(Change::SubmitJob(SubmitJob {
+        world.commit(Change::SubmitJob(SubmitJob {
             token: token.into(),
             ..SubmitJob::default()
         }));
     }
     world.settle();
     assert_eq!(world.running(), 3);
-    // The last instance would be the first to go.
-    let busy = world.all().instances[2].id;
-    world.tell(Change::ClaimJob(ClaimJob {
+    // Without a job, the last instance would be removed first.
+    let busy = world.records().instances[2].id;
+    world.commit(Change::ClaimJob(ClaimJob {
         worker: "one".into(),
         instance: busy,
         ttl_ms: 1_000_000_000,
     }));
-    world.tell(Change::Scale(Scale { instances: Some(1) }));
+    world.commit(Change::Scale(Scale { instances: Some(1) }));
     world.settle();
-    let left: Vec<u64> = world.all().instances.iter().map(|one| one.id).collect();
+    let left: Vec<u64> = world
+        .records()
+        .instances
+        .iter()
+        .map(|instance| instance.id)
+        .collect();
     assert_eq!(left, [busy]);
 }
 
 #[test]
-fn a_service_of_another_owner_is_left_alone() {
+fn external_service_is_not_reconciled() {
     let mut world = World::new();
     world.apply("good", |spec| spec.external = true);
-    world.tell(Change::Claim(Claim {
+    world.commit(Change::Claim(Claim {
         owner: "theirs".into(),
         ttl_ms: 0,
         ..Claim::default()
     }));
     world.round(100);
-    assert_eq!(world.all().instances.len(), 0);
+    assert_eq!(world.records().instances.len(), 0);
 }

@@ -1,9 +1,11 @@
-//! Which schedules begin a job now. The machine takes the job only from the schedule as it was found here, so two leaders do not
-//! begin it twice.
+//! Decides which snapshot schedules are due. Each job carries its schedule's generation, which the state
+//! machine checks, so two leaders cannot start the same job twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use machine::record::snapshot::{Begin, Cause, Job, JobState, Schedule, ScheduleSettings, Taken, Wanted};
+use machine::record::snapshot::{
+    Begin, Cause, Job, JobState, RequestedPartition, Schedule, ScheduleSettings, Taken,
+};
 use types::{NamespaceId, PartitionId};
 
 use super::{SnapshotInput, SnapshotLimits};
@@ -11,16 +13,17 @@ use super::{SnapshotInput, SnapshotLimits};
 const MINUTE_MS: u64 = 60 * 1000;
 const DAY_MINUTES: u64 = 24 * 60;
 
-/// The jobs to begin, at most one by each schedule. `wall_ms`: the time of day, for people's windows.
+/// Returns the jobs to start, at most one per schedule. `wall_ms` is used for time-of-day windows and
+/// intervals.
 pub fn due_snapshots(input: SnapshotInput<'_>, limits: &SnapshotLimits, wall_ms: u64) -> Vec<Begin> {
     let schedules = input.snapshots.schedules.iter();
     schedules
         .filter(|schedule| !schedule.settings.paused && is_open(&schedule.settings, wall_ms))
         .filter(|schedule| {
             let last = input.snapshots.jobs.iter().find(|job| job.id == schedule.job);
-            last.is_none_or(|job| makes_way(job, limits, input.now_ms))
+            last.is_none_or(|job| allows_next_job(job, limits, input.now_ms))
         })
-        .filter_map(|schedule| begin(input, schedule, wall_ms))
+        .filter_map(|schedule| due_job(input, schedule, wall_ms))
         .collect()
 }
 
@@ -35,8 +38,8 @@ fn is_open(settings: &ScheduleSettings, wall_ms: u64) -> bool {
     }
 }
 
-/// Whether another job may follow a schedule's last one.
-fn makes_way(last: &Job, limits: &SnapshotLimits, now_ms: u64) -> bool {
+/// Whether a schedule may start another job, given its last one.
+fn allows_next_job(last: &Job, limits: &SnapshotLimits, now_ms: u64) -> bool {
     match last.state() {
         JobState::Running | JobState::Publishing => false,
         JobState::Failed => now_ms.saturating_sub(last.ended_ms) >= limits.retry_ms,
@@ -44,39 +47,40 @@ fn makes_way(last: &Job, limits: &SnapshotLimits, now_ms: u64) -> bool {
     }
 }
 
-fn begin(input: SnapshotInput<'_>, schedule: &Schedule, wall_ms: u64) -> Option<Begin> {
+fn due_job(input: SnapshotInput<'_>, schedule: &Schedule, wall_ms: u64) -> Option<Begin> {
     let settings = &schedule.settings;
     let begin = |cause: Cause, partitions: BTreeSet<PartitionId>| Begin {
-        wanted: partitions.into_iter().map(wanted).collect(),
+        partitions: partitions.into_iter().map(request_partition).collect(),
         cause: cause as i32,
         namespace: schedule.namespace,
         generation: schedule.generation,
-        // A set of a few partitions would push a whole one out of what is kept, and pass for the latest.
+        // A partial set would be mistaken for the latest backup and push complete sets out of retention.
         with_set: cause == Cause::Interval && schedule.namespace == 0,
         ..Begin::default()
     };
-    let partitions = covered(input, schedule.namespace);
+    let partitions = covered_partitions(input, schedule.namespace);
     if partitions.is_empty() {
         return None;
     }
-    if settings.interval_ms != 0 && since_regular(input, schedule, wall_ms) >= settings.interval_ms {
+    if settings.interval_ms != 0 && since_interval_job(input, schedule, wall_ms) >= settings.interval_ms {
         return Some(begin(Cause::Interval, partitions));
     }
     let grown = |entries: bool| -> BTreeSet<PartitionId> {
         let grown = partitions.iter().filter(|id| {
-            let seen = input.partitions;
-            let (since, most) = match entries {
+            let observed = input.partitions;
+            let (growth, threshold) = match entries {
                 true => (
-                    since_latest(input, **id, &seen.applied, |taken| taken.index),
+                    growth_since_snapshot(input, **id, &observed.applied, |taken| taken.index),
                     settings.entries,
                 ),
                 false => (
-                    since_latest(input, **id, &seen.written_bytes, |taken| taken.written_bytes),
+                    growth_since_snapshot(input, **id, &observed.written_bytes, |taken| taken.written_bytes),
                     settings.bytes,
                 ),
             };
-            // The meta partition grows by each job: that would be a reason for the next one.
-            most != 0 && since >= most && **id != PartitionId::META
+            // Every job writes to the meta partition, so counting its growth would make each job trigger the
+            // next.
+            threshold != 0 && growth >= threshold && **id != PartitionId::META
         });
         grown.copied().collect()
     };
@@ -88,14 +92,14 @@ fn begin(input: SnapshotInput<'_>, schedule: &Schedule, wall_ms: u64) -> Option<
     Some(begin(cause, grown))
 }
 
-fn wanted(partition: PartitionId) -> Wanted {
-    Wanted {
+fn request_partition(partition: PartitionId) -> RequestedPartition {
+    RequestedPartition {
         partition: partition.0,
         min_index: 0,
     }
 }
 
-fn covered(input: SnapshotInput<'_>, namespace: u32) -> BTreeSet<PartitionId> {
+fn covered_partitions(input: SnapshotInput<'_>, namespace: u32) -> BTreeSet<PartitionId> {
     match namespace {
         0 => input
             .map
@@ -105,29 +109,30 @@ fn covered(input: SnapshotInput<'_>, namespace: u32) -> BTreeSet<PartitionId> {
             .collect(),
         _ => input
             .partitions
-            .held
+            .namespace_partitions
             .get(&NamespaceId(namespace))
             .cloned()
             .unwrap_or_default(),
     }
 }
 
-/// How long ago the last regular job began. The machine's clock stands still while the cluster is down, the time of day may
-/// jump: whichever says longer is right often enough, and a snapshot too many does no harm.
-fn since_regular(input: SnapshotInput<'_>, schedule: &Schedule, wall_ms: u64) -> u64 {
-    if schedule.regular_wall_ms == 0 {
+/// Returns the time since the last interval job started. The partition clock stops while the cluster is down
+/// and the wall clock can jump, so the larger value is used. An extra snapshot is harmless.
+fn since_interval_job(input: SnapshotInput<'_>, schedule: &Schedule, wall_ms: u64) -> u64 {
+    if schedule.last_interval_wall_ms == 0 {
         return u64::MAX;
     }
-    let clock = input.now_ms.saturating_sub(schedule.regular_ms);
-    clock.max(wall_ms.saturating_sub(schedule.regular_wall_ms))
+    let clock = input.now_ms.saturating_sub(schedule.last_interval_ms);
+    clock.max(wall_ms.saturating_sub(schedule.last_interval_wall_ms))
 }
 
-/// How much more there is than in the newest snapshot; all counts if that is from before a restore.
-fn since_latest(
+/// Returns a counter's growth since the partition's latest snapshot, or its full value if that snapshot
+/// predates a restore.
+fn growth_since_snapshot(
     input: SnapshotInput<'_>,
     partition: PartitionId,
     now: &BTreeMap<PartitionId, u64>,
-    then: impl Fn(&Taken) -> u64,
+    at_snapshot: impl Fn(&Taken) -> u64,
 ) -> u64 {
     let epoch = input
         .map
@@ -135,9 +140,9 @@ fn since_latest(
         .as_ref()
         .map_or(0, |cluster| cluster.restore_epoch);
     let all = &input.snapshots.latest;
-    let place = all.binary_search_by_key(&partition.0, |latest| latest.partition);
-    let latest = place.ok().map(|place| &all[place]);
+    let position = all.binary_search_by_key(&partition.0, |latest| latest.partition);
+    let latest = position.ok().map(|position| &all[position]);
     let latest = latest.filter(|latest| latest.restore_epoch == epoch);
     let now = now.get(&partition).copied().unwrap_or(0);
-    now.saturating_sub(latest.map_or(0, |latest| then(&latest.taken)))
+    now.saturating_sub(latest.map_or(0, |latest| at_snapshot(&latest.taken)))
 }

@@ -1,35 +1,36 @@
-//! Tables for dispatch: one partition on three nodes, and what decides between them.
+//! Table-driven tests for assigning snapshot tasks to nodes.
 
 use std::collections::BTreeMap;
 
 use machine::record::meta::{Cluster, ClusterMap, Node, NodeState, Partition, Replica};
 use machine::record::snapshot::{
-    Assigned, Cause, Failure, FailureCause, Job, JobState, Latest, Running, Snapshots, Taken, Task, Want,
+    Cause, Failure, FailureCause, Job, JobState, LatestSnapshot, RunningAttempt, Snapshots, Taken, Task,
+    TaskAssignment, Waiter,
 };
 use types::{NodeId, PartitionId, ReplicaId};
 
-use super::{Dispatch, SnapshotInput, SnapshotLimits, SnapshotsSeen, plan_snapshots};
-use crate::input::{Observed, PartitionSeen};
+use super::{ObservedSnapshots, SnapshotInput, SnapshotLimits, SnapshotPlan, plan_snapshots};
+use crate::input::{ObservedCluster, ObservedPartition};
 
 mod schedules;
 mod world;
 
-/// Job 1 was asked for, job 2 is a schedule's. The clock is at 1000 s.
+/// Planner inputs in which job 1 is manual, job 2 is scheduled, and the clock is at 1000 s.
 struct Model {
     map: ClusterMap,
     snapshots: Snapshots,
-    nodes: Observed,
-    partitions: SnapshotsSeen,
+    nodes: ObservedCluster,
+    partitions: ObservedSnapshots,
     now_ms: u64,
 }
 
-/// Three nodes with a replica of each partition; node 1 leads them, and all are at log index 50.
+/// Builds three nodes with a replica of every partition. Node 1 leads them all, at log index 50.
 fn model(partitions: u32) -> Model {
     let mut model = Model {
         map: ClusterMap::default(),
         snapshots: Snapshots::default(),
-        nodes: Observed::default(),
-        partitions: SnapshotsSeen::default(),
+        nodes: ObservedCluster::default(),
+        partitions: ObservedSnapshots::default(),
         now_ms: 1_000_000,
     };
     model.map.cluster = Some(Cluster::default());
@@ -53,10 +54,10 @@ fn model(partitions: u32) -> Model {
             replicas: replicas.collect(),
         });
         let all = (1..=3).map(|node| replica(id, node));
-        let group = PartitionSeen {
+        let group = ObservedPartition {
             leader: Some(NodeId(1)),
             caught_up: all.collect(),
-            ..PartitionSeen::default()
+            ..ObservedPartition::default()
         };
         model.nodes.partitions.insert(PartitionId(id), group);
         model.partitions.applied.insert(PartitionId(id), 50);
@@ -76,17 +77,17 @@ fn replica(partition: u32, node: u64) -> ReplicaId {
 }
 
 impl Model {
-    /// A partition that a job has wanted for a second.
-    fn wanted(mut self, partition: u32, job: u64) -> Model {
-        let want = Want {
+    /// Adds a task that `job` requested one second ago.
+    fn with_task(mut self, partition: u32, job: u64) -> Model {
+        let waiter = Waiter {
             job,
-            ..Want::default()
+            ..Waiter::default()
         };
         self.snapshots.tasks.push(Task {
             partition,
             generation: u64::from(partition) + 70,
-            wants: vec![want],
-            begun_ms: self.now_ms - 1000,
+            waiters: vec![waiter],
+            started_ms: self.now_ms - 1000,
             since_ms: self.now_ms - 1000,
             first_attempt: 1,
             ..Task::default()
@@ -95,19 +96,19 @@ impl Model {
     }
 
     fn task(&mut self) -> &mut Task {
-        self.snapshots.tasks.last_mut().expect("one is wanted")
+        self.snapshots.tasks.last_mut().expect("a task was added")
     }
 
-    fn taken_by(&mut self, partition: u32, node: u64, begun_ms: u64) {
-        self.snapshots.latest.push(Latest {
+    fn taken_by(&mut self, partition: u32, node: u64, started_ms: u64) {
+        self.snapshots.latest.push(LatestSnapshot {
             partition,
             node,
-            begun_ms,
+            started_ms,
             taken: Taken {
                 index: 40,
                 ..Taken::default()
             },
-            ..Latest::default()
+            ..LatestSnapshot::default()
         });
     }
 
@@ -121,16 +122,16 @@ impl Model {
     }
 
     fn runs(&mut self, node: u64) {
-        self.task().running = Some(Running {
+        self.task().running = Some(RunningAttempt {
             attempt: 9,
             node,
             min_index: 0,
         });
     }
 
-    fn group(&mut self) -> &mut PartitionSeen {
+    fn group(&mut self) -> &mut ObservedPartition {
         let group = self.nodes.partitions.get_mut(&PartitionId(1));
-        group.expect("seen")
+        group.expect("it is observed")
     }
 
     fn input(&self) -> SnapshotInput<'_> {
@@ -143,17 +144,17 @@ impl Model {
         }
     }
 
-    fn plan(&self, limits: SnapshotLimits) -> Dispatch {
+    fn plan(&self, limits: SnapshotLimits) -> SnapshotPlan {
         plan_snapshots(self.input(), &limits)
     }
 }
 
-/// The node that is told to take partition 1 after `change`.
+/// Checks which node is assigned partition 1 after `change`.
 fn check(expected: Option<u64>, name: &str, change: impl FnOnce(&mut Model)) {
-    let mut model = model(1).wanted(1, 1);
+    let mut model = model(1).with_task(1, 1);
     change(&mut model);
     let plan = model.plan(SnapshotLimits::default());
-    let expected = expected.map(|node| Assigned {
+    let expected = expected.map(|node| TaskAssignment {
         partition: 1,
         generation: 71,
         node,
@@ -167,56 +168,58 @@ fn check(expected: Option<u64>, name: &str, change: impl FnOnce(&mut Model)) {
 }
 
 #[test]
-fn the_right_node_takes_it() {
+fn task_goes_to_preferred_node() {
     check(Some(2), "a follower", |_| {});
-    check(Some(3), "who took the last one", |model| model.taken_by(1, 3, 1));
+    check(Some(3), "the node that took the previous snapshot", |model| {
+        model.taken_by(1, 3, 1)
+    });
     check(
         Some(2),
-        "a follower, though the leader took the last one",
+        "a follower, even if the leader took the previous snapshot",
         |model| {
             model.taken_by(1, 1, 1);
         },
     );
-    check(Some(3), "not one that is dead", |model| {
+    check(Some(3), "not a dead node", |model| {
         model.nodes.alive.remove(&NodeId(2));
     });
-    check(Some(3), "not one without room", |model| {
+    check(Some(3), "not a full node", |model| {
         model.nodes.full.insert(NodeId(2));
     });
-    check(Some(3), "not one that lags", |model| {
+    check(Some(3), "not a lagging replica", |model| {
         model.group().caught_up.remove(&replica(1, 2));
     });
-    check(Some(3), "not one that is to be emptied", |model| {
+    check(Some(3), "not a draining node", |model| {
         model.map.nodes[1].set_state(NodeState::Draining);
     });
-    check(Some(1), "the leader, if no follower can", |model| {
+    check(Some(1), "the leader, if no follower is eligible", |model| {
         model.group().caught_up.retain(|id| *id == replica(1, 1));
     });
     check(
         Some(3),
-        "not where it failed, but at once after a node was lost",
+        "another node, immediately after a node was lost",
         |model| {
             model.failed(2, FailureCause::NodeLost);
             model.task().since_ms = model.now_ms;
         },
     );
-    check(Some(1), "the leader, once it failed on each follower", |model| {
+    check(Some(1), "the leader, after failures on all followers", |model| {
         model.failed(2, FailureCause::Disk);
         model.failed(3, FailureCause::NodeLost);
     });
-    check(None, "nobody for a while after a failure", |model| {
+    check(None, "no node during the backoff", |model| {
         model.failed(2, FailureCause::Disk);
         model.task().since_ms = model.now_ms - 999;
     });
-    check(None, "nobody while it is taken", |model| model.runs(2));
+    check(None, "no node while an attempt is running", |model| model.runs(2));
 }
 
 #[test]
-fn pauses_double_up_to_a_bound() {
+fn backoff_doubles_up_to_maximum() {
     let limits = SnapshotLimits::default();
-    let mut model = model(1).wanted(1, 1);
+    let mut model = model(1).with_task(1, 1);
     for pause_s in [1, 2, 4, 8, 16, 32, 60, 60] {
-        model.failed(0, FailureCause::Repository);
+        model.failed(0, FailureCause::Disk);
         for (passed_ms, assigned) in [(pause_s * 1000 - 1, 0), (pause_s * 1000, 1)] {
             model.task().since_ms = model.now_ms - passed_ms;
             assert_eq!(model.plan(limits).assign.len(), assigned, "after {passed_ms} ms");
@@ -224,9 +227,21 @@ fn pauses_double_up_to_a_bound() {
     }
 }
 
-/// How partition 1 fails without being assigned, after `change`.
+#[test]
+fn backoff_stays_short_after_repository_errors() {
+    let mut model = model(1).with_task(1, 1);
+    for _ in 0..7 {
+        model.failed(0, FailureCause::Repository);
+        for (passed_ms, assigned) in [(199, 0), (200, 1)] {
+            model.task().since_ms = model.now_ms - passed_ms;
+            assert_eq!(model.plan(SnapshotLimits::default()).assign.len(), assigned);
+        }
+    }
+}
+
+/// Checks that partition 1 fails without being assigned after `change`.
 fn check_fails(node: u64, cause: FailureCause, text: &str, change: impl FnOnce(&mut Model)) {
-    let mut model = model(1).wanted(1, 1);
+    let mut model = model(1).with_task(1, 1);
     change(&mut model);
     let plan = model.plan(SnapshotLimits::default());
     assert_eq!((plan.assign.len(), plan.fail.len()), (0, 1), "{text}");
@@ -241,87 +256,97 @@ fn check_fails(node: u64, cause: FailureCause, text: &str, change: impl FnOnce(&
 }
 
 #[test]
-fn what_does_not_go_on_fails() {
+fn stuck_or_unassignable_tasks_fail() {
     use FailureCause::{NoReplica, NodeLost, TooOld};
-    check_fails(2, NodeLost, "node 2 does not answer", |model| {
+    check_fails(2, NodeLost, "node 2 is unreachable", |model| {
         model.runs(2);
         model.nodes.alive.remove(&NodeId(2));
     });
-    check_fails(2, NodeLost, "node 2 does not go on with it", |model| {
+    check_fails(2, NodeLost, "attempt on node 2 is making no progress", |model| {
         model.runs(2);
         model.partitions.stalled.insert(9);
     });
-    check_fails(2, NodeLost, "node 2 took longer than 86400 s", |model| {
-        model.runs(2);
-        model.now_ms += 86_400_000;
-    });
-    check_fails(0, NoReplica, "nobody leads the partition", |model| {
+    check_fails(
+        2,
+        NodeLost,
+        "attempt on node 2 timed out after 86400 s",
+        |model| {
+            model.runs(2);
+            model.now_ms += 86_400_000;
+        },
+    );
+    check_fails(0, NoReplica, "partition has no leader", |model| {
         model.nodes.partitions.clear();
     });
-    check_fails(0, NoReplica, "no replica is able to", |model| {
-        model.nodes.alive.clear();
-    });
-    check_fails(0, TooOld, "the partition is at log index 50", |model| {
-        model.task().wants[0].min_index = 51;
+    check_fails(
+        0,
+        NoReplica,
+        "no caught-up replica is on a reachable node with free disk space",
+        |model| {
+            model.nodes.alive.clear();
+        },
+    );
+    check_fails(0, TooOld, "partition has only applied log index 50", |model| {
+        model.task().waiters[0].min_index = 51;
     });
 }
 
 #[test]
-fn what_its_leader_is_about_to_apply_is_waited_for() {
-    let mut model = model(1).wanted(1, 1);
-    model.task().wants[0].min_index = 51;
+fn task_waits_briefly_for_leader_to_apply_index() {
+    let mut model = model(1).with_task(1, 1);
+    model.task().waiters[0].min_index = 51;
     model.task().since_ms = model.now_ms;
-    assert_eq!(model.plan(SnapshotLimits::default()), Dispatch::default());
+    assert_eq!(model.plan(SnapshotLimits::default()), SnapshotPlan::default());
 }
 
 #[test]
-fn what_goes_on_may_take_long() {
-    let mut model = model(1).wanted(1, 1);
+fn progressing_attempt_may_run_long() {
+    let mut model = model(1).with_task(1, 1);
     model.runs(2);
     model.now_ms += 70 * 60 * 1000;
-    assert_eq!(model.plan(SnapshotLimits::default()), Dispatch::default());
+    assert_eq!(model.plan(SnapshotLimits::default()), SnapshotPlan::default());
 }
 
 #[test]
-fn who_wants_too_much_holds_nobody_up() {
-    let mut model = model(1).wanted(1, 1);
-    let want = |min_index| Want {
+fn unapplied_index_does_not_block_other_jobs() {
+    let mut model = model(1).with_task(1, 1);
+    let waiter = |min_index| Waiter {
         job: 2,
         min_index,
         failures: 0,
     };
-    model.task().wants.extend([want(50), want(51)]);
+    model.task().waiters.extend([waiter(50), waiter(51)]);
     assert_eq!(model.plan(SnapshotLimits::default()).assign[0].min_index, 50);
 }
 
-fn order(plan: &Dispatch) -> Vec<u32> {
+fn order(plan: &SnapshotPlan) -> Vec<u32> {
     plan.assign.iter().map(|assigned| assigned.partition).collect()
 }
 
 #[test]
-fn the_most_urgent_go_first() {
+fn tasks_are_assigned_by_priority() {
     let mut model = model(5)
-        .wanted(1, 2)
-        .wanted(2, 2)
-        .wanted(3, 1)
-        .wanted(4, 1)
-        .wanted(5, 2);
-    for (partition, begun_ms) in [(1, 50), (2, 40), (3, 90), (4, 80), (5, 99)] {
-        model.taken_by(partition, 2, begun_ms);
+        .with_task(1, 2)
+        .with_task(2, 2)
+        .with_task(3, 1)
+        .with_task(4, 1)
+        .with_task(5, 2);
+    for (partition, started_ms) in [(1, 50), (2, 40), (3, 90), (4, 80), (5, 99)] {
+        model.taken_by(partition, 2, started_ms);
     }
     let limits = SnapshotLimits::default();
     assert_eq!(order(&model.plan(limits)), vec![4, 3, 2, 1, 5]);
-    model.task().begun_ms = model.now_ms - limits.starving_ms;
+    model.task().started_ms = model.now_ms - limits.starving_ms;
     assert_eq!(order(&model.plan(limits)), vec![5, 4, 3, 2, 1]);
 }
 
 #[test]
-fn bounds_hold_and_the_load_is_spread() {
-    let mut model = (1..=9).fold(model(9), |model, partition| model.wanted(partition, 1));
+fn assignments_respect_limits_and_spread_load() {
+    let mut model = (1..=9).fold(model(9), |model, partition| model.with_task(partition, 1));
     let planned = |model: &mut Model, cluster, node| {
-        model.snapshots.numbers.attempts_set = cluster;
+        model.snapshots.counters.attempts_override = cluster;
         let limits = SnapshotLimits {
-            node,
+            attempts_per_node: node,
             ..SnapshotLimits::default()
         };
         let mut counts = BTreeMap::<u64, usize>::new();
@@ -337,10 +362,10 @@ fn bounds_hold_and_the_load_is_spread() {
     assert_eq!(
         planned(&mut model, 100, 3),
         vec![(2, 3), (3, 2)],
-        "one is under way"
+        "one attempt is in flight"
     );
     assert_eq!(planned(&mut model, 1, 3), vec![]);
-    // All were taken by node 2: they wait for it, but not for ever.
+    // Node 2 took all previous snapshots, so tasks wait for it until `reuse_wait_ms` has passed.
     (1..=9).for_each(|partition| model.taken_by(partition, 2, 1));
     assert_eq!(planned(&mut model, 100, 3), vec![(2, 3)]);
     model.now_ms += SnapshotLimits::default().reuse_wait_ms;
@@ -348,7 +373,7 @@ fn bounds_hold_and_the_load_is_spread() {
 }
 
 #[test]
-fn sets_are_published_or_given_up() {
+fn set_is_published_until_its_deadline() {
     let mut model = model(1);
     model.snapshots.jobs[1].set_state(JobState::Publishing);
     model.snapshots.jobs[1].taken_ms = model.now_ms;
@@ -357,5 +382,5 @@ fn sets_are_published_or_given_up() {
     model.now_ms += limits.publish_ms;
     let plan = model.plan(limits);
     assert_eq!((plan.publish.len(), plan.finish[0].job), (0, 2));
-    assert_eq!(plan.finish[0].text, "could not be published for 1800 s");
+    assert_eq!(plan.finish[0].text, "timed out publishing the set after 1800 s");
 }

@@ -1,4 +1,4 @@
-//! Everything that goes over the wire or to disk comes back the same, and garbage is refused without a panic.
+//! Tests that wire and disk formats round-trip, and that garbage is rejected without a panic.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -71,14 +71,14 @@ proptest! {
         prop_assert_eq!(vote_from_bytes(&vote_bytes(&vote)), Ok(vote));
         let stored = StoredMembership::new(Some(id), membership);
         prop_assert_eq!(stored_membership_from_bytes(&stored_membership_bytes(&stored)), Ok(stored.clone()));
-        prop_assert_eq!(applied_in(&applied_out(&id, &stored)), Ok((id, stored.clone())));
+        prop_assert_eq!(decode_applied(&encode_applied(&id, &stored)), Ok((id, stored.clone())));
         let meta = SnapshotMeta { last_log_id: Some(id), last_membership: stored };
-        prop_assert_eq!(snapshot_meta_in(&snapshot_meta_out(&meta)), Ok(meta));
+        prop_assert_eq!(snapshot_meta_from_proto(&snapshot_meta_to_proto(&meta)), Ok(meta));
     }
 
     #[test]
     fn entries_round_trip(entry in entry()) {
-        prop_assert_eq!(entry_in(decode("entry", encode(&entry_out(&entry))).expect("decodes")), Ok(entry));
+        prop_assert_eq!(entry_from_proto(decode("entry", encode(&entry_to_proto(&entry))).expect("decodes")), Ok(entry));
     }
 
     #[test]
@@ -88,13 +88,13 @@ proptest! {
     ) {
         let mut request = VoteRequest::new(vote, last);
         request.leadership_transfer = transfer;
-        prop_assert_eq!(vote_request_in(&vote_request_out(&request)), Ok(request));
+        prop_assert_eq!(vote_request_from_proto(&vote_request_to_proto(&request)), Ok(request));
         let answer = VoteResponse::new(vote, last, granted);
-        prop_assert_eq!(vote_response_in(&vote_response_out(&answer)), Ok(answer));
-        prop_assert_eq!(append_response_in(&append_response_out(&response)), Ok(response));
-        prop_assert_eq!(stream_result_in(&stream_result_out(&result)), Ok(result));
+        prop_assert_eq!(vote_response_from_proto(&vote_response_to_proto(&answer)), Ok(answer));
+        prop_assert_eq!(append_response_from_proto(&append_response_to_proto(&response)), Ok(response));
+        prop_assert_eq!(stream_result_from_proto(&stream_result_to_proto(&result)), Ok(result));
         let request = TransferRequest::new(vote, 7, last);
-        prop_assert_eq!(transfer_request_in(&transfer_request_out(&request)), Ok(request));
+        prop_assert_eq!(transfer_request_from_proto(&transfer_request_to_proto(&request)), Ok(request));
     }
 
     #[test]
@@ -103,27 +103,27 @@ proptest! {
         let entry = |n| Entry { log_id: LogId { index: prev.index + n, ..prev }, payload: Payload::Blank };
         let entries = (1..=count).map(entry).collect();
         let request = AppendRequest { vote, prev_log_id: Some(prev), entries, leader_commit: commit };
-        let back = append_request_in(append_request_out(&request)).expect("accepted");
+        let back = append_request_from_proto(append_request_to_proto(&request)).expect("accepted");
         prop_assert_eq!(format!("{back:?}"), format!("{request:?}"));
     }
 
     #[test]
-    fn garbage_is_refused_without_a_panic(data in prop::collection::vec(any::<u8>(), 0..60)) {
+    fn garbage_is_rejected_without_panic(data in prop::collection::vec(any::<u8>(), 0..60)) {
         let data = Bytes::from(data);
         let _ = log_id_from_bytes(&data);
         let _ = vote_from_bytes(&data);
         let _ = stored_membership_from_bytes(&data);
-        let _ = decode("entry", data.clone()).and_then(entry_in);
-        let _ = decode("append", data.clone()).and_then(append_request_in);
-        let _ = decode("vote", data.clone()).and_then(|request| vote_request_in(&request));
-        let _ = decode("transfer", data.clone()).and_then(|request| transfer_request_in(&request));
-        let _ = decode("meta", data).and_then(|meta| snapshot_meta_in(&meta));
+        let _ = decode("entry", data.clone()).and_then(entry_from_proto);
+        let _ = decode("append", data.clone()).and_then(append_request_from_proto);
+        let _ = decode("vote", data.clone()).and_then(|request| vote_request_from_proto(&request));
+        let _ = decode("transfer", data.clone()).and_then(|request| transfer_request_from_proto(&request));
+        let _ = decode("meta", data).and_then(|meta| snapshot_meta_from_proto(&meta));
     }
 }
 
 #[test]
-fn malformed_input_is_named() {
-    let hole = peer::AppendRequest {
+fn malformed_input_is_rejected() {
+    let gap = peer::AppendRequest {
         vote: Some(peer::Vote::default()),
         entries: vec![peer::Entry {
             log_id: Some(peer::LogId {
@@ -134,27 +134,27 @@ fn malformed_input_is_named() {
         }],
         ..peer::AppendRequest::default()
     };
-    let error = append_request_in(hole).expect_err("refused");
+    let error = append_request_from_proto(gap).expect_err("refused");
     assert_eq!(
         error.to_string(),
-        "malformed append request: entry 3 stands where 0 should"
+        "malformed append request: expected entry 0, got 3"
     );
-    let stranger = peer::Membership {
+    let non_member = peer::Membership {
         configs: vec![peer::VoterSet { replicas: vec![9] }],
         members: Vec::new(),
     };
-    assert!(membership_in(&stranger).is_err());
+    assert!(membership_from_proto(&non_member).is_err());
     let empty = peer::Membership {
         configs: vec![peer::VoterSet::default()],
         members: Vec::new(),
     };
-    assert!(membership_in(&empty).is_err());
+    assert!(membership_from_proto(&empty).is_err());
     let member = peer::Member { replica: 1, node: 1 };
     let twice = peer::Membership {
         configs: Vec::new(),
         members: vec![member, member],
     };
-    assert!(membership_in(&twice).is_err());
-    assert!(vote_request_in(&peer::VoteRequest::default()).is_err());
-    assert!(entry_in(peer::Entry::default()).is_err());
+    assert!(membership_from_proto(&twice).is_err());
+    assert!(vote_request_from_proto(&peer::VoteRequest::default()).is_err());
+    assert!(entry_from_proto(peer::Entry::default()).is_err());
 }

@@ -1,4 +1,4 @@
-//! One replica here speaks to one replica elsewhere.
+//! The RPC client from one local replica to one remote replica.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -15,15 +15,15 @@ use tokio::time::Instant;
 use tonic::Code;
 use types::{NodeId, PartitionId, ReplicaId};
 
-use super::followers::{Follower, Pace};
-use super::granted::Granted;
-use super::marks::Reason;
+use super::election_reasons::ElectionReason;
+use super::followers::{AckState, Follower};
 use super::pipeline::Pipeline;
-use super::{APPEND_LIMIT, CONTROL_LIMIT_MIN, Network, checkpoint};
+use super::voter_logs::VoterLogs;
+use super::{APPEND_TIMEOUT, MIN_CONTROL_TIMEOUT, Network, checkpoint};
 use crate::RequestError;
 use crate::convert;
 use crate::peer::{Reply, frame};
-use crate::trouble::Trouble;
+use crate::storage_errors::StorageErrorHandler;
 use crate::types::{
     AppendRequest, AppendResponse, Snapshot, SnapshotData, SnapshotMeta, StreamAppendResult, TransferRequest,
     TypeConfig, Vote, VoteRequest, VoteResponse,
@@ -31,20 +31,20 @@ use crate::types::{
 
 type Rpc<T> = Result<T, RPCError<TypeConfig>>;
 
-/// The client.
+/// Implements openraft's network interface for one target replica.
 pub struct GroupClient {
     pub(super) network: Arc<Network>,
     pub(super) partition: PartitionId,
     pub(super) own: ReplicaId,
-    pub(super) trouble: Arc<Trouble>,
+    pub(super) errors: Arc<StorageErrorHandler>,
     pub(super) target: ReplicaId,
     pub(super) node: NodeId,
-    pub(super) granted: Arc<Granted>,
-    /// Whom it replicates to; `None`: it is for heartbeats, which have a lane of their own.
+    pub(super) voter_logs: Arc<VoterLogs>,
+    /// The replication state of the target. `None` for a heartbeat client, which uses the control lane.
     pub(super) follower: Option<Follower>,
 }
 
-/// A failed request as openraft wants it: what surely did not arrive makes it back off.
+/// Maps a request error for openraft. Requests that certainly did not reach the replica make it back off.
 pub(super) fn rpc_error(error: RequestError) -> RPCError<TypeConfig> {
     match error {
         RequestError::NotSent(text) => RPCError::Unreachable(Unreachable::from_string(text)),
@@ -77,55 +77,58 @@ impl GroupClient {
         self.begin(lane, kind, body)?.within(limit).await
     }
 
-    /// Tells the other clients of the group how this member takes what it is sent.
-    pub(super) fn tell(&self, pace: Pace) {
+    /// Publishes this follower's acknowledgement state to the other clients of the group.
+    pub(super) fn set_ack_state(&self, state: AckState) {
         if let Some(follower) = &self.follower {
-            follower.set(pace);
+            follower.set(state);
         }
     }
 
-    /// Whether entries may wait for others to go with.
-    pub(super) fn may_gather(&self, now: Instant) -> bool {
-        let gathers = |follower: &Follower| follower.may_gather(now);
-        self.follower.as_ref().is_some_and(gathers)
-            && !self.network.asked.lately(self.partition, self.node, now)
+    /// Whether appends to this follower may be delayed and batched.
+    pub(super) fn may_batch(&self, now: Instant) -> bool {
+        let batches = |follower: &Follower| follower.may_batch(now);
+        self.follower.as_ref().is_some_and(batches)
+            && !self.network.forwarders.is_recent(self.partition, self.node, now)
     }
 
-    /// Returns the vote of the receiver. One that is away or takes nothing now is waited for without the copy: that, and the log
-    /// after it, may take much of the disk, and it may be days. Then openraft is to come again, with a fresh one.
-    async fn send_state(
+    /// Sends a snapshot and returns the receiver's vote.
+    ///
+    /// If the receiver is unreachable or rejects the probe, the snapshot is released before waiting for it:
+    /// the wait can last days, and a checkpoint and the log after it can pin a lot of disk space. Once the
+    /// receiver is ready, this returns an error so that openraft retries with a fresh snapshot.
+    async fn send_snapshot(
         &self,
         vote: Vote,
         meta: &SnapshotMeta,
         state: SnapshotData,
     ) -> Result<Vote, StreamingError<TypeConfig>> {
         let index = meta.last_log_id.map_or(0, |id| id.index);
-        let kept = self.network.sendings.begin(self.partition, self.target, index);
+        let retention = self.network.transfers.begin(self.partition, self.target, index);
         let size_bytes = match &state {
-            SnapshotData::Elsewhere(offered) => offered.offer.size_bytes,
-            _ => self.network.sendings.last_size(self.partition, self.target),
+            SnapshotData::Repository(offered) => offered.offer.size_bytes,
+            _ => self.network.transfers.last_size(self.partition, self.target),
         };
-        if let Err(error) = checkpoint::ask(self, &vote, meta, size_bytes).await {
-            tracing::info!(node = %self.node, partition = %self.partition, %error, "no checkpoint is taken there yet");
-            drop((kept, state));
-            checkpoint::wait_until_taken(self, &vote, meta).await;
-            let text = "it takes a checkpoint now: a fresh one is to be made";
+        if let Err(error) = checkpoint::probe(self, &vote, meta, size_bytes).await {
+            tracing::info!(node = %self.node, partition = %self.partition, %error, "peer cannot accept a checkpoint yet; waiting");
+            drop((retention, state));
+            checkpoint::wait_until_accepted(self, &vote, meta).await;
+            let text = "the peer is ready for a checkpoint; retry with a fresh one";
             return Err(StreamingError::Unreachable(Unreachable::from_string(text)));
         }
         let vote = match state {
             SnapshotData::Local(checkpoint) => checkpoint::send(self, vote, meta, checkpoint).await?,
-            SnapshotData::Elsewhere(offered) => checkpoint::point_to(self, vote, meta, &offered).await?,
+            SnapshotData::Repository(offered) => checkpoint::send_offer(self, vote, meta, &offered).await?,
             SnapshotData::Received(_) | SnapshotData::Flushed => {
                 let text = "only a local checkpoint can be sent";
                 return Err(StreamingError::Network(NetworkError::from_string(text)));
             }
         };
-        kept.installed();
+        retention.installed();
         Ok(vote)
     }
 
     async fn control(&self, kind: Kind, body: Bytes, option: &RPCOption) -> Rpc<Bytes> {
-        let limit = option.soft_ttl().max(CONTROL_LIMIT_MIN);
+        let limit = option.soft_ttl().max(MIN_CONTROL_TIMEOUT);
         self.call(Lane::Control, kind, body, limit)
             .await
             .map_err(rpc_error)
@@ -136,18 +139,18 @@ impl RaftNetworkV2<TypeConfig> for GroupClient {
     type SnapshotData = SnapshotData;
 
     async fn append_entries(&mut self, rpc: AppendRequest, option: RPCOption) -> Rpc<AppendResponse> {
-        let body = convert::encode(&convert::append_request_out(&rpc));
-        let answer = match self.follower {
+        let body = convert::encode(&convert::append_request_to_proto(&rpc));
+        let response = match self.follower {
             None => self.control(Kind::Heartbeat, body, &option).await?,
             Some(_) => {
-                let limit = option.soft_ttl().max(APPEND_LIMIT);
+                let limit = option.soft_ttl().max(APPEND_TIMEOUT);
                 self.call(Lane::Log, Kind::Append, body, limit)
                     .await
                     .map_err(rpc_error)?
             }
         };
-        let answer = convert::decode("append response", answer).map_err(malformed)?;
-        convert::append_response_in(&answer).map_err(malformed)
+        let response = convert::decode("append response", response).map_err(malformed)?;
+        convert::append_response_from_proto(&response).map_err(malformed)
     }
 
     fn stream_append<'s, S>(
@@ -161,37 +164,37 @@ impl RaftNetworkV2<TypeConfig> for GroupClient {
         if self.follower.is_none() {
             return stream_append_sequential(self, input, option);
         }
-        let limit = option.soft_ttl().max(APPEND_LIMIT);
+        let limit = option.soft_ttl().max(APPEND_TIMEOUT);
         let pipeline: BoxStream<'s, _> = Box::pin(Pipeline::new(self, input, limit));
         Box::pin(std::future::ready(Ok(pipeline)))
     }
 
     async fn vote(&mut self, rpc: VoteRequest, option: RPCOption) -> Rpc<VoteResponse> {
-        let mut request = convert::vote_request_out(&rpc);
+        let mut request = convert::vote_request_to_proto(&rpc);
         if rpc.leadership_transfer {
-            match self.network.marks.get(self.partition) {
-                Some(Reason::Planned) => request.planned = true,
-                Some(Reason::Dead(node, boot)) => {
+            match self.network.election_reasons.get(self.partition) {
+                Some(ElectionReason::Planned) => request.planned = true,
+                Some(ElectionReason::Dead(node, boot)) => {
                     request.dead_node = node.0;
                     request.dead_boot_id = boot.0;
                 }
                 None => request.leadership_transfer = false,
             }
         }
-        let answer = self
+        let response = self
             .control(Kind::Vote, convert::encode(&request), &option)
             .await?;
-        let answer = convert::decode("vote response", answer).map_err(malformed)?;
-        let answer = convert::vote_response_in(&answer).map_err(malformed)?;
-        self.granted.note(self.target, &rpc, &answer);
-        Ok(answer)
+        let response = convert::decode("vote response", response).map_err(malformed)?;
+        let response = convert::vote_response_from_proto(&response).map_err(malformed)?;
+        self.voter_logs.record_vote(self.target, &rpc, &response);
+        Ok(response)
     }
 
     async fn pre_vote(&mut self, rpc: VoteRequest, option: RPCOption) -> Rpc<VoteResponse> {
-        let body = convert::encode(&convert::vote_request_out(&rpc));
-        let answer = self.control(Kind::PreVote, body, &option).await?;
-        let answer = convert::decode("vote response", answer).map_err(malformed)?;
-        convert::vote_response_in(&answer).map_err(malformed)
+        let body = convert::encode(&convert::vote_request_to_proto(&rpc));
+        let response = self.control(Kind::PreVote, body, &option).await?;
+        let response = convert::decode("vote response", response).map_err(malformed)?;
+        convert::vote_response_from_proto(&response).map_err(malformed)
     }
 
     async fn full_snapshot(
@@ -203,7 +206,7 @@ impl RaftNetworkV2<TypeConfig> for GroupClient {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
-            sent = self.send_state(vote, &snapshot.meta, snapshot.snapshot) => Ok(SnapshotResponse::new(sent?)),
+            sent = self.send_snapshot(vote, &snapshot.meta, snapshot.snapshot) => Ok(SnapshotResponse::new(sent?)),
         }
     }
 
@@ -212,15 +215,15 @@ impl RaftNetworkV2<TypeConfig> for GroupClient {
         request: TransferRequest,
         option: RPCOption,
     ) -> Rpc<TransferLeaderResponse<TypeConfig>> {
-        let body = convert::encode(&convert::transfer_request_out(&request));
-        let limit = option.hard_ttl().max(CONTROL_LIMIT_MIN);
-        let answer = self
+        let body = convert::encode(&convert::transfer_request_to_proto(&request));
+        let limit = option.hard_ttl().max(MIN_CONTROL_TIMEOUT);
+        let response = self
             .call(Lane::Control, Kind::TransferLeader, body, limit)
             .await
             .map_err(rpc_error)?;
-        let refusal: Option<peer::TransferRequest> = match answer.is_empty() {
+        let refusal: Option<peer::TransferRequest> = match response.is_empty() {
             true => None,
-            false => Some(convert::decode("transfer response", answer).map_err(malformed)?),
+            false => Some(convert::decode("transfer response", response).map_err(malformed)?),
         };
         Ok(match refusal {
             None => Ok(()),
@@ -229,22 +232,28 @@ impl RaftNetworkV2<TypeConfig> for GroupClient {
     }
 
     fn backoff(&self) -> Option<Backoff> {
-        Some(Backoff::new(
-            (0u32..).map(|nth| Duration::from_millis(20 << nth.min(4))),
-        ))
+        let mut delays = proto::Backoff::new(Duration::from_millis(20), Duration::from_millis(320));
+        let rng = self.network.env.rng.clone();
+        Some(Backoff::new(std::iter::repeat_with(move || {
+            delays.next_delay_with(rng.next_u64())
+        })))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::desk::{Sender, never};
+    use super::super::tests::scripted_peer::{Sender, never};
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn who_is_away_is_tried_again_ever_more_seldom_up_to_a_bound() {
+    async fn backoff_is_exponential_and_capped() {
         let client = Sender::to(|_, _| never()).await.client(2).await;
-        let waits = client.backoff().expect("there is one").take(7);
-        let waits: Vec<u128> = waits.map(|wait| wait.as_millis()).collect();
-        assert_eq!(waits, [20, 40, 80, 160, 320, 320, 320]);
+        let waits = client.backoff().expect("a backoff").take(7);
+        for (wait, limit) in waits.zip([20, 40, 80, 160, 320, 320, 320]) {
+            assert!(
+                (limit / 2..=limit).contains(&wait.as_millis()),
+                "{wait:?} of {limit} ms"
+            );
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! Serves the frames of peers: Raft's from the group they name, everything else from the node.
+//! Routes incoming frames: Raft RPCs to the replica that they name, all others to the [`RequestHandler`].
 
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -12,14 +12,14 @@ use proto::peer::{self, Frame, JoinReply, JoinRequest, Kind};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tonic::Status;
-use types::planted::{self, Planted};
+use types::injected_bug::{self, InjectedBug};
 use types::{BootId, NodeId, PartitionId, ReplicaId};
 
-use super::followers::Asked;
+use super::election_reasons::{ElectionReason, ElectionReasons};
+use super::followers::RecentForwarders;
 use super::last_logs;
-use super::marks::{Marks, Reason};
-use super::receive::{self, Receiving, Room};
-use super::{CONFIRM_LIMIT, Registry};
+use super::receive::{self, AvailableSpace, SnapshotReceiver};
+use super::{CONFIRM_DEAD_TIMEOUT, Registry};
 use crate::convert::{self, Malformed};
 use crate::listener::RequestHandler;
 use crate::peer::{FrameHandler, Peers};
@@ -27,39 +27,39 @@ use crate::types::{AppendResponse, Raft, TransferRequest, TypeConfig};
 
 type Reply = BoxFuture<'static, Result<Bytes, Status>>;
 
-/// See the module.
-pub struct Dispatch {
+/// The frame handler of a node.
+pub struct Dispatcher {
     registry: Arc<dyn Registry>,
     requests: Arc<dyn RequestHandler>,
-    marks: Arc<Marks>,
-    asked: Arc<Asked>,
-    receiving: Arc<Receiving>,
+    election_reasons: Arc<ElectionReasons>,
+    forwarders: Arc<RecentForwarders>,
+    receiver: Arc<SnapshotReceiver>,
     peers: Arc<OnceLock<Weak<Peers>>>,
 }
 
 fn stopped(error: impl std::fmt::Display) -> Status {
-    Status::unavailable(format!("the group stopped: {error}"))
+    Status::unavailable(format!("the Raft group has stopped: {error}"))
 }
 
-impl Dispatch {
-    /// `peers` is set once they are started. `room`: what checkpoints from elsewhere may take.
+impl Dispatcher {
+    /// `peers` is set later, once the transport has started. `available_space` limits incoming checkpoints.
     pub fn new(
         registry: Arc<dyn Registry>,
         requests: Arc<dyn RequestHandler>,
-        marks: Arc<Marks>,
-        asked: Arc<Asked>,
+        election_reasons: Arc<ElectionReasons>,
+        forwarders: Arc<RecentForwarders>,
         env: Env,
         peers: Arc<OnceLock<Weak<Peers>>>,
-        room: Room,
-    ) -> Arc<Dispatch> {
-        let receiving = Arc::new(Receiving::new(env, room));
+        available_space: AvailableSpace,
+    ) -> Arc<Dispatcher> {
+        let receiving = Arc::new(SnapshotReceiver::new(env, available_space));
         tokio::spawn(receive::sweep(Arc::downgrade(&receiving)));
-        Arc::new(Dispatch {
+        Arc::new(Dispatcher {
             registry,
             requests,
-            marks,
-            asked,
-            receiving,
+            election_reasons,
+            forwarders,
+            receiver: receiving,
             peers,
         })
     }
@@ -67,7 +67,7 @@ impl Dispatch {
     fn raft(&self, frame: &Frame) -> Result<(Raft, Arc<dyn storage::PartitionStore>), Status> {
         let (partition, replica) = (PartitionId(frame.partition), ReplicaId(frame.to_replica));
         self.registry.raft(partition, replica).ok_or_else(|| {
-            Status::not_found(format!("replica {replica} of partition {partition} is not here"))
+            Status::not_found(format!("replica {replica} of partition {partition} is not open"))
         })
     }
 
@@ -77,26 +77,27 @@ impl Dispatch {
             Err(status) => return std::future::ready(Err(status)).boxed(),
         };
         let at = (PartitionId(frame.partition), ReplicaId(frame.to_replica));
-        let receiving = self.receiving.clone();
+        let receiving = self.receiver.clone();
         match kind {
             Kind::Append | Kind::Heartbeat => append(raft, frame.body, at, self.registry.clone()).boxed(),
             Kind::Vote => vote(raft, frame.body, self.peers.clone()).boxed(),
             Kind::PreVote => pre_vote(raft, frame.body).boxed(),
-            Kind::TransferLeader => transfer(raft, at, frame.body, self.marks.clone()).boxed(),
+            Kind::TransferLeader => transfer(raft, at, frame.body, self.election_reasons.clone()).boxed(),
             Kind::CheckpointBegin => async move { receiving.begin(at, store, frame.body).await }.boxed(),
             Kind::CheckpointChunk => {
-                let (host, bytes) = (self.requests.clone(), frame.body.len());
+                let (handler, bytes) = (self.requests.clone(), frame.body.len());
                 async move {
-                    let taken = receiving.chunk(at, frame.body).await?;
-                    // Afterwards, so that chunks stay in order. Their sender has only a few unanswered.
-                    host.give_way(bytes).await;
-                    Ok(taken)
+                    let response = receiving.chunk(at, frame.body).await?;
+                    // Throttle after writing to keep chunks in order. The late response slows the sender,
+                    // whose window is small.
+                    handler.throttle_transfer(bytes).await;
+                    Ok(response)
                 }
                 .boxed()
             }
             _ => {
-                let host = self.requests.clone();
-                async move { receiving.end(at, raft, host, frame.body).await }.boxed()
+                let handler = self.requests.clone();
+                async move { receiving.end(at, raft, handler, frame.body).await }.boxed()
             }
         }
     }
@@ -108,54 +109,54 @@ async fn append(
     at: (PartitionId, ReplicaId),
     registry: Arc<dyn Registry>,
 ) -> Result<Bytes, Status> {
-    let came = Instant::now();
+    let received_at = Instant::now();
     let request: peer::AppendRequest = convert::decode("append request", body)?;
-    let request = convert::append_request_in(request)?;
-    if planted::is(Planted::FollowerAcksEarly) {
+    let request = convert::append_request_from_proto(request)?;
+    if injected_bug::is_enabled(InjectedBug::FollowerAcksEarly) {
         tokio::spawn(async move { raft.append_entries(request).await });
-        return Ok(convert::encode(&convert::append_response_out(
+        return Ok(convert::encode(&convert::append_response_to_proto(
             &AppendResponse::Success,
         )));
     }
     let response = raft.append_entries(request).await.map_err(stopped)?;
     if matches!(response, AppendResponse::Success) {
-        registry.heard(at.0, at.1, came);
+        registry.record_leader_contact(at.0, at.1, received_at);
     }
-    Ok(convert::encode(&convert::append_response_out(&response)))
+    Ok(convert::encode(&convert::append_response_to_proto(&response)))
 }
 
 async fn pre_vote(raft: Raft, body: Bytes) -> Result<Bytes, Status> {
     let request: peer::VoteRequest = convert::decode("vote request", body)?;
     let response = raft
-        .pre_vote(convert::vote_request_in(&request)?)
+        .pre_vote(convert::vote_request_from_proto(&request)?)
         .await
         .map_err(stopped)?;
-    Ok(convert::encode(&convert::vote_response_out(&response)))
+    Ok(convert::encode(&convert::vote_response_to_proto(&response)))
 }
 
-/// Invariant: a vote past the leases is granted only for a transfer that the leader asked for, or if the detector
-/// here finds the leader's process dead.
+/// Handles a vote request. The leader lease is bypassed only for a transfer that the leader requested, or if
+/// the local failure detector confirms that the leader's process is dead.
 async fn vote(raft: Raft, body: Bytes, peers: Arc<OnceLock<Weak<Peers>>>) -> Result<Bytes, Status> {
     let wire: peer::VoteRequest = convert::decode("vote request", body)?;
-    let mut request = convert::vote_request_in(&wire)?;
+    let mut request = convert::vote_request_from_proto(&wire)?;
     if request.leadership_transfer && !wire.planned {
         let peers = peers.get().and_then(Weak::upgrade);
-        let health = peers.and_then(|peers| peers.health(NodeId(wire.dead_node)));
-        let led_there = leader_node(&raft).is_none_or(|node| node == NodeId(wire.dead_node));
-        request.leadership_transfer = match health {
-            Some(health) if led_there => {
-                health
-                    .confirms_dead(BootId(wire.dead_boot_id), CONFIRM_LIMIT)
+        let detector = peers.and_then(|peers| peers.detector(NodeId(wire.dead_node)));
+        let was_leader = leader_node(&raft).is_none_or(|node| node == NodeId(wire.dead_node));
+        request.leadership_transfer = match detector {
+            Some(detector) if was_leader => {
+                detector
+                    .confirms_dead(BootId(wire.dead_boot_id), CONFIRM_DEAD_TIMEOUT)
                     .await
             }
             Some(_) | None => false,
         };
     }
     let response = raft.vote(request).await.map_err(stopped)?;
-    Ok(convert::encode(&convert::vote_response_out(&response)))
+    Ok(convert::encode(&convert::vote_response_to_proto(&response)))
 }
 
-/// The node of the group's leader, as far as this replica knows.
+/// The node of the group's leader, if this replica knows it.
 pub(super) fn leader_node(raft: &Raft) -> Option<NodeId> {
     let metrics = raft.server_metrics();
     let metrics = metrics.borrow_watched();
@@ -170,12 +171,12 @@ async fn transfer(
     raft: Raft,
     at: (PartitionId, ReplicaId),
     body: Bytes,
-    marks: Arc<Marks>,
+    election_reasons: Arc<ElectionReasons>,
 ) -> Result<Bytes, Status> {
     let request: peer::TransferRequest = convert::decode("transfer request", body)?;
-    let request = convert::transfer_request_in(&request)?;
+    let request = convert::transfer_request_from_proto(&request)?;
     if *request.to_node_id() == at.1.0 {
-        marks.set(at.0, Reason::Planned);
+        election_reasons.set(at.0, ElectionReason::Planned);
     }
     match raft
         .handle_transfer_leader(request.clone())
@@ -183,38 +184,39 @@ async fn transfer(
         .map_err(stopped)?
     {
         Ok(()) => Ok(Bytes::new()),
-        // The reply tells what is here instead of what was expected.
+        // A rejection is encoded as a transfer request with the actual values. Its `to` field selects the
+        // error.
         Err(TransferLeaderError::VoteChanged { actual, .. }) => Ok(convert::encode(
-            &convert::transfer_request_out(&TransferRequest::new(actual, 1, None)),
+            &convert::transfer_request_to_proto(&TransferRequest::new(actual, 1, None)),
         )),
         Err(TransferLeaderError::LogNotFlushed { actual, .. }) => {
             let vote = *request.from_leader();
-            Ok(convert::encode(&convert::transfer_request_out(
+            Ok(convert::encode(&convert::transfer_request_to_proto(
                 &TransferRequest::new(vote, 2, actual),
             )))
         }
     }
 }
 
-/// Reads what [`transfer`] replied.
+/// Decodes a rejection that [`transfer`] returned.
 pub(super) fn transfer_refusal(
-    asked: &TransferRequest,
+    request: &TransferRequest,
     actual: &peer::TransferRequest,
 ) -> Result<TransferLeaderError<TypeConfig>, Malformed> {
-    let read = convert::transfer_request_in(actual)?;
+    let read = convert::transfer_request_from_proto(actual)?;
     Ok(match actual.to {
         1 => TransferLeaderError::VoteChanged {
-            expected: *asked.from_leader(),
+            expected: *request.from_leader(),
             actual: *read.from_leader(),
         },
         _ => TransferLeaderError::LogNotFlushed {
-            expected: asked.last_log_id().copied(),
+            expected: request.last_log_id().copied(),
             actual: read.last_log_id().copied(),
         },
     })
 }
 
-impl FrameHandler for Dispatch {
+impl FrameHandler for Dispatcher {
     fn handle(&self, from: NodeId, frame: Frame) -> Reply {
         match Kind::try_from(frame.kind) {
             Ok(
@@ -228,13 +230,13 @@ impl FrameHandler for Dispatch {
                 | Kind::CheckpointEnd),
             ) => self.group(kind, frame),
             Ok(Kind::LastLog) => {
-                std::future::ready(last_logs::answer(self.registry.as_ref(), frame.body)).boxed()
+                std::future::ready(last_logs::handle_query(self.registry.as_ref(), frame.body)).boxed()
             }
             Ok(kind) => {
                 let requests = self.requests.clone();
                 let partition = PartitionId(frame.partition);
                 if matches!(kind, Kind::Propose | Kind::ReadIndex) {
-                    self.asked.note(partition, from);
+                    self.forwarders.record(partition, from);
                 }
                 async move {
                     requests
@@ -279,23 +281,24 @@ mod tests {
     use crate::types::{LeaderId, LogId, Vote};
 
     #[test]
-    fn a_refused_transfer_tells_what_is_not_as_it_was_expected() {
+    fn transfer_rejection_decodes_expected_and_actual() {
         let last = |index| LogId::new(LeaderId { term: 3, node_id: 1 }, index);
-        let (led, leads) = (Vote::new_committed(3, 1), Vote::new_committed(4, 2));
-        let asked = TransferRequest::new(led, 2, Some(last(9)));
-        let told = |to: u64, last_log_id| {
-            let told = convert::transfer_request_out(&TransferRequest::new(leads, to, last_log_id));
-            transfer_refusal(&asked, &told).expect("well formed")
+        let (old_vote, new_vote) = (Vote::new_committed(3, 1), Vote::new_committed(4, 2));
+        let request = TransferRequest::new(old_vote, 2, Some(last(9)));
+        let rejection = |to: u64, last_log_id| {
+            let rejection =
+                convert::transfer_request_to_proto(&TransferRequest::new(new_vote, to, last_log_id));
+            transfer_refusal(&request, &rejection).expect("well formed")
         };
         assert_eq!(
-            told(1, None),
+            rejection(1, None),
             TransferLeaderError::VoteChanged {
-                expected: led,
-                actual: leads
+                expected: old_vote,
+                actual: new_vote
             }
         );
         assert_eq!(
-            told(2, Some(last(7))),
+            rejection(2, Some(last(7))),
             TransferLeaderError::LogNotFlushed {
                 expected: Some(last(9)),
                 actual: Some(last(7))

@@ -1,4 +1,4 @@
-//! What openraft makes its clients with.
+//! openraft's network factory.
 
 use std::sync::Arc;
 
@@ -8,31 +8,35 @@ use types::{NodeId, PartitionId, ReplicaId};
 use super::Network;
 use super::client::GroupClient;
 use super::followers::{Follower, Followers};
-use super::granted::Granted;
-use crate::trouble::Trouble;
+use super::voter_logs::VoterLogs;
+use crate::storage_errors::StorageErrorHandler;
 use crate::types::{ReplicaNode, TypeConfig};
 
-/// Makes clients for the group of one replica here.
-pub struct Factory {
+/// Creates the RPC clients of one local replica.
+pub struct ClientFactory {
     network: Arc<Network>,
     partition: PartitionId,
-    trouble: Arc<Trouble>,
+    errors: Arc<StorageErrorHandler>,
     followers: Arc<Followers>,
-    granted: Arc<Granted>,
+    voter_logs: Arc<VoterLogs>,
 }
 
-impl Factory {
-    pub(super) fn new(network: Arc<Network>, partition: PartitionId, trouble: Arc<Trouble>) -> Factory {
-        Factory {
+impl ClientFactory {
+    pub(super) fn new(
+        network: Arc<Network>,
+        partition: PartitionId,
+        errors: Arc<StorageErrorHandler>,
+    ) -> ClientFactory {
+        ClientFactory {
             network,
             partition,
-            followers: Arc::new(Followers::new(trouble.replica())),
-            granted: Arc::default(),
-            trouble,
+            followers: Arc::new(Followers::new(errors.replica())),
+            voter_logs: Arc::default(),
+            errors,
         }
     }
 
-    /// Whom the group sends entries to, once it leads. They are to be told who votes.
+    /// The follower tracker of this group. The caller must keep its voter sets current.
     pub(crate) fn followers(&self) -> Arc<Followers> {
         self.followers.clone()
     }
@@ -41,17 +45,17 @@ impl Factory {
         GroupClient {
             network: self.network.clone(),
             partition: self.partition,
-            own: self.trouble.replica(),
-            trouble: self.trouble.clone(),
+            own: self.errors.replica(),
+            errors: self.errors.clone(),
             target: ReplicaId(target),
             node: NodeId(node.node),
-            granted: self.granted.clone(),
+            voter_logs: self.voter_logs.clone(),
             follower,
         }
     }
 }
 
-impl RaftNetworkFactory<TypeConfig> for Factory {
+impl RaftNetworkFactory<TypeConfig> for ClientFactory {
     type Network = GroupClient;
 
     async fn new_client(&mut self, target: u64, node: &ReplicaNode) -> GroupClient {

@@ -1,8 +1,10 @@
-//! Who the entries of one group are sent to, and which of them need not hurry. If all others answer in time and are
-//! enough to commit, the one with the lowest id takes what has gathered in a moment instead of every entry by itself: one append,
-//! one sync and one answer for several, beside the way of a command instead of on it.
+//! Tracks a leader's followers to decide whether one of them may receive its entries in delayed batches.
 //!
-//! Must never: let one wait that a commit may depend on, longer than the moment in which that shows.
+//! If the other followers respond promptly and form a quorum with the leader, the follower with the lowest id
+//! is off the commit path. It then receives the entries of a few milliseconds in one append, which costs one
+//! sync and one response instead of several.
+//!
+//! Invariant: once a commit may depend on the delayed follower, batching stops at the next check.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,23 +14,23 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use types::{NodeId, PartitionId, ReplicaId};
 
-/// Whoever has not answered for this long may be what a commit waits for.
-const PROMPT: Duration = Duration::from_millis(2);
-/// So long after a request that came by a node, its replica hears of entries at once: somebody waits for them there.
-const ASKED: Duration = Duration::from_millis(100);
+/// A follower that has not acknowledged within this time may be delaying a commit.
+const PROMPT_ACK_LATENCY: Duration = Duration::from_millis(2);
+/// After a node forwards a request, appends to it are not delayed for this long, since a client waits there.
+const FORWARDER_TTL: Duration = Duration::from_millis(100);
 
-/// How one member takes what it is sent.
+/// The acknowledgement state of one follower.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Pace {
-    /// Nothing reaches it, or nothing was sent to it yet.
-    Away,
-    /// It has answered everything.
-    Done,
-    /// It has not answered what was sent then.
-    Since(Instant),
+pub(super) enum AckState {
+    /// It is unreachable, or nothing has been sent to it yet.
+    Unreachable,
+    /// It has acknowledged everything.
+    Idle,
+    /// Its oldest unacknowledged append was sent at this time.
+    PendingSince(Instant),
 }
 
-/// The members that the leader here sends entries to.
+/// The members to which the local leader replicates.
 pub(crate) struct Followers {
     own: ReplicaId,
     members: Mutex<Members>,
@@ -36,15 +38,15 @@ pub(crate) struct Followers {
 
 #[derive(Default)]
 struct Members {
-    paces: BTreeMap<(ReplicaId, u64), Pace>,
-    /// The sets of voters, of each of which a majority commits. None: not known yet.
+    ack_states: BTreeMap<(ReplicaId, u64), AckState>,
+    /// The voter sets that each need a majority to commit. Empty until the membership is known.
     voters: Vec<BTreeSet<ReplicaId>>,
 }
 
 impl Members {
-    /// Whether the leader and the others that it sends to are enough without this one.
-    fn commit_without(&self, replica: ReplicaId, leader: ReplicaId) -> bool {
-        let is_sent_to = |id: ReplicaId| self.paces.range((id, 0)..=(id, u64::MAX)).next().is_some();
+    /// Whether the leader and its other followers form a quorum without `replica`.
+    fn has_quorum_without(&self, replica: ReplicaId, leader: ReplicaId) -> bool {
+        let is_sent_to = |id: ReplicaId| self.ack_states.range((id, 0)..=(id, u64::MAX)).next().is_some();
         let counts = |id: ReplicaId| id == leader || (id != replica && is_sent_to(id));
         let commits =
             |set: &BTreeSet<ReplicaId>| 2 * set.iter().filter(|id| counts(**id)).count() > set.len();
@@ -52,15 +54,15 @@ impl Members {
     }
 }
 
-/// One of them, for as long as somebody sends to it.
+/// Registers one follower for the lifetime of its replication client.
 pub(super) struct Follower {
     all: Arc<Followers>,
-    /// The second part tells two senders to one replica apart, of which one is about to end.
+    /// The second field distinguishes an old and a new client of the same replica while they overlap.
     key: (ReplicaId, u64),
 }
 
 impl Followers {
-    /// Of the replica `own`; nobody yet.
+    /// Creates an empty tracker for the replica `own`.
     pub(super) fn new(own: ReplicaId) -> Followers {
         Followers {
             own,
@@ -68,7 +70,7 @@ impl Followers {
         }
     }
 
-    /// Who votes from now on: two sets while that changes.
+    /// Updates the voter sets. There are two during joint consensus.
     pub(crate) fn set_voters(&self, sets: &[BTreeSet<u64>]) {
         let ids = |set: &BTreeSet<u64>| set.iter().map(|id| ReplicaId(*id)).collect();
         self.members.lock().voters = sets.iter().map(ids).collect();
@@ -77,11 +79,11 @@ impl Followers {
     pub(super) fn join(self: &Arc<Self>, replica: ReplicaId) -> Follower {
         let mut members = self.members.lock();
         let last = members
-            .paces
+            .ack_states
             .range((replica, 0)..=(replica, u64::MAX))
             .next_back();
         let key = (replica, last.map_or(0, |((_, nth), _)| nth + 1));
-        members.paces.insert(key, Pace::Away);
+        members.ack_states.insert(key, AckState::Unreachable);
         Follower {
             all: self.clone(),
             key,
@@ -90,45 +92,48 @@ impl Followers {
 }
 
 impl Follower {
-    pub(super) fn set(&self, pace: Pace) {
-        self.all.members.lock().paces.insert(self.key, pace);
+    pub(super) fn set(&self, state: AckState) {
+        self.all.members.lock().ack_states.insert(self.key, state);
     }
 
-    /// Whether it need not hurry: it is the first one, all others are prompt, and no commit depends on it. Not the last one: if the
-    /// leader dies, who has all entries should not find a vote of its term for a higher id in its way, of one that has not.
-    pub(super) fn may_gather(&self, now: Instant) -> bool {
+    /// Whether appends to this follower may be delayed: it has the lowest id, all others are prompt, and no
+    /// commit depends on it.
+    ///
+    /// The lowest id is chosen because, within a term, a vote for a higher id wins. If the leader dies, the
+    /// lagging follower's candidacy therefore cannot block the follower that has all entries.
+    pub(super) fn may_batch(&self, now: Instant) -> bool {
         let members = self.all.members.lock();
-        let prompt = |pace: &Pace| match pace {
-            Pace::Away => false,
-            Pace::Done => true,
-            Pace::Since(sent) => now.saturating_duration_since(*sent) < PROMPT,
+        let prompt = |state: &AckState| match state {
+            AckState::Unreachable => false,
+            AckState::Idle => true,
+            AckState::PendingSince(sent) => now.saturating_duration_since(*sent) < PROMPT_ACK_LATENCY,
         };
-        let others = members.paces.iter().filter(|(key, _)| **key != self.key);
+        let others = members.ack_states.iter().filter(|(key, _)| **key != self.key);
         let mut others = others.peekable();
         others.peek().is_some()
-            && others.all(|(key, pace)| *key > self.key && prompt(pace))
-            && members.commit_without(self.key.0, self.all.own)
+            && others.all(|(key, state)| *key > self.key && prompt(state))
+            && members.has_quorum_without(self.key.0, self.all.own)
     }
 }
 
 impl Drop for Follower {
     fn drop(&mut self) {
-        self.all.members.lock().paces.remove(&self.key);
+        self.all.members.lock().ack_states.remove(&self.key);
     }
 }
 
-/// Which nodes have asked something of a partition here lately, for clients of theirs.
+/// When each node last forwarded a client request to each local partition.
 #[derive(Default)]
-pub struct Asked(Mutex<BTreeMap<(PartitionId, NodeId), Instant>>);
+pub struct RecentForwarders(Mutex<BTreeMap<(PartitionId, NodeId), Instant>>);
 
-impl Asked {
-    pub(super) fn note(&self, partition: PartitionId, by: NodeId) {
+impl RecentForwarders {
+    pub(super) fn record(&self, partition: PartitionId, by: NodeId) {
         self.0.lock().insert((partition, by), Instant::now());
     }
 
-    pub(super) fn lately(&self, partition: PartitionId, by: NodeId, now: Instant) -> bool {
-        let asked = self.0.lock().get(&(partition, by)).copied();
-        asked.is_some_and(|at| now.saturating_duration_since(at) < ASKED)
+    pub(super) fn is_recent(&self, partition: PartitionId, by: NodeId, now: Instant) -> bool {
+        let forwarded = self.0.lock().get(&(partition, by)).copied();
+        forwarded.is_some_and(|at| now.saturating_duration_since(at) < FORWARDER_TTL)
     }
 }
 
@@ -137,65 +142,66 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn the_first_one_may_gather_while_all_others_are_prompt() {
+    async fn lowest_id_may_batch_while_others_are_prompt() {
         let all = Arc::new(Followers::new(ReplicaId(3)));
         all.set_voters(&[BTreeSet::from([1, 2, 3])]);
         let (first, last) = (all.join(ReplicaId(1)), all.join(ReplicaId(2)));
-        let check = |why: &str, expected: bool| {
+        let check = |reason: &str, expected: bool| {
             let now = Instant::now();
             assert_eq!(
-                [first.may_gather(now), last.may_gather(now)],
+                [first.may_batch(now), last.may_batch(now)],
                 [expected, false],
-                "{why}"
+                "{reason}"
             );
         };
-        check("nobody is reached", false);
-        first.set(Pace::Done);
-        check("the other is not reached", false);
-        last.set(Pace::Done);
-        check("both are", true);
-        last.set(Pace::Since(Instant::now()));
-        check("it was sent something just now", true);
-        tokio::time::advance(PROMPT).await;
-        check("it has not answered for a while", false);
-        last.set(Pace::Done);
+        check("neither is connected", false);
+        first.set(AckState::Idle);
+        check("the other is not connected", false);
+        last.set(AckState::Idle);
+        check("both are idle", true);
+        last.set(AckState::PendingSince(Instant::now()));
+        check("the other has a recent append in flight", true);
+        tokio::time::advance(PROMPT_ACK_LATENCY).await;
+        check("the other is slow to acknowledge", false);
+        last.set(AckState::Idle);
         let next = all.join(ReplicaId(2));
-        check("its next sender has not begun", false);
+        check("the other's new client has not sent anything", false);
         drop(next);
-        check("it has gone again", true);
+        check("the new client was dropped", true);
         drop(last);
-        assert!(!first.may_gather(Instant::now()), "there is no other");
+        assert!(!first.may_batch(Instant::now()), "no other follower");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_is_needed_for_a_commit_does_not_gather() {
+    async fn follower_needed_for_quorum_does_not_batch() {
         let all = Arc::new(Followers::new(ReplicaId(9)));
         let members = [1, 2, 3].map(|id| all.join(ReplicaId(id)));
-        members.iter().for_each(|member| member.set(Pace::Done));
-        let gathers = |sets: &[&[u64]]| {
+        members.iter().for_each(|member| member.set(AckState::Idle));
+        let batches = |sets: &[&[u64]]| {
             let sets: Vec<BTreeSet<u64>> = sets.iter().map(|set| set.iter().copied().collect()).collect();
             all.set_voters(&sets);
-            members[0].may_gather(Instant::now())
+            members[0].may_batch(Instant::now())
         };
-        assert!(!gathers(&[]), "who votes is not known");
-        assert!(gathers(&[&[1, 2, 9]]) && gathers(&[&[1, 2, 3, 9]]));
-        assert!(!gathers(&[&[1, 9]]), "the others only learn");
-        assert!(gathers(&[&[2, 9]]), "it only learns itself");
-        assert!(!gathers(&[&[1, 2, 9], &[1, 9]]), "one set of two needs it");
+        assert!(!batches(&[]), "the voters are unknown");
+        assert!(batches(&[&[1, 2, 9]]) && batches(&[&[1, 2, 3, 9]]));
+        assert!(!batches(&[&[1, 9]]), "the others are learners");
+        assert!(batches(&[&[2, 9]]), "the follower is a learner");
+        assert!(!batches(&[&[1, 2, 9], &[1, 9]]), "one joint voter set needs it");
         assert!(
-            gathers(&[&[1, 2, 3]]) && !gathers(&[&[1, 2]]),
-            "the leader is about to go"
+            batches(&[&[1, 2, 3]]) && !batches(&[&[1, 2]]),
+            "the leader is being removed"
         );
-        assert!(!gathers(&[&[1, 7, 9]]), "nothing is sent to 7 yet");
+        assert!(!batches(&[&[1, 7, 9]]), "nothing is sent to 7 yet");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_asked_is_known_for_a_while() {
-        let asked = Asked::default();
-        asked.note(PartitionId(1), NodeId(2));
-        let lately = |partition, node| asked.lately(PartitionId(partition), NodeId(node), Instant::now());
-        assert!(lately(1, 2) && !lately(1, 3) && !lately(2, 2));
-        tokio::time::advance(ASKED).await;
-        assert!(!lately(1, 2));
+    async fn recent_forwarders_expire() {
+        let forwarded = RecentForwarders::default();
+        forwarded.record(PartitionId(1), NodeId(2));
+        let is_recent =
+            |partition, node| forwarded.is_recent(PartitionId(partition), NodeId(node), Instant::now());
+        assert!(is_recent(1, 2) && !is_recent(1, 3) && !is_recent(2, 2));
+        tokio::time::advance(FORWARDER_TTL).await;
+        assert!(!is_recent(1, 2));
     }
 }

@@ -1,4 +1,4 @@
-//! Which logs the replicas of another node have: asked before somebody stands, and before somebody is to stand.
+//! Queries the last log ids of another node's replicas, before a quick election or a leadership transfer.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,22 +15,22 @@ use crate::RequestError;
 use crate::convert;
 use crate::peer::{Peers, frame};
 
-/// A replica's last log id in Raft's order: term, its leader, index; all 0 if its log is empty.
-pub(crate) type Last = (u64, u64, u64);
+/// A last log id as (term, leader, index), which sorts in Raft's order. All zero for an empty log.
+pub(crate) type LastLogId = (u64, u64, u64);
 
-/// Asks a node which log each of these replicas has. Those that are not open there are absent from the answer.
-pub(crate) async fn ask(
+/// Asks `node` for the last log id of each replica. Replicas that are not open there are omitted.
+pub(crate) async fn query(
     peers: &Arc<Peers>,
     node: NodeId,
     replicas: &[(PartitionId, ReplicaId)],
     limit: Duration,
-) -> Result<BTreeMap<ReplicaId, Last>, RequestError> {
+) -> Result<BTreeMap<ReplicaId, LastLogId>, RequestError> {
     let groups = replicas.iter().map(|(partition, replica)| LastLog {
         partition: partition.0,
         replica: replica.0,
         last_log_id: None,
     });
-    let question = convert::encode(&LastLogs {
+    let request = convert::encode(&LastLogs {
         groups: groups.collect(),
     });
     let frame = frame(
@@ -38,34 +38,34 @@ pub(crate) async fn ask(
         PartitionId::META,
         ReplicaId(0),
         ReplicaId(0),
-        question,
+        request,
     );
-    let answer = peers.call(node, Lane::Control, frame, limit).await?;
-    let answer: LastLogs = convert::decode("last logs", answer)
-        .map_err(|error| RequestError::Unknown(format!("node {node} answered nonsense: {error}")))?;
-    Ok(answer.groups.into_iter().map(last).collect())
+    let response = peers.call(node, Lane::Control, frame, limit).await?;
+    let response: LastLogs = convert::decode("last logs", response)
+        .map_err(|error| RequestError::Unknown(format!("invalid response from node {node}: {error}")))?;
+    Ok(response.groups.into_iter().map(last).collect())
 }
 
-fn last(group: LastLog) -> (ReplicaId, Last) {
+fn last(group: LastLog) -> (ReplicaId, LastLogId) {
     let last = group.last_log_id.unwrap_or_default();
     (ReplicaId(group.replica), (last.term, last.replica, last.index))
 }
 
-/// The last log id of each group asked for that is here.
-pub(super) fn answer(registry: &dyn Registry, body: Bytes) -> Result<Bytes, Status> {
-    let mut asked: peer::LastLogs = convert::decode("last logs", body)?;
-    asked.groups.retain_mut(|group| {
+/// Responds with the last log id of each requested replica that is running on this node.
+pub(super) fn handle_query(registry: &dyn Registry, body: Bytes) -> Result<Bytes, Status> {
+    let mut logs: peer::LastLogs = convert::decode("last logs", body)?;
+    logs.groups.retain_mut(|group| {
         let (partition, replica) = (PartitionId(group.partition), ReplicaId(group.replica));
         let Some((raft, _)) = registry.raft(partition, replica) else {
             return false;
         };
-        // A core that has stopped answers nobody: there is nothing to elect.
+        // A stopped core cannot take part in an election.
         if raft.metrics().borrow_watched().running_state.is_err() {
             return false;
         }
         let last = raft.data_metrics().borrow_watched().last_log;
-        group.last_log_id = last.map(|id| convert::log_id_out(&id));
+        group.last_log_id = last.map(|id| convert::log_id_to_proto(&id));
         true
     });
-    Ok(convert::encode(&asked))
+    Ok(convert::encode(&logs))
 }

@@ -1,5 +1,5 @@
-//! Appends to one replica, many in flight, answers in order. Requests are taken from the source while answers are
-//! waited for, by the same future.
+//! Pipelined AppendEntries to one follower: many requests are in flight, and responses are yielded in order.
+//! A single stream polls both the request source and the responses.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -12,47 +12,48 @@ use futures::{Stream, StreamExt};
 use openraft::errors::{NetworkError, RPCError};
 use proto::peer::{self, Kind, Lane};
 use tokio::time::{Instant, Sleep};
-use types::planted::{self, Planted};
+use types::injected_bug::{self, InjectedBug};
 
 use super::APPENDS_IN_FLIGHT;
 use super::client::{GroupClient, malformed, rpc_error};
-use super::followers::Pace;
+use super::followers::AckState;
 use crate::convert;
 use crate::peer::Reply;
 use crate::types::{AppendRequest, AppendResponse, LogId, StreamAppendResult, TypeConfig};
 
-/// How long the news that the log is committed further waits for entries to go with. Who waits for it elsewhere does not
-/// wait so long: see [`crate::committed`].
-const HOLD: Duration = Duration::from_millis(1);
-/// How long entries gather for a member that nobody waits for.
-const GATHER: Duration = Duration::from_millis(5);
-/// Between two looks whether they still may.
-const GATHER_STEP: Duration = Duration::from_millis(1);
+/// How long a commit-only append is held in case entries follow. Forwarded requests do not wait for it; see
+/// [`crate::commit_hint`].
+const COMMIT_ONLY_DELAY: Duration = Duration::from_millis(1);
+/// How long entries are batched for a follower that is off the commit path.
+const BATCH_WINDOW: Duration = Duration::from_millis(5);
+/// Interval at which the conditions for batching are checked again.
+const BATCH_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 
-type Answer = Result<StreamAppendResult, RPCError<TypeConfig>>;
+type AppendResult = Result<StreamAppendResult, RPCError<TypeConfig>>;
 
-struct Sent {
+struct InFlightAppend {
     reply: Reply,
-    until: Instant,
+    deadline: Instant,
     prev: Option<LogId>,
     last: Option<LogId>,
 }
 
-/// See the module.
+/// The stream of append results for one follower.
 pub(super) struct Pipeline<'a, S> {
     client: &'a GroupClient,
-    /// `None` once it ended or a request could not be sent.
+    /// `None` after the input has ended or a send has failed.
     input: Option<S>,
-    sent: VecDeque<Sent>,
-    /// A request without entries: it only tells how far the log is committed, and the next one tells that too.
+    sent: VecDeque<InFlightAppend>,
+    /// A held commit-only request. It is dropped if another request follows, which carries the commit index
+    /// too.
     held: Option<AppendRequest>,
     release: Pin<Box<Sleep>>,
-    /// Until when entries gather, if they do: see [`super::followers`].
-    gathers: Option<Instant>,
-    gather: Pin<Box<Sleep>>,
-    /// The answer to a request that need not be sent: see [`super::granted`].
-    known: Option<LogId>,
-    /// Comes after the answers to what was sent before.
+    /// The end of the current batching window, if any. See [`super::followers`].
+    batch_until: Option<Instant>,
+    batch_window: Pin<Box<Sleep>>,
+    /// The result of a probe that was answered locally. See [`super::voter_logs`].
+    local_result: Option<LogId>,
+    /// A send error, which is yielded after the responses to earlier requests.
     failed: Option<RPCError<TypeConfig>>,
     limit: Duration,
     timer: Pin<Box<Sleep>>,
@@ -68,10 +69,10 @@ where
             input: Some(input),
             sent: VecDeque::new(),
             held: None,
-            release: Box::pin(tokio::time::sleep(HOLD)),
-            gathers: None,
-            gather: Box::pin(tokio::time::sleep(GATHER_STEP)),
-            known: None,
+            release: Box::pin(tokio::time::sleep(COMMIT_ONLY_DELAY)),
+            batch_until: None,
+            batch_window: Box::pin(tokio::time::sleep(BATCH_CHECK_INTERVAL)),
+            local_result: None,
             failed: None,
             limit,
             timer: Box::pin(tokio::time::sleep(limit)),
@@ -81,56 +82,57 @@ where
     fn send(&mut self, request: &AppendRequest) {
         let prev = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(prev);
-        let body = convert::encode(&convert::append_request_out(request));
+        let body = convert::encode(&convert::append_request_to_proto(request));
         match self.client.begin(Lane::Log, Kind::Append, body) {
             Ok(reply) => {
-                self.sent.push_back(Sent {
+                self.sent.push_back(InFlightAppend {
                     reply,
-                    until: Instant::now() + self.limit,
+                    deadline: Instant::now() + self.limit,
                     prev,
                     last,
                 });
-                self.tell();
+                self.publish_ack_state();
             }
             Err(error) => {
                 self.failed = Some(rpc_error(error));
                 self.input = None;
-                self.client.tell(Pace::Away);
+                self.client.set_ack_state(AckState::Unreachable);
             }
         }
     }
 
-    /// How it takes what it is sent.
-    fn tell(&self) {
-        let since = |sent: &Sent| Pace::Since(sent.until - self.limit);
-        self.client.tell(self.sent.front().map_or(Pace::Done, since));
+    /// Publishes the follower's acknowledgement state.
+    fn publish_ack_state(&self) {
+        let since = |sent: &InFlightAppend| AckState::PendingSince(sent.deadline - self.limit);
+        self.client
+            .set_ack_state(self.sent.front().map_or(AckState::Idle, since));
     }
 
-    /// Pending while entries gather for this member.
-    fn poll_gathering(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        while let Some(until) = self.gathers {
-            std::task::ready!(self.gather.as_mut().poll(cx));
+    /// Returns `Pending` while the batching window is open.
+    fn poll_batch_window(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        while let Some(until) = self.batch_until {
+            std::task::ready!(self.batch_window.as_mut().poll(cx));
             let now = Instant::now();
-            match now < until && self.client.may_gather(now) {
-                true => self.gather.as_mut().reset(now + GATHER_STEP),
-                false => self.gathers = None,
+            match now < until && self.client.may_batch(now) {
+                true => self.batch_window.as_mut().reset(now + BATCH_CHECK_INTERVAL),
+                false => self.batch_until = None,
             }
         }
         Poll::Ready(())
     }
 
-    /// After entries went out: the next ones may gather.
-    fn gather(&mut self) {
+    /// Opens a batching window after a send, if this follower may be delayed.
+    fn batch_window(&mut self) {
         let now = Instant::now();
-        if self.client.may_gather(now) {
-            self.gather.as_mut().reset(now + GATHER_STEP);
-            self.gathers = Some(now + GATHER);
+        if self.client.may_batch(now) {
+            self.batch_window.as_mut().reset(now + BATCH_CHECK_INTERVAL);
+            self.batch_until = Some(now + BATCH_WINDOW);
         }
     }
 
     fn poll_input(&mut self, cx: &mut Context<'_>) {
         while self.sent.len() < APPENDS_IN_FLIGHT {
-            if self.poll_gathering(cx).is_pending() {
+            if self.poll_batch_window(cx).is_pending() {
                 break;
             }
             let Some(input) = &mut self.input else { break };
@@ -138,12 +140,12 @@ where
                 Poll::Ready(Some(request)) if request.entries.is_empty() => self.hold(request),
                 Poll::Ready(Some(request)) => {
                     self.held = None;
-                    self.known = self.client.granted.answer(self.client.target, &request);
-                    if self.known.is_some() {
+                    self.local_result = self.client.voter_logs.answer_probe(self.client.target, &request);
+                    if self.local_result.is_some() {
                         break;
                     }
                     self.send(&request);
-                    self.gather();
+                    self.batch_window();
                 }
                 Poll::Ready(None) => self.input = None,
                 Poll::Pending => break,
@@ -159,72 +161,72 @@ where
 
     fn hold(&mut self, request: AppendRequest) {
         if self.held.is_none() {
-            self.release.as_mut().reset(Instant::now() + HOLD);
+            self.release.as_mut().reset(Instant::now() + COMMIT_ONLY_DELAY);
         }
         self.held = Some(request);
     }
 
-    /// Nothing follows: what is in flight is not waited for.
+    /// Ends the stream without waiting for in-flight requests.
     fn end(&mut self) {
         self.input = None;
         self.held = None;
         self.sent.clear();
         self.failed = None;
-        self.client.tell(Pace::Away);
+        self.client.set_ack_state(AckState::Unreachable);
     }
 
-    fn poll_late(&mut self, cx: &mut Context<'_>) -> Poll<Answer> {
+    fn poll_timeout(&mut self, cx: &mut Context<'_>) -> Poll<AppendResult> {
         loop {
             let Some(first) = self.sent.front_mut() else {
                 return Poll::Pending;
             };
             std::task::ready!(self.timer.as_mut().poll(cx));
-            if Instant::now() >= first.until {
+            if Instant::now() >= first.deadline {
                 let error = first.reply.expire(self.limit);
                 self.end();
                 return Poll::Ready(Err(rpc_error(error)));
             }
-            self.timer.as_mut().reset(first.until);
+            self.timer.as_mut().reset(first.deadline);
         }
     }
 }
 
 impl<S> Drop for Pipeline<'_, S> {
     fn drop(&mut self) {
-        self.client.tell(Pace::Away);
+        self.client.set_ack_state(AckState::Unreachable);
     }
 }
 
 fn read(
-    answer: Bytes,
+    response: Bytes,
     prev: Option<LogId>,
     last: Option<LogId>,
 ) -> Result<(StreamAppendResult, bool), RPCError<TypeConfig>> {
-    let answer: peer::AppendResponse = convert::decode("append response", answer).map_err(malformed)?;
-    let answer = convert::append_response_in(&answer).map_err(malformed)?;
-    let whole = match &answer {
+    let response: peer::AppendResponse = convert::decode("append response", response).map_err(malformed)?;
+    let response = convert::append_response_from_proto(&response).map_err(malformed)?;
+    let complete = match &response {
         AppendResponse::Success => true,
         AppendResponse::PartialSuccess(matching) => *matching == last,
         AppendResponse::Conflict if prev.is_none() => {
             return Err(RPCError::Network(NetworkError::from_string(
-                "conflict with an empty log",
+                "conflict reported for an append without a previous log id",
             )));
         }
         AppendResponse::Conflict | AppendResponse::HigherVote(_) => false,
     };
-    Ok((answer.into_stream_result(prev, last), whole))
+    Ok((response.into_stream_result(prev, last), complete))
 }
 
 impl<S> Stream for Pipeline<'_, S>
 where
     S: Stream<Item = AppendRequest> + Unpin,
 {
-    type Item = Answer;
+    type Item = AppendResult;
 
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Answer>> {
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<AppendResult>> {
         let this = &mut *self;
         this.poll_input(cx);
-        if let Some(known) = this.known.take() {
+        if let Some(known) = this.local_result.take() {
             return Poll::Ready(Some(Ok(Ok(Some(known)))));
         }
         let Some(first) = this.sent.front_mut() else {
@@ -237,23 +239,23 @@ where
                 Poll::Pending
             };
         };
-        let Poll::Ready(answer) = Pin::new(&mut first.reply).poll(cx) else {
-            return this.poll_late(cx).map(Some);
+        let Poll::Ready(response) = Pin::new(&mut first.reply).poll(cx) else {
+            return this.poll_timeout(cx).map(Some);
         };
         let (prev, last) = (first.prev, first.last);
         this.sent.pop_front();
-        this.tell();
-        let read = match answer {
-            Err(_) if planted::is(Planted::QuorumMiscounted) => {
+        this.publish_ack_state();
+        let read = match response {
+            Err(_) if injected_bug::is_enabled(InjectedBug::QuorumMiscounted) => {
                 Ok((AppendResponse::Success.into_stream_result(prev, last), true))
             }
-            answer => answer
+            response => response
                 .map_err(rpc_error)
-                .and_then(|answer| read(answer, prev, last)),
+                .and_then(|response| read(response, prev, last)),
         };
         Poll::Ready(Some(match read {
-            Ok((result, whole)) => {
-                if !whole {
+            Ok((result, complete)) => {
+                if !complete {
                     this.end();
                 }
                 Ok(result)

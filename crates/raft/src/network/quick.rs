@@ -1,12 +1,25 @@
-//! Quick elections: when a peer's process is found dead, the groups it led elect at once instead of waiting for
-//! their time-outs. Raft's log and vote checks stay, so nothing committed can be lost; a false alarm costs a pause.
+//! Quick elections: when a peer's process dies, the groups that it led hold an election immediately.
+//!
+//! Election timeouts must be long to keep hundreds of groups cheap and stable, but a crashed process can be
+//! detected within milliseconds (see [`crate::peer::FailureDetector`]). A surviving voter then campaigns with
+//! a vote request that asks the others to ignore the leader lease. To avoid split votes, the survivors first
+//! compare their logs:
 //!
 //! ```text
-//! death of node D found -> ask the other voters which logs they have (one message each)
-//!   mine is the most advanced (ties: by turns)  -> stand as soon as all have answered
-//!   else, or somebody does not answer           -> stand after 20-50 ms, unless someone stands by then
-//! nobody leads 300 ms later                     -> all of it once more, then it is left to the time-outs
+//! node found dead -> ask the other voters for their last log ids (one request per node)
+//!   local log is the best (or wins the tie-break) -> campaign as soon as all have responded
+//!   otherwise, or a response is missing           -> campaign after 20-50 ms, unless another replica has
+//! no leader 300 ms later -> repeat once, then fall back to the election timeouts
 //! ```
+//!
+//! Invariants:
+//!
+//! - Only the leader lease is bypassed. Raft's vote and log checks still apply, so no committed entry is
+//!   lost. No read relies on the lease, so a false positive costs only a pause.
+//! - A voter bypasses the lease only if its own failure detector agrees.
+//! - Each boot of a peer triggers at most one round, with exponential backoff for a flapping node.
+//!
+//! See `docs/design/elections.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -23,33 +36,34 @@ use types::{BootId, NodeId, PartitionId, ReplicaId};
 
 use super::Registry;
 use super::dispatch::leader_node;
-use super::last_logs::{self, Last};
-use super::marks::{Marks, Reason};
+use super::election_reasons::{ElectionReason, ElectionReasons};
+use super::last_logs::{self, LastLogId};
 use crate::peer::{DeadEvidence, Peers};
 use crate::types::{Metrics, Raft, TransferRequest, Vote};
 
-/// Jitter of those that do not stand first; nobody's answer is waited for longer.
+/// Range of the random delay of candidates that are not first. The maximum is also the log query timeout.
 const JITTER_MS: (u64, u64) = (20, 50);
-/// After a round for a node, the next one for the same node waits this long; doubling, up to the last, while rounds
-/// follow each other within twice the wait.
+/// Minimum and maximum delay between two rounds for the same node. The delay doubles while rounds follow each
+/// other within twice the current delay.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(16));
-/// Longest wait for one replica to begin its election.
-const STAND_LIMIT: Duration = Duration::from_secs(1);
-/// How often one death makes a replica stand. The second time is for when the first candidate met a voter that did not
-/// know of the death yet: its vote for itself then keeps the other from being elected in that term.
+/// Timeout for a replica to start its election.
+const CAMPAIGN_START_TIMEOUT: Duration = Duration::from_secs(1);
+/// Attempts per round. The second one covers a first candidate that was rejected by a voter that had not yet
+/// detected the failure: the candidate's vote for itself can then block that voter's election in the same
+/// term.
 const ATTEMPTS: usize = 2;
-/// Longest wait for somebody to lead, before the next attempt.
-const ELECTED_WITHIN: Duration = Duration::from_millis(300);
+/// How long to wait for a new leader before the next attempt.
+const ELECTION_WAIT: Duration = Duration::from_millis(300);
 
-/// When rounds may be held.
+/// Rate-limits election rounds per node.
 #[derive(Default)]
-struct Rounds {
-    /// Last boot, last round, wait before the next.
+struct RoundLimiter {
+    /// For each node: the last boot seen dead, the time of the last round, and the current backoff.
     nodes: BTreeMap<NodeId, (BootId, Duration, Duration)>,
 }
 
-impl Rounds {
-    /// Invariant: at most one round per boot of a node, and none within the back-off.
+impl RoundLimiter {
+    /// Allows at most one round per boot of a node, and none during the backoff.
     fn allow(&mut self, evidence: &DeadEvidence, now: Duration) -> bool {
         let Some((boot, last, wait)) = self.nodes.get_mut(&evidence.node) else {
             self.nodes.insert(evidence.node, (evidence.boot, now, BACKOFF.0));
@@ -63,8 +77,8 @@ impl Rounds {
         if since < *wait {
             return false;
         }
-        let quiet = since >= *wait * 2;
-        *wait = if quiet {
+        let resets_backoff = since >= *wait * 2;
+        *wait = if resets_backoff {
             BACKOFF.0
         } else {
             (*wait * 2).min(BACKOFF.1)
@@ -75,46 +89,51 @@ impl Rounds {
 }
 
 /// A group that lost its leader.
-struct Orphan {
+struct LeaderlessGroup {
     partition: PartitionId,
     replica: ReplicaId,
     raft: Raft,
-    /// When its leader was found dead.
-    lost: Vote,
-    /// When this attempt began.
+    /// The vote at the time the leader was found dead.
+    old_vote: Vote,
+    /// The vote at the start of this attempt.
     vote: Vote,
-    /// The other voters that may live.
+    /// The other voters, except those on the dead node.
     others: Vec<(ReplicaId, NodeId)>,
 }
 
-/// See the module.
-pub(super) struct Quick {
+/// The task that runs quick elections for all groups of a node.
+pub(super) struct QuickElections {
     peers: Weak<Peers>,
     registry: Arc<dyn Registry>,
-    marks: Arc<Marks>,
+    election_reasons: Arc<ElectionReasons>,
     env: Env,
 }
 
-impl Quick {
-    pub(super) fn new(peers: &Arc<Peers>, registry: Arc<dyn Registry>, marks: Arc<Marks>, env: Env) -> Quick {
-        Quick {
+impl QuickElections {
+    pub(super) fn new(
+        peers: &Arc<Peers>,
+        registry: Arc<dyn Registry>,
+        election_reasons: Arc<ElectionReasons>,
+        env: Env,
+    ) -> QuickElections {
+        QuickElections {
             peers: Arc::downgrade(peers),
             registry,
-            marks,
+            election_reasons,
             env,
         }
     }
 
-    /// Until the peers are gone.
+    /// Handles failure detector events until the peer transport is dropped.
     pub(super) async fn run(self, mut deaths: broadcast::Receiver<DeadEvidence>) {
-        let mut rounds = Rounds::default();
-        // Groups that cannot elect hold nobody up whose leader dies a moment later.
-        let mut held = FuturesUnordered::new();
+        let mut rounds = RoundLimiter::default();
+        // Rounds run concurrently, so groups that cannot elect do not delay the handling of the next failure.
+        let mut running = FuturesUnordered::new();
         loop {
             let death = tokio::select! {
                 biased;
                 death = deaths.recv() => death,
-                Some(()) = held.next(), if !held.is_empty() => continue,
+                Some(()) = running.next(), if !running.is_empty() => continue,
             };
             let evidence = match death {
                 Ok(evidence) => evidence,
@@ -122,20 +141,20 @@ impl Quick {
                 Err(broadcast::error::RecvError::Closed) => return,
             };
             let Some(peers) = self.peers.upgrade() else { return };
-            let orphans = self.orphans(evidence.node);
+            let orphans = self.leaderless_groups(evidence.node);
             if orphans.is_empty() || !rounds.allow(&evidence, self.env.clock.now()) {
                 continue;
             }
-            tracing::warn!(node = %evidence.node, groups = orphans.len(), "quick election");
-            if let Some(health) = peers.health(evidence.node) {
-                health.count_quick(orphans.len() as u64);
+            tracing::warn!(node = %evidence.node, groups = orphans.len(), "starting quick elections");
+            if let Some(health) = peers.detector(evidence.node) {
+                health.count_quick_elections(orphans.len() as u64);
             }
-            held.push(self.round(peers, evidence, orphans));
+            running.push(self.round(peers, evidence, orphans));
         }
     }
 
-    /// Groups here that the dead node led and in which this node votes.
-    fn orphans(&self, dead: NodeId) -> Vec<Orphan> {
+    /// The groups that the dead node led and in which the local replica is a voter.
+    fn leaderless_groups(&self, dead: NodeId) -> Vec<LeaderlessGroup> {
         let mut orphans = Vec::new();
         for (partition, replica, raft) in self.registry.groups() {
             if leader_node(&raft) != Some(dead) {
@@ -151,10 +170,10 @@ impl Quick {
             let others = voters.iter().filter(|voter| **voter != replica.0);
             let others = others
                 .filter_map(|voter| Some((ReplicaId(*voter), NodeId(membership.get_node(voter)?.node))));
-            orphans.push(Orphan {
+            orphans.push(LeaderlessGroup {
                 partition,
                 replica,
-                lost: metrics.vote,
+                old_vote: metrics.vote,
                 vote: metrics.vote,
                 others: others.filter(|(_, node)| *node != dead).collect(),
                 raft: raft.clone(),
@@ -163,40 +182,46 @@ impl Quick {
         orphans
     }
 
-    async fn round(&self, peers: Arc<Peers>, evidence: DeadEvidence, mut orphans: Vec<Orphan>) {
+    async fn round(&self, peers: Arc<Peers>, evidence: DeadEvidence, mut orphans: Vec<LeaderlessGroup>) {
         for _ in 0..ATTEMPTS {
-            let asked = ask(&peers, &orphans);
-            let standing: FuturesUnordered<_> = orphans
+            let queries = query_last_logs(&peers, &orphans);
+            let attempts: FuturesUnordered<_> = orphans
                 .into_iter()
                 .map(|orphan| {
                     let nodes = orphan.others.iter().map(|(_, node)| node);
-                    let theirs = nodes.filter_map(|node| asked.get(node).cloned()).collect();
-                    self.attempt(evidence, orphan, theirs)
+                    let remote_logs = nodes.filter_map(|node| queries.get(node).cloned()).collect();
+                    self.attempt(evidence, orphan, remote_logs)
                 })
                 .collect();
-            orphans = standing.filter_map(std::future::ready).collect().await;
+            orphans = attempts.filter_map(std::future::ready).collect().await;
             if orphans.is_empty() {
                 return;
             }
-            tracing::info!(node = %evidence.node, groups = orphans.len(), "not led yet");
+            tracing::info!(node = %evidence.node, groups = orphans.len(), "no leader yet after quick election");
         }
-        tracing::warn!(node = %evidence.node, groups = orphans.len(), "not led yet: left to the time-outs");
+        tracing::warn!(node = %evidence.node, groups = orphans.len(), "quick elections failed; falling back to election timeouts");
     }
 
-    /// The group again, with the vote that it has by then, if nobody came to lead it.
-    async fn attempt(&self, evidence: DeadEvidence, orphan: Orphan, theirs: Vec<Asked>) -> Option<Orphan> {
-        self.stand(evidence, &orphan, theirs).await;
-        let wait = orphan.raft.wait(Some(ELECTED_WITHIN));
-        // It may be the one that was taken for dead, in a later term.
-        let is_led = |seen: &Metrics| seen.vote.committed && seen.vote.leader_id != orphan.lost.leader_id;
-        match wait.metrics(is_led, "somebody leads").await {
+    /// Runs one attempt. If no leader emerges, returns the group with its current vote for the next attempt.
+    async fn attempt(
+        &self,
+        evidence: DeadEvidence,
+        orphan: LeaderlessGroup,
+        remote_logs: Vec<LastLogsFuture>,
+    ) -> Option<LeaderlessGroup> {
+        self.campaign(evidence, &orphan, remote_logs).await;
+        let wait = orphan.raft.wait(Some(ELECTION_WAIT));
+        // The new leader may be the presumed-dead replica itself, in a later term.
+        let has_leader =
+            |metrics: &Metrics| metrics.vote.committed && metrics.vote.leader_id != orphan.old_vote.leader_id;
+        match wait.metrics(has_leader, "new leader elected").await {
             Ok(_) | Err(WaitError::ShuttingDown) => None,
             Err(WaitError::Timeout(..)) => {
-                // The wait looks no more once its time is over: whoever leads by now is not to be deposed.
+                // The wait does not check again at its timeout. Do so here to avoid deposing a new leader.
                 let now = orphan.raft.metrics().borrow_watched().clone();
-                match is_led(&now) {
+                match has_leader(&now) {
                     true => None,
-                    false => Some(Orphan {
+                    false => Some(LeaderlessGroup {
                         vote: now.vote,
                         ..orphan
                     }),
@@ -205,76 +230,89 @@ impl Quick {
         }
     }
 
-    async fn stand(&self, evidence: DeadEvidence, orphan: &Orphan, theirs: Vec<Asked>) {
+    async fn campaign(
+        &self,
+        evidence: DeadEvidence,
+        orphan: &LeaderlessGroup,
+        remote_logs: Vec<LastLogsFuture>,
+    ) {
         let jitter = Duration::from_millis(self.env.rng.between(JITTER_MS.0, JITTER_MS.1));
         let first = async {
-            match comes_first(orphan, &join_all(theirs).await) {
+            match campaigns_first(orphan, &join_all(remote_logs).await) {
                 true => {}
                 false => std::future::pending().await,
             }
         };
-        // Who is not first follows, in case that those before it do not come through.
+        // Other replicas campaign after the jitter, in case the first candidate fails.
         let _ = tokio::time::timeout(jitter, first).await;
-        // Someone else stood and was heard meanwhile: leave it to them.
+        // A changed vote means that another candidate is already campaigning.
         if orphan.raft.metrics().borrow_watched().vote != orphan.vote {
             return;
         }
-        self.marks
-            .set(orphan.partition, Reason::Dead(evidence.node, evidence.boot));
+        self.election_reasons.set(
+            orphan.partition,
+            ElectionReason::Dead(evidence.node, evidence.boot),
+        );
         let request = TransferRequest::new(orphan.vote, orphan.replica.0, None);
-        match tokio::time::timeout(STAND_LIMIT, orphan.raft.handle_transfer_leader(request)).await {
+        match tokio::time::timeout(
+            CAMPAIGN_START_TIMEOUT,
+            orphan.raft.handle_transfer_leader(request),
+        )
+        .await
+        {
             Ok(Ok(Ok(()))) => {}
-            Ok(Ok(Err(error))) => tracing::info!(partition = %orphan.partition, %error, "did not stand"),
-            Ok(Err(error)) => tracing::info!(partition = %orphan.partition, %error, "did not stand"),
-            Err(_) => tracing::info!(partition = %orphan.partition, "did not stand in time"),
+            Ok(Ok(Err(error))) => tracing::info!(partition = %orphan.partition, %error, "failed to campaign"),
+            Ok(Err(error)) => tracing::info!(partition = %orphan.partition, %error, "failed to campaign"),
+            Err(_) => tracing::info!(partition = %orphan.partition, "timed out starting a campaign"),
         }
     }
 }
 
-/// The last log ids of one node's replicas, as far as it answers in time.
-type Asked = Shared<BoxFuture<'static, Arc<BTreeMap<ReplicaId, Last>>>>;
+/// The last log ids of one node's replicas. The map is empty if the node does not respond in time.
+type LastLogsFuture = Shared<BoxFuture<'static, Arc<BTreeMap<ReplicaId, LastLogId>>>>;
 
-/// Asks each node once, for all groups.
-fn ask(peers: &Arc<Peers>, orphans: &[Orphan]) -> BTreeMap<NodeId, Asked> {
-    let mut questions: BTreeMap<NodeId, Vec<(PartitionId, ReplicaId)>> = BTreeMap::new();
+/// Sends each node a single query that covers all groups.
+fn query_last_logs(peers: &Arc<Peers>, orphans: &[LeaderlessGroup]) -> BTreeMap<NodeId, LastLogsFuture> {
+    let mut requests: BTreeMap<NodeId, Vec<(PartitionId, ReplicaId)>> = BTreeMap::new();
     for orphan in orphans {
         for (replica, node) in &orphan.others {
-            let question = (orphan.partition, *replica);
-            questions.entry(*node).or_default().push(question);
+            let target = (orphan.partition, *replica);
+            requests.entry(*node).or_default().push(target);
         }
     }
-    let asking = questions.into_iter().map(|(node, replicas)| {
+    let pending = requests.into_iter().map(|(node, replicas)| {
         let peers = peers.clone();
-        let asked = async move {
+        let queries = async move {
             let limit = Duration::from_millis(JITTER_MS.1);
-            let answer = last_logs::ask(&peers, node, &replicas, limit).await;
-            Arc::new(answer.unwrap_or_default())
+            let response = last_logs::query(&peers, node, &replicas, limit).await;
+            Arc::new(response.unwrap_or_default())
         };
-        (node, asked.boxed().shared())
+        (node, queries.boxed().shared())
     });
-    asking.collect()
+    pending.collect()
 }
 
-/// Whether this replica has the most advanced log of all voters that may live. Who did not answer may have a better one.
-fn comes_first(orphan: &Orphan, theirs: &[Arc<BTreeMap<ReplicaId, Last>>]) -> bool {
-    // Read now: what was on its way when the leader died may have come in since.
+/// Whether this replica has the most advanced log among the surviving voters. A voter that did not respond is
+/// assumed to be ahead.
+fn campaigns_first(orphan: &LeaderlessGroup, remote_logs: &[Arc<BTreeMap<ReplicaId, LastLogId>>]) -> bool {
+    // Read this only now: entries that were in flight when the leader died may have arrived since.
     let last_log = orphan.raft.data_metrics().borrow_watched().last_log;
-    let mine = last_log.map_or((0, 0, 0), |id| {
+    let local = last_log.map_or((0, 0, 0), |id| {
         (id.leader_id.term, id.leader_id.node_id, id.index)
     });
     let (partition, own) = (orphan.partition, orphan.replica);
     orphan.others.iter().all(|(replica, _)| {
-        let told = theirs.iter().find_map(|told| told.get(replica));
-        told.is_some_and(|other| {
-            mine > *other || (mine == *other && turn(partition, own) < turn(partition, *replica))
+        let reported = remote_logs.iter().find_map(|reported| reported.get(replica));
+        reported.is_some_and(|other| {
+            local > *other || (local == *other && tie_break(partition, own) < tie_break(partition, *replica))
         })
     })
 }
 
-/// Order among replicas with equal logs. It differs from partition to partition, so that the groups of a dead node
-/// spread over those that are left, and the balancer need not move half of them a moment later.
-fn turn(partition: PartitionId, replica: ReplicaId) -> (u64, ReplicaId) {
-    // Finalizer of splitmix64: each bit of the ids changes half the bits.
+/// Orders replicas with equal logs. The order varies by partition, so that a dead node's leaderships spread
+/// over the survivors and the balancer does not have to move half of them again.
+fn tie_break(partition: PartitionId, replica: ReplicaId) -> (u64, ReplicaId) {
+    // The splitmix64 finalizer: each input bit flips about half of the output bits.
     let mut mixed = replica.0 ^ (u64::from(partition.0) << 32);
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

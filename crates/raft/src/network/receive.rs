@@ -1,7 +1,16 @@
-//! Checkpoints that other nodes send here. One transfer per replica; a new one takes the place of an old one, and
-//! the same one can be taken up again after a broken connection. Nothing is installed before every byte is there
-//! and the store itself has opened and read it. Instead of files, a transfer may bring the name of a copy that stands elsewhere:
-//! then the host brings that.
+//! The receiving side of snapshot transfers. See [`super::checkpoint`] for the protocol.
+//!
+//! Each replica has at most one incoming transfer. Beginning the same transfer again resumes it, and
+//! beginning a different one replaces it. A transfer may name a repository snapshot instead of files, which
+//! the [`RequestHandler`] then downloads. Installation runs in a task of its own, so it survives a lost
+//! connection.
+//!
+//! Invariants:
+//!
+//! - Disk space is reserved before a transfer is accepted, and the number of transfers is bounded.
+//! - Each chunk is verified against its checksum and written once, in order.
+//! - Nothing is installed until all bytes have arrived, the store has opened the files, and their log id
+//!   matches the announced one.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,38 +24,41 @@ use parking_lot::Mutex;
 use proto::peer::{
     CheckpointBegin, CheckpointBegun, CheckpointChunk, CheckpointDone, CheckpointEnd, FileSize,
 };
-use storage::{Incoming, PartitionStore};
+use storage::{IncomingCheckpoint, PartitionStore};
 use tokio::sync::{oneshot, watch};
 use tonic::Status;
 use types::{PartitionId, ReplicaId};
 
-use super::{FETCH_BYTES_PER_SECOND, FETCH_LIMIT, INSTALL_NEWS, TRANSFER_IDLE, TRANSFERS};
+use super::{
+    FETCH_BASE_TIMEOUT, INSTALL_POLL_TIMEOUT, MAX_INCOMING_TRANSFERS, MIN_FETCH_BYTES_PER_SECOND,
+    TRANSFER_IDLE_TIMEOUT,
+};
 use crate::convert;
 use crate::listener::RequestHandler;
 use crate::types::{LogId, Raft, Snapshot, SnapshotData, SnapshotMeta, Vote};
 
-struct Files {
-    /// `None` once it is being installed.
-    incoming: Option<Box<dyn Incoming>>,
+struct ReceivedFiles {
+    /// `None` once installation has started.
+    incoming: Option<Box<dyn IncomingCheckpoint>>,
     received: BTreeMap<String, u64>,
-    /// Goes with the transfer: then nobody waits any more for what is brought from elsewhere.
-    _waiting: Option<oneshot::Sender<()>>,
+    /// Dropped with the transfer, which cancels a running repository download.
+    _cancel_fetch: Option<oneshot::Sender<()>>,
 }
 
 struct Transfer {
     id: u64,
     snapshot_id: String,
-    /// Of the last leader that carried it on.
+    /// The vote of the latest leader that drove this transfer.
     vote: Arc<Mutex<Vote>>,
     meta: SnapshotMeta,
-    wanted: BTreeMap<String, u64>,
-    /// The copy that is to be brought instead.
-    elsewhere: Option<FileSize>,
-    /// Bytes that are still to come.
-    left: Arc<AtomicU64>,
+    expected: BTreeMap<String, u64>,
+    /// The repository snapshot to download instead of receiving files.
+    repository: Option<FileSize>,
+    /// Bytes that have not been received yet.
+    remaining_bytes: Arc<AtomicU64>,
     touched_ms: AtomicU64,
-    files: Arc<tokio::sync::Mutex<Files>>,
-    /// How the installation went, once it is over.
+    files: Arc<tokio::sync::Mutex<ReceivedFiles>>,
+    /// The result of the installation, once it has finished.
     outcome: watch::Sender<Option<Result<Bytes, Status>>>,
 }
 
@@ -60,26 +72,26 @@ impl Transfer {
             .clock
             .now_ms()
             .saturating_sub(self.touched_ms.load(Ordering::Relaxed));
-        idle_ms >= TRANSFER_IDLE.as_millis() as u64
+        idle_ms >= TRANSFER_IDLE_TIMEOUT.as_millis() as u64
     }
 
-    /// Whether it brings the copy that is offered now, too: it does not matter who has told of that.
-    fn brings(&self, offered: Option<&FileSize>, last_log_id: Option<LogId>) -> bool {
+    /// Whether this unfinished transfer is for the offered repository snapshot, whichever leader started it.
+    fn is_fetching(&self, offered: Option<&FileSize>, last_log_id: Option<LogId>) -> bool {
         offered.is_some()
-            && self.elsewhere.as_ref() == offered
+            && self.repository.as_ref() == offered
             && self.meta.last_log_id == last_log_id
             && self.outcome.borrow().is_none()
     }
 
-    /// A leader carries it on.
-    fn led_by(&self, vote: Vote) {
+    /// Adopts the vote of the leader that resumes the transfer, unless its term is older.
+    fn adopt_vote(&self, vote: Vote) {
         let mut known = self.vote.lock();
         if vote.leader_id.term >= known.leader_id.term {
             *known = vote;
         }
     }
 
-    /// What is sent twice does no harm: it is written once.
+    /// Reports the bytes received per file. In-flight chunks may be sent again, but are written only once.
     async fn received(&self) -> CheckpointBegun {
         let files = self.files.lock().await;
         let received = files.received.iter().map(|(name, size)| FileSize {
@@ -93,19 +105,19 @@ impl Transfer {
     }
 }
 
-/// Says how many bytes checkpoints may take on the disk now.
-pub type Room = Arc<dyn Fn() -> io::Result<u64> + Send + Sync>;
+/// Returns the number of bytes of disk space that are available for incoming checkpoints.
+pub type AvailableSpace = Arc<dyn Fn() -> io::Result<u64> + Send + Sync>;
 
-/// All transfers to this node.
-pub struct Receiving {
+/// All incoming snapshot transfers of this node.
+pub struct SnapshotReceiver {
     env: Env,
-    room: Room,
+    available_space: AvailableSpace,
     transfers: Mutex<BTreeMap<(PartitionId, ReplicaId), Arc<Transfer>>>,
-    /// Held from the look for room until a transfer is among the others: one begins at a time.
-    beginning: tokio::sync::Mutex<()>,
+    /// Serializes admission, from the space check until the transfer is registered.
+    admission: tokio::sync::Mutex<()>,
 }
 
-fn disk(error: io::Error) -> Status {
+fn disk_status(error: io::Error) -> Status {
     match error.kind() {
         io::ErrorKind::StorageFull => Status::resource_exhausted(error.to_string()),
         io::ErrorKind::InvalidData => Status::data_loss(error.to_string()),
@@ -113,34 +125,34 @@ fn disk(error: io::Error) -> Status {
     }
 }
 
-/// Runs disk work off the runtime's thread.
-async fn apart<T: Send + 'static>(
+/// Runs disk I/O on the blocking pool.
+async fn run_blocking<T: Send + 'static>(
     env: &Env,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, Status> {
-    env.blocking.run(work).await.flatten().map_err(disk)
+    env.blocking.run(work).await.flatten().map_err(disk_status)
 }
 
-impl Receiving {
-    /// None yet. `room`: see [`Room`].
-    pub fn new(env: Env, room: Room) -> Receiving {
-        Receiving {
+impl SnapshotReceiver {
+    /// Creates a receiver with no transfers.
+    pub fn new(env: Env, available_space: AvailableSpace) -> SnapshotReceiver {
+        SnapshotReceiver {
             env,
-            room,
+            available_space,
             transfers: Mutex::default(),
-            beginning: tokio::sync::Mutex::default(),
+            admission: tokio::sync::Mutex::default(),
         }
     }
 
     fn find(&self, at: (PartitionId, ReplicaId), id: u64) -> Result<Arc<Transfer>, Status> {
         let transfers = self.transfers.lock();
         let transfer = transfers.get(&at).filter(|transfer| transfer.id == id);
-        let transfer = transfer.ok_or_else(|| Status::aborted("no such transfer (any more)"))?;
+        let transfer = transfer.ok_or_else(|| Status::aborted("unknown or expired transfer"))?;
         transfer.touch(&self.env);
         Ok(transfer.clone())
     }
 
-    /// Takes a transfer up, again or anew.
+    /// Starts or resumes a transfer.
     pub async fn begin(
         &self,
         at: (PartitionId, ReplicaId),
@@ -154,43 +166,47 @@ impl Receiving {
         let vote = begin
             .vote
             .ok_or_else(|| Status::invalid_argument("checkpoint begin: vote is missing"))?;
-        let (vote, announced) = (convert::vote_in(&vote), convert::snapshot_meta_in(&meta)?);
-        let beginning = self.beginning.lock().await;
+        let (vote, announced) = (
+            convert::vote_from_proto(&vote),
+            convert::snapshot_meta_from_proto(&meta)?,
+        );
+        let admission = self.admission.lock().await;
         let old = self.transfers.lock().get(&at).cloned();
-        let goes_on = |old: &Arc<Transfer>| {
-            old.snapshot_id == meta.snapshot_id || old.brings(begin.elsewhere.as_ref(), announced.last_log_id)
+        let resumes = |old: &Arc<Transfer>| {
+            old.snapshot_id == meta.snapshot_id
+                || old.is_fetching(begin.elsewhere.as_ref(), announced.last_log_id)
         };
-        if let Some(old) = old.filter(goes_on) {
-            drop(beginning);
-            old.led_by(vote);
+        if let Some(old) = old.filter(resumes) {
+            drop(admission);
+            old.adopt_vote(vote);
             old.touch(&self.env);
             return Ok(convert::encode(&old.received().await));
         }
-        let wanted: BTreeMap<String, u64> = begin
+        let expected: BTreeMap<String, u64> = begin
             .files
             .into_iter()
             .map(|file| (file.name, file.size_bytes))
             .collect();
-        // What somebody announces may be anything.
-        let bytes = wanted
+        // The sizes come from the network and may overflow.
+        let bytes = expected
             .values()
-            .chain(begin.elsewhere.iter().map(|copy| &copy.size_bytes))
+            .chain(begin.elsewhere.iter().map(|snapshot| &snapshot.size_bytes))
             .fold(0, |sum: u64, size| sum.saturating_add(*size));
-        self.make_room(at, bytes)?;
-        let incoming = apart(&self.env, move || store.receive()).await?;
+        self.check_capacity(at, bytes)?;
+        let incoming = run_blocking(&self.env, move || store.receive()).await?;
         let transfer = Arc::new(Transfer {
             id: self.env.rng.nonzero(),
             snapshot_id: meta.snapshot_id.clone(),
             vote: Arc::new(Mutex::new(vote)),
             meta: announced,
-            wanted,
-            elsewhere: begin.elsewhere,
-            left: Arc::new(AtomicU64::new(bytes)),
+            expected,
+            repository: begin.elsewhere,
+            remaining_bytes: Arc::new(AtomicU64::new(bytes)),
             touched_ms: AtomicU64::new(self.env.clock.now_ms()),
-            files: Arc::new(tokio::sync::Mutex::new(Files {
+            files: Arc::new(tokio::sync::Mutex::new(ReceivedFiles {
                 incoming: Some(incoming),
                 received: BTreeMap::new(),
-                _waiting: None,
+                _cancel_fetch: None,
             })),
             outcome: watch::Sender::new(None),
         });
@@ -199,160 +215,168 @@ impl Receiving {
         Ok(convert::encode(&begun))
     }
 
-    /// Refuses a transfer too many, or one that the disk has no room for beside those that go on.
-    fn make_room(&self, at: (PartitionId, ReplicaId), bytes: u64) -> Result<(), Status> {
-        let room = (self.room)().map_err(disk)?;
+    /// Drops replaced and idle transfers, then checks the transfer limit and the unreserved disk space.
+    fn check_capacity(&self, at: (PartitionId, ReplicaId), bytes: u64) -> Result<(), Status> {
+        let available_space = (self.available_space)().map_err(disk_status)?;
         let mut transfers = self.transfers.lock();
         transfers.remove(&at);
         transfers.retain(|_, transfer| !transfer.is_idle(&self.env));
-        let going_on = transfers
+        let active = transfers
             .values()
             .filter(|transfer| transfer.outcome.borrow().is_none());
-        let left: Vec<u64> = going_on
-            .map(|transfer| transfer.left.load(Ordering::Relaxed))
+        let remaining: Vec<u64> = active
+            .map(|transfer| transfer.remaining_bytes.load(Ordering::Relaxed))
             .collect();
-        if left.len() >= TRANSFERS {
+        if remaining.len() >= MAX_INCOMING_TRANSFERS {
             return Err(Status::unavailable(
-                "this node receives as many checkpoints as it may",
+                "too many concurrent checkpoint transfers to this node",
             ));
         }
-        let room = room.saturating_sub(left.iter().sum());
-        if bytes > room {
+        let available_space = available_space.saturating_sub(remaining.iter().sum());
+        if bytes > available_space {
             return Err(Status::resource_exhausted(format!(
-                "a checkpoint of {bytes} bytes, and room for {room} on this node's disk"
+                "not enough disk space for a checkpoint of {bytes} bytes: {available_space} bytes available"
             )));
         }
         Ok(())
     }
 
-    /// Takes a chunk. Chunks of one transfer are written in the order in which they arrived, each once.
+    /// Writes a chunk. The chunks of a transfer are written in arrival order, and duplicates are ignored.
     pub async fn chunk(&self, at: (PartitionId, ReplicaId), body: Bytes) -> Result<Bytes, Status> {
         let chunk: CheckpointChunk = convert::decode("checkpoint chunk", body)?;
         let transfer = self.find(at, chunk.transfer_id)?;
         let mut files = transfer.files.clone().lock_owned().await;
         if xxhash_rust::xxh3::xxh3_64(&chunk.data) != chunk.hash {
             return Err(Status::data_loss(format!(
-                "{} was damaged on its way",
+                "checksum mismatch in a chunk of {}",
                 chunk.name
             )));
         }
         let size = *transfer
-            .wanted
+            .expected
             .get(&chunk.name)
-            .ok_or_else(|| Status::invalid_argument(format!("{} was not announced", chunk.name)))?;
-        let there = files.received.get(&chunk.name).copied().unwrap_or(0);
+            .ok_or_else(|| Status::invalid_argument(format!("unannounced checkpoint file {}", chunk.name)))?;
+        let received_bytes = files.received.get(&chunk.name).copied().unwrap_or(0);
         let end = chunk.offset.saturating_add(chunk.data.len() as u64);
-        if end <= there && there > 0 {
+        if end <= received_bytes && received_bytes > 0 {
             return Ok(Bytes::new());
         }
-        if chunk.offset != there || end > size {
+        if chunk.offset != received_bytes || end > size {
             let text = format!(
-                "{}: bytes {}..{end} do not follow {there} of {size}",
+                "{}: unexpected chunk {}..{end}; received {received_bytes} of {size} bytes so far",
                 chunk.name, chunk.offset
             );
             return Err(Status::out_of_range(text));
         }
-        apart(&self.env, move || {
+        run_blocking(&self.env, move || {
             let incoming = files
                 .incoming
                 .as_mut()
-                .ok_or_else(|| io::Error::other("already being installed"))?;
+                .ok_or_else(|| io::Error::other("the checkpoint is already being installed"))?;
             incoming.write(&chunk.name, chunk.offset, &chunk.data)?;
             files.received.insert(chunk.name, end);
-            transfer.left.fetch_sub(end - there, Ordering::Relaxed);
+            transfer
+                .remaining_bytes
+                .fetch_sub(end - received_bytes, Ordering::Relaxed);
             Ok(())
         })
         .await?;
         Ok(Bytes::new())
     }
 
-    /// Has the checkpoint installed once everything is there, and says how that went; asked before it is over, that
-    /// it goes on. `host` brings what stands elsewhere.
+    /// Starts the installation once all files are complete, and returns its result. A response without a vote
+    /// means that it is still in progress and the sender should poll again. `handler` downloads repository
+    /// snapshots.
     pub(super) async fn end(
         &self,
         at: (PartitionId, ReplicaId),
         raft: Raft,
-        host: Arc<dyn RequestHandler>,
+        handler: Arc<dyn RequestHandler>,
         body: Bytes,
     ) -> Result<Bytes, Status> {
         let end: CheckpointEnd = convert::decode("checkpoint end", body)?;
         let transfer = self.find(at, end.transfer_id)?;
         let mut files = transfer.files.lock().await;
-        if files.received != transfer.wanted {
-            return Err(Status::data_loss("files are missing or incomplete"));
+        if files.received != transfer.expected {
+            return Err(Status::data_loss("checkpoint files are missing or incomplete"));
         }
         if let Some(incoming) = files.incoming.take() {
-            let (env, outcome, left) = (self.env.clone(), transfer.outcome.clone(), transfer.left.clone());
+            let (env, outcome, remaining) = (
+                self.env.clone(),
+                transfer.outcome.clone(),
+                transfer.remaining_bytes.clone(),
+            );
             let (vote, announced) = (transfer.vote.clone(), transfer.meta.last_log_id);
-            let (waiting, given_up) = oneshot::channel();
-            files._waiting = Some(waiting);
-            let elsewhere = transfer.elsewhere.clone();
+            let (waiting, cancelled) = oneshot::channel();
+            files._cancel_fetch = Some(waiting);
+            let repository = transfer.repository.clone();
             tokio::spawn(async move {
-                let brought = match elsewhere {
-                    Some(copy) => fetch(&*host, at.0, copy, incoming, given_up).await,
+                let fetched = match repository {
+                    Some(snapshot) => fetch(&*handler, at.0, snapshot, incoming, cancelled).await,
                     None => Ok(incoming),
                 };
-                left.store(0, Ordering::Relaxed);
-                let installed = match brought {
+                remaining.store(0, Ordering::Relaxed);
+                let installed = match fetched {
                     Ok(incoming) => install(&env, &vote, announced, raft, incoming).await,
-                    Err(refused) => Err(refused),
+                    Err(status) => Err(status),
                 };
                 outcome.send_replace(Some(installed));
             });
         }
         drop(files);
         let mut outcome = transfer.outcome.subscribe();
-        // Neither can fail for good: the sender is in the transfer, and it is asked again.
-        let _ = tokio::time::timeout(INSTALL_NEWS, outcome.wait_for(Option::is_some)).await;
+        // Errors can be ignored: the transfer owns the channel's sender, and the peer polls again after a
+        // timeout.
+        let _ = tokio::time::timeout(INSTALL_POLL_TIMEOUT, outcome.wait_for(Option::is_some)).await;
         let outcome = transfer.outcome.borrow().clone();
         outcome.unwrap_or_else(|| Ok(convert::encode(&CheckpointDone { vote: None })))
     }
 }
 
-/// Has the host bring a copy, unless that takes longer than it would to send one. No failure is one that may pass: the sender is
-/// to send its own then, not to ask again.
+/// Downloads a repository snapshot, unless that takes longer than a direct transfer would. Every failure is
+/// reported as non-retryable, so that the leader sends its own checkpoint instead.
 async fn fetch(
-    host: &dyn RequestHandler,
+    handler: &dyn RequestHandler,
     partition: PartitionId,
-    copy: FileSize,
-    incoming: Box<dyn Incoming>,
-    given_up: oneshot::Receiver<()>,
-) -> Result<Box<dyn Incoming>, Status> {
-    let limit = FETCH_LIMIT + Duration::from_secs(copy.size_bytes / FETCH_BYTES_PER_SECOND);
+    snapshot: FileSize,
+    incoming: Box<dyn IncomingCheckpoint>,
+    cancelled: oneshot::Receiver<()>,
+) -> Result<Box<dyn IncomingCheckpoint>, Status> {
+    let limit = FETCH_BASE_TIMEOUT + Duration::from_secs(snapshot.size_bytes / MIN_FETCH_BYTES_PER_SECOND);
     let overdue = async {
-        let mut left = limit;
-        while !left.is_zero() {
-            let before = host.given_way();
-            tokio::time::sleep(left).await;
-            left = left.min(host.given_way() - before);
+        let mut remaining = limit;
+        while !remaining.is_zero() {
+            let before = handler.throttled_time();
+            tokio::time::sleep(remaining).await;
+            remaining = remaining.min(handler.throttled_time() - before);
         }
     };
     tokio::select! {
-        // Nothing is begun for nobody, and the time runs before the fetch does.
+        // Biased, so that an abandoned fetch never starts and the timer starts before the fetch.
         biased;
-        _ = given_up => Err(Status::aborted("nobody waits for it any more")),
-        () = overdue => Err(Status::aborted(format!("{} did not come within {limit:?}", copy.name))),
-        fetched = host.fetch(partition, &copy.name, incoming) => fetched.map_err(|error| Status::aborted(error.to_string())),
+        _ = cancelled => Err(Status::aborted("the transfer was abandoned")),
+        () = overdue => Err(Status::aborted(format!("fetching snapshot {} timed out after {limit:?}", snapshot.name))),
+        fetched = handler.fetch(partition, &snapshot.name, incoming) => fetched.map_err(|error| Status::aborted(error.to_string())),
     }
 }
 
-/// Opens what was received, and hands it to the group.
+/// Opens and verifies the received checkpoint, and passes it to the Raft group.
 async fn install(
     env: &Env,
     vote: &Mutex<Vote>,
     announced: Option<LogId>,
     raft: Raft,
-    mut incoming: Box<dyn Incoming>,
+    mut incoming: Box<dyn IncomingCheckpoint>,
 ) -> Result<Bytes, Status> {
-    let (incoming, applied) = apart(env, move || {
+    let (incoming, applied) = run_blocking(env, move || {
         let applied = incoming.finish()?;
         Ok((incoming, applied))
     })
     .await?;
-    let (log_id, last_membership) = convert::applied_in(&applied)?;
+    let (log_id, last_membership) = convert::decode_applied(&applied)?;
     if Some(log_id) != announced {
         return Err(Status::data_loss(format!(
-            "the checkpoint holds {log_id}, announced was {announced:?}"
+            "the checkpoint is at {log_id}, expected {announced:?}"
         )));
     }
     let meta = SnapshotMeta {
@@ -369,13 +393,13 @@ async fn install(
         .map_err(|error| Status::unavailable(error.to_string()))?
         .vote;
     Ok(convert::encode(&CheckpointDone {
-        vote: Some(convert::vote_out(&vote)),
+        vote: Some(convert::vote_to_proto(&vote)),
     }))
 }
 
-/// Drops transfers that nobody carries on, until the node is gone: what was received takes room.
-pub(super) async fn sweep(receiving: Weak<Receiving>) {
-    let mut tick = tokio::time::interval(TRANSFER_IDLE / 4);
+/// Drops idle transfers to free their disk space, until the node is dropped.
+pub(super) async fn sweep(receiving: Weak<SnapshotReceiver>) {
+    let mut tick = tokio::time::interval(TRANSFER_IDLE_TIMEOUT / 4);
     loop {
         tick.tick().await;
         let Some(receiving) = receiving.upgrade() else {

@@ -1,4 +1,4 @@
-//! Groups over real connections: three processes, each a runtime of its own, with default timing.
+//! Tests of Raft groups over real connections. Each of three simulated processes has its own runtime.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,28 +21,28 @@ use tokio::time::Instant;
 use tonic::Status;
 use types::{BootId, ClusterId, ClusterVersion, Incarnation, NodeId, PartitionId, ReplicaId, Slot};
 
-use super::receive::Receiving;
+use super::receive::SnapshotReceiver;
 use crate::convert;
-use crate::peer::{FrameHandler, Grpc, KnownPeer, Mine, PeerState, Peers, frame};
+use crate::peer::{FrameHandler, GrpcTransport, KnownPeer, LocalIdentity, PeerState, Peers, frame};
 use crate::{
-    ApplyListener, Node, NodeConfig, Offer, Replica, RequestError, RequestHandler, Retention, Timing,
+    ApplyListener, Node, NodeConfig, Replica, RequestError, RequestHandler, Retention, SnapshotOffer, Timing,
 };
 
-pub(super) mod desk;
+pub(super) mod scripted_peer;
 
-const LIMIT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const GROUPS: u32 = 8;
-/// The node that the forger claims to be.
+/// The node id of the peer that sends forged vote requests.
 const FORGER: u64 = 9;
 
-/// Answers with what it is asked, and has at most one copy of a state to offer.
+/// Echoes requests, and offers at most one repository snapshot.
 #[derive(Default)]
-pub(crate) struct Nothing {
-    pub(crate) offer: Mutex<Option<Offer>>,
+pub(crate) struct StubHandler {
+    pub(crate) offer: Mutex<Option<SnapshotOffer>>,
 }
 
 #[async_trait]
-impl RequestHandler for Nothing {
+impl RequestHandler for StubHandler {
     async fn handle(
         &self,
         _: NodeId,
@@ -69,18 +69,18 @@ impl RequestHandler for Nothing {
         Err(Status::unimplemented("not here"))
     }
 
-    fn offer(&self, _: PartitionId) -> Option<Offer> {
+    fn offer(&self, _: PartitionId) -> Option<SnapshotOffer> {
         self.offer.lock().clone()
     }
 }
 
-impl ApplyListener for Nothing {
+impl ApplyListener for StubHandler {
     fn applied(&self, _: PartitionId, _: u64, _: &Arc<Outcome>) {}
     fn installed(&self, _: PartitionId) {}
-    fn leadership(&self, _: PartitionId, _: Option<NodeId>, _: u64, _: bool) {}
+    fn leadership_changed(&self, _: PartitionId, _: Option<NodeId>, _: u64, _: bool) {}
 }
 
-impl FrameHandler for Nothing {
+impl FrameHandler for StubHandler {
     fn handle(&self, _: NodeId, frame: Frame) -> BoxFuture<'static, Result<Bytes, Status>> {
         std::future::ready(Ok(frame.body)).boxed()
     }
@@ -139,8 +139,8 @@ impl Process {
                 env,
                 log,
                 disk.stores(),
-                Arc::<Nothing>::default(),
-                Arc::<Nothing>::default(),
+                Arc::<StubHandler>::default(),
+                Arc::<StubHandler>::default(),
             );
             let node = node.await.expect("started");
             let server = tonic::transport::Server::builder().add_service(node.peer_service());
@@ -154,7 +154,7 @@ impl Process {
         }
     }
 
-    pub(super) fn on<T>(&self, work: impl Future<Output = T>) -> T {
+    pub(super) fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
         self.runtime.as_ref().expect("alive").block_on(work)
     }
 
@@ -162,7 +162,7 @@ impl Process {
         self.node.replica(PartitionId(partition)).expect("open")
     }
 
-    /// All its sockets close; nothing is said.
+    /// Closes all sockets without notifying the peers.
     fn kill(&mut self) {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
@@ -179,9 +179,9 @@ impl Drop for Process {
 #[track_caller]
 #[expect(clippy::disallowed_methods, reason = "outside of any runtime")]
 pub(super) fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + LIMIT;
+    let deadline = Instant::now() + TIMEOUT;
     while !holds() {
-        assert!(Instant::now() < deadline, "never: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until: {what}");
         std::thread::sleep(Duration::from_millis(1));
     }
 }
@@ -199,7 +199,7 @@ fn known(node: u64, incarnation: u64, address: String) -> KnownPeer {
     }
 }
 
-/// Nodes 1 to 3; node 1 leads all groups.
+/// Starts nodes 1 to 3, with node 1 as the leader of all groups.
 fn cluster() -> Vec<Process> {
     cluster_with(Timing::default())
 }
@@ -211,10 +211,10 @@ fn cluster_with(timing: Timing) -> Vec<Process> {
         .zip(1..)
         .map(|(process, n)| known(n, n, process.address.clone()));
     let mut addresses: Vec<_> = addresses.collect();
-    // Nobody is there yet; see `forger`.
+    // This node is not running yet; see `forger`.
     addresses.push(known(FORGER, 0, "127.0.0.1:1".into()));
     for process in &nodes {
-        process.on(async { process.node.set_peers(addresses.clone(), Vec::new()) });
+        process.block_on(async { process.node.set_peers(addresses.clone(), Vec::new()) });
     }
     for partition in 0..GROUPS {
         form(&nodes, partition);
@@ -225,22 +225,22 @@ fn cluster_with(timing: Timing) -> Vec<Process> {
 fn form(nodes: &[Process], partition: u32) {
     let id = PartitionId(partition);
     let first = nodes[0]
-        .on(nodes[0].node.found(id, replica_of(partition, 1)))
-        .expect("founded");
-    eventually("the founder leads", || first.is_leader());
+        .block_on(nodes[0].node.bootstrap(id, replica_of(partition, 1)))
+        .expect("bootstrapped");
+    eventually("the first replica is leader", || first.is_leader());
     for (process, n) in nodes.iter().zip(1..).skip(1) {
         process
-            .on(process.node.open(id, replica_of(partition, n)))
+            .block_on(process.node.open(id, replica_of(partition, n)))
             .expect("opened");
         eventually("the learner is added", || {
             nodes[0]
-                .on(first.add_learner(replica_of(partition, n), NodeId(n)))
+                .block_on(first.add_learner(replica_of(partition, n), NodeId(n)))
                 .is_ok()
         });
     }
     let voters: BTreeSet<_> = (1..=3).map(|n| replica_of(partition, n)).collect();
-    eventually("all vote", || {
-        nodes[0].on(first.set_voters(voters.clone())).is_ok()
+    eventually("all are voters", || {
+        nodes[0].block_on(first.set_voters(voters.clone())).is_ok()
     });
     for process in nodes {
         let replica = process.replica(partition);
@@ -264,38 +264,38 @@ pub(super) fn propose(process: &Process, partition: u32) -> bool {
         ..Command::default()
     };
     process
-        .on(process.replica(partition).propose(command, LIMIT))
+        .block_on(process.replica(partition).propose(command, TIMEOUT))
         .inspect_err(|error| eprintln!("partition {partition}: {error}"))
         .is_ok()
 }
 
-/// Time-outs that never come about in a test: whoever is elected is elected for another reason.
-const PATIENT: Timing = Timing {
+/// Election timeouts that never expire during a test, so any election has another cause.
+const NO_ELECTION_TIMEOUTS: Timing = Timing {
     heartbeat_ms: 300,
     election_min_ms: 600_000,
     election_max_ms: 900_000,
 };
-/// How long quick elections may take. They take tens of milliseconds.
-const QUICK: Duration = Duration::from_secs(10);
+/// Time allowed for quick elections, which normally take tens of milliseconds.
+const QUICK_ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Kills the leader of all groups; whether others came to lead all of them.
-fn led_again() -> bool {
-    let mut nodes = cluster_with(PATIENT);
+/// Kills the leader of all groups. Returns whether every group elected a new leader in time.
+fn reelects_after_kill() -> bool {
+    let mut nodes = cluster_with(NO_ELECTION_TIMEOUTS);
     let before = Instant::now();
     nodes[0].kill();
-    let led = |partition| {
+    let has_leader = |partition| {
         let mut others = nodes[1..].iter();
         others.any(|process| process.replica(partition).is_leader())
     };
-    while !(0..GROUPS).all(led) {
-        if before.elapsed() > QUICK {
+    while !(0..GROUPS).all(has_leader) {
+        if before.elapsed() > QUICK_ELECTION_TIMEOUT {
             return false;
         }
         std::thread::park_timeout(Duration::from_millis(1));
     }
-    eprintln!("{GROUPS} groups led again after {:?}", before.elapsed());
+    eprintln!("{GROUPS} groups elected new leaders after {:?}", before.elapsed());
     for partition in 0..GROUPS {
-        eventually("it takes commands", || {
+        eventually("a proposal succeeds", || {
             nodes[1..].iter().any(|process| propose(process, partition))
         });
     }
@@ -313,28 +313,33 @@ fn led_again() -> bool {
 }
 
 #[test]
-fn groups_of_a_killed_process_elect_at_once() {
-    // Candidates that split the votes of their one quick round wait for their time-outs: rare, and no fault.
-    assert!((0..3).any(|_| led_again()), "no quick election came to its end");
+fn killed_leader_triggers_quick_elections() {
+    // After a rare split vote, candidates wait for the election timeout. That is not a bug, so retry.
+    assert!(
+        (0..3).any(|_| reelects_after_kill()),
+        "quick elections never completed"
+    );
 }
 
 #[test]
-fn a_planned_transfer_does_not_wait_for_leases() {
+fn planned_transfer_bypasses_leader_lease() {
     let nodes = cluster();
     let (leader, target) = (nodes[0].replica(0), nodes[2].replica(0));
     let before = Instant::now();
-    eventually("the transfer is taken", || {
-        nodes[0].on(leader.transfer_leader(replica_of(0, 3))).is_ok()
+    eventually("the transfer is accepted", || {
+        nodes[0]
+            .block_on(leader.transfer_leader(replica_of(0, 3)))
+            .is_ok()
     });
     eventually("the target leads", || target.is_leader());
     eprintln!("transferred in {:?}", before.elapsed());
-    eventually("the new leader takes commands", || propose(&nodes[2], 0));
+    eventually("the new leader accepts proposals", || propose(&nodes[2], 0));
 }
 
-/// A member that lies about deaths.
+/// Starts a peer that is used to send vote requests with false failure claims.
 fn forger(nodes: &[Process]) -> (Runtime, Arc<Peers>) {
     let runtime = runtime();
-    let mine = Mine {
+    let identity = LocalIdentity {
         cluster: ClusterId(7),
         node: NodeId(FORGER),
         incarnation: Incarnation(1),
@@ -347,8 +352,8 @@ fn forger(nodes: &[Process]) -> (Runtime, Arc<Peers>) {
     let peers = runtime.block_on(async {
         let peers = {
             let env = Env::production();
-            let carrier = Arc::new(Grpc::new(env.net.clone()));
-            Peers::start(mine, env, carrier, Arc::<Nothing>::default())
+            let carrier = Arc::new(GrpcTransport::new(env.net.clone()));
+            Peers::start(identity, env, carrier, Arc::<StubHandler>::default())
         };
         let addresses = nodes
             .iter()
@@ -357,22 +362,22 @@ fn forger(nodes: &[Process]) -> (Runtime, Arc<Peers>) {
         peers.set_peers(addresses.collect(), Vec::new());
         peers
     });
-    eventually("the forger is let in", || {
+    eventually("the forger is connected", || {
         (1..=3).all(|n| peers.is_connected(NodeId(n)))
     });
     (runtime, peers)
 }
 
-fn ask_vote(runtime: &Runtime, peers: &Peers, request: &peer::VoteRequest) -> peer::VoteResponse {
+fn request_vote(runtime: &Runtime, peers: &Peers, request: &peer::VoteRequest) -> peer::VoteResponse {
     let body = convert::encode(request);
     let (to, own) = (replica_of(0, 2), replica_of(0, 3));
-    let ask = frame(Kind::Vote, PartitionId(0), to, own, body);
-    let vote = peers.call(NodeId(2), Lane::Control, ask, LIMIT);
+    let message = frame(Kind::Vote, PartitionId(0), to, own, body);
+    let vote = peers.call(NodeId(2), Lane::Control, message, TIMEOUT);
     convert::decode("vote response", runtime.block_on(vote).expect("answered")).expect("well formed")
 }
 
 #[test]
-fn a_voter_believes_its_own_detector_only() {
+fn voter_trusts_only_its_own_failure_detector() {
     let nodes = cluster();
     let (runtime, peers) = forger(&nodes);
     let term = nodes[1].replica(0).status().term;
@@ -396,28 +401,28 @@ fn a_voter_believes_its_own_detector_only() {
     };
     for (dead_node, dead_boot_id) in [(1, 101), (1, 7), (2, 102), (3, 103), (0, 0)] {
         (request.dead_node, request.dead_boot_id) = (dead_node, dead_boot_id);
-        let answer = ask_vote(&runtime, &peers, &request);
+        let response = request_vote(&runtime, &peers, &request);
         assert!(
-            !answer.granted,
-            "node {dead_node} lives, and its lease holds: {answer:?}"
+            !response.granted,
+            "node {dead_node} is alive, so the lease applies: {response:?}"
         );
     }
     assert!(nodes[0].replica(0).is_leader());
     assert_eq!(nodes[1].replica(0).status().term, term);
-    // The same with the leader's own word for it is honoured.
+    // The same request is granted when it is marked as a planned transfer.
     request.planned = true;
-    let answer = ask_vote(&runtime, &peers, &request);
-    assert!(answer.granted, "{answer:?}");
+    let response = request_vote(&runtime, &peers, &request);
+    assert!(response.granted, "{response:?}");
 }
 
 #[test]
-fn the_death_of_who_does_not_lead_frees_no_vote() {
+fn dead_follower_does_not_bypass_leader_lease() {
     let mut nodes = cluster();
     let (runtime, peers) = forger(&nodes);
     nodes[2].kill();
-    eventually("the voter has found it dead", || {
-        let health = nodes[1].node.network.peers.health(NodeId(3));
-        health.is_some_and(|health| nodes[1].on(health.confirms_dead(BootId(103), Duration::ZERO)))
+    eventually("the voter detects the failure", || {
+        let health = nodes[1].node.network.peers.detector(NodeId(3));
+        health.is_some_and(|health| nodes[1].block_on(health.confirms_dead(BootId(103), Duration::ZERO)))
     });
     let term = nodes[1].replica(0).status().term;
     let request = peer::VoteRequest {
@@ -436,26 +441,26 @@ fn the_death_of_who_does_not_lead_frees_no_vote() {
         dead_node: 3,
         dead_boot_id: 103,
     };
-    let answer = ask_vote(&runtime, &peers, &request);
-    assert!(!answer.granted, "{answer:?}");
+    let response = request_vote(&runtime, &peers, &request);
+    assert!(!response.granted, "{response:?}");
     assert!(nodes[0].replica(0).is_leader());
 }
 
 #[test]
-fn a_replica_that_is_not_here_is_said_so() {
+fn unknown_replica_returns_not_found() {
     let nodes = cluster();
     let (runtime, peers) = forger(&nodes);
     let append = |to: ReplicaId, body: &'static [u8]| {
         let body = Bytes::from_static(body);
-        let ask = frame(Kind::Append, PartitionId(0), to, ReplicaId(0), body);
-        let call = peers.call(NodeId(2), Lane::Log, ask, LIMIT);
+        let request = frame(Kind::Append, PartitionId(0), to, ReplicaId(0), body);
+        let call = peers.call(NodeId(2), Lane::Log, request, TIMEOUT);
         match runtime.block_on(call) {
             Err(RequestError::Refused { code, .. }) => Some(code),
             Err(RequestError::NotSent(_)) => None,
             other => panic!("{other:?}"),
         }
     };
-    // The log lane is connected a little after the control lane.
+    // The log lane connects shortly after the control lane.
     eventually("the log lane is up", || append(ReplicaId(77), b"").is_some());
     assert_eq!(append(ReplicaId(77), b""), Some(tonic::Code::NotFound));
     assert_eq!(
@@ -464,18 +469,18 @@ fn a_replica_that_is_not_here_is_said_so() {
     );
 }
 
-/// A transfer of the files of a founded replica's state, driven by hand.
+/// Drives the receiving side of a checkpoint transfer directly.
 #[test]
-fn a_broken_transfer_goes_on_where_it_was() {
+fn interrupted_transfer_resumes_at_offset() {
     let process = Process::start(1, Timing::default());
     let source = process
-        .on(process.node.found(PartitionId(0), ReplicaId(1)))
-        .expect("founded");
-    eventually("it leads", || source.is_leader());
+        .block_on(process.node.bootstrap(PartitionId(0), ReplicaId(1)))
+        .expect("bootstrapped");
+    eventually("it is leader", || source.is_leader());
     assert!(propose(&process, 0));
     let raft = source.group().raft.clone();
     let checkpoint = source.store().checkpoint().expect("checkpoint");
-    let (log_id, membership) = convert::applied_in(&checkpoint.applied()).expect("applied");
+    let (log_id, membership) = convert::decode_applied(&checkpoint.applied()).expect("applied");
     let target = MemoryDisk::new()
         .stores()
         .open(PartitionId(0), ReplicaId(2))
@@ -488,20 +493,20 @@ fn a_broken_transfer_goes_on_where_it_was() {
             size_bytes: file.size_bytes,
         });
         let meta = peer::SnapshotMeta {
-            last_log_id: Some(convert::log_id_out(&log_id)),
-            membership: Some(convert::stored_membership_out(&membership)),
+            last_log_id: Some(convert::log_id_to_proto(&log_id)),
+            membership: Some(convert::stored_membership_to_proto(&membership)),
             snapshot_id: snapshot_id.into(),
         };
         convert::encode(&peer::CheckpointBegin {
-            vote: Some(convert::vote_out(&vote)),
+            vote: Some(convert::vote_to_proto(&vote)),
             meta: Some(meta),
             files: files.collect(),
             elsewhere: None,
         })
     };
-    let receiving = Receiving::new(Env::production(), Arc::new(|| Ok(1 << 20)));
+    let receiving = SnapshotReceiver::new(Env::production(), Arc::new(|| Ok(1 << 20)));
     let at = (PartitionId(0), ReplicaId(2));
-    let begun = |answer: Bytes| convert::decode::<peer::CheckpointBegun>("begun", answer).expect("begun");
+    let begun = |response: Bytes| convert::decode::<peer::CheckpointBegun>("begun", response).expect("begun");
     let file = checkpoint
         .files()
         .into_iter()
@@ -509,7 +514,7 @@ fn a_broken_transfer_goes_on_where_it_was() {
         .expect("a file");
     let half = (file.size_bytes / 2) as usize;
     let data = checkpoint.read(&file.name, 0, half).expect("read");
-    process.on(async {
+    process.block_on(async {
         let first = begun(
             receiving
                 .begin(at, target.clone(), begin("a"))
@@ -525,11 +530,11 @@ fn a_broken_transfer_goes_on_where_it_was() {
         };
         let send = |chunk: peer::CheckpointChunk| receiving.chunk(at, convert::encode(&chunk));
         let code = |result: Result<Bytes, Status>| result.expect_err("refused").code();
-        let damaged = peer::CheckpointChunk {
+        let corrupt = peer::CheckpointChunk {
             hash: 1,
             ..chunk.clone()
         };
-        assert_eq!(code(send(damaged).await), tonic::Code::DataLoss);
+        assert_eq!(code(send(corrupt).await), tonic::Code::DataLoss);
         let other = peer::CheckpointChunk {
             transfer_id: 1,
             ..chunk.clone()
@@ -540,13 +545,13 @@ fn a_broken_transfer_goes_on_where_it_was() {
             ..chunk.clone()
         };
         assert_eq!(code(send(gap).await), tonic::Code::OutOfRange);
-        let stranger = peer::CheckpointChunk {
+        let unannounced = peer::CheckpointChunk {
             name: "stranger".into(),
             ..chunk.clone()
         };
-        assert_eq!(code(send(stranger).await), tonic::Code::InvalidArgument);
-        send(chunk.clone()).await.expect("taken");
-        send(chunk).await.expect("taken once more, written once");
+        assert_eq!(code(send(unannounced).await), tonic::Code::InvalidArgument);
+        send(chunk.clone()).await.expect("accepted");
+        send(chunk).await.expect("a duplicate chunk is accepted");
 
         let end = convert::encode(&peer::CheckpointEnd {
             transfer_id: first.transfer_id,
@@ -554,30 +559,30 @@ fn a_broken_transfer_goes_on_where_it_was() {
         assert_eq!(
             code(
                 receiving
-                    .end(at, raft.clone(), Arc::<Nothing>::default(), end)
+                    .end(at, raft.clone(), Arc::<StubHandler>::default(), end)
                     .await
             ),
             tonic::Code::DataLoss
         );
-        let again = begun(
+        let resumed = begun(
             receiving
                 .begin(at, target.clone(), begin("a"))
                 .await
-                .expect("again"),
+                .expect("resumed"),
         );
-        assert_eq!(again.transfer_id, first.transfer_id);
-        let there = peer::FileSize {
+        assert_eq!(resumed.transfer_id, first.transfer_id);
+        let received = peer::FileSize {
             name: file.name.clone(),
             size_bytes: data.len() as u64,
         };
-        assert_eq!(again.received, vec![there]);
-        let anew = begun(
+        assert_eq!(resumed.received, vec![received]);
+        let restarted = begun(
             receiving
                 .begin(at, target.clone(), begin("b"))
                 .await
-                .expect("anew"),
+                .expect("restarted"),
         );
-        assert_ne!(anew.transfer_id, first.transfer_id);
-        assert!(anew.received.is_empty());
+        assert_ne!(restarted.transfer_id, first.transfer_id);
+        assert!(restarted.received.is_empty());
     });
 }

@@ -1,4 +1,4 @@
-//! The end of a node: leaders go elsewhere first, if there is time for it.
+//! Node shutdown. A graceful shutdown first transfers leadership away, within a time limit.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,24 +9,24 @@ use tokio::time::{Instant, timeout};
 use super::Node;
 use crate::replica::Replica;
 
-/// How long a stopping node tries to hand its leaders over.
-const HAND_OVER_LIMIT: Duration = Duration::from_secs(2);
-/// How long the last users of a removed replica's state are waited for.
-const RELEASE_LIMIT: Duration = Duration::from_secs(5);
-const RELEASE_POLL: Duration = Duration::from_millis(5);
+/// How long a stopping node tries to transfer its leaderships.
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long to wait for the last references to a stopped replica's store to be dropped.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl Node {
-    /// Hands leaders over to caught-up voters, as far as that works in a bounded time, then stops all groups,
-    /// flushes their state and says goodbye to the peers.
+    /// Transfers leaderships to caught-up voters on a best-effort basis, then stops all groups, flushes their
+    /// state and notifies the peers.
     pub fn shutdown(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.shut_down_here())
+        Box::pin(self.shutdown_inner())
     }
 
-    async fn shut_down_here(&self) {
+    async fn shutdown_inner(&self) {
         let replicas = self.groups.all();
-        let hand_over = join_all(replicas.iter().map(|replica| self.hand_over(replica)));
-        if timeout(HAND_OVER_LIMIT, hand_over).await.is_err() {
-            tracing::warn!("not all leaders could be handed over in time");
+        let transfers = join_all(replicas.iter().map(|replica| self.transfer_leadership(replica)));
+        if timeout(LEADER_TRANSFER_TIMEOUT, transfers).await.is_err() {
+            tracing::warn!("timed out transferring leadership during shutdown");
         }
         let replicas = self.groups.drain();
         let stores: Vec<_> = replicas
@@ -37,9 +37,9 @@ impl Node {
         drop(replicas);
         let flushed = self.env.blocking.run(move || {
             for (partition, store) in stores {
-                // Nothing is lost: what was not flushed is replayed from the log.
+                // A failed flush loses nothing: unflushed entries are replayed from the log.
                 if let Err(error) = store.flush() {
-                    tracing::warn!(%partition, %error, "flush at shutdown");
+                    tracing::warn!(%partition, %error, "failed to flush state during shutdown");
                 }
             }
         });
@@ -50,8 +50,9 @@ impl Node {
         }
     }
 
-    /// Stops as a crash would: connections are cut first, nothing is handed over, flushed or said. For tests.
-    pub fn abandon(&self) -> BoxFuture<'_, ()> {
+    /// Simulates a crash in tests: drops all connections, then stops without transferring leadership,
+    /// flushing or notifying peers.
+    pub fn simulate_crash(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             self.network.peers.set_peers(Vec::new(), Vec::new());
             stop(self.groups.drain()).await;
@@ -61,8 +62,8 @@ impl Node {
         })
     }
 
-    /// Tries voters on nodes that are connected, the most caught up first.
-    async fn hand_over(&self, replica: &Replica) {
+    /// Tries the voters on connected nodes, the most caught-up first.
+    async fn transfer_leadership(&self, replica: &Replica) {
         let status = replica.status();
         if !status.is_leader {
             return;
@@ -75,12 +76,12 @@ impl Node {
             .collect();
         voters.sort_unstable_by(|a, b| b.cmp(a));
         replica
-            .hand_over(voters.into_iter().map(|(_, voter)| voter))
+            .transfer_leader_to_any(voters.into_iter().map(|(_, voter)| voter))
             .await;
     }
 }
 
-/// Stops replicas and waits, within bounds, until nobody uses their states any more.
+/// Stops the replicas and waits, up to a timeout, until their stores are no longer referenced.
 pub(super) async fn stop(replicas: Vec<Replica>) {
     join_all(replicas.iter().map(Replica::stop)).await;
     let stores: Vec<_> = replicas
@@ -88,8 +89,8 @@ pub(super) async fn stop(replicas: Vec<Replica>) {
         .map(|replica| Arc::downgrade(&replica.store()))
         .collect();
     drop(replicas);
-    let deadline = Instant::now() + RELEASE_LIMIT;
+    let deadline = Instant::now() + RELEASE_TIMEOUT;
     while stores.iter().any(|store| store.strong_count() > 0) && Instant::now() < deadline {
-        tokio::time::sleep(RELEASE_POLL).await;
+        tokio::time::sleep(RELEASE_POLL_INTERVAL).await;
     }
 }

@@ -1,19 +1,19 @@
-//! Which copies are offered, and which are not.
+//! Tests of which repository snapshots are offered.
 
 use storage::LogRecord;
 use storage::memory::MemoryDisk;
 use types::ReplicaId;
 
 use super::*;
-use crate::network::tests::Nothing;
+use crate::network::tests::StubHandler;
 use crate::types::{Entry, LeaderId, LogId, Payload};
-use crate::{Appends, Progress, Trouble, convert};
+use crate::{ApplyProgress, DiskLatencyMonitor, StorageErrorHandler, convert};
 
 const P: PartitionId = PartitionId(1);
 
-/// A group whose log has entries 1 to 10 of term 2, and their bytes.
-fn group() -> (Arc<Nothing>, Arc<Offers>, u64) {
-    let (host, clock) = (Arc::new(Nothing::default()), env::Env::production().clock);
+/// Builds a group whose log has entries 1 to 10 of term 2. Also returns the log size in bytes.
+fn group() -> (Arc<StubHandler>, Arc<SnapshotOffers>, u64) {
+    let (handler, clock) = (Arc::new(StubHandler::default()), env::Env::production().clock);
     let store = MemoryDisk::new().log(Arc::new(|text: &str| panic!("{text}")));
     let replica = ReplicaId(1);
     let record = |index| {
@@ -22,7 +22,7 @@ fn group() -> (Arc<Nothing>, Arc<Offers>, u64) {
             log_id: LogId { leader_id, index },
             payload: Payload::Blank,
         };
-        let data = convert::encode(&convert::entry_out(&entry));
+        let data = convert::encode(&convert::entry_to_proto(&entry));
         LogRecord { index, data }
     };
     store.append(
@@ -30,26 +30,26 @@ fn group() -> (Arc<Nothing>, Arc<Offers>, u64) {
         (1..=10).map(record).collect(),
         Box::new(|done| done.expect("synced")),
     );
-    let trouble = Trouble::new(P, replica, host.clone());
+    let errors = StorageErrorHandler::new(P, replica, handler.clone());
     let log = ReplicaLog::open(
         store,
         replica,
-        Progress::new(clock.clone()),
-        trouble,
-        Appends::new(clock),
+        ApplyProgress::new(clock.clone()),
+        errors,
+        DiskLatencyMonitor::new(clock),
     );
     let log = log.expect("opened");
     let size_bytes = log.size_bytes();
-    (host.clone(), Offers::new(P, host, log), size_bytes)
+    (handler.clone(), SnapshotOffers::new(P, handler, log), size_bytes)
 }
 
 #[test]
-fn a_copy_is_offered_if_the_log_goes_on_from_it_and_is_not_more_than_it() {
-    let (host, offers, log_bytes) = group();
-    assert!(log_bytes > 1 && offers.current().is_none(), "there is no copy");
+fn snapshot_is_offered_if_log_continues_from_it_and_is_no_larger() {
+    let (handler, offers, log_bytes) = group();
+    assert!(log_bytes > 1 && offers.current().is_none(), "no snapshot yet");
     let offered = |name: &str, term: u64, index: u64, size_bytes: u64| {
         let name = name.to_owned();
-        *host.offer.lock() = Some(Offer {
+        *handler.offer.lock() = Some(SnapshotOffer {
             name,
             term,
             index,
@@ -57,22 +57,22 @@ fn a_copy_is_offered_if_the_log_goes_on_from_it_and_is_not_more_than_it() {
         });
         offers.current()
     };
-    let copy = offered("a", 2, 5, log_bytes).expect("it is good");
-    assert_eq!(copy.meta.last_log_id.map(|id| id.index), Some(5));
-    assert!(offered("a", 2, 5, log_bytes - 1).is_none(), "the log is more");
-    assert!(offered("a", 3, 5, log_bytes).is_none(), "another history");
+    let snapshot = offered("a", 2, 5, log_bytes).expect("offered");
+    assert_eq!(snapshot.meta.last_log_id.map(|id| id.index), Some(5));
+    assert!(offered("a", 2, 5, log_bytes - 1).is_none(), "the log is larger");
+    assert!(offered("a", 3, 5, log_bytes).is_none(), "term mismatch");
     assert!(
         offered("a", 2, 11, log_bytes).is_none(),
-        "the log does not reach it"
+        "the snapshot is ahead of the log"
     );
-    offers.cut(4);
-    offers.cut(3);
-    assert!(offered("a", 2, 4, log_bytes).is_none(), "the log begins after it");
+    offers.purge_floor(4);
+    offers.purge_floor(3);
+    assert!(offered("a", 2, 4, log_bytes).is_none(), "the entry is purged");
     assert!(offered("a", 2, 5, log_bytes).is_some());
-    let SnapshotData::Elsewhere(copy) = copy.snapshot else {
-        panic!("it stands elsewhere")
+    let SnapshotData::Repository(snapshot) = snapshot.snapshot else {
+        panic!("expected a repository snapshot")
     };
-    copy.failed();
-    assert!(offered("a", 2, 5, log_bytes).is_none(), "it could not be brought");
+    snapshot.mark_failed();
+    assert!(offered("a", 2, 5, log_bytes).is_none(), "the fetch failed");
     assert!(offered("b", 2, 5, log_bytes).is_some());
 }

@@ -1,4 +1,4 @@
-//! What the lanes count, for metrics.
+//! Transport counters, exported as metrics.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -11,7 +11,7 @@ pub(super) struct Counters {
     pub(super) messages_out: AtomicU64,
     pub(super) lost: AtomicU64,
     pub(super) refusals: AtomicU64,
-    pub(super) strangers: AtomicU64,
+    pub(super) unknown_nodes: AtomicU64,
     pub(super) refused_by: AtomicU64,
 }
 
@@ -35,25 +35,25 @@ impl Counters {
     }
 }
 
-/// Counters since start.
+/// Transport counters since the process started.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PeersStats {
-    /// Frames that arrived.
+    /// Frames received.
     pub frames_in: u64,
-    /// Replies sent.
+    /// Response frames sent.
     pub replies_out: u64,
-    /// Messages that arrived.
+    /// Messages received. A message is a batch of frames.
     pub messages_in: u64,
-    /// Messages of replies sent.
+    /// Messages sent in response.
     pub messages_out: u64,
     /// Control connections lost.
     pub connections_lost: u64,
-    /// Hellos refused by this node.
+    /// Hellos that this node rejected.
     pub refusals: u64,
-    /// Of these, nodes of this cluster that are not known here: the list of peers may be old.
-    pub strangers: u64,
-    /// Hellos of this node refused by others.
+    /// Rejected hellos from unknown nodes of this cluster, which suggest that the local peer list is stale.
+    pub unknown_nodes: u64,
+    /// Hellos from this node that peers rejected.
     pub refused_by_others: u64,
-    /// The last refusals, newest last, with the wall time in milliseconds.
+    /// The most recent rejections, oldest first, each with its wall-clock time in milliseconds.
     pub last_refusals: Vec<(u64, String)>,
 }

@@ -1,5 +1,20 @@
-//! What is known of one peer's life, for all groups together. Evidence of death is a lost control connection
-//! followed by a refused one; silence alone is never evidence.
+//! The failure detector for one peer, shared by all groups.
+//!
+//! A timeout cannot tell a dead process from a slow or partitioned one. A dead process on a live host leaves
+//! stronger evidence: its connections are reset, and new ones are refused. The detector follows the control
+//! connection and publishes that evidence, which triggers quick elections.
+//!
+//! ```text
+//! Never --handshake--> Connected --connection lost--> Lost --connection refused--> Dead
+//! ```
+//!
+//! A successful handshake leads to `Connected` from any state, and an address change leads back to `Never`.
+//!
+//! Invariants:
+//!
+//! - Silence alone never marks a peer as dead.
+//! - Evidence names one boot of the peer, so it never applies to a restarted process.
+//! - Evidence is not proof, since a firewall rule looks the same. Safety must not depend on it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,25 +27,26 @@ use types::{BootId, NodeId};
 
 use super::SILENT_AFTER;
 
-/// A peer's process is gone, as far as can be told from here.
+/// Evidence that a peer's process has exited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DeadEvidence {
     /// The peer.
     pub node: NodeId,
-    /// The process.
+    /// The process that exited.
     pub boot: BootId,
-    /// It had said that it would stop.
+    /// Whether it had announced a graceful shutdown.
     pub planned: bool,
 }
 
-/// How a peer seems to be.
+/// The observed state of a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PeerState {
-    /// Heard of late.
+    /// It has sent something recently.
     Alive,
-    /// Not heard of late, and no evidence of death: paused, cut off, or never reached.
+    /// It has sent nothing recently, but is not known to be dead: it is paused, partitioned, or was never
+    /// reached.
     Silent,
-    /// Its process is gone.
+    /// Its process appears to have exited.
     Dead,
 }
 
@@ -44,157 +60,163 @@ impl std::fmt::Display for PeerState {
     }
 }
 
-/// What `holdfast nodes` shows of a peer.
+/// The status of a peer, as shown by `holdfast nodes`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerStatus {
     /// The peer.
     pub node: NodeId,
-    /// Where it is dialled.
+    /// The address at which it is dialed.
     pub address: String,
-    /// How it seems to be.
+    /// Its observed state.
     pub state: PeerState,
-    /// Its newest process that was met; 0 if none.
+    /// The boot id from the last handshake, or 0 if there was none.
     pub boot: BootId,
-    /// Format its build understands; 0 if never met.
+    /// The highest cluster version that it supports, or 0 if unknown.
     pub version: u32,
-    /// Milliseconds since anything was heard.
-    pub last_heard: Option<u64>,
-    /// What is suspected and why; empty if nothing.
+    /// Milliseconds since anything was last received from it.
+    pub last_contact_age_ms: Option<u64>,
+    /// Why it is considered silent or dead. Empty if it is alive.
     pub suspicion: String,
-    /// Rounds of quick elections held because it seemed dead.
+    /// Number of quick election rounds that its suspected failures triggered.
     pub quick_elections: u64,
-    /// Groups stood for in those rounds.
+    /// Total number of groups in those rounds.
     pub quick_groups: u64,
-    /// The last refusal between us and it.
+    /// The last handshake rejection, in either direction.
     pub refusal: Option<String>,
 }
 
-/// Where the control connection to a peer stands.
+/// The state of the control connection to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
-    /// Never made, or not since its address changed.
+pub enum ConnectionState {
+    /// Not connected since startup or since the peer's address changed.
     Never,
-    /// Made and not lost.
+    /// Connected to this boot of the peer.
     Connected(BootId),
-    /// Lost; what comes next decides.
+    /// The connection was lost, and no reconnection attempt has been conclusive yet.
     Lost(BootId),
-    /// Lost, then refused.
+    /// The connection was lost, and reconnecting was refused.
     Dead(BootId),
 }
 
 #[derive(Default)]
-struct Notes {
-    goodbye: bool,
-    lost_why: String,
-    refused_why: String,
+struct Diagnostics {
+    shutdown_announced: bool,
+    lost_reason: String,
+    connect_error: String,
     dead_since_ms: u64,
     version: u32,
     refusal: Option<String>,
 }
 
-/// One peer's detector.
-pub struct Health {
+/// The failure detector for one peer.
+pub struct FailureDetector {
     node: NodeId,
     clock: Arc<dyn Clock>,
-    /// Milliseconds on the clock, plus one; 0 for never.
-    heard_ms: AtomicU64,
-    standing: watch::Sender<Standing>,
-    notes: Mutex<Notes>,
+    /// Time of the last contact in milliseconds, plus one. 0 means never.
+    last_contact_ms: AtomicU64,
+    connection_state: watch::Sender<ConnectionState>,
+    diagnostics: Mutex<Diagnostics>,
     events: broadcast::Sender<DeadEvidence>,
     quick_rounds: AtomicU64,
     quick_groups: AtomicU64,
 }
 
-impl Health {
-    /// Nothing known yet. Evidence is published on `events`.
-    pub fn new(node: NodeId, clock: Arc<dyn Clock>, events: broadcast::Sender<DeadEvidence>) -> Health {
-        Health {
+impl FailureDetector {
+    /// Creates a detector that publishes evidence of failures on `events`.
+    pub fn new(
+        node: NodeId,
+        clock: Arc<dyn Clock>,
+        events: broadcast::Sender<DeadEvidence>,
+    ) -> FailureDetector {
+        FailureDetector {
             node,
             clock,
-            heard_ms: AtomicU64::new(0),
-            standing: watch::Sender::new(Standing::Never),
-            notes: Mutex::default(),
+            last_contact_ms: AtomicU64::new(0),
+            connection_state: watch::Sender::new(ConnectionState::Never),
+            diagnostics: Mutex::default(),
             events,
             quick_rounds: AtomicU64::new(0),
             quick_groups: AtomicU64::new(0),
         }
     }
 
-    /// Something arrived.
-    pub fn heard(&self) {
-        self.heard_ms.store(self.clock.now_ms() + 1, Ordering::Relaxed);
+    /// Records that something was received from the peer.
+    pub fn record_contact(&self) {
+        self.last_contact_ms
+            .store(self.clock.now_ms() + 1, Ordering::Relaxed);
     }
 
-    /// Time since anything arrived.
-    pub fn silence(&self) -> Option<Duration> {
-        match self.heard_ms.load(Ordering::Relaxed) {
+    /// Time since anything was last received, or `None` if nothing ever was.
+    pub fn since_last_contact(&self) -> Option<Duration> {
+        match self.last_contact_ms.load(Ordering::Relaxed) {
             0 => None,
-            heard => Some(Duration::from_millis(
-                (self.clock.now_ms() + 1).saturating_sub(heard),
+            at_ms => Some(Duration::from_millis(
+                (self.clock.now_ms() + 1).saturating_sub(at_ms),
             )),
         }
     }
 
-    /// The standing now.
-    pub fn standing(&self) -> Standing {
-        *self.standing.borrow()
+    /// The current connection state.
+    pub fn connection_state(&self) -> ConnectionState {
+        *self.connection_state.borrow()
     }
 
-    /// The standing and its changes.
-    pub fn watch(&self) -> watch::Receiver<Standing> {
-        self.standing.subscribe()
+    /// Subscribes to changes of the connection state.
+    pub fn watch(&self) -> watch::Receiver<ConnectionState> {
+        self.connection_state.subscribe()
     }
 
-    /// A handshake on the control lane succeeded. Ends any suspicion.
+    /// Records a successful handshake on the control lane, which clears any suspicion.
     pub fn connected(&self, boot: BootId, version: u32) {
-        self.heard();
-        *self.notes.lock() = Notes {
+        self.record_contact();
+        *self.diagnostics.lock() = Diagnostics {
             version,
-            ..Notes::default()
+            ..Diagnostics::default()
         };
-        self.standing.send_replace(Standing::Connected(boot));
+        self.connection_state
+            .send_replace(ConnectionState::Connected(boot));
     }
 
-    /// The control connection broke.
-    pub fn lost(&self, why: &str) {
-        self.notes.lock().lost_why = why.to_owned();
-        self.standing.send_modify(|standing| {
-            if let Standing::Connected(boot) = *standing {
-                *standing = Standing::Lost(boot);
+    /// Records the loss of the control connection.
+    pub fn lost(&self, reason: &str) {
+        self.diagnostics.lock().lost_reason = reason.to_owned();
+        self.connection_state.send_modify(|state| {
+            if let ConnectionState::Connected(boot) = *state {
+                *state = ConnectionState::Lost(boot);
             }
         });
     }
 
-    /// The peer is to be found elsewhere now: what happened at the old address is no evidence.
-    pub fn moved(&self) {
-        self.standing.send_replace(Standing::Never);
+    /// Records an address change. Events at the old address no longer count as evidence.
+    pub fn address_changed(&self) {
+        self.connection_state.send_replace(ConnectionState::Never);
     }
 
-    /// An attempt to connect failed.
-    pub fn unreachable(&self, why: &str) {
-        self.notes.lock().refused_why = why.to_owned();
+    /// Records a failed connection attempt that is not evidence of a dead process.
+    pub fn unreachable(&self, reason: &str) {
+        self.diagnostics.lock().connect_error = reason.to_owned();
     }
 
-    /// A connection was refused: nobody listens there. Evidence, if one had been lost before.
-    pub fn refused(&self, why: &str) {
+    /// Records a refused connection. If the connection had been lost before, this marks the peer as dead.
+    pub fn refused(&self, reason: &str) {
         let mut dead = None;
         let planned = {
-            let mut notes = self.notes.lock();
-            notes.refused_why = why.to_owned();
-            notes.goodbye
+            let mut notes = self.diagnostics.lock();
+            notes.connect_error = reason.to_owned();
+            notes.shutdown_announced
         };
-        self.standing.send_if_modified(|standing| match *standing {
-            Standing::Lost(boot) => {
-                *standing = Standing::Dead(boot);
+        self.connection_state.send_if_modified(|state| match *state {
+            ConnectionState::Lost(boot) => {
+                *state = ConnectionState::Dead(boot);
                 dead = Some(boot);
                 true
             }
-            Standing::Never | Standing::Connected(_) | Standing::Dead(_) => false,
+            ConnectionState::Never | ConnectionState::Connected(_) | ConnectionState::Dead(_) => false,
         });
         if let Some(boot) = dead {
-            self.notes.lock().dead_since_ms = self.clock.now_ms();
-            tracing::warn!(node = %self.node, boot = boot.0, planned, why, "the peer's process is gone");
-            // Nobody may be listening.
+            self.diagnostics.lock().dead_since_ms = self.clock.now_ms();
+            tracing::warn!(node = %self.node, boot = boot.0, planned, why = reason, "peer process appears to have exited");
+            // There may be no subscribers.
             let _ = self.events.send(DeadEvidence {
                 node: self.node,
                 boot,
@@ -203,79 +225,83 @@ impl Health {
         }
     }
 
-    /// It said that it is about to stop as planned.
-    pub fn goodbye(&self) {
-        self.notes.lock().goodbye = true;
+    /// Records that the peer announced a graceful shutdown.
+    pub fn record_graceful_shutdown(&self) {
+        self.diagnostics.lock().shutdown_announced = true;
     }
 
-    /// A hello between us was refused.
+    /// Records a handshake rejection, in either direction.
     pub fn refusal(&self, text: &str) {
-        self.notes.lock().refusal = Some(text.to_owned());
+        self.diagnostics.lock().refusal = Some(text.to_owned());
     }
 
-    /// Whether this detector finds that process dead, waiting up to `limit` for it to make up its mind.
+    /// Whether this detector considers that boot of the peer dead. Waits up to `limit` for evidence.
     pub async fn confirms_dead(&self, boot: BootId, limit: Duration) -> bool {
-        let mut standing = self.watch();
-        let decided = standing.wait_for(|standing| match standing {
-            Standing::Dead(dead) => *dead == boot,
-            Standing::Never | Standing::Connected(_) | Standing::Lost(_) => false,
+        let mut state = self.watch();
+        let decided = state.wait_for(|state| match state {
+            ConnectionState::Dead(dead) => *dead == boot,
+            ConnectionState::Never | ConnectionState::Connected(_) | ConnectionState::Lost(_) => false,
         });
         matches!(tokio::time::timeout(limit, decided).await, Ok(Ok(_)))
     }
 
-    /// A round of quick elections began, for `groups` groups.
-    pub fn count_quick(&self, groups: u64) {
+    /// Counts a round of quick elections that covers `groups` groups.
+    pub fn count_quick_elections(&self, groups: u64) {
         self.quick_rounds.fetch_add(1, Ordering::Relaxed);
         self.quick_groups.fetch_add(groups, Ordering::Relaxed);
     }
 
-    fn suspicion(&self, state: PeerState, notes: &Notes) -> String {
-        match (state, self.standing()) {
+    fn suspicion(&self, state: PeerState, notes: &Diagnostics) -> String {
+        match (state, self.connection_state()) {
             (PeerState::Alive, _) => String::new(),
             (PeerState::Dead, _) => {
                 let ago = self.clock.now_ms().saturating_sub(notes.dead_since_ms);
-                let how = if notes.goodbye {
-                    "stopped as planned"
+                let exit_reason = if notes.shutdown_announced {
+                    "shut down gracefully"
                 } else {
-                    "process is gone"
+                    "process exited"
                 };
                 format!(
-                    "{how} since {ago} ms: connection lost ({}), then {}",
-                    notes.lost_why, notes.refused_why
+                    "{exit_reason} {ago} ms ago: connection lost ({}), then {}",
+                    notes.lost_reason, notes.connect_error
                 )
             }
-            (PeerState::Silent, Standing::Never) if notes.refused_why.is_empty() => "not reached yet".into(),
-            (PeerState::Silent, Standing::Never) => format!("not reached: {}", notes.refused_why),
-            (PeerState::Silent, Standing::Connected(_)) => "connected, but nothing is heard".into(),
-            (PeerState::Silent, Standing::Lost(_)) => {
-                format!("connection lost ({}), {}", notes.lost_why, notes.refused_why)
+            (PeerState::Silent, ConnectionState::Never) if notes.connect_error.is_empty() => {
+                "never connected".into()
             }
-            (PeerState::Silent, Standing::Dead(_)) => notes.refused_why.clone(),
+            (PeerState::Silent, ConnectionState::Never) => format!("cannot connect: {}", notes.connect_error),
+            (PeerState::Silent, ConnectionState::Connected(_)) => "connected, but not responding".into(),
+            (PeerState::Silent, ConnectionState::Lost(_)) => {
+                format!("connection lost ({}), {}", notes.lost_reason, notes.connect_error)
+            }
+            (PeerState::Silent, ConnectionState::Dead(_)) => notes.connect_error.clone(),
         }
     }
 
-    /// For people.
+    /// Builds the status that is shown to operators.
     pub fn status(&self, address: String) -> PeerStatus {
-        let silence = self.silence();
-        let state = match self.standing() {
-            Standing::Dead(_) => PeerState::Dead,
-            Standing::Never | Standing::Connected(_) | Standing::Lost(_) => match silence {
-                Some(silence) if silence <= SILENT_AFTER => PeerState::Alive,
+        let idle = self.since_last_contact();
+        let state = match self.connection_state() {
+            ConnectionState::Dead(_) => PeerState::Dead,
+            ConnectionState::Never | ConnectionState::Connected(_) | ConnectionState::Lost(_) => match idle {
+                Some(idle) if idle <= SILENT_AFTER => PeerState::Alive,
                 Some(_) | None => PeerState::Silent,
             },
         };
-        let boot = match self.standing() {
-            Standing::Never => BootId(0),
-            Standing::Connected(boot) | Standing::Lost(boot) | Standing::Dead(boot) => boot,
+        let boot = match self.connection_state() {
+            ConnectionState::Never => BootId(0),
+            ConnectionState::Connected(boot) | ConnectionState::Lost(boot) | ConnectionState::Dead(boot) => {
+                boot
+            }
         };
-        let notes = self.notes.lock();
+        let notes = self.diagnostics.lock();
         PeerStatus {
             node: self.node,
             address,
             state,
             boot,
             version: notes.version,
-            last_heard: silence.map(|silence| silence.as_millis() as u64),
+            last_contact_age_ms: idle.map(|idle| idle.as_millis() as u64),
             suspicion: self.suspicion(state, &notes),
             quick_elections: self.quick_rounds.load(Ordering::Relaxed),
             quick_groups: self.quick_groups.load(Ordering::Relaxed),
@@ -288,11 +314,10 @@ impl Health {
 mod tests {
     use super::*;
 
-    /// Shows what it is told to show, in milliseconds.
     #[derive(Default)]
-    struct Hand(AtomicU64);
+    struct FakeClock(AtomicU64);
 
-    impl Clock for Hand {
+    impl Clock for FakeClock {
         fn now(&self) -> Duration {
             Duration::from_millis(self.0.load(Ordering::Relaxed))
         }
@@ -302,55 +327,62 @@ mod tests {
         }
     }
 
-    fn health() -> (Arc<Hand>, Health, broadcast::Receiver<DeadEvidence>) {
-        let (hand, events) = (Arc::new(Hand::default()), broadcast::Sender::new(4));
-        let heard = events.subscribe();
-        (hand.clone(), Health::new(NodeId(2), hand, events), heard)
+    fn new_detector() -> (Arc<FakeClock>, FailureDetector, broadcast::Receiver<DeadEvidence>) {
+        let (clock, events) = (Arc::new(FakeClock::default()), broadcast::Sender::new(4));
+        let receiver = events.subscribe();
+        (
+            clock.clone(),
+            FailureDetector::new(NodeId(2), clock, events),
+            receiver,
+        )
     }
 
-    /// How it seems to be, when it was heard, and what is said of it.
-    fn seen(health: &Health) -> (PeerState, Option<u64>, String) {
+    /// The peer's state, the time since the last contact, and the suspicion text.
+    fn summary(health: &FailureDetector) -> (PeerState, Option<u64>, String) {
         let status = health.status("a:1".into());
-        (status.state, status.last_heard, status.suspicion)
+        (status.state, status.last_contact_age_ms, status.suspicion)
     }
 
     #[test]
-    fn a_peer_is_silent_until_it_is_met_and_after_a_second_without_a_word() {
-        let (hand, health, _) = health();
-        assert_eq!(seen(&health), (PeerState::Silent, None, "not reached yet".into()));
+    fn peer_is_silent_before_first_contact_and_after_timeout() {
+        let (clock, health, _) = new_detector();
+        assert_eq!(
+            summary(&health),
+            (PeerState::Silent, None, "never connected".into())
+        );
         health.unreachable("no route");
-        let text = "not reached: no route";
-        assert_eq!(seen(&health), (PeerState::Silent, None, text.into()));
+        let text = "cannot connect: no route";
+        assert_eq!(summary(&health), (PeerState::Silent, None, text.into()));
         health.connected(BootId(5), 3);
         let status = health.status("a:1".into());
         assert_eq!((status.boot, status.version), (BootId(5), 3));
         for (ms, state, text) in [
             (0, PeerState::Alive, ""),
             (1000, PeerState::Alive, ""),
-            (1001, PeerState::Silent, "connected, but nothing is heard"),
+            (1001, PeerState::Silent, "connected, but not responding"),
         ] {
-            hand.0.store(ms, Ordering::Relaxed);
-            assert_eq!(seen(&health), (state, Some(ms), text.into()));
+            clock.0.store(ms, Ordering::Relaxed);
+            assert_eq!(summary(&health), (state, Some(ms), text.into()));
         }
-        health.heard();
-        assert_eq!(seen(&health), (PeerState::Alive, Some(0), String::new()));
+        health.record_contact();
+        assert_eq!(summary(&health), (PeerState::Alive, Some(0), String::new()));
     }
 
     #[test]
-    fn only_a_refusal_after_a_lost_connection_is_evidence_of_a_death() {
-        let (hand, health, mut deaths) = health();
+    fn only_refusal_after_lost_connection_marks_peer_dead() {
+        let (clock, health, mut deaths) = new_detector();
         health.refused("refused");
         health.connected(BootId(5), 1);
         health.refused("refused");
         health.lost("reset");
-        health.moved();
+        health.address_changed();
         health.refused("refused");
         assert!(
             deaths.try_recv().is_err(),
-            "never met, connected, or at an old address"
+            "no evidence without a lost connection to the current address"
         );
         health.connected(BootId(6), 1);
-        health.goodbye();
+        health.record_graceful_shutdown();
         health.lost("reset");
         health.refused("refused");
         let evidence = DeadEvidence {
@@ -359,18 +391,18 @@ mod tests {
             planned: true,
         };
         assert_eq!(deaths.try_recv(), Ok(evidence));
-        hand.0.store(70, Ordering::Relaxed);
-        let text = "stopped as planned since 70 ms: connection lost (reset), then refused";
-        assert_eq!(seen(&health), (PeerState::Dead, Some(70), text.into()));
+        clock.0.store(70, Ordering::Relaxed);
+        let text = "shut down gracefully 70 ms ago: connection lost (reset), then refused";
+        assert_eq!(summary(&health), (PeerState::Dead, Some(70), text.into()));
         health.connected(BootId(7), 1);
-        assert_eq!(seen(&health).0, PeerState::Alive);
+        assert_eq!(summary(&health).0, PeerState::Alive);
     }
 
     #[test]
-    fn rounds_groups_and_the_last_refusal_are_told() {
-        let (_, health, _) = health();
-        health.count_quick(3);
-        health.count_quick(4);
+    fn status_reports_quick_elections_and_last_refusal() {
+        let (_, health, _) = new_detector();
+        health.count_quick_elections(3);
+        health.count_quick_elections(4);
         health.refusal("wrong node");
         let status = health.status("a:1".into());
         assert_eq!((status.quick_elections, status.quick_groups), (2, 7));

@@ -1,4 +1,4 @@
-//! Frames waiting for one lane: many are drained into one message, by whoever writes the stream.
+//! The send queue of a lane. The stream's writer drains many frames into one message.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -14,10 +14,10 @@ use types::{PartitionId, ReplicaId};
 
 use super::{FRAME_BYTES_MAX, LANE_QUEUE_BYTES};
 
-/// Bytes that a frame takes beside its body, about.
+/// Approximate size of a frame without its body.
 const FRAME_OVERHEAD_BYTES: usize = 32;
 
-/// A request frame; its id is given when it is sent.
+/// Builds a request frame. Its id is assigned when it is sent.
 pub fn frame(kind: Kind, partition: PartitionId, to: ReplicaId, from: ReplicaId, body: Bytes) -> Frame {
     Frame {
         id: 0,
@@ -32,15 +32,15 @@ pub fn frame(kind: Kind, partition: PartitionId, to: ReplicaId, from: ReplicaId,
     }
 }
 
-/// The reply to request `id`. One larger than any frame may be becomes an error: it would end the connection, and
-/// with it all that others wait for.
+/// Builds the response to request `id`. An oversized body is replaced by an error, because it would break the
+/// connection and fail all other requests on it.
 pub fn reply_frame(id: u64, kind: i32, result: Result<Bytes, tonic::Status>) -> Frame {
     let fitting = result.and_then(|body| {
         if body.len() <= FRAME_BYTES_MAX {
             return Ok(body);
         }
         Err(tonic::Status::out_of_range(format!(
-            "the answer has {} bytes, nodes carry at most {FRAME_BYTES_MAX} for each other: ask for less at once",
+            "response of {} bytes exceeds the inter-node limit of {FRAME_BYTES_MAX}; request less data",
             body.len()
         )))
     });
@@ -61,36 +61,36 @@ pub fn reply_frame(id: u64, kind: i32, result: Result<Bytes, tonic::Status>) -> 
     }
 }
 
-/// Why a frame was not taken.
+/// Why a frame could not be enqueued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rejected {
-    /// Too much is waiting.
+    /// The queue is full.
     Full,
-    /// The frame is larger than any may be.
+    /// The frame exceeds the maximum size.
     TooLarge,
-    /// The stream is over.
+    /// The stream is closed.
     Closed,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct OutboxState {
     frames: VecDeque<Frame>,
     bytes: usize,
     closed: bool,
     writer: Option<Waker>,
-    room: Vec<Waker>,
+    blocked: Vec<Waker>,
 }
 
-/// A bounded queue with one writer behind it.
+/// A bounded frame queue with a single consumer.
 #[derive(Default)]
-pub struct Outbox(Mutex<Waiting>);
+pub struct Outbox(Mutex<OutboxState>);
 
 fn weight(frame: &Frame) -> usize {
     frame.body.len() + frame.request_id.len() + FRAME_OVERHEAD_BYTES
 }
 
 impl Outbox {
-    /// Queues a frame.
+    /// Enqueues a frame without waiting.
     pub fn push(&self, frame: Frame) -> Result<(), Rejected> {
         if frame.body.len() > FRAME_BYTES_MAX {
             return Err(Rejected::TooLarge);
@@ -111,12 +111,12 @@ impl Outbox {
         Ok(())
     }
 
-    fn enqueue(waiting: &mut Waiting, frame: Frame) {
+    fn enqueue(waiting: &mut OutboxState, frame: Frame) {
         waiting.bytes += weight(&frame);
         waiting.frames.push_back(frame);
     }
 
-    /// Queues a frame as soon as there is room.
+    /// Enqueues a frame, waiting for capacity if necessary.
     pub async fn push_waiting(&self, frame: Frame) -> Result<(), Rejected> {
         let mut frame = Some(frame);
         std::future::poll_fn(|cx| {
@@ -125,7 +125,7 @@ impl Outbox {
                 return Poll::Ready(Err(Rejected::Closed));
             }
             if waiting.frames.len() >= LANE_QUEUE || waiting.bytes >= LANE_MESSAGE_BYTES * 4 {
-                waiting.room.push(cx.waker().clone());
+                waiting.blocked.push(cx.waker().clone());
                 return Poll::Pending;
             }
             if let Some(frame) = frame.take() {
@@ -139,13 +139,13 @@ impl Outbox {
         .await
     }
 
-    /// How many frames wait.
+    /// The number of queued frames.
     pub fn len(&self) -> usize {
         self.0.lock().frames.len()
     }
 
-    /// Takes back a request that was not written yet.
-    pub fn take_back(&self, id: u64) -> bool {
+    /// Removes a request that has not been written yet. Returns whether it was still queued.
+    pub fn withdraw(&self, id: u64) -> bool {
         let mut waiting = self.0.lock();
         match waiting
             .frames
@@ -162,7 +162,7 @@ impl Outbox {
         }
     }
 
-    /// Ends the stream and returns what was not written.
+    /// Closes the queue and returns the frames that were not written.
     pub fn close(&self) -> Vec<Frame> {
         let mut waiting = self.0.lock();
         waiting.closed = true;
@@ -172,14 +172,14 @@ impl Outbox {
             .writer
             .take()
             .into_iter()
-            .chain(waiting.room.drain(..))
+            .chain(waiting.blocked.drain(..))
             .collect();
         drop(waiting);
         wake.into_iter().for_each(Waker::wake);
         left
     }
 
-    /// Moves what waits into `into`, up to the size of one message; `None` once closed.
+    /// Moves up to one message's worth of frames into `into`. Returns `None` once the queue is closed.
     pub fn poll_drain(&self, into: &mut Vec<Frame>, cx: &mut Context<'_>) -> Poll<Option<()>> {
         let mut waiting = self.0.lock();
         if waiting.frames.is_empty() {
@@ -202,21 +202,21 @@ impl Outbox {
             into.push(frame);
         }
         waiting.bytes -= size;
-        let room: Vec<Waker> = waiting.room.drain(..).collect();
+        let blocked: Vec<Waker> = waiting.blocked.drain(..).collect();
         drop(waiting);
-        room.into_iter().for_each(Waker::wake);
+        blocked.into_iter().for_each(Waker::wake);
         Poll::Ready(Some(()))
     }
 }
 
-/// What this side writes on a lane it opened: hello, then whatever waits.
+/// The outbound stream of a lane that this node opened: the hello, then batches of queued frames.
 pub struct Outgoing {
     hello: Option<Hello>,
     outbox: Arc<Outbox>,
 }
 
 impl Outgoing {
-    /// Begins with `hello`.
+    /// Creates a stream that starts with `hello`.
     pub fn new(hello: Hello, outbox: Arc<Outbox>) -> Outgoing {
         Outgoing {
             hello: Some(hello),
@@ -259,7 +259,7 @@ mod tests {
         }
     }
 
-    /// What goes out in the next message, by the frames' ids; nothing if none waits.
+    /// The frame ids of the next message, or an empty list if nothing is queued.
     fn next(outbox: &Outbox) -> Vec<u64> {
         let mut frames = Vec::new();
         let _ = outbox.poll_drain(&mut frames, &mut Context::from_waker(noop_waker_ref()));
@@ -267,21 +267,21 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_counts_with_all_that_it_carries_and_a_little_more() {
+    fn weight_includes_body_request_id_and_overhead() {
         let mut frame = sized(1, 1000);
         frame.request_id = Bytes::from_static(&[7; 16]);
         assert_eq!(weight(&frame), 1000 + 16 + FRAME_OVERHEAD_BYTES);
     }
 
     #[test]
-    fn a_lane_takes_so_many_frames_and_bytes_and_more_once_they_are_written() {
-        // Many small ones, and few large ones.
-        for (bytes, most) in [(0, LANE_QUEUE), (MIB, LANE_QUEUE_BYTES / MIB)] {
+    fn outbox_is_bounded_by_frames_and_bytes() {
+        // Many small frames, then a few large ones.
+        for (bytes, limit) in [(0, LANE_QUEUE), (MIB, LANE_QUEUE_BYTES / MIB)] {
             let outbox = Outbox::default();
             let frame = sized(7, bytes);
             for round in 0..3 {
-                let taken = (0..).take_while(|_| outbox.push(frame.clone()).is_ok()).count();
-                assert_eq!((taken, outbox.len()), (most, most), "round {round}");
+                let accepted = (0..).take_while(|_| outbox.push(frame.clone()).is_ok()).count();
+                assert_eq!((accepted, outbox.len()), (limit, limit), "round {round}");
                 assert_eq!(outbox.push(frame.clone()), Err(Rejected::Full));
                 while !next(&outbox).is_empty() {}
             }
@@ -289,36 +289,36 @@ mod tests {
     }
 
     #[test]
-    fn one_message_takes_what_waits_until_it_is_large_enough() {
+    fn drain_fills_message_to_target_size() {
         let outbox = Outbox::default();
         let half = LANE_MESSAGE_BYTES / 2 - FRAME_OVERHEAD_BYTES;
         for (id, bytes) in [(1, half), (2, half), (3, 0), (4, 3 * MIB), (5, 0)] {
-            outbox.push(sized(id, bytes)).expect("there is room");
+            outbox.push(sized(id, bytes)).expect("accepted");
         }
         assert_eq!([(); 3].map(|()| next(&outbox)), [vec![1, 2], vec![3, 4], vec![5]]);
     }
 
     #[test]
-    fn only_a_request_that_was_not_written_is_taken_back_and_leaves_its_room() {
+    fn only_unwritten_requests_can_be_withdrawn() {
         let outbox = Outbox::default();
         let reply = reply_frame(2, 0, Ok(Bytes::new()));
         for frame in [sized(1, 0), reply, sized(3, 0)] {
-            outbox.push(frame).expect("there is room");
+            outbox.push(frame).expect("accepted");
         }
-        assert_eq!([3, 2, 9].map(|id| outbox.take_back(id)), [true, false, false]);
+        assert_eq!([3, 2, 9].map(|id| outbox.withdraw(id)), [true, false, false]);
         assert_eq!(next(&outbox), [1, 2]);
         for _ in 0..2 * LANE_QUEUE_BYTES / MIB {
-            outbox.push(sized(4, MIB)).expect("there is room");
-            assert!(outbox.take_back(4));
+            outbox.push(sized(4, MIB)).expect("accepted");
+            assert!(outbox.withdraw(4));
         }
     }
 
     #[test]
-    fn who_waits_for_room_goes_on_with_the_next_message_or_is_told_of_the_end() {
-        for (bytes, most) in [(0, LANE_QUEUE), (MIB, 4 * LANE_MESSAGE_BYTES / MIB)] {
+    fn blocked_push_resumes_on_drain_and_fails_after_close() {
+        for (bytes, limit) in [(0, LANE_QUEUE), (MIB, 4 * LANE_MESSAGE_BYTES / MIB)] {
             let outbox = Arc::new(Outbox::default());
             let push = || outbox.push_waiting(sized(7, bytes)).now_or_never();
-            assert_eq!((0..).take_while(|_| push() == Some(Ok(()))).count(), most);
+            assert_eq!((0..).take_while(|_| push() == Some(Ok(()))).count(), limit);
             let mut waiting = std::pin::pin!(outbox.push_waiting(sized(8, bytes)));
             assert_eq!(waiting.as_mut().now_or_never(), None);
             assert!(!next(&outbox).is_empty());

@@ -1,4 +1,15 @@
-//! Who may talk to whom. Both ends check the other's hello by the same rules, and name the rule that failed.
+//! The handshake that opens every lane: both ends send a hello and check the other's by the same rules.
+//!
+//! Raft is safe only if a node keeps the votes and entries that it has acknowledged. A data directory that
+//! was wiped, copied or restored breaks that assumption, so a hello carries more than the cluster and node
+//! ids:
+//!
+//! - The incarnation identifies the data directory. A mismatch means a wiped directory or a reused node id.
+//! - The boot id identifies the process. Two live boot ids for one node mean a copied directory.
+//! - The boot count grows with each start. A count below a known one means an older copy of the directory.
+//!
+//! No frame is handled before the hello is accepted. A rejection names the rule that failed, so that the
+//! rejected process can tell whether it must exit.
 
 use proto::peer::{Hello, Lane};
 use tonic::Status;
@@ -6,32 +17,32 @@ use types::{BootId, ClusterId, ClusterVersion, Incarnation, NodeId};
 
 /// Version of the frame format.
 pub const FORMAT: u32 = 1;
-/// Metadata of a refused stream: which rule.
+/// The gRPC metadata key that names the failed rule when a stream is rejected.
 pub const REFUSAL_HEADER: &str = "holdfast-refusal";
 
-/// What this process is.
+/// The identity that this process presents to its peers.
 #[derive(Debug, Clone)]
-pub struct Mine {
+pub struct LocalIdentity {
     /// The cluster it belongs to.
     pub cluster: ClusterId,
     /// Its node id.
     pub node: NodeId,
-    /// Of its data directory.
+    /// Identifies its data directory.
     pub incarnation: Incarnation,
-    /// Of this process.
+    /// Identifies this process.
     pub boot: BootId,
-    /// How often the data directory was started; 0 if not counted.
+    /// The number of starts from this data directory, or 0 if they are not counted.
     pub boots: u64,
-    /// The newest format this build understands.
+    /// The highest cluster version that this build supports.
     pub version: ClusterVersion,
-    /// The oldest a peer may be.
+    /// The lowest cluster version that is accepted from a peer.
     pub oldest: ClusterVersion,
-    /// Where it listens for peers.
+    /// The address at which it listens for peers.
     pub address: String,
 }
 
-impl Mine {
-    /// The hello for a lane; `to` 0 in answers.
+impl LocalIdentity {
+    /// Builds the hello for a lane. `to` is 0 in a response.
     pub fn hello(&self, lane: Lane, to: NodeId) -> Hello {
         Hello {
             format: FORMAT,
@@ -48,30 +59,30 @@ impl Mine {
     }
 }
 
-/// Which rule refused a hello.
+/// The rule that rejected a hello.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RefusalKind {
-    /// Frame format.
+    /// The frame format is not supported.
     Format,
-    /// Another cluster.
+    /// The sender belongs to another cluster.
     ForeignCluster,
-    /// Meant for another node.
+    /// The connection reached a different node than intended.
     WrongNode,
-    /// This node's own id.
+    /// The sender has this node's own id.
     Myself,
-    /// No such node in the map.
+    /// The sender is not in the cluster map.
     UnknownNode,
-    /// Removed for good.
+    /// The sender was permanently removed from the cluster.
     Removed,
-    /// The known node, with another data directory.
+    /// The sender has the registered address but a different data directory.
     Wiped,
-    /// Another node under a known id.
+    /// The sender uses a registered id with a different address and data directory.
     Reused,
-    /// Started less often than already seen.
+    /// The sender's boot count shows that it runs on an older copy of the data directory.
     OlderCopy,
-    /// Another process with this identity lives.
+    /// Another live process has the same identity.
     InUse,
-    /// Too old.
+    /// The sender's version is too old.
     Version,
 }
 
@@ -96,12 +107,13 @@ impl RefusalKind {
             .map_or("unknown", |(_, tag)| tag)
     }
 
-    /// The refused process must stop: its identity is not its own (any more).
+    /// Whether the rejected process must exit immediately because it cannot act as this node.
     pub fn is_fatal(self) -> bool {
         match self {
             RefusalKind::Removed | RefusalKind::Wiped | RefusalKind::Reused => true,
             RefusalKind::OlderCopy | RefusalKind::Version => true,
-            // Fatal only if it lasts (see `IN_USE_FATAL_AFTER`), or if every peer says so.
+            // `InUse` is fatal only after `IN_USE_FATAL_AFTER`, and `ForeignCluster` only if all peers report
+            // it.
             RefusalKind::InUse | RefusalKind::ForeignCluster => false,
             RefusalKind::Format | RefusalKind::WrongNode | RefusalKind::Myself | RefusalKind::UnknownNode => {
                 false
@@ -110,13 +122,13 @@ impl RefusalKind {
     }
 }
 
-/// A refused hello.
+/// A handshake rejection.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
 pub struct Refusal {
-    /// Which rule.
+    /// The rule that failed.
     pub kind: RefusalKind,
-    /// The sentence.
+    /// The error message.
     pub text: String,
 }
 
@@ -125,7 +137,7 @@ impl Refusal {
         Refusal { kind, text }
     }
 
-    /// As the status that ends the stream.
+    /// Encodes the rejection as the gRPC status that ends the stream.
     pub fn status(&self) -> Status {
         let mut status = Status::failed_precondition(self.text.clone());
         if let Ok(tag) = self.kind.tag().parse() {
@@ -134,7 +146,7 @@ impl Refusal {
         status
     }
 
-    /// From the status that ended the stream.
+    /// Decodes a rejection from a gRPC status. Returns `None` for any other error.
     pub fn from_status(status: &Status) -> Option<Refusal> {
         let tag = status.metadata().get(REFUSAL_HEADER)?.to_str().ok()?;
         let kind = TAGS.iter().find(|(_, other)| *other == tag)?.0;
@@ -142,132 +154,130 @@ impl Refusal {
     }
 }
 
-/// A peer, by the cluster map.
+/// A peer as recorded in the cluster map.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KnownPeer {
     /// Its node id.
     pub node: NodeId,
-    /// Of its data directory; 0 if not known yet.
+    /// Identifies its data directory, or 0 if not known yet.
     pub incarnation: Incarnation,
-    /// How often that was started, at least; 0 if not known.
+    /// A lower bound on its boot count, or 0 if unknown.
     pub boots: u64,
-    /// Where it listens for peers.
+    /// The address at which it listens for peers.
     pub address: String,
 }
 
-/// What the cluster map says of a node id.
+/// The status of a node id in the cluster map.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Known<'a> {
-    /// A member: its incarnation (0 if not known yet), and where peers dial it.
+pub enum MapEntry<'a> {
+    /// A member, with its incarnation (0 if not known yet) and peer address.
     Member(Incarnation, &'a str),
-    /// Removed for good.
+    /// Permanently removed.
     Removed,
     /// Not in the map.
-    No,
+    Absent,
 }
 
-/// The newest process of a node that was accepted.
+/// The last accepted process of a peer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Seen {
-    /// Its boot; 0 if none.
+pub struct LastAccepted {
+    /// Its boot id, or 0 if no process has been accepted.
     pub boot: BootId,
-    /// Its count.
+    /// Its boot count.
     pub boots: u64,
-    /// What the map says it has counted, at least; 0 if not known.
-    pub listed: u64,
-    /// Where it said it listens.
+    /// The lower bound on the boot count from the cluster map, or 0 if unknown.
+    pub min_boots: u64,
+    /// The address that it advertised.
     pub address: String,
-    /// It is connected and was heard of late.
+    /// Whether it is connected and was recently active.
     pub live: bool,
 }
 
-/// The part that needs no map. `answer`: the hello came as an answer, so it is meant for us anyway.
-pub fn check_cluster(hello: &Hello, mine: &Mine, answer: bool) -> Result<(), Refusal> {
+/// Runs the checks that do not need the cluster map. If `is_response`, the destination id is not checked.
+pub fn check_cluster(hello: &Hello, local: &LocalIdentity, is_response: bool) -> Result<(), Refusal> {
     let node = hello.node_id;
     if hello.format != FORMAT {
-        let text = format!(
-            "node {node} speaks peer format {}, this is {FORMAT}",
-            hello.format
-        );
+        let text = format!("node {node} uses peer format {}, expected {FORMAT}", hello.format);
         return Err(Refusal::new(RefusalKind::Format, text));
     }
-    if hello.cluster_id != mine.cluster.0 {
-        let theirs = ClusterId(hello.cluster_id);
+    if hello.cluster_id != local.cluster.0 {
+        let cluster = ClusterId(hello.cluster_id);
         let text = format!(
-            "foreign cluster id: node {node} belongs to cluster {theirs}, this is {}",
-            mine.cluster
+            "foreign cluster id: node {node} belongs to cluster {cluster}, expected {}",
+            local.cluster
         );
         return Err(Refusal::new(RefusalKind::ForeignCluster, text));
     }
-    if !answer && hello.to_node != mine.node.0 {
+    if !is_response && hello.to_node != local.node.0 {
         let text = format!(
             "wrong node: this is node {}, not node {}",
-            mine.node, hello.to_node
+            local.node, hello.to_node
         );
         return Err(Refusal::new(RefusalKind::WrongNode, text));
     }
-    if node == mine.node.0 {
-        let text = if hello.boot_id == mine.boot.0 {
-            format!("node {node} dialled itself")
+    if node == local.node.0 {
+        let text = if hello.boot_id == local.boot.0 {
+            format!("node {node} connected to itself")
         } else {
             format!(
                 "node id {node} is already in use by the process at {}: copied directory",
-                mine.address
+                local.address
             )
         };
         return Err(Refusal::new(RefusalKind::Myself, text));
     }
-    if hello.version < mine.oldest.0 {
+    if hello.version < local.oldest.0 {
         let text = format!(
-            "version: node {node} understands format {}, the cluster is at {}",
-            hello.version, mine.oldest
+            "incompatible version: node {node} supports cluster version {}, but at least {} is required",
+            hello.version, local.oldest
         );
         return Err(Refusal::new(RefusalKind::Version, text));
     }
     Ok(())
 }
 
-/// The part that needs the map and what was seen of the node before.
-pub fn check_node(hello: &Hello, known: Known<'_>, seen: &Seen) -> Result<(), Refusal> {
+/// Checks the hello against the cluster map and against the last accepted process of that node.
+pub fn check_node(hello: &Hello, entry: MapEntry<'_>, last: &LastAccepted) -> Result<(), Refusal> {
     let node = hello.node_id;
-    match known {
-        Known::No => {
+    match entry {
+        MapEntry::Absent => {
             let text = format!("unknown node id: node {node} is not in the cluster map");
             return Err(Refusal::new(RefusalKind::UnknownNode, text));
         }
-        Known::Removed => {
-            let text = format!(
-                "removed node: node {node} was removed from the cluster and its id is never used again"
-            );
+        MapEntry::Removed => {
+            let text =
+                format!("removed node: node {node} was removed from the cluster and its id cannot be reused");
             return Err(Refusal::new(RefusalKind::Removed, text));
         }
-        Known::Member(incarnation, address) if incarnation.0 != 0 && incarnation.0 != hello.incarnation => {
+        MapEntry::Member(incarnation, address)
+            if incarnation.0 != 0 && incarnation.0 != hello.incarnation =>
+        {
             return Err(other_incarnation(hello, address));
         }
-        Known::Member(..) => {}
+        MapEntry::Member(..) => {}
     }
-    let same = seen.boot.0 == hello.boot_id;
+    let same = last.boot.0 == hello.boot_id;
     let boots = if same {
-        seen.listed
+        last.min_boots
     } else {
-        seen.listed.max(seen.boots)
+        last.min_boots.max(last.boots)
     };
     if hello.boots != 0 && hello.boots < boots {
         let text = format!(
-            "node {node} runs on an older copy of the data directory: it was started {} times, {boots} were seen",
+            "node {node} runs on an older copy of the data directory: it was started {} times, expected at least {boots}",
             hello.boots
         );
         return Err(Refusal::new(RefusalKind::OlderCopy, text));
     }
-    if same || seen.boot.0 == 0 {
+    if same || last.boot.0 == 0 {
         return Ok(());
     }
-    if seen.live || (hello.boots != 0 && hello.boots == seen.boots) {
+    if last.live || (hello.boots != 0 && hello.boots == last.boots) {
         let text = format!(
             "node id {node} is already in use by another process at {}: copied directory",
-            seen.address
+            last.address
         );
-        let kind = if seen.live {
+        let kind = if last.live {
             RefusalKind::InUse
         } else {
             RefusalKind::OlderCopy
@@ -277,7 +287,7 @@ pub fn check_node(hello: &Hello, known: Known<'_>, seen: &Seen) -> Result<(), Re
     Ok(())
 }
 
-/// At the address that the map knows, it is the known node with another directory; elsewhere, another node.
+/// Explains an incarnation mismatch: a wiped directory at the registered address, a reused id at any other.
 fn other_incarnation(hello: &Hello, address: &str) -> Refusal {
     let node = hello.node_id;
     if hello.peer_address == address {
@@ -293,11 +303,11 @@ fn other_incarnation(hello: &Hello, address: &str) -> Refusal {
     Refusal::new(RefusalKind::Reused, text)
 }
 
-/// Why a node that is no member is refused.
-pub(super) fn refusal_of(hello: &Hello, known: Known<'_>) -> Refusal {
-    match check_node(hello, known, &Seen::default()) {
+/// The rejection for a node that is not a member.
+pub(super) fn refusal_of(hello: &Hello, entry: MapEntry<'_>) -> Refusal {
+    match check_node(hello, entry, &LastAccepted::default()) {
         Err(refusal) => refusal,
-        // Only a member could pass.
+        // Unreachable in practice, because only members pass the check.
         Ok(()) => Refusal {
             kind: RefusalKind::UnknownNode,
             text: "unknown node id".into(),

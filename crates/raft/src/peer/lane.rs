@@ -1,5 +1,10 @@
-//! One lane to one peer: keeps it connected, reads its replies. The control lane goes first and tells the detector
-//! what it meets; the others wait until it is connected.
+//! Keeps one outgoing lane connected and reads its responses.
+//!
+//! The control lane connects first and is the only source of evidence for the failure detector. The other
+//! lanes connect only while it is up. After losing its connection, the control lane retries rapidly for a
+//! short time, so that a dead process is detected within milliseconds, and then backs off exponentially.
+//!
+//! Invariant: however a connection ends, every request pending on it fails, as not sent or as unknown.
 
 use std::io;
 use std::sync::Arc;
@@ -7,19 +12,20 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use parking_lot::RwLock;
-use proto::peer::{Frame, Kind, Lane as Which};
+use proto::peer::{Frame, Kind, Lane as LaneKind};
 use types::BootId;
 
-use super::carrier;
 use super::connection::{self, Established, OpenError};
-use super::detector::Standing;
+use super::detector::ConnectionState;
 use super::handshake::RefusalKind;
-use super::peers::{Peer, Shared};
+use super::peers::Shared;
+use super::remote::Peer;
 use super::request::Link;
-use super::{BACKOFF_MAX, BACKOFF_MIN, PROBE_EVERY, PROBE_FOR};
+use super::transport;
+use super::{BACKOFF_MAX, BACKOFF_MIN, PROBE_DURATION, PROBE_INTERVAL};
 use crate::RequestError;
 
-/// Where requests of one lane to one peer go.
+/// The current connection of one lane to one peer.
 #[derive(Default)]
 pub struct Lane {
     link: RwLock<Option<Arc<Link>>>,
@@ -31,135 +37,137 @@ impl Lane {
         self.link.read().clone()
     }
 
-    /// The connection, or why a request cannot be sent.
+    /// The connection, or a "not sent" error if there is none.
     pub fn connected(&self, peer: &Peer) -> Result<Arc<Link>, RequestError> {
         self.link()
             .ok_or_else(|| RequestError::NotSent(format!("node {} is not connected", peer.node)))
     }
 }
 
-/// A connection in use; whatever ends it, whoever waits for an answer is told.
-struct Installed<'a> {
+/// Publishes a connection on its lane. Dropping it fails all pending requests.
+struct LinkGuard<'a> {
     lane: &'a Lane,
     link: Arc<Link>,
-    why: String,
+    reason: String,
 }
 
-impl<'a> Installed<'a> {
-    fn new(lane: &'a Lane, link: Arc<Link>) -> Installed<'a> {
+impl<'a> LinkGuard<'a> {
+    fn new(lane: &'a Lane, link: Arc<Link>) -> LinkGuard<'a> {
         *lane.link.write() = Some(link.clone());
-        Installed {
+        LinkGuard {
             lane,
             link,
-            why: "the lane was closed".into(),
+            reason: "the lane was closed".into(),
         }
     }
 }
 
-impl Drop for Installed<'_> {
+impl Drop for LinkGuard<'_> {
     fn drop(&mut self) {
         *self.lane.link.write() = None;
-        self.link.close(&self.why);
+        self.link.close(&self.reason);
     }
 }
 
-/// How long to wait before the next attempt.
+/// The reconnection backoff.
 struct Backoff {
-    wait: Duration,
-    /// Time left of quick probes after a lost connection.
+    delays: proto::Backoff,
+    /// Remaining time of rapid retries after a lost connection.
     probing: Duration,
 }
 
 impl Backoff {
     fn new() -> Backoff {
         Backoff {
-            wait: BACKOFF_MIN,
+            delays: proto::Backoff::new(BACKOFF_MIN, BACKOFF_MAX),
             probing: Duration::ZERO,
         }
     }
 
     fn next(&mut self, shared: &Shared) -> Duration {
         if self.probing > Duration::ZERO {
-            self.probing = self.probing.saturating_sub(PROBE_EVERY);
-            return PROBE_EVERY;
+            self.probing = self.probing.saturating_sub(PROBE_INTERVAL);
+            return PROBE_INTERVAL;
         }
-        let wait = self.wait;
-        self.wait = (wait * 2).min(BACKOFF_MAX);
-        let jitter = shared.env.rng.between(0, wait.as_millis() as u64 / 2 + 1);
-        wait + Duration::from_millis(jitter)
+        self.delays.next_delay_with(shared.env.rng.next_u64())
     }
 }
 
-/// Why reading ended.
-enum End {
-    /// The connection broke, or the peer ended it.
+/// Why a connection ended.
+enum Disconnect {
+    /// The connection failed, or the peer closed it.
     Lost(String),
-    /// This node ended it since the peer was silent for too long.
-    Cut,
-    /// The peer is to be found elsewhere now.
-    Moved,
+    /// This node closed it because the peer was unresponsive for too long.
+    KeepaliveTimeout,
+    /// The peer's address changed.
+    AddressChanged,
 }
 
-/// Keeps `which` connected until the peer is gone or this node stops.
-pub async fn run(shared: Arc<Shared>, peer: Arc<Peer>, which: Which) {
+/// Keeps the lane connected until the peer is removed or this node stops.
+pub async fn run(shared: Arc<Shared>, peer: Arc<Peer>, lane: LaneKind) {
     tokio::select! {
         () = shared.stop.cancelled() => {}
-        () = peer.gone.cancelled() => {}
-        () = keep_connected(&shared, &peer, which) => {}
+        () = peer.removed.cancelled() => {}
+        () = keep_connected(&shared, &peer, lane) => {}
     }
 }
 
-async fn keep_connected(shared: &Shared, peer: &Peer, which: Which) {
-    let control = which == Which::Control;
+async fn keep_connected(shared: &Shared, peer: &Peer, lane: LaneKind) {
+    let control = lane == LaneKind::Control;
     let mut backoff = Backoff::new();
     let mut address = peer.watch_address();
     loop {
         if !control {
-            let mut standing = peer.health.watch();
-            // The sender lives as long as the peer.
-            let _ = standing
-                .wait_for(|standing| matches!(standing, Standing::Connected(_)))
+            let mut state = peer.detector.watch();
+            // This cannot fail: the peer owns the sender.
+            let _ = state
+                .wait_for(|state| matches!(state, ConnectionState::Connected(_)))
                 .await;
         }
         address.mark_unchanged();
-        match connection::open(shared, peer, which).await {
+        match connection::open(shared, peer, lane).await {
             Ok(established) => {
                 backoff = Backoff::new();
-                let end = use_connection(shared, peer, which, established).await;
+                let end = use_connection(shared, peer, lane, established).await;
                 if control {
-                    tell_detector(shared, peer, &end);
-                    backoff.probing = PROBE_FOR;
+                    report_disconnect(shared, peer, &end);
+                    backoff.probing = PROBE_DURATION;
                 }
             }
-            Err(error) => report(shared, peer, which, error),
+            Err(error) => report_open_error(shared, peer, lane, error),
         }
-        if matches!(peer.health.standing(), Standing::Dead(_)) {
+        if matches!(peer.detector.connection_state(), ConnectionState::Dead(_)) {
             backoff.probing = Duration::ZERO;
         }
         let wait = backoff.next(shared);
         tokio::select! {
             () = tokio::time::sleep(wait) => {}
             _ = address.changed() => { backoff = Backoff::new(); }
-            () = peer.kick.notified(), if control => { backoff = Backoff::new(); }
+            () = peer.reconnect.notified(), if control => { backoff = Backoff::new(); }
         }
     }
 }
 
-fn tell_detector(shared: &Shared, peer: &Peer, end: &End) {
+fn report_disconnect(shared: &Shared, peer: &Peer, end: &Disconnect) {
     match end {
-        End::Lost(why) => peer.health.lost(why),
-        End::Cut => peer.health.lost("nothing was heard for too long"),
-        End::Moved => peer.health.moved(),
+        Disconnect::Lost(reason) => peer.detector.lost(reason),
+        Disconnect::KeepaliveTimeout => peer.detector.lost("keepalive timeout"),
+        Disconnect::AddressChanged => peer.detector.address_changed(),
     }
     shared.counters.count_lost();
 }
 
-async fn use_connection(shared: &Shared, peer: &Peer, which: Which, mut established: Established) -> End {
+async fn use_connection(
+    shared: &Shared,
+    peer: &Peer,
+    lane: LaneKind,
+    mut established: Established,
+) -> Disconnect {
     let mut address = peer.watch_address();
-    let mut cuts = peer.cuts.subscribe();
-    let mut installed = Installed::new(peer.lane(which), established.link.clone());
-    if which == Which::Control {
-        peer.health
+    let mut resets = peer.resets.subscribe();
+    let mut installed = LinkGuard::new(peer.lane(lane), established.link.clone());
+    if lane == LaneKind::Control {
+        peer.detector
             .connected(BootId(established.hello.boot_id), established.hello.version);
         peer.accepted_us();
         tracing::info!(node = %peer.node, address = peer.address(), boot = established.hello.boot_id, "peer connected");
@@ -169,54 +177,51 @@ async fn use_connection(shared: &Shared, peer: &Peer, which: Which, mut establis
         tokio::select! {
             message = established.inbound.next() => match message {
                 Some(Ok(message)) => {
-                    peer.health.heard();
+                    peer.detector.record_contact();
                     shared.counters.count_in(message.frames.len());
-                    arrived(peer, &link, which, message.frames);
+                    handle_frames(peer, &link, lane, message.frames);
                 }
-                None => break End::Lost("closed by the peer".into()),
-                Some(Err(status)) => break End::Lost(carrier::reason(&status)),
+                None => break Disconnect::Lost("closed by the peer".into()),
+                Some(Err(status)) => break Disconnect::Lost(transport::reason(&status)),
             },
-            _ = cuts.changed() => break End::Cut,
-            _ = address.changed() => break End::Moved,
+            _ = resets.changed() => break Disconnect::KeepaliveTimeout,
+            _ = address.changed() => break Disconnect::AddressChanged,
         }
     };
-    installed.why = match &end {
-        End::Lost(why) => format!("connection to node {} lost: {why}", peer.node),
-        End::Cut => format!(
-            "connection to node {} cut: nothing was heard for too long",
-            peer.node
-        ),
-        End::Moved => format!("node {} has another address now", peer.node),
+    installed.reason = match &end {
+        Disconnect::Lost(reason) => format!("connection to node {} lost: {reason}", peer.node),
+        Disconnect::KeepaliveTimeout => format!("connection to node {} closed: keepalive timeout", peer.node),
+        Disconnect::AddressChanged => format!("the address of node {} changed", peer.node),
     };
-    if which == Which::Control {
-        // Once: of attempts that fail from now on, nobody is told.
-        tracing::warn!(node = %peer.node, why = installed.why, "peer lost");
+    if lane == LaneKind::Control {
+        // Log only the loss, not each failed attempt to reconnect.
+        tracing::warn!(node = %peer.node, why = installed.reason, "peer disconnected");
     }
     end
 }
 
-fn arrived(peer: &Peer, link: &Link, which: Which, frames: Vec<Frame>) {
-    if which == Which::Control && frames.iter().any(|frame| frame.kind == Kind::Goodbye as i32) {
-        peer.health.goodbye();
+fn handle_frames(peer: &Peer, link: &Link, lane: LaneKind, frames: Vec<Frame>) {
+    if lane == LaneKind::Control && frames.iter().any(|frame| frame.kind == Kind::Goodbye as i32) {
+        peer.detector.record_graceful_shutdown();
     }
     link.deliver(frames);
 }
 
-fn report(shared: &Shared, peer: &Peer, which: Which, error: OpenError) {
-    let control = which == Which::Control;
+fn report_open_error(shared: &Shared, peer: &Peer, lane: LaneKind, error: OpenError) {
+    let control = lane == LaneKind::Control;
     match error {
         OpenError::Connect(error) if control && error.kind() == io::ErrorKind::ConnectionRefused => {
-            peer.health.refused(&error.to_string());
+            peer.detector.refused(&error.to_string());
         }
-        OpenError::Connect(error) => peer.health.unreachable(&error.to_string()),
-        OpenError::Handshake(why) => peer.health.unreachable(&why),
-        OpenError::RefusedThere(refusal) => shared.refused_there(peer, refusal),
-        OpenError::RefusedHere(refusal) => {
-            // Meeting oneself at a peer's address is a wrong address, nothing worse.
+        OpenError::Connect(error) => peer.detector.unreachable(&error.to_string()),
+        OpenError::Handshake(reason) => peer.detector.unreachable(&reason),
+        OpenError::RefusedByPeer(refusal) => shared.handle_peer_refusal(peer, refusal),
+        OpenError::RefusedLocally(refusal) => {
+            // Reaching this node at a peer's address is only a wrong address, so it is not counted.
             if refusal.kind != RefusalKind::Myself {
                 shared.counters.count_refusal();
             }
-            shared.note_refusal(peer.node, &peer.address(), &refusal, "refused here");
+            shared.record_refusal(peer.node, &peer.address(), &refusal, "refused here");
         }
     }
 }
@@ -231,44 +236,44 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn waits_double_up_to_a_bound_and_differ() {
+    async fn backoff_doubles_with_jitter_up_to_maximum() {
         let (_, peers) = node(&[2]);
         let (shared, mut backoff) = (peers.service().0, Backoff::new());
-        backoff.probing = PROBE_FOR;
-        let probes = PROBE_FOR.as_millis() / PROBE_EVERY.as_millis();
+        backoff.probing = PROBE_DURATION;
+        let probes = PROBE_DURATION.as_millis() / PROBE_INTERVAL.as_millis();
         for _ in 0..probes {
-            assert_eq!(backoff.next(&shared), PROBE_EVERY);
+            assert_eq!(backoff.next(&shared), PROBE_INTERVAL);
         }
-        for ms in [10, 20, 40, 80, 160, 320] {
-            let least = Duration::from_millis(ms);
+        for ms in [15, 30, 60, 120, 240, 480] {
+            let limit = Duration::from_millis(ms);
             let wait = backoff.next(&shared);
-            assert!((least..=least * 3 / 2).contains(&wait), "{wait:?} of {ms} ms");
+            assert!((limit / 2..=limit).contains(&wait), "{wait:?} of {ms} ms");
         }
         let waits: Vec<Duration> = (0..100).map(|_| backoff.next(&shared)).collect();
-        let bounds = BACKOFF_MAX..=BACKOFF_MAX * 3 / 2;
+        let bounds = BACKOFF_MAX / 2..=BACKOFF_MAX;
         assert!(waits.iter().all(|wait| bounds.contains(wait)), "{waits:?}");
-        assert!(waits.iter().any(|wait| *wait > BACKOFF_MAX * 5 / 4), "{waits:?}");
+        assert!(waits.iter().any(|wait| *wait > BACKOFF_MAX * 3 / 4), "{waits:?}");
     }
 
     #[tokio::test]
     async fn only_a_refused_control_connection_is_evidence() {
-        for (which, kind, state) in [
-            (Which::Control, ErrorKind::TimedOut, PeerState::Alive),
-            (Which::Log, ErrorKind::ConnectionRefused, PeerState::Alive),
-            (Which::Control, ErrorKind::ConnectionRefused, PeerState::Dead),
+        for (lane, kind, state) in [
+            (LaneKind::Control, ErrorKind::TimedOut, PeerState::Alive),
+            (LaneKind::Log, ErrorKind::ConnectionRefused, PeerState::Alive),
+            (LaneKind::Control, ErrorKind::ConnectionRefused, PeerState::Dead),
         ] {
             let (_, peers) = node(&[2]);
             let (shared, peer) = (peers.service().0, peers.service().0.all().remove(0));
-            peer.health.connected(BootId(1), 1);
-            tell_detector(&shared, &peer, &End::Lost("reset".into()));
-            report(&shared, &peer, which, OpenError::Connect(kind.into()));
-            assert_eq!(peers.status()[0].state, state, "{which:?} {kind:?}");
+            peer.detector.connected(BootId(1), 1);
+            report_disconnect(&shared, &peer, &Disconnect::Lost("reset".into()));
+            report_open_error(&shared, &peer, lane, OpenError::Connect(kind.into()));
+            assert_eq!(peers.status()[0].state, state, "{lane:?} {kind:?}");
             assert_eq!(peers.stats().connections_lost, 1);
         }
     }
 
     #[tokio::test]
-    async fn meeting_oneself_is_told_and_counts_as_no_refusal() {
+    async fn self_connection_is_reported_but_not_counted() {
         let (_, peers) = node(&[2]);
         let (shared, peer) = (peers.service().0, peers.service().0.all().remove(0));
         for (kind, refusals) in [(RefusalKind::Myself, 0), (RefusalKind::WrongNode, 1)] {
@@ -277,15 +282,20 @@ mod tests {
                 kind,
                 text: text.clone(),
             };
-            report(&shared, &peer, Which::Control, OpenError::RefusedHere(refusal));
+            report_open_error(
+                &shared,
+                &peer,
+                LaneKind::Control,
+                OpenError::RefusedLocally(refusal),
+            );
             assert_eq!(peers.stats().refusals, refusals);
-            let told = peers.status().remove(0).refusal.unwrap_or_default();
-            assert!(told.contains(&text), "{told}");
+            let reported = peers.status().remove(0).refusal.unwrap_or_default();
+            assert!(reported.contains(&text), "{reported}");
         }
     }
 
     #[tokio::test]
-    async fn frames_count_with_the_messages_that_bring_them() {
+    async fn counts_frames_and_messages() {
         let (_, peers) = node(&[2]);
         let counters = &peers.service().0.counters;
         for frames in [3, 0] {

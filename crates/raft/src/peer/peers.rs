@@ -1,262 +1,116 @@
-//! All peers of this node: who they are, what is sent to them, what they may do here.
+//! The set of peers: their identities, outgoing requests, and admission of their incoming lanes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use env::Env;
 use parking_lot::{Mutex, RwLock};
-use proto::peer::{Frame, Hello, Kind, Lane as Which};
-use tokio::sync::{Notify, broadcast, mpsc, watch};
+use proto::peer::{Frame, Hello, Kind, Lane as LaneKind};
+use tokio::sync::{broadcast, mpsc, watch};
 use tokio_util::sync::CancellationToken;
-use types::{Incarnation, NodeId, PartitionId, ReplicaId};
+use types::{NodeId, PartitionId, ReplicaId};
 
-use super::arrivals::Arrivals;
-use super::carrier::Carrier;
 use super::counters::{Counters, PeersStats};
-use super::detector::{DeadEvidence, Health, PeerStatus, Standing};
+use super::detector::{ConnectionState, DeadEvidence, FailureDetector, PeerStatus};
 use super::frames::frame;
-use super::handshake::{self, Known, KnownPeer, Mine, Refusal, RefusalKind, Seen};
-use super::lane::{self, Lane};
+use super::handshake::{self, KnownPeer, LocalIdentity, MapEntry, Refusal, RefusalKind};
+use super::remote::{IncomingLane, Peer};
 use super::request::Reply;
 use super::service::{FrameHandler, PeerService};
-use super::{IN_USE_FATAL_AFTER, IN_USE_WITHIN, pings, stream};
+use super::transport::{self, LaneTransport};
+use super::{IN_USE_FATAL_AFTER, lane, pings, stream};
 use crate::RequestError;
 
-/// What a process says of itself to its peers.
-pub type PeersConfig = Mine;
+/// The configuration of the transport, which is the identity of this process.
+pub type PeersConfig = LocalIdentity;
 
-const LANES: [Which; 4] = [Which::Control, Which::Log, Which::Request, Which::Bulk];
+const LANES: [LaneKind; 4] = [
+    LaneKind::Control,
+    LaneKind::Log,
+    LaneKind::Request,
+    LaneKind::Bulk,
+];
 const REFUSALS_KEPT: usize = 32;
-/// Announced deaths that a slow listener may lag behind.
-const EVENTS: usize = 64;
+/// Number of failure events by which a slow subscriber may lag.
+const EVENT_CAPACITY: usize = 64;
 
-/// One peer.
-pub(super) struct Peer {
-    pub(super) node: NodeId,
-    pub(super) health: Arc<Health>,
-    /// Told to try again at once.
-    pub(super) kick: Notify,
-    /// Counts how often all connections were cut.
-    pub(super) cuts: watch::Sender<u64>,
-    /// Removed from the map.
-    pub(super) gone: CancellationToken,
-    incarnation: AtomicU64,
-    boots: AtomicU64,
-    address: watch::Sender<String>,
-    lanes: [Lane; 4],
-    arrivals: Mutex<Arrivals>,
-    /// Since when it says that our node id is in use, by our clock, plus one.
-    in_use_since_ms: AtomicU64,
-    says_foreign: AtomicBool,
-}
-
-impl Peer {
-    fn new(shared: &Shared, known: KnownPeer) -> Peer {
-        let clock = shared.env.clock.clone();
-        Peer {
-            node: known.node,
-            health: Arc::new(Health::new(known.node, clock, shared.events.clone())),
-            kick: Notify::new(),
-            cuts: watch::Sender::new(0),
-            gone: CancellationToken::new(),
-            incarnation: AtomicU64::new(known.incarnation.0),
-            boots: AtomicU64::new(known.boots),
-            address: watch::Sender::new(known.address),
-            lanes: std::array::from_fn(|_| Lane::default()),
-            arrivals: Mutex::default(),
-            in_use_since_ms: AtomicU64::new(0),
-            says_foreign: AtomicBool::new(false),
-        }
-    }
-
-    fn update(&self, known: KnownPeer) {
-        self.incarnation.store(known.incarnation.0, Ordering::Relaxed);
-        self.boots.store(known.boots, Ordering::Relaxed);
-        self.address.send_if_modified(|old| {
-            let changed = *old != known.address;
-            *old = known.address;
-            changed
-        });
-    }
-
-    pub(super) fn address(&self) -> String {
-        self.address.borrow().clone()
-    }
-
-    pub(super) fn watch_address(&self) -> watch::Receiver<String> {
-        self.address.subscribe()
-    }
-
-    pub(super) fn lane(&self, which: Which) -> &Lane {
-        &self.lanes[which as usize]
-    }
-
-    /// Its side accepted our hello.
-    pub(super) fn accepted_us(&self) {
-        self.in_use_since_ms.store(0, Ordering::Relaxed);
-        self.says_foreign.store(false, Ordering::Relaxed);
-    }
-
-    fn check(&self, hello: &Hello, arrivals: &Arrivals) -> Result<(), Refusal> {
-        let heard = self
-            .health
-            .silence()
-            .is_some_and(|silence| silence <= IN_USE_WITHIN);
-        let connected = self.health.standing() == Standing::Connected(arrivals.boot);
-        let seen = Seen {
-            boot: arrivals.boot,
-            boots: arrivals.boots,
-            listed: self.boots.load(Ordering::Relaxed),
-            address: arrivals.address.clone(),
-            live: heard && (connected || !arrivals.lanes.is_empty()),
-        };
-        let incarnation = Incarnation(self.incarnation.load(Ordering::Relaxed));
-        handshake::check_node(hello, Known::Member(incarnation, &self.address.borrow()), &seen)
-    }
-
-    /// Checks the hello of the process at this peer's address, and remembers it.
-    pub(super) fn meet(&self, hello: &Hello) -> Result<(), Refusal> {
-        let mut arrivals = self.arrivals.lock();
-        if hello.node_id != self.node.0 {
-            let text = format!(
-                "wrong node: node {} answers at the address of node {}",
-                hello.node_id, self.node
-            );
-            return Err(Refusal {
-                kind: RefusalKind::WrongNode,
-                text,
-            });
-        }
-        self.check(hello, &arrivals)?;
-        arrivals.remember(hello);
-        Ok(())
-    }
-
-    fn admit(self: &Arc<Self>, hello: &Hello, lane: Which) -> Result<Arrival, Refusal> {
-        let mut arrivals = self.arrivals.lock();
-        self.check(hello, &arrivals)?;
-        arrivals.remember(hello);
-        arrivals.next += 1;
-        let (number, replaced) = (arrivals.next, CancellationToken::new());
-        if let Some((_, old)) = arrivals.lanes.insert(lane as i32, (number, replaced.clone())) {
-            old.cancel();
-        }
-        drop(arrivals);
-        self.health.heard();
-        if lane == Which::Control && self.lane(Which::Control).link().is_none() {
-            self.kick.notify_one();
-        }
-        Ok(Arrival {
-            peer: self.clone(),
-            lane: lane as i32,
-            number,
-            replaced,
-        })
-    }
-
-    fn close_arrivals(&self) {
-        for (_, token) in std::mem::take(&mut self.arrivals.lock().lanes).into_values() {
-            token.cancel();
-        }
-    }
-}
-
-/// An incoming lane that was let in; leaves the books when dropped.
-pub(super) struct Arrival {
-    pub(super) peer: Arc<Peer>,
-    /// A newer connection took this one's place, or the peer was removed.
-    pub(super) replaced: CancellationToken,
-    lane: i32,
-    number: u64,
-}
-
-impl Arrival {
-    pub(super) fn node(&self) -> NodeId {
-        self.peer.node
-    }
-}
-
-impl Drop for Arrival {
-    fn drop(&mut self) {
-        let mut arrivals = self.peer.arrivals.lock();
-        if arrivals
-            .lanes
-            .get(&self.lane)
-            .is_some_and(|(number, _)| *number == self.number)
-        {
-            arrivals.lanes.remove(&self.lane);
-        }
-    }
-}
-
-/// What the tasks of all lanes share.
+/// State shared by the tasks of all lanes.
 pub(super) struct Shared {
-    pub(super) mine: Mine,
+    pub(super) identity: LocalIdentity,
     pub(super) env: Env,
-    pub(super) carrier: Arc<dyn Carrier>,
+    pub(super) transport: Arc<dyn LaneTransport>,
     pub(super) handler: Arc<dyn FrameHandler>,
-    /// No new lanes, and goodbye to the open ones.
-    pub(super) leaving: CancellationToken,
-    /// Everything ends.
+    /// Cancelled when shutdown begins: new lanes are rejected and open ones are sent a goodbye.
+    pub(super) draining: CancellationToken,
+    /// Cancelled to stop all tasks.
     pub(super) stop: CancellationToken,
     pub(super) counters: Counters,
     peers: RwLock<BTreeMap<NodeId, Arc<Peer>>>,
     removed: RwLock<BTreeSet<NodeId>>,
-    events: broadcast::Sender<DeadEvidence>,
+    pub(super) events: broadcast::Sender<DeadEvidence>,
     fatal: watch::Sender<Option<String>>,
     refusals: Mutex<VecDeque<(u64, String)>>,
 }
 
 impl Shared {
-    /// All peers, as of now.
+    /// The current peers.
     pub(super) fn all(&self) -> Vec<Arc<Peer>> {
         self.peers.read().values().cloned().collect()
     }
 
     /// Checks an incoming hello.
-    pub(super) fn admit(&self, hello: &Hello, lane: Which) -> Result<Arrival, Refusal> {
-        handshake::check_cluster(hello, &self.mine, false)?;
+    pub(super) fn admit(&self, hello: &Hello, lane: LaneKind) -> Result<IncomingLane, Refusal> {
+        handshake::check_cluster(hello, &self.identity, false)?;
+        self.sender_of(hello)?.admit(hello, lane)
+    }
+
+    /// Checks a hello that is addressed to no particular node, and adopts its sender's address.
+    pub(super) fn identify(&self, hello: &Hello) -> Result<(), Refusal> {
+        handshake::check_cluster(hello, &self.identity, true)?;
+        self.sender_of(hello)?.accept_response_hello(hello)
+    }
+
+    fn sender_of(&self, hello: &Hello) -> Result<Arc<Peer>, Refusal> {
         let node = NodeId(hello.node_id);
         if self.removed.read().contains(&node) {
-            return Err(handshake::refusal_of(hello, Known::Removed));
+            return Err(handshake::refusal_of(hello, MapEntry::Removed));
         }
         let peer = self.peers.read().get(&node).cloned();
-        let Some(peer) = peer else {
-            self.counters.strangers.fetch_add(1, Ordering::Relaxed);
-            return Err(handshake::refusal_of(hello, Known::No));
-        };
-        peer.admit(hello, lane)
+        peer.ok_or_else(|| {
+            self.counters.unknown_nodes.fetch_add(1, Ordering::Relaxed);
+            handshake::refusal_of(hello, MapEntry::Absent)
+        })
     }
 
-    /// Keeps the last refusals for people; the same sentence is logged once.
-    pub(super) fn note_refusal(&self, node: NodeId, address: &str, refusal: &Refusal, what: &str) {
-        let text = format!("{what}: node {node} at {address}: {}", refusal.text);
+    /// Keeps the most recent rejections for operators. A repeated message is logged only once.
+    pub(super) fn record_refusal(&self, node: NodeId, address: &str, refusal: &Refusal, direction: &str) {
+        let text = format!("{direction}: node {node} at {address}: {}", refusal.text);
         if let Some(peer) = self.peers.read().get(&node) {
-            peer.health.refusal(&text);
+            peer.detector.refusal(&text);
         }
-        let mut kept = self.refusals.lock();
-        let known = kept.iter().any(|(_, other)| *other == text);
-        kept.retain(|(_, other)| *other != text);
-        kept.push_back((self.env.clock.wall_ms(), text.clone()));
-        if kept.len() > REFUSALS_KEPT {
-            kept.pop_front();
+        let mut recent = self.refusals.lock();
+        let known = recent.iter().any(|(_, other)| *other == text);
+        recent.retain(|(_, other)| *other != text);
+        recent.push_back((self.env.clock.wall_ms(), text.clone()));
+        if recent.len() > REFUSALS_KEPT {
+            recent.pop_front();
         }
-        drop(kept);
+        drop(recent);
         if !known {
-            tracing::warn!(%node, address, rule = ?refusal.kind, text, "handshake");
+            tracing::warn!(%node, address, rule = ?refusal.kind, text, "peer handshake rejected");
         }
     }
 
-    /// A peer refused this node. Some reasons mean that this process must stop.
-    pub(super) fn refused_there(&self, peer: &Peer, refusal: Refusal) {
-        self.note_refusal(peer.node, &peer.address(), &refusal, "refused by");
+    /// Handles a peer's rejection of this node. Some rejections require this process to exit.
+    pub(super) fn handle_peer_refusal(&self, peer: &Peer, refusal: Refusal) {
+        self.record_refusal(peer.node, &peer.address(), &refusal, "refused by");
         let foreign = refusal.kind == RefusalKind::ForeignCluster;
-        peer.says_foreign.store(foreign, Ordering::Relaxed);
+        peer.reports_foreign_cluster.store(foreign, Ordering::Relaxed);
         let now = self.env.clock.now_ms() + 1;
-        let lasting = if refusal.kind == RefusalKind::InUse {
+        let persistent = if refusal.kind == RefusalKind::InUse {
             let since = peer
                 .in_use_since_ms
                 .compare_exchange(0, now, Ordering::Relaxed, Ordering::Relaxed);
@@ -266,13 +120,13 @@ impl Shared {
             peer.in_use_since_ms.store(0, Ordering::Relaxed);
             false
         };
-        let everywhere_foreign = foreign
+        let all_foreign = foreign
             && self
                 .peers
                 .read()
                 .values()
-                .all(|peer| peer.says_foreign.load(Ordering::Relaxed));
-        if refusal.kind.is_fatal() || lasting || everywhere_foreign {
+                .all(|peer| peer.reports_foreign_cluster.load(Ordering::Relaxed));
+        if refusal.kind.is_fatal() || persistent || all_foreign {
             let text = format!(
                 "node {} at {} refused this node: {}",
                 peer.node,
@@ -285,75 +139,75 @@ impl Shared {
                 first
             });
         }
-        // Last: whoever sees the count finds the rest.
+        // Count last, so that an observer of the counter also sees the updates above.
         self.counters.refused_by.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-/// The peers of this process. Dropping it ends all lanes.
+/// The peer transport of this process. Dropping it closes all lanes.
 pub struct Peers {
     shared: Arc<Shared>,
 }
 
 impl Drop for Peers {
     fn drop(&mut self) {
-        self.shared.leaving.cancel();
+        self.shared.draining.cancel();
         self.shared.stop.cancel();
     }
 }
 
 impl Peers {
-    /// Begins without peers; see [`Peers::set_peers`].
+    /// Starts the transport with no peers. See [`Peers::set_peers`].
     pub fn start(
         config: PeersConfig,
         env: Env,
-        carrier: Arc<dyn Carrier>,
+        transport: Arc<dyn LaneTransport>,
         handler: Arc<dyn FrameHandler>,
     ) -> Arc<Peers> {
         let shared = Arc::new(Shared {
-            mine: config,
+            identity: config,
             env,
-            carrier,
+            transport,
             handler,
-            leaving: CancellationToken::new(),
+            draining: CancellationToken::new(),
             stop: CancellationToken::new(),
             counters: Counters::default(),
             peers: RwLock::default(),
             removed: RwLock::default(),
-            events: broadcast::Sender::new(EVENTS),
+            events: broadcast::Sender::new(EVENT_CAPACITY),
             fatal: watch::Sender::new(None),
             refusals: Mutex::default(),
         });
-        tokio::spawn(pings::keep_watch(shared.clone()));
+        tokio::spawn(pings::run_keepalive(shared.clone()));
         Arc::new(Peers { shared })
     }
 
-    /// Who the peers are from now on, and who was removed for good. This node itself may be named and is passed over.
+    /// Replaces the set of peers and of permanently removed nodes. An entry for this node is ignored.
     pub fn set_peers(&self, peers: Vec<KnownPeer>, removed: Vec<NodeId>) {
         let shared = &self.shared;
-        let wanted: BTreeMap<NodeId, KnownPeer> = peers
+        let desired: BTreeMap<NodeId, KnownPeer> = peers
             .into_iter()
-            .filter(|known| known.node != shared.mine.node)
+            .filter(|known| known.node != shared.identity.node)
             .map(|known| (known.node, known))
             .collect();
         *shared.removed.write() = removed.into_iter().collect();
         let mut current = shared.peers.write();
         current.retain(|node, peer| {
-            let keep = wanted.contains_key(node);
+            let keep = desired.contains_key(node);
             if !keep {
-                peer.gone.cancel();
-                peer.close_arrivals();
+                peer.removed.cancel();
+                peer.close_incoming();
             }
             keep
         });
-        for (node, known) in wanted {
+        for (node, known) in desired {
             if let Some(peer) = current.get(&node) {
                 peer.update(known);
                 continue;
             }
             let peer = Arc::new(Peer::new(shared, known));
-            for which in LANES {
-                tokio::spawn(lane::run(shared.clone(), peer.clone(), which));
+            for kind in LANES {
+                tokio::spawn(lane::run(shared.clone(), peer.clone(), kind));
             }
             current.insert(node, peer);
         }
@@ -361,33 +215,33 @@ impl Peers {
 
     fn peer(&self, node: NodeId) -> Result<Arc<Peer>, RequestError> {
         let peer = self.shared.peers.read().get(&node).cloned();
-        peer.ok_or_else(|| RequestError::NotSent(format!("node {node} is not known here")))
+        peer.ok_or_else(|| RequestError::NotSent(format!("node {node} is not a known peer")))
     }
 
-    /// Queues a request; the answer is waited for separately.
-    pub fn begin(&self, to: NodeId, lane: Which, frame: Frame) -> Result<Reply, RequestError> {
+    /// Enqueues a request and returns a future for its response.
+    pub fn begin(&self, to: NodeId, lane: LaneKind, frame: Frame) -> Result<Reply, RequestError> {
         let peer = self.peer(to)?;
         peer.lane(lane).connected(&peer)?.call(frame)
     }
 
-    /// One request, one reply, within `deadline`.
+    /// Sends a request and waits up to `deadline` for the response.
     pub async fn call(
         &self,
         to: NodeId,
-        lane: Which,
+        lane: LaneKind,
         frame: Frame,
         deadline: Duration,
     ) -> Result<Bytes, RequestError> {
         self.begin(to, lane, frame)?.within(deadline).await
     }
 
-    /// A frame without a reply.
-    pub fn one_way(&self, to: NodeId, lane: Which, frame: Frame) -> Result<(), RequestError> {
+    /// Sends a frame that has no response.
+    pub fn one_way(&self, to: NodeId, lane: LaneKind, frame: Frame) -> Result<(), RequestError> {
         let peer = self.peer(to)?;
-        peer.lane(lane).connected(&peer)?.cast(frame)
+        peer.lane(lane).connected(&peer)?.send_one_way(frame)
     }
 
-    /// One request of kind `KIND_WATCH`, many replies, on the request lane. Dropping the receiver cancels it.
+    /// Opens a `KIND_WATCH` response stream on the request lane. Dropping the receiver cancels it.
     pub fn stream(
         &self,
         to: NodeId,
@@ -395,54 +249,65 @@ impl Peers {
         body: Bytes,
     ) -> Result<mpsc::Receiver<Result<Bytes, RequestError>>, RequestError> {
         let peer = self.peer(to)?;
-        let link = peer.lane(Which::Request).connected(&peer)?;
+        let link = peer.lane(LaneKind::Request).connected(&peer)?;
         stream::consume(
             link,
             frame(Kind::Watch, partition, ReplicaId(0), ReplicaId(0), body),
         )
     }
 
-    /// The service for the peer port; mount [`PeerService::server`].
+    /// The service that accepts incoming lanes. Mount [`PeerService::server`] on the peer port.
     pub fn service(&self) -> PeerService {
         PeerService(self.shared.clone())
     }
 
-    /// What is known of each peer.
+    /// Contacts whichever member listens at `address`, so that each side learns the other's address. Returns
+    /// the addresses of that member's own peers, which are not verified.
+    pub async fn identify(&self, address: &str) -> Result<Vec<String>, String> {
+        let hello = self.shared.identity.hello(LaneKind::Control, NodeId(0));
+        let reply = transport::identify(&self.shared.env.net, address, hello).await?;
+        let hello = reply.hello.unwrap_or_default();
+        self.shared.identify(&hello).map_err(|refusal| refusal.text)?;
+        Ok(reply.addresses)
+    }
+
+    /// The status of each peer.
     pub fn status(&self) -> Vec<PeerStatus> {
         self.shared
             .peers
             .read()
             .values()
-            .map(|peer| peer.health.status(peer.address()))
+            .map(|peer| peer.detector.status(peer.address()))
             .collect()
     }
 
-    /// The detector of a peer.
-    pub fn health(&self, node: NodeId) -> Option<Arc<Health>> {
+    /// The failure detector for a peer.
+    pub fn detector(&self, node: NodeId) -> Option<Arc<FailureDetector>> {
         self.shared
             .peers
             .read()
             .get(&node)
-            .map(|peer| peer.health.clone())
+            .map(|peer| peer.detector.clone())
     }
 
     /// Whether the control lane to a peer is up.
     pub fn is_connected(&self, node: NodeId) -> bool {
-        self.health(node)
-            .is_some_and(|health| matches!(health.standing(), Standing::Connected(_)))
+        self.detector(node)
+            .is_some_and(|health| matches!(health.connection_state(), ConnectionState::Connected(_)))
     }
 
-    /// Announces deaths as they are found.
-    pub fn deaths(&self) -> broadcast::Receiver<DeadEvidence> {
+    /// Subscribes to the failure events of all peers.
+    pub fn subscribe_failures(&self) -> broadcast::Receiver<DeadEvidence> {
         self.shared.events.subscribe()
     }
 
-    /// Set once, to the sentence with which this process must stop: others refuse its identity.
+    /// Set at most once, to an error message, when peers reject this node's identity. The process must then
+    /// exit.
     pub fn fatal_refusal(&self) -> watch::Receiver<Option<String>> {
         self.shared.fatal.subscribe()
     }
 
-    /// Counters.
+    /// The transport's counters.
     pub fn stats(&self) -> PeersStats {
         let counters = &self.shared.counters;
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
@@ -453,23 +318,23 @@ impl Peers {
             messages_out: read(&counters.messages_out),
             connections_lost: read(&counters.lost),
             refusals: read(&counters.refusals),
-            strangers: read(&counters.strangers),
+            unknown_nodes: read(&counters.unknown_nodes),
             refused_by_others: read(&counters.refused_by),
             last_refusals: self.shared.refusals.lock().iter().cloned().collect(),
         }
     }
 
-    /// Says goodbye and ends all lanes, within a tenth of a second.
+    /// Announces a graceful shutdown to the peers and closes all lanes, within about 100 ms.
     pub async fn stop(&self) {
-        self.shared.leaving.cancel();
+        self.shared.draining.cancel();
         let peers = self.shared.all();
         let links: Vec<_> = peers
             .iter()
-            .filter_map(|peer| peer.lane(Which::Control).link())
+            .filter_map(|peer| peer.lane(LaneKind::Control).link())
             .collect();
         for link in &links {
-            // A peer that is gone needs no goodbye.
-            let _ = link.cast(Frame {
+            // Best effort: a disconnected peer needs no goodbye.
+            let _ = link.send_one_way(Frame {
                 kind: Kind::Goodbye as i32,
                 ..Frame::default()
             });
@@ -481,7 +346,7 @@ impl Peers {
             }
         }
         self.shared.stop.cancel();
-        peers.iter().for_each(|peer| peer.close_arrivals());
+        peers.iter().for_each(|peer| peer.close_incoming());
     }
 }
 

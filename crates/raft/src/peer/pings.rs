@@ -1,15 +1,15 @@
-//! The watch over silent peers: who was not heard of for a while is pinged, who stays silent is cut off.
+//! Keepalive: pings idle peers, and drops the connections to peers that stay unresponsive.
 
 use std::sync::Arc;
 
-use proto::peer::{Frame, Kind, Lane as Which};
+use proto::peer::{Frame, Kind, Lane as LaneKind};
 
 use super::peers::Shared;
-use super::{CUT_AFTER, PING_EVERY};
+use super::{KEEPALIVE_TIMEOUT, PING_INTERVAL};
 
-/// Runs until all lanes end.
-pub(super) async fn keep_watch(shared: Arc<Shared>) {
-    let mut tick = tokio::time::interval(PING_EVERY);
+/// Runs until the transport stops.
+pub(super) async fn run_keepalive(shared: Arc<Shared>) {
+    let mut tick = tokio::time::interval(PING_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tokio::select! {
@@ -17,15 +17,16 @@ pub(super) async fn keep_watch(shared: Arc<Shared>) {
             _ = tick.tick() => {}
         }
         for peer in shared.all() {
-            let Some(link) = peer.lane(Which::Control).link() else {
+            let Some(link) = peer.lane(LaneKind::Control).link() else {
                 continue;
             };
-            let silence = peer.health.silence().unwrap_or_default();
-            if silence > CUT_AFTER {
-                peer.cuts.send_modify(|cuts| *cuts += 1);
-            } else if silence >= PING_EVERY && link.outbox.len() == 0 {
-                // Its reply is heard without anyone waiting for it; if it cannot be queued, that is heard of too.
-                let _ = link.cast(Frame {
+            let idle = peer.detector.since_last_contact().unwrap_or_default();
+            if idle > KEEPALIVE_TIMEOUT {
+                peer.resets.send_modify(|resets| *resets += 1);
+            } else if idle >= PING_INTERVAL && link.outbox.len() == 0 {
+                // The response counts as contact without a waiter. A failure to enqueue shows up as continued
+                // silence.
+                let _ = link.send_one_way(Frame {
                     id: u64::MAX,
                     kind: Kind::Ping as i32,
                     ..Frame::default()

@@ -1,5 +1,5 @@
-//! Requests of one connection that have no answer yet, by id. Every one ends exactly once: answered, refused,
-//! not sent, or unknown.
+//! The pending requests of one connection, by id. Each request completes exactly once: with a response, a
+//! rejection, "not sent" or "outcome unknown".
 
 use std::collections::{HashMap, HashSet};
 use std::future::Future;
@@ -17,30 +17,30 @@ use super::FRAME_BYTES_MAX;
 use super::frames::{Outbox, Rejected};
 use crate::RequestError;
 
-type Answer = Result<Bytes, RequestError>;
+type CallResult = Result<Bytes, RequestError>;
 
-enum Waiting {
-    Call(oneshot::Sender<Answer>),
-    Stream(mpsc::UnboundedSender<Answer>),
+enum PendingRequest {
+    Call(oneshot::Sender<CallResult>),
+    Stream(mpsc::UnboundedSender<CallResult>),
 }
 
-struct Table {
+struct PendingTable {
     next_id: u64,
     closed: bool,
-    waiting: HashMap<u64, Waiting>,
+    waiting: HashMap<u64, PendingRequest>,
 }
 
-/// One established connection of one lane: what is to be written and who waits for what.
+/// One established connection of a lane: its send queue and its pending requests.
 pub struct Link {
-    /// What is to be written.
+    /// The send queue.
     pub outbox: Arc<Outbox>,
-    table: Mutex<Table>,
+    table: Mutex<PendingTable>,
 }
 
 impl Link {
-    /// A fresh connection.
+    /// Creates a connection with no pending requests.
     pub fn new(outbox: Arc<Outbox>) -> Link {
-        let table = Table {
+        let table = PendingTable {
             next_id: 1,
             closed: false,
             waiting: HashMap::new(),
@@ -51,10 +51,10 @@ impl Link {
         }
     }
 
-    fn enter(&self, waiting: Waiting) -> Result<u64, RequestError> {
+    fn register(&self, waiting: PendingRequest) -> Result<u64, RequestError> {
         let mut table = self.table.lock();
         if table.closed {
-            return Err(RequestError::NotSent("the connection was just lost".into()));
+            return Err(RequestError::NotSent("the connection is closed".into()));
         }
         let id = table.next_id;
         table.next_id += 1;
@@ -62,12 +62,12 @@ impl Link {
         Ok(id)
     }
 
-    fn send(&self, mut frame: Frame, waiting: Waiting) -> Result<u64, RequestError> {
-        let id = self.enter(waiting)?;
+    fn send(&self, mut frame: Frame, waiting: PendingRequest) -> Result<u64, RequestError> {
+        let id = self.register(waiting)?;
         frame.id = id;
         self.outbox.push(frame).map_err(|rejected| {
             self.table.lock().waiting.remove(&id);
-            not_taken(rejected)
+            not_sent(rejected)
         })?;
         Ok(id)
     }
@@ -75,7 +75,7 @@ impl Link {
     /// Sends a request.
     pub fn call(self: &Arc<Self>, frame: Frame) -> Result<Reply, RequestError> {
         let (sender, receiver) = oneshot::channel();
-        let id = self.send(frame, Waiting::Call(sender))?;
+        let id = self.send(frame, PendingRequest::Call(sender))?;
         Ok(Reply {
             id,
             link: self.clone(),
@@ -84,43 +84,46 @@ impl Link {
         })
     }
 
-    /// Sends a request that has many answers.
-    pub fn open_stream(&self, frame: Frame) -> Result<(u64, mpsc::UnboundedReceiver<Answer>), RequestError> {
+    /// Sends a request that has a stream of responses.
+    pub fn open_stream(
+        &self,
+        frame: Frame,
+    ) -> Result<(u64, mpsc::UnboundedReceiver<CallResult>), RequestError> {
         let (sender, receiver) = mpsc::unbounded_channel();
-        let id = self.send(frame, Waiting::Stream(sender))?;
+        let id = self.send(frame, PendingRequest::Stream(sender))?;
         Ok((id, receiver))
     }
 
-    /// Sends a frame that has no answer.
-    pub fn cast(&self, frame: Frame) -> Result<(), RequestError> {
-        self.outbox.push(frame).map_err(not_taken)
+    /// Sends a frame that has no response.
+    pub fn send_one_way(&self, frame: Frame) -> Result<(), RequestError> {
+        self.outbox.push(frame).map_err(not_sent)
     }
 
-    /// Stops waiting; true if the request was never written.
+    /// Stops waiting for a request. Returns true if it was never written.
     pub fn abandon(&self, id: u64) -> bool {
         if self.table.lock().waiting.remove(&id).is_none() {
             return false;
         }
-        self.outbox.take_back(id)
+        self.outbox.withdraw(id)
     }
 
-    /// Hands answers to who waits for them.
+    /// Delivers responses to their pending requests.
     pub fn deliver(&self, frames: Vec<Frame>) {
         let mut table = self.table.lock();
         for frame in frames {
             if frame.kind == Kind::WatchEvents as i32 {
-                if let Some(Waiting::Stream(sender)) = table.waiting.get(&frame.id) {
-                    // A consumer that went away has its own task that says so.
+                if let Some(PendingRequest::Stream(sender)) = table.waiting.get(&frame.id) {
+                    // If the consumer has gone away, its forwarding task cancels the stream.
                     let _ = sender.send(Ok(frame.body));
                 }
                 continue;
             }
             match table.waiting.remove(&frame.id) {
-                Some(Waiting::Call(sender)) => {
-                    let _ = sender.send(answer(frame));
+                Some(PendingRequest::Call(sender)) => {
+                    let _ = sender.send(frame_result(frame));
                 }
-                Some(Waiting::Stream(sender)) => {
-                    if let Err(error) = answer(frame) {
+                Some(PendingRequest::Stream(sender)) => {
+                    if let Err(error) = frame_result(frame) {
                         let _ = sender.send(Err(error));
                     }
                 }
@@ -129,8 +132,8 @@ impl Link {
         }
     }
 
-    /// The connection is over: what was never written is not sent, the rest is unknown.
-    pub fn close(&self, why: &str) {
+    /// Fails all pending requests: as not sent if they were never written, otherwise as unknown.
+    pub fn close(&self, reason: &str) {
         let unsent: HashSet<u64> = self.outbox.close().into_iter().map(|frame| frame.id).collect();
         let waiting = {
             let mut table = self.table.lock();
@@ -139,27 +142,27 @@ impl Link {
         };
         for (id, waiting) in waiting {
             let error = if unsent.contains(&id) {
-                RequestError::NotSent(why.to_owned())
+                RequestError::NotSent(reason.to_owned())
             } else {
-                RequestError::Unknown(why.to_owned())
+                RequestError::Unknown(reason.to_owned())
             };
             match waiting {
-                Waiting::Call(sender) => drop(sender.send(Err(error))),
-                Waiting::Stream(sender) => drop(sender.send(Err(error))),
+                PendingRequest::Call(sender) => drop(sender.send(Err(error))),
+                PendingRequest::Stream(sender) => drop(sender.send(Err(error))),
             }
         }
     }
 }
 
-fn not_taken(rejected: Rejected) -> RequestError {
+fn not_sent(rejected: Rejected) -> RequestError {
     RequestError::NotSent(match rejected {
-        Rejected::Full => "too many requests wait for this peer".into(),
-        Rejected::TooLarge => format!("a frame carries at most {FRAME_BYTES_MAX} bytes"),
-        Rejected::Closed => "the connection was just lost".into(),
+        Rejected::Full => "the send queue to this peer is full".into(),
+        Rejected::TooLarge => format!("the request exceeds the frame limit of {FRAME_BYTES_MAX} bytes"),
+        Rejected::Closed => "the connection is closed".into(),
     })
 }
 
-fn answer(frame: Frame) -> Answer {
+fn frame_result(frame: Frame) -> CallResult {
     if frame.code == 0 {
         return Ok(frame.body);
     }
@@ -169,27 +172,27 @@ fn answer(frame: Frame) -> Answer {
     })
 }
 
-/// The answer to a request that was queued. Dropping it stops waiting, not the request.
+/// The future response to a queued request. Dropping it does not cancel a request that was already written.
 pub struct Reply {
     id: u64,
     link: Arc<Link>,
-    receiver: oneshot::Receiver<Answer>,
+    receiver: oneshot::Receiver<CallResult>,
     done: bool,
 }
 
 impl Reply {
-    /// Waits no longer than `limit`.
-    pub async fn within(mut self, limit: Duration) -> Answer {
+    /// Waits up to `limit` for the response.
+    pub async fn within(mut self, limit: Duration) -> CallResult {
         match tokio::time::timeout(limit, &mut self).await {
-            Ok(answer) => answer,
+            Ok(result) => result,
             Err(_) => Err(self.expire(limit)),
         }
     }
 
-    /// Gives up: not sent if it still waits to be written, else unknown.
+    /// Times the request out: as not sent if it is still queued, otherwise as unknown.
     pub fn expire(&mut self, limit: Duration) -> RequestError {
         self.done = true;
-        let text = format!("no answer within {} ms", limit.as_millis());
+        let text = format!("no response within {} ms", limit.as_millis());
         if self.link.abandon(self.id) {
             RequestError::NotSent(text)
         } else {
@@ -199,13 +202,13 @@ impl Reply {
 }
 
 impl Future for Reply {
-    type Output = Answer;
+    type Output = CallResult;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Answer> {
-        let answer = std::task::ready!(Pin::new(&mut self.receiver).poll(cx));
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<CallResult> {
+        let result = std::task::ready!(Pin::new(&mut self.receiver).poll(cx));
         self.done = true;
         Poll::Ready(
-            answer.unwrap_or_else(|_| Err(RequestError::Unknown("the connection was dropped".into()))),
+            result.unwrap_or_else(|_| Err(RequestError::Unknown("the connection was dropped".into()))),
         )
     }
 }
@@ -225,13 +228,13 @@ mod tests {
 
     use super::*;
 
-    const SOON: Duration = Duration::from_millis(1);
+    const SHORT_TIMEOUT: Duration = Duration::from_millis(1);
 
-    fn ask(link: &Arc<Link>) -> Reply {
-        link.call(Frame::default()).expect("there is room")
+    fn start_call(link: &Arc<Link>) -> Reply {
+        link.call(Frame::default()).expect("accepted")
     }
 
-    /// Writes what waits; returns the ids.
+    /// Drains the send queue and returns the frame ids.
     fn write(link: &Link) -> Vec<u64> {
         let mut frames = Vec::new();
         let mut cx = Context::from_waker(noop_waker_ref());
@@ -240,26 +243,26 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_gives_up_knows_whether_the_request_was_written() {
+    async fn timeout_distinguishes_not_sent_from_unknown() {
         let link = Arc::new(Link::new(Arc::default()));
-        let waits = ask(&link).within(SOON).await;
-        assert!(matches!(waits, Err(RequestError::NotSent(_))), "{waits:?}");
-        drop(ask(&link));
-        assert_eq!(link.outbox.len(), 0, "nobody wants to know");
-        let written = ask(&link);
+        let queued = start_call(&link).within(SHORT_TIMEOUT).await;
+        assert!(matches!(queued, Err(RequestError::NotSent(_))), "{queued:?}");
+        drop(start_call(&link));
+        assert_eq!(link.outbox.len(), 0, "a dropped request is dequeued");
+        let written = start_call(&link);
         assert_eq!(write(&link).len(), 1);
-        let written = written.within(SOON).await;
+        let written = written.within(SHORT_TIMEOUT).await;
         assert!(matches!(written, Err(RequestError::Unknown(_))), "{written:?}");
     }
 
     #[test]
-    fn the_end_of_a_connection_tells_each_request_whether_it_was_written() {
+    fn close_distinguishes_not_sent_from_unknown() {
         let link = Arc::new(Link::new(Arc::default()));
-        let written = ask(&link);
+        let written = start_call(&link);
         write(&link);
-        let waits = ask(&link);
+        let queued = start_call(&link);
         link.close("cut");
-        let ended = [written, waits].map(|reply| reply.now_or_never().expect("it is over"));
+        let ended = [written, queued].map(|reply| reply.now_or_never().expect("completed"));
         assert_eq!(
             ended,
             [
@@ -272,19 +275,19 @@ mod tests {
             Err(RequestError::NotSent(_))
         ));
         assert!(matches!(
-            link.cast(Frame::default()),
+            link.send_one_way(Frame::default()),
             Err(RequestError::NotSent(_))
         ));
     }
 
     #[test]
-    fn answers_find_their_requests_in_any_order_and_a_stream_has_many() {
+    fn responses_are_matched_by_id() {
         let link = Arc::new(Link::new(Arc::default()));
-        let calls = [(); 2].map(|()| ask(&link));
-        let (stream, mut answers) = link.open_stream(Frame::default()).expect("there is room");
+        let calls = [(); 2].map(|()| start_call(&link));
+        let (stream, mut responses) = link.open_stream(Frame::default()).expect("accepted");
         let ids = write(&link);
         assert_eq!(ids[2], stream);
-        let answer = |id: u64, kind: Kind, code: tonic::Code| Frame {
+        let response = |id: u64, kind: Kind, code: tonic::Code| Frame {
             id,
             reply: true,
             kind: kind as i32,
@@ -294,19 +297,19 @@ mod tests {
         };
         let ok = tonic::Code::Ok;
         link.deliver(vec![
-            answer(ids[1], Kind::Query, ok),
-            answer(stream, Kind::WatchEvents, ok),
-            answer(u64::MAX, Kind::Ping, ok),
-            answer(stream, Kind::WatchEvents, ok),
-            answer(ids[0], Kind::Query, ok),
-            answer(stream, Kind::Watch, tonic::Code::Aborted),
+            response(ids[1], Kind::Query, ok),
+            response(stream, Kind::WatchEvents, ok),
+            response(u64::MAX, Kind::Ping, ok),
+            response(stream, Kind::WatchEvents, ok),
+            response(ids[0], Kind::Query, ok),
+            response(stream, Kind::Watch, tonic::Code::Aborted),
         ]);
         for (call, id) in calls.into_iter().zip(&ids) {
             assert_eq!(call.now_or_never(), Some(Ok(Bytes::from(id.to_string()))));
         }
-        let told: Vec<bool> = std::iter::from_fn(|| answers.try_recv().ok())
-            .map(|answer| answer.is_ok())
+        let results: Vec<bool> = std::iter::from_fn(|| responses.try_recv().ok())
+            .map(|result| result.is_ok())
             .collect();
-        assert_eq!(told, [true, true, false]);
+        assert_eq!(results, [true, true, false]);
     }
 }

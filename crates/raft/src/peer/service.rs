@@ -1,6 +1,7 @@
-//! The other end of a peer's lanes: takes their hellos, handles their frames, writes the replies. One stream is one
-//! future without tasks or queues of its own: reading, handling and replying happen where HTTP/2 polls for output,
-//! so a peer that does not read its replies is not read from either.
+//! The server side of a lane: checks the peer's hello, handles its frames and writes the responses.
+//!
+//! A lane has no task of its own. Reading, handling and responding all happen when HTTP/2 polls the response
+//! stream. This provides backpressure: a peer that does not read its responses is not read from either.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -13,7 +14,7 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, Stream, StreamExt};
 use proto::peer::peer_server::{Peer as PeerRpc, PeerServer};
-use proto::peer::{Frame, Frames, Hello, JoinReply, JoinRequest, Kind, Lane};
+use proto::peer::{Frame, Frames, Hello, IdentifyReply, JoinReply, JoinRequest, Kind, Lane};
 use tokio::sync::mpsc;
 use tokio::task::coop::unconstrained;
 use tokio_util::sync::WaitForCancellationFutureOwned;
@@ -21,25 +22,26 @@ use tonic::{Request, Response, Status, Streaming};
 use types::NodeId;
 use types::limits::{LANE_MESSAGE_BYTES, LANE_QUEUE};
 
-use super::carrier::Arriving;
 use super::frames::{Outbox, reply_frame};
-use super::peers::{Arrival, Shared};
+use super::peers::Shared;
+use super::remote::IncomingLane;
 use super::stream::{self, Producer};
-use super::{HANDSHAKE_LIMIT, MESSAGE_BYTES_MAX};
+use super::transport::InboundStream;
+use super::{HANDSHAKE_TIMEOUT, MESSAGE_BYTES_MAX};
 
-/// Serves the frames of peers. Called in the order in which the frames of a lane arrive, and the returned future is
-/// polled once before the next frame is looked at: what must keep that order happens before its first suspension.
+/// Handles frames from peers. Frames are dispatched in arrival order per lane, and each returned future is
+/// polled once before the next frame. Order-dependent work must therefore happen before the first suspension.
 pub trait FrameHandler: Send + Sync + 'static {
-    /// One request, one reply. Dropped if the connection is lost.
+    /// Handles a unary request. The future is dropped if the connection is lost.
     fn handle(&self, from: NodeId, frame: Frame) -> BoxFuture<'static, Result<Bytes, Status>>;
-    /// One request, many replies.
+    /// Handles a streaming request.
     fn handle_stream(
         &self,
         from: NodeId,
         frame: Frame,
         out: mpsc::Sender<Bytes>,
     ) -> BoxFuture<'static, Result<(), Status>>;
-    /// A node without an identity asks to be admitted.
+    /// Handles a join request from a node that has no identity yet.
     fn join(&self, request: JoinRequest) -> BoxFuture<'static, Result<JoinReply, Status>>;
 }
 
@@ -48,29 +50,29 @@ pub trait FrameHandler: Send + Sync + 'static {
 pub struct PeerService(pub(super) Arc<Shared>);
 
 impl PeerService {
-    /// As tonic mounts it.
+    /// Wraps the service for mounting on a tonic server.
     pub fn server(self) -> PeerServer<PeerService> {
         PeerServer::new(self).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    /// Takes a lane that a peer at `remote` has opened, whatever carries it. Nothing happens unless what this returns is
-    /// polled; dropping it closes the lane.
-    pub async fn serve(&self, remote: &str, mut inbound: Arriving) -> Result<LaneServer, Status> {
+    /// Accepts a lane from the peer at `remote`, over any transport. The returned stream must be polled to
+    /// make progress, and dropping it closes the lane.
+    pub async fn serve(&self, remote: &str, mut inbound: InboundStream) -> Result<LaneServer, Status> {
         let shared = self.0.clone();
-        if shared.leaving.is_cancelled() {
+        if shared.draining.is_cancelled() {
             return Err(Status::unavailable("this node is stopping"));
         }
-        let first = tokio::time::timeout(HANDSHAKE_LIMIT, inbound.next())
+        let first = tokio::time::timeout(HANDSHAKE_TIMEOUT, inbound.next())
             .await
-            .map_err(|_| Status::deadline_exceeded("no hello came"))?
+            .map_err(|_| Status::deadline_exceeded("timed out waiting for the peer's hello"))?
             .transpose()?;
         let hello = first
             .and_then(|frames| frames.hello)
-            .ok_or_else(|| Status::invalid_argument("a lane begins with a hello"))?;
-        let lane = Lane::try_from(hello.lane).map_err(|_| Status::invalid_argument("no such lane"))?;
+            .ok_or_else(|| Status::invalid_argument("a lane must begin with a hello"))?;
+        let lane = Lane::try_from(hello.lane).map_err(|_| Status::invalid_argument("unknown lane"))?;
         let arrival = shared.admit(&hello, lane).map_err(|refusal| {
             shared.counters.count_refusal();
-            shared.note_refusal(NodeId(hello.node_id), remote, &refusal, "refused");
+            shared.record_refusal(NodeId(hello.node_id), remote, &refusal, "refused");
             refusal.status()
         })?;
         Ok(LaneServer::new(shared, arrival, lane, inbound))
@@ -84,7 +86,7 @@ impl PeerRpc for PeerService {
     async fn lane(&self, request: Request<Streaming<Frames>>) -> Result<Response<LaneServer>, Status> {
         let remote = request
             .extensions()
-            .get::<env::Remote>()
+            .get::<env::RemoteAddress>()
             .map(|remote| remote.0.to_string());
         let remote = remote
             .or_else(|| request.remote_addr().map(|remote| remote.to_string()))
@@ -96,22 +98,35 @@ impl PeerRpc for PeerService {
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {
         self.0.handler.join(request.into_inner()).await.map(Response::new)
     }
+
+    async fn identify(&self, request: Request<Hello>) -> Result<Response<IdentifyReply>, Status> {
+        let shared = &self.0;
+        shared
+            .identify(request.get_ref())
+            .map_err(|refusal| refusal.status())?;
+        let mut peers = shared.all();
+        peers.retain(|peer| peer.lane(Lane::Control).link().is_some());
+        Ok(Response::new(IdentifyReply {
+            hello: Some(shared.identity.hello(Lane::Control, NodeId(0))),
+            addresses: peers.iter().map(|peer| peer.address()).collect(),
+        }))
+    }
 }
 
 /// One incoming lane.
 pub struct LaneServer {
     shared: Arc<Shared>,
-    arrival: Arrival,
-    inbound: Arriving,
+    lane: IncomingLane,
+    inbound: InboundStream,
     hello: Option<Hello>,
     running: FuturesUnordered<BoxFuture<'static, Frame>>,
-    /// Replies that are ready now.
+    /// Responses for the next message.
     replies: Vec<Frame>,
     reply_bytes: usize,
-    /// Where streamed answers wait.
+    /// The queue of streamed responses.
     outbox: Arc<Outbox>,
     streams: HashMap<u64, Arc<Producer>>,
-    leaving: Pin<Box<WaitForCancellationFutureOwned>>,
+    draining: Pin<Box<WaitForCancellationFutureOwned>>,
     replaced: Pin<Box<WaitForCancellationFutureOwned>>,
     ended: bool,
 }
@@ -124,13 +139,13 @@ impl Drop for LaneServer {
 }
 
 impl LaneServer {
-    fn new(shared: Arc<Shared>, arrival: Arrival, lane: Lane, inbound: Arriving) -> LaneServer {
-        let hello = shared.mine.hello(lane, NodeId(0));
+    fn new(shared: Arc<Shared>, arrival: IncomingLane, lane: Lane, inbound: InboundStream) -> LaneServer {
+        let hello = shared.identity.hello(lane, NodeId(0));
         LaneServer {
-            leaving: Box::pin(shared.leaving.clone().cancelled_owned()),
+            draining: Box::pin(shared.draining.clone().cancelled_owned()),
             replaced: Box::pin(arrival.replaced.clone().cancelled_owned()),
             shared,
-            arrival,
+            lane: arrival,
             inbound,
             hello: Some(hello),
             running: FuturesUnordered::new(),
@@ -148,11 +163,11 @@ impl LaneServer {
     }
 
     fn begin(&mut self, frame: Frame, cx: &mut Context<'_>) {
-        let from = self.arrival.node();
+        let from = self.lane.node();
         let (id, kind) = (frame.id, frame.kind);
         match Kind::try_from(kind) {
             Ok(Kind::Ping) => self.reply(reply_frame(id, kind, Ok(Bytes::new()))),
-            Ok(Kind::Goodbye) => self.arrival.peer.health.goodbye(),
+            Ok(Kind::Goodbye) => self.lane.peer.detector.record_graceful_shutdown(),
             Ok(Kind::StreamCredit) => {
                 if let Some(producer) = self.streams.get(&id) {
                     producer.grant(frame.body);
@@ -183,7 +198,7 @@ impl LaneServer {
 
     fn begin_stream(&mut self, from: NodeId, frame: Frame) {
         let (id, kind) = (frame.id, frame.kind);
-        self.streams.retain(|_, producer| !producer.is_over());
+        self.streams.retain(|_, producer| !producer.is_finished());
         if self.streams.len() >= LANE_QUEUE {
             let status = Status::resource_exhausted("too many streams between these nodes");
             return self.reply(reply_frame(id, kind, Err(status)));
@@ -192,12 +207,12 @@ impl LaneServer {
         self.streams.insert(id, producer);
     }
 
-    /// Reads while there is something to read and room to handle it.
+    /// Reads and dispatches frames while there is capacity to handle them.
     fn poll_inbound(&mut self, cx: &mut Context<'_>) {
         while !self.ended && self.running.len() < LANE_QUEUE && self.reply_bytes < LANE_MESSAGE_BYTES {
             match self.inbound.poll_next_unpin(cx) {
                 Poll::Ready(Some(Ok(message))) => {
-                    self.arrival.peer.health.heard();
+                    self.lane.peer.detector.record_contact();
                     self.shared.counters.count_in(message.frames.len());
                     for frame in message.frames {
                         self.begin(frame, cx);
@@ -243,7 +258,7 @@ impl Stream for LaneServer {
         if this.ended || this.replaced.as_mut().poll(cx).is_ready() {
             return Poll::Ready(None);
         }
-        if this.leaving.as_mut().poll(cx).is_ready() {
+        if this.draining.as_mut().poll(cx).is_ready() {
             this.ended = true;
             let goodbye = Frame {
                 kind: Kind::Goodbye as i32,

@@ -1,5 +1,5 @@
-//! Requests with many answers. The consumer grants bytes; the producer sends no more than that ahead, so a slow
-//! consumer costs bounded memory and never delays the lane.
+//! Streaming responses with credit-based flow control. The producer sends only as many bytes as the consumer
+//! has granted, so a slow consumer uses bounded memory and never blocks the lane.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -17,46 +17,46 @@ use super::request::Link;
 use super::service::FrameHandler;
 use crate::RequestError;
 
-/// Answers buffered at the consumer beside the window.
+/// Responses buffered at the consumer in addition to the window.
 const CONSUMER_BUFFER: usize = 4;
-/// Answers buffered at the producer.
+/// Responses buffered at the producer.
 const PRODUCER_BUFFER: usize = 16;
-/// What one answer costs beside its bytes.
-const ANSWER_OVERHEAD_BYTES: i64 = 64;
+/// Credit that each response uses in addition to its size.
+const RESPONSE_OVERHEAD_BYTES: i64 = 64;
 
 fn cost(body: &Bytes) -> i64 {
-    body.len() as i64 + ANSWER_OVERHEAD_BYTES
+    body.len() as i64 + RESPONSE_OVERHEAD_BYTES
 }
 
-/// The consumer's side.
+/// Opens a stream and spawns a task that forwards its responses and grants credit.
 pub fn consume(
     link: Arc<Link>,
     request: Frame,
 ) -> Result<mpsc::Receiver<Result<Bytes, RequestError>>, RequestError> {
-    let (id, mut arriving) = link.open_stream(request)?;
+    let (id, mut inbound) = link.open_stream(request)?;
     let (sender, receiver) = mpsc::channel(CONSUMER_BUFFER);
     tokio::spawn(async move {
-        let mut taken = 0;
+        let mut consumed = 0;
         loop {
-            let answer = tokio::select! {
+            let response = tokio::select! {
                 () = sender.closed() => break cancel(&link, id),
-                answer = arriving.recv() => answer,
+                response = inbound.recv() => response,
             };
-            let Some(answer) = answer else { break };
-            let ended = answer.is_err();
-            taken += answer.as_ref().map_or(0, cost);
-            if sender.send(answer).await.is_err() {
+            let Some(response) = response else { break };
+            let ended = response.is_err();
+            consumed += response.as_ref().map_or(0, cost);
+            if sender.send(response).await.is_err() {
                 break cancel(&link, id);
             }
             if ended {
                 break;
             }
-            if taken >= STREAM_WINDOW_BYTES / 4 {
+            if consumed >= STREAM_WINDOW_BYTES / 4 {
                 let mut body = BytesMut::with_capacity(8);
-                body.put_i64(taken);
-                // If it is lost, so is the stream.
-                let _ = link.cast(with_id(Kind::StreamCredit, id, body.freeze()));
-                taken = 0;
+                body.put_i64(consumed);
+                // Ignore errors: if the credit cannot be sent, the stream is lost anyway.
+                let _ = link.send_one_way(with_id(Kind::StreamCredit, id, body.freeze()));
+                consumed = 0;
             }
         }
     });
@@ -72,12 +72,12 @@ fn with_id(kind: Kind, id: u64, body: Bytes) -> Frame {
 
 fn cancel(link: &Link, id: u64) {
     if !link.abandon(id) {
-        // If it is lost, so is the stream.
-        let _ = link.cast(with_id(Kind::WatchCancel, id, Bytes::new()));
+        // Ignore errors: if the cancellation cannot be sent, the stream is lost anyway.
+        let _ = link.send_one_way(with_id(Kind::WatchCancel, id, Bytes::new()));
     }
 }
 
-/// The producer's side: what the lane's reader may do to a stream in progress.
+/// The handle through which the lane's reader grants credit to a running stream or cancels it.
 pub struct Producer {
     window: AtomicI64,
     granted: Notify,
@@ -85,7 +85,7 @@ pub struct Producer {
 }
 
 impl Producer {
-    /// The consumer took some more.
+    /// Adds the credit from a `StreamCredit` frame.
     pub fn grant(&self, mut body: Bytes) {
         if body.remaining() == 8 {
             self.window.fetch_add(body.get_i64().max(0), Ordering::AcqRel);
@@ -93,17 +93,17 @@ impl Producer {
         }
     }
 
-    /// The consumer is gone, or the stream is over.
+    /// Stops the stream, because it is complete or the consumer has gone away.
     pub fn cancel(&self) {
         self.cancelled.cancel();
     }
 
-    /// Nothing more comes.
-    pub fn is_over(&self) -> bool {
+    /// Whether the stream has ended.
+    pub fn is_finished(&self) -> bool {
         self.cancelled.is_cancelled()
     }
 
-    async fn take(&self, bytes: i64) {
+    async fn acquire_credit(&self, bytes: i64) {
         while self.window.load(Ordering::Acquire) <= 0 {
             self.granted.notified().await;
         }
@@ -111,7 +111,7 @@ impl Producer {
     }
 }
 
-/// Starts answering `request` in a task of its own.
+/// Spawns a task that serves the streaming `request`.
 pub fn produce(
     handler: &Arc<dyn FrameHandler>,
     from: NodeId,
@@ -133,7 +133,7 @@ pub fn produce(
             () = control.cancelled.cancelled() => return,
             result = both => result,
         };
-        // A closed outbox has told the other side already.
+        // If the outbox is closed, the peer already knows that the stream has ended.
         let _ = outbox
             .push_waiting(reply_frame(id, kind, result.map(|()| Bytes::new())))
             .await;
@@ -144,10 +144,10 @@ pub fn produce(
 
 async fn forward(producer: &Producer, id: u64, mut receiver: mpsc::Receiver<Bytes>, outbox: &Outbox) {
     while let Some(body) = receiver.recv().await {
-        producer.take(cost(&body)).await;
-        let answer: Result<Bytes, Status> = Ok(body);
+        producer.acquire_credit(cost(&body)).await;
+        let response: Result<Bytes, Status> = Ok(body);
         if outbox
-            .push_waiting(reply_frame(id, Kind::WatchEvents as i32, answer))
+            .push_waiting(reply_frame(id, Kind::WatchEvents as i32, response))
             .await
             .is_err()
         {
@@ -161,8 +161,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_without_bytes_use_up_the_window_too() {
-        assert_eq!(cost(&Bytes::new()), ANSWER_OVERHEAD_BYTES);
-        assert_eq!(cost(&Bytes::from_static(b"abc")), ANSWER_OVERHEAD_BYTES + 3);
+    fn empty_responses_consume_credit() {
+        assert_eq!(cost(&Bytes::new()), RESPONSE_OVERHEAD_BYTES);
+        assert_eq!(cost(&Bytes::from_static(b"abc")), RESPONSE_OVERHEAD_BYTES + 3);
     }
 }

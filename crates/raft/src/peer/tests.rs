@@ -1,4 +1,5 @@
-//! Over real loopback TCP: each process is a runtime of its own, so that killing it closes its sockets at once.
+//! Transport tests over loopback TCP. Each simulated process has its own runtime, so killing it closes its
+//! sockets immediately.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,15 +21,15 @@ use types::{BootId, ClusterId, ClusterVersion, Incarnation, NodeId, PartitionId,
 use super::*;
 use crate::RequestError;
 
-pub(crate) mod handed;
+pub(crate) mod in_memory;
 mod refusals;
 
-const LIMIT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const P: PartitionId = PartitionId(3);
 const STREAM_ITEM_BYTES: usize = 64 * 1024;
 
-/// Echoes queries, records the order of appends, never answers proposals, tells of a status who has asked, streams as many
-/// answers as asked.
+/// Echoes queries, records the order of appends, never responds to proposals, responds to a status request
+/// with the sender's id, and streams the requested number of responses.
 #[derive(Default)]
 pub(super) struct Handler {
     order: Mutex<Vec<u64>>,
@@ -57,7 +58,7 @@ fn number(body: &Bytes) -> u64 {
     u64::from_be_bytes(body[..8].try_into().expect("eight bytes"))
 }
 
-/// Asks for an answer that no frame may carry.
+/// A request body that triggers an oversized response.
 const TOO_LARGE: &[u8] = b"too large";
 
 impl FrameHandler for Arc<Handler> {
@@ -68,7 +69,7 @@ impl FrameHandler for Arc<Handler> {
                 Kind::Append => {
                     let n = number(&frame.body);
                     this.order.lock().push(n);
-                    // Some answers come later than others.
+                    // Vary the response latency.
                     for _ in 0..n % 3 {
                         tokio::task::yield_now().await;
                     }
@@ -91,9 +92,9 @@ impl FrameHandler for Arc<Handler> {
         out: mpsc::Sender<Bytes>,
     ) -> BoxFuture<'static, Result<(), Status>> {
         let this = self.clone();
-        let gone = CountDrop(self.cancelled.clone());
+        let guard = CountDrop(self.cancelled.clone());
         async move {
-            let _gone = gone;
+            let _guard = guard;
             for n in 0..number(&frame.body) {
                 let mut item = vec![0; STREAM_ITEM_BYTES];
                 item[..8].copy_from_slice(&n.to_be_bytes());
@@ -116,8 +117,8 @@ impl FrameHandler for Arc<Handler> {
     }
 }
 
-pub(crate) fn mine(node: u64, boot: u64) -> Mine {
-    Mine {
+pub(crate) fn local_identity(node: u64, boot: u64) -> LocalIdentity {
+    LocalIdentity {
         cluster: ClusterId(7),
         node: NodeId(node),
         incarnation: Incarnation(node * 11),
@@ -137,7 +138,7 @@ struct Process {
 }
 
 impl Process {
-    fn start(mut mine: Mine, at: &str) -> Process {
+    fn start(mut identity: LocalIdentity, at: &str) -> Process {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
@@ -146,7 +147,7 @@ impl Process {
         let handler = Arc::new(Handler::default());
         let (peers, address) = runtime.block_on(async {
             let env = Env::production();
-            let deadline = Instant::now() + LIMIT;
+            let deadline = Instant::now() + TIMEOUT;
             let listen = loop {
                 match env.net.listen(at).await {
                     Ok(listen) => break listen,
@@ -154,9 +155,9 @@ impl Process {
                 }
             };
             let address = listen.local_address();
-            mine.address.clone_from(&address);
-            let carrier = Arc::new(Grpc::new(env.net.clone()));
-            let peers = Peers::start(mine, env, carrier, Arc::new(handler.clone()));
+            identity.address.clone_from(&address);
+            let carrier = Arc::new(GrpcTransport::new(env.net.clone()));
+            let peers = Peers::start(identity, env, carrier, Arc::new(handler.clone()));
             let server = tonic::transport::Server::builder().add_service(peers.service().server());
             tokio::spawn(server.serve_with_incoming(Incoming::new(listen)));
             (peers, address)
@@ -170,16 +171,16 @@ impl Process {
     }
 
     fn fresh(node: u64) -> Process {
-        Process::start(mine(node, 1), "127.0.0.1:0")
+        Process::start(local_identity(node, 1), "127.0.0.1:0")
     }
 
-    fn on<T>(&self, work: impl Future<Output = T>) -> T {
+    fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
         self.runtime.as_ref().expect("alive").block_on(work)
     }
 
-    fn knows(&self, peers: &[(u64, &str)]) {
+    fn set_peers(&self, peers: &[(u64, &str)]) {
         let peers = peers.iter().map(|(n, at)| known(*n, n * 11, at)).collect();
-        self.on(async { self.peers.set_peers(peers, Vec::new()) });
+        self.block_on(async { self.peers.set_peers(peers, Vec::new()) });
     }
 
     fn call(
@@ -191,7 +192,7 @@ impl Process {
         limit: Duration,
     ) -> Result<Bytes, RequestError> {
         let (to, none) = (NodeId(to), ReplicaId(0));
-        self.on(self.peers.call(to, lane, frame(kind, P, none, none, body), limit))
+        self.block_on(self.peers.call(to, lane, frame(kind, P, none, none, body), limit))
     }
 
     fn status(&self, node: u64) -> PeerStatus {
@@ -202,7 +203,7 @@ impl Process {
             .expect("known")
     }
 
-    /// All its sockets close; nothing is said.
+    /// Closes all sockets without notifying the peers.
     fn kill(&mut self) {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
@@ -218,21 +219,21 @@ impl Drop for Process {
 
 #[track_caller]
 fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + LIMIT;
+    let deadline = Instant::now() + TIMEOUT;
     while !holds() {
-        assert!(Instant::now() < deadline, "never: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until: {what}");
         std::thread::park_timeout(Duration::from_millis(1));
     }
 }
 
 fn pair() -> (Process, Process) {
     let (one, two) = (Process::fresh(1), Process::fresh(2));
-    one.knows(&[(1, &one.address), (2, &two.address)]);
-    two.knows(&[(1, &one.address), (2, &two.address)]);
+    one.set_peers(&[(1, &one.address), (2, &two.address)]);
+    two.set_peers(&[(1, &one.address), (2, &two.address)]);
     for (from, to) in [(&one, 2), (&two, 1)] {
         for lane in [Lane::Control, Lane::Log, Lane::Request, Lane::Bulk] {
             eventually("every lane connects", || {
-                from.call(to, lane, Kind::Query, Bytes::from_static(b"up?"), LIMIT)
+                from.call(to, lane, Kind::Query, Bytes::from_static(b"up?"), TIMEOUT)
                     .is_ok()
             });
         }
@@ -241,14 +242,14 @@ fn pair() -> (Process, Process) {
 }
 
 #[test]
-fn requests_are_answered_refused_or_not_sent() {
+fn request_outcomes_are_classified() {
     let (one, _two) = pair();
     let body = Bytes::from_static(b"hello");
     assert_eq!(
-        one.call(2, Lane::Request, Kind::Query, body.clone(), LIMIT),
+        one.call(2, Lane::Request, Kind::Query, body.clone(), TIMEOUT),
         Ok(body.clone())
     );
-    let refused = one.call(2, Lane::Request, Kind::Admin, body.clone(), LIMIT);
+    let refused = one.call(2, Lane::Request, Kind::Admin, body.clone(), TIMEOUT);
     assert_eq!(
         refused,
         Err(RequestError::Refused {
@@ -256,7 +257,7 @@ fn requests_are_answered_refused_or_not_sent() {
             text: "nothing there".into()
         })
     );
-    let unknown_node = one.call(9, Lane::Request, Kind::Query, body.clone(), LIMIT);
+    let unknown_node = one.call(9, Lane::Request, Kind::Query, body.clone(), TIMEOUT);
     assert!(
         matches!(unknown_node, Err(RequestError::NotSent(_))),
         "{unknown_node:?}"
@@ -268,29 +269,29 @@ fn requests_are_answered_refused_or_not_sent() {
 }
 
 #[test]
-fn a_request_to_who_is_not_connected_fails_at_once() {
+fn request_to_disconnected_peer_fails_immediately() {
     let one = Process::fresh(1);
-    one.knows(&[(2, "127.0.0.1:1")]);
+    one.set_peers(&[(2, "127.0.0.1:1")]);
     let before = Instant::now();
-    let failed = one.call(2, Lane::Log, Kind::Append, Bytes::from_static(b"x"), LIMIT);
+    let failed = one.call(2, Lane::Log, Kind::Append, Bytes::from_static(b"x"), TIMEOUT);
     assert!(matches!(failed, Err(RequestError::NotSent(_))), "{failed:?}");
-    assert!(before.elapsed() < LIMIT / 2);
-    eventually("the refusal shows", || {
-        one.status(2).suspicion.contains("not reached")
+    assert!(before.elapsed() < TIMEOUT / 2);
+    eventually("the connection error is reported", || {
+        one.status(2).suspicion.contains("cannot connect")
     });
     assert_eq!(
         one.status(2).state,
         PeerState::Silent,
-        "no evidence without a connection before"
+        "a peer that was never connected is not dead"
     );
 }
 
 #[test]
-fn order_is_kept_and_every_reply_finds_its_request() {
+fn lane_preserves_order_and_matches_responses() {
     const COUNT: u64 = 50_000;
     let (one, two) = pair();
     let before = Instant::now();
-    one.on(async {
+    one.block_on(async {
         let mut replies = std::collections::VecDeque::new();
         for n in 0..COUNT {
             let body = Bytes::copy_from_slice(&[n.to_be_bytes().as_slice(), &[7; 292]].concat());
@@ -298,11 +299,11 @@ fn order_is_kept_and_every_reply_finds_its_request() {
             replies.push_back((n, one.peers.begin(NodeId(2), Lane::Log, frame).expect("queued")));
             if replies.len() >= 1000 {
                 let (n, reply) = replies.pop_front().expect("some");
-                assert_eq!(number(&reply.within(LIMIT).await.expect("answered")), n);
+                assert_eq!(number(&reply.within(TIMEOUT).await.expect("answered")), n);
             }
         }
         for (n, reply) in replies {
-            assert_eq!(number(&reply.within(LIMIT).await.expect("answered")), n);
+            assert_eq!(number(&reply.within(TIMEOUT).await.expect("answered")), n);
         }
     });
     eprintln!("{COUNT} appends of 300 bytes: {:?}", before.elapsed());
@@ -310,89 +311,89 @@ fn order_is_kept_and_every_reply_finds_its_request() {
     assert!(order.iter().copied().eq(0..COUNT), "out of order");
 }
 
-fn vanish(graceful: bool) -> Duration {
+fn kill_and_detect(graceful: bool) -> Duration {
     let (one, mut two) = pair();
-    let mut deaths = one.peers.deaths();
+    let mut deaths = one.peers.subscribe_failures();
     let pending = {
         let frame = frame(Kind::Propose, P, ReplicaId(0), ReplicaId(0), Bytes::new());
         one.peers.begin(NodeId(2), Lane::Request, frame).expect("sent")
     };
-    // An answer on the same lane afterwards: the request before it was written.
-    one.call(2, Lane::Request, Kind::Query, Bytes::new(), LIMIT)
+    // A response to a later request on the same lane proves that the first one was written.
+    one.call(2, Lane::Request, Kind::Query, Bytes::new(), TIMEOUT)
         .expect("answered");
     if graceful {
-        two.on(two.peers.stop());
+        two.block_on(two.peers.stop());
     }
     let before = Instant::now();
     two.kill();
-    let death = one.on(async { tokio::time::timeout(LIMIT, deaths.recv()).await });
-    let took = before.elapsed();
+    let death = one.block_on(async { tokio::time::timeout(TIMEOUT, deaths.recv()).await });
+    let elapsed = before.elapsed();
     let evidence = DeadEvidence {
         node: NodeId(2),
         boot: BootId(1),
         planned: graceful,
     };
     assert_eq!(death.expect("in time").expect("open"), evidence);
-    let lost = one.on(pending.within(LIMIT));
+    let lost = one.block_on(pending.within(TIMEOUT));
     assert!(matches!(lost, Err(RequestError::Unknown(_))), "{lost:?}");
     let status = one.status(2);
     assert_eq!(status.state, PeerState::Dead);
     let suspicion = &status.suspicion;
-    assert_eq!(suspicion.contains("planned"), graceful, "{suspicion}");
+    assert_eq!(suspicion.contains("gracefully"), graceful, "{suspicion}");
     assert!(
-        !suspicion.contains("nothing was heard"),
-        "by its connection, not by its silence: {suspicion}"
+        !suspicion.contains("keepalive timeout"),
+        "expected a connection reset, not a timeout: {suspicion}"
     );
-    let health = one.peers.health(NodeId(2)).expect("known");
-    assert!(one.on(health.confirms_dead(BootId(1), Duration::ZERO)));
-    assert!(!one.on(health.confirms_dead(BootId(2), Duration::ZERO)));
+    let health = one.peers.detector(NodeId(2)).expect("known");
+    assert!(one.block_on(health.confirms_dead(BootId(1), Duration::ZERO)));
+    assert!(!one.block_on(health.confirms_dead(BootId(2), Duration::ZERO)));
 
-    // The next process of the same node ends the suspicion.
-    let again = Process::start(mine(2, 2), &two.address);
-    again.knows(&[(1, &one.address)]);
+    // A restart of the node clears the suspicion.
+    let again = Process::start(local_identity(2, 2), &two.address);
+    again.set_peers(&[(1, &one.address)]);
     eventually("it is connected again", || {
         one.status(2).state == PeerState::Alive
     });
     assert_eq!(one.status(2).boot, BootId(2));
     eventually("requests work again", || {
-        one.call(2, Lane::Log, Kind::Query, Bytes::new(), LIMIT).is_ok()
+        one.call(2, Lane::Log, Kind::Query, Bytes::new(), TIMEOUT).is_ok()
     });
-    took
+    elapsed
 }
 
 #[test]
-fn a_killed_process_is_found_dead_at_once() {
-    let best = (0..3).map(|_| vanish(false)).min().expect("three");
-    eprintln!("found dead after {best:?}");
-    assert!(best < SILENT_AFTER, "{best:?}: no sooner than by its silence");
+fn killed_process_is_detected_immediately() {
+    let best = (0..3).map(|_| kill_and_detect(false)).min().expect("three");
+    eprintln!("failure detected after {best:?}");
+    assert!(best < SILENT_AFTER, "{best:?}: no faster than a timeout");
 }
 
 #[test]
-fn a_planned_stop_is_told_apart() {
-    vanish(true);
+fn graceful_shutdown_is_reported_as_planned() {
+    kill_and_detect(true);
 }
 
 #[test]
-fn a_silent_process_is_not_called_dead() {
+fn paused_process_is_not_marked_dead() {
     let (one, two) = pair();
-    let mut deaths = one.peers.deaths();
-    let (go_on, held) = std::sync::mpsc::channel::<()>();
-    // Its only worker and the timer stand still; the kernel goes on taking connections for it.
+    let mut deaths = one.peers.subscribe_failures();
+    let (resume, held) = std::sync::mpsc::channel::<()>();
+    // Block the peer's only worker thread and its timers. The kernel still accepts connections for it.
     two.runtime.as_ref().expect("alive").spawn(async move {
         let _ = held.recv();
     });
-    eventually("it is called silent", || one.status(2).state == PeerState::Silent);
-    // Also after its connections were cut and new ones got no answer.
-    eventually("its connections were cut", || {
+    eventually("the peer is silent", || one.status(2).state == PeerState::Silent);
+    // It is not considered dead even after its connections are dropped and new ones get no response.
+    eventually("its connections are dropped", || {
         one.status(2).suspicion.contains("connection lost")
     });
     assert!(deaths.try_recv().is_err(), "silence is no evidence");
-    go_on.send(()).expect("held");
+    resume.send(()).expect("held");
     eventually("it is alive again", || one.status(2).state == PeerState::Alive);
     assert!(deaths.try_recv().is_err());
 }
 
-/// Fills the bulk lane, then asks on the control lane; returns whether the answer came before the bulk was through.
+/// Fills the bulk lane, then sends a control request. Returns whether that completed before the bulk traffic.
 async fn overtakes(peers: &Peers) -> bool {
     let none = ReplicaId(0);
     let chunk = Bytes::from(vec![7; BULK_CHUNK_BYTES]);
@@ -401,14 +402,14 @@ async fn overtakes(peers: &Peers) -> bool {
     while let Ok(reply) = peers.begin(NodeId(2), Lane::Bulk, bulk()) {
         queued.push(reply);
     }
-    let last = queued.pop().expect("the lane takes some");
+    let last = queued.pop().expect("some were queued");
     let body = Bytes::from_static(b"vote");
-    let ask = frame(Kind::Query, P, none, none, body);
-    let answer = peers.call(NodeId(2), Lane::Control, ask, LIMIT);
-    answer.await.expect("answered");
-    let overtook = last.within(LIMIT).now_or_never().is_none();
+    let request = frame(Kind::Query, P, none, none, body);
+    let response = peers.call(NodeId(2), Lane::Control, request, TIMEOUT);
+    response.await.expect("answered");
+    let overtook = last.within(TIMEOUT).now_or_never().is_none();
     for reply in queued {
-        reply.within(LIMIT).await.expect("taken");
+        reply.within(TIMEOUT).await.expect("accepted");
     }
     overtook
 }
@@ -416,26 +417,27 @@ async fn overtakes(peers: &Peers) -> bool {
 #[test]
 fn bulk_does_not_delay_control() {
     let (one, _two) = pair();
-    // Behind the bulk it could not overtake once; beside it a pause of this process may let the bulk win sometimes.
-    let overtook = (0..10).any(|_| one.on(overtakes(&one.peers)));
-    assert!(overtook, "what was queued after the bulk was answered after it");
+    // On a shared queue the request could never overtake. A process pause can make it lose occasionally, so
+    // retry.
+    let overtook = (0..10).any(|_| one.block_on(overtakes(&one.peers)));
+    assert!(overtook, "the control request waited for the bulk traffic");
 }
 
 #[test]
-fn a_slow_consumer_is_bounded_and_misses_nothing() {
+fn slow_consumer_gets_backpressure_without_loss() {
     const COUNT: u64 = 500;
     let (one, two) = pair();
     let body = Bytes::copy_from_slice(&COUNT.to_be_bytes());
-    let mut answers = one
-        .on(async { one.peers.stream(NodeId(2), P, body.clone()) })
+    let mut responses = one
+        .block_on(async { one.peers.stream(NodeId(2), P, body.clone()) })
         .expect("begun");
     let produced = || two.handler.produced.load(Ordering::SeqCst);
     eventually("the window fills", || {
         produced() * STREAM_ITEM_BYTES as u64 >= STREAM_WINDOW_BYTES as u64
     });
-    // Other requests of the lane go on, and whatever the producer could still do it does meanwhile.
+    // Other requests on the lane proceed, which also gives the producer time to run ahead as far as it can.
     for _ in 0..200 {
-        one.call(2, Lane::Request, Kind::Query, Bytes::new(), LIMIT)
+        one.call(2, Lane::Request, Kind::Query, Bytes::new(), TIMEOUT)
             .expect("not delayed");
     }
     let bound = STREAM_WINDOW_BYTES as u64 / STREAM_ITEM_BYTES as u64 * 2 + 32;
@@ -444,17 +446,17 @@ fn a_slow_consumer_is_bounded_and_misses_nothing() {
         "{} produced ahead, at most {bound}",
         produced()
     );
-    let got = one.on(async {
+    let got = one.block_on(async {
         let mut got = Vec::new();
-        while let Some(answer) = answers.recv().await {
-            got.push(number(&answer.expect("no error")));
+        while let Some(response) = responses.recv().await {
+            got.push(number(&response.expect("no error")));
         }
         got
     });
     assert!(got.into_iter().eq(0..COUNT));
 
     let abandoned = one
-        .on(async { one.peers.stream(NodeId(2), P, body) })
+        .block_on(async { one.peers.stream(NodeId(2), P, body) })
         .expect("begun");
     eventually("it runs", || produced() > COUNT);
     assert_eq!(two.handler.cancelled.load(Ordering::SeqCst), 1);
@@ -465,32 +467,33 @@ fn a_slow_consumer_is_bounded_and_misses_nothing() {
 }
 
 #[test]
-fn a_moved_peer_is_found_at_its_new_address() {
+fn reconnects_after_address_change() {
     let (one, mut two) = pair();
     two.kill();
-    eventually("it is gone", || !one.peers.is_connected(NodeId(2)));
-    let moved = Process::start(mine(2, 2), "127.0.0.1:0");
-    moved.knows(&[(1, &one.address)]);
-    one.knows(&[(2, &moved.address)]);
-    eventually("it is found", || {
-        one.call(2, Lane::Bulk, Kind::Query, Bytes::new(), LIMIT).is_ok()
+    eventually("the peer is disconnected", || !one.peers.is_connected(NodeId(2)));
+    let moved = Process::start(local_identity(2, 2), "127.0.0.1:0");
+    moved.set_peers(&[(1, &one.address)]);
+    one.set_peers(&[(2, &moved.address)]);
+    eventually("the new address is used", || {
+        one.call(2, Lane::Bulk, Kind::Query, Bytes::new(), TIMEOUT)
+            .is_ok()
     });
     assert_eq!(one.status(2).boot, BootId(2));
 }
 
 #[test]
-fn a_frame_beyond_the_limit_is_not_sent() {
+fn oversized_frame_is_not_sent() {
     let (one, _two) = pair();
     let failed = one.call(
         2,
         Lane::Bulk,
         Kind::Query,
         Bytes::from(vec![0; FRAME_BYTES_MAX + 1]),
-        LIMIT,
+        TIMEOUT,
     );
     assert!(matches!(failed, Err(RequestError::NotSent(_))), "{failed:?}");
-    let asked = Bytes::from_static(TOO_LARGE);
-    let failed = one.call(2, Lane::Bulk, Kind::Query, asked, LIMIT);
+    let request = Bytes::from_static(TOO_LARGE);
+    let failed = one.call(2, Lane::Bulk, Kind::Query, request, TIMEOUT);
     assert!(
         matches!(
             &failed,
@@ -503,15 +506,15 @@ fn a_frame_beyond_the_limit_is_not_sent() {
     );
     let largest = Bytes::from(vec![0; FRAME_BYTES_MAX]);
     assert_eq!(
-        one.call(2, Lane::Bulk, Kind::Query, largest.clone(), LIMIT),
+        one.call(2, Lane::Bulk, Kind::Query, largest.clone(), TIMEOUT),
         Ok(largest)
     );
 }
 
 #[test]
-fn what_is_to_be_carried_fits() {
+fn size_limits_are_consistent() {
     use types::limits::{LANE_MESSAGE_BYTES, MESSAGE_BYTES, WATCH_RESPONSE_BYTES};
-    // A message takes frames until it is large enough, so the last one may be as large as any.
+    // Frames are added until a message reaches its target size, so the last one can have the maximum size.
     let bounds = [
         ("a client's largest request", MESSAGE_BYTES, FRAME_BYTES_MAX),
         (
@@ -521,31 +524,34 @@ fn what_is_to_be_carried_fits() {
         ),
         ("the largest frame", FRAME_BYTES_MAX, LANE_QUEUE_BYTES),
         (
-            "a chunk more than what is written",
+            "the in-flight chunks",
             4 * BULK_CHUNK_BYTES,
             LANE_WINDOW_BYTES as usize,
         ),
         (
-            "a watcher's answer",
+            "a watch response",
             WATCH_RESPONSE_BYTES,
             STREAM_WINDOW_BYTES as usize,
         ),
     ];
-    for (what, bytes, room) in bounds {
-        assert!(bytes <= room && room <= 64 << 20, "{what}: {bytes} of {room}");
+    for (what, bytes, capacity) in bounds {
+        assert!(
+            bytes <= capacity && capacity <= 64 << 20,
+            "{what}: {bytes} of {capacity}"
+        );
     }
 }
 
 #[test]
-fn garbage_on_the_port_is_answered_with_an_error() {
+fn lane_without_hello_is_rejected() {
     let one = Process::fresh(1);
     let env = Env::production();
-    one.on(async {
+    one.block_on(async {
         use proto::peer::peer_client::PeerClient;
         let channel =
             tonic::transport::Endpoint::from_shared(format!("http://{}", one.address)).expect("uri");
         let channel = channel
-            .connect_with_connector(env::Connector::new(env.net.clone(), LIMIT))
+            .connect_with_connector(env::Connector::new(env.net.clone(), TIMEOUT))
             .await
             .expect("up");
         let mut client = PeerClient::new(channel);
@@ -558,7 +564,7 @@ fn garbage_on_the_port_is_answered_with_an_error() {
                 ..JoinRequest::default()
             })
             .await
-            .expect("passed on");
+            .expect("dispatched");
         assert_eq!(joined.into_inner().node_id, 4);
     });
 }

@@ -1,6 +1,7 @@
-//! The queue of one replica, in two lanes: what is urgent does not wait behind the rest (docs/rfc/0035).
+//! The proposal queue of one replica, with two priorities.
 //!
-//! Must never: change the order within a lane.
+//! Urgent commands (lease renewals, lease expiry and clock ticks) have their own queue, so that a write
+//! backlog cannot delay or reject them and cost clients their leases. Each queue is strictly FIFO.
 
 use tokio::sync::mpsc;
 use types::limits::{BATCH_BYTES, BATCH_COMMANDS, PARTITION_QUEUE};
@@ -8,39 +9,45 @@ use types::limits::{BATCH_BYTES, BATCH_COMMANDS, PARTITION_QUEUE};
 use super::Proposal;
 use crate::error::ProposeError;
 
-/// Places in one log entry that the others keep, if so many wait: no number of renewals keeps writes out.
-const OTHERS_KEPT: usize = BATCH_COMMANDS / 2;
+/// Slots per batch that are reserved for waiting normal commands, so that renewals cannot starve writes.
+const RESERVED_NORMAL_SLOTS: usize = BATCH_COMMANDS / 2;
 
-/// Where commands are queued.
-pub(crate) struct Queue {
+/// The sending half of the queue.
+pub(crate) struct ProposalSender {
     urgent: mpsc::Sender<Proposal>,
-    others: mpsc::Sender<Proposal>,
+    normal: mpsc::Sender<Proposal>,
 }
 
-/// Where they are taken out.
-pub(crate) struct Queued {
+/// The receiving half of the queue.
+pub(crate) struct ProposalReceiver {
     urgent: mpsc::Receiver<Proposal>,
-    others: mpsc::Receiver<Proposal>,
+    normal: mpsc::Receiver<Proposal>,
 }
 
-/// An empty queue.
-pub(crate) fn queue() -> (Queue, Queued) {
+/// Creates an empty queue.
+pub(crate) fn queue() -> (ProposalSender, ProposalReceiver) {
     let (urgent, urgent_out) = mpsc::channel(PARTITION_QUEUE);
     let (others, others_out) = mpsc::channel(PARTITION_QUEUE);
-    let queued = Queued {
+    let queued = ProposalReceiver {
         urgent: urgent_out,
-        others: others_out,
+        normal: others_out,
     };
-    (Queue { urgent, others }, queued)
+    (
+        ProposalSender {
+            urgent,
+            normal: others,
+        },
+        queued,
+    )
 }
 
-impl Queue {
-    /// Queues a command, if its lane has room.
+impl ProposalSender {
+    /// Enqueues a command, or fails if the queue for its priority is full or closed.
     pub(super) fn push(&self, proposal: Proposal) -> Result<(), ProposeError> {
         let lane = if proposal.command.is_urgent() {
             &self.urgent
         } else {
-            &self.others
+            &self.normal
         };
         lane.try_send(proposal).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => ProposeError::Busy,
@@ -48,34 +55,35 @@ impl Queue {
         })
     }
 
-    /// How many commands wait.
+    /// The number of queued commands.
     pub(crate) fn depth(&self) -> usize {
-        2 * PARTITION_QUEUE - self.urgent.capacity() - self.others.capacity()
+        2 * PARTITION_QUEUE - self.urgent.capacity() - self.normal.capacity()
     }
 }
 
-impl Queued {
-    /// Waits for a command; `None` once nothing is left and nothing can come.
+impl ProposalReceiver {
+    /// Waits for a command. Returns `None` once the queue is closed and empty.
     pub(super) async fn next(&mut self) -> Option<Proposal> {
         tokio::select! {
             biased;
             Some(proposal) = self.urgent.recv() => Some(proposal),
-            Some(proposal) = self.others.recv() => Some(proposal),
+            Some(proposal) = self.normal.recv() => Some(proposal),
             else => None,
         }
     }
 
-    /// Takes what waits, up to the bounds of a batch; also returns the one that did not fit any more.
+    /// Builds a batch from `first` and the queued commands. Also returns the command that exceeded the byte
+    /// limit, if any, which starts the next batch.
     pub(super) fn collect(&mut self, first: Proposal) -> (Vec<Proposal>, Option<Proposal>) {
         let mut bytes = first.size_bytes;
         let mut proposals = vec![first];
-        let kept = self.others.len().min(OTHERS_KEPT);
+        let reserved = self.normal.len().min(RESERVED_NORMAL_SLOTS);
         let lanes = [
-            (&mut self.urgent, BATCH_COMMANDS - kept),
-            (&mut self.others, BATCH_COMMANDS),
+            (&mut self.urgent, BATCH_COMMANDS - reserved),
+            (&mut self.normal, BATCH_COMMANDS),
         ];
-        for (lane, most) in lanes {
-            while proposals.len() < most {
+        for (lane, limit) in lanes {
+            while proposals.len() < limit {
                 let Ok(next) = lane.try_recv() else { break };
                 if bytes + next.size_bytes > BATCH_BYTES {
                     return (proposals, Some(next));
@@ -87,10 +95,10 @@ impl Queued {
         (proposals, None)
     }
 
-    /// Takes no more; what is queued can still be taken out.
+    /// Rejects further commands. Those already queued can still be received.
     pub(super) fn close(&mut self) {
         self.urgent.close();
-        self.others.close();
+        self.normal.close();
     }
 }
 

@@ -1,29 +1,33 @@
-//! What is purged and flushed, case by case.
+//! Tests of the purge and flush decision.
 
 use super::*;
 
-fn check(log: Log, purge: Option<u64>, flush: bool) {
-    assert_eq!(log.step(Retention::default()), Step { purge, flush }, "{log:?}");
+fn check(log: LogUsage, purge: Option<u64>, flush: bool) {
+    assert_eq!(
+        log.plan(Retention::default()),
+        PurgePlan { purge, flush },
+        "{log:?}"
+    );
 }
 
 #[test]
-fn purges_only_what_was_flushed_and_is_not_needed() {
-    let small = Log {
+fn purges_only_flushed_and_unneeded_entries() {
+    let small = LogUsage {
         applied: 1000,
         last: 1000,
         bytes: 1000,
-        ..Log::default()
+        ..LogUsage::default()
     };
     check(small, None, false);
-    let long = Log {
+    let long = LogUsage {
         applied: 60_000,
         last: 60_000,
         bytes: 6_000_000,
-        ..Log::default()
+        ..LogUsage::default()
     };
     check(long, None, true);
     check(
-        Log {
+        LogUsage {
             flushed: 49_000,
             ..long
         },
@@ -31,7 +35,7 @@ fn purges_only_what_was_flushed_and_is_not_needed() {
         true,
     );
     check(
-        Log {
+        LogUsage {
             flushed: 60_000,
             ..long
         },
@@ -39,32 +43,32 @@ fn purges_only_what_was_flushed_and_is_not_needed() {
         false,
     );
     check(
-        Log {
+        LogUsage {
             flushed: 60_000,
-            slowest: Some(30_000),
+            min_matched: Some(30_000),
             ..long
         },
         Some(30_000),
         false,
     );
     check(
-        Log {
+        LogUsage {
             flushed: 60_000,
-            slowest: Some(0),
+            min_matched: Some(0),
             ..long
         },
         None,
         false,
     );
-    let endless = Log {
+    let endless = LogUsage {
         applied: 260_000,
         last: 260_000,
         ..long
     };
     check(
-        Log {
+        LogUsage {
             flushed: 260_000,
-            slowest: Some(0),
+            min_matched: Some(0),
             ..endless
         },
         Some(250_000),
@@ -73,76 +77,76 @@ fn purges_only_what_was_flushed_and_is_not_needed() {
 }
 
 #[test]
-fn cuts_as_soon_as_the_log_is_longer_or_larger_than_it_may_be() {
+fn purges_when_either_limit_is_exceeded() {
     let bound = Retention::default();
-    let full = Log {
+    let full = LogUsage {
         applied: bound.entries,
         last: bound.entries,
         flushed: bound.entries - bound.kept,
         bytes: bound.bytes,
-        ..Log::default()
+        ..LogUsage::default()
     };
     check(full, None, false);
-    let longer = Log {
+    let longer = LogUsage {
         applied: full.applied + 1,
         last: full.last + 1,
         flushed: full.flushed + 1,
         bytes: 1000,
         ..full
     };
-    // Exactly what is to go was flushed.
+    // The flush covers exactly the entries to purge.
     check(longer, Some(longer.flushed), false);
-    let larger = Log {
+    let larger = LogUsage {
         bytes: bound.bytes + 1,
         ..full
     };
-    assert!(larger.step(bound).purge.is_some());
+    assert!(larger.plan(bound).purge.is_some());
 }
 
 #[test]
-fn keeps_what_follows_a_checkpoint_that_is_being_sent() {
-    let sending = Log {
+fn retains_log_after_in_flight_checkpoint() {
+    let sending = LogUsage {
         applied: 500_000,
         last: 500_000,
         flushed: 500_000,
         bytes: 1 << 30,
-        slowest: Some(0),
-        sent: Some(30_000),
-        room: 2 << 30,
-        ..Log::default()
+        min_matched: Some(0),
+        snapshot_floor: Some(30_000),
+        max_retained_bytes: 2 << 30,
+        ..LogUsage::default()
     };
     check(sending, Some(30_000), false);
     check(
-        Log {
+        LogUsage {
             purged: 30_000,
             ..sending
         },
         None,
         false,
     );
-    let no_room = Log {
-        room: 1 << 29,
+    let disk_full = LogUsage {
+        max_retained_bytes: 1 << 29,
         ..sending
     };
     assert!(
-        no_room.step(Retention::default()).purge > Some(490_000 - 10_000),
+        disk_full.plan(Retention::default()).purge > Some(490_000 - 10_000),
         "{:?}",
-        no_room.step(Retention::default())
+        disk_full.plan(Retention::default())
     );
 }
 
 #[test]
 fn keeps_fewer_entries_when_they_are_large() {
-    let large = Log {
+    let large = LogUsage {
         applied: 100,
         last: 100,
         flushed: 100,
         bytes: 100 << 20,
-        ..Log::default()
+        ..LogUsage::default()
     };
     check(large, Some(94), false);
     check(
-        Log {
+        LogUsage {
             purged: 94,
             bytes: 6 << 20,
             ..large

@@ -1,4 +1,5 @@
-//! Three to four nodes over loopback: elections, reads, a laggard after a purge, members that come and go.
+//! Tests with three or four nodes: elections, reads, catch-up after a purge, membership changes and
+//! leadership transfers.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -13,7 +14,7 @@ use types::{NodeId, ReplicaId};
 use crate::kit::*;
 
 #[tokio::test]
-async fn a_new_leader_has_everything_that_was_acknowledged() {
+async fn new_leader_has_all_acknowledged_writes() {
     let mut cluster = Cluster::new(3).await;
     cluster.form(&[1, 2, 3]).await;
     for n in 0..50 {
@@ -25,23 +26,23 @@ async fn a_new_leader_has_everything_that_was_acknowledged() {
     assert_ne!(leader, dead);
     cluster.put("after", "1").await.unwrap();
     let replica = cluster.replica(leader);
-    replica.read_index(LIMIT).await.unwrap();
+    replica.read_index(TIMEOUT).await.unwrap();
     for n in 0..50 {
         assert_has(&replica, &format!("k{n}"), "before");
     }
     cluster.restart(dead).await;
-    let back = cluster.replica(dead);
+    let restarted = cluster.replica(dead);
     let index = replica.status().committed;
-    back.wait_applied(index, LIMIT).await.unwrap();
-    assert_has(&back, "after", "1");
+    restarted.wait_applied(index, TIMEOUT).await.unwrap();
+    assert_has(&restarted, "after", "1");
     for running in cluster.up.values() {
-        assert_eq!(running.heard.gaps.load(std::sync::atomic::Ordering::SeqCst), 0);
-        assert!(running.heard.fatal.lock().is_empty());
+        assert_eq!(running.events.gaps.load(std::sync::atomic::Ordering::SeqCst), 0);
+        assert!(running.events.fatal.lock().is_empty());
     }
 }
 
 #[tokio::test]
-async fn followers_refuse_and_point_to_the_leader() {
+async fn followers_reject_with_leader_hint() {
     let cluster = Cluster::new(3).await;
     cluster.form(&[1, 2, 3]).await;
     let leader = cluster.wait_leader().await;
@@ -49,10 +50,10 @@ async fn followers_refuse_and_point_to_the_leader() {
     let follower = cluster.replica(other);
     eventually("the follower knows the leader", || follower.leader().is_some()).await;
     let hint = Some(NodeId(leader));
-    let proposed = follower.propose(put("a", "1"), LIMIT).await;
+    let proposed = follower.propose(put("a", "1"), TIMEOUT).await;
     assert_eq!(proposed, Err(ProposeError::NotLeader { leader: hint }));
     assert_eq!(
-        follower.read_index(LIMIT).await,
+        follower.read_index(TIMEOUT).await,
         Err(ReadError::NotLeader { leader: hint })
     );
     let moved = follower.transfer_leader(replica_of(other)).await;
@@ -63,7 +64,7 @@ async fn followers_refuse_and_point_to_the_leader() {
 }
 
 #[tokio::test]
-async fn a_minority_confirms_no_read_and_commits_nothing() {
+async fn minority_serves_no_reads_or_writes() {
     let mut cluster = Cluster::new(3).await;
     cluster.form(&[1, 2, 3]).await;
     let leader = cluster.wait_leader().await;
@@ -90,9 +91,9 @@ async fn a_minority_confirms_no_read_and_commits_nothing() {
     assert_has(&replica, "a", "1");
 }
 
-/// What was there at the start is applied: what has been appended since does not count.
+/// Recovery waits only for the entries that existed at startup, not for those appended since.
 #[tokio::test]
-async fn a_replica_without_a_quorum_has_recovered() {
+async fn recovery_completes_without_quorum() {
     let mut cluster = Cluster::new(3).await;
     cluster.form(&[1, 2, 3]).await;
     let leader = cluster.wait_leader().await;
@@ -108,7 +109,7 @@ async fn a_replica_without_a_quorum_has_recovered() {
 }
 
 #[tokio::test]
-async fn recovery_ends_where_a_new_leader_has_cut_the_log() {
+async fn recovery_completes_after_log_truncation() {
     let mut cluster = Cluster::new(3).await;
     cluster.form(&[1, 2, 3]).await;
     let leader = cluster.wait_leader().await;
@@ -118,7 +119,7 @@ async fn recovery_ends_where_a_new_leader_has_cut_the_log() {
     }
     let replica = cluster.replica(leader);
     let committed = replica.status().committed;
-    // More than a new leader writes by itself: the cut-off tail is never reached again.
+    // Write more than a new leader appends by itself, so that the log never regains its old length.
     let mut tail = 0;
     while tail < types::limits::ENTRIES_IN_FLIGHT as u64 {
         let proposed = replica.propose(put("lost", "1"), Duration::from_millis(20)).await;
@@ -132,81 +133,90 @@ async fn recovery_ends_where_a_new_leader_has_cut_the_log() {
     }
     cluster.wait_leader().await;
     cluster.restart(leader).await;
-    let back = cluster.replica(leader);
-    back.wait_recovered(LIMIT).await.unwrap();
-    assert!(back.status().applied < committed + tail, "{:?}", back.status());
-    assert_eq!(get(&back, "lost"), None);
+    let restarted = cluster.replica(leader);
+    restarted.wait_recovered(TIMEOUT).await.unwrap();
+    assert!(
+        restarted.status().applied < committed + tail,
+        "{:?}",
+        restarted.status()
+    );
+    assert_eq!(get(&restarted, "lost"), None);
 }
 
 #[tokio::test]
-async fn a_laggard_gets_a_checkpoint_after_the_log_was_purged() {
+async fn lagging_replica_gets_checkpoint_after_purge() {
     let mut cluster = Cluster::new(3).await;
     cluster.form(&[1, 2, 3]).await;
     cluster.put("early", "1").await.unwrap();
     let leader = cluster.wait_leader().await;
     let lagging = (1..=3).find(|n| *n != leader).unwrap();
-    let had = cluster.replica(lagging).status().last_log;
+    let lagging_last_log = cluster.replica(lagging).status().last_log;
     cluster.kill(lagging).await;
-    // Entries of half a mebibyte: the rule purges long before the bound in entries.
+    // With 512 KiB entries, the byte limit triggers a purge long before the entry limit.
     let large = "x".repeat(512 * 1024);
     let leader = cluster.wait_leader().await;
     let replica = cluster.replica(leader);
     let log = cluster.disks[&leader].log(std::sync::Arc::new(|_: &str| {}));
-    // Up to what the laggard has, it is purged sooner.
+    // Earlier purges stop at the lagging replica's match index.
     let purged = || {
         let purged = log.state(replica_of(leader)).unwrap().purged;
-        purged.is_some_and(|(through, _)| through > had)
+        purged.is_some_and(|(through, _)| through > lagging_last_log)
     };
-    // For the laggard's sake the log grows to five times the bound; then it takes two looks, a second apart.
+    // The log grows to five times its limit for the lagging replica. Purging then takes two checks, a second
+    // apart.
     for n in 0..6 * LOG_BYTES_BEFORE_PURGE / large.len() as u64 {
         cluster.put(&format!("large{}", n % 8), &large).await.unwrap();
     }
-    let until = tokio::time::Instant::now() + LIMIT;
+    let until = tokio::time::Instant::now() + TIMEOUT;
     while !purged() {
         assert!(tokio::time::Instant::now() < until, "never purged");
         cluster.put("small", "1").await.unwrap();
     }
     let last = cluster.put("late", "1").await.unwrap();
     cluster.restart(lagging).await;
-    let back = cluster.replica(lagging);
-    // All that was written comes over, old versions of the keys too.
-    back.wait_applied(last.index, 6 * LIMIT).await.unwrap();
-    assert_has(&back, "early", "1");
-    assert_has(&back, "late", "1");
-    let heard = &cluster.up[&lagging].heard;
+    let restarted = cluster.replica(lagging);
+    // The checkpoint contains everything that was written, including old versions of the keys.
+    restarted.wait_applied(last.index, 6 * TIMEOUT).await.unwrap();
+    assert_has(&restarted, "early", "1");
+    assert_has(&restarted, "late", "1");
+    let events = &cluster.up[&lagging].events;
     assert!(
-        heard.installed.load(std::sync::atomic::Ordering::SeqCst) >= 1,
-        "it came by checkpoint"
+        events.installed.load(std::sync::atomic::Ordering::SeqCst) >= 1,
+        "a checkpoint was installed"
     );
     assert!(replica.status().stopped.is_none());
 }
 
 #[tokio::test]
-async fn members_come_and_go_while_writes_go_on() {
+async fn membership_changes_preserve_writes() {
     let cluster = Cluster::new(4).await;
     cluster.form(&[1, 2, 3]).await;
     cluster.put("a", "1").await.unwrap();
     let leader = cluster.wait_leader().await;
-    let gone = (1..=3).find(|n| *n != leader).unwrap();
+    let removed = (1..=3).find(|n| *n != leader).unwrap();
     let replica = cluster.replica(leader);
     cluster.join(&replica, 4).await;
-    let voters: BTreeSet<ReplicaId> = (1..=4).filter(|n| *n != gone).map(replica_of).collect();
-    changed(|| replica.set_voters(voters.clone())).await;
+    let voters: BTreeSet<ReplicaId> = (1..=4).filter(|n| *n != removed).map(replica_of).collect();
+    retry_change(|| replica.set_voters(voters.clone())).await;
     cluster.put("b", "1").await.unwrap();
-    changed(|| replica.remove_learner(replica_of(gone))).await;
-    changed(|| replica.remove_learner(replica_of(gone))).await;
+    retry_change(|| replica.remove_learner(replica_of(removed))).await;
+    retry_change(|| replica.remove_learner(replica_of(removed))).await;
     let status = replica.status();
     assert_eq!(
         status.voters.iter().map(|(id, _)| *id).collect::<BTreeSet<_>>(),
         voters
     );
     assert!(status.learners.is_empty() && !status.is_joint, "{status:?}");
-    cluster.node(gone).remove(P, replica_of(gone)).await.unwrap();
-    changed(|| replica.transfer_leader(replica_of(4))).await;
+    cluster
+        .node(removed)
+        .remove(P, replica_of(removed))
+        .await
+        .unwrap();
+    retry_change(|| replica.transfer_leader(replica_of(4))).await;
     eventually("node 4 leads", || cluster.leader() == Some(4)).await;
     let last = cluster.put("c", "1").await.unwrap();
     let new = cluster.replica(4);
-    new.wait_applied(last.index, LIMIT).await.unwrap();
+    new.wait_applied(last.index, TIMEOUT).await.unwrap();
     for key in ["a", "b", "c"] {
         assert_has(&new, key, "1");
     }
@@ -215,7 +225,7 @@ async fn members_come_and_go_while_writes_go_on() {
 }
 
 #[tokio::test]
-async fn a_graceful_stop_hands_the_leader_over() {
+async fn graceful_shutdown_transfers_leadership() {
     let mut cluster = Cluster::new(3).await;
     cluster.form(&[1, 2, 3]).await;
     let leader = cluster.wait_leader().await;
@@ -224,7 +234,7 @@ async fn a_graceful_stop_hands_the_leader_over() {
     stopping.node.shutdown().await;
     let next = cluster
         .leader()
-        .expect("someone leads as soon as the stop is through");
+        .expect("a new leader exists when the shutdown returns");
     assert_ne!(next, leader);
     assert_eq!(
         cluster.replica(next).status().term,
@@ -234,23 +244,23 @@ async fn a_graceful_stop_hands_the_leader_over() {
     cluster.put("a", "1").await.unwrap();
 }
 
-/// Commands of all writers.
+/// Results shared by all writers.
 #[derive(Default)]
-struct Written {
-    answered: AtomicU64,
+struct WriteStats {
+    succeeded: AtomicU64,
     failed: Mutex<Vec<ProposeError>>,
     stop: AtomicBool,
 }
 
-/// Proposes to whoever leads, one command after the other, until told to stop.
-async fn write_on(replicas: &[raft::Replica], writer: u64, written: &Written) {
+/// Proposes commands sequentially to the current leader until stopped.
+async fn run_writer(replicas: &[raft::Replica], writer: u64, written: &WriteStats) {
     while !written.stop.load(Ordering::Relaxed) {
         let Some(leader) = replicas.iter().find(|replica| replica.is_leader()) else {
             tokio::task::yield_now().await;
             continue;
         };
-        match leader.propose(put(&format!("w{writer}"), "x"), LIMIT).await {
-            Ok(_) => drop(written.answered.fetch_add(1, Ordering::Relaxed)),
+        match leader.propose(put(&format!("w{writer}"), "x"), TIMEOUT).await {
+            Ok(_) => drop(written.succeeded.fetch_add(1, Ordering::Relaxed)),
             Err(ProposeError::NotLeader { .. }) => tokio::task::yield_now().await,
             Err(error) => written.failed.lock().push(error),
         }
@@ -258,21 +268,21 @@ async fn write_on(replicas: &[raft::Replica], writer: u64, written: &Written) {
 }
 
 #[tokio::test]
-async fn a_transfer_leaves_no_command_of_unknown_fate() {
+async fn transfer_causes_no_unknown_outcomes() {
     let cluster = Cluster::new(3).await;
     cluster.form(&[1, 2, 3]).await;
-    let written = Written::default();
+    let written = WriteStats::default();
     let replicas: Vec<raft::Replica> = (1..=3).map(|n| cluster.replica(n)).collect();
-    let writers = (0..32).map(|writer| write_on(&replicas, writer, &written));
+    let writers = (0..32).map(|writer| run_writer(&replicas, writer, &written));
     let transfers = async {
         let mut moved = 0;
         for _ in 0..12 {
-            let before = written.answered.load(Ordering::Relaxed);
-            let more = || written.answered.load(Ordering::Relaxed) > before + 100;
-            eventually("the leader takes commands", more).await;
+            let before = written.succeeded.load(Ordering::Relaxed);
+            let more = || written.succeeded.load(Ordering::Relaxed) > before + 100;
+            eventually("the leader accepts proposals", more).await;
             let from = cluster.wait_leader().await;
-            let heir = replica_of(from % 3 + 1);
-            moved += u32::from(cluster.replica(from).transfer_leader(heir).await.is_ok());
+            let target = replica_of(from % 3 + 1);
+            moved += u32::from(cluster.replica(from).transfer_leader(target).await.is_ok());
         }
         written.stop.store(true, Ordering::Relaxed);
         moved
@@ -280,12 +290,12 @@ async fn a_transfer_leaves_no_command_of_unknown_fate() {
     let (_, moved) = tokio::join!(futures::future::join_all(writers), transfers);
     let failed = written.failed.lock();
     assert!(failed.is_empty(), "{failed:?}");
-    assert!(moved >= 6, "only {moved} of 12 transfers came about");
+    assert!(moved >= 6, "only {moved} of 12 transfers succeeded");
 }
 
 #[tokio::test]
-async fn nothing_is_transferred_while_an_entry_is_in_flight() {
-    let cluster = Cluster::slow_to_elect(3).await;
+async fn no_transfer_while_entry_is_in_flight() {
+    let cluster = Cluster::without_quick_elections(3).await;
     cluster.form(&[1, 2, 3]).await;
     let leader = cluster.wait_leader().await;
     let followers = [leader % 3 + 1, (leader + 1) % 3 + 1];
@@ -293,9 +303,9 @@ async fn nothing_is_transferred_while_an_entry_is_in_flight() {
     let replica = cluster.replica(leader);
     let term = replica.status().term;
     hold(true);
-    let proposed = replica.propose(put("a", "1"), LIMIT);
+    let proposed = replica.propose(put("a", "1"), TIMEOUT);
     let transferred = async {
-        eventually("it is in flight", || {
+        eventually("the entry is in flight", || {
             let status = replica.status();
             status.last_log > status.committed
         })
@@ -309,59 +319,62 @@ async fn nothing_is_transferred_while_an_entry_is_in_flight() {
         matches!(transferred, Err(MembershipError::Unknown(_))),
         "{transferred:?}"
     );
-    proposed.expect("it has waited only for the disks");
+    proposed.expect("the proposal commits once the disks sync");
     assert_eq!((replica.is_leader(), replica.status().term), (true, term));
 }
 
-/// Clients would wait for that: nothing is handed over to who does not get what is committed.
+/// A target must have all committed entries before the transfer, or clients would wait while it catches up.
 #[tokio::test]
-async fn nobody_hands_over_to_who_lacks_what_is_committed() {
-    let cluster = Cluster::slow_to_elect(3).await;
+async fn no_transfer_to_target_missing_committed_entries() {
+    let cluster = Cluster::without_quick_elections(3).await;
     cluster.form(&[1, 2, 3]).await;
     let leader = cluster.wait_leader().await;
-    let heir = leader % 3 + 1;
-    let (replica, target) = (cluster.replica(leader), replica_of(heir));
+    let target_node = leader % 3 + 1;
+    let (replica, target) = (cluster.replica(leader), replica_of(target_node));
     let term = replica.status().term;
-    cluster.disks[&heir].hold_sync(true);
-    cluster.put("a", "1").await.expect("two of three have it");
+    cluster.disks[&target_node].hold_sync(true);
+    cluster.put("a", "1").await.expect("a quorum has the entry");
     let refused = replica.transfer_leader(target).await;
     assert!(
         matches!(refused, Err(MembershipError::Lagging { lag: 1, .. })),
         "{refused:?}"
     );
     assert_eq!((replica.is_leader(), replica.status().term), (true, term));
-    cluster.disks[&heir].hold_sync(false);
-    changed(|| replica.transfer_leader(target)).await;
+    cluster.disks[&target_node].hold_sync(false);
+    retry_change(|| replica.transfer_leader(target)).await;
 }
 
-/// Three nodes, the leader and a follower whose process is gone, which the leader knows.
-async fn one_is_gone(timing: Timing) -> (Cluster, u64, u64) {
+/// Kills one follower of three nodes and waits until the leader detects it. Returns the cluster, the leader
+/// and the dead node.
+async fn with_dead_follower(timing: Timing) -> (Cluster, u64, u64) {
     let setup = Setup {
         timing,
         ..Setup::default()
     };
-    let mut cluster = Cluster::made(3, setup).await;
+    let mut cluster = Cluster::with_setup(3, setup).await;
     cluster.form(&[1, 2, 3]).await;
     cluster.put("before", "1").await.unwrap();
     let leader = cluster.wait_leader().await;
-    let gone = (1..=3).find(|n| *n != leader).unwrap();
-    cluster.kill(gone).await;
-    eventually("its end is noticed", || {
+    let dead = (1..=3).find(|n| *n != leader).unwrap();
+    cluster.kill(dead).await;
+    eventually("the failure is detected", || {
         let peers = cluster.node(leader).peers();
-        let peer = peers.iter().find(|peer| peer.node == NodeId(gone));
+        let peer = peers.iter().find(|peer| peer.node == NodeId(dead));
         peer.is_some_and(|peer| peer.state == PeerState::Dead)
     })
     .await;
-    assert!(!cluster.node(leader).is_connected(NodeId(gone)));
-    (cluster, leader, gone)
+    assert!(!cluster.node(leader).is_connected(NodeId(dead)));
+    (cluster, leader, dead)
 }
 
-/// The leader does not hand over to that node, says why, and leads on.
-async fn check_stays(cluster: &Cluster, leader: u64, to: u64, reason: &str) {
+/// Asserts that a transfer to `to` fails with `reason` and that the leader keeps its term.
+async fn assert_transfer_unreachable(cluster: &Cluster, leader: u64, to: u64, reason: &str) {
     let replica = cluster.replica(leader);
     let term = replica.status().term;
     match replica.transfer_leader(replica_of(to)).await {
-        Err(MembershipError::Unreachable { why, .. }) => assert!(why.contains(reason), "{why}"),
+        Err(MembershipError::Unreachable { reason: actual, .. }) => {
+            assert!(actual.contains(reason), "{actual}")
+        }
         other => panic!("{other:?}"),
     }
     cluster.put("after", "1").await.unwrap();
@@ -369,62 +382,62 @@ async fn check_stays(cluster: &Cluster, leader: u64, to: u64, reason: &str) {
     assert!(status.is_leader && status.term == term, "{status:?}");
 }
 
-/// Its log was level when it was last heard of, and whoever hands over to nobody leads no more.
+/// The target was caught up at last contact, but transferring to it would leave the group without a leader.
 #[tokio::test]
-async fn nobody_hands_over_to_a_node_that_is_gone() {
-    let (cluster, leader, gone) = one_is_gone(timing()).await;
-    check_stays(&cluster, leader, gone, "not connected").await;
+async fn no_transfer_to_dead_node() {
+    let (cluster, leader, dead) = with_dead_follower(timing()).await;
+    assert_transfer_unreachable(&cluster, leader, dead, "not connected").await;
 }
 
-/// Its node is back and connected, and opens one replica after the other: this one is not there yet.
+/// The target's node has restarted and is connected, but has not opened this replica yet.
 #[tokio::test]
-async fn nobody_hands_over_to_a_replica_that_is_not_open_yet() {
-    let (mut cluster, leader, starting) = one_is_gone(timing()).await;
+async fn no_transfer_to_unopened_replica() {
+    let (mut cluster, leader, starting) = with_dead_follower(timing()).await;
     cluster.boot(starting).await;
-    eventually("it is connected again", || {
+    eventually("the peer reconnects", || {
         cluster.node(leader).is_connected(NodeId(starting))
     })
     .await;
-    check_stays(&cluster, leader, starting, "not open").await;
+    assert_transfer_unreachable(&cluster, leader, starting, "not open").await;
     let target = replica_of(starting);
     cluster.node(starting).open(P, target).await.unwrap();
     let replica = cluster.replica(leader);
-    changed(|| replica.transfer_leader(target)).await;
+    retry_change(|| replica.transfer_leader(target)).await;
     assert!(cluster.replica(starting).is_leader());
 }
 
-/// So many entries may be missing, and it takes over; one more, and it is not asked to.
+/// At the lag limit the target is still probed. One entry more, and it is rejected as lagging.
 #[tokio::test]
-async fn who_lags_far_behind_is_not_handed_the_leadership() {
-    let (cluster, leader, gone) = one_is_gone(calm()).await;
-    let (replica, heir) = (cluster.replica(leader), replica_of(gone));
+async fn no_transfer_to_target_beyond_lag_limit() {
+    let (cluster, leader, dead) = with_dead_follower(relaxed_timing()).await;
+    let (replica, target) = (cluster.replica(leader), replica_of(dead));
     let lag = || {
         let status = replica.status();
-        status.last_log - status.matched[&heir]
+        status.last_log - status.matched[&target]
     };
     while lag() < TRANSFER_LAG_ENTRIES {
         cluster.put("k", "1").await.unwrap();
     }
     assert_eq!(lag(), TRANSFER_LAG_ENTRIES, "each put is an entry");
-    let asked = replica.transfer_leader(heir).await;
+    let result = replica.transfer_leader(target).await;
     assert!(
-        matches!(asked, Err(MembershipError::Unreachable { .. })),
-        "{asked:?}"
+        matches!(result, Err(MembershipError::Unreachable { .. })),
+        "{result:?}"
     );
     cluster.put("k", "2").await.unwrap();
-    let (replica, lag) = (heir, TRANSFER_LAG_ENTRIES + 1);
-    let refused = cluster.replica(leader).transfer_leader(heir).await;
+    let (replica, lag) = (target, TRANSFER_LAG_ENTRIES + 1);
+    let refused = cluster.replica(leader).transfer_leader(target).await;
     assert_eq!(refused, Err(MembershipError::Lagging { replica, lag }));
 }
 
-/// It does not know yet how far the logs of the others go.
+/// A new leader does not know its followers' match indexes yet.
 #[tokio::test]
-async fn a_new_leader_can_hand_over_at_once() {
+async fn new_leader_can_transfer_immediately() {
     let setup = Setup {
-        timing: patient(),
+        timing: no_timeout_timing(),
         ..Setup::default()
     };
-    let cluster = Cluster::made(3, setup).await;
+    let cluster = Cluster::with_setup(3, setup).await;
     cluster.form(&[1, 2, 3]).await;
     for n in 0..2 * TRANSFER_LAG_ENTRIES {
         cluster.put("k", &n.to_string()).await.unwrap();
@@ -435,53 +448,53 @@ async fn a_new_leader_can_hand_over_at_once() {
     }
 }
 
-/// Clients wait meanwhile. Once is enough: others may take the processors for a while.
+/// Clients wait during a transfer. One fast run is enough, because other processes may compete for CPU.
 #[tokio::test]
-async fn a_hand_over_to_who_has_everything_waits_for_nothing() {
+async fn transfer_to_caught_up_target_is_fast() {
     let setup = Setup {
-        timing: patient(),
+        timing: no_timeout_timing(),
         ..Setup::default()
     };
-    let cluster = Cluster::made(3, setup).await;
+    let cluster = Cluster::with_setup(3, setup).await;
     cluster.form(&[1, 2, 3]).await;
-    let deadline = Instant::now() + LIMIT;
+    let deadline = Instant::now() + TIMEOUT;
     for (from, to) in [(1, 2), (2, 1)].into_iter().cycle() {
         cluster.put("k", "1").await.unwrap();
-        let begun = Instant::now();
-        changed(|| async { cluster.replica(from).transfer_leader(replica_of(to)).await }).await;
-        let took = begun.elapsed();
-        if took < Duration::from_millis(150) {
+        let start = Instant::now();
+        retry_change(|| async { cluster.replica(from).transfer_leader(replica_of(to)).await }).await;
+        let elapsed = start.elapsed();
+        if elapsed < Duration::from_millis(150) {
             return;
         }
-        assert!(Instant::now() < deadline, "{took:?}");
+        assert!(Instant::now() < deadline, "{elapsed:?}");
     }
 }
 
-/// It was there when it was asked, and is not any more once the last entries are committed.
+/// The target passes the first probe, then dies while the in-flight entries commit.
 #[tokio::test]
-async fn nobody_hands_over_to_a_node_that_goes_while_entries_are_waited_for() {
+async fn no_transfer_if_target_dies_while_proposals_drain() {
     let setup = Setup {
-        timing: patient(),
+        timing: no_timeout_timing(),
         ..Setup::default()
     };
-    let mut cluster = Cluster::made(3, setup).await;
+    let mut cluster = Cluster::with_setup(3, setup).await;
     cluster.form(&[1, 2, 3]).await;
     let replica = cluster.replica(1);
     let term = replica.status().term;
     [2, 3].iter().for_each(|n| cluster.disks[n].hold_sync(true));
-    let (writer, heir) = (replica.clone(), replica.clone());
-    let written = tokio::spawn(async move { writer.propose(put("a", "1"), LIMIT).await });
-    eventually("it is in flight", || {
+    let (writer, transferrer) = (replica.clone(), replica.clone());
+    let written = tokio::spawn(async move { writer.propose(put("a", "1"), TIMEOUT).await });
+    eventually("the entry is in flight", || {
         let status = replica.status();
         status.last_log > status.committed
     })
     .await;
-    let mut moved = tokio::spawn(async move { heir.transfer_leader(replica_of(2)).await });
+    let mut moved = tokio::spawn(async move { transferrer.transfer_leader(replica_of(2)).await });
     let early = tokio::time::timeout(Duration::from_millis(500), &mut moved).await;
-    assert!(early.is_err(), "it waits for the entries");
+    assert!(early.is_err(), "the transfer must wait for in-flight entries");
     cluster.kill(2).await;
     cluster.disks[&3].hold_sync(false);
-    written.await.unwrap().expect("two of three have it");
+    written.await.unwrap().expect("a quorum has the entry");
     let refused = moved.await.unwrap();
     assert!(
         matches!(refused, Err(MembershipError::Unreachable { .. })),
@@ -491,39 +504,39 @@ async fn nobody_hands_over_to_a_node_that_goes_while_entries_are_waited_for() {
 }
 
 #[tokio::test]
-async fn the_leadership_goes_to_the_first_heir_that_takes_it() {
-    let (cluster, leader, gone) = one_is_gone(calm()).await;
-    let heir = (1..=3).find(|n| ![leader, gone].contains(n)).unwrap();
-    let heirs = [gone, heir, leader].map(replica_of);
-    cluster.replica(leader).hand_over(heirs).await;
-    assert!(cluster.replica(heir).is_leader());
+async fn leadership_goes_to_first_available_target() {
+    let (cluster, leader, dead) = with_dead_follower(relaxed_timing()).await;
+    let target = (1..=3).find(|n| ![leader, dead].contains(n)).unwrap();
+    let targets = [dead, target, leader].map(replica_of);
+    cluster.replica(leader).transfer_leader_to_any(targets).await;
+    assert!(cluster.replica(target).is_leader());
 }
 
-/// It has the entry, and the news that it is committed is on its way still: who was answered by the leader brings it.
+/// The follower has the entry but not the new commit index. It learns that from the leader's response.
 #[tokio::test]
-async fn a_follower_takes_its_leader_s_word_for_what_is_committed() {
-    let (cluster, links) = Cluster::linked(3, 3, patient()).await;
+async fn follower_applies_on_commit_hint() {
+    let (cluster, links) = Cluster::linked(3, 3, no_timeout_timing()).await;
     let (leader, follower) = (cluster.replica(1), cluster.replica(2));
     let hold = |on: bool| [1, 3].iter().for_each(|n| cluster.disks[n].hold_sync(on));
     hold(true);
     let writer = leader.clone();
-    let written = tokio::spawn(async move { writer.propose(put("a", "1"), LIMIT).await });
+    let written = tokio::spawn(async move { writer.propose(put("a", "1"), TIMEOUT).await });
     eventually("one of three has it", || {
         let status = leader.status();
         let matched = status.matched.get(&replica_of(2));
         status.last_log > status.committed && matched == Some(&status.last_log)
     })
     .await;
-    links.hold(1, 2);
+    links.stall(1, 2);
     hold(false);
-    let written = written.await.unwrap().expect("all have it");
+    let written = written.await.unwrap().expect("the entry commits");
     assert!(follower.status().applied < written.index);
     let point = ReadPoint {
         term: written.term,
         leader: written.leader,
         index: written.index,
     };
-    follower.wait_committed(point, LIMIT).await.unwrap();
+    follower.wait_committed(point, TIMEOUT).await.unwrap();
     assert_has(&follower, "a", "1");
     let later = ReadPoint {
         index: written.index + 1,
@@ -531,5 +544,5 @@ async fn a_follower_takes_its_leader_s_word_for_what_is_committed() {
     };
     let late = follower.wait_committed(later, Duration::from_millis(50)).await;
     assert!(matches!(late, Err(ReadError::Deadline(_))), "{late:?}");
-    links.mend_all();
+    links.heal_all();
 }

@@ -1,4 +1,5 @@
-//! Bugs of `docs/catalogue.md` that kept others from electing, or deposed a leader that was well.
+//! Regression tests for bugs in other systems that blocked elections or deposed a healthy leader. See
+//! `docs/testing.md`.
 
 use std::time::Duration;
 
@@ -10,49 +11,53 @@ fn others(one: u64) -> Vec<u64> {
     (1..=3).filter(|n| *n != one).collect()
 }
 
-/// hashicorp/raft 605: a leader that was cut off and met again by the only other node alive was refused by it, and neither
-/// was ever elected. Cut in both directions, and in each alone.
+/// hashicorp/raft 605: after a partition healed, the only other live node rejected the former leader, and
+/// neither was ever elected. Covers symmetric partitions and both asymmetric ones.
 #[tokio::test]
-async fn two_of_three_elect_again_whatever_was_cut_between_them() {
+async fn two_of_three_reelect_after_any_partition() {
     let (mut cluster, links) = Cluster::linked(3, 3, timing()).await;
     let dead = others(cluster.wait_leader().await)[0];
     cluster.kill(dead).await;
     for round in 0..6 {
         let leader = cluster.wait_leader().await;
-        cluster.put_surely("round", &round.to_string()).await;
+        cluster.put_with_retry("round", &round.to_string()).await;
         let other = others(leader).into_iter().find(|n| *n != dead).unwrap();
         if round % 3 != 1 {
-            links.hold(leader, other);
+            links.stall(leader, other);
         }
         if round % 3 != 2 {
-            links.hold(other, leader);
+            links.stall(other, leader);
         }
-        let alone = || {
+        let lost_quorum = || {
             let status = cluster.replica(leader).status();
-            let unheard = status.millis_since_quorum_ack.unwrap_or(u64::MAX);
-            !status.is_leader || unheard > 2 * timing().election_max_ms
+            let since_ack = status.millis_since_quorum_ack.unwrap_or(u64::MAX);
+            !status.is_leader || since_ack > 2 * timing().election_max_ms
         };
-        eventually("it is without its majority", alone).await;
-        links.mend_all();
-        let last = cluster.put_surely("round", "over").await;
+        eventually("the leader loses its quorum", lost_quorum).await;
+        links.heal_all();
+        let last = cluster.put_with_retry("round", "over").await;
         for n in [leader, other] {
-            cluster.replica(n).wait_applied(last.index, LIMIT).await.unwrap();
+            cluster
+                .replica(n)
+                .wait_applied(last.index, TIMEOUT)
+                .await
+                .unwrap();
         }
     }
 }
 
-/// canonical/raft 279: a node that lags and was restarted is one of the two that are left; it refuses nobody for ever, and
-/// does not lead. Nobody has evidence of a death: everything goes by time-outs.
+/// canonical/raft 279: one of the two surviving nodes lags and was restarted. It must neither block the
+/// election nor win it. Quick elections are disabled, so only timeouts apply.
 #[tokio::test]
-async fn a_lagging_node_that_was_restarted_lets_the_other_be_elected() {
-    let mut cluster = Cluster::slow_to_elect(3).await;
+async fn restarted_lagging_node_does_not_block_election() {
+    let mut cluster = Cluster::without_quick_elections(3).await;
     cluster.form(&[1, 2, 3]).await;
     for round in 0..3 {
         let leader = cluster.wait_leader().await;
         let (lagging, ahead) = (others(leader)[round % 2], others(leader)[(round + 1) % 2]);
         cluster.kill(lagging).await;
         for n in 0..20 {
-            cluster.put_surely(&format!("k{n}"), &round.to_string()).await;
+            cluster.put_with_retry(&format!("k{n}"), &round.to_string()).await;
         }
         cluster.kill(leader).await;
         if round == 2 {
@@ -61,38 +66,38 @@ async fn a_lagging_node_that_was_restarted_lets_the_other_be_elected() {
         }
         cluster.restart(lagging).await;
         assert_eq!(cluster.wait_leader().await, ahead);
-        let last = cluster.put_surely("after", "1").await;
+        let last = cluster.put_with_retry("after", "1").await;
         cluster.restart(leader).await;
         for n in 1..=3 {
             let replica = cluster.replica(n);
-            replica.wait_applied(last.index, LIMIT).await.unwrap();
+            replica.wait_applied(last.index, TIMEOUT).await.unwrap();
             assert_has(&replica, "k19", &round.to_string());
         }
     }
 }
 
-/// openraft: a heartbeat names what the leader has committed; a follower that does not hold it looked like one whose log
-/// went back. Here heartbeats come while a follower has fallen behind, and while it cannot sync what it is sent.
+/// openraft: a heartbeat referred to the leader's committed entry, and a follower without that entry looked
+/// as if its log had reverted. Here heartbeats reach a follower that is behind and cannot sync.
 #[tokio::test]
-async fn heartbeats_to_a_follower_whose_log_is_short_depose_nobody() {
-    let (mut cluster, _links) = Cluster::linked(3, 3, calm()).await;
+async fn heartbeats_to_lagging_follower_do_not_depose_leader() {
+    let (mut cluster, _links) = Cluster::linked(3, 3, relaxed_timing()).await;
     let leader = cluster.wait_leader().await;
     let term = cluster.replica(leader).status().term;
     let follower = others(leader)[0];
     for round in 0..4 {
         cluster.kill(follower).await;
         for n in 0..20 {
-            cluster.put_surely(&format!("k{n}"), &round.to_string()).await;
+            cluster.put_with_retry(&format!("k{n}"), &round.to_string()).await;
         }
         cluster.disks[&follower].hold_sync(true);
         cluster.restart(follower).await;
         let behind = cluster.replica(follower);
-        eventually("it hears the leader", || behind.leader().is_some()).await;
-        let leads = || cluster.replica(leader).is_leader() && behind.status().term == term;
-        holds_for("the leader leads", Duration::from_millis(500), leads).await;
+        eventually("the follower knows the leader", || behind.leader().is_some()).await;
+        let leading = || cluster.replica(leader).is_leader() && behind.status().term == term;
+        holds_for("the leader is stable", Duration::from_millis(500), leading).await;
         cluster.disks[&follower].hold_sync(false);
-        let last = cluster.put_surely("last", "1").await;
-        behind.wait_applied(last.index, LIMIT).await.unwrap();
+        let last = cluster.put_with_retry("last", "1").await;
+        behind.wait_applied(last.index, TIMEOUT).await.unwrap();
         for n in 1..=3 {
             let status = cluster.replica(n).status();
             assert_eq!((status.term, status.stopped), (term, None));
@@ -100,130 +105,134 @@ async fn heartbeats_to_a_follower_whose_log_is_short_depose_nobody() {
     }
 }
 
-/// openraft: an answer that came late took a leader's knowledge of a follower back. A new leader, which knows nothing of its
-/// followers, asks one that lacks much; the answers come late, and in heaps.
+/// openraft: a delayed response lowered a follower's match index. Here a new leader probes a follower that is
+/// far behind, and the responses arrive late and in bursts.
 #[tokio::test]
-async fn late_answers_of_a_follower_take_nothing_back() {
-    let (mut cluster, links) = Cluster::linked(3, 3, calm()).await;
+async fn delayed_responses_do_not_lower_match_index() {
+    let (mut cluster, links) = Cluster::linked(3, 3, relaxed_timing()).await;
     let first = cluster.wait_leader().await;
     let (leader, late) = (others(first)[0], others(first)[1]);
     for round in 0..3 {
         cluster.kill(late).await;
         for n in 0..100 {
-            cluster.put_surely(&format!("k{n}"), &round.to_string()).await;
+            cluster.put_with_retry(&format!("k{n}"), &round.to_string()).await;
         }
         let (from, to) = if round % 2 == 0 {
             (first, leader)
         } else {
             (leader, first)
         };
-        eventually("it leads", || cluster.leader() == Some(from)).await;
+        eventually("it is leader", || cluster.leader() == Some(from)).await;
         let before = cluster.replica(from);
-        changed(|| before.transfer_leader(replica_of(to))).await;
+        retry_change(|| before.transfer_leader(replica_of(to))).await;
         cluster.restart(late).await;
-        let (leads, behind) = (cluster.replica(to), cluster.replica(late));
-        let mut most = 0;
-        let mut goes_on = || {
-            let matched = leads
+        let (leading, behind) = (cluster.replica(to), cluster.replica(late));
+        let mut highest = 0;
+        let mut monotonic = || {
+            let matched = leading
                 .status()
                 .matched
                 .get(&replica_of(late))
                 .copied()
                 .unwrap_or(0);
-            let back = matched < most;
-            most = most.max(matched);
-            !back && leads.is_leader()
+            let regressed = matched < highest;
+            highest = highest.max(matched);
+            !regressed && leading.is_leader()
         };
         for _ in 0..10 {
-            links.hold(late, to);
-            holds_for("nothing goes back", Duration::from_millis(40), &mut goes_on).await;
-            cluster.put_surely("more", "1").await;
-            links.mend_all();
-            holds_for("nothing goes back", Duration::from_millis(10), &mut goes_on).await;
+            links.stall(late, to);
+            holds_for("match is monotonic", Duration::from_millis(40), &mut monotonic).await;
+            cluster.put_with_retry("more", "1").await;
+            links.heal_all();
+            holds_for("match is monotonic", Duration::from_millis(10), &mut monotonic).await;
         }
-        let last = cluster.put_surely("last", "1").await;
-        behind.wait_applied(last.index, LIMIT).await.unwrap();
-        holds_for("nothing goes back", Duration::from_millis(50), &mut goes_on).await;
+        let last = cluster.put_with_retry("last", "1").await;
+        behind.wait_applied(last.index, TIMEOUT).await.unwrap();
+        holds_for("match is monotonic", Duration::from_millis(50), &mut monotonic).await;
     }
 }
 
-/// A log of which something is damaged may have lost what its replica promised. It is not opened, so it votes for nobody,
-/// and one node of three that is left elects nobody.
+/// A corrupt log may have lost acknowledged entries or votes. The replica is not opened and cannot vote, so
+/// the one remaining node of three cannot elect a leader.
 #[tokio::test]
-async fn a_replica_whose_log_is_damaged_votes_no_more() {
+async fn replica_with_corrupt_log_does_not_vote() {
     let mut cluster = Cluster::new(3).await;
     cluster.form(&[1, 2, 3]).await;
     let leader = cluster.wait_leader().await;
-    let (damaged, left) = (others(leader)[0], others(leader)[1]);
+    let (corrupt, survivor) = (others(leader)[0], others(leader)[1]);
     for n in 0..20 {
-        cluster.put_surely(&format!("k{n}"), "1").await;
+        cluster.put_with_retry(&format!("k{n}"), "1").await;
     }
-    cluster.kill(damaged).await;
-    // Its state goes back to nothing, so that it must read its log.
-    cluster.disks[&damaged].crash(&mut |_| 0);
-    cluster.disks[&damaged].damage_entry(replica_of(damaged), 5);
-    cluster.boot(damaged).await;
+    cluster.kill(corrupt).await;
+    // Drop the unflushed state, so that the replica must replay its log.
+    cluster.disks[&corrupt].crash(&mut |_| 0);
+    cluster.disks[&corrupt].corrupt_entry(replica_of(corrupt), 5);
+    cluster.boot(corrupt).await;
     for _ in 0..2 {
-        let opened = cluster.node(damaged).open(P, replica_of(damaged)).await;
-        assert!(opened.is_err(), "it is damaged");
+        let opened = cluster.node(corrupt).open(P, replica_of(corrupt)).await;
+        assert!(opened.is_err(), "the log is corrupt");
     }
-    cluster.put_surely("without it", "1").await;
+    cluster.put_with_retry("without it", "1").await;
     cluster.kill(leader).await;
-    let replica = cluster.replica(left);
-    let alone = || !replica.is_leader() && cluster.node(damaged).replica(P).is_none();
+    let replica = cluster.replica(survivor);
+    let is_leaderless = || !replica.is_leader() && cluster.node(corrupt).replica(P).is_none();
     let time = Duration::from_millis(4 * timing().election_max_ms);
-    holds_for("nobody is elected", time, alone).await;
+    holds_for("no leader is elected", time, is_leaderless).await;
     cluster.restart(leader).await;
-    let last = cluster.put_surely("after", "1").await;
-    for n in [leader, left] {
+    let last = cluster.put_with_retry("after", "1").await;
+    for n in [leader, survivor] {
         let replica = cluster.replica(n);
-        replica.wait_applied(last.index, LIMIT).await.unwrap();
+        replica.wait_applied(last.index, TIMEOUT).await.unwrap();
         for key in ["k0", "k19", "without it"] {
             assert_has(&replica, key, "1");
         }
     }
-    // Under a new id it is filled again, and votes.
+    // A replacement with a new id catches up and becomes a voter.
     let fresh = ReplicaId(900);
     cluster
-        .node(damaged)
-        .remove(P, replica_of(damaged))
+        .node(corrupt)
+        .remove(P, replica_of(corrupt))
         .await
         .unwrap();
-    cluster.node(damaged).open(P, fresh).await.unwrap();
-    let leads = cluster.replica(cluster.wait_leader().await);
-    changed(|| leads.add_learner(fresh, types::NodeId(damaged))).await;
-    let voters = [replica_of(leader), replica_of(left), fresh];
-    changed(|| leads.set_voters(voters.into_iter().collect())).await;
-    changed(|| leads.remove_learner(replica_of(damaged))).await;
-    let filled = cluster.replica(damaged);
-    let last = cluster.put_surely("at last", "1").await;
-    filled.wait_applied(last.index, LIMIT).await.unwrap();
+    cluster.node(corrupt).open(P, fresh).await.unwrap();
+    let leading = cluster.replica(cluster.wait_leader().await);
+    retry_change(|| leading.add_learner(fresh, types::NodeId(corrupt))).await;
+    let voters = [replica_of(leader), replica_of(survivor), fresh];
+    retry_change(|| leading.set_voters(voters.into_iter().collect())).await;
+    retry_change(|| leading.remove_learner(replica_of(corrupt))).await;
+    let filled = cluster.replica(corrupt);
+    let last = cluster.put_with_retry("at last", "1").await;
+    filled.wait_applied(last.index, TIMEOUT).await.unwrap();
     assert_has(&filled, "k0", "1");
 }
 
-/// Nebula 3415, NuRaft 185: a vote was told before it was synced. Of the two that are left one cannot sync: neither its own
-/// vote nor the one it is asked for counts, whoever stands.
+/// Nebula 3415, NuRaft 185: a vote was sent before it was synced. Here one of the two survivors cannot sync,
+/// so its vote must not count, whether for itself or for the other.
 #[tokio::test]
-async fn a_vote_that_is_not_synced_elects_nobody() {
-    let (mut cluster, _links) = Cluster::linked(3, 3, calm()).await;
+async fn unsynced_vote_does_not_count() {
+    let (mut cluster, _links) = Cluster::linked(3, 3, relaxed_timing()).await;
     for round in 0..4 {
         let dead = cluster.wait_leader().await;
         let (slow, other) = (others(dead)[round % 2], others(dead)[(round + 1) % 2]);
-        cluster.put_surely("round", &round.to_string()).await;
+        cluster.put_with_retry("round", &round.to_string()).await;
         let term = cluster.replica(other).status().term;
         cluster.disks[&slow].hold_sync(true);
         cluster.kill(dead).await;
         if round == 0 {
-            let stood = || cluster.replica(other).status().term > term;
-            eventually("one stands", stood).await;
+            let campaigned = || cluster.replica(other).status().term > term;
+            eventually("a campaign starts", campaigned).await;
         }
-        let nobody = || cluster.leader().is_none();
-        holds_for("nobody leads", Duration::from_millis(500), nobody).await;
+        let no_leader = || cluster.leader().is_none();
+        holds_for("no leader", Duration::from_millis(500), no_leader).await;
         cluster.disks[&slow].hold_sync(false);
-        let last = cluster.put_surely("round", "over").await;
+        let last = cluster.put_with_retry("round", "over").await;
         cluster.restart(dead).await;
         for n in 1..=3 {
-            cluster.replica(n).wait_applied(last.index, LIMIT).await.unwrap();
+            cluster
+                .replica(n)
+                .wait_applied(last.index, TIMEOUT)
+                .await
+                .unwrap();
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A network that lets so many bytes through to one address on a connection, then cuts it or holds it up.
+//! A network that resets or stalls connections to one address after a given number of bytes.
 
 use std::io;
 use std::pin::Pin;
@@ -13,27 +13,27 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Interval, interval};
 
-/// Between looks at whether a connection may go on.
-const LOOK: Duration = Duration::from_millis(5);
+/// Interval at which a stalled connection checks whether it may continue.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// What is done to connections.
+/// The fault to inject, and its counters.
 #[derive(Default)]
 pub struct Rule {
-    /// To where; none: nothing is done.
+    /// The affected address. `None` disables the fault.
     pub target: Mutex<Option<String>>,
-    /// After how many bytes on one connection.
+    /// Bytes written on a connection before the fault applies.
     pub after: AtomicU64,
-    /// Connections still to be cut.
-    pub cuts: AtomicU64,
-    /// Whether what follows waits.
-    pub held: AtomicBool,
-    /// Whether something has waited.
+    /// Number of connections still to be reset.
+    pub resets: AtomicU64,
+    /// Whether writes stall once the threshold is reached.
+    pub stalled: AtomicBool,
+    /// Whether a write has stalled.
     pub waited: AtomicBool,
     /// Bytes written to the target.
     pub written: AtomicU64,
 }
 
-/// See the module.
+/// A TCP network that injects the given fault.
 pub struct Flaky(pub Arc<Rule>);
 
 #[async_trait]
@@ -43,26 +43,26 @@ impl Net for Flaky {
         if self.0.target.lock().as_deref() != Some(address) {
             return Ok(connection);
         }
-        let io = Watched {
+        let io = FlakyConnection {
             io: connection,
             rule: self.0.clone(),
             written: 0,
-            cut: false,
+            reset: false,
             wait: None,
         };
         Ok(Connection::new(io, address))
     }
 
-    async fn listen(&self, address: &str) -> io::Result<Box<dyn env::Listen>> {
+    async fn listen(&self, address: &str) -> io::Result<Box<dyn env::NetListener>> {
         TcpNet.listen(address).await
     }
 }
 
-struct Watched {
+struct FlakyConnection {
     io: Connection,
     rule: Arc<Rule>,
     written: u64,
-    cut: bool,
+    reset: bool,
     wait: Option<Interval>,
 }
 
@@ -70,40 +70,40 @@ fn broken() -> io::Error {
     io::Error::from(io::ErrorKind::ConnectionReset)
 }
 
-impl Watched {
-    fn poll_let(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+impl FlakyConnection {
+    fn poll_writable(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.written >= self.rule.after.load(Ordering::SeqCst) {
-            let one_less = |cuts: u64| cuts.checked_sub(1);
-            let cuts = &self.rule.cuts;
-            self.cut |= cuts
-                .fetch_update(Ordering::SeqCst, Ordering::SeqCst, one_less)
+            let decrement = |remaining: u64| remaining.checked_sub(1);
+            let remaining = &self.rule.resets;
+            self.reset |= remaining
+                .fetch_update(Ordering::SeqCst, Ordering::SeqCst, decrement)
                 .is_ok();
-            while !self.cut && self.rule.held.load(Ordering::SeqCst) {
+            while !self.reset && self.rule.stalled.load(Ordering::SeqCst) {
                 self.rule.waited.store(true, Ordering::SeqCst);
-                let look = self.wait.get_or_insert_with(|| interval(LOOK));
-                ready!(look.poll_tick(cx));
+                let ticker = self.wait.get_or_insert_with(|| interval(POLL_INTERVAL));
+                ready!(ticker.poll_tick(cx));
             }
         }
-        Poll::Ready(if self.cut { Err(broken()) } else { Ok(()) })
+        Poll::Ready(if self.reset { Err(broken()) } else { Ok(()) })
     }
 }
 
-impl AsyncRead for Watched {
+impl AsyncRead for FlakyConnection {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.cut {
+        if self.reset {
             return Poll::Ready(Err(broken()));
         }
         Pin::new(&mut self.io).poll_read(cx, buf)
     }
 }
 
-impl AsyncWrite for Watched {
+impl AsyncWrite for FlakyConnection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        ready!(self.poll_let(cx))?;
+        ready!(self.poll_writable(cx))?;
         let written = ready!(Pin::new(&mut self.io).poll_write(cx, buf))?;
         self.written += written as u64;
         self.rule.written.fetch_add(written as u64, Ordering::SeqCst);

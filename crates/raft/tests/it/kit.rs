@@ -1,4 +1,4 @@
-//! A cluster in one process: nodes over loopback, disks that outlive them.
+//! An in-process test cluster: nodes on loopback, with in-memory disks that survive restarts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use env::{Clock, Env};
 use machine::command::{Body, PutRequest, RangeRequest};
-use machine::query::{Ask, Told};
+use machine::query::{QueryKind, QueryResult};
 use machine::{Command, Outcome, Query};
 use parking_lot::Mutex;
 use proto::peer::{JoinReply, JoinRequest, Kind};
@@ -21,14 +21,13 @@ use storage::memory::MemoryDisk;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tonic::Status;
-pub use types::promise::assert_kept;
 use types::{BootId, ClusterId, Incarnation, NodeId, PartitionId, ReplicaId, Slot};
 
-use crate::copies::Copies;
-use crate::links::{Links, NoEvidence};
+use crate::checkpoints::StoreCounters;
+use crate::links::{Links, NoRefusalNet};
 
 pub const P: PartitionId = PartitionId(7);
-pub const LIMIT: Duration = Duration::from_secs(20);
+pub const TIMEOUT: Duration = Duration::from_secs(20);
 pub const NAMESPACE: u32 = 1;
 
 pub fn timing() -> Timing {
@@ -39,8 +38,8 @@ pub fn timing() -> Timing {
     }
 }
 
-/// Time-outs that do not come about because the machine is busy.
-pub fn calm() -> Timing {
+/// Election timeouts that are long enough not to expire on a busy machine.
+pub fn relaxed_timing() -> Timing {
     Timing {
         heartbeat_ms: 100,
         election_min_ms: 1500,
@@ -48,8 +47,8 @@ pub fn calm() -> Timing {
     }
 }
 
-/// Time-outs that do not come about: who leads was elected for another reason.
-pub fn patient() -> Timing {
+/// Election timeouts that never expire during a test, so any election has another cause.
+pub fn no_timeout_timing() -> Timing {
     Timing {
         heartbeat_ms: 1000,
         election_min_ms: 20_000,
@@ -74,10 +73,10 @@ fn replica_in(partition: PartitionId, n: u64) -> ReplicaId {
     }
 }
 
-pub struct Refuse;
+pub struct StubHandler;
 
 #[async_trait]
-impl RequestHandler for Refuse {
+impl RequestHandler for StubHandler {
     async fn handle(
         &self,
         _: NodeId,
@@ -108,9 +107,9 @@ impl RequestHandler for Refuse {
     }
 }
 
-/// What a listener heard.
+/// An apply listener that records its notifications.
 #[derive(Default)]
-pub struct Heard {
+pub struct RecordingListener {
     pub applied: AtomicU64,
     pub installed: AtomicU64,
     pub leaderships: Mutex<Vec<(Option<NodeId>, u64, bool)>>,
@@ -118,7 +117,7 @@ pub struct Heard {
     pub gaps: AtomicU64,
 }
 
-impl ApplyListener for Heard {
+impl ApplyListener for RecordingListener {
     fn applied(&self, _: PartitionId, index: u64, _: &Arc<Outcome>) {
         let before = self.applied.swap(index, Ordering::SeqCst);
         if before != 0 && before + 1 != index {
@@ -131,8 +130,8 @@ impl ApplyListener for Heard {
         self.installed.fetch_add(1, Ordering::SeqCst);
     }
 
-    fn leadership(&self, _: PartitionId, leader: Option<NodeId>, term: u64, mine: bool) {
-        self.leaderships.lock().push((leader, term, mine));
+    fn leadership_changed(&self, _: PartitionId, leader: Option<NodeId>, term: u64, is_leader: bool) {
+        self.leaderships.lock().push((leader, term, is_leader));
     }
 
     fn fatal(&self, _: PartitionId, text: &str) {
@@ -140,19 +139,19 @@ impl ApplyListener for Heard {
     }
 }
 
-/// What a cluster runs with.
+/// The configuration of a test cluster.
 pub struct Setup {
     pub env: Env,
     pub timing: Timing,
     pub retention: Retention,
-    /// If there are any, all connections go over them.
+    /// If set, all connections go through these fault-injecting links.
     pub links: Option<Links>,
-    /// Of single nodes.
+    /// Per-node clock overrides.
     pub clocks: BTreeMap<u64, Arc<dyn Clock>>,
-    /// Counts the copies of all states, if there is one.
-    pub copies: Option<Arc<Copies>>,
-    /// Of all nodes.
-    pub host: Arc<dyn RequestHandler>,
+    /// If set, counts the operations on all partition stores.
+    pub counters: Option<Arc<StoreCounters>>,
+    /// The request handler of all nodes.
+    pub handler: Arc<dyn RequestHandler>,
 }
 
 impl Default for Setup {
@@ -163,14 +162,14 @@ impl Default for Setup {
             retention: Retention::default(),
             links: None,
             clocks: BTreeMap::new(),
-            copies: None,
-            host: Arc::new(Refuse),
+            counters: None,
+            handler: Arc::new(StubHandler),
         }
     }
 }
 
-/// Logs are cut after a few entries, and nothing is kept.
-pub fn keeping_little() -> Retention {
+/// A policy that purges logs after a few entries and keeps none.
+pub fn minimal_retention() -> Retention {
     Retention {
         entries: 10,
         kept: 0,
@@ -179,18 +178,18 @@ pub fn keeping_little() -> Retention {
 }
 
 /// A running node.
-pub struct Running {
+pub struct RunningNode {
     pub node: Arc<Node>,
-    pub heard: Arc<Heard>,
+    pub events: Arc<RecordingListener>,
     serving: JoinHandle<()>,
 }
 
-/// Nodes 1.. on loopback, their disks kept while they are down.
+/// Nodes numbered from 1, on loopback. Their disks persist while they are down.
 pub struct Cluster {
     setup: Setup,
     addresses: BTreeMap<u64, String>,
     pub disks: BTreeMap<u64, Arc<MemoryDisk>>,
-    pub up: BTreeMap<u64, Running>,
+    pub up: BTreeMap<u64, RunningNode>,
     boots: u64,
 }
 
@@ -199,9 +198,9 @@ impl Cluster {
         Cluster::with(nodes, Env::production()).await
     }
 
-    /// Without quick elections.
-    pub async fn slow_to_elect(nodes: u64) -> Cluster {
-        let net = Arc::new(NoEvidence);
+    /// A cluster in which quick elections never trigger.
+    pub async fn without_quick_elections(nodes: u64) -> Cluster {
+        let net = Arc::new(NoRefusalNet);
         let env = Env {
             net,
             ..Env::production()
@@ -209,17 +208,17 @@ impl Cluster {
         Cluster::with(nodes, env).await
     }
 
-    /// Logs are cut after a few entries, and nothing is kept.
-    pub async fn keeping_little(nodes: u64) -> Cluster {
-        let retention = keeping_little();
+    /// A cluster that purges logs after a few entries and keeps none.
+    pub async fn minimal_retention(nodes: u64) -> Cluster {
+        let retention = minimal_retention();
         let setup = Setup {
             retention,
             ..Setup::default()
         };
-        Cluster::made(nodes, setup).await
+        Cluster::with_setup(nodes, setup).await
     }
 
-    /// Over links, with nodes `1..=voters` as voters.
+    /// A cluster with fault-injecting links and nodes `1..=voters` as voters.
     pub async fn linked(nodes: u64, voters: u64, timing: Timing) -> (Cluster, Links) {
         let links = Links::default();
         let setup = Setup {
@@ -227,7 +226,7 @@ impl Cluster {
             links: Some(links.clone()),
             ..Setup::default()
         };
-        let cluster = Cluster::made(nodes, setup).await;
+        let cluster = Cluster::with_setup(nodes, setup).await;
         cluster.form(&(1..=voters).collect::<Vec<_>>()).await;
         (cluster, links)
     }
@@ -237,10 +236,10 @@ impl Cluster {
             env,
             ..Setup::default()
         };
-        Cluster::made(nodes, setup).await
+        Cluster::with_setup(nodes, setup).await
     }
 
-    pub async fn made(nodes: u64, setup: Setup) -> Cluster {
+    pub async fn with_setup(nodes: u64, setup: Setup) -> Cluster {
         let mut cluster = Cluster {
             setup,
             addresses: BTreeMap::new(),
@@ -252,7 +251,7 @@ impl Cluster {
         for n in 1..=nodes {
             let listen = cluster.setup.env.net.listen("127.0.0.1:0").await.unwrap();
             if let Some(links) = &cluster.setup.links {
-                links.at(n, &listen.local_address());
+                links.register(n, &listen.local_address());
             }
             cluster.addresses.insert(n, listen.local_address());
             cluster.disks.insert(n, MemoryDisk::new());
@@ -267,7 +266,7 @@ impl Cluster {
     fn env_of(&self, n: u64) -> Env {
         let mut env = self.setup.env.clone();
         if let Some(links) = &self.setup.links {
-            env.net = links.of(n);
+            env.net = links.net_for(n);
         }
         if let Some(clock) = self.setup.clocks.get(&n) {
             env.clock = clock.clone();
@@ -275,7 +274,7 @@ impl Cluster {
         env
     }
 
-    async fn start(&mut self, n: u64, listen: Box<dyn env::Listen>) {
+    async fn start(&mut self, n: u64, listen: Box<dyn env::NetListener>) {
         self.boots += 1;
         let config = NodeConfig {
             node: NodeId(n),
@@ -289,13 +288,13 @@ impl Cluster {
             disk_reserve_bytes: 1 << 20,
             transfer_bytes_per_second: types::limits::TRANSFER_BYTES_PER_SECOND,
         };
-        let heard = Arc::new(Heard::default());
+        let events = Arc::new(RecordingListener::default());
         let disk = &self.disks[&n];
-        let fatal = heard.clone();
+        let fatal = events.clone();
         let log = disk.log(Arc::new(move |text: &str| {
             fatal.fatal.lock().push(text.to_owned())
         }));
-        let stores = match &self.setup.copies {
+        let stores = match &self.setup.counters {
             Some(copies) => copies.counted(disk.stores()),
             None => disk.stores(),
         };
@@ -304,8 +303,8 @@ impl Cluster {
             self.env_of(n),
             log,
             stores,
-            self.setup.host.clone(),
-            heard.clone(),
+            self.setup.handler.clone(),
+            events.clone(),
         );
         let node = node.await.unwrap();
         let service = node.peer_service();
@@ -326,22 +325,29 @@ impl Cluster {
             })
             .collect();
         node.set_peers(peers, Vec::new());
-        self.up.insert(n, Running { node, heard, serving });
+        self.up.insert(
+            n,
+            RunningNode {
+                node,
+                events,
+                serving,
+            },
+        );
     }
 
-    /// The process is gone at once; its disk stays as it is.
+    /// Crashes a node and leaves its disk as it is.
     pub async fn kill(&mut self, n: u64) {
         let running = self.up.remove(&n).unwrap();
         running.serving.abort();
-        running.node.abandon().await;
+        running.node.simulate_crash().await;
     }
 
-    /// Where a node listens.
+    /// The peer address of a node.
     pub fn address(&self, n: u64) -> String {
         self.addresses[&n].clone()
     }
 
-    /// Starts a node again on what its disk holds, and opens its replica if it had one.
+    /// Restarts a node from its disk and opens the replicas on it.
     pub async fn restart(&mut self, n: u64) {
         self.boot(n).await;
         let held = self.disks[&n].stores().list().unwrap();
@@ -350,9 +356,9 @@ impl Cluster {
         }
     }
 
-    /// Starts a node again, and opens nothing.
+    /// Restarts a node without opening any replica.
     pub async fn boot(&mut self, n: u64) {
-        let deadline = Instant::now() + LIMIT;
+        let deadline = Instant::now() + TIMEOUT;
         let listen = loop {
             match self.setup.env.net.listen(&self.addresses[&n]).await {
                 Ok(listen) => break listen,
@@ -371,25 +377,25 @@ impl Cluster {
         self.node(n).replica(P).unwrap()
     }
 
-    /// Founds partition `P` on the first node and adds voters on the others.
+    /// Bootstraps partition `P` on the first node and adds voters on the others.
     pub async fn form(&self, voters: &[u64]) {
         self.form_group(P, voters).await;
     }
 
-    /// The same of another partition.
+    /// Like `form`, for any partition.
     pub async fn form_group(&self, partition: PartitionId, voters: &[u64]) {
         let id = |n: u64| replica_in(partition, n);
         let first = self
             .node(voters[0])
-            .found(partition, id(voters[0]))
+            .bootstrap(partition, id(voters[0]))
             .await
             .unwrap();
-        eventually("the founder leads", || first.is_leader()).await;
+        eventually("the first replica is leader", || first.is_leader()).await;
         for n in &voters[1..] {
             self.join(&first, *n).await;
         }
         let ids: BTreeSet<_> = voters.iter().map(|n| id(*n)).collect();
-        changed(|| first.set_voters(ids.clone())).await;
+        retry_change(|| first.set_voters(ids.clone())).await;
         for n in voters {
             let replica = self.node(*n).replica(partition).unwrap();
             eventually("all know the voters", || {
@@ -399,12 +405,12 @@ impl Cluster {
         }
     }
 
-    /// Opens a replica on node `n` and makes it a learner that is caught up.
+    /// Opens a replica on node `n`, adds it as a learner and waits until it has caught up.
     pub async fn join(&self, leader: &Replica, n: u64) {
         let partition = leader.partition();
         let id = replica_in(partition, n);
         self.node(n).open(partition, id).await.unwrap();
-        changed(|| leader.add_learner(id, NodeId(n))).await;
+        retry_change(|| leader.add_learner(id, NodeId(n))).await;
         eventually("the learner catches up", || {
             let status = leader.status();
             let matched = status.matched.get(&id);
@@ -413,26 +419,27 @@ impl Cluster {
         .await;
     }
 
-    /// The node that leads `P` and knows it.
+    /// The node that considers itself the leader of `P` in the highest term.
     pub fn leader(&self) -> Option<u64> {
-        let leads = |running: &Running| running.node.replica(P).is_some_and(|replica| replica.is_leader());
-        let leading = self.up.iter().filter(|(_, running)| leads(running));
+        let is_leader =
+            |running: &RunningNode| running.node.replica(P).is_some_and(|replica| replica.is_leader());
+        let leading = self.up.iter().filter(|(_, running)| is_leader(running));
         leading
             .max_by_key(|(_, running)| running.node.replica(P).unwrap().status().term)
             .map(|(n, _)| *n)
     }
 
     pub async fn wait_leader(&self) -> u64 {
-        eventually("someone leads", || self.leader().is_some()).await;
+        eventually("a leader exists", || self.leader().is_some()).await;
         self.leader().unwrap()
     }
 
-    /// Puts through whoever leads, again only when it certainly did not happen.
+    /// Writes through the current leader. Retries only if the write certainly did not happen.
     pub async fn put(&self, key: &str, value: &str) -> Result<Proposed, ProposeError> {
-        let deadline = Instant::now() + LIMIT;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let result = match self.leader() {
-                Some(n) => self.replica(n).propose(put(key, value), LIMIT).await,
+                Some(n) => self.replica(n).propose(put(key, value), TIMEOUT).await,
                 None => Err(ProposeError::NotLeader { leader: None }),
             };
             match result {
@@ -445,12 +452,12 @@ impl Cluster {
     }
 }
 
-/// Runs a membership change until it is through.
-pub async fn changed<F>(mut change: impl FnMut() -> F)
+/// Retries a membership change until it succeeds.
+pub async fn retry_change<F>(mut change: impl FnMut() -> F)
 where
     F: Future<Output = Result<(), raft::MembershipError>>,
 {
-    let deadline = Instant::now() + LIMIT;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         match change().await {
             Ok(()) => return,
@@ -463,18 +470,18 @@ where
 }
 
 pub async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + LIMIT;
+    let deadline = Instant::now() + TIMEOUT;
     while !holds() {
-        assert!(Instant::now() < deadline, "never: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until: {what}");
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
 
-/// What must be so at every look for that long.
+/// Polls a condition for `time` and asserts that it always holds.
 pub async fn holds_for(what: &str, time: Duration, mut holds: impl FnMut() -> bool) {
     let end = Instant::now() + time;
     while Instant::now() < end {
-        assert!(holds(), "not any more: {what}");
+        assert!(holds(), "condition no longer holds: {what}");
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
@@ -497,15 +504,15 @@ pub fn put(key: &str, value: &str) -> Command {
     }))
 }
 
-/// What was acknowledged must be there.
+/// Asserts that an acknowledged write is present.
 #[track_caller]
 pub fn assert_has(replica: &Replica, key: &str, value: &str) {
     let found = get(replica, key);
-    let text = format_args!("{key} is {found:?}, and {value} was acknowledged");
-    assert_kept(found.as_deref() == Some(value), text);
+    let text = format_args!("{key} is {found:?}, but {value} was acknowledged");
+    assert!(found.as_deref() == Some(value), "{text}");
 }
 
-/// What a replica's own state says of a key.
+/// Reads a key from a replica's local state.
 pub fn get(replica: &Replica, key: &str) -> Option<String> {
     let range = RangeRequest {
         key: Bytes::from(key.to_owned()),
@@ -514,16 +521,16 @@ pub fn get(replica: &Replica, key: &str) -> Option<String> {
     let query = Query {
         slot: slot(),
         namespace: NAMESPACE,
-        ask: Some(Ask::Range(range)),
+        kind: Some(QueryKind::Range(range)),
         ..Query::default()
     };
     let store = replica.store();
-    let answer = machine::answer(&*store.latest(), &query).unwrap();
-    match answer.told {
-        Some(Told::Range(range)) => range
+    let response = machine::execute_query(&*store.latest(), &query).unwrap();
+    match response.result {
+        Some(QueryResult::Range(range)) => range
             .kvs
             .first()
             .map(|kv| String::from_utf8(kv.value.to_vec()).unwrap()),
-        told => panic!("{told:?}"),
+        other => panic!("{other:?}"),
     }
 }

@@ -1,8 +1,7 @@
-//! Links between nodes over loopback that hold what is sent, turn connections away, or lead them elsewhere; each
-//! direction alone.
+//! Fault-injecting loopback links that can stall, refuse or redirect traffic, separately for each direction.
 //!
-//! Whoever dials knows both ends, so a rule takes hold where a connection was dialled: writing there is the one
-//! direction, reading there is the other.
+//! Only the dialing side knows both ends of a connection, so rules are enforced there: its writes are one
+//! direction and its reads are the other.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,25 +16,25 @@ use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// What is wrong with a direction.
+/// A fault on one direction of a link.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Rule {
-    /// What is sent waits.
-    Held,
-    /// Connections break and new ones are refused.
+    /// Traffic is stalled.
+    Stalled,
+    /// Existing connections are reset and new ones are refused.
     Refused,
-    /// New connections end up at another address.
-    Elsewhere(String),
+    /// New connections are redirected to this address.
+    Redirected(String),
 }
 
 #[derive(Default)]
 struct State {
-    /// Who listens where.
-    homes: BTreeMap<String, u64>,
+    /// The node id for each address.
+    nodes: BTreeMap<String, u64>,
     rules: BTreeMap<(u64, u64), Rule>,
-    /// How often the connections from one to the other were broken.
+    /// How often the connections of each direction have been reset.
     breaks: BTreeMap<(u64, u64), u64>,
-    /// Whoever may wait for a change.
+    /// Tasks to wake when a rule changes.
     waiting: Vec<Weak<AtomicWaker>>,
 }
 
@@ -44,48 +43,48 @@ struct State {
 pub struct Links(Arc<Mutex<State>>);
 
 impl Links {
-    /// A node listens there.
-    pub fn at(&self, node: u64, address: &str) {
-        self.0.lock().homes.insert(address.to_owned(), node);
+    /// Registers a node's address.
+    pub fn register(&self, node: u64, address: &str) {
+        self.0.lock().nodes.insert(address.to_owned(), node);
     }
 
-    /// The network as one node has it.
-    pub fn of(&self, node: u64) -> Arc<dyn Net> {
+    /// The network as seen by one node.
+    pub fn net_for(&self, node: u64) -> Arc<dyn Net> {
         Arc::new(LinkedNet {
             node,
             links: self.clone(),
         })
     }
 
-    /// From now on what `from` sends to `to` waits.
-    pub fn hold(&self, from: u64, to: u64) {
-        self.set((from, to), Some(Rule::Held));
+    /// Stalls traffic from `from` to `to`.
+    pub fn stall(&self, from: u64, to: u64) {
+        self.set((from, to), Some(Rule::Stalled));
     }
 
-    /// The same in both directions.
-    pub fn cut(&self, a: u64, b: u64) {
-        self.hold(a, b);
-        self.hold(b, a);
+    /// Stalls traffic in both directions.
+    pub fn partition(&self, a: u64, b: u64) {
+        self.stall(a, b);
+        self.stall(b, a);
     }
 
-    /// Connections that `from` has made to `to` break, and new ones are refused.
+    /// Resets the connections that `from` dialed to `to`, and refuses new ones.
     pub fn refuse(&self, from: u64, to: u64) {
         *self.0.lock().breaks.entry((from, to)).or_default() += 1;
         self.set((from, to), Some(Rule::Refused));
     }
 
-    /// New connections of `from` to `to` are made to that address.
-    pub fn lead(&self, from: u64, to: u64, address: &str) {
-        self.set((from, to), Some(Rule::Elsewhere(address.to_owned())));
+    /// Redirects new connections from `from` to `to` to `address`.
+    pub fn redirect(&self, from: u64, to: u64, address: &str) {
+        self.set((from, to), Some(Rule::Redirected(address.to_owned())));
     }
 
-    /// All is well from `from` to `to`.
-    pub fn mend(&self, from: u64, to: u64) {
+    /// Removes the fault from `from` to `to`.
+    pub fn heal(&self, from: u64, to: u64) {
         self.set((from, to), None);
     }
 
-    /// All is well.
-    pub fn mend_all(&self) {
+    /// Removes all faults.
+    pub fn heal_all(&self) {
         self.change(|state| state.rules.clear());
     }
 
@@ -114,23 +113,23 @@ impl Links {
         waker
     }
 
-    fn is_held(&self, link: (u64, u64)) -> bool {
-        self.0.lock().rules.get(&link) == Some(&Rule::Held)
+    fn is_stalled(&self, link: (u64, u64)) -> bool {
+        self.0.lock().rules.get(&link) == Some(&Rule::Stalled)
     }
 
     fn breaks(&self, link: (u64, u64)) -> u64 {
         self.0.lock().breaks.get(&link).copied().unwrap_or(0)
     }
 
-    /// Where a connection leads, as soon as both directions let it through.
-    fn way(&self, link: (u64, u64), address: &str) -> Poll<io::Result<String>> {
-        let back = (link.1, link.0);
+    /// Resolves the address to connect to, once neither direction is stalled.
+    fn route(&self, link: (u64, u64), address: &str) -> Poll<io::Result<String>> {
+        let reverse = (link.1, link.0);
         let rule = self.0.lock().rules.get(&link).cloned();
         match rule {
             Some(Rule::Refused) => Poll::Ready(Err(io::Error::from(io::ErrorKind::ConnectionRefused))),
-            Some(Rule::Held) => Poll::Pending,
-            Some(Rule::Elsewhere(other)) => Poll::Ready(Ok(other)),
-            None if self.is_held(back) => Poll::Pending,
+            Some(Rule::Stalled) => Poll::Pending,
+            Some(Rule::Redirected(other)) => Poll::Ready(Ok(other)),
+            None if self.is_stalled(reverse) => Poll::Pending,
             None => Poll::Ready(Ok(address.to_owned())),
         }
     }
@@ -144,21 +143,21 @@ struct LinkedNet {
 #[async_trait]
 impl Net for LinkedNet {
     async fn connect(&self, address: &str, limit: Duration) -> io::Result<Connection> {
-        let home = self.links.0.lock().homes.get(address).copied();
-        let Some(to) = home else {
+        let node = self.links.0.lock().nodes.get(address).copied();
+        let Some(to) = node else {
             return TcpNet.connect(address, limit).await;
         };
         let link = (self.node, to);
         let (reader, writer) = (self.links.waker(), self.links.waker());
         let breaks = self.links.breaks(link);
-        let way = std::future::poll_fn(|cx| {
+        let route = std::future::poll_fn(|cx| {
             reader.register(cx.waker());
-            self.links.way(link, address)
+            self.links.route(link, address)
         });
-        let way = tokio::time::timeout(limit, way).await;
-        let way = way.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "no answer in time"))??;
+        let route = tokio::time::timeout(limit, route).await;
+        let route = route.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "connect timed out"))??;
         let linked = Linked {
-            io: TcpNet.connect(&way, limit).await?,
+            io: TcpNet.connect(&route, limit).await?,
             link,
             breaks,
             links: self.links.clone(),
@@ -168,14 +167,14 @@ impl Net for LinkedNet {
         Ok(Connection::new(linked, address))
     }
 
-    async fn listen(&self, address: &str) -> io::Result<Box<dyn env::Listen>> {
+    async fn listen(&self, address: &str) -> io::Result<Box<dyn env::NetListener>> {
         TcpNet.listen(address).await
     }
 }
 
 struct Linked {
     io: Connection,
-    /// Who dialled whom.
+    /// The dialing node and the dialed node.
     link: (u64, u64),
     breaks: u64,
     links: Links,
@@ -201,7 +200,7 @@ impl AsyncRead for Linked {
         self.reader.register(cx.waker());
         self.check()?;
         let (from, to) = self.link;
-        if self.links.is_held((to, from)) {
+        if self.links.is_stalled((to, from)) {
             return Poll::Pending;
         }
         Pin::new(&mut self.io).poll_read(cx, buf)
@@ -212,7 +211,7 @@ impl AsyncWrite for Linked {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         self.writer.register(cx.waker());
         self.check()?;
-        if self.links.is_held(self.link) {
+        if self.links.is_stalled(self.link) {
             return Poll::Pending;
         }
         Pin::new(&mut self.io).poll_write(cx, buf)
@@ -228,18 +227,18 @@ impl AsyncWrite for Linked {
     }
 }
 
-/// A network on which a refused connection looks like one that nobody answers: no evidence of death, hence no quick
-/// elections.
-pub struct NoEvidence;
+/// A network that reports refused connections as timeouts. The failure detector then finds no evidence, so
+/// there are no quick elections.
+pub struct NoRefusalNet;
 
 #[async_trait]
-impl Net for NoEvidence {
+impl Net for NoRefusalNet {
     async fn connect(&self, address: &str, limit: Duration) -> io::Result<env::Connection> {
         let connected = TcpNet.connect(address, limit).await;
         connected.map_err(|error| io::Error::new(io::ErrorKind::TimedOut, error))
     }
 
-    async fn listen(&self, address: &str) -> io::Result<Box<dyn env::Listen>> {
+    async fn listen(&self, address: &str) -> io::Result<Box<dyn env::NetListener>> {
         TcpNet.listen(address).await
     }
 }

@@ -1,14 +1,14 @@
-//! Tests of the raft crate over real stores and a real loopback network.
+//! Integration tests of the raft crate, over real stores and a loopback network.
 #![allow(clippy::unwrap_used)]
 
-mod beginning;
-mod catalogue;
+mod batching;
+mod bootstrap;
+mod checkpoints;
 mod cluster;
-mod copies;
 mod elections;
 mod flaky;
-mod gather;
 mod kit;
+mod known_bugs;
 mod links;
 mod members;
 mod offers;
@@ -19,8 +19,8 @@ mod requests;
 mod rocks;
 mod search;
 mod single;
+mod storage_errors;
 mod suite;
 mod traffic;
 mod transfer;
-mod trouble;
-mod wall;
+mod wall_clock;

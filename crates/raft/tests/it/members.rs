@@ -1,4 +1,4 @@
-//! Bugs of `docs/catalogue.md` about majorities and members: what counts, what is believed, who may read.
+//! Regression tests for quorum and membership bugs in other systems. See `docs/testing.md`.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -11,27 +11,27 @@ use crate::kit::*;
 use crate::links::Links;
 use crate::traffic::Traffic;
 
-/// On how many synced disks an entry is.
+/// The number of disks that have synced an entry.
 fn copies(cluster: &Cluster, index: u64) -> usize {
     let holds = |n: &u64| cluster.disks[n].entry(replica_of(*n), index, true).is_some();
     (1..=5).filter(holds).count()
 }
 
-/// openraft 1802: acknowledgements of a voter that was ahead already made a majority of five. One or two voters acknowledge
-/// one entry after the other, while the disks of the rest (the leader's among them, or not) sync nothing.
+/// openraft 1802: repeated acknowledgements from one voter added up to a majority of five. Here one or two
+/// followers acknowledge entry after entry while the other disks, with or without the leader's, do not sync.
 #[tokio::test]
 async fn no_acknowledgement_counts_twice_towards_a_majority() {
-    let cluster = Cluster::linked(5, 5, calm()).await.0;
+    let cluster = Cluster::linked(5, 5, relaxed_timing()).await.0;
     let leader = cluster.wait_leader().await;
     let followers: Vec<u64> = (1..=5).filter(|n| *n != leader).collect();
     let f = |n: usize| followers[n % 4];
     for round in 0..8 {
-        // Two disks sync: the leader's and another, or two others.
+        // Two disks sync: either the leader's and one follower's, or two followers'.
         let mut held = vec![f(round), f(round + 1)];
         held.push(if round < 4 { f(round + 2) } else { leader });
         let status = cluster.replica(leader).status();
         let settled = status.last_log;
-        eventually("nothing is on its way", || {
+        eventually("nothing is in flight", || {
             cluster.replica(leader).status().committed >= settled
         })
         .await;
@@ -44,13 +44,18 @@ async fn no_acknowledgement_counts_twice_towards_a_majority() {
         let last = cluster.replica(leader).status().last_log;
         assert!(last > settled + 1, "some entries: {settled} to {last}");
         let acking: Vec<u64> = followers.iter().copied().filter(|n| !held.contains(n)).collect();
-        eventually("who can has acknowledged all", || {
+        eventually("the syncing followers acknowledge everything", || {
             let matched = cluster.replica(leader).status().matched;
             acking.iter().all(|n| matched.get(&replica_of(*n)) == Some(&last))
         })
         .await;
-        let nothing = || (1..=5).all(|n| cluster.replica(n).status().committed <= settled);
-        holds_for("nothing is committed", Duration::from_millis(50), nothing).await;
+        let nothing_committed = || (1..=5).all(|n| cluster.replica(n).status().committed <= settled);
+        holds_for(
+            "nothing is committed",
+            Duration::from_millis(50),
+            nothing_committed,
+        )
+        .await;
         assert_eq!(copies(&cluster, last), 2);
         // A third disk is enough.
         cluster.disks[&held[2]].hold_sync(false);
@@ -61,50 +66,54 @@ async fn no_acknowledgement_counts_twice_towards_a_majority() {
         assert!((settled + 1..=last).all(|index| copies(&cluster, index) >= 3));
         held.iter().for_each(|n| cluster.disks[n].hold_sync(false));
     }
-    let last = cluster.put_surely("last", "1").await;
+    let last = cluster.put_with_retry("last", "1").await;
     for n in 1..=5 {
-        cluster.replica(n).wait_applied(last.index, LIMIT).await.unwrap();
+        cluster
+            .replica(n)
+            .wait_applied(last.index, TIMEOUT)
+            .await
+            .unwrap();
     }
 }
 
-/// Members as a replica knows them.
+/// The voters and learners according to a replica.
 fn members(replica: &Replica) -> (BTreeSet<ReplicaId>, BTreeSet<ReplicaId>) {
     let status = replica.status();
     let ids = |all: Vec<(ReplicaId, NodeId)>| all.into_iter().map(|(id, _)| id).collect();
     (ids(status.voters), ids(status.learners))
 }
 
-fn cut_off(links: &Links, these: &[u64], rest: &[u64]) {
-    for one in these {
-        rest.iter().for_each(|other| links.cut(*one, *other));
+fn partition_nodes(links: &Links, group: &[u64], rest: &[u64]) {
+    for one in group {
+        rest.iter().for_each(|other| links.partition(*one, *other));
     }
 }
 
-/// openraft 1808, ScyllaDB 9551: a leader that is cut off appends members that are never committed, and a follower takes
-/// them; the rest elects, cuts its log, and sends both a state whose members are older. Theirs are the cluster's again,
-/// after a restart as well.
+/// openraft 1808, ScyllaDB 9551: a partitioned leader appends a membership that never commits, and one
+/// follower receives it. The majority elects a leader, purges its log and sends both a snapshot with an older
+/// membership. Both must adopt that membership, also after a restart.
 #[tokio::test]
-async fn members_that_were_never_committed_go_when_a_state_is_copied() {
+async fn snapshot_replaces_uncommitted_membership() {
     let links = Links::default();
     let setup = Setup {
-        retention: keeping_little(),
+        retention: minimal_retention(),
         links: Some(links.clone()),
         ..Setup::default()
     };
-    let mut cluster = Cluster::made(5, setup).await;
+    let mut cluster = Cluster::with_setup(5, setup).await;
     cluster.form(&[1, 2, 3, 4, 5]).await;
     let old = cluster.wait_leader().await;
     let mut rest: Vec<u64> = (1..=5).filter(|n| *n != old).collect();
     let follower = rest.remove(0);
-    let nobody = ReplicaId(900);
-    cut_off(&links, &[old, follower], &rest);
-    let (leads, follows) = (cluster.replica(old), cluster.replica(follower));
+    let uncommitted = ReplicaId(900);
+    partition_nodes(&links, &[old, follower], &rest);
+    let (leading, following) = (cluster.replica(old), cluster.replica(follower));
     tokio::select! {
-        changed = leads.add_learner(nobody, NodeId(9)) => panic!("by two of five: {changed:?}"),
-        () = eventually("the follower takes it", || members(&follows).1.contains(&nobody)) => {}
+        changed = leading.add_learner(uncommitted, NodeId(9)) => panic!("committed by two of five: {changed:?}"),
+        () = eventually("the follower appends it", || members(&following).1.contains(&uncommitted)) => {}
     }
-    let stale = follows.status().last_log.max(leads.status().last_log);
-    eventually("the rest elects", || {
+    let stale = following.status().last_log.max(leading.status().last_log);
+    eventually("the majority elects a leader", || {
         cluster.leader().is_some_and(|leader| rest.contains(&leader))
     })
     .await;
@@ -113,71 +122,78 @@ async fn members_that_were_never_committed_go_when_a_state_is_copied() {
     while cluster.disks[&leader].purged(replica_of(leader)) <= stale {
         written += 1;
         assert!(written < 50_000, "the log is never purged");
-        cluster.put_surely(&format!("k{}", written % 20), "1").await;
+        cluster.put_with_retry(&format!("k{}", written % 20), "1").await;
     }
-    drop((leads, follows));
-    links.mend_all();
-    let last = cluster.put_surely("last", "1").await;
+    drop((leading, following));
+    links.heal_all();
+    let last = cluster.put_with_retry("last", "1").await;
     let voters: BTreeSet<ReplicaId> = (1..=5).map(replica_of).collect();
     for n in [old, follower] {
-        cluster.replica(n).wait_applied(last.index, LIMIT).await.unwrap();
-        let installed = cluster.up[&n].heard.installed.load(Ordering::SeqCst);
-        assert!(installed > 0, "the state was copied to node {n}");
+        cluster
+            .replica(n)
+            .wait_applied(last.index, TIMEOUT)
+            .await
+            .unwrap();
+        let installed = cluster.up[&n].events.installed.load(Ordering::SeqCst);
+        assert!(installed > 0, "node {n} installed a snapshot");
         assert_eq!(members(&cluster.replica(n)), (voters.clone(), BTreeSet::new()));
         cluster.kill(n).await;
         cluster.restart(n).await;
         assert_eq!(members(&cluster.replica(n)), (voters.clone(), BTreeSet::new()));
     }
-    // Majorities are counted among them: any three are one.
+    // Quorums follow the restored membership: any three nodes form one.
     for n in [rest[0], rest[1]] {
         cluster.kill(n).await;
     }
-    cluster.put_surely("with three", "1").await;
+    cluster.put_with_retry("with three", "1").await;
 }
 
-/// openraft 1810: a leader whose replication to a member hung froze while members changed.
+/// openraft 1810: a leader froze during a membership change if its replication to one member hung.
 #[tokio::test]
-async fn a_member_that_hangs_while_members_change_holds_nobody_up() {
-    let (cluster, links) = Cluster::linked(4, 3, calm()).await;
+async fn hung_member_does_not_block_membership_change() {
+    let (cluster, links) = Cluster::linked(4, 3, relaxed_timing()).await;
     let leader = cluster.wait_leader().await;
     let hangs = (1..=3).find(|n| *n != leader).unwrap();
     let rest: Vec<u64> = (1..=4).filter(|n| *n != hangs).collect();
     let left: Vec<u64> = rest.iter().copied().filter(|n| *n < 4).collect();
-    let leads = cluster.replica(leader);
+    let leading = cluster.replica(leader);
     let (traffic, all) = (Traffic::default(), left.iter().map(|n| cluster.replica(*n)));
     let all: Vec<Replica> = all.collect();
     let change = async {
-        traffic.more(50).await;
-        cut_off(&links, &[hangs], &rest);
-        traffic.more(50).await;
-        cluster.join(&leads, 4).await;
-        traffic.more(50).await;
+        traffic.wait_for_writes(50).await;
+        partition_nodes(&links, &[hangs], &rest);
+        traffic.wait_for_writes(50).await;
+        cluster.join(&leading, 4).await;
+        traffic.wait_for_writes(50).await;
         let voters: BTreeSet<ReplicaId> = rest.iter().map(|n| replica_of(*n)).collect();
-        changed(|| leads.set_voters(voters.clone())).await;
-        traffic.more(50).await;
-        changed(|| leads.remove_learner(replica_of(hangs))).await;
-        traffic.more(50).await;
+        retry_change(|| leading.set_voters(voters.clone())).await;
+        traffic.wait_for_writes(50).await;
+        retry_change(|| leading.remove_learner(replica_of(hangs))).await;
+        traffic.wait_for_writes(50).await;
         let read = traffic.reads.load(Ordering::SeqCst);
-        eventually("reads go on", || traffic.reads.load(Ordering::SeqCst) > read + 50).await;
+        eventually("reads continue", || {
+            traffic.reads.load(Ordering::SeqCst) > read + 50
+        })
+        .await;
         traffic.stop();
     };
-    tokio::join!(traffic.go_on(&all), change);
-    assert!(leads.is_leader());
+    tokio::join!(traffic.run(&all), change);
+    assert!(leading.is_leader());
     let longest = *traffic.longest.lock();
     assert!(
         longest < Duration::from_millis(1500),
-        "writes stood still for {longest:?}"
+        "writes stalled for {longest:?}"
     );
     let expected: BTreeSet<ReplicaId> = rest.iter().map(|n| replica_of(*n)).collect();
-    assert_eq!(members(&leads), (expected, BTreeSet::new()));
+    assert_eq!(members(&leading), (expected, BTreeSet::new()));
 }
 
-/// Does what only a leader does, by whoever leads.
-async fn by_the_leader<F>(cluster: &Cluster, what: &str, change: impl Fn(Replica) -> F)
+/// Retries a membership change on the current leader until it succeeds.
+async fn retry_on_leader<F>(cluster: &Cluster, what: &str, change: impl Fn(Replica) -> F)
 where
     F: Future<Output = Result<(), raft::MembershipError>>,
 {
-    let deadline = tokio::time::Instant::now() + LIMIT;
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
     loop {
         let leader = cluster.replica(cluster.wait_leader().await);
         match change(leader).await {
@@ -188,10 +204,10 @@ where
     }
 }
 
-/// TiKV 18570: a replica that was just removed served a read. The leader removes itself, three times, while clients read
-/// through every replica that ever was.
+/// TiKV 18570: a replica that had just been removed served a read. Here the leader removes itself three times
+/// while clients read through all current and former replicas.
 #[tokio::test]
-async fn reads_while_leaders_are_removed_are_never_stale() {
+async fn reads_are_not_stale_during_leader_removal() {
     let cluster = Cluster::new(6).await;
     cluster.form(&[1, 2, 3]).await;
     for n in 4..=6 {
@@ -203,105 +219,105 @@ async fn reads_while_leaders_are_removed_are_never_stale() {
     let mut removed = Vec::new();
     let moves = async {
         for fresh in 4..=6 {
-            traffic.more(50).await;
+            traffic.wait_for_writes(50).await;
             let add =
                 |leader: Replica| async move { leader.add_learner(replica_of(fresh), NodeId(fresh)).await };
-            by_the_leader(&cluster, "add", add).await;
+            retry_on_leader(&cluster, "add", add).await;
             let last = cluster.replica(cluster.wait_leader().await).status().last_log;
-            cluster.replica(fresh).wait_applied(last, LIMIT).await.unwrap();
-            let gone = cluster.wait_leader().await;
-            voters.remove(&gone);
+            cluster.replica(fresh).wait_applied(last, TIMEOUT).await.unwrap();
+            let old_leader = cluster.wait_leader().await;
+            voters.remove(&old_leader);
             voters.insert(fresh);
             let ids: BTreeSet<ReplicaId> = voters.iter().map(|n| replica_of(*n)).collect();
-            by_the_leader(&cluster, "voters", |leader| {
+            retry_on_leader(&cluster, "voters", |leader| {
                 let ids = ids.clone();
                 async move { leader.set_voters(ids).await }
             })
             .await;
-            let remove = |leader: Replica| async move { leader.remove_learner(replica_of(gone)).await };
-            by_the_leader(&cluster, "remove", remove).await;
-            removed.push(gone);
-            eventually("another leads", || {
+            let remove = |leader: Replica| async move { leader.remove_learner(replica_of(old_leader)).await };
+            retry_on_leader(&cluster, "remove", remove).await;
+            removed.push(old_leader);
+            eventually("the leader changes", || {
                 cluster.leader().is_some_and(|leader| voters.contains(&leader))
             })
             .await;
-            traffic.more(50).await;
+            traffic.wait_for_writes(50).await;
         }
         traffic.stop();
     };
-    tokio::join!(traffic.go_on(&all), moves);
+    tokio::join!(traffic.run(&all), moves);
     assert!(traffic.reads.load(Ordering::SeqCst) > 0);
     for n in removed {
         let replica = cluster.replica(n);
         let read = replica.read_index(Duration::from_millis(100)).await;
         assert!(read.is_err(), "a removed replica was read: {read:?}");
-        // Somebody still holds it, so its state is not deleted yet; it is stopped all the same.
+        // Deletion fails because the store is still referenced, but the replica is stopped.
         assert!(cluster.node(n).remove(P, replica_of(n)).await.is_err());
-        assert!(replica.read_index(LIMIT).await.is_err());
-        assert!(replica.wait_applied(u64::MAX, LIMIT).await.is_err());
+        assert!(replica.read_index(TIMEOUT).await.is_err());
+        assert!(replica.wait_applied(u64::MAX, TIMEOUT).await.is_err());
     }
 }
 
-/// The same of a leader that was removed while it was cut off, and wakes up.
+/// The same bug, for a leader that is removed during a partition and then reconnects.
 #[tokio::test]
-async fn a_leader_that_was_removed_while_it_was_cut_off_serves_no_read() {
+async fn leader_removed_during_partition_serves_no_reads() {
     let (cluster, links) = Cluster::linked(3, 3, timing()).await;
-    cluster.put_surely("a", "old").await;
+    cluster.put_with_retry("a", "old").await;
     let old = cluster.wait_leader().await;
     let rest: Vec<u64> = (1..=3).filter(|n| *n != old).collect();
-    cut_off(&links, &[old], &rest);
-    eventually("the rest elects", || cluster.leader() != Some(old)).await;
+    partition_nodes(&links, &[old], &rest);
+    eventually("the majority elects", || cluster.leader() != Some(old)).await;
     let ids: BTreeSet<ReplicaId> = rest.iter().map(|n| replica_of(*n)).collect();
-    by_the_leader(&cluster, "voters", |leader| {
+    retry_on_leader(&cluster, "voters", |leader| {
         let ids = ids.clone();
         async move { leader.set_voters(ids).await }
     })
     .await;
     let remove = |leader: Replica| async move { leader.remove_learner(replica_of(old)).await };
-    by_the_leader(&cluster, "remove", remove).await;
-    cluster.put_surely("a", "new").await;
+    retry_on_leader(&cluster, "remove", remove).await;
+    cluster.put_with_retry("a", "new").await;
     let replica = cluster.replica(old);
-    assert!(replica.is_leader(), "it does not know");
+    assert!(replica.is_leader(), "it still considers itself leader");
     assert_eq!(get(&replica, "a").as_deref(), Some("old"));
-    let reads = futures::future::join_all((0..50).map(|_| replica.read_index(LIMIT)));
+    let reads = futures::future::join_all((0..50).map(|_| replica.read_index(TIMEOUT)));
     let wake = async {
         eventually("reads wait", || {
             replica.status().millis_since_quorum_ack.is_some()
         })
         .await;
-        links.mend_all();
-        eventually("it leads no more", || !replica.is_leader()).await;
+        links.heal_all();
+        eventually("it steps down", || !replica.is_leader()).await;
     };
     let (reads, ()) = tokio::join!(reads, wake);
     let none = reads.iter().all(Result::is_err);
-    assert_kept(none, format_args!("served what was old: {reads:?}"));
+    assert!(none, "served a stale read: {reads:?}");
     let read = replica.read_index(Duration::from_millis(100)).await;
-    assert_kept(read.is_err(), format_args!("served what was old: {read:?}"));
-    cluster.put_surely("a", "newer").await;
+    assert!(read.is_err(), "served a stale read: {read:?}");
+    cluster.put_with_retry("a", "newer").await;
 }
 
-/// openraft 1892, at the start: a state that ends before the log does, in a later term, contradicts it.
+/// openraft 1892, at startup: a state with a lower index but a higher term than the log conflicts with it.
 #[tokio::test]
-async fn a_state_that_contradicts_the_log_is_refused_at_the_start() {
+async fn state_conflicting_with_log_fails_to_open() {
     let mut cluster = Cluster::new(1).await;
-    let replica = cluster.node(1).found(P, replica_of(1)).await.unwrap();
-    eventually("it leads", || replica.is_leader()).await;
+    let replica = cluster.node(1).bootstrap(P, replica_of(1)).await.unwrap();
+    eventually("it is leader", || replica.is_leader()).await;
     for n in 0..20 {
-        cluster.put_surely(&format!("k{n}"), "1").await;
+        cluster.put_with_retry(&format!("k{n}"), "1").await;
     }
     let term = replica.status().term;
     drop(replica);
     cluster.kill(1).await;
     let store = cluster.disks[&1].stores().open(P, replica_of(1)).unwrap();
-    let (mut log_id, membership) = convert::applied_in(&store.applied().unwrap().unwrap()).unwrap();
+    let (mut log_id, membership) = convert::decode_applied(&store.applied().unwrap().unwrap()).unwrap();
     log_id.leader_id.term = term + 1;
     log_id.index -= 10;
-    let applied = convert::applied_out(&log_id, &membership);
+    let applied = convert::encode_applied(&log_id, &membership);
     store.commit(&[], &applied).unwrap();
     drop(store);
     cluster.boot(1).await;
     let opened = cluster.node(1).open(P, replica_of(1)).await;
-    let error = opened.err().expect("it contradicts");
+    let error = opened.err().expect("the state conflicts with the log");
     assert!(error.to_string().contains("corrupted"), "{error}");
     assert!(cluster.node(1).replica(P).is_none());
 }

@@ -1,27 +1,27 @@
-//! Loss of power: what was acknowledged is there afterwards, whoever had synced it.
+//! Power loss tests: acknowledged writes survive, whichever replicas had synced them.
 
 use std::time::Duration;
 
 use crate::kit::*;
 
-/// The leader commits through its followers while its own sync is held, answers, loses power, and is back before
-/// anyone stood for election. It must not lead on from its shortened log.
+/// The leader commits through its followers while its own sync is stalled, responds, loses power, and
+/// restarts before any election. It must not resume leadership with its shortened log.
 #[tokio::test]
-async fn a_leader_that_lost_its_unsynced_tail_does_not_lead_on() {
+async fn leader_that_lost_unsynced_tail_needs_reelection() {
     for round in 0..3 {
-        leader_loses_its_tail(Cluster::slow_to_elect(3).await, round, true).await;
+        leader_loses_its_tail(Cluster::without_quick_elections(3).await, round, true).await;
     }
 }
 
-/// The same, while the others elect at once.
+/// The same scenario with quick elections.
 #[tokio::test]
-async fn a_leader_that_lost_its_unsynced_tail_does_not_take_acknowledged_writes_with_it() {
+async fn acknowledged_writes_survive_loss_of_leader_tail() {
     for round in 0..3 {
         leader_loses_its_tail(Cluster::new(3).await, round, false).await;
     }
 }
 
-async fn leader_loses_its_tail(mut cluster: Cluster, round: usize, before_anyone_elects: bool) {
+async fn leader_loses_its_tail(mut cluster: Cluster, round: usize, before_election: bool) {
     cluster.form(&[1, 2, 3]).await;
     let leader = cluster.wait_leader().await;
     cluster.put("before", "1").await.unwrap();
@@ -35,22 +35,26 @@ async fn leader_loses_its_tail(mut cluster: Cluster, round: usize, before_anyone
         "the leader's own disk has not synced"
     );
     cluster.kill(leader).await;
-    // Rounds differ in how much of the unsynced tail survives: nothing, something, all.
+    // The rounds keep none, some or all of the unsynced tail.
     cluster.disks[&leader].crash(&mut |n| (n - 1) * round / 2);
     cluster.restart(leader).await;
-    if before_anyone_elects {
+    if before_election {
         for n in 1..=3 {
-            assert_eq!(cluster.replica(n).status().term, term, "it is back in time");
+            assert_eq!(cluster.replica(n).status().term, term, "no election yet");
         }
     }
     let now = cluster.wait_leader().await;
     assert!(
         cluster.replica(now).status().term > term,
-        "whoever leads was elected anew"
+        "the leader must have won a new election"
     );
     let last = cluster.put("after", "1").await.unwrap();
     for n in 1..=3 {
-        cluster.replica(n).wait_applied(last.index, LIMIT).await.unwrap();
+        cluster
+            .replica(n)
+            .wait_applied(last.index, TIMEOUT)
+            .await
+            .unwrap();
         for key in 0..20 {
             assert_has(&cluster.replica(n), &format!("k{key}"), &round.to_string());
         }
@@ -58,7 +62,7 @@ async fn leader_loses_its_tail(mut cluster: Cluster, round: usize, before_anyone
 }
 
 #[tokio::test]
-async fn all_lose_power_at_once_and_nothing_acknowledged_is_lost() {
+async fn acknowledged_writes_survive_total_power_loss() {
     let mut cluster = Cluster::new(3).await;
     cluster.form(&[1, 2, 3]).await;
     for n in 0..30 {
@@ -73,32 +77,37 @@ async fn all_lose_power_at_once_and_nothing_acknowledged_is_lost() {
     }
     let last = cluster.put("after", "1").await.unwrap();
     for n in 1..=3 {
-        cluster.replica(n).wait_applied(last.index, LIMIT).await.unwrap();
+        cluster
+            .replica(n)
+            .wait_applied(last.index, TIMEOUT)
+            .await
+            .unwrap();
         for key in 0..30 {
             assert_has(&cluster.replica(n), &format!("k{key}"), "1");
         }
     }
 }
 
-/// Whether a replica's log has an entry, be it synced or not.
+/// Whether node `n` has the entry at `index`. If `synced` is set, only synced entries count.
 fn has(cluster: &Cluster, n: u64, index: u64, synced: bool) -> bool {
     cluster.disks[&n].entry(replica_of(n), index, synced).is_some()
 }
 
-/// The newest index that anybody takes for committed. All up to there is on the synced disks of a majority.
+/// Returns the highest commit index of any replica, and asserts that a majority has synced all entries up to
+/// it.
 fn committed(cluster: &Cluster, since: u64) -> u64 {
     let replicas = cluster.up.values().filter_map(|running| running.node.replica(P));
     let newest = replicas.map(|replica| replica.status().committed).max().unwrap();
     for index in since..=newest {
         let copies = (1..=3).filter(|n| has(cluster, *n, index, true)).count();
         let text = format_args!("entry {index} is committed, on {copies} disks of 3");
-        assert_kept(copies >= 2, text);
+        assert!(copies >= 2, "{text}");
     }
     newest
 }
 
-/// Entries that nobody acknowledges in time. Returns the last one's index.
-async fn propose_in_vain(cluster: &Cluster, leader: u64, keys: &str) -> u64 {
+/// Proposes entries that must not commit. Returns the last log index.
+async fn propose_uncommitted(cluster: &Cluster, leader: u64, keys: &str) -> u64 {
     let replica = cluster.replica(leader);
     for n in 0..3 {
         let late = replica.propose(put(&format!("{keys}.{n}"), "1"), Duration::from_millis(20));
@@ -107,45 +116,46 @@ async fn propose_in_vain(cluster: &Cluster, leader: u64, keys: &str) -> u64 {
     replica.status().last_log
 }
 
-/// openraft: acknowledgements from before a follower's log went back still counted. Here they are on their way while the
-/// follower's power fails: it has synced a part of what it was sent and has said so, the rest is gone, and questions about
-/// that are open. What it has said commits what it has synced, and nothing else, whether it is back by then or not.
+/// openraft: acknowledgements from before a follower's log reverted still counted. Here a follower syncs and
+/// acknowledges some entries, then loses power and the unsynced rest while the acknowledgements are in
+/// flight. They must commit exactly the synced entries, whether or not the follower has restarted by then.
 #[tokio::test]
-async fn what_a_follower_said_before_it_lost_its_tail_commits_none_of_it() {
-    let (mut cluster, links) = Cluster::linked(3, 3, calm()).await;
+async fn delayed_acks_do_not_commit_lost_tail() {
+    let (mut cluster, links) = Cluster::linked(3, 3, relaxed_timing()).await;
     for round in 0..4 {
         let leader = cluster.wait_leader().await;
         let others: Vec<u64> = (1..=3).filter(|n| *n != leader).collect();
         let (loses, other) = (others[round % 2], others[(round + 1) % 2]);
         let (held, is_back) = (if round < 2 { other } else { leader }, round % 2 == 0);
-        let settled = cluster.put_surely("settled", &round.to_string()).await.index;
+        let settled = cluster.put_with_retry("settled", &round.to_string()).await.index;
         eventually("all have synced it", || {
             (1..=3).all(|n| has(&cluster, n, settled, true))
         })
         .await;
         cluster.disks[&held].hold_sync(true);
-        links.hold(loses, leader);
-        let synced = propose_in_vain(&cluster, leader, &format!("synced {round}")).await;
+        links.stall(loses, leader);
+        let synced = propose_uncommitted(&cluster, leader, &format!("synced {round}")).await;
         eventually("it has synced them", || has(&cluster, loses, synced, true)).await;
         cluster.disks[&loses].hold_sync(true);
-        let lost = propose_in_vain(&cluster, leader, &format!("lost {round}")).await;
+        let lost = propose_uncommitted(&cluster, leader, &format!("lost {round}")).await;
         assert!(lost > synced && synced > settled, "{settled}, {synced}, {lost}");
-        eventually("it has taken them in", || has(&cluster, loses, lost, false)).await;
-        // So that the leader, which writes to nobody, reads what came before the end of the connection.
-        links.hold(leader, loses);
+        eventually("it has appended them", || has(&cluster, loses, lost, false)).await;
+        // Stall the leader's writes, so that it reads the acknowledgements before it notices the closed
+        // connection.
+        links.stall(leader, loses);
         cluster.kill(loses).await;
         cluster.disks[&loses].crash(&mut |_| 0);
         cluster.disks[&loses].hold_sync(true);
-        assert!(!has(&cluster, loses, synced + 1, false), "its tail is gone");
+        assert!(!has(&cluster, loses, synced + 1, false), "the tail is lost");
         if is_back {
             cluster.restart(loses).await;
         }
         assert_eq!(committed(&cluster, settled), settled);
-        links.mend(loses, leader);
-        eventually("what it said counts", || committed(&cluster, settled) >= synced).await;
-        links.mend_all();
+        links.heal(loses, leader);
+        eventually("the acks count", || committed(&cluster, settled) >= synced).await;
+        links.heal_all();
         if is_back {
-            eventually("it is sent them again", || has(&cluster, loses, lost, false)).await;
+            eventually("they are resent", || has(&cluster, loses, lost, false)).await;
         }
         let no_more = || committed(&cluster, settled) == synced;
         holds_for("no more is committed", Duration::from_millis(100), no_more).await;
@@ -155,12 +165,16 @@ async fn what_a_follower_said_before_it_lost_its_tail_commits_none_of_it() {
         if !is_back {
             cluster.restart(loses).await;
         }
-        let last = cluster.put_surely("last", &round.to_string()).await;
+        let last = cluster.put_with_retry("last", &round.to_string()).await;
         let entry = |n: u64, index| cluster.disks[&n].entry(replica_of(n), index, false);
         for n in 1..=3 {
-            cluster.replica(n).wait_applied(last.index, LIMIT).await.unwrap();
+            cluster
+                .replica(n)
+                .wait_applied(last.index, TIMEOUT)
+                .await
+                .unwrap();
             let same = (settled..=lost).all(|index| entry(n, index) == entry(leader, index));
-            assert_kept(same, format_args!("what the leader had is lost on node {n}"));
+            assert!(same, "node {n} lost entries of the leader");
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Quick elections under an adversary (`docs/rfc/0005-quick-elections.md`): whatever looks like a dead process and is none
-//! costs a pause at most, and what is one is never believed beyond its evidence.
+//! Quick elections under network faults: a false positive costs at most a pause, and no peer is considered
+//! dead without evidence. See `docs/design/elections.md`.
 
 use std::time::Duration;
 
@@ -16,8 +16,8 @@ fn others(all: u64, one: u64) -> Vec<u64> {
     (1..=all).filter(|n| *n != one).collect()
 }
 
-/// What node `n` says of a peer: how it seems to be, and how many quick elections there were because it seemed dead.
-fn seen(cluster: &Cluster, n: u64, peer: u64) -> (PeerState, u64) {
+/// Node `n`'s view of a peer: its state, and the number of quick election rounds that it triggered.
+fn peer_view(cluster: &Cluster, n: u64, peer: u64) -> (PeerState, u64) {
     let peers = cluster.node(n).peers().into_iter();
     let found = peers.into_iter().find(|status| status.node == NodeId(peer));
     let status = found.expect("known");
@@ -25,7 +25,7 @@ fn seen(cluster: &Cluster, n: u64, peer: u64) -> (PeerState, u64) {
 }
 
 fn is_dead(cluster: &Cluster, n: u64, peer: u64) -> bool {
-    seen(cluster, n, peer).0 == PeerState::Dead
+    peer_view(cluster, n, peer).0 == PeerState::Dead
 }
 
 fn highest_term(cluster: &Cluster) -> u64 {
@@ -37,104 +37,111 @@ fn replicas(cluster: &Cluster) -> Vec<Replica> {
     cluster.up.keys().map(|n| cluster.replica(*n)).collect()
 }
 
-/// All that run have applied the same, nothing is missing, and nobody stopped.
-async fn in_order(cluster: &Cluster) {
-    let last = cluster.put_surely("last", "1").await;
+/// Asserts that all running nodes apply a new write and that none has failed.
+async fn assert_healthy(cluster: &Cluster) {
+    let last = cluster.put_with_retry("last", "1").await;
     for (n, running) in &cluster.up {
         let replica = cluster.replica(*n);
-        replica.wait_applied(last.index, LIMIT).await.unwrap();
+        replica.wait_applied(last.index, TIMEOUT).await.unwrap();
         assert_has(&replica, "last", "1");
         assert_eq!(replica.status().stopped, None);
-        assert!(running.heard.fatal.lock().is_empty());
+        assert!(running.events.fatal.lock().is_empty());
     }
 }
 
-/// The listener of a leader that lives is away, for all others: both find it dead, and one of them is elected.
+/// Both followers' connections to a live leader are refused. They consider it dead, and one of them is
+/// elected.
 #[tokio::test]
-async fn a_false_alarm_costs_a_pause_and_nothing_else() {
-    let (cluster, links) = Cluster::linked(3, 3, calm()).await;
+async fn false_positive_costs_only_a_pause() {
+    let (cluster, links) = Cluster::linked(3, 3, relaxed_timing()).await;
     let alive = cluster.wait_leader().await;
     let term = highest_term(&cluster);
     let (traffic, all) = (Traffic::default(), replicas(&cluster));
     let alarm = async {
-        traffic.more(50).await;
+        traffic.wait_for_writes(50).await;
         others(3, alive).iter().for_each(|n| links.refuse(*n, alive));
-        eventually("another leads", || cluster.leader() != Some(alive)).await;
-        traffic.more(50).await;
-        links.mend_all();
+        eventually("the leader changes", || cluster.leader() != Some(alive)).await;
+        traffic.wait_for_writes(50).await;
+        links.heal_all();
         let now = cluster.wait_leader().await;
         let follower = cluster.replica(alive);
         eventually("it follows the new leader", || {
             follower.leader().is_some_and(|(_, node)| node == NodeId(now))
         })
         .await;
-        traffic.more(50).await;
+        traffic.wait_for_writes(50).await;
         traffic.stop();
     };
-    tokio::join!(traffic.go_on(&all), alarm);
-    in_order(&cluster).await;
-    let rounds: u64 = others(3, alive).iter().map(|n| seen(&cluster, *n, alive).1).sum();
+    tokio::join!(traffic.run(&all), alarm);
+    assert_healthy(&cluster).await;
+    let rounds: u64 = others(3, alive)
+        .iter()
+        .map(|n| peer_view(&cluster, *n, alive).1)
+        .sum();
     assert!((1..=2).contains(&rounds), "{rounds} quick elections");
-    let risen = highest_term(&cluster) - term;
-    assert!(risen <= 3, "the term rose by {risen}");
+    let term_increase = highest_term(&cluster) - term;
+    assert!(term_increase <= 3, "the term rose by {term_increase}");
     assert!(
         all.iter()
             .all(|replica| number(replica) >= traffic.acknowledged())
     );
 }
 
-/// Whoever leads loses its listener for a moment, again and again. Each process is taken for dead once by each of the
-/// others; from then on nothing comes of it.
+/// Connections to the current leader are briefly refused, repeatedly. Each node holds at most one round per
+/// peer process, after which the flapping has no effect.
 #[tokio::test]
 async fn flapping_listeners_depose_each_process_once() {
     const FLAPS: usize = 24;
-    let (cluster, links) = Cluster::linked(3, 3, calm()).await;
+    let (cluster, links) = Cluster::linked(3, 3, relaxed_timing()).await;
     let mut terms = Vec::new();
     for n in 0..FLAPS {
         let leader = cluster.wait_leader().await;
         let rest = others(3, leader);
         rest.iter().for_each(|n| links.refuse(*n, leader));
-        eventually("it is taken for dead", || {
+        eventually("the leader is considered dead", || {
             rest.iter().all(|n| is_dead(&cluster, *n, leader))
         })
         .await;
-        links.mend_all();
-        eventually("it is met again", || {
+        links.heal_all();
+        eventually("the leader is reconnected", || {
             rest.iter()
-                .all(|n| seen(&cluster, *n, leader).0 == PeerState::Alive)
+                .all(|n| peer_view(&cluster, *n, leader).0 == PeerState::Alive)
         })
         .await;
-        cluster.put_surely("flap", &n.to_string()).await;
+        cluster.put_with_retry("flap", &n.to_string()).await;
         terms.push(highest_term(&cluster));
     }
-    in_order(&cluster).await;
+    assert_healthy(&cluster).await;
     for n in 1..=3 {
         for peer in others(3, n) {
-            let (_, rounds) = seen(&cluster, n, peer);
-            assert!(rounds <= 1, "node {n} held {rounds} because of node {peer}");
+            let (_, rounds) = peer_view(&cluster, n, peer);
+            assert!(
+                rounds <= 1,
+                "node {n} held {rounds} rounds because of node {peer}"
+            );
         }
     }
     assert_eq!(
         terms[FLAPS - 8],
         terms[FLAPS - 1],
-        "deposed again and again: {terms:?}"
+        "leaders keep being deposed: {terms:?}"
     );
 }
 
-/// What is to be found at the port of a process that died.
+/// What listens on the port of a dead process.
 #[derive(Clone, Copy, PartialEq)]
 enum Squatter {
-    /// Takes connections and says nothing.
-    Mute,
-    /// Takes connections and closes them.
+    /// Accepts connections and never responds.
+    Unresponsive,
+    /// Accepts connections and closes them.
     Closing,
     /// Another node of this cluster.
     Node,
 }
 
-/// Where it listens, for node `n`.
-async fn squat(cluster: &Cluster, what: Squatter, n: u64) -> String {
-    if what == Squatter::Node {
+/// Starts the squatter and returns its address. `Squatter::Node` is node `n`.
+async fn squat(cluster: &Cluster, squatter: Squatter, n: u64) -> String {
+    if squatter == Squatter::Node {
         return cluster.address(n);
     }
     let mut listen = TcpNet.listen("127.0.0.1:0").await.unwrap();
@@ -142,7 +149,7 @@ async fn squat(cluster: &Cluster, what: Squatter, n: u64) -> String {
     tokio::spawn(async move {
         let mut taken = Vec::new();
         while let Ok(connection) = listen.accept().await {
-            if what == Squatter::Mute {
+            if squatter == Squatter::Unresponsive {
                 taken.push(connection);
             }
         }
@@ -150,186 +157,206 @@ async fn squat(cluster: &Cluster, what: Squatter, n: u64) -> String {
     address
 }
 
-/// Nobody is refused at the port: that is no evidence, and the time-outs elect.
+/// Connections are not refused, so there is no evidence and the election timeouts apply.
 #[tokio::test]
-async fn a_dead_process_whose_port_is_taken_is_left_to_the_time_outs() {
-    for what in [Squatter::Mute, Squatter::Closing, Squatter::Node] {
+async fn reused_port_falls_back_to_election_timeouts() {
+    for squatter in [Squatter::Unresponsive, Squatter::Closing, Squatter::Node] {
         let (mut cluster, links) = Cluster::linked(3, 3, timing()).await;
         let dead = cluster.wait_leader().await;
         let rest = others(3, dead);
         for (n, other) in [(rest[0], rest[1]), (rest[1], rest[0])] {
-            links.lead(n, dead, &squat(&cluster, what, other).await);
+            links.redirect(n, dead, &squat(&cluster, squatter, other).await);
         }
-        cluster.put_surely("before", "1").await;
+        cluster.put_with_retry("before", "1").await;
         cluster.kill(dead).await;
-        in_order(&cluster).await;
+        assert_healthy(&cluster).await;
         for n in &rest {
-            assert_eq!(seen(&cluster, *n, dead).1, 0, "evidence where there is none");
+            assert_eq!(peer_view(&cluster, *n, dead).1, 0, "unexpected quick election");
             assert!(!is_dead(&cluster, *n, dead));
         }
-        links.mend_all();
+        links.heal_all();
         cluster.restart(dead).await;
-        in_order(&cluster).await;
+        assert_healthy(&cluster).await;
     }
 }
 
-/// One survivor is refused at the port, the other finds it taken. The one stands, the other does not believe it.
+/// One survivor's connection is refused, while the other reaches a squatter and so rejects the quick
+/// election.
 #[tokio::test]
-async fn survivors_that_see_different_things_elect_all_the_same() {
+async fn survivors_elect_despite_disagreeing_detectors() {
     let (mut cluster, links) = Cluster::linked(3, 3, timing()).await;
     let dead = cluster.wait_leader().await;
     let rest = others(3, dead);
-    links.lead(rest[0], dead, &squat(&cluster, Squatter::Mute, rest[1]).await);
+    links.redirect(
+        rest[0],
+        dead,
+        &squat(&cluster, Squatter::Unresponsive, rest[1]).await,
+    );
     cluster.kill(dead).await;
-    in_order(&cluster).await;
-    assert_eq!(seen(&cluster, rest[0], dead).1, 0);
-    links.mend_all();
+    assert_healthy(&cluster).await;
+    assert_eq!(peer_view(&cluster, rest[0], dead).1, 0);
+    links.heal_all();
     cluster.restart(dead).await;
-    in_order(&cluster).await;
+    assert_healthy(&cluster).await;
 }
 
-/// A leader is found dead while it stands still and hears nothing: what it sends waits, new connections to it are
-/// refused. It goes on believing that it leads.
-async fn unheard(cluster: &Cluster, links: &Links) -> u64 {
+/// Makes the leader appear dead without its knowledge: its traffic stalls and connections to it are refused.
+/// Returns the old leader, which still considers itself leader.
+async fn isolate_leader(cluster: &Cluster, links: &Links) -> u64 {
     let leader = cluster.wait_leader().await;
     for n in others(3, leader) {
-        links.hold(leader, n);
+        links.stall(leader, n);
         links.refuse(n, leader);
     }
-    eventually("another leads", || cluster.leader() != Some(leader)).await;
-    assert!(cluster.replica(leader).is_leader(), "it does not know");
+    eventually("the leader changes", || cluster.leader() != Some(leader)).await;
+    assert!(
+        cluster.replica(leader).is_leader(),
+        "it is unaware of the new leader"
+    );
     leader
 }
 
 #[tokio::test]
-async fn a_leader_that_was_deposed_without_knowing_it_serves_no_read() {
-    let (cluster, links) = Cluster::linked(3, 3, calm()).await;
-    cluster.put_surely("a", "old").await;
-    let old = unheard(&cluster, &links).await;
-    let written = cluster.put_surely("a", "new").await;
+async fn unknowingly_deposed_leader_serves_no_reads() {
+    let (cluster, links) = Cluster::linked(3, 3, relaxed_timing()).await;
+    cluster.put_with_retry("a", "old").await;
+    let old = isolate_leader(&cluster, &links).await;
+    let written = cluster.put_with_retry("a", "new").await;
     let replica = cluster.replica(old);
     assert_eq!(
         get(&replica, "a").as_deref(),
         Some("old"),
-        "it has not heard of it"
+        "the old leader lacks the new write"
     );
     for _ in 0..5 {
         let read = replica.read_index(Duration::from_millis(100)).await;
-        assert_kept(read.is_err(), format_args!("served what was old: {read:?}"));
+        assert!(read.is_err(), "served a stale read: {read:?}");
     }
-    // These wait in it when it wakes up.
-    let reads = futures::future::join_all((0..50).map(|_| replica.read_index(LIMIT)));
+    // These reads are still pending when the network heals.
+    let reads = futures::future::join_all((0..50).map(|_| replica.read_index(TIMEOUT)));
     let wake = async {
         let held = || replica.is_leader() && get(&replica, "a").as_deref() == Some("old");
-        holds_for("it sleeps", Duration::from_millis(200), held).await;
-        links.mend_all();
+        holds_for("it stays isolated", Duration::from_millis(200), held).await;
+        links.heal_all();
     };
     let (reads, ()) = tokio::join!(reads, wake);
     for point in reads.into_iter().flatten() {
         let new = point.index >= written.index;
-        assert_kept(new, format_args!("served what was old: {point:?}"));
+        assert!(new, "served a stale read: {point:?}");
     }
-    in_order(&cluster).await;
+    assert_healthy(&cluster).await;
 }
 
-/// Two nodes refuse each other while the third reaches both. The one takes the leader for dead and stands; the third
-/// knows better, as often as it is asked.
+/// The leader and one follower refuse each other's connections while the third node reaches both. The
+/// follower campaigns, and the third node rejects every attempt.
 #[tokio::test]
-async fn a_link_that_rejects_between_two_nodes_deposes_nobody() {
-    let (cluster, links) = Cluster::linked(3, 3, calm()).await;
+async fn one_rejecting_link_does_not_depose_leader() {
+    let (cluster, links) = Cluster::linked(3, 3, relaxed_timing()).await;
     let leader = cluster.wait_leader().await;
-    let (cut, third) = (others(3, leader)[0], others(3, leader)[1]);
+    let (isolated, third) = (others(3, leader)[0], others(3, leader)[1]);
     let term = cluster.replica(leader).status().term;
-    links.refuse(leader, cut);
-    links.refuse(cut, leader);
-    eventually("it is taken for dead", || is_dead(&cluster, cut, leader)).await;
-    // Nothing is written meanwhile: its log is as good as the others'.
-    eventually("it has stood", || cluster.replica(cut).status().term > term).await;
-    let leads = || {
+    links.refuse(leader, isolated);
+    links.refuse(isolated, leader);
+    eventually("the leader is considered dead", || {
+        is_dead(&cluster, isolated, leader)
+    })
+    .await;
+    // Nothing is written during this phase, so the candidate's log is as good as the others'.
+    eventually("it campaigns", || cluster.replica(isolated).status().term > term).await;
+    let is_leader = || {
         let statuses = [leader, third].map(|n| cluster.replica(n).status());
         cluster.replica(leader).is_leader() && statuses.iter().all(|status| status.term == term)
     };
-    // Three of its time-outs.
-    let time = Duration::from_millis(3 * calm().election_max_ms);
-    holds_for("the leader leads", time, leads).await;
+    // Wait for three election timeouts.
+    let time = Duration::from_millis(3 * relaxed_timing().election_max_ms);
+    holds_for("the leader is stable", time, is_leader).await;
     let (traffic, all) = (Traffic::default(), replicas(&cluster));
     let more = async {
-        traffic.more(50).await;
+        traffic.wait_for_writes(50).await;
         traffic.stop();
     };
-    tokio::join!(traffic.go_on(&all), more);
-    assert!(leads(), "the leader leads");
-    assert_eq!(seen(&cluster, cut, leader).1, 1, "one round");
-    let alone = highest_term(&cluster);
-    assert!(alone - term <= 2, "two attempts: {alone} after {term}");
-    links.mend_all();
-    in_order(&cluster).await;
-    let risen = highest_term(&cluster) - alone;
-    assert!(risen <= 2, "the term rose by {risen} when they met again");
+    tokio::join!(traffic.run(&all), more);
+    assert!(is_leader(), "the leader is stable");
+    assert_eq!(peer_view(&cluster, isolated, leader).1, 1, "one round");
+    let isolated_term = highest_term(&cluster);
+    assert!(
+        isolated_term - term <= 2,
+        "two attempts: {isolated_term} after {term}"
+    );
+    links.heal_all();
+    assert_healthy(&cluster).await;
+    let term_increase = highest_term(&cluster) - isolated_term;
+    assert!(
+        term_increase <= 2,
+        "the term rose by {term_increase} after the link healed"
+    );
 }
 
-/// The leader dies. One survivor has not got what was acknowledged last, and finds the death at once; the other at the
-/// same time, or only after the first has stood and failed.
+/// The leader dies. A survivor that lacks acknowledged entries detects it immediately. The other detects it
+/// at the same time or, if `late`, only after the first one's campaign has failed.
 async fn lagging_first(lagging: u64, ahead: u64, late: bool) {
-    let (mut cluster, links) = Cluster::linked(3, 3, calm()).await;
-    assert_eq!(cluster.wait_leader().await, 1, "the founder");
+    let (mut cluster, links) = Cluster::linked(3, 3, relaxed_timing()).await;
+    assert_eq!(cluster.wait_leader().await, 1, "the initial leader");
     let term = highest_term(&cluster);
-    links.hold(1, lagging);
+    links.stall(1, lagging);
     for n in 0..20 {
-        cluster.put_surely(&format!("k{n}"), "1").await;
+        cluster.put_with_retry(&format!("k{n}"), "1").await;
     }
     let behind = cluster.replica(lagging);
     assert!(behind.status().last_log < cluster.replica(ahead).status().last_log);
     if late {
-        links.hold(1, ahead);
+        links.stall(1, ahead);
     }
     links.refuse(lagging, 1);
     cluster.kill(1).await;
     if late {
-        eventually("it has stood", || behind.status().term > term).await;
-        links.mend(1, ahead);
+        eventually("it campaigns", || behind.status().term > term).await;
+        links.heal(1, ahead);
     }
-    eventually("someone leads", || cluster.leader().is_some()).await;
+    eventually("a leader exists", || cluster.leader().is_some()).await;
     assert_eq!(cluster.leader(), Some(ahead));
-    let heard = cluster.up[&lagging].heard.leaderships.lock().clone();
-    assert!(!heard.iter().any(|(_, _, mine)| *mine), "{heard:?}");
-    in_order(&cluster).await;
+    let leaderships = cluster.up[&lagging].events.leaderships.lock().clone();
+    assert!(!leaderships.iter().any(|(_, _, mine)| *mine), "{leaderships:?}");
+    assert_healthy(&cluster).await;
     for n in 0..20 {
         assert_has(&behind, &format!("k{n}"), "1");
     }
 }
 
 #[tokio::test]
-async fn a_lagging_survivor_that_stands_first_does_not_lead() {
+async fn lagging_survivor_cannot_win_by_campaigning_first() {
     for late in [false, true] {
-        // Ids decide between votes of one term: either way round.
+        // Ids break ties between votes in one term, so test both orders.
         lagging_first(3, 2, late).await;
         lagging_first(2, 3, late).await;
     }
 }
 
-/// The leader dies, and the survivor with the higher id finds it at once; it stands, and the other, which does not know of
-/// the death yet, refuses. When the other knows, the first one's vote for itself is in its way.
+/// The leader dies, and one survivor detects it and campaigns. The other has not detected it yet and rejects
+/// the request. By the time it does, the first one's vote for itself can block its election.
 #[tokio::test]
-async fn a_survivor_that_stood_too_early_does_not_keep_the_other_from_leading() {
+async fn premature_candidate_does_not_block_election() {
     for (early, late) in [(3, 2), (2, 3)] {
-        let (mut cluster, links) = Cluster::linked(3, 3, calm()).await;
-        assert_eq!(cluster.wait_leader().await, 1, "the founder");
-        cluster.put_surely("a", "1").await;
+        let (mut cluster, links) = Cluster::linked(3, 3, relaxed_timing()).await;
+        assert_eq!(cluster.wait_leader().await, 1, "the initial leader");
+        cluster.put_with_retry("a", "1").await;
         let term = highest_term(&cluster);
-        links.hold(1, late);
+        links.stall(1, late);
         links.refuse(early, 1);
         cluster.kill(1).await;
         let first = cluster.replica(early);
-        eventually("it has stood", || first.status().term > term).await;
-        // So long that the voter's patience is over, and the candidate has its answer.
-        let nobody = || cluster.leader().is_none();
-        holds_for("node does not know yet", Duration::from_millis(60), nobody).await;
-        let knows = Instant::now();
-        links.mend(1, late);
-        eventually("someone leads", || cluster.leader().is_some()).await;
-        let took = knows.elapsed();
-        assert!(took < Duration::from_millis(1000), "{took:?}: by the time-outs");
-        in_order(&cluster).await;
+        eventually("it campaigns", || first.status().term > term).await;
+        // Wait until the voter's confirmation has timed out and the candidate has received the rejection.
+        let no_leader = || cluster.leader().is_none();
+        holds_for("no leader is elected yet", Duration::from_millis(60), no_leader).await;
+        let detected_at = Instant::now();
+        links.heal(1, late);
+        eventually("a leader exists", || cluster.leader().is_some()).await;
+        let elapsed = detected_at.elapsed();
+        assert!(
+            elapsed < Duration::from_millis(1000),
+            "{elapsed:?}: elected only after a timeout"
+        );
+        assert_healthy(&cluster).await;
     }
 }

@@ -1,4 +1,4 @@
-//! What one node asks of another beside Raft.
+//! Tests of non-Raft requests between nodes.
 
 use std::sync::Arc;
 
@@ -15,16 +15,16 @@ use types::{NodeId, PartitionId};
 
 use crate::kit::*;
 
-/// Tells all that it was asked; in a stream, part by part. Its cluster was never upgraded.
-struct Tells;
+/// Echoes the fields of each request, one at a time for a stream. Reports the oldest cluster version.
+struct EchoHandler;
 
-fn told(from: NodeId, kind: Kind, partition: PartitionId, body: &Bytes) -> String {
+fn describe_request(from: NodeId, kind: Kind, partition: PartitionId, body: &Bytes) -> String {
     let body = String::from_utf8_lossy(body);
     format!("{from} {} {partition} {body}", kind.as_str_name())
 }
 
 #[async_trait]
-impl RequestHandler for Tells {
+impl RequestHandler for EchoHandler {
     async fn handle(
         &self,
         from: NodeId,
@@ -34,8 +34,8 @@ impl RequestHandler for Tells {
         request_id: Bytes,
     ) -> Result<Bytes, Status> {
         let id = String::from_utf8_lossy(&request_id);
-        let told = told(from, kind, partition, &body);
-        Ok(Bytes::from(format!("{told} for {id}")))
+        let description = describe_request(from, kind, partition, &body);
+        Ok(Bytes::from(format!("{description} for {id}")))
     }
 
     async fn handle_stream(
@@ -46,17 +46,17 @@ impl RequestHandler for Tells {
         body: Bytes,
         out: mpsc::Sender<Bytes>,
     ) -> Result<(), Status> {
-        for part in told(from, kind, partition, &body).split(' ') {
+        for part in describe_request(from, kind, partition, &body).split(' ') {
             let part = Bytes::from(part.to_owned());
             out.send(part)
                 .await
-                .map_err(|_| Status::cancelled("nobody listens"))?;
+                .map_err(|_| Status::cancelled("the receiver was dropped"))?;
         }
         Ok(())
     }
 
     async fn join(&self, request: JoinRequest) -> Result<JoinReply, Status> {
-        Refuse.join(request).await
+        StubHandler.join(request).await
     }
 
     fn cluster_version(&self) -> ClusterVersion {
@@ -64,54 +64,55 @@ impl RequestHandler for Tells {
     }
 }
 
-/// An older node would stop at a newer one.
+/// A node with an older version would exit on an entry in a newer format.
 #[tokio::test]
-async fn entries_have_the_format_that_all_nodes_understand() {
-    let hosts: [(Arc<dyn RequestHandler>, u32); 2] = [(Arc::new(Tells), 1), (Arc::new(Refuse), BATCH_FORMAT)];
-    for (host, format) in hosts {
+async fn entry_format_follows_cluster_version() {
+    let handlers: [(Arc<dyn RequestHandler>, u32); 2] =
+        [(Arc::new(EchoHandler), 1), (Arc::new(StubHandler), BATCH_FORMAT)];
+    for (handler, format) in handlers {
         let setup = Setup {
-            host,
+            handler,
             ..Setup::default()
         };
-        let cluster = Cluster::made(1, setup).await;
+        let cluster = Cluster::with_setup(1, setup).await;
         cluster.form(&[1]).await;
-        cluster.put_surely("key", "1").await;
+        cluster.put_with_retry("key", "1").await;
         assert_eq!(state::read(&*cluster.replica(1).view()).unwrap().format, format);
     }
 }
 
 #[tokio::test]
-async fn requests_arrive_with_all_that_they_say_and_watches_are_answered_bit_by_bit() {
+async fn requests_carry_all_fields_and_watches_stream() {
     let setup = Setup {
-        host: Arc::new(Tells),
+        handler: Arc::new(EchoHandler),
         ..Setup::default()
     };
-    let cluster = Cluster::made(2, setup).await;
+    let cluster = Cluster::with_setup(2, setup).await;
     let (node, to) = (cluster.node(1), NodeId(2));
     let body = Bytes::from_static(b"body");
-    let ask = async || {
+    let request = async || {
         let id = Bytes::from_static(b"id");
-        node.request(to, Kind::Query, P, body.clone(), id, LIMIT).await
+        node.request(to, Kind::Query, P, body.clone(), id, TIMEOUT).await
     };
-    let deadline = tokio::time::Instant::now() + LIMIT;
-    let answer = loop {
-        match ask().await {
-            Ok(answer) => break answer,
-            // Its lanes are not up yet.
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
+    let response = loop {
+        match request().await {
+            Ok(response) => break response,
+            // The lanes are not connected yet.
             Err(error) => assert!(tokio::time::Instant::now() < deadline, "{error}"),
         }
         tokio::task::yield_now().await;
     };
-    assert_eq!(answer, "1 KIND_QUERY 7 body for id");
+    assert_eq!(response, "1 KIND_QUERY 7 body for id");
     let mut parts = node
         .request_stream(to, Kind::Watch, P, body.clone())
         .await
         .unwrap();
-    let mut whole = Vec::new();
+    let mut collected = Vec::new();
     while let Some(part) = parts.recv().await {
-        whole.push(String::from_utf8(part.unwrap().to_vec()).unwrap());
+        collected.push(String::from_utf8(part.unwrap().to_vec()).unwrap());
     }
-    assert_eq!(whole, ["1", "KIND_WATCH", "7", "body"]);
+    assert_eq!(collected, ["1", "KIND_WATCH", "7", "body"]);
     let other = node.request_stream(to, Kind::Query, P, body).await;
     assert!(matches!(other, Err(RequestError::NotSent(_))));
 }

@@ -1,4 +1,4 @@
-//! openraft's storage suite on the production stores.
+//! Runs openraft's storage test suite on the RocksDB stores.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ fn open() -> (TempDir, Arc<dyn LogStore>, Arc<dyn PartitionStores>) {
 #[tokio::test(flavor = "multi_thread")]
 async fn suite() {
     let (_dir, log, stores) = open();
-    crate::suite::alone(log, stores).await;
+    crate::suite::run_standalone(log, stores).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

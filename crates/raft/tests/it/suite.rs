@@ -1,4 +1,4 @@
-//! openraft's own storage suite, alone and while another replica writes to the same stores.
+//! Runs openraft's storage test suite, both alone and while another replica writes to the same stores.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -9,14 +9,14 @@ use bytes::Bytes;
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::type_config::TypeConfigExt;
 use raft::types::TypeConfig;
-use raft::{Progress, ReplicaLog, StateMachine, Trouble};
+use raft::{ApplyProgress, ReplicaLog, StateMachine, StorageErrorHandler};
 use storage::memory::MemoryDisk;
 use storage::{LogRecord, LogStore, PartitionStores};
 use types::ReplicaId;
 
-use crate::kit::{Heard, P};
+use crate::kit::{P, RecordingListener};
 
-/// Gives each test a fresh replica of the same stores.
+/// Gives each test a fresh replica on the same stores.
 pub struct Builder {
     pub log: Arc<dyn LogStore>,
     pub stores: Arc<dyn PartitionStores>,
@@ -27,23 +27,23 @@ impl StoreBuilder<TypeConfig, ReplicaLog, StateMachine, ()> for Builder {
     async fn build(&self) -> Result<((), ReplicaLog, StateMachine), openraft::StorageError<TypeConfig>> {
         let build = || {
             let replica = ReplicaId(self.next.fetch_add(1, Ordering::SeqCst));
-            let (progress, heard) = (
-                Progress::new(env::Env::production().clock),
-                Arc::new(Heard::default()),
+            let (progress, events) = (
+                ApplyProgress::new(env::Env::production().clock),
+                Arc::new(RecordingListener::default()),
             );
-            let trouble = Trouble::new(P, replica, heard.clone());
+            let errors = StorageErrorHandler::new(P, replica, events.clone());
             let store = self.stores.open(P, replica)?;
             let machine = StateMachine::open(
                 P,
                 store,
-                heard,
+                events,
                 progress.clone(),
-                trouble.clone(),
+                errors.clone(),
                 env::Blocking::Pool,
             )?;
             progress.serve();
-            let appends = raft::Appends::new(env::Env::production().clock);
-            let log = ReplicaLog::open(self.log.clone(), replica, progress, trouble, appends)?;
+            let disk_monitor = raft::DiskLatencyMonitor::new(env::Env::production().clock);
+            let log = ReplicaLog::open(self.log.clone(), replica, progress, errors, disk_monitor)?;
             Ok(((), log, machine))
         };
         build()
@@ -87,7 +87,7 @@ impl Noise {
                 );
                 waited.recv().unwrap().unwrap();
                 index += 3;
-                // Interleave with the suite, do not starve it.
+                // Interleave with the suite without starving it.
                 std::thread::park_timeout(Duration::from_micros(200));
             }
         });
@@ -105,7 +105,7 @@ impl Drop for Noise {
     }
 }
 
-pub async fn alone(log: Arc<dyn LogStore>, stores: Arc<dyn PartitionStores>) {
+pub async fn run_standalone(log: Arc<dyn LogStore>, stores: Arc<dyn PartitionStores>) {
     Suite::test_all(Builder {
         log,
         stores,
@@ -117,14 +117,14 @@ pub async fn alone(log: Arc<dyn LogStore>, stores: Arc<dyn PartitionStores>) {
 
 pub async fn with_noise(log: Arc<dyn LogStore>, stores: Arc<dyn PartitionStores>) {
     let noise = Noise::start(log.clone());
-    alone(log, stores).await;
+    run_standalone(log, stores).await;
     drop(noise);
 }
 
 #[tokio::test]
 async fn memory() {
     let disk = MemoryDisk::new();
-    alone(disk.log(Arc::new(|text: &str| panic!("{text}"))), disk.stores()).await;
+    run_standalone(disk.log(Arc::new(|text: &str| panic!("{text}"))), disk.stores()).await;
 }
 
 #[tokio::test]

@@ -1,5 +1,5 @@
-//! A writer and readers beside whatever a test does: nothing acknowledged may be missing from a read that begins later,
-//! whoever serves it.
+//! A background workload of one writer and one reader. It checks that every read, on any replica, observes
+//! all writes that were acknowledged before it began.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -10,25 +10,25 @@ use tokio::time::Instant;
 
 use crate::kit::*;
 
-/// How long one attempt to write or read may take.
-const ATTEMPT: Duration = Duration::from_millis(500);
+/// Timeout of one read or write attempt.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Numbers are written to one key, each greater than the last.
+/// Writes increasing numbers to a single key.
 #[derive(Default)]
 pub struct Traffic {
     /// The last number whose write was acknowledged.
     acknowledged: AtomicU64,
-    /// Reads that were served.
+    /// Number of successful reads.
     pub reads: AtomicU64,
-    /// Longest time without an acknowledgement.
+    /// The longest gap between acknowledged writes.
     pub longest: Mutex<Duration>,
     stop: AtomicBool,
 }
 
 impl Cluster {
-    /// Puts through whoever leads, again until it is acknowledged: that it may be done twice does no harm.
-    pub async fn put_surely(&self, key: &str, value: &str) -> Proposed {
-        let deadline = Instant::now() + LIMIT;
+    /// Writes through the current leader and retries until acknowledged. The put may be applied twice.
+    pub async fn put_with_retry(&self, key: &str, value: &str) -> Proposed {
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             match self.put(key, value).await {
                 Ok(proposed) => return proposed,
@@ -38,14 +38,15 @@ impl Cluster {
     }
 }
 
-/// The number that a replica's own state has.
+/// The number in a replica's local state.
 pub fn number(replica: &Replica) -> u64 {
     get(replica, "number").map_or(0, |text| text.parse().unwrap())
 }
 
 impl Traffic {
-    /// Writes through whoever leads, and reads from each of these in turn whenever it says that it may be read.
-    pub async fn go_on(&self, replicas: &[Replica]) {
+    /// Writes through the current leader, and reads from each replica in turn whenever its ReadIndex
+    /// succeeds.
+    pub async fn run(&self, replicas: &[Replica]) {
         tokio::join!(self.write(replicas), self.read(replicas));
     }
 
@@ -57,7 +58,10 @@ impl Traffic {
                 tokio::task::yield_now().await;
                 continue;
             };
-            match leader.propose(put("number", &next.to_string()), ATTEMPT).await {
+            match leader
+                .propose(put("number", &next.to_string()), ATTEMPT_TIMEOUT)
+                .await
+            {
                 Ok(_) => {
                     self.acknowledged.store(next, Ordering::SeqCst);
                     let mut longest = self.longest.lock();
@@ -65,7 +69,7 @@ impl Traffic {
                     last = Instant::now();
                 }
                 Err(ProposeError::NotLeader { .. }) => tokio::task::yield_now().await,
-                // It may yet be done: the number is not used again.
+                // The write may still take effect, so its number is not reused.
                 Err(_) => {}
             }
             next += 1;
@@ -78,10 +82,10 @@ impl Traffic {
                 return;
             }
             let before = self.acknowledged();
-            if replica.read_index(ATTEMPT).await.is_ok() {
+            if replica.read_index(ATTEMPT_TIMEOUT).await.is_ok() {
                 let found = number(replica);
                 let text = format_args!("read {found} after {before} was acknowledged");
-                assert_kept(found >= before, text);
+                assert!(found >= before, "{text}");
                 self.reads.fetch_add(1, Ordering::SeqCst);
             }
             tokio::task::yield_now().await;
@@ -92,10 +96,10 @@ impl Traffic {
         self.acknowledged.load(Ordering::SeqCst)
     }
 
-    /// Waits for more acknowledged writes.
-    pub async fn more(&self, writes: u64) {
+    /// Waits for this many more acknowledged writes.
+    pub async fn wait_for_writes(&self, writes: u64) {
         let goal = self.acknowledged() + writes;
-        eventually("writes go on", || self.acknowledged() >= goal).await;
+        eventually("writes make progress", || self.acknowledged() >= goal).await;
     }
 
     pub fn stop(&self) {

@@ -1,4 +1,4 @@
-//! Checkpoints to a replica that lags, while the connection breaks and while writes go on.
+//! Tests of checkpoint transfers to a lagging replica, under connection loss and concurrent writes.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,10 +13,10 @@ use crate::kit::*;
 
 const VALUE_BYTES: usize = 512 * 1024;
 const STATE_VALUES: usize = 48;
-/// Each value is there twice: as what its key holds now, and as what happened.
+/// Each value is stored twice: as the key's current value and in the history.
 const STATE_BYTES: u64 = 2 * (STATE_VALUES * VALUE_BYTES) as u64;
 
-/// Three nodes, of which one is down; the log it would need is purged, the state takes many chunks.
+/// Three nodes, one of them down. The log that it needs is purged, and the state spans many chunks.
 struct Lagging {
     cluster: Cluster,
     rule: Arc<Rule>,
@@ -52,7 +52,7 @@ impl Lagging {
             leader,
             lagging,
         };
-        // As long as the log is not much too long, the leader keeps what the replica lacks.
+        // The leader retains the lagging replica's entries until the log is several times its limit.
         this.fill_log(&[leader, this.third()], has).await;
         this
     }
@@ -66,14 +66,14 @@ impl Lagging {
         state.purged.map_or(0, |(index, _)| index)
     }
 
-    /// The node that neither leads nor lags.
+    /// The follower that is not lagging.
     fn third(&self) -> u64 {
         (1..=3)
             .find(|n| ![self.leader, self.lagging].contains(n))
             .unwrap()
     }
 
-    /// Writes, without adding to the state, until the logs of these nodes are purged beyond `index`.
+    /// Proposes rejected puts, which grow only the log, until these nodes have purged past `index`.
     async fn fill_log(&self, nodes: &[u64], index: u64) {
         let refused = || {
             command(Body::Put(PutRequest {
@@ -83,16 +83,16 @@ impl Lagging {
                 ..PutRequest::default()
             }))
         };
-        let deadline = tokio::time::Instant::now() + 3 * LIMIT;
+        let deadline = tokio::time::Instant::now() + 3 * TIMEOUT;
         while nodes.iter().any(|n| self.purged(*n) <= index) {
             assert!(tokio::time::Instant::now() < deadline, "never purged");
             let leader = self.cluster.replica(self.leader);
-            leader.propose(refused(), LIMIT).await.unwrap();
+            leader.propose(refused(), TIMEOUT).await.unwrap();
         }
     }
 
-    /// The node that lags comes back; on connections to it the rule holds.
-    async fn bring_back(&mut self, after: u64) {
+    /// Restarts the lagging node, with the fault applied to connections to it.
+    async fn restart_lagging(&mut self, after: u64) {
         self.rule.after.store(after, Ordering::SeqCst);
         *self.rule.target.lock() = Some(self.cluster.address(self.lagging));
         self.cluster.restart(self.lagging).await;
@@ -100,52 +100,59 @@ impl Lagging {
 
     async fn check_caught_up(&self) {
         let last = self.cluster.put("late", "1").await.unwrap();
-        let back = self.cluster.replica(self.lagging);
-        back.wait_applied(last.index, 3 * LIMIT).await.unwrap();
-        assert_has(&back, "late", "1");
-        assert!(get(&back, "large0").is_some());
-        let heard = &self.cluster.up[&self.lagging].heard;
+        let restarted = self.cluster.replica(self.lagging);
+        restarted.wait_applied(last.index, 3 * TIMEOUT).await.unwrap();
+        assert_has(&restarted, "late", "1");
+        assert!(get(&restarted, "large0").is_some());
+        let events = &self.cluster.up[&self.lagging].events;
         assert_eq!(
-            heard.installed.load(Ordering::SeqCst),
+            events.installed.load(Ordering::SeqCst),
             1,
             "one checkpoint was enough"
         );
-        assert!(heard.fatal.lock().is_empty());
+        assert!(events.fatal.lock().is_empty());
     }
 }
 
 #[tokio::test]
-async fn a_checkpoint_goes_on_after_its_connection_was_cut() {
+async fn checkpoint_resumes_after_connection_reset() {
     let mut lagging = Lagging::new().await;
-    lagging.rule.cuts.store(1, Ordering::SeqCst);
-    lagging.bring_back(STATE_BYTES / 4 * 3).await;
+    lagging.rule.resets.store(1, Ordering::SeqCst);
+    lagging.restart_lagging(STATE_BYTES / 4 * 3).await;
     lagging.check_caught_up().await;
-    assert_eq!(lagging.rule.cuts.load(Ordering::SeqCst), 0, "it was cut");
+    assert_eq!(
+        lagging.rule.resets.load(Ordering::SeqCst),
+        0,
+        "the connection was reset"
+    );
     let written = lagging.rule.written.load(Ordering::SeqCst);
-    // What it has in its log came after the checkpoint.
+    // Its log holds the entries that followed the checkpoint.
     let entries = lagging
         .log(lagging.lagging)
         .size_bytes(replica_of(lagging.lagging));
     assert!(
         written < STATE_BYTES * 3 / 2 + entries * 5 / 4,
-        "{written} bytes for a state of {STATE_BYTES} and {entries} of log: what was there was sent again"
+        "{written} bytes for a state of {STATE_BYTES} and {entries} of log: data was sent twice"
     );
 }
 
 #[tokio::test]
-async fn a_checkpoint_under_writes_is_sent_once() {
+async fn checkpoint_is_sent_once_under_writes() {
     let mut lagging = Lagging::new().await;
-    lagging.rule.held.store(true, Ordering::SeqCst);
-    lagging.bring_back(STATE_BYTES / 4).await;
+    lagging.rule.stalled.store(true, Ordering::SeqCst);
+    lagging.restart_lagging(STATE_BYTES / 4).await;
     let rule = lagging.rule.clone();
-    eventually("the checkpoint is on its way", || {
+    eventually("the checkpoint is in flight", || {
         rule.waited.load(Ordering::SeqCst)
     })
     .await;
     let sent = lagging.cluster.replica(lagging.leader).status().applied;
     lagging.fill_log(&[lagging.third()], sent).await;
     let purged = lagging.purged(lagging.leader);
-    assert!(purged <= sent, "what follows it is kept: {purged} of {sent}");
-    rule.held.store(false, Ordering::SeqCst);
+    assert!(
+        purged <= sent,
+        "the log after the checkpoint is retained: {purged} of {sent}"
+    );
+    rule.stalled.store(false, Ordering::SeqCst);
     lagging.check_caught_up().await;
 }

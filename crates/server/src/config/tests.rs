@@ -1,11 +1,11 @@
-//! Configuration: defaults, unknown keys, and all faults at once.
+//! Tests of configuration defaults, unknown keys and validation.
 
 use super::{Config, validate};
 
-fn check(text: &str, wanted: &[&str]) {
+fn check(text: &str, expected: &[&str]) {
     let config = Config::parse(text).expect("parses");
-    let keys: Vec<String> = validate(&config).into_iter().map(|fault| fault.key).collect();
-    assert_eq!(keys, wanted, "{text}");
+    let keys: Vec<String> = validate(&config).into_iter().map(|error| error.key).collect();
+    assert_eq!(keys, expected, "{text}");
 }
 
 #[test]
@@ -16,18 +16,18 @@ fn defaults_are_valid_and_round_trip() {
 }
 
 #[test]
-fn unknown_keys_are_refused_by_name() {
+fn unknown_keys_are_rejected_by_name() {
     for (text, name) in [
         ("[raft]\nheartbeet_ms = 3", "heartbeet_ms"),
         ("[nodes]\n", "nodes"),
     ] {
-        let error = Config::parse(text).expect_err("refused").to_string();
+        let error = Config::parse(text).expect_err("rejected").to_string();
         assert!(error.contains(name), "{error}");
     }
 }
 
 #[test]
-fn every_fault_is_reported() {
+fn every_validation_error_is_reported() {
     check("[listen]\nclient = 'nowhere'", &["listen.client"]);
     check("[listen]\nclient = '0.0.0.0:1'", &["advertise.client"]);
     check(

@@ -1,5 +1,4 @@
-//! The state of a replica on RocksDB goes to a repository in a folder, and comes back in another replica. The second
-//! snapshot sends little.
+//! Tests an incremental round trip of a RocksDB replica through a repository, and interrupted downloads.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,24 +6,24 @@ use std::time::Duration;
 use bytes::Bytes;
 use machine::Change;
 use storage::rocks::{Options, Partitions};
-use storage::{Applied, PartitionStore};
+use storage::{AppliedPosition, PartitionStore};
 use types::{PartitionId, ReplicaId};
 
 use super::*;
 use crate::config::Config;
 use crate::scheduler::Scheduler;
-use crate::testing::{CLUSTER, Trouble, World, download, env, publish, upload};
+use crate::testing::{CLUSTER, FaultyStore, World, download, env, publish, upload};
 
 const KEYS: u64 = 20_000;
 
 fn key(n: u64) -> Bytes {
-    // As the machine's records: slot, namespace, kind, then whatever.
+    // Same layout as the state machine's keys: slot, namespace and kind, then the rest.
     let mut key = vec![0; 8];
     key.extend_from_slice(&n.to_be_bytes());
     key.into()
 }
 
-/// Values that do not compress.
+/// Returns an incompressible value.
 fn value(n: u64, version: u8) -> Bytes {
     Hash::of(&[&n.to_be_bytes()[..], &[version]].concat())
         .0
@@ -38,7 +37,7 @@ fn commit(store: &dyn PartitionStore, keys: impl Iterator<Item = u64>, index: u6
         key: key(n),
         value: Some(value(n, version)),
     });
-    let applied = Applied {
+    let applied = AppliedPosition {
         log_id: Bytes::copy_from_slice(&index.to_be_bytes()),
         membership: Bytes::from_static(b"members"),
     };
@@ -47,10 +46,10 @@ fn commit(store: &dyn PartitionStore, keys: impl Iterator<Item = u64>, index: u6
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_goes_to_a_folder_and_comes_back() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let stores = Partitions::open(&folder.path().join("partitions"), Options::default()).expect("stores");
-    let url = url::Url::from_file_path(folder.path().join("snapshots")).expect("absolute");
+async fn replica_round_trips_through_directory() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let stores = Partitions::open(&dir.path().join("partitions"), Options::default()).expect("stores");
+    let url = url::Url::from_file_path(dir.path().join("snapshots")).expect("absolute");
     let config = Config {
         url: url.to_string(),
         ..Config::default()
@@ -65,17 +64,17 @@ async fn a_replica_goes_to_a_folder_and_comes_back() {
     let hashes = Arc::default();
     let mut sizes = Vec::new();
     let mut last = None;
-    // All keys, then one of a hundred.
+    // Write all keys, then change one in a hundred.
     for (index, step) in [(1, 1), (2, 100)] {
         commit(&*store, (0..KEYS).step_by(step), index);
         let mut upload = upload(3, index, &[]);
         upload.checkpoint = store.checkpoint().expect("a checkpoint");
         upload.hashes = Arc::clone(&hashes);
-        let done = publish(&repository, &upload, &scheduler)
+        let uploaded = publish(&repository, &upload, &scheduler)
             .await
             .expect("published");
-        sizes.push(done.sent_bytes);
-        last = Some(done.id);
+        sizes.push(uploaded.sent_bytes);
+        last = Some(uploaded.id);
     }
     assert!(sizes[1] * 100 <= sizes[0] * 15, "{sizes:?}");
 
@@ -87,10 +86,10 @@ async fn a_replica_goes_to_a_folder_and_comes_back() {
         Box::pin(async move { allow.send(bytes as u64).expect("counted") })
     }));
     let (mut incoming, result) = download.run(other.receive().expect("receives")).await;
-    result.expect("fetched");
+    result.expect("downloaded");
     let allowed_bytes: u64 = allowed.try_iter().sum();
     assert!(download.fetched_bytes() - allowed_bytes <= config.inline_bytes);
-    let applied = incoming.finish().expect("whole");
+    let applied = incoming.finish().expect("it is intact");
     assert_eq!(applied, store.applied().expect("reads").expect("committed"));
     other.install(incoming).expect("installed");
     for n in [0, 1, 100, KEYS - 1] {
@@ -101,76 +100,79 @@ async fn a_replica_goes_to_a_folder_and_comes_back() {
 
 const FILE_BYTES: usize = 6_000;
 
-/// Takes the repository away, once, when so many bytes have come. Each byte may come once.
+/// A sink that triggers one repository outage after `at_bytes`, and checks that no byte arrives twice.
 struct Interrupted {
-    trouble: Trouble,
+    store: FaultyStore,
     at_bytes: u64,
-    gone: Duration,
+    outage: Duration,
     written: BTreeMap<String, u64>,
 }
 
 impl Sink for Interrupted {
     fn write(&mut self, name: &str, offset: u64, data: &[u8]) -> io::Result<()> {
         let written = self.written.entry(name.to_owned()).or_default();
-        assert_eq!(*written, offset, "{name} came twice, or not in order");
+        assert_eq!(*written, offset, "{name}: duplicate or out-of-order chunk");
         *written += data.len() as u64;
         let all: u64 = self.written.values().sum();
         if (self.at_bytes..self.at_bytes + data.len() as u64).contains(&all) {
-            self.trouble.pause(self.gone);
+            self.store.pause(self.outage);
         }
         Ok(())
     }
 }
 
-/// Fetches a snapshot of three files while the repository is gone for a time; tells how much came, and whether that was all.
-async fn interrupted(at_bytes: u64, gone_s: u64) -> (u64, bool) {
+/// Downloads three files with an outage. Returns the bytes received and whether the download completed.
+async fn interrupted(at_bytes: u64, outage_s: u64) -> (u64, bool) {
     let config = Config {
         request_ms: 200,
-        retry_first_ms: 5,
-        retry_most_ms: 200,
+        retry_initial_ms: 5,
+        retry_max_ms: 200,
         retry_budget_ms: 3_000,
         part_bytes: 500,
         inline_bytes: 0,
-        side_by_side: 2,
+        concurrency: 2,
         ..Config::default()
     };
     let world = World::memory().await;
-    let trouble = Trouble::new(&world, 1, 0);
-    let repository = Repository::over(Arc::new(trouble.clone()), &config, CLUSTER, &env(1));
+    let store = FaultyStore::new(&world, 1, 0);
+    let repository = Repository::with_store(Arc::new(store.clone()), &config, CLUSTER, &env(1));
     let file = |n: u8| Bytes::from(vec![n; FILE_BYTES]);
     let upload = upload(3, 1, &[("a", file(1)), ("b", file(2)), ("c", file(3))]);
     let published = publish(&repository, &upload, &Scheduler::new(&config, 0)).await;
     let id = published.expect("published").id;
     let mut download = download(&repository, id).await.expect("read");
-    let gone = Duration::from_secs(gone_s);
+    let outage = Duration::from_secs(outage_s);
     if at_bytes == 0 {
-        trouble.pause(gone);
+        store.pause(outage);
     }
     let sink = Interrupted {
-        trouble,
+        store,
         at_bytes,
-        gone,
+        outage,
         written: BTreeMap::new(),
     };
-    let (sink, ended) = download.run_to_end(sink).await;
+    let (sink, result) = download.run_to_end(sink).await;
     let written = sink.written.values().sum();
     assert_eq!(written, download.fetched_bytes());
-    (written, ended.is_ok())
+    (written, result.is_ok())
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_broke_off_goes_on_by_file_unless_nothing_more_comes() {
+async fn download_resumes_while_it_makes_progress() {
     let all = 3 * FILE_BYTES as u64;
     assert_eq!(
         interrupted(all / 2, 5).await,
         (all, true),
-        "longer than any request is tried"
+        "the outage outlasts one retry budget"
     );
-    let (came, whole) = interrupted(all / 2, 60).await;
-    assert!(!whole && came >= all / 2, "{came}: it is gone for too long");
+    let (received, complete) = interrupted(all / 2, 60).await;
+    assert!(
+        !complete && received >= all / 2,
+        "{received}: a long outage must fail the download"
+    );
     assert_eq!(
         interrupted(0, 5).await,
         (0, false),
-        "nothing is there that would be lost"
+        "without progress, the download is not resumed"
     );
 }

@@ -1,4 +1,4 @@
-//! Permits under panic, cancel and change; who goes first.
+//! Tests for permit ordering, resizing, panics and cancellation.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -8,42 +8,42 @@ use futures::FutureExt;
 
 use super::*;
 
-fn turn(urgency: Urgency, since_ms: u64) -> Turn {
-    Turn {
-        urgency,
+fn queue_position(priority: Priority, since_ms: u64) -> QueuePosition {
+    QueuePosition {
+        priority,
         since_ms,
         number: 0,
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn never_more_than_the_limit_whatever_happens_to_the_work() {
+async fn limit_holds_despite_panics_and_cancellation() {
     let rng = SeededRng::new(4);
     let permits = Permits::new(5);
-    let (running, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+    let (running, peak) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
     let mut tasks = Vec::new();
     for n in 0..2000 {
-        let urgency = if n % 3 == 0 {
-            Urgency::Manual
+        let priority = if n % 3 == 0 {
+            Priority::Manual
         } else {
-            Urgency::Scheduled
+            Priority::Scheduled
         };
-        let (permits, running, most) = (permits.clone(), running.clone(), most.clone());
+        let (permits, running, peak) = (permits.clone(), running.clone(), peak.clone());
         let (work_ms, panics) = (rng.between(0, 20), rng.between(0, 4) == 0);
         tasks.push(tokio::spawn(async move {
-            let _permit = permits.acquire(turn(urgency, n)).await;
+            let _permit = permits.acquire(queue_position(priority, n)).await;
             struct Count(Arc<AtomicUsize>);
             impl Drop for Count {
                 fn drop(&mut self) {
                     self.0.fetch_sub(1, Ordering::SeqCst);
                 }
             }
-            most.fetch_max(running.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
+            peak.fetch_max(running.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
             let _count = Count(running);
-            // The clock is paused: work that takes so long.
+            // Simulate `work_ms` of work on the paused clock.
             let work = std::future::pending::<()>();
             let _ended = tokio::time::timeout(Duration::from_millis(work_ms), work).await;
-            assert!(!panics, "on purpose");
+            assert!(!panics, "injected panic");
         }));
     }
     for (n, task) in tasks.iter().enumerate() {
@@ -58,39 +58,39 @@ async fn never_more_than_the_limit_whatever_happens_to_the_work() {
     for task in tasks {
         let _ended = task.await;
     }
-    assert_eq!(most.load(Ordering::SeqCst), 5);
-    let standing = permits.standing();
-    assert_eq!((standing.in_use, standing.waiting), (0, 0));
+    assert_eq!(peak.load(Ordering::SeqCst), 5);
+    let stats = permits.stats();
+    assert_eq!((stats.in_use, stats.waiting), (0, 0));
 }
 
 #[tokio::test]
-async fn by_hand_first_then_the_oldest_and_none_starves() {
+async fn manual_then_oldest_first_without_starvation() {
     let permits = Permits::new(1);
-    let held = permits.acquire(turn(Urgency::Manual, 0)).await;
-    let (tell, mut told) = tokio::sync::mpsc::unbounded_channel();
-    let wait = |urgency, since_ms| {
-        let (permits, tell) = (permits.clone(), tell.clone());
+    let held = permits.acquire(queue_position(Priority::Manual, 0)).await;
+    let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
+    let wait = |priority, since_ms| {
+        let (permits, sender) = (permits.clone(), sender.clone());
         tokio::spawn(async move {
-            let permit = permits.acquire(turn(urgency, since_ms)).await;
-            tell.send((urgency, since_ms)).expect("somebody listens");
+            let permit = permits.acquire(queue_position(priority, since_ms)).await;
+            sender.send((priority, since_ms)).expect("the receiver is alive");
             drop(permit);
         });
     };
     for since_ms in [9, 3, 6] {
-        wait(Urgency::Scheduled, since_ms);
+        wait(Priority::Scheduled, since_ms);
     }
     for since_ms in [7, 1, 5, 2, 8, 4] {
-        wait(Urgency::Manual, since_ms);
+        wait(Priority::Manual, since_ms);
     }
-    while permits.standing().waiting < 9 {
+    while permits.stats().waiting < 9 {
         tokio::task::yield_now().await;
     }
     drop(held);
     let mut order = Vec::new();
     while order.len() < 9 {
-        order.push(told.recv().await.expect("all are served"));
+        order.push(receiver.recv().await.expect("every waiter gets a permit"));
     }
-    use Urgency::{Manual as M, Scheduled as S};
+    use Priority::{Manual as M, Scheduled as S};
     let expected = [
         (M, 1),
         (M, 2),
@@ -105,36 +105,36 @@ async fn by_hand_first_then_the_oldest_and_none_starves() {
     assert_eq!(order, expected);
 }
 
-/// Two partitions of one job, each with files that ask for permits in turns.
+/// Simulates two partitions of one job whose files request permits alternately.
 #[tokio::test]
-async fn what_was_begun_first_is_over_first() {
+async fn earlier_upload_finishes_first() {
     let permits = Permits::new(1);
-    let held = permits.acquire(turn(Urgency::Scheduled, 0)).await;
-    let (tell, mut told) = tokio::sync::mpsc::unbounded_channel();
+    let held = permits.acquire(queue_position(Priority::Scheduled, 0)).await;
+    let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
     for number in [7, 6, 7, 6] {
-        let (permits, tell) = (permits.clone(), tell.clone());
-        let turn = Turn {
+        let (permits, sender) = (permits.clone(), sender.clone());
+        let position = QueuePosition {
             number,
-            ..turn(Urgency::Scheduled, 5)
+            ..queue_position(Priority::Scheduled, 5)
         };
         tokio::spawn(async move {
-            let _permit = permits.acquire(turn).await;
-            tell.send(number).expect("somebody listens");
+            let _permit = permits.acquire(position).await;
+            sender.send(number).expect("the receiver is alive");
         });
     }
-    while permits.standing().waiting < 4 {
+    while permits.stats().waiting < 4 {
         tokio::task::yield_now().await;
     }
     drop(held);
     for expected in [6, 6, 7, 7] {
-        assert_eq!(told.recv().await, Some(expected));
+        assert_eq!(receiver.recv().await, Some(expected));
     }
 }
 
 #[tokio::test]
-async fn fewer_permits_wait_until_enough_are_back() {
+async fn lowered_limit_blocks_until_permits_are_released() {
     let permits = Permits::new(3);
-    let any = turn(Urgency::Scheduled, 0);
+    let any = queue_position(Priority::Scheduled, 0);
     let mut held = Vec::new();
     for _ in 0..3 {
         held.push(permits.acquire(any).await);
@@ -142,7 +142,7 @@ async fn fewer_permits_wait_until_enough_are_back() {
     permits.resize(1);
     held.truncate(1);
     assert!(permits.acquire(any).now_or_never().is_none());
-    assert_eq!(permits.standing().waiting, 0, "who goes leaves no place behind");
+    assert_eq!(permits.stats().waiting, 0, "a cancelled waiter leaves the queue");
     permits.resize(2);
     assert!(permits.acquire(any).now_or_never().is_some());
     permits.resize(0);

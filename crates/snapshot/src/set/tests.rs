@@ -1,4 +1,4 @@
-//! What an announcement protects and saves, step by step. Races and crashes are in `sweep`'s tests.
+//! Step-by-step tests of early set intents. Races and crashes are covered in `sweep/tests.rs`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,21 +9,22 @@ use tokio::time::{Instant, advance, sleep};
 
 use super::*;
 use crate::sweep::tests::condemn;
-use crate::testing::{CLUSTER, Trouble, World, env, publish, upload};
-use crate::{Config, Member, Retention, Scheduler};
+use crate::testing::{CLUSTER, FaultyStore, World, env, publish, upload};
+use crate::{Config, Retention, Scheduler, SetMember};
 
 const PARTITION: PartitionId = PartitionId(0);
 const NUMBER: u64 = 7;
 
-/// A repository that keeps one snapshot and has three, at the log indexes 1, 2 and 3; and a set of the second.
-async fn taken() -> (Repository, SetManifest) {
+/// Returns a repository that retains one snapshot and holds three, at log indexes 1, 2 and 3, and an
+/// unpublished set that references the second.
+async fn setup() -> (Repository, SetManifest) {
     let config = Config {
         grace_ms: 0,
         retention: Retention { last: 1, age_ms: 0 },
         ..Config::default()
     };
-    let store = Arc::new(Trouble::new(&World::memory().await, 1, 0));
-    let repository = Repository::over(store, &config, CLUSTER, &env(1));
+    let store = Arc::new(FaultyStore::new(&World::memory().await, 1, 0));
+    let repository = Repository::with_store(store, &config, CLUSTER, &env(1));
     let scheduler = Scheduler::new(&config, 0);
     for index in 1..=3 {
         let upload = upload(PARTITION.0, index, &[("1.sst", Bytes::from_static(b"small"))]);
@@ -33,86 +34,86 @@ async fn taken() -> (Repository, SetManifest) {
     let set = SetManifest {
         cluster: CLUSTER.0,
         number: NUMBER,
-        snapshots: vec![Member::new(&ids[1], 0)],
+        snapshots: vec![SetMember::new(&ids[1], 0)],
         ..SetManifest::default()
     };
     (repository, set)
 }
 
-async fn announce(repository: &Repository, number: u64, from: u64) -> Announced {
+async fn early_intent(repository: &Repository, number: u64, from: u64) -> SetIntent {
     repository
-        .announce_set(number, [(PARTITION, from)].into())
+        .write_early_set_intent(number, [(PARTITION, from)].into())
         .await
         .unwrap()
 }
 
-async fn wait_taken_back(repository: &Repository) {
+async fn wait_for_no_intents(repository: &Repository) {
     let deadline = Instant::now() + Duration::from_secs(1);
     let intents = repository.names.intents();
     while !repository.list(&intents).await.unwrap().is_empty() {
-        assert!(Instant::now() < deadline, "an intent stays");
+        assert!(Instant::now() < deadline, "the intent was not deleted");
         sleep(Duration::from_millis(1)).await;
     }
 }
 
-/// The log indexes of what a sweep leaves.
-async fn swept(repository: &Repository) -> Vec<u64> {
+/// Sweeps, and returns the log indexes of the remaining snapshots.
+async fn indexes_after_sweep(repository: &Repository) -> Vec<u64> {
     repository.sweep(&BTreeSet::new()).await.unwrap();
     let ids = repository.snapshot_ids(PARTITION).await.unwrap();
     ids.iter().map(|id| id.index).collect()
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_announced_stays_until_that_is_dropped() {
-    let (repository, _) = taken().await;
-    let announced = announce(&repository, NUMBER, 2).await;
-    assert_eq!(swept(&repository).await, [3, 2]);
-    drop(announced);
-    wait_taken_back(&repository).await;
-    assert_eq!(swept(&repository).await, [3]);
+async fn early_intent_protects_snapshots_until_dropped() {
+    let (repository, _) = setup().await;
+    let set_intent = early_intent(&repository, NUMBER, 2).await;
+    assert_eq!(indexes_after_sweep(&repository).await, [3, 2]);
+    drop(set_intent);
+    wait_for_no_intents(&repository).await;
+    assert_eq!(indexes_after_sweep(&repository).await, [3]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_announcement_is_used_only_if_it_came_true() {
+async fn early_intent_is_used_only_if_it_matches() {
     for (number, from, used) in [(NUMBER, 2, true), (NUMBER, 3, false), (NUMBER + 1, 2, false)] {
-        let (repository, set) = taken().await;
-        let announced = announce(&repository, number, from).await;
-        let attempt = announced.id.attempt;
-        let id = repository.publish_set(&set, Some(announced)).await.unwrap();
+        let (repository, set) = setup().await;
+        let set_intent = early_intent(&repository, number, from).await;
+        let attempt = set_intent.id.attempt;
+        let id = repository.publish_set(&set, Some(set_intent)).await.unwrap();
         assert_eq!((id.number, id.attempt == attempt), (NUMBER, used));
         assert_eq!(
             repository.publish_set(&set, None).await.unwrap(),
             id,
-            "the first is the one"
+            "publishing again returns the existing set"
         );
-        assert_eq!(swept(&repository).await, [3, 2]);
-        wait_taken_back(&repository).await;
+        assert_eq!(indexes_after_sweep(&repository).await, [3, 2]);
+        wait_for_no_intents(&repository).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_sweep_came_to_first_is_not_named() {
-    for cause in [Cause::Leaving, Cause::Missing] {
-        let (repository, set) = taken().await;
+async fn set_cannot_reference_condemned_or_deleted_snapshot() {
+    for cause in [Cause::PendingDeletion, Cause::Missing] {
+        let (repository, set) = setup().await;
         let name = repository.names.manifest(&set.snapshots[0].id());
-        if cause == Cause::Leaving {
-            condemn(&repository, Owner::Partition(PARTITION), name).await;
+        if cause == Cause::PendingDeletion {
+            condemn(&repository, MarkerOwner::Partition(PARTITION), name).await;
         } else {
-            swept(&repository).await;
+            indexes_after_sweep(&repository).await;
         }
-        let announced = announce(&repository, NUMBER, 2).await;
-        let refused = repository.publish_set(&set, Some(announced)).await;
-        assert_eq!(refused.unwrap_err().cause, cause);
+        let set_intent = early_intent(&repository, NUMBER, 2).await;
+        let result = repository.publish_set(&set, Some(set_intent)).await;
+        assert_eq!(result.unwrap_err().cause, cause);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_was_declared_dead_meanwhile_publishes_only_anew() {
-    let (repository, set) = taken().await;
-    let announced = announce(&repository, NUMBER, 2).await;
+async fn revoked_intent_requires_new_attempt() {
+    let (repository, set) = setup().await;
+    let set_intent = early_intent(&repository, NUMBER, 2).await;
     advance(Duration::from_millis(2 * repository.config.intent_ttl_ms)).await;
     repository.sweep(&set.ids().collect()).await.unwrap();
-    let refused = repository.publish_set(&set, Some(announced)).await;
-    assert_eq!(refused.unwrap_err().cause, Cause::Revoked);
+    let result = repository.publish_set(&set, Some(set_intent)).await;
+    assert_eq!(result.unwrap_err().cause, Cause::Revoked);
     repository.publish_set(&set, None).await.unwrap();
 }

@@ -1,5 +1,6 @@
-//! Random jobs, crashes, pauses, lost and late requests, retention and sweeps at once: nothing that a readable manifest
-//! names is ever missing, and in the end nothing is left that nobody names.
+//! Property tests that run uploads, retention and sweeps concurrently, with crashes, pauses, and lost or
+//! delayed requests. A referenced object must never be missing, and no unreferenced one may remain at the
+//! end.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,23 +15,23 @@ use tokio::time::timeout;
 
 use super::*;
 use crate::config::Config;
-use crate::manifest::Member;
+use crate::manifest::SetMember;
 use crate::retention::Retention;
 use crate::scheduler::Scheduler;
-use crate::testing::{CLUSTER, Trouble, World, env, publish, upload, whole};
+use crate::testing::{CLUSTER, FaultyStore, World, assert_references_intact, env, publish, upload};
 
 const TTL_MS: u64 = 60_000;
 
 fn config(rng: &dyn Rng) -> Config {
     Config {
-        // Whoever waits long for an answer is still there after a pause; whoever does not asks again.
+        // With the long timeout a request survives a pause. With the short one it is retried.
         request_ms: [500, 1_000_000][rng.between(0, 2) as usize],
-        retry_first_ms: 5,
-        retry_most_ms: 200,
+        retry_initial_ms: 5,
+        retry_max_ms: 200,
         retry_budget_ms: 3_000,
         part_bytes: 150,
         inline_bytes: 40,
-        side_by_side: 3,
+        concurrency: 3,
         intent_ttl_ms: TTL_MS,
         grace_ms: [0, 5_000][rng.between(0, 2) as usize],
         retention: Retention {
@@ -41,13 +42,13 @@ fn config(rng: &dyn Rng) -> Config {
     }
 }
 
-/// A file out of few, so that many snapshots share it.
+/// Returns one of a few file contents, so that many snapshots share files.
 fn content(n: u64) -> Bytes {
     let size = 30 + 37 * n as usize;
     format!("{n:>size$}").into()
 }
 
-async fn act(repository: &Repository, rng: &SeededRng, scheduler: &Scheduler, index: u64) {
+async fn random_action(repository: &Repository, rng: &SeededRng, scheduler: &Scheduler, index: u64) {
     let partition = rng.between(0, 2) as u32;
     match rng.between(0, 12) {
         0..5 => {
@@ -58,7 +59,7 @@ async fn act(repository: &Repository, rng: &SeededRng, scheduler: &Scheduler, in
             let _failed = publish(repository, &upload(partition, index, &files), scheduler).await;
         }
         5..8 => drop(repository.sweep(&BTreeSet::new()).await),
-        8..11 => gather(repository, rng, PartitionId(partition), index).await,
+        8..11 => publish_random_set(repository, rng, PartitionId(partition), index).await,
         _ => {
             let sets = repository.sets().await.unwrap_or_default();
             if let Some(set) = sets.last() {
@@ -71,13 +72,13 @@ async fn act(repository: &Repository, rng: &SeededRng, scheduler: &Scheduler, in
     }
 }
 
-/// Publishes a set of one of the newest snapshots. What is announced before need not come true.
-async fn gather(repository: &Repository, rng: &SeededRng, partition: PartitionId, number: u64) {
-    let mut announced = None;
+/// Publishes a set with one recent snapshot. The early intent, if any, may turn out not to match.
+async fn publish_random_set(repository: &Repository, rng: &SeededRng, partition: PartitionId, number: u64) {
+    let mut set_intent = None;
     if rng.between(0, 3) != 0 {
         let from = BTreeMap::from([(partition, rng.between(0, number + 1))]);
         let expected = number + u64::from(rng.between(0, 8) == 0);
-        announced = repository.announce_set(expected, from).await.ok();
+        set_intent = repository.write_early_set_intent(expected, from).await.ok();
         if rng.between(0, 2) == 0 {
             let _failed = repository.sweep(&BTreeSet::new()).await;
         }
@@ -87,10 +88,10 @@ async fn gather(repository: &Repository, rng: &SeededRng, partition: PartitionId
     let set = SetManifest {
         cluster: CLUSTER.0,
         number,
-        snapshots: members.map(|id| Member::new(id, 0)).collect(),
+        snapshots: members.map(|id| SetMember::new(id, 0)).collect(),
         ..SetManifest::default()
     };
-    let _failed = repository.publish_set(&set, announced).await;
+    let _failed = repository.publish_set(&set, set_intent).await;
 }
 
 async fn run(seed: u64, world: Arc<World>) {
@@ -100,19 +101,23 @@ async fn run(seed: u64, world: Arc<World>) {
     let mut processes = Vec::new();
     for process in 0..4 {
         let seed = rng.next_u64();
-        let trouble = Trouble::new(&world, seed, percent);
-        let repository = Repository::over(Arc::new(trouble.clone()), &config, CLUSTER, &env(seed));
+        let store = FaultyStore::new(&world, seed, percent);
+        let repository = Repository::with_store(Arc::new(store.clone()), &config, CLUSTER, &env(seed));
         processes.push(tokio::spawn(async move {
             let rng = SeededRng::new(!seed);
             let scheduler = Scheduler::new(&repository.config, 0);
             for index in 0..12 {
                 if rng.between(0, 6) == 0 {
-                    trouble.pause(Duration::from_millis(rng.between(0, 3 * TTL_MS)));
+                    store.pause(Duration::from_millis(rng.between(0, 3 * TTL_MS)));
                 }
                 let crash = if rng.between(0, 3) == 0 { 150 } else { 10 * TTL_MS };
                 let limit = Duration::from_millis(rng.between(crash / 10, crash));
-                // Dropped in the middle of anything: what a crash leaves.
-                let _crashed = timeout(limit, act(&repository, &rng, &scheduler, 4 * index + process)).await;
+                // Dropping the future at an arbitrary point simulates a crash.
+                let _crashed = timeout(
+                    limit,
+                    random_action(&repository, &rng, &scheduler, 4 * index + process),
+                )
+                .await;
             }
         }));
     }
@@ -122,29 +127,33 @@ async fn run(seed: u64, world: Arc<World>) {
     settle(&world, &config).await;
 }
 
-/// After everybody has been silent for long, sweeps leave only what is kept.
+/// Lets all intents expire, sweeps repeatedly, and checks that only retained objects remain.
 async fn settle(world: &Arc<World>, config: &Config) {
-    let calm = Arc::new(Trouble::new(world, 1, 0));
-    let repository = Repository::over(calm, config, CLUSTER, &env(1));
+    let reliable = Arc::new(FaultyStore::new(world, 1, 0));
+    let repository = Repository::with_store(reliable, config, CLUSTER, &env(1));
     for _ in 0..5 {
         tokio::time::advance(Duration::from_millis(10 * TTL_MS)).await;
-        let swept = repository
+        let report = repository
             .sweep(&BTreeSet::new())
             .await
-            .expect("a sweep without trouble");
-        assert!(swept.left.is_empty(), "{:?}", swept.left);
+            .expect("the sweep succeeds without injected failures");
+        assert!(report.errors.is_empty(), "{:?}", report.errors);
     }
-    whole(&*world.inner).await;
+    assert_references_intact(&*world.inner).await;
     let names = &repository.names;
     let intents = repository.list(&names.intents()).await.expect("listed");
     assert!(intents.is_empty(), "{intents:?}");
-    // What a dead sweep condemned, and somebody still names, stays condemned.
-    for mark in repository.list(&names.condemned()).await.expect("listed") {
-        let condemned = repository.condemnation(&mark.path).await.expect("readable").names;
-        let there = repository.list(&names.partitions()).await.expect("listed");
-        let there = there.into_iter().map(|one| one.path);
+    // A crashed sweep's condemned list remains only while one of its objects is still in use.
+    for marker in repository.list(&names.condemned_lists()).await.expect("listed") {
+        let condemned = repository
+            .read_condemned_list(&marker.path)
+            .await
+            .expect("readable")
+            .names;
+        let existing = repository.list(&names.partitions()).await.expect("listed");
+        let existing = existing.into_iter().map(|entry| entry.path);
         let pinned = repository.pins().await.expect("pins");
-        let mut kept = there.chain(pinned.iter().map(|id| names.set(id)));
+        let mut kept = existing.chain(pinned.iter().map(|id| names.set(id)));
         assert!(
             kept.any(|path| condemned.contains(&path.to_string())),
             "{condemned:?}"
@@ -156,11 +165,14 @@ async fn settle(world: &Arc<World>, config: &Config) {
     for partition in repository.partitions().await.expect("partitions") {
         let kept = repository.snapshots(partition).await.expect("snapshots");
         assert!(kept.len() <= config.retention.last + sets.len(), "{kept:?}");
-        let manifests = kept.iter().map(|one| one.content.as_ref().expect("readable"));
-        let named: BTreeSet<FileId> = manifests.flat_map(Manifest::stored).collect();
+        let manifests = kept.iter().map(|entry| entry.content.as_ref().expect("readable"));
+        let referenced: BTreeSet<FileId> = manifests.flat_map(Manifest::stored).collect();
         let files = repository.list(&names.files(partition)).await.expect("files");
-        let there: BTreeSet<FileId> = files.iter().filter_map(|one| names::last(&one.path)).collect();
-        assert_eq!(there, named, "partition {partition}");
+        let existing: BTreeSet<FileId> = files
+            .iter()
+            .filter_map(|entry| names::parse_id(&entry.path))
+            .collect();
+        assert_eq!(existing, referenced, "partition {partition}");
     }
 }
 
@@ -174,64 +186,65 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_a_manifest_names_is_there_whatever_happens(seed: u64) {
+    fn referenced_objects_survive_random_failures(seed: u64) {
         simulated(async { run(seed, World::memory().await).await });
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pinned_set_that_a_dead_sweep_has_condemned_stays() {
+async fn pinned_set_survives_crashed_sweeps_condemned_list() {
     let world = World::memory().await;
-    let (repository, _) = hasty(&world);
+    let (repository, _) = without_grace(&world);
     let set = SetManifest {
         cluster: CLUSTER.0,
         ..SetManifest::default()
     };
     let id = repository.publish_set(&set, None).await.expect("published");
     repository.pin(id).await.expect("pinned");
-    condemn(&repository, Owner::Sets, repository.names.set(&id)).await;
+    condemn(&repository, MarkerOwner::Sets, repository.names.set(&id)).await;
     settle(&world, &repository.config).await;
-    repository.set(id).await.expect("it stays");
+    repository.set(id).await.expect("the set still exists");
 }
 
-/// The first step of a sweep, and no more.
-pub(crate) async fn condemn(repository: &Repository, owner: Owner, name: Path) {
+/// Writes a condemned list and nothing else, like a sweep that crashes after step 1.
+pub(crate) async fn condemn(repository: &Repository, owner: MarkerOwner, name: Path) {
     let sweep = Sweep {
         repository,
         now_ms: 0,
-        awaited: &BTreeSet::new(),
+        reserved: &BTreeSet::new(),
         sets: BTreeMap::new(),
-        swept: Swept::default(),
+        report: SweepReport::default(),
     };
     sweep.condemn(owner, vec![name]).await.expect("condemned");
 }
 
 #[test]
-fn the_same_in_a_folder() {
+fn referenced_objects_survive_random_failures_in_directory() {
     for seed in 0..8 {
-        let folder = tempfile::tempdir().expect("a folder");
-        let store = LocalFileSystem::new_with_prefix(folder.path()).expect("it is there");
+        let dir = tempfile::tempdir().expect("a directory");
+        let store = LocalFileSystem::new_with_prefix(dir.path()).expect("the directory exists");
         simulated(async { run(seed, World::new(Arc::new(store), false).await).await });
     }
 }
 
-/// A repository where every file is an object of its own, and nothing is too young to be removed.
-fn hasty(world: &Arc<World>) -> (Repository, Scheduler) {
+/// Returns a repository without inline files and without a grace period.
+fn without_grace(world: &Arc<World>) -> (Repository, Scheduler) {
     let config = Config {
         inline_bytes: 0,
         grace_ms: 0,
         ..Config::default()
     };
-    let repository = Repository::over(Arc::new(Trouble::new(world, 1, 0)), &config, CLUSTER, &env(1));
+    let repository =
+        Repository::with_store(Arc::new(FaultyStore::new(world, 1, 0)), &config, CLUSTER, &env(1));
     let scheduler = Scheduler::new(&config, 0);
     (repository, scheduler)
 }
 
-/// The race, step by step: a snapshot names a file again while the last one that did is removed.
+/// Steps through the race in which a new snapshot needs a file while its last references are being deleted.
 #[tokio::test(start_paused = true)]
-async fn a_file_that_is_named_again_while_it_is_condemned_is_sent_anew() {
+async fn condemned_file_is_uploaded_again() {
     let world = World::memory().await;
-    let (repository, scheduler) = hasty(&world);
+    let (repository, scheduler) = without_grace(&world);
     let files = [("1.sst", content(3))];
     let first = publish(&repository, &upload(0, 1, &files), &scheduler)
         .await
@@ -242,15 +255,18 @@ async fn a_file_that_is_named_again_while_it_is_condemned_is_sent_anew() {
     assert_eq!((again.sent_bytes, again.reused_bytes), (0, first.sent_bytes));
     assert_eq!(again.manifest.files, first.manifest.files);
 
-    // A sweep that is about to remove the file, and has not yet looked who wants it.
+    // A sweep has condemned the file but has not read the intents yet.
     let file = first.manifest.stored().next().expect("one file");
-    let owner = Owner::Partition(PartitionId(0));
+    let owner = MarkerOwner::Partition(PartitionId(0));
     let path = repository.names.file(PartitionId(0), &file);
     condemn(&repository, owner, path.clone()).await;
-    let anew = publish(&repository, &upload(0, 3, &files), &scheduler)
+    let reuploaded = publish(&repository, &upload(0, 3, &files), &scheduler)
         .await
         .expect("published");
-    assert_eq!((anew.sent_bytes, anew.reused_bytes), (first.sent_bytes, 0));
+    assert_eq!(
+        (reuploaded.sent_bytes, reuploaded.reused_bytes),
+        (first.sent_bytes, 0)
+    );
     for id in [first.id, again.id] {
         repository
             .remove(&repository.names.manifest(&id))
@@ -258,30 +274,31 @@ async fn a_file_that_is_named_again_while_it_is_condemned_is_sent_anew() {
             .expect("removed");
     }
     repository.remove(&path).await.expect("removed");
-    whole(&*world.inner).await;
+    assert_references_intact(&*world.inner).await;
     let listed: Vec<ObjectMeta> = world.inner.list(None).try_collect().await.expect("listed");
     assert!(listed.iter().all(|one| one.location != path));
 }
 
-/// Nobody knows what it named: so nothing of its partition goes. Not even if it has the size of a void.
+/// A truncated manifest could reference any file, so its partition is skipped, even if it has a tombstone's
+/// size.
 #[tokio::test(start_paused = true)]
-async fn a_manifest_that_was_cut_is_no_void() {
-    for left in [0, seal::HEADER_BYTES] {
+async fn truncated_manifest_is_not_a_tombstone() {
+    for left in [0, envelope::HEADER_BYTES] {
         let world = World::memory().await;
-        let (repository, scheduler) = hasty(&world);
+        let (repository, scheduler) = without_grace(&world);
         let published = publish(&repository, &upload(0, 1, &[("1.sst", content(3))]), &scheduler)
             .await
             .expect("published");
         let manifest = repository.names.manifest(&published.id);
-        let object = repository.get("read", &manifest).await.expect("there");
-        let cut = object.slice(..left);
-        repository.put("cut", &manifest, cut).await.expect("cut");
+        let object = repository.get("read", &manifest).await.expect("it exists");
+        let truncated = object.slice(..left);
+        repository.put("cut", &manifest, truncated).await.expect("cut");
         for _ in 0..2 {
-            let swept = repository
+            let report = repository
                 .sweep(&BTreeSet::new())
                 .await
-                .expect("other partitions go on");
-            assert_eq!((swept.left.len(), swept.files), (1, 0), "{left}: {swept:?}");
+                .expect("one bad partition does not fail the sweep");
+            assert_eq!((report.errors.len(), report.files), (1, 0), "{left}: {report:?}");
         }
         let found = repository.snapshots(PartitionId(0)).await.expect("listed");
         assert!(
@@ -291,41 +308,49 @@ async fn a_manifest_that_was_cut_is_no_void() {
     }
 }
 
-/// They lie there for a week, and each sweep looks whether there are any.
+/// Tombstones last for a week and appear in every sweep's listing, so they must be cached.
 #[tokio::test(start_paused = true)]
-async fn a_void_is_read_once() {
-    const VOIDS: u64 = 5;
+async fn tombstone_is_read_once() {
+    const TOMBSTONES: u64 = 5;
     let world = World::memory().await;
-    let (repository, scheduler) = hasty(&world);
-    for index in 1..=VOIDS + Retention::default().last as u64 {
+    let (repository, scheduler) = without_grace(&world);
+    for index in 1..=TOMBSTONES + Retention::default().last as u64 {
         let upload = upload(0, index, &[("1.sst", content(3))]);
         publish(&repository, &upload, &scheduler)
             .await
             .expect("published");
     }
     repository.sweep(&BTreeSet::new()).await.expect("swept");
-    let other = hasty(&world).0;
+    let other = without_grace(&world).0;
     let manifests = other.names.manifests(PartitionId(0));
-    let mut asked = Vec::new();
+    let mut requests = Vec::new();
     for _ in 0..2 {
         let before = other.counts().requests;
         let listed = other.list_published(&manifests).await.expect("listed");
-        asked.push(other.counts().requests - before);
-        assert_eq!(listed.iter().filter(|one| one.void).count() as u64, VOIDS);
+        requests.push(other.counts().requests - before);
+        assert_eq!(
+            listed.iter().filter(|one| one.is_tombstone).count() as u64,
+            TOMBSTONES
+        );
     }
-    assert_eq!(asked, [1 + VOIDS, 1]);
+    assert_eq!(requests, [1 + TOMBSTONES, 1]);
 }
 
-/// Its job took this partition at once, and waits for others; meanwhile the partition is taken again and again.
+/// A job has taken this partition and is waiting for others, while newer snapshots of it are taken.
 #[tokio::test(start_paused = true)]
-async fn what_a_set_will_name_stays() {
+async fn snapshot_reserved_for_set_is_kept() {
     let world = World::memory().await;
     let config = Config {
         grace_ms: 0,
         retention: Retention { last: 1, age_ms: 0 },
         ..Config::default()
     };
-    let repository = Repository::over(Arc::new(Trouble::new(&world, 1, 0)), &config, CLUSTER, &env(1));
+    let repository = Repository::with_store(
+        Arc::new(FaultyStore::new(&world, 1, 0)),
+        &config,
+        CLUSTER,
+        &env(1),
+    );
     let scheduler = Scheduler::new(&config, 0);
     let mut taken = Vec::new();
     for index in 1..=3 {
@@ -333,12 +358,12 @@ async fn what_a_set_will_name_stays() {
         let done = publish(&repository, &upload, &scheduler).await;
         taken.push(done.expect("published").id);
     }
-    for (awaited, left) in [
+    for (reserved, left) in [
         (BTreeSet::from([taken[0]]), vec![taken[2], taken[0]]),
         (BTreeSet::new(), vec![taken[2]]),
     ] {
-        repository.sweep(&awaited).await.expect("swept");
-        let there = repository.snapshot_ids(PartitionId(0)).await;
-        assert_eq!(there.expect("listed"), left);
+        repository.sweep(&reserved).await.expect("swept");
+        let existing = repository.snapshot_ids(PartitionId(0)).await;
+        assert_eq!(existing.expect("listed"), left);
     }
 }

@@ -1,16 +1,18 @@
-//! Sends data files, each under a permit for as long as bytes are on their way. Never more in memory than one part for each
-//! permit, and never anything under a name that its content does not have.
+//! Uploads data files, holding a permit while bytes are in flight. Memory use is at most one part per permit.
+//! A file's checksum is verified before its object is completed, so content always matches the hash in its
+//! name.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use object_store::path::Path;
-use object_store::{MultipartUpload, ObjectStoreExt, PutPayload};
+use object_store::{ObjectStoreExt, PutPayload};
 use tokio::task::JoinSet;
 use tracing::Instrument;
 use types::PartitionId;
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::multipart::Multipart;
 use super::{Progress, Upload};
 use crate::error::{Cause, Error};
 use crate::export::read;
@@ -22,26 +24,26 @@ use crate::repository::Repository;
 use crate::retry::Retry;
 use crate::scheduler::Scheduler;
 
-/// S3 takes no more parts for one file.
-const PARTS: u64 = 10_000;
+/// S3's maximum number of parts in a multipart upload.
+const MAX_PARTS: u64 = 10_000;
 
-/// Sends the files of one attempt.
-pub(super) struct Sender<'a> {
+/// Uploads the files of one attempt.
+pub(super) struct FileUploader<'a> {
     pub repository: &'a Repository,
     pub upload: &'a Upload,
     pub scheduler: &'a Scheduler,
     pub partition: PartitionId,
     pub attempt: u64,
-    /// Of each file, by its hash.
+    /// Each file's checksum, by content hash.
     pub checksums: &'a BTreeMap<Hash, u128>,
 }
 
-impl Sender<'_> {
-    /// Sends one file, beginning anew when that may help.
+impl FileUploader<'_> {
+    /// Uploads one file, starting over after a transient error.
     pub async fn send(&self, file: &File) -> Result<(), Error> {
         let hash = file
-            .content()
-            .map_err(|cause| Error::new("send", &file.name, cause))?;
+            .content_hash()
+            .map_err(|cause| Error::new("upload", &file.name, cause))?;
         let attempt = self.attempt;
         let path = self
             .repository
@@ -49,16 +51,16 @@ impl Sender<'_> {
             .file(self.partition, &FileId { hash, attempt });
         let mut retry = Retry::new(&*self.repository.env.rng, &self.repository.config);
         loop {
-            let sent = if let Some(root) = &self.repository.folder {
-                self.send_to_folder(root, file, hash, &path, &mut retry).await
+            let sent = if let Some(root) = &self.repository.directory {
+                self.send_to_directory(root, file, hash, &path, &mut retry).await
             } else if file.size_bytes <= self.repository.config.part_bytes as u64 {
-                self.send_whole(file, hash, &path, &mut retry).await
+                self.send_single_part(file, hash, &path, &mut retry).await
             } else {
-                self.send_parts(file, hash, &path, &mut retry).await
+                self.send_multipart(file, hash, &path, &mut retry).await
             };
             match sent {
                 Ok(()) => break,
-                Err(error) if retry.again(&error.cause).await => self.repository.count_retry(&error),
+                Err(error) if retry.back_off(&error.cause).await => self.repository.count_retry(&error),
                 Err(error) => return Err(error),
             }
         }
@@ -67,12 +69,12 @@ impl Sender<'_> {
     }
 
     pub(super) async fn permit(&self, retry: &mut Retry<'_>) -> Permit {
-        let (permit, waited) = retry.permit(&self.scheduler.upload, self.upload.turn).await;
+        let (permit, waited) = retry.permit(&self.scheduler.upload, self.upload.position).await;
         (self.upload.listener)(Progress::Waited(waited.as_millis() as u64));
         permit
     }
 
-    async fn send_whole(
+    async fn send_single_part(
         &self,
         file: &File,
         hash: Hash,
@@ -83,50 +85,42 @@ impl Sender<'_> {
         let content = self.read(file, 0, file.size_bytes as usize).await?;
         self.check(file, hash, xxh3_128(&content))?;
         let request = self.repository.store.put(path, PutPayload::from(content));
-        self.repository.once("send", path, request).await.map(drop)
+        self.repository
+            .request_once("upload", path, request)
+            .await
+            .map(drop)
     }
 
-    async fn send_parts(
+    async fn send_multipart(
         &self,
         file: &File,
         hash: Hash,
         path: &Path,
         retry: &mut Retry<'_>,
     ) -> Result<(), Error> {
-        let begun = self.repository.store.put_multipart(path);
-        let mut parts = self.repository.once("begin to send", path, begun).await?;
-        let sent = match self.send_each(file, hash, path, &mut *parts, retry).await {
-            Ok(()) => {
-                self.repository
-                    .once("finish sending", path, parts.complete())
-                    .await
-            }
-            Err(error) => Err(error),
-        };
-        let Err(error) = sent else { return Ok(()) };
-        if let Err(left) = self.repository.once("take back", path, parts.abort()).await {
-            tracing::info!(error = %left, "parts of a file stay until the store forgets them");
-        }
-        Err(error)
+        let mut parts = Multipart::start(self.repository, path).await?;
+        self.send_each(file, hash, path, &mut parts, retry).await?;
+        parts.complete().await
     }
 
-    /// Reads in order, sends side by side.
+    /// Reads the parts sequentially and uploads them concurrently.
     async fn send_each(
         &self,
         file: &File,
         hash: Hash,
         path: &Path,
-        parts: &mut dyn MultipartUpload,
+        parts: &mut Multipart,
         retry: &mut Retry<'_>,
     ) -> Result<(), Error> {
-        let part_bytes = (self.repository.config.part_bytes as u64).max(file.size_bytes.div_ceil(PARTS));
+        let part_bytes = (self.repository.config.part_bytes as u64).max(file.size_bytes.div_ceil(MAX_PARTS));
         let (mut checksum, mut offset) = (Checksum::new(), 0);
-        // Tasks, so that they go on while the next part waits for a permit. They end with this.
-        let mut going = JoinSet::new();
-        while offset < file.size_bytes || !going.is_empty() {
-            if offset == file.size_bytes || going.len() >= self.repository.config.side_by_side {
-                let ended = going.join_next().await.expect("some are going");
-                ended.map_err(|error| Error::new("send", path, Cause::Local(error.to_string())))??;
+        // Parts run as tasks so that they progress while the next one waits for a permit. Dropping the set
+        // aborts them.
+        let mut in_flight = JoinSet::new();
+        while offset < file.size_bytes || !in_flight.is_empty() {
+            if offset == file.size_bytes || in_flight.len() >= self.repository.config.concurrency {
+                let result = in_flight.join_next().await.expect("a part is in flight");
+                result.map_err(|error| Error::new("upload", path, Cause::Local(error.to_string())))??;
                 continue;
             }
             let permit = self.permit(retry).await;
@@ -138,9 +132,9 @@ impl Sender<'_> {
             let (repository, path) = (self.repository.clone(), path.clone());
             let sending = async move {
                 let _permit = permit;
-                repository.once("send a part of", &path, request).await
+                repository.request_once("upload a part of", &path, request).await
             };
-            going.spawn(sending.in_current_span());
+            in_flight.spawn(sending.in_current_span());
         }
         self.check(file, hash, checksum.digest128())
     }
@@ -152,19 +146,20 @@ impl Sender<'_> {
             &file.name,
             offset,
             length,
-            self.repository.apart(self.scheduler),
+            self.repository.runner(self.scheduler),
         )
         .await
     }
 
-    /// The hash may be remembered from an earlier snapshot: then the disk has changed it since, or the memory was wrong.
+    /// Checks that the file is unchanged since it was hashed. The hash may come from the cache, so a mismatch
+    /// means disk corruption or a wrong cache entry, and clears the cache.
     pub(super) fn check(&self, file: &File, hash: Hash, checksum: u128) -> Result<(), Error> {
         if self.checksums.get(&hash) == Some(&checksum) {
             return Ok(());
         }
         self.upload.hashes.replace(Default::default());
-        let cause = Cause::Damaged("its content is not what it was".into());
-        Err(Error::new("send", &file.name, cause))
+        let cause = Cause::Corrupt("content changed after it was hashed".into());
+        Err(Error::new("upload", &file.name, cause))
     }
 }
 

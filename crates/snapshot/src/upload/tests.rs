@@ -1,8 +1,10 @@
-//! What an upload publishes, what it reuses, and how what is damaged is refused.
+//! Tests for uploads and downloads: round trips, file reuse, corruption and permits.
 
 use super::*;
 use crate::config::Config;
-use crate::testing::{CLUSTER, Trouble, World, download, env, publish, upload, verify, whole};
+use crate::testing::{
+    CLUSTER, FaultyStore, World, assert_references_intact, download, env, publish, upload, verify,
+};
 use object_store::ObjectStoreExt;
 use object_store::memory::InMemory;
 use object_store::path::Path;
@@ -19,7 +21,12 @@ fn config() -> Config {
 }
 
 async fn repository(world: &Arc<World>) -> Repository {
-    Repository::over(Arc::new(Trouble::new(world, 1, 0)), &config(), CLUSTER, &env(1))
+    Repository::with_store(
+        Arc::new(FaultyStore::new(world, 1, 0)),
+        &config(),
+        CLUSTER,
+        &env(1),
+    )
 }
 
 fn noise(seed: u8, size: usize) -> Bytes {
@@ -31,11 +38,11 @@ fn noise(seed: u8, size: usize) -> Bytes {
     (0..size).map(step).collect()
 }
 
-/// Keeps what it gets.
+/// A sink that collects files in memory.
 #[derive(Default)]
-struct Kept(BTreeMap<String, Vec<u8>>);
+struct MemorySink(BTreeMap<String, Vec<u8>>);
 
-impl crate::Sink for Kept {
+impl crate::Sink for MemorySink {
     fn write(&mut self, name: &str, offset: u64, data: &[u8]) -> std::io::Result<()> {
         let file = self.0.entry(name.to_owned()).or_default();
         assert_eq!(file.len() as u64, offset, "{name}");
@@ -45,7 +52,7 @@ impl crate::Sink for Kept {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_comes_back_is_what_went_and_only_the_new_is_sent() {
+async fn snapshot_round_trips_and_reuses_files() {
     let world = World::memory().await;
     let (repository, scheduler) = (repository(&world).await, Scheduler::new(&config(), 0));
     let mut files = vec![
@@ -55,12 +62,12 @@ async fn what_comes_back_is_what_went_and_only_the_new_is_sent() {
         ("000002.sst", noise(3, 1000)),
     ];
     let mut first = upload(7, 10, &files);
-    let told = Arc::new(Mutex::new(Vec::new()));
-    let telling = told.clone();
-    first.listener = Arc::new(move |progress: Progress| telling.lock().push(progress));
+    let events = Arc::new(Mutex::new(Vec::new()));
+    let recorder = events.clone();
+    first.listener = Arc::new(move |progress: Progress| recorder.lock().push(progress));
     let first = publish(&repository, &first, &scheduler).await.expect("published");
     assert_eq!((first.sent_bytes, first.reused_bytes), (6516, 0));
-    let sent = told
+    let sent = events
         .lock()
         .iter()
         .map(|progress| match progress {
@@ -80,17 +87,17 @@ async fn what_comes_back_is_what_went_and_only_the_new_is_sent() {
     );
 
     let mut download = download(&repository, second.id).await.expect("read");
-    let (kept, result) = download.run(Kept::default()).await;
-    result.expect("fetched");
+    let (collected, result) = download.run(MemorySink::default()).await;
+    result.expect("downloaded");
     let expected = files
         .iter()
         .map(|(name, content)| ((*name).to_owned(), content.to_vec()));
-    assert_eq!(kept.0, expected.collect());
-    whole(&*world.inner).await;
+    assert_eq!(collected.0, expected.collect());
+    assert_references_intact(&*world.inner).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_small_partition_is_one_request() {
+async fn small_partition_takes_one_request() {
     let world = World::memory().await;
     let (repository, scheduler) = (repository(&world).await, Scheduler::new(&config(), 0));
     let none: [(&str, Bytes); 0] = [];
@@ -101,19 +108,19 @@ async fn a_small_partition_is_one_request() {
             .await
             .expect("published");
         assert_eq!(repository.counts().requests - before, 1);
-        assert!(verify(&repository, done.id, None).await.faults.is_empty());
+        assert!(verify(&repository, done.id, None).await.errors.is_empty());
     }
 }
 
-/// What a change to one object of a snapshot makes of it.
-async fn refused(change: impl Fn(Vec<u8>) -> Option<Vec<u8>>, manifest: bool) -> Cause {
+/// Tampers with a snapshot's manifest or data file, and returns the cause of the resulting download error.
+async fn download_error_after(change: impl Fn(Vec<u8>) -> Option<Vec<u8>>, manifest: bool) -> Cause {
     let world = World::new(Arc::new(InMemory::new()), false).await;
     let (repository, scheduler) = (repository(&world).await, Scheduler::new(&config(), 0));
     let files = [("CURRENT", noise(1, 16)), ("000001.sst", noise(2, 2500))];
     let done = publish(&repository, &upload(1, 5, &files), &scheduler)
         .await
         .expect("published");
-    let file = done.manifest.stored().next().expect("one is large");
+    let file = done.manifest.stored().next().expect("one file is not inline");
     let path = if manifest {
         repository.names.manifest(&done.id)
     } else {
@@ -123,133 +130,158 @@ async fn refused(change: impl Fn(Vec<u8>) -> Option<Vec<u8>>, manifest: bool) ->
         .inner
         .get(&path)
         .await
-        .expect("there")
+        .expect("it exists")
         .bytes()
         .await
-        .expect("whole");
+        .expect("it is intact");
     match change(object.to_vec()) {
         Some(changed) => drop(world.inner.put(&path, changed.into()).await.expect("changed")),
         None => world.inner.delete(&path).await.expect("removed"),
     }
     let error = match download(&repository, done.id).await {
         Err(error) => error,
-        Ok(mut download) => download.run(Kept::default()).await.1.expect_err("it is refused"),
+        Ok(mut download) => download
+            .run(MemorySink::default())
+            .await
+            .1
+            .expect_err("the download fails"),
     };
-    let named = error.to_string();
+    let message = error.to_string();
     assert!(
-        named.contains("000001.sst") || named.contains(path.as_ref()),
-        "{named}"
+        message.contains("000001.sst") || message.contains(path.as_ref()),
+        "{message}"
     );
     if !manifest {
-        // The next snapshot does not trust it.
+        // After verification, the next snapshot does not reuse the bad file.
         let verified = verify(&repository, done.id, None).await;
-        assert_eq!(verified.faults.len(), 1);
+        assert_eq!(verified.errors.len(), 1);
         let next = publish(&repository, &upload(1, 6, &files), &scheduler)
             .await
             .expect("published");
         assert_eq!(next.reused_bytes, 0);
-        assert!(verify(&repository, next.id, None).await.faults.is_empty());
+        assert!(verify(&repository, next.id, None).await.errors.is_empty());
     }
     error.cause
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_damaged_is_refused_by_name() {
+async fn corruption_error_names_the_object() {
     let flip = |at: usize| {
         move |mut object: Vec<u8>| {
             object[at] ^= 16;
             Some(object)
         }
     };
-    let cut = |mut object: Vec<u8>| {
+    let truncate = |mut object: Vec<u8>| {
         object.truncate(object.len() - 10);
         Some(object)
     };
     for manifest in [true, false] {
-        assert!(matches!(refused(flip(100), manifest).await, Cause::Damaged(_)));
-        assert!(matches!(refused(cut, manifest).await, Cause::Damaged(_)));
-        assert_eq!(refused(|_| None, manifest).await, Cause::Missing);
+        assert!(matches!(
+            download_error_after(flip(100), manifest).await,
+            Cause::Corrupt(_)
+        ));
+        assert!(matches!(
+            download_error_after(truncate, manifest).await,
+            Cause::Corrupt(_)
+        ));
+        assert_eq!(download_error_after(|_| None, manifest).await, Cause::Missing);
     }
-    let (found, known) = (9, seal::FORMAT);
-    let newer = move |_| Some(seal::seal_as(Kind::Manifest, found, &Manifest::default(), &[]).to_vec());
-    assert_eq!(refused(newer, true).await, Cause::Format { found, known });
+    let (found, known) = (9, envelope::FORMAT);
+    let newer = move |_| Some(envelope::encode_as(Kind::Manifest, found, &Manifest::default(), &[]).to_vec());
+    assert_eq!(
+        download_error_after(newer, true).await,
+        Cause::Format { found, known }
+    );
     let foreign = |_| {
         let cluster = 0xbad;
         let manifest = Manifest {
             cluster,
             ..Manifest::default()
         };
-        Some(seal::seal(Kind::Manifest, &manifest, &[]).to_vec())
+        Some(envelope::encode(Kind::Manifest, &manifest, &[]).to_vec())
     };
-    assert_eq!(refused(foreign, true).await, Cause::Foreign(ClusterId(0xbad)));
+    assert_eq!(
+        download_error_after(foreign, true).await,
+        Cause::Foreign(ClusterId(0xbad))
+    );
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_download_goes_on_where_it_stopped() {
+async fn download_resumes_after_failure() {
     let world = World::memory().await;
-    let (calm, scheduler) = (repository(&world).await, Scheduler::new(&config(), 0));
+    let (reliable, scheduler) = (repository(&world).await, Scheduler::new(&config(), 0));
     let files = [("000001.sst", noise(1, 30_000)), ("000002.sst", noise(2, 20_000))];
-    let done = publish(&calm, &upload(1, 5, &files), &scheduler)
+    let done = publish(&reliable, &upload(1, 5, &files), &scheduler)
         .await
         .expect("published");
-    let impatient = Config {
+    let no_retries = Config {
         retry_budget_ms: 0,
         ..config()
     };
-    let trouble = Arc::new(Trouble::new(&world, 5, 10));
-    let troubled = Repository::over(trouble, &impatient, CLUSTER, &env(5));
+    let store = Arc::new(FaultyStore::new(&world, 5, 10));
+    let faulty = Repository::with_store(store, &no_retries, CLUSTER, &env(5));
     let mut download = loop {
-        if let Ok(download) = download(&troubled, done.id).await {
+        if let Ok(download) = download(&faulty, done.id).await {
             break download;
         }
     };
-    let (mut kept, mut failures, mut fetched) = (Kept::default(), 0, 0);
+    let (mut collected, mut failures, mut fetched) = (MemorySink::default(), 0, 0);
     loop {
-        let (sink, result) = download.run(kept).await;
-        kept = sink;
+        let (sink, result) = download.run(collected).await;
+        collected = sink;
         assert!(download.fetched_bytes() >= fetched);
         fetched = download.fetched_bytes();
         match result {
             Ok(()) => break,
-            Err(error) => assert!(error.cause.passes(), "{error}"),
+            Err(error) => assert!(error.cause.is_transient(), "{error}"),
         }
         failures += 1;
     }
-    assert!(failures > 0, "the trouble was none");
-    assert_eq!(kept.0["000002.sst"], files[1].1);
+    assert!(failures > 0, "no failure was injected");
+    assert_eq!(collected.0["000002.sst"], files[1].1);
 }
 
 #[tokio::test]
-async fn a_folder_is_created_recognised_and_refused() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let url = url::Url::from_file_path(folder.path().join("snapshots")).expect("absolute");
+async fn directory_repository_is_created_opened_and_version_checked() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let url = url::Url::from_file_path(dir.path().join("snapshots")).expect("absolute");
     let config = Config {
         url: url.to_string(),
         retry_budget_ms: 0,
         ..config()
     };
-    let here = env(1);
-    let open = || Repository::open(&config, CLUSTER, &here);
-    assert_eq!(open().await.err().expect("nothing there").cause, Cause::Missing);
-    let repository = Repository::prepare(&config, CLUSTER, &here)
+    let node_env = env(1);
+    let open = || Repository::open(&config, CLUSTER, &node_env);
+    assert_eq!(
+        open()
+            .await
+            .err()
+            .expect("the repository does not exist yet")
+            .cause,
+        Cause::Missing
+    );
+    let repository = Repository::prepare(&config, CLUSTER, &node_env)
         .await
         .expect("created");
-    Repository::prepare(&config, CLUSTER, &here).await.expect("there");
+    Repository::prepare(&config, CLUSTER, &node_env)
+        .await
+        .expect("prepare is idempotent");
     let scheduler = Scheduler::new(&config, 0);
     let files = [("000001.sst", noise(1, 5000))];
     let done = publish(&repository, &upload(1, 5, &files), &scheduler)
         .await
         .expect("published");
-    let opened = open().await.expect("there");
+    let opened = open().await.expect("opened");
     assert_eq!(opened.clusters().await.expect("listed"), [CLUSTER]);
-    assert!(verify(&opened, done.id, Some(1)).await.faults.is_empty());
-    let newer = seal::seal_as(Kind::Repository, 2, &(), &[]);
+    assert!(verify(&opened, done.id, Some(1)).await.errors.is_empty());
+    let newer = envelope::encode_as(Kind::Repository, 2, &(), &[]);
     repository
         .store
         .put(&Path::from(names::FORMAT), newer.into())
         .await
         .expect("written");
-    let (found, known) = (2, seal::FORMAT);
+    let (found, known) = (2, envelope::FORMAT);
     assert_eq!(
         open().await.err().expect("newer").cause,
         Cause::Format { found, known }
@@ -257,7 +289,7 @@ async fn a_folder_is_created_recognised_and_refused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_download_asks_for_no_file_without_a_permit() {
+async fn download_waits_for_permit() {
     let world = World::memory().await;
     let (repository, scheduler) = (repository(&world).await, Scheduler::new(&config(), 0));
     let file = noise(2, 5500);
@@ -266,44 +298,44 @@ async fn a_download_asks_for_no_file_without_a_permit() {
         .await
         .expect("published");
     let permits = crate::Permits::new(1);
-    let held = permits.acquire(upload.turn).await;
-    let download = repository.download(done.id, &permits, upload.turn);
+    let held = permits.acquire(upload.position).await;
+    let download = repository.download(done.id, &permits, upload.position);
     let mut download = download.await.expect("read");
-    let mut running = Box::pin(download.run(Kept::default()));
+    let mut running = Box::pin(download.run(MemorySink::default()));
     let waited = tokio::time::timeout(std::time::Duration::from_secs(3600), &mut running).await;
-    assert!(waited.is_err(), "it ended without any");
-    assert_eq!(permits.standing().waiting, 1);
+    assert!(waited.is_err(), "the download finished without a permit");
+    assert_eq!(permits.stats().waiting, 1);
     drop(held);
-    let (kept, result) = running.await;
-    result.expect("fetched");
-    assert_eq!(kept.0["000001.sst"], file);
-    assert_eq!(permits.standing().in_use, 0);
+    let (collected, result) = running.await;
+    result.expect("downloaded");
+    assert_eq!(collected.0["000001.sst"], file);
+    assert_eq!(permits.stats().in_use, 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_download_leaves_its_permit_to_others_between_tries() {
+async fn download_releases_permit_during_backoff() {
     let world = World::memory().await;
     let (repository, scheduler) = (repository(&world).await, Scheduler::new(&config(), 0));
     let upload = upload(7, 10, &[("000001.sst", noise(2, 5500))]);
     let done = publish(&repository, &upload, &scheduler)
         .await
         .expect("published");
-    let troubled = Arc::new(Trouble::new(&world, 3, 60));
+    let faulty = Arc::new(FaultyStore::new(&world, 3, 60));
     let settings = Config {
         retry_budget_ms: 600_000,
         ..config()
     };
-    let repository = Repository::over(troubled, &settings, CLUSTER, &env(1));
+    let repository = Repository::with_store(faulty, &settings, CLUSTER, &env(1));
     let permits = crate::Permits::new(1);
     let mut download = repository
-        .download(done.id, &permits, upload.turn)
+        .download(done.id, &permits, upload.position)
         .await
         .expect("read");
     let mut running = Box::pin(download.run(()));
     let mut pauses = 0;
     let step = std::time::Duration::from_millis(10);
     while tokio::time::timeout(step, &mut running).await.is_err() {
-        pauses += u32::from(permits.standing().in_use == 0);
+        pauses += u32::from(permits.stats().in_use == 0);
     }
-    assert!(pauses > 0, "it held its permit all the while");
+    assert!(pauses > 0, "the download never released its permit");
 }

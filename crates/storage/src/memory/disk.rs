@@ -1,4 +1,4 @@
-//! One node's disk: outlives the stores opened on it, and crashes on demand.
+//! A node's simulated disk. It outlives the stores opened on it and supports fault injection.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -11,58 +11,58 @@ use types::{PartitionId, ReplicaId};
 use super::files::Files;
 use super::log::{LogDisk, MemoryLog};
 use super::state::{MemoryStores, StateDisk};
-use crate::{Applied, Done, Fatal, LogStore, PartitionStores};
+use crate::{AppliedPosition, FatalHandler, LogStore, PartitionStores, WriteCallback};
 
-/// Picks one of `n` outcomes: returns a number below `n`. A simulator gives its seeded generator.
-pub type Choose<'a> = &'a mut dyn FnMut(usize) -> usize;
+/// Picks one of `n` outcomes by returning a number below `n`. The simulator passes its seeded generator.
+pub type Chooser<'a> = &'a mut dyn FnMut(usize) -> usize;
 
-/// A disk in memory. Stores opened on it stop working at [`MemoryDisk::crash`]; open them anew.
+/// An in-memory disk. After [`MemoryDisk::crash`], stores opened on it fail and must be reopened.
 pub struct MemoryDisk {
-    inner: Mutex<Disk>,
-    ready: Mutex<Ready>,
-    asked: Mutex<Option<Arc<dyn Fn() + Send + Sync>>>,
+    inner: Mutex<DiskContents>,
+    ready: Mutex<CallbackQueue>,
+    waiting_hook: Mutex<Option<Arc<dyn Fn() + Send + Sync>>>,
 }
 
 #[derive(Default)]
-pub(super) struct Disk {
-    /// Raised by each crash: stores of an earlier boot are dead.
+pub(super) struct DiskContents {
+    /// Incremented by each crash. Stores opened during an earlier boot fail all operations.
     pub(super) boot: u64,
-    pub(super) held: bool,
-    pub(super) failing: bool,
+    pub(super) sync_held: bool,
+    pub(super) sync_failing: bool,
     pub(super) failed: Option<String>,
     pub(super) unreadable: bool,
-    /// Pieces of copies that come with a flipped bit from now on.
-    pub(super) flips: u32,
-    pub(super) fatal: Option<Fatal>,
+    /// Number of upcoming checkpoint chunks that are received with a flipped bit.
+    pub(super) pending_flips: u32,
+    pub(super) fatal: Option<FatalHandler>,
     pub(super) free_bytes: u64,
     pub(super) log: LogDisk,
     pub(super) states: BTreeMap<(PartitionId, ReplicaId), StateDisk>,
     pub(super) files: Files,
 }
 
-/// Callbacks in the order in which they must fire. One caller fires at a time; others only queue.
+/// Callbacks in the order in which they must run. One caller runs them at a time; the others only enqueue.
 #[derive(Default)]
-struct Ready {
-    queue: VecDeque<(Done, Option<String>)>,
+struct CallbackQueue {
+    queue: VecDeque<(WriteCallback, Option<String>)>,
     firing: bool,
 }
 
 impl MemoryDisk {
-    /// An empty disk with a tebibyte free.
+    /// Creates an empty disk with 1 TiB of free space.
     pub fn new() -> Arc<MemoryDisk> {
-        let disk = Disk {
+        let disk = DiskContents {
             free_bytes: 1 << 40,
-            ..Disk::default()
+            ..DiskContents::default()
         };
         Arc::new(MemoryDisk {
             inner: Mutex::new(disk),
             ready: Mutex::default(),
-            asked: Mutex::default(),
+            waiting_hook: Mutex::default(),
         })
     }
 
-    /// Opens the log that is on this disk.
-    pub fn log(self: &Arc<Self>, fatal: Fatal) -> Arc<dyn LogStore> {
+    /// Opens the log on this disk.
+    pub fn log(self: &Arc<Self>, fatal: FatalHandler) -> Arc<dyn LogStore> {
         let mut disk = self.inner.lock();
         disk.fatal = Some(fatal);
         Arc::new(MemoryLog {
@@ -71,7 +71,7 @@ impl MemoryDisk {
         })
     }
 
-    /// Opens the states that are on this disk.
+    /// Opens the partition stores on this disk.
     pub fn stores(self: &Arc<Self>) -> Arc<dyn PartitionStores> {
         let boot = self.inner.lock().boot;
         Arc::new(MemoryStores {
@@ -80,166 +80,178 @@ impl MemoryDisk {
         })
     }
 
-    /// Power is lost: keeps what was synced and a prefix, chosen by `choose`, of what was not; possibly only the first
-    /// records of the append that follows. Callbacks that wait never fire. Ends [`hold_sync`](Self::hold_sync) and
-    /// [`fail_sync`](Self::fail_sync) and [`fail_reads`](Self::fail_reads).
-    pub fn crash(&self, choose: Choose<'_>) {
-        self.end(|log, choose| log.crash(choose), choose);
+    /// Simulates a power failure. Keeps all synced data and a prefix of the unsynced data, picked by
+    /// `choose`. The append after that prefix may survive partially. Pending callbacks are never called.
+    ///
+    /// Clears [`hold_sync`](Self::hold_sync), [`fail_sync`](Self::fail_sync) and
+    /// [`fail_reads`](Self::fail_reads).
+    pub fn crash(&self, choose: Chooser<'_>) {
+        self.terminate(|log, choose| log.crash(choose), choose);
     }
 
-    /// The process is killed: what it had written to the log is with the system, synced or not; commits of states since
-    /// the last flush were in its memory, and a prefix of them, chosen by `choose`, is left. Else as [`Self::crash`].
-    pub fn kill(&self, choose: Choose<'_>) {
-        self.end(|log, _| log.crash(&mut |n| n - 1), choose);
+    /// Simulates killing the process. All log writes survive, synced or not, because they reached the OS.
+    /// Unflushed state commits were in process memory, so only a prefix picked by `choose` survives.
+    /// Otherwise the same as [`Self::crash`].
+    pub fn kill(&self, choose: Chooser<'_>) {
+        self.terminate(|log, _| log.crash(&mut |n| n - 1), choose);
     }
 
-    fn end(&self, log: impl FnOnce(&mut LogDisk, Choose<'_>) -> Vec<Done>, choose: Choose<'_>) {
+    fn terminate(
+        &self,
+        log: impl FnOnce(&mut LogDisk, Chooser<'_>) -> Vec<WriteCallback>,
+        choose: Chooser<'_>,
+    ) {
         let mut disk = self.inner.lock();
         disk.boot += 1;
-        disk.held = false;
-        disk.failing = false;
+        disk.sync_held = false;
+        disk.sync_failing = false;
         disk.unreadable = false;
         disk.failed = None;
         disk.fatal = None;
         disk.files.unlock();
-        let silenced = log(&mut disk.log, choose);
+        let dropped = log(&mut disk.log, choose);
         for state in disk.states.values_mut() {
             state.crash(choose);
         }
         drop(disk);
         let queued = std::mem::take(&mut self.ready.lock().queue);
-        drop((silenced, queued));
+        drop((dropped, queued));
     }
 
-    /// While on, syncs of the log do not come back: entries are readable, and callbacks wait. Turning it off does what
-    /// has waited.
+    /// Stalls log syncs while `on`: entries are readable, but callbacks stay pending. Turning it off
+    /// completes the pending operations.
     pub fn hold_sync(&self, on: bool) {
-        self.inner.lock().held = on;
-        self.settle();
+        self.inner.lock().sync_held = on;
+        self.sync_unless_held();
     }
 
-    /// Calls `asked` each time that something is left to wait for a sync that is held.
-    pub fn on_waiting(&self, asked: impl Fn() + Send + Sync + 'static) {
-        *self.asked.lock() = Some(Arc::new(asked));
+    /// Registers `hook`, which is called whenever an operation is left waiting for a held sync.
+    pub fn on_waiting(&self, hook: impl Fn() + Send + Sync + 'static) {
+        *self.waiting_hook.lock() = Some(Arc::new(hook));
     }
 
-    /// Does one sync, held or not, of all that waits now.
+    /// Syncs all pending operations once, even if syncs are held.
     pub fn sync(&self) {
-        let held = std::mem::take(&mut self.inner.lock().held);
-        self.settle();
-        self.inner.lock().held = held;
+        let held = std::mem::take(&mut self.inner.lock().sync_held);
+        self.sync_unless_held();
+        self.inner.lock().sync_held = held;
     }
 
-    /// From now on every sync fails, until the crash that follows.
+    /// Makes every sync fail until the next crash.
     pub fn fail_sync(&self) {
-        self.inner.lock().failing = true;
+        self.inner.lock().sync_failing = true;
     }
 
-    /// From now on every read fails, until the crash that follows.
+    /// Makes every read fail until the next crash.
     pub fn fail_reads(&self) {
         self.inner.lock().unreadable = true;
     }
 
-    /// Syncs and reads work again, unless a sync has failed already.
-    pub fn mend(&self) {
+    /// Clears injected sync and read failures. If a sync has already failed, later syncs keep failing.
+    pub fn heal(&self) {
         let mut disk = self.inner.lock();
-        disk.failing = false;
+        disk.sync_failing = false;
         disk.unreadable = false;
     }
 
-    /// In each of the next `pieces` of copies that are received here, one bit is flipped.
-    pub fn flip_received(&self, pieces: u32) {
-        self.inner.lock().flips = pieces;
+    /// Flips one bit in each of the next `chunks` checkpoint chunks received on this disk.
+    pub fn flip_received(&self, chunks: u32) {
+        self.inner.lock().pending_flips = chunks;
     }
 
-    /// What [`PartitionStores::free_bytes`] says from now on.
+    /// Sets the value that [`PartitionStores::free_bytes`] returns.
     pub fn set_free_bytes(&self, free_bytes: u64) {
         self.inner.lock().free_bytes = free_bytes;
     }
 
-    /// Damages an entry of the log on the disk: reading it fails.
-    pub fn damage_entry(&self, replica: ReplicaId, index: u64) {
-        self.inner.lock().log.damaged.insert((replica, index));
+    /// Corrupts a log entry, so that reading it fails.
+    pub fn corrupt_entry(&self, replica: ReplicaId, index: u64) {
+        self.inner.lock().log.corrupt_entries.insert((replica, index));
     }
 
-    /// Damages a replica's state: opening and reading it fail until it is removed or replaced.
-    pub fn damage_state(&self, partition: PartitionId, replica: ReplicaId) {
+    /// Corrupts a replica's state, so that opening and reading it fail until it is removed or replaced.
+    pub fn corrupt_state(&self, partition: PartitionId, replica: ReplicaId) {
         if let Some(state) = self.inner.lock().states.get_mut(&(partition, replica)) {
-            state.damaged = true;
+            state.is_corrupt = true;
         }
     }
 
-    /// Everything on it is gone. No process may have it open.
+    /// Erases the disk. No process may have it open.
     pub fn wipe(&self) {
         let mut disk = self.inner.lock();
         let (boot, free_bytes) = (disk.boot, disk.free_bytes);
-        *disk = Disk {
+        *disk = DiskContents {
             boot: boot + 1,
             free_bytes,
-            ..Disk::default()
+            ..DiskContents::default()
         };
     }
 
-    /// The stores that are open now are dead, and what they had not synced is as unsure as before.
+    /// Invalidates the open stores without deciding yet which unsynced writes survive.
     pub fn power_off(&self) {
         self.inner.lock().boot += 1;
     }
 
-    /// Whether someone waits for a sync.
-    pub fn waiting(&self) -> bool {
-        self.inner.lock().waits()
+    /// Returns whether any callback is waiting for a sync.
+    pub fn has_waiters(&self) -> bool {
+        self.inner.lock().has_waiters()
     }
 
-    /// An entry as it is on the disk now: as read, or as a crash that keeps nothing unsynced would leave it.
+    /// Returns a log entry as readers see it or, if `synced`, as it would be after losing all unsynced
+    /// writes.
     pub fn entry(&self, replica: ReplicaId, index: u64, synced: bool) -> Option<Bytes> {
         self.inner.lock().log.entry(replica, index, synced)
     }
 
-    /// Up to which index a replica's log was purged, as read.
+    /// Returns the last purged index of a replica's log, as readers see it.
     pub fn purged(&self, replica: ReplicaId) -> u64 {
         self.inner.lock().log.purged(replica, false)
     }
 
-    /// The same, as a crash that keeps nothing unsynced would leave it.
+    /// Returns the last purged index as it would be after losing all unsynced writes.
     pub fn purged_synced(&self, replica: ReplicaId) -> u64 {
         self.inner.lock().log.purged(replica, true)
     }
 
-    /// Position of a replica's state that no crash can take back.
-    pub fn durable(&self, partition: PartitionId, replica: ReplicaId) -> Option<Applied> {
+    /// Returns the latest applied position of a replica that is guaranteed to survive a crash.
+    pub fn durable(&self, partition: PartitionId, replica: ReplicaId) -> Option<AppliedPosition> {
         let disk = self.inner.lock();
         disk.states.get(&(partition, replica))?.durable()
     }
 
-    /// Operations of the log that a crash now could lose.
+    /// Returns the number of log operations that a crash could lose.
     pub fn unsynced(&self) -> usize {
         self.inner.lock().log.unsynced.len()
     }
 
-    /// Runs `act` on the disk as it is, whoever has it open.
-    pub(super) fn with_any<T>(&self, act: impl FnOnce(&mut Disk) -> T) -> T {
-        act(&mut self.inner.lock())
+    /// Runs `action` on the disk regardless of the current boot.
+    pub(super) fn with_any_boot<T>(&self, action: impl FnOnce(&mut DiskContents) -> T) -> T {
+        action(&mut self.inner.lock())
     }
 
-    /// Runs `act` on the disk of `boot`.
-    pub(super) fn with<T>(&self, boot: u64, act: impl FnOnce(&mut Disk) -> io::Result<T>) -> io::Result<T> {
+    /// Runs `action` on the disk, or fails if the disk has crashed since `boot`.
+    pub(super) fn with<T>(
+        &self,
+        boot: u64,
+        action: impl FnOnce(&mut DiskContents) -> io::Result<T>,
+    ) -> io::Result<T> {
         let mut disk = self.inner.lock();
         if disk.boot != boot {
             return Err(io::Error::other("the process that opened this store has crashed"));
         }
-        act(&mut disk)
+        action(&mut disk)
     }
 
-    /// Fires a callback after those that wait before it.
-    pub(super) fn answer(&self, done: Done, error: Option<String>) {
+    /// Runs a callback after those already queued.
+    pub(super) fn complete(&self, done: WriteCallback, error: Option<String>) {
         self.ready.lock().queue.push_back((done, error));
         self.fire();
     }
 
-    /// Syncs the log unless it is held, and fires what can be fired.
-    pub(super) fn settle(&self) {
+    /// Syncs the log unless syncs are held, then runs the callbacks that are ready.
+    pub(super) fn sync_unless_held(&self) {
         let mut disk = self.inner.lock();
-        if !disk.held {
+        if !disk.sync_held {
             let error = disk.sync_error();
             let fatal = disk
                 .fatal
@@ -256,11 +268,11 @@ impl MemoryDisk {
                 fatal(&error);
             }
         } else {
-            let waits = disk.waits();
+            let has_waiters = disk.has_waiters();
             drop(disk);
-            let asked = self.asked.lock().clone().filter(|_| waits);
-            if let Some(asked) = asked {
-                asked();
+            let hook = self.waiting_hook.lock().clone().filter(|_| has_waiters);
+            if let Some(hook) = hook {
+                hook();
             }
         }
         self.fire();
@@ -281,20 +293,22 @@ impl MemoryDisk {
     }
 }
 
-impl Disk {
-    fn waits(&self) -> bool {
+impl DiskContents {
+    fn has_waiters(&self) -> bool {
         self.log.unsynced.iter().any(|(_, _, done)| done.is_some())
     }
 
     pub(super) fn read_error(&self) -> io::Result<()> {
         match self.unreadable {
-            true => Err(io::Error::other("cannot read: the disk fails")),
+            true => Err(io::Error::other("cannot read: injected disk failure")),
             false => Ok(()),
         }
     }
 
     pub(super) fn sync_error(&self) -> Option<String> {
-        let failing = self.failing.then(|| "cannot sync: the disk fails".to_owned());
+        let failing = self
+            .sync_failing
+            .then(|| "cannot sync: injected disk failure".to_owned());
         self.failed.clone().or(failing)
     }
 }

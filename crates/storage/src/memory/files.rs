@@ -1,4 +1,4 @@
-//! The small files in memory, and the disk as a controller sees it.
+//! In-memory small files, and the [`Disk`] implementation of [`MemoryDisk`].
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -8,31 +8,31 @@ use std::sync::{Arc, Weak};
 
 use super::disk::MemoryDisk;
 use super::log::LogDisk;
-use crate::disk::{Disk, Finish, OpenError, Owner, Stores};
-use crate::{Fatal, damaged};
+use crate::disk::{CallbackDispatcher, Disk, LogOwner, OpenError, Stores};
+use crate::{FatalHandler, corrupt};
 
-/// Content by name. Nothing is ever half replaced, and nothing replaced is lost: that is the contract.
+/// File contents by name. As [`Disk`] requires, replacement is atomic and durable.
 #[derive(Default)]
 pub(super) struct Files {
     contents: BTreeMap<String, Vec<u8>>,
     locked: Weak<()>,
-    owner: Option<Owner>,
+    owner: Option<LogOwner>,
 }
 
 impl Files {
-    /// The process is gone, and its lock with it.
+    /// Releases the lock, as the OS does when a process exits.
     pub(super) fn unlock(&mut self) {
         self.locked = Weak::new();
     }
 }
 
 impl Disk for MemoryDisk {
-    fn place(&self) -> &Path {
+    fn path(&self) -> &Path {
         Path::new("memory")
     }
 
     fn lock(&self) -> io::Result<Box<dyn Any + Send + Sync>> {
-        self.with_any(|disk| {
+        self.with_any_boot(|disk| {
             if disk.files.locked.strong_count() > 0 {
                 return Err(io::Error::from(io::ErrorKind::ResourceBusy));
             }
@@ -43,11 +43,11 @@ impl Disk for MemoryDisk {
     }
 
     fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
-        Ok(self.with_any(|disk| disk.files.contents.get(name).cloned()))
+        Ok(self.with_any_boot(|disk| disk.files.contents.get(name).cloned()))
     }
 
     fn replace(&self, name: &str, content: &[u8]) -> io::Result<()> {
-        self.with_any(|disk| match disk.sync_error() {
+        self.with_any_boot(|disk| match disk.sync_error() {
             Some(error) => Err(io::Error::other(error)),
             None => {
                 disk.files.contents.insert(name.to_owned(), content.to_vec());
@@ -57,7 +57,7 @@ impl Disk for MemoryDisk {
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.with_any(|disk| match disk.sync_error() {
+        self.with_any_boot(|disk| match disk.sync_error() {
             Some(error) => Err(io::Error::other(error)),
             None => {
                 disk.files.contents.remove(name);
@@ -67,14 +67,14 @@ impl Disk for MemoryDisk {
     }
 
     fn names(&self) -> io::Result<Vec<String>> {
-        self.with_any(|disk| {
+        self.with_any_boot(|disk| {
             let stores = disk.files.owner.map(|_| "log".to_owned());
             Ok(disk.files.contents.keys().cloned().chain(stores).collect())
         })
     }
 
     fn remove_stores(&self) -> io::Result<()> {
-        self.with_any(|disk| match disk.sync_error() {
+        self.with_any_boot(|disk| match disk.sync_error() {
             Some(error) => Err(io::Error::other(error)),
             None => {
                 disk.files.owner = None;
@@ -86,20 +86,25 @@ impl Disk for MemoryDisk {
     }
 
     fn has_log(&self) -> bool {
-        self.with_any(|disk| disk.files.owner.is_some())
+        self.with_any_boot(|disk| disk.files.owner.is_some())
     }
 
     fn is_used(&self) -> bool {
         self.has_log()
     }
 
-    /// Whatever is durable at once calls back at once, on the caller's thread; `_finish` has nothing to do.
-    fn open(self: Arc<Self>, owner: Owner, _finish: Finish, fatal: Fatal) -> Result<Stores, OpenError> {
-        let found = self.with_any(|disk| *disk.files.owner.get_or_insert(owner));
+    /// Ignores `_finish`: the in-memory log runs callbacks directly on the thread that syncs.
+    fn open(
+        self: Arc<Self>,
+        owner: LogOwner,
+        _finish: CallbackDispatcher,
+        fatal: FatalHandler,
+    ) -> Result<Stores, OpenError> {
+        let found = self.with_any_boot(|disk| *disk.files.owner.get_or_insert(owner));
         if found != owner {
             return Err(OpenError {
                 what: "the log",
-                source: damaged(format!(
+                source: corrupt(format!(
                     "it belongs to node {} of cluster {}",
                     found.node, found.cluster
                 )),

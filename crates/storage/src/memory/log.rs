@@ -1,4 +1,4 @@
-//! The log in memory: a synced image, and operations that a crash may lose.
+//! The in-memory log: a synced image plus the unsynced operations that a crash may lose.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -8,12 +8,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use types::ReplicaId;
 
-use super::disk::{Choose, MemoryDisk};
-use crate::{Done, LogRecord, LogState, LogStats, LogStore, damaged, misuse};
+use super::disk::{Chooser, MemoryDisk};
+use crate::{LogRecord, LogState, LogStats, LogStore, WriteCallback, corrupt, invalid_input};
 
-/// What changes a replica's log.
+/// A mutation of a replica's log.
 #[derive(Debug, Clone)]
-pub(super) enum Op {
+pub(super) enum LogOp {
     Append(Vec<LogRecord>),
     Vote(Bytes),
     Committed(Bytes),
@@ -24,35 +24,35 @@ pub(super) enum Op {
 
 /// One replica's log.
 #[derive(Debug, Clone, Default)]
-struct Image {
+struct LogImage {
     vote: Option<Bytes>,
     committed: Option<Bytes>,
     purged: Option<(u64, Bytes)>,
     entries: BTreeMap<u64, Bytes>,
 }
 
-type Images = BTreeMap<ReplicaId, Image>;
+type LogImages = BTreeMap<ReplicaId, LogImage>;
 
 #[derive(Default)]
 pub(super) struct LogDisk {
-    synced: Images,
-    now: Images,
-    pub(super) unsynced: VecDeque<(ReplicaId, Op, Option<Done>)>,
-    pub(super) damaged: BTreeSet<(ReplicaId, u64)>,
+    synced: LogImages,
+    current: LogImages,
+    pub(super) unsynced: VecDeque<(ReplicaId, LogOp, Option<WriteCallback>)>,
+    pub(super) corrupt_entries: BTreeSet<(ReplicaId, u64)>,
     stats: LogStats,
 }
 
-impl Image {
+impl LogImage {
     fn next(&self) -> Option<u64> {
         let last = self.entries.keys().next_back().copied();
         last.or(self.purged.as_ref().map(|(index, _)| *index))
             .map(|index| index + 1)
     }
 
-    /// Refuses what the contract does not allow; `false` if there is nothing to do.
-    fn allows(&self, replica: ReplicaId, op: &Op) -> io::Result<bool> {
+    /// Checks `op` against the [`LogStore`] contract. Returns `false` if it is a no-op.
+    fn validate(&self, replica: ReplicaId, op: &LogOp) -> io::Result<bool> {
         match op {
-            Op::Append(records) => {
+            LogOp::Append(records) => {
                 let Some(first) = records.first() else {
                     return Ok(false);
                 };
@@ -64,44 +64,44 @@ impl Image {
                 {
                     Some((record, index)) => {
                         let found = record.index;
-                        Err(misuse(format!(
-                            "replica {replica}: appending {found}, expected {index}"
+                        Err(invalid_input(format!(
+                            "replica {replica}: cannot append entry {found}, expected index {index}"
                         )))
                     }
                     None => Ok(true),
                 }
             }
-            Op::Truncate(last) => {
+            LogOp::Truncate(last) => {
                 let from = last.map_or(0, |last| last + 1);
                 let Some((&first, _)) = self.entries.first_key_value() else {
                     return Ok(false);
                 };
                 if last.is_some() && from < first {
-                    return Err(misuse(format!(
-                        "replica {replica}: truncating to {from}, the log begins at {first}"
+                    return Err(invalid_input(format!(
+                        "replica {replica}: cannot truncate at {from}, the log starts at {first}"
                     )));
                 }
                 Ok(self.entries.range(from..).next().is_some())
             }
-            Op::Purge(through, _) => Ok(self.purged.as_ref().is_none_or(|(purged, _)| purged < through)),
-            Op::Vote(_) | Op::Committed(_) | Op::Remove => Ok(true),
+            LogOp::Purge(through, _) => Ok(self.purged.as_ref().is_none_or(|(purged, _)| purged < through)),
+            LogOp::Vote(_) | LogOp::Committed(_) | LogOp::Remove => Ok(true),
         }
     }
 
-    fn apply(&mut self, op: &Op) {
+    fn apply(&mut self, op: &LogOp) {
         match op {
-            Op::Append(records) => {
+            LogOp::Append(records) => {
                 self.entries
                     .extend(records.iter().map(|record| (record.index, record.data.clone())));
             }
-            Op::Vote(vote) => self.vote = Some(vote.clone()),
-            Op::Committed(committed) => self.committed = Some(committed.clone()),
-            Op::Truncate(last) => drop(self.entries.split_off(&last.map_or(0, |last| last + 1))),
-            Op::Purge(through, id) => {
+            LogOp::Vote(vote) => self.vote = Some(vote.clone()),
+            LogOp::Committed(committed) => self.committed = Some(committed.clone()),
+            LogOp::Truncate(last) => drop(self.entries.split_off(&last.map_or(0, |last| last + 1))),
+            LogOp::Purge(through, id) => {
                 self.entries = self.entries.split_off(&(through + 1));
                 self.purged = Some((*through, id.clone()));
             }
-            Op::Remove => *self = Image::default(),
+            LogOp::Remove => *self = LogImage::default(),
         }
     }
 
@@ -111,30 +111,35 @@ impl Image {
 }
 
 impl LogDisk {
-    /// `false` if the operation changes nothing and needs no sync.
-    fn begin(&mut self, replica: ReplicaId, op: Op, done: &mut Option<Done>) -> io::Result<bool> {
-        let image = self.now.entry(replica).or_default();
-        if !image.allows(replica, &op)? {
+    /// Applies `op` and queues it for the next sync. Returns `false` if it is a no-op and needs no sync.
+    fn enqueue(
+        &mut self,
+        replica: ReplicaId,
+        op: LogOp,
+        done: &mut Option<WriteCallback>,
+    ) -> io::Result<bool> {
+        let image = self.current.entry(replica).or_default();
+        if !image.validate(replica, &op)? {
             return Ok(false);
         }
-        if let Op::Append(records) = &op {
+        if let LogOp::Append(records) = &op {
             self.stats.bytes += records.iter().map(|record| record.data.len() as u64).sum::<u64>();
         }
-        // What comes in the place of what was cut off is sound.
+        // Entries that later replace the removed ones must not inherit their corruption.
         match &op {
-            Op::Truncate(last) => self
-                .damaged
-                .retain(|(of, index)| *of != replica || last.is_some_and(|last| *index <= last)),
-            Op::Remove => self.damaged.retain(|(of, _)| *of != replica),
-            Op::Append(_) | Op::Vote(_) | Op::Committed(_) | Op::Purge(..) => {}
+            LogOp::Truncate(last) => self
+                .corrupt_entries
+                .retain(|(owner, index)| *owner != replica || last.is_some_and(|last| *index <= last)),
+            LogOp::Remove => self.corrupt_entries.retain(|(owner, _)| *owner != replica),
+            LogOp::Append(_) | LogOp::Vote(_) | LogOp::Committed(_) | LogOp::Purge(..) => {}
         }
         image.apply(&op);
         self.unsynced.push_back((replica, op, done.take()));
         Ok(true)
     }
 
-    fn image_of(&self, replica: ReplicaId, synced: bool) -> Option<&Image> {
-        let images = if synced { &self.synced } else { &self.now };
+    fn image_of(&self, replica: ReplicaId, synced: bool) -> Option<&LogImage> {
+        let images = if synced { &self.synced } else { &self.current };
         images.get(&replica)
     }
 
@@ -148,81 +153,81 @@ impl LogDisk {
         purged.map_or(0, |(index, _)| *index)
     }
 
-    /// Syncs everything, or fails to; returns who must be told.
-    pub(super) fn sync(&mut self, works: bool) -> Vec<Done> {
-        // Committed ids alone wake nobody.
+    /// Syncs all operations, or discards them if `succeeds` is false. Returns the callbacks to run.
+    pub(super) fn sync(&mut self, succeeds: bool) -> Vec<WriteCallback> {
+        // Committed log ids alone do not trigger a sync.
         if !self.unsynced.iter().any(|(_, _, done)| done.is_some()) {
             return Vec::new();
         }
         self.stats.syncs += 1;
         self.stats.operations += self.unsynced.len() as u64;
-        let mut told = Vec::new();
+        let mut callbacks = Vec::new();
         for (replica, op, done) in self.unsynced.drain(..) {
-            if works {
+            if succeeds {
                 self.synced.entry(replica).or_default().apply(&op);
             }
-            told.extend(done);
+            callbacks.extend(done);
         }
-        told
+        callbacks
     }
 
-    /// Returns the callbacks that will never fire, to be dropped outside the lock.
-    pub(super) fn crash(&mut self, choose: Choose<'_>) -> Vec<Done> {
+    /// Returns the callbacks that will never run, so that the caller can drop them outside the lock.
+    pub(super) fn crash(&mut self, choose: Chooser<'_>) -> Vec<WriteCallback> {
         let mut lost: Vec<_> = self.unsynced.drain(..).collect();
         let count = lost.len();
         let kept = choose(count + 1);
-        assert!(kept <= count, "choose(n) returns less than n");
+        assert!(kept <= count, "choose(n) must return less than n");
         for (replica, op, _) in &lost[..kept] {
             self.synced.entry(*replica).or_default().apply(op);
         }
-        if let Some((replica, Op::Append(records), _)) = lost.get(kept) {
+        if let Some((replica, LogOp::Append(records), _)) = lost.get(kept) {
             let torn = choose(records.len());
-            let op = Op::Append(records[..torn].to_vec());
+            let op = LogOp::Append(records[..torn].to_vec());
             self.synced.entry(*replica).or_default().apply(&op);
         }
-        self.now = self.synced.clone();
+        self.current = self.synced.clone();
         self.stats = LogStats::default();
         lost.iter_mut().filter_map(|(_, _, done)| done.take()).collect()
     }
 }
 
-/// The log store of one boot.
+/// A log store that is valid for one boot.
 pub(super) struct MemoryLog {
     pub(super) disk: Arc<MemoryDisk>,
     pub(super) boot: u64,
 }
 
 impl MemoryLog {
-    fn submit(&self, replica: ReplicaId, op: Op, done: Done) {
+    fn submit(&self, replica: ReplicaId, op: LogOp, done: WriteCallback) {
         let mut done = Some(done);
-        let begun = self.disk.with(self.boot, |disk| match disk.failed.clone() {
+        let enqueued = self.disk.with(self.boot, |disk| match disk.failed.clone() {
             Some(failed) => Err(io::Error::other(failed)),
-            None => disk.log.begin(replica, op, &mut done),
+            None => disk.log.enqueue(replica, op, &mut done),
         });
-        match (begun, done) {
-            (Ok(true), _) => self.disk.settle(),
-            (Ok(false), Some(done)) => self.disk.answer(done, None),
+        match (enqueued, done) {
+            (Ok(true), _) => self.disk.sync_unless_held(),
+            (Ok(false), Some(done)) => self.disk.complete(done, None),
             (Err(error), Some(done)) => done(Err(error)),
             (Ok(false) | Err(_), None) => {}
         }
     }
 
-    fn image<T>(&self, replica: ReplicaId, read: impl FnOnce(&Image) -> T) -> io::Result<T> {
-        let empty = Image::default();
+    fn image<T>(&self, replica: ReplicaId, read: impl FnOnce(&LogImage) -> T) -> io::Result<T> {
+        let empty = LogImage::default();
         self.disk.with(self.boot, |disk| {
             disk.read_error()?;
-            Ok(read(disk.log.now.get(&replica).unwrap_or(&empty)))
+            Ok(read(disk.log.current.get(&replica).unwrap_or(&empty)))
         })
     }
 
-    fn check_damage(&self, replica: ReplicaId, records: &[LogRecord]) -> io::Result<()> {
+    fn check_corruption(&self, replica: ReplicaId, records: &[LogRecord]) -> io::Result<()> {
         self.disk.with(self.boot, |disk| {
             match records
                 .iter()
-                .find(|record| disk.log.damaged.contains(&(replica, record.index)))
+                .find(|record| disk.log.corrupt_entries.contains(&(replica, record.index)))
             {
-                Some(LogRecord { index, .. }) => Err(damaged(format!(
-                    "log in memory: entry {index} of replica {replica} fails its checksum"
+                Some(LogRecord { index, .. }) => Err(corrupt(format!(
+                    "in-memory log: entry {index} of replica {replica} fails its checksum"
                 ))),
                 None => Ok(()),
             }
@@ -231,35 +236,35 @@ impl MemoryLog {
 }
 
 impl LogStore for MemoryLog {
-    fn append(&self, replica: ReplicaId, records: Vec<LogRecord>, done: Done) {
-        self.submit(replica, Op::Append(records), done);
+    fn append(&self, replica: ReplicaId, records: Vec<LogRecord>, done: WriteCallback) {
+        self.submit(replica, LogOp::Append(records), done);
     }
 
-    fn save_vote(&self, replica: ReplicaId, vote: Bytes, done: Done) {
-        self.submit(replica, Op::Vote(vote), done);
+    fn save_vote(&self, replica: ReplicaId, vote: Bytes, done: WriteCallback) {
+        self.submit(replica, LogOp::Vote(vote), done);
     }
 
     fn save_committed(&self, replica: ReplicaId, committed: Bytes) {
         let saved = self.disk.with(self.boot, |disk| {
-            // A newer one makes an older one that waits beside it pointless.
+            // The new committed log id supersedes any that is still unsynced.
             disk.log
                 .unsynced
-                .retain(|(other, op, _)| *other != replica || !matches!(op, Op::Committed(_)));
-            disk.log.begin(replica, Op::Committed(committed), &mut None)
+                .retain(|(other, op, _)| *other != replica || !matches!(op, LogOp::Committed(_)));
+            disk.log.enqueue(replica, LogOp::Committed(committed), &mut None)
         });
-        drop(saved); // A crashed process saves nothing.
+        drop(saved); // Fails only after a crash, when the write is lost anyway.
     }
 
-    fn truncate_after(&self, replica: ReplicaId, last: Option<u64>, done: Done) {
-        self.submit(replica, Op::Truncate(last), done);
+    fn truncate_after(&self, replica: ReplicaId, last: Option<u64>, done: WriteCallback) {
+        self.submit(replica, LogOp::Truncate(last), done);
     }
 
-    fn purge(&self, replica: ReplicaId, through: u64, id: Bytes, done: Done) {
-        self.submit(replica, Op::Purge(through, id), done);
+    fn purge(&self, replica: ReplicaId, through: u64, id: Bytes, done: WriteCallback) {
+        self.submit(replica, LogOp::Purge(through, id), done);
     }
 
-    fn remove(&self, replica: ReplicaId, done: Done) {
-        self.submit(replica, Op::Remove, done);
+    fn remove(&self, replica: ReplicaId, done: WriteCallback) {
+        self.submit(replica, LogOp::Remove, done);
     }
 
     fn read(&self, replica: ReplicaId, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<LogRecord>> {
@@ -281,7 +286,7 @@ impl LogStore for MemoryLog {
             }
             records
         })?;
-        self.check_damage(replica, &records)?;
+        self.check_corruption(replica, &records)?;
         Ok(records)
     }
 
@@ -298,14 +303,14 @@ impl LogStore for MemoryLog {
             committed: image.committed.clone(),
         })?;
         for record in state.first.iter().chain(&state.last) {
-            self.check_damage(replica, std::slice::from_ref(record))?;
+            self.check_corruption(replica, std::slice::from_ref(record))?;
         }
         Ok(state)
     }
 
     fn replicas(&self) -> io::Result<Vec<ReplicaId>> {
         self.disk.with(self.boot, |disk| {
-            let images = disk.log.now.iter();
+            let images = disk.log.current.iter();
             Ok(images
                 .filter(|(_, image)| !image.is_empty())
                 .map(|(replica, _)| *replica)

@@ -1,4 +1,5 @@
-//! The states in memory: a durable image, and commits that a crash may lose from the end.
+//! The in-memory partition stores: a durable image plus unflushed commits, of which a crash may lose a
+//! suffix.
 
 use std::any::Any;
 use std::collections::VecDeque;
@@ -9,45 +10,46 @@ use bytes::Bytes;
 use machine::record::key::{Kind, PREFIX_BYTES};
 use machine::view::Visit;
 use machine::{Change, View, ViewError};
-use types::planted::{self, Planted};
+use types::injected_bug::{self, InjectedBug};
 use types::{PartitionId, ReplicaId};
 
-use super::disk::{Choose, MemoryDisk};
+use super::disk::{Chooser, MemoryDisk};
 use crate::image::{FILE, Image};
 use crate::{
-    Applied, Checkpoint, Incoming, PartitionStore, PartitionStores, PointView, damaged, misuse, view_error,
+    AppliedPosition, Checkpoint, IncomingCheckpoint, PartitionStore, PartitionStores, PointView, corrupt,
+    invalid_input, view_error,
 };
 
-/// Commits kept apart before the oldest become durable by themselves, as a background flush would make them.
-const TAIL_COMMITS: usize = 4096;
+/// Above this many unflushed commits, the oldest become durable, as in a background flush.
+const MAX_UNFLUSHED_COMMITS: usize = 4096;
 
 /// One replica's state on the disk.
 #[derive(Default)]
 pub(super) struct StateDisk {
     durable: Arc<Image>,
-    now: Arc<Image>,
-    tail: VecDeque<(Vec<Change>, Applied)>,
+    current: Arc<Image>,
+    tail: VecDeque<(Vec<Change>, AppliedPosition)>,
     open: Weak<()>,
-    pub(super) damaged: bool,
+    pub(super) is_corrupt: bool,
 }
 
 impl StateDisk {
-    fn harden(&mut self, commits: usize) {
+    fn persist(&mut self, commits: usize) {
         let durable = Arc::make_mut(&mut self.durable);
         for (changes, applied) in self.tail.drain(..commits) {
             durable.commit(&changes, &applied);
         }
     }
 
-    pub(super) fn durable(&self) -> Option<Applied> {
+    pub(super) fn durable(&self) -> Option<AppliedPosition> {
         self.durable.applied.clone()
     }
 
-    pub(super) fn crash(&mut self, choose: Choose<'_>) {
+    pub(super) fn crash(&mut self, choose: Chooser<'_>) {
         let kept = choose(self.tail.len() + 1);
-        self.harden(kept);
+        self.persist(kept);
         self.tail.clear();
-        self.now = self.durable.clone();
+        self.current = self.durable.clone();
         self.open = Weak::new();
     }
 }
@@ -60,16 +62,16 @@ pub(super) struct MemoryStores {
 impl PartitionStores for MemoryStores {
     fn open(&self, partition: PartitionId, replica: ReplicaId) -> io::Result<Arc<dyn PartitionStore>> {
         let id = (partition, replica);
-        let busy = format!("replica {replica} of partition {partition} is open already");
+        let busy = format!("replica {replica} of partition {partition} is already open");
         let open = Arc::new(());
         self.disk.with(self.boot, |disk| {
             let state = disk.states.entry(id).or_default();
             if state.open.strong_count() > 0 {
                 return Err(io::Error::new(io::ErrorKind::ResourceBusy, busy));
             }
-            if state.damaged {
-                return Err(damaged(format!(
-                    "the state of replica {replica} of partition {partition} is damaged"
+            if state.is_corrupt {
+                return Err(corrupt(format!(
+                    "the state of replica {replica} of partition {partition} is corrupt"
                 )));
             }
             state.open = Arc::downgrade(&open);
@@ -91,7 +93,7 @@ impl PartitionStores for MemoryStores {
                 .is_some_and(|state| state.open.strong_count() > 0);
             if open {
                 let text = format!(
-                    "replica {replica} of partition {partition} is open: close it before removing it"
+                    "cannot remove replica {replica} of partition {partition}: close its store first"
                 );
                 return Err(io::Error::new(io::ErrorKind::ResourceBusy, text));
             }
@@ -118,32 +120,33 @@ struct MemoryStore {
 }
 
 impl MemoryStore {
-    fn with<T>(&self, act: impl FnOnce(&mut StateDisk) -> io::Result<T>) -> io::Result<T> {
+    fn with<T>(&self, action: impl FnOnce(&mut StateDisk) -> io::Result<T>) -> io::Result<T> {
         let (partition, replica) = self.id;
-        let gone = || {
-            damaged(format!(
-                "the state of replica {replica} of partition {partition} is damaged"
+        let corrupt_error = || {
+            corrupt(format!(
+                "the state of replica {replica} of partition {partition} is corrupt"
             ))
         };
         self.disk.with(self.boot, |disk| {
             disk.read_error()?;
-            act(disk
-                .states
-                .get_mut(&self.id)
-                .filter(|state| !state.damaged)
-                .ok_or_else(gone)?)
+            action(
+                disk.states
+                    .get_mut(&self.id)
+                    .filter(|state| !state.is_corrupt)
+                    .ok_or_else(corrupt_error)?,
+            )
         })
     }
 
     fn image(&self) -> Result<Arc<Image>, ViewError> {
-        self.with(|state| Ok(state.now.clone())).map_err(view_error)
+        self.with(|state| Ok(state.current.clone())).map_err(view_error)
     }
 }
 
-/// Reads whatever is newest.
-struct Latest<'a>(&'a MemoryStore);
+/// A view in which each read sees the latest commit.
+struct LatestView<'a>(&'a MemoryStore);
 
-impl View for Latest<'_> {
+impl View for LatestView<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
         self.0.image()?.get(key)
     }
@@ -153,10 +156,10 @@ impl View for Latest<'_> {
     }
 }
 
-/// The state at one moment, or why it could not be had.
-struct Point(Result<Arc<Image>, ViewError>);
+/// A point-in-time view, or the error that prevented creating it.
+struct PointInTimeView(Result<Arc<Image>, ViewError>);
 
-impl View for Point {
+impl View for PointInTimeView {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
         self.0.as_ref().map_err(Clone::clone)?.get(key)
     }
@@ -171,29 +174,29 @@ impl View for Point {
 
 impl PartitionStore for MemoryStore {
     fn latest(&self) -> Box<dyn View + Send + '_> {
-        Box::new(Latest(self))
+        Box::new(LatestView(self))
     }
 
     fn point(&self) -> Arc<dyn PointView> {
-        Arc::new(Point(self.image()))
+        Arc::new(PointInTimeView(self.image()))
     }
 
-    fn commit(&self, changes: &[Change], applied: &Applied) -> io::Result<()> {
+    fn commit(&self, changes: &[Change], applied: &AppliedPosition) -> io::Result<()> {
         if changes.iter().any(|change| change.key.len() < 2) {
-            return Err(misuse("a record's key has at least two bytes"));
+            return Err(invalid_input("record key must be at least 2 bytes long"));
         }
         self.with(|state| {
-            Arc::make_mut(&mut state.now).commit(changes, applied);
+            Arc::make_mut(&mut state.current).commit(changes, applied);
             state.tail.push_back((changes.to_vec(), applied.clone()));
-            if state.tail.len() > TAIL_COMMITS {
-                state.harden(TAIL_COMMITS / 2);
+            if state.tail.len() > MAX_UNFLUSHED_COMMITS {
+                state.persist(MAX_UNFLUSHED_COMMITS / 2);
             }
             Ok(())
         })
     }
 
-    fn applied(&self) -> io::Result<Option<Applied>> {
-        self.with(|state| Ok(state.now.applied.clone()))
+    fn applied(&self) -> io::Result<Option<AppliedPosition>> {
+        self.with(|state| Ok(state.current.applied.clone()))
     }
 
     fn flush(&self) -> io::Result<()> {
@@ -201,30 +204,30 @@ impl PartitionStore for MemoryStore {
             return Err(io::Error::other(error));
         }
         self.with(|state| {
-            state.harden(state.tail.len());
+            state.persist(state.tail.len());
             Ok(())
         })
     }
 
     fn checkpoint(&self) -> io::Result<Arc<dyn Checkpoint>> {
         self.flush()?;
-        let mut image = self.with(|state| Ok(state.now.clone()))?;
-        if planted::is(Planted::SessionsNotSent) {
+        let mut image = self.with(|state| Ok(state.current.clone()))?;
+        if injected_bug::is_enabled(InjectedBug::SessionsNotSent) {
             let sessions = Kind::Session as u8..=Kind::SessionIdle as u8;
             let records = &mut Arc::make_mut(&mut image).records;
             records.retain(|key, _| !sessions.contains(&key[PREFIX_BYTES - 1]));
         }
-        if planted::is(Planted::NumbersNotSent) {
+        if injected_bug::is_enabled(InjectedBug::NumbersNotSent) {
             let records = &mut Arc::make_mut(&mut image).records;
             records
                 .values_mut()
-                .for_each(machine::service::read::forget_numbers);
+                .for_each(machine::service::read::reset_allocators);
         }
-        image.freeze()
+        image.into_checkpoint()
     }
 
-    fn install(&self, incoming: Box<dyn Incoming>) -> io::Result<()> {
-        let foreign = || misuse("only what this store received can be installed");
+    fn install(&self, incoming: Box<dyn IncomingCheckpoint>) -> io::Result<()> {
+        let foreign = || invalid_input("cannot install a checkpoint received by another store");
         let incoming = incoming
             .into_any()
             .downcast::<MemoryIncoming>()
@@ -234,18 +237,18 @@ impl PartitionStore for MemoryStore {
         }
         let image = incoming
             .image
-            .ok_or_else(|| misuse("a copy is finished before it is installed"))?;
+            .ok_or_else(|| invalid_input("cannot install an unfinished checkpoint"))?;
         self.disk.with(self.boot, |disk| {
             let state = disk.states.entry(self.id).or_default();
-            state.now = Arc::new(image);
-            state.durable = state.now.clone();
+            state.current = Arc::new(image);
+            state.durable = state.current.clone();
             state.tail.clear();
-            state.damaged = false;
+            state.is_corrupt = false;
             Ok(())
         })
     }
 
-    fn receive(&self) -> io::Result<Box<dyn Incoming>> {
+    fn receive(&self) -> io::Result<Box<dyn IncomingCheckpoint>> {
         Ok(Box::new(MemoryIncoming {
             disk: self.disk.clone(),
             id: self.id,
@@ -262,7 +265,7 @@ impl PartitionStore for MemoryStore {
                 .map(|(key, value)| (key.len() + value.len()) as u64)
                 .sum()
         };
-        self.with(|state| Ok(size(&state.now))).unwrap_or(0)
+        self.with(|state| Ok(size(&state.current))).unwrap_or(0)
     }
 }
 
@@ -273,22 +276,24 @@ struct MemoryIncoming {
     image: Option<Image>,
 }
 
-impl Incoming for MemoryIncoming {
+impl IncomingCheckpoint for MemoryIncoming {
     fn write(&mut self, name: &str, offset: u64, data: &[u8]) -> io::Result<()> {
         if name != FILE {
-            return Err(misuse(format!("{name:?} is not a file of a checkpoint")));
+            return Err(invalid_input(format!(
+                "{name:?} is not a valid checkpoint file name"
+            )));
         }
         if offset != self.file.len() as u64 {
-            return Err(misuse(format!(
-                "{name}: writing at {offset}, expected {}",
+            return Err(invalid_input(format!(
+                "{name}: cannot write at offset {offset}, expected offset {}",
                 self.file.len()
             )));
         }
         self.image = None;
         self.file.extend_from_slice(data);
-        let flips = self.disk.with_any(|disk| {
-            let flips = disk.flips > 0;
-            disk.flips = disk.flips.saturating_sub(1);
+        let flips = self.disk.with_any_boot(|disk| {
+            let flips = disk.pending_flips > 0;
+            disk.pending_flips = disk.pending_flips.saturating_sub(1);
             flips
         });
         if let Some(byte) = self.file.last_mut().filter(|_| flips) {
@@ -297,7 +302,7 @@ impl Incoming for MemoryIncoming {
         Ok(())
     }
 
-    fn finish(&mut self) -> io::Result<Applied> {
+    fn finish(&mut self) -> io::Result<AppliedPosition> {
         let image = Image::decode(&self.file)?;
         let applied = image.applied.clone().unwrap_or_default();
         self.image = Some(image);
@@ -305,9 +310,9 @@ impl Incoming for MemoryIncoming {
     }
 
     fn view(&self) -> io::Result<Box<dyn View + Send + '_>> {
-        let unfinished = || misuse("a copy is finished before it is read");
+        let unfinished = || invalid_input("cannot read an unfinished checkpoint");
         let image = self.image.clone().ok_or_else(unfinished)?;
-        Ok(Box::new(Point(Ok(Arc::new(image)))))
+        Ok(Box::new(PointInTimeView(Ok(Arc::new(image)))))
     }
 
     fn into_any(self: Box<Self>) -> Box<dyn Any + Send> {

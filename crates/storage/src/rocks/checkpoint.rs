@@ -1,10 +1,20 @@
-//! Copies of one partition's state: frozen here by hard links, or received from elsewhere.
+//! Checkpoints of a partition's state: created locally with hard links, or received from another node.
 //!
-//! A copy carries a file `CONTENTS` that lists the others with sizes and hashes, so that an incomplete or damaged copy
-//! is told from a whole one. It is made when the files are first asked for: most copies are only taken to purge the
-//! log. Tables never change, so each is hashed once per generation.
+//! A checkpoint has to be cheap to create, and a receiver must never install an incomplete or corrupt one.
+//! RocksDB tables are immutable, so creating a checkpoint only flushes and hard-links them. A `CONTENTS` file
+//! lists the size and hash of every other file, and the receiver compares it with the bytes it received.
 //!
-//! What is received may be an image instead, which carries its own checksum, and becomes a database here.
+//! `CONTENTS` is written when the files are first listed, because most checkpoints are taken only to purge
+//! the log. Each table is hashed once per generation.
+//!
+//! A received checkpoint may instead be a single-file image. An image has its own checksum and is unpacked
+//! into a database here.
+//!
+//! Invariants:
+//!
+//! - Every block of a checkpoint is verified before any of its files is sent.
+//! - A received checkpoint is checked and synced before it can be installed.
+//! - A checkpoint's directory is deleted on drop, unless it was installed or quarantined.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -23,70 +33,73 @@ use types::limits::SNAPSHOT_INLINE_BYTES;
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::files;
-use super::generation::{Generation, Still, read_applied, verify};
-use super::open::Places;
-use super::options::{Shared, rocks_error};
-use super::rest::Rests;
+use super::generation::{Generation, ReadOnlyView, read_applied, verify};
+use super::open::ReplicaPaths;
+use super::options::{PartitionResources, rocks_error};
+use super::throttle::Throttle;
 use crate::image::{self, Image};
-use crate::{Applied, Checkpoint, CheckpointFile, Incoming, damaged, misuse, other_format, seal};
+use crate::{
+    AppliedPosition, Checkpoint, CheckpointFile, IncomingCheckpoint, corrupt, invalid_input, seal,
+    unsupported_format,
+};
 
 const CONTENTS: &str = "CONTENTS";
-/// Before the version in the first line of CONTENTS.
+/// Precedes the format version in the first line of `CONTENTS`.
 const CONTENTS_KIND: &str = "holdfast-checkpoint ";
 const CONTENTS_FORMAT: u8 = 1;
 
-/// A directory that goes away with its owner.
-struct Scratch {
+/// A directory that is deleted on drop unless `keep` is set.
+struct ScratchDir {
     dir: PathBuf,
     keep: bool,
-    _shared: Arc<Shared>,
+    _shared: Arc<PartitionResources>,
 }
 
-impl Drop for Scratch {
+impl Drop for ScratchDir {
     fn drop(&mut self) {
         if !self.keep
             && let Err(error) = files::remove_dir(&self.dir)
         {
-            tracing::warn!(dir = %self.dir.display(), %error, "a copy stays until the next start");
+            tracing::warn!(dir = %self.dir.display(), %error, "failed to remove checkpoint directory");
         }
     }
 }
 
 pub(super) struct RocksCheckpoint {
-    /// Declared before its directory, so closed before that goes.
-    copy: DB,
-    scratch: Scratch,
-    applied: Applied,
-    /// Every record was read, and with it every block.
+    /// Declared before `scratch`, so that the database is closed before its directory is deleted.
+    db: DB,
+    scratch: ScratchDir,
+    applied: AppliedPosition,
+    /// Set once every record has been read, which verifies every block.
     verified: AtomicBool,
     files: Mutex<Option<Vec<CheckpointFile>>>,
-    hashes: Arc<Hashes>,
+    hashes: Arc<TableHashes>,
 }
 
-/// Hashes of tables, by name. Names are not used twice within a generation.
+/// Cached table hashes by file name. RocksDB never reuses a name within a generation.
 #[derive(Default)]
-pub(super) struct Hashes(Mutex<BTreeMap<String, u64>>);
+pub(super) struct TableHashes(Mutex<BTreeMap<String, u64>>);
 
-impl Hashes {
-    fn of(&self, dir: &Path, name: &str, rests: &mut Rests) -> io::Result<u64> {
+impl TableHashes {
+    fn get_or_compute(&self, dir: &Path, name: &str, throttle: &mut Throttle) -> io::Result<u64> {
         let table = name.ends_with(".sst");
         if table && let Some(hash) = self.0.lock().get(name) {
             return Ok(*hash);
         }
-        let hash = hash_file(&dir.join(name), rests)?;
+        let hash = hash_file(&dir.join(name), throttle)?;
         if table {
             self.0.lock().insert(name.to_owned(), hash);
         }
         Ok(hash)
     }
 
-    /// Forgets tables that are no more.
-    fn keep(&self, names: &[String]) {
+    /// Evicts the hashes of all tables that are not in `names`.
+    fn retain(&self, names: &[String]) {
         self.0.lock().retain(|name, _| names.contains(name));
     }
 }
 
-fn hash_file(path: &Path, rests: &mut Rests) -> io::Result<u64> {
+fn hash_file(path: &Path, throttle: &mut Throttle) -> io::Result<u64> {
     let mut file = File::open(path)?;
     let mut hasher = Xxh3Default::new();
     let length = usize::try_from(file.metadata()?.len()).unwrap_or(usize::MAX);
@@ -96,33 +109,33 @@ fn hash_file(path: &Path, rests: &mut Rests) -> io::Result<u64> {
             0 => return Ok(hasher.digest()),
             read => {
                 hasher.update(&buffer[..read]);
-                rests.after(read as u64);
+                throttle.consume(read as u64);
             }
         }
     }
 }
 
 impl RocksCheckpoint {
-    /// Flushes, and links all tables of `generation` into `dir`.
-    pub(super) fn take(
-        shared: &Arc<Shared>,
+    /// Flushes `generation` and hard-links all its tables into `dir`.
+    pub(super) fn create(
+        shared: &Arc<PartitionResources>,
         generation: &Generation,
         dir: PathBuf,
     ) -> io::Result<RocksCheckpoint> {
         let failed =
-            |error: rocksdb::Error| rocks_error(generation.dir(), "cannot freeze the state in", &error);
-        let scratch = Scratch {
+            |error: rocksdb::Error| rocks_error(generation.dir(), "cannot checkpoint the state in", &error);
+        let scratch = ScratchDir {
             dir,
             keep: false,
             _shared: shared.clone(),
         };
         let dir = &scratch.dir;
-        let maker = rocksdb::checkpoint::Checkpoint::new(&generation.db).map_err(failed)?;
-        // No crash leaves anything of it behind, so its name need not be durable, nor what is written into it.
-        maker.create_checkpoint(dir).map_err(failed)?;
-        let (copy, applied) = open_copy(shared, dir)?;
+        let builder = rocksdb::checkpoint::Checkpoint::new(&generation.db).map_err(failed)?;
+        // A checkpoint is discarded after a crash, so neither its directory entry nor its files need a sync.
+        builder.create_checkpoint(dir).map_err(failed)?;
+        let (copy, applied) = open_checkpoint(shared, dir)?;
         Ok(RocksCheckpoint {
-            copy,
+            db: copy,
             scratch,
             applied,
             verified: AtomicBool::new(false),
@@ -131,29 +144,31 @@ impl RocksCheckpoint {
         })
     }
 
-    /// Leaves it where it is.
+    /// Closes the checkpoint without deleting its directory.
     pub(super) fn keep(mut self) {
         self.scratch.keep = true;
     }
 
-    /// What is damaged here would be refused by every receiver, without an end: it is found before it is sent. The hashes
-    /// are of what is on the disk, so each block is verified beside them.
-    fn describe_all(&self) -> io::Result<Vec<CheckpointFile>> {
+    /// Verifies the checkpoint, writes `CONTENTS` and lists the files.
+    ///
+    /// Receivers would reject a corrupt checkpoint on every retry, so corruption has to be detected before
+    /// sending. File hashes cannot detect it, because they are computed from the same bytes on disk.
+    fn verify_and_list(&self) -> io::Result<Vec<CheckpointFile>> {
         let dir = &self.scratch.dir;
-        // What was summed is for a snapshot, which has a pace of its own.
-        let mut rests = Rests::none();
+        // A checkpoint that is already verified belongs to a snapshot, which does its own throttling.
+        let mut throttle = Throttle::unlimited();
         if !self.verified.load(Ordering::Relaxed) {
-            verify(&self.copy, dir)?;
-            rests = Rests::new();
+            verify(&self.db, dir)?;
+            throttle = Throttle::new();
         }
         let names: Vec<String> = files::names(dir)?
             .into_iter()
-            .filter(|name| belongs(name))
+            .filter(|name| is_checkpoint_file(name))
             .collect();
-        let hash = |name: &str| self.hashes.of(dir, name, &mut rests);
-        let contents = describe(dir, &names, hash)?;
+        let hash = |name: &str| self.hashes.get_or_compute(dir, name, &mut throttle);
+        let contents = format_contents(dir, &names, hash)?;
         fs::write(dir.join(CONTENTS), seal::sealed(contents.as_bytes()))?;
-        self.hashes.keep(&names);
+        self.hashes.retain(&names);
         let mut listed = Vec::new();
         for name in names.into_iter().chain([CONTENTS.to_owned()]) {
             let size_bytes = fs::metadata(dir.join(&name))?.len();
@@ -165,21 +180,21 @@ impl RocksCheckpoint {
 }
 
 impl Checkpoint for RocksCheckpoint {
-    fn applied(&self) -> Applied {
+    fn applied(&self) -> AppliedPosition {
         self.applied.clone()
     }
 
     fn view(&self) -> Box<dyn View + Send + '_> {
-        Box::new(Still {
-            db: &self.copy,
+        Box::new(ReadOnlyView {
+            db: &self.db,
             dir: &self.scratch.dir,
         })
     }
 
-    fn sum(&self) -> Result<u128, ViewError> {
-        let sum = machine::record::state::recompute(&*self.view())?;
+    fn compute_state_hash(&self) -> Result<u128, ViewError> {
+        let hash = machine::record::state::recompute(&*self.view())?;
         self.verified.store(true, Ordering::Relaxed);
-        Ok(sum)
+        Ok(hash)
     }
 
     fn list(&self) -> io::Result<Vec<CheckpointFile>> {
@@ -187,7 +202,7 @@ impl Checkpoint for RocksCheckpoint {
         if let Some(listed) = &*files {
             return Ok(listed.clone());
         }
-        let listed = self.describe_all()?;
+        let listed = self.verify_and_list()?;
         *files = Some(listed.clone());
         Ok(listed)
     }
@@ -196,12 +211,12 @@ impl Checkpoint for RocksCheckpoint {
         if !self.list()?.iter().any(|file| file.name == name) {
             return Err(io::Error::new(
                 io::ErrorKind::NotFound,
-                format!("the checkpoint has no file {name:?}"),
+                format!("checkpoint has no file {name:?}"),
             ));
         }
         let mut file = File::open(self.scratch.dir.join(name))?;
         let left = usize::try_from(file.metadata()?.len().saturating_sub(offset)).unwrap_or(usize::MAX);
-        // Read so, the memory need not be cleared before.
+        // Reading into spare capacity avoids zeroing the buffer first.
         let length = left.min(len);
         let mut data = Vec::with_capacity(length);
         file.seek(SeekFrom::Start(offset))?;
@@ -210,27 +225,28 @@ impl Checkpoint for RocksCheckpoint {
     }
 }
 
-/// A copy being received. See the crate's [`Incoming`].
+/// The RocksDB implementation of [`IncomingCheckpoint`].
 pub(super) struct RocksIncoming {
-    /// Open once it is finished. Declared before its directory, so closed before that goes.
-    copy: Option<DB>,
-    scratch: Scratch,
-    shared: Arc<Shared>,
-    files: BTreeMap<String, Arriving>,
+    /// Set once the checkpoint is finished. Declared before `scratch`, so that the database is closed before
+    /// its directory is deleted.
+    db: Option<DB>,
+    scratch: ScratchDir,
+    shared: Arc<PartitionResources>,
+    files: BTreeMap<String, IncomingFile>,
     writing: Option<(String, File)>,
 }
 
-/// One of its files, as far as that has come.
+/// Size and running hash of the bytes received so far for one file.
 #[derive(Default)]
-struct Arriving {
+struct IncomingFile {
     size_bytes: u64,
     hasher: Xxh3Default,
 }
 
 impl RocksIncoming {
-    pub(super) fn begin(shared: &Arc<Shared>, dir: PathBuf) -> io::Result<RocksIncoming> {
+    pub(super) fn begin(shared: &Arc<PartitionResources>, dir: PathBuf) -> io::Result<RocksIncoming> {
         fs::create_dir(&dir)?;
-        let scratch = Scratch {
+        let scratch = ScratchDir {
             dir,
             keep: false,
             _shared: shared.clone(),
@@ -240,32 +256,37 @@ impl RocksIncoming {
             shared: shared.clone(),
             files: BTreeMap::new(),
             writing: None,
-            copy: None,
+            db: None,
         })
     }
 
-    /// What was received for the replica at these places.
-    pub(super) fn of(incoming: Box<dyn Incoming>, places: &Places) -> io::Result<Box<RocksIncoming>> {
+    /// Downcasts `incoming` and checks that it was received for the replica at `paths`.
+    pub(super) fn downcast(
+        incoming: Box<dyn IncomingCheckpoint>,
+        paths: &ReplicaPaths,
+    ) -> io::Result<Box<RocksIncoming>> {
         match incoming.into_any().downcast::<RocksIncoming>() {
-            Ok(incoming) if places.owns(&incoming.scratch.dir) => Ok(incoming),
-            _ => Err(misuse("only what this store received can be installed")),
+            Ok(incoming) if paths.owns(&incoming.scratch.dir) => Ok(incoming),
+            _ => Err(invalid_input(
+                "cannot install a checkpoint received by another store",
+            )),
         }
     }
 
-    /// Moves the finished copy to `to`, durably.
+    /// Durably moves the finished checkpoint to `to`.
     pub(super) fn rename(mut self, to: &Path) -> io::Result<()> {
-        if self.copy.take().is_none() {
-            return Err(misuse("a copy is finished before it is installed"));
+        if self.db.take().is_none() {
+            return Err(invalid_input("cannot install an unfinished checkpoint"));
         }
         fs::rename(&self.scratch.dir, to)?;
         self.scratch.keep = true;
         to.parent().map_or(Ok(()), files::sync_dir)
     }
 
-    /// Makes a database of the image that has come, durably.
+    /// Converts the received image into a database and flushes it.
     fn unpack(&self) -> io::Result<()> {
         if self.files.len() > 1 || self.files[image::FILE].size_bytes > SNAPSHOT_INLINE_BYTES {
-            return Err(damaged("the copy has more than the image of a small state"));
+            return Err(corrupt("checkpoint image is too large or has extra files"));
         }
         let dir = &self.scratch.dir;
         let Image { applied, records } = Image::decode(&fs::read(dir.join(image::FILE))?)?;
@@ -283,19 +304,20 @@ impl RocksIncoming {
     fn check_contents(&self) -> io::Result<()> {
         let dir = &self.scratch.dir;
         let content = files::read_sealed(&dir.join(CONTENTS))?
-            .ok_or_else(|| damaged("the copy is incomplete: it has no CONTENTS"))?;
+            .ok_or_else(|| corrupt("checkpoint is incomplete: CONTENTS is missing"))?;
         let names = self.files.keys().filter(|name| *name != CONTENTS);
         let names: Vec<String> = names.cloned().collect();
         let expected = String::from_utf8_lossy(&content);
         let first = expected.lines().next().unwrap_or_default();
         match first.strip_prefix(CONTENTS_KIND) {
             Some(format) if format != CONTENTS_FORMAT.to_string() => {
-                return Err(other_format("the copy", format, CONTENTS_FORMAT));
+                return Err(unsupported_format("checkpoint", format, CONTENTS_FORMAT));
             }
             Some(_) | None => {}
         }
-        // Of what was written, which is not read again for it: whoever opens it reads what is there.
-        let found = describe(dir, &names, |name| Ok(self.files[name].hasher.digest()))?;
+        // Uses the hashes computed while receiving, to avoid rereading the files. RocksDB checks the bytes on
+        // disk when they are read.
+        let found = format_contents(dir, &names, |name| Ok(self.files[name].hasher.digest()))?;
         if expected == found {
             return Ok(());
         }
@@ -304,25 +326,29 @@ impl RocksIncoming {
                 .find(|line| !b.lines().any(|other| other == *line))
                 .map(str::to_owned)
         };
-        let wanted = differs(&expected, &found).unwrap_or_else(|| "nothing".into());
+        let listed = differs(&expected, &found).unwrap_or_else(|| "nothing".into());
         let got = differs(&found, &expected).unwrap_or_else(|| "nothing".into());
-        Err(damaged(format!(
-            "the copy is incomplete or damaged: CONTENTS lists {wanted:?}, received {got:?}"
+        Err(corrupt(format!(
+            "checkpoint is incomplete or corrupt: CONTENTS lists {listed:?}, received {got:?}"
         )))
     }
 }
 
-impl Incoming for RocksIncoming {
+impl IncomingCheckpoint for RocksIncoming {
     fn write(&mut self, name: &str, offset: u64, data: &[u8]) -> io::Result<()> {
-        if name != CONTENTS && name != image::FILE && !belongs(name) {
-            return Err(misuse(format!("{name:?} is not a file of a checkpoint")));
+        if name != CONTENTS && name != image::FILE && !is_checkpoint_file(name) {
+            return Err(invalid_input(format!(
+                "{name:?} is not a valid checkpoint file name"
+            )));
         }
-        let arriving = self.files.entry(name.to_owned()).or_default();
-        let size = arriving.size_bytes;
+        let progress = self.files.entry(name.to_owned()).or_default();
+        let size = progress.size_bytes;
         if size != offset {
-            return Err(misuse(format!("{name}: writing at {offset}, expected {size}")));
+            return Err(invalid_input(format!(
+                "{name}: cannot write at offset {offset}, expected offset {size}"
+            )));
         }
-        self.copy = None;
+        self.db = None;
         let file = match self.writing.take() {
             Some((open, file)) if open == name => file,
             _ => OpenOptions::new()
@@ -331,45 +357,45 @@ impl Incoming for RocksIncoming {
                 .open(self.scratch.dir.join(name))?,
         };
         file.write_all_at(data, offset)?;
-        files::write_behind(&file);
-        arriving.size_bytes += data.len() as u64;
-        arriving.hasher.update(data);
+        files::start_writeback(&file);
+        progress.size_bytes += data.len() as u64;
+        progress.hasher.update(data);
         self.writing = Some((name.to_owned(), file));
         Ok(())
     }
 
-    fn finish(&mut self) -> io::Result<Applied> {
+    fn finish(&mut self) -> io::Result<AppliedPosition> {
         let applied = self.open()?;
-        if let Some(copy) = &self.copy
+        if let Some(copy) = &self.db
             && let Err(error) = verify(copy, &self.scratch.dir)
         {
-            self.copy = None;
+            self.db = None;
             return Err(error);
         }
         Ok(applied)
     }
 
-    fn open(&mut self) -> io::Result<Applied> {
+    fn open(&mut self) -> io::Result<AppliedPosition> {
         self.writing = None;
         if !self.files.contains_key(image::FILE) {
             self.check_contents()?;
             for name in self.files.keys() {
                 File::open(self.scratch.dir.join(name))?.sync_all()?;
             }
-        } else if self.copy.is_none() {
+        } else if self.db.is_none() {
             self.unpack()?;
         }
         files::sync_dir(&self.scratch.dir)?;
-        let (db, applied) = open_copy(&self.shared, &self.scratch.dir)?;
-        self.copy = Some(db);
+        let (db, applied) = open_checkpoint(&self.shared, &self.scratch.dir)?;
+        self.db = Some(db);
         Ok(applied)
     }
 
     fn view(&self) -> io::Result<Box<dyn View + Send + '_>> {
-        let unfinished = || misuse("a copy is finished before it is read");
-        let db = self.copy.as_ref().ok_or_else(unfinished)?;
+        let unfinished = || invalid_input("cannot read an unfinished checkpoint");
+        let db = self.db.as_ref().ok_or_else(unfinished)?;
         let dir = self.scratch.dir.as_path();
-        Ok(Box::new(Still { db, dir }))
+        Ok(Box::new(ReadOnlyView { db, dir }))
     }
 
     fn into_any(self: Box<Self>) -> Box<dyn Any + Send> {
@@ -377,8 +403,9 @@ impl Incoming for RocksIncoming {
     }
 }
 
-/// Whether a file is part of a copy: tables and what names them, never a lock, an info log or a path.
-fn belongs(name: &str) -> bool {
+/// Accepts tables and RocksDB's metadata files. Rejects lock files, info logs and anything with a path
+/// separator.
+fn is_checkpoint_file(name: &str) -> bool {
     let plain = name
         .bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || byte == b'.' || byte == b'-');
@@ -386,7 +413,7 @@ fn belongs(name: &str) -> bool {
     plain && (known || name.ends_with(".sst"))
 }
 
-fn describe(
+fn format_contents(
     dir: &Path,
     names: &[String],
     mut hash: impl FnMut(&str) -> io::Result<u64>,
@@ -400,13 +427,13 @@ fn describe(
     Ok(text)
 }
 
-fn open_copy(shared: &Shared, dir: &Path) -> io::Result<(DB, Applied)> {
-    let db = DB::open_for_read_only(&shared.copy()?, dir, false)
-        .map_err(|error| rocks_error(dir, "cannot open the copy in", &error))?;
+fn open_checkpoint(shared: &PartitionResources, dir: &Path) -> io::Result<(DB, AppliedPosition)> {
+    let db = DB::open_for_read_only(&shared.checkpoint_options()?, dir, false)
+        .map_err(|error| rocks_error(dir, "cannot open the checkpoint in", &error))?;
     match read_applied(&db, dir)? {
         Some(applied) => Ok((db, applied)),
-        None => Err(damaged(format!(
-            "the copy in {} has no position: nothing was committed",
+        None => Err(corrupt(format!(
+            "checkpoint in {} has no applied position: nothing was committed",
             dir.display()
         ))),
     }
@@ -416,18 +443,20 @@ fn open_copy(shared: &Shared, dir: &Path) -> io::Result<(DB, Applied)> {
 mod tests {
     use super::*;
 
-    /// They would be kept for ever.
+    /// Otherwise the cache would grow without bound.
     #[test]
-    fn hashes_of_tables_that_are_gone_are_forgotten() {
+    fn hashes_of_deleted_tables_are_evicted() {
         let dir = tempfile::tempdir().unwrap();
-        let hashes = Hashes::default();
+        let hashes = TableHashes::default();
         let hash = |content: &str| {
             std::fs::write(dir.path().join("1.sst"), content).unwrap();
-            hashes.of(dir.path(), "1.sst", &mut Rests::none()).unwrap()
+            hashes
+                .get_or_compute(dir.path(), "1.sst", &mut Throttle::unlimited())
+                .unwrap()
         };
         let first = hash("one");
-        assert_eq!(hash("two"), first, "a table never changes, and is read once");
-        hashes.keep(&["2.sst".to_owned()]);
+        assert_eq!(hash("two"), first, "tables are immutable and hashed only once");
+        hashes.retain(&["2.sst".to_owned()]);
         assert_ne!(hash("two"), first);
     }
 }

@@ -1,12 +1,13 @@
-//! How the log is laid out in RocksDB.
+//! Key and value encoding of the log in RocksDB.
 //!
 //! ```text
 //! key    replica u64 BE | kind u8 | index u64 BE
-//! entry  format u8 | checksum u64 | bytes appended before this entry u64 | data
+//! entry  format u8 | checksum u64 | byte offset in the log u64 | data
 //! mark   format u8 | checksum u64 | payload                  (vote, committed, purged)
 //! owner  under the key of seventeen 0xff bytes: format u8 | checksum u64 | cluster u64 | node u64
 //! ```
-//! Checksums cover the key too, so that an entry found in another's place is refused.
+//!
+//! Checksums also cover the key, so a value stored under the wrong key is rejected.
 
 use std::{fmt, io};
 
@@ -14,7 +15,7 @@ use bytes::Bytes;
 use types::ReplicaId;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// Version of this layout. A log with a higher one was written by a newer holdfast.
+/// Format version. A log with a higher version was written by a newer Holdfast.
 pub(super) const FORMAT: u8 = 1;
 
 pub(super) const MARK: u8 = 0;
@@ -28,7 +29,7 @@ const MARK_HEADER: usize = 9;
 
 pub(super) type Key = [u8; 17];
 
-/// Replica `u64::MAX` is kept for the store's own record.
+/// Replica id `u64::MAX` is reserved for the log's owner record.
 pub(super) const OWNER_KEY: Key = [0xff; 17];
 
 pub(super) fn key(replica: ReplicaId, kind: u8, index: u64) -> Key {
@@ -51,66 +52,67 @@ pub(super) fn parse_key(key: &[u8]) -> Option<(ReplicaId, u8, u64)> {
     ))
 }
 
-fn checksum(key: &[u8], before: u64, data: &[u8]) -> u64 {
-    xxh3_64_with_seed(data, xxh3_64_with_seed(key, before))
+fn checksum(key: &[u8], offset: u64, data: &[u8]) -> u64 {
+    xxh3_64_with_seed(data, xxh3_64_with_seed(key, offset))
 }
 
 fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_le_bytes(bytes.get(at..at + 8)?.try_into().ok()?))
 }
 
-/// Encodes an entry into `out`, which is cleared first. `before`: bytes of the replica's log ahead of it.
-pub(super) fn entry(out: &mut Vec<u8>, key: &Key, before: u64, data: &[u8]) {
+/// Encodes an entry into `out`, which is cleared first. `offset` is the entry's byte offset in the replica's
+/// log.
+pub(super) fn encode_entry(out: &mut Vec<u8>, key: &Key, offset: u64, data: &[u8]) {
     out.clear();
     out.push(FORMAT);
-    out.extend_from_slice(&checksum(key, before, data).to_le_bytes());
-    out.extend_from_slice(&before.to_le_bytes());
+    out.extend_from_slice(&checksum(key, offset, data).to_le_bytes());
+    out.extend_from_slice(&offset.to_le_bytes());
     out.extend_from_slice(data);
 }
 
-/// What is wrong with a value.
+/// Why a value could not be decoded.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Wrong {
-    /// It is whole, and of another version of this layout.
+pub(super) enum DecodeError {
+    /// The value has a different format version.
     Format(u8),
-    /// It is damaged, and how.
-    Damaged(String),
+    /// The value is corrupt. The text completes a sentence that starts with the value's name.
+    Corrupt(String),
 }
 
-impl Wrong {
-    /// The error, which names the value.
+impl DecodeError {
+    /// Converts to an I/O error in which `what` names the value.
     pub(super) fn error(&self, what: &str) -> io::Error {
         match self {
-            Wrong::Format(found) => crate::other_format(what, found, FORMAT),
-            Wrong::Damaged(wrong) => crate::damaged(format!("{what} {wrong}")),
+            DecodeError::Format(found) => crate::unsupported_format(what, found, FORMAT),
+            DecodeError::Corrupt(reason) => crate::corrupt(format!("{what} {reason}")),
         }
     }
 }
 
-impl fmt::Display for Wrong {
+impl fmt::Display for DecodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Wrong::Format(found) => write!(f, "has format {found}, this build reads {FORMAT}"),
-            Wrong::Damaged(wrong) => f.write_str(wrong),
+            DecodeError::Format(found) => write!(f, "has format {found}, this build reads {FORMAT}"),
+            DecodeError::Corrupt(reason) => f.write_str(reason),
         }
     }
 }
 
-/// The data and `before` of an entry, or what is wrong with it.
-pub(super) fn parse_entry(key: &[u8], value: &[u8]) -> Result<(Bytes, u64), Wrong> {
-    let (sum, before) = match (value.first(), u64_at(value, 1), u64_at(value, 9)) {
-        (Some(&FORMAT), Some(sum), Some(before)) => (sum, before),
-        (Some(&format), Some(_), Some(_)) => return Err(Wrong::Format(format)),
+/// Decodes an entry into its data and its byte offset in the replica's log.
+pub(super) fn parse_entry(key: &[u8], value: &[u8]) -> Result<(Bytes, u64), DecodeError> {
+    let (expected, offset) = match (value.first(), u64_at(value, 1), u64_at(value, 9)) {
+        (Some(&FORMAT), Some(expected), Some(offset)) => (expected, offset),
+        (Some(&format), Some(_), Some(_)) => return Err(DecodeError::Format(format)),
         _ => return Err(too_short(value)),
     };
     let data = &value[ENTRY_HEADER..];
-    if checksum(key, before, data) != sum {
-        return Err(Wrong::Damaged("fails its checksum".into()));
+    if checksum(key, offset, data) != expected {
+        return Err(DecodeError::Corrupt("fails its checksum".into()));
     }
-    Ok((Bytes::copy_from_slice(data), before))
+    Ok((Bytes::copy_from_slice(data), offset))
 }
 
-pub(super) fn mark(key: &Key, payload: &[u8]) -> Vec<u8> {
+pub(super) fn encode_mark(key: &Key, payload: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(MARK_HEADER + payload.len());
     out.push(FORMAT);
     out.extend_from_slice(&checksum(key, 0, payload).to_le_bytes());
@@ -118,24 +120,24 @@ pub(super) fn mark(key: &Key, payload: &[u8]) -> Vec<u8> {
     out
 }
 
-fn too_short(value: &[u8]) -> Wrong {
-    Wrong::Damaged(format!("is {} bytes, too short", value.len()))
+fn too_short(value: &[u8]) -> DecodeError {
+    DecodeError::Corrupt(format!("is too short ({} bytes)", value.len()))
 }
 
-pub(super) fn parse_mark(key: &[u8], value: &[u8]) -> Result<Bytes, Wrong> {
-    let sum = match (value.first(), u64_at(value, 1)) {
-        (Some(&FORMAT), Some(sum)) => sum,
-        (Some(&format), Some(_)) => return Err(Wrong::Format(format)),
+pub(super) fn parse_mark(key: &[u8], value: &[u8]) -> Result<Bytes, DecodeError> {
+    let expected = match (value.first(), u64_at(value, 1)) {
+        (Some(&FORMAT), Some(expected)) => expected,
+        (Some(&format), Some(_)) => return Err(DecodeError::Format(format)),
         _ => return Err(too_short(value)),
     };
     let payload = &value[MARK_HEADER..];
-    if checksum(key, 0, payload) != sum {
-        return Err(Wrong::Damaged("fails its checksum".into()));
+    if checksum(key, 0, payload) != expected {
+        return Err(DecodeError::Corrupt("fails its checksum".into()));
     }
     Ok(Bytes::copy_from_slice(payload))
 }
 
-pub(super) fn purged(index: u64, id: &[u8]) -> Vec<u8> {
+pub(super) fn encode_purged(index: u64, id: &[u8]) -> Vec<u8> {
     [&index.to_le_bytes()[..], id].concat()
 }
 
@@ -157,10 +159,10 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_of_an_entry_is_seen() {
+    fn every_bit_flip_in_an_entry_is_detected() {
         let key = key(ReplicaId(7), ENTRY, 9);
         let mut good = Vec::new();
-        entry(&mut good, &key, 1234, b"some data");
+        encode_entry(&mut good, &key, 1234, b"some data");
         assert_eq!(
             parse_entry(&key, &good),
             Ok((Bytes::from_static(b"some data"), 1234))

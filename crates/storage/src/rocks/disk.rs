@@ -1,4 +1,4 @@
-//! The production disk: a directory.
+//! The production [`Disk`]: a data directory.
 //!
 //! ```text
 //! DIR/LOCK         held by the running process
@@ -14,18 +14,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::{Log, Options, Partitions, files};
-use crate::disk::{Disk, Finish, OpenError, Owner, Stores};
+use crate::disk::{CallbackDispatcher, Disk, LogOwner, OpenError, Stores};
 use crate::lock::DirLock;
-use crate::{Fatal, partitions_path};
+use crate::{FatalHandler, partitions_path};
 
-/// A directory, which need not be there yet.
+/// A data directory, which does not have to exist yet.
 pub struct DirDisk {
     path: PathBuf,
     options: Options,
 }
 
 impl DirDisk {
-    /// The directory at `path`; its stores get `options`.
+    /// Creates a handle for the directory at `path`. Its stores are opened with `options`.
     pub fn new(path: &Path, options: Options) -> DirDisk {
         DirDisk {
             path: path.to_owned(),
@@ -39,7 +39,7 @@ impl DirDisk {
 }
 
 impl Disk for DirDisk {
-    fn place(&self) -> &Path {
+    fn path(&self) -> &Path {
         &self.path
     }
 
@@ -56,11 +56,11 @@ impl Disk for DirDisk {
 
     fn replace(&self, name: &str, content: &[u8]) -> io::Result<()> {
         let path = self.path.join(name);
-        let beside = path.with_extension("new");
-        let mut file = File::create(&beside)?;
+        let temporary = path.with_extension("new");
+        let mut file = File::create(&temporary)?;
         file.write_all(content)?;
         file.sync_all()?;
-        std::fs::rename(&beside, path)?;
+        std::fs::rename(&temporary, path)?;
         self.sync()
     }
 
@@ -90,10 +90,15 @@ impl Disk for DirDisk {
         self.log().exists() || partitions_path(&self.path).exists()
     }
 
-    fn open(self: Arc<Self>, owner: Owner, finish: Finish, fatal: Fatal) -> Result<Stores, OpenError> {
+    fn open(
+        self: Arc<Self>,
+        owner: LogOwner,
+        finish: CallbackDispatcher,
+        fatal: FatalHandler,
+    ) -> Result<Stores, OpenError> {
         let options = Options {
             owner: Some(owner),
-            finish: Some(finish),
+            dispatch: Some(finish),
             ..self.options.clone()
         };
         let failed = |what| move |source| OpenError { what, source };

@@ -1,29 +1,30 @@
-//! File steps that must survive a power cut: each names what it makes durable.
+//! File system helpers. Those that must survive a power failure state what they make durable.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::fd::AsRawFd;
 use std::path::Path;
 
-use super::rest::Rests;
-use crate::{damaged, seal};
+use super::throttle::Throttle;
+use crate::{corrupt, seal};
 
-/// Makes the names in `dir` durable.
+/// Makes the directory entries of `dir` durable.
 pub(super) fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Has the disk begin to write what `file` was given, and does not wait for it. Promises nothing: what fails is told by the sync
-/// that must follow. What piled up until then would go all at once, and each sync of the log would wait behind it.
-pub(super) fn write_behind(file: &File) {
+/// Starts asynchronous writeback of `file`. This guarantees nothing: the caller must still sync, and that
+/// sync reports any error. Without it, the final sync would write all dirty pages in one burst and stall log
+/// syncs.
+pub(super) fn start_writeback(file: &File) {
     #[expect(unsafe_code, reason = "neither the standard library nor rustix has this call")]
-    // SAFETY: it takes no memory, and the file is open as long as it is borrowed.
+    // SAFETY: the call takes no pointers, and the descriptor stays open while `file` is borrowed.
     unsafe {
         libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE);
     }
 }
 
-/// Creates `dir` and what is above it, durably below `root`.
+/// Creates `dir` and its ancestors, and syncs every directory from `dir` up to `root`.
 pub(super) fn create_dir(root: &Path, dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir)?;
     let mut at = Some(dir);
@@ -34,7 +35,7 @@ pub(super) fn create_dir(root: &Path, dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Writes a small checksummed file so that after a crash it has either the old or the new content.
+/// Atomically and durably replaces a small checksummed file.
 pub(super) fn write_sealed(path: &Path, content: &[u8]) -> io::Result<()> {
     let temporary = path.with_extension("tmp");
     let mut file = File::create(&temporary)?;
@@ -44,7 +45,7 @@ pub(super) fn write_sealed(path: &Path, content: &[u8]) -> io::Result<()> {
     path.parent().map_or(Ok(()), sync_dir)
 }
 
-/// Reads what [`write_sealed`] wrote; `None` if there is no such file.
+/// Reads a file written by [`write_sealed`]. Returns `None` if it does not exist.
 pub(super) fn read_sealed(path: &Path) -> io::Result<Option<Vec<u8>>> {
     let bytes = match fs::read(path) {
         Ok(bytes) => bytes,
@@ -53,11 +54,11 @@ pub(super) fn read_sealed(path: &Path) -> io::Result<Option<Vec<u8>>> {
     };
     match seal::unseal(&bytes) {
         Some(content) => Ok(Some(content.to_vec())),
-        None => Err(damaged(format!("{} fails its checksum", path.display()))),
+        None => Err(corrupt(format!("{} fails its checksum", path.display()))),
     }
 }
 
-/// Removes a directory if it is there.
+/// Removes a directory recursively if it exists.
 pub(super) fn remove_dir(dir: &Path) -> io::Result<()> {
     match fs::remove_dir_all(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -65,28 +66,29 @@ pub(super) fn remove_dir(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// The same, file by file, with rests: a file system that tells the disk what is free makes every sync wait for that.
-pub(super) fn remove_dir_slowly(dir: &Path) -> io::Result<()> {
-    let mut rests = Rests::new();
+/// Like [`remove_dir`], but file by file and throttled. On a file system that issues discards, every sync
+/// waits for them.
+pub(super) fn remove_dir_throttled(dir: &Path) -> io::Result<()> {
+    let mut throttle = Throttle::new();
     for name in names(dir)? {
         let path = dir.join(name);
-        // What stays is tried once more below, and told.
+        // On failure, `remove_dir` below retries the file and reports the error.
         if let Ok(found) = fs::metadata(&path)
             && fs::remove_file(&path).is_ok()
         {
-            rests.after(found.len());
+            throttle.consume(found.len());
         }
     }
     remove_dir(dir)
 }
 
-/// Free bytes of the disk that `dir` is on.
+/// Returns the free space on the file system that holds `dir`.
 pub(super) fn free_bytes(dir: &Path) -> io::Result<u64> {
     let disk = rustix::fs::statvfs(dir)?;
     Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
-/// Names in `dir`, sorted; none if it does not exist.
+/// Lists the names in `dir`, sorted. Empty if `dir` does not exist.
 pub(super) fn names(dir: &Path) -> io::Result<Vec<String>> {
     let entries = match fs::read_dir(dir) {
         Ok(entries) => entries,
@@ -106,12 +108,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_there_is_passed_over_and_every_other_failure_is_told() {
+    fn missing_paths_are_ignored_and_other_errors_are_reported() {
         let dir = tempfile::tempdir().unwrap();
-        let (nothing, file) = (dir.path().join("nothing"), dir.path().join("file"));
-        assert_eq!(names(&nothing).unwrap(), Vec::<String>::new());
-        assert_eq!(read_sealed(&nothing).unwrap(), None);
-        remove_dir(&nothing).unwrap();
+        let (missing, file) = (dir.path().join("nothing"), dir.path().join("file"));
+        assert_eq!(names(&missing).unwrap(), Vec::<String>::new());
+        assert_eq!(read_sealed(&missing).unwrap(), None);
+        remove_dir(&missing).unwrap();
         write_sealed(&file, b"content").unwrap();
         assert_eq!(read_sealed(&file).unwrap().as_deref(), Some(&b"content"[..]));
         assert_eq!(names(dir.path()).unwrap(), ["file"]);

@@ -1,7 +1,12 @@
-//! One generation of one replica's state: an open database, and the views of it.
+//! A generation of a replica's state: one open RocksDB database and the views that read it.
 //!
-//! Records are kept under their own keys, which are at least two bytes long; the position is kept under the one-byte
-//! key `0x00`, in the same write batch as the data it belongs to.
+//! Installing a checkpoint replaces a replica's database while readers may still be using the old one. Each
+//! database is therefore a numbered, reference-counted generation. The store switches to the new generation
+//! and retires the old one, which is closed and deleted when its last reader is dropped.
+//!
+//! Records are stored under their own keys, which are at least two bytes long. The applied position is stored
+//! under the one-byte key `0x00`, in the same write batch as the changes it covers. Writes bypass RocksDB's
+//! write-ahead log: a crash loses a suffix of the commits, and the Raft log replays it.
 
 use std::io;
 use std::ops::ControlFlow;
@@ -16,50 +21,50 @@ use machine::{Change, View, ViewError};
 use parking_lot::{Condvar, Mutex};
 use rocksdb::{DB, ReadOptions, Snapshot, WriteBatch, WriteOptions};
 
-use super::checkpoint::Hashes;
+use super::checkpoint::TableHashes;
 use super::files;
-use super::hot::Hot;
-use super::open::Places;
-use super::options::{Shared, rocks_error};
-use super::rest::Rests;
+use super::open::ReplicaPaths;
+use super::options::{PartitionResources, rocks_error};
+use super::record_cache::RecordCache;
+use super::throttle::Throttle;
 use crate::image::{self, Image};
-use crate::{Applied, misuse, seal, view_error};
+use crate::{AppliedPosition, invalid_input, seal, view_error};
 
-/// Of each table, where all of it is read.
+/// Per-table readahead for full scans.
 const READ_AHEAD_BYTES: usize = 256 << 10;
 const APPLIED_KEY: &[u8] = &[0];
 const FIRST_KEY: &[u8] = &[0, 0];
 
-/// Closed, and its directory removed if it is obsolete, when nothing reads it any more.
+/// Dropping a generation closes its database and, if it was retired, deletes its directory.
 pub(super) struct Generation {
     pub(super) number: u64,
     pub(super) db: DB,
-    hashes: Arc<Hashes>,
-    hot: Hot,
-    /// Declared after the database, so dropped once that is closed: closing still writes files.
-    end: End,
+    hashes: Arc<TableHashes>,
+    cache: RecordCache,
+    /// Declared after `db`, so that it is dropped after the database is closed. Closing still writes files.
+    cleanup: GenerationCleanup,
 }
 
-struct End {
+struct GenerationCleanup {
     dir: PathBuf,
     obsolete: AtomicBool,
-    closed: Arc<Closed>,
-    /// Keeps the lock on the data directory as long as something of it is open.
-    _shared: Arc<Shared>,
+    closed: Arc<CloseSignal>,
+    /// Holds the data directory lock for as long as this database is open.
+    _shared: Arc<PartitionResources>,
 }
 
-/// Lets the next opener wait until this one's files are closed.
+/// Lets a thread wait until a generation's files are closed before it reopens or deletes them.
 #[derive(Default)]
-pub(super) struct Closed {
+pub(super) struct CloseSignal {
     done: Mutex<bool>,
     changed: Condvar,
 }
 
-impl Closed {
-    /// False if it is still open after `patience`.
-    pub(super) fn wait(&self, patience: Duration) -> bool {
+impl CloseSignal {
+    /// Returns false if the generation is still open after `timeout`.
+    pub(super) fn wait(&self, timeout: Duration) -> bool {
         let mut done = self.done.lock();
-        self.changed.wait_while_for(&mut done, |done| !*done, patience);
+        self.changed.wait_while_for(&mut done, |done| !*done, timeout);
         *done
     }
 
@@ -71,16 +76,17 @@ impl Closed {
 impl Generation {
     /// Opens `dir`, which must exist unless `create`.
     pub(super) fn open(
-        shared: &Arc<Shared>,
+        shared: &Arc<PartitionResources>,
         dir: PathBuf,
         number: u64,
         create: bool,
     ) -> io::Result<Generation> {
-        let db = DB::open(&shared.state(create)?, &dir)
+        let db = DB::open(&shared.state_options(create)?, &dir)
             .map_err(|error| rocks_error(&dir, "cannot open the state in", &error))?;
-        // A position that cannot be read would stop the replica at its first step: better now, by name.
+        // An unreadable applied position would stop the replica later. Fail now, with the directory in the
+        // error.
         read_applied(&db, &dir)?;
-        let end = End {
+        let end = GenerationCleanup {
             dir,
             obsolete: AtomicBool::new(false),
             closed: Arc::default(),
@@ -90,37 +96,37 @@ impl Generation {
             number,
             db,
             hashes: Arc::default(),
-            hot: Hot::new(shared.hot.clone()),
-            end,
+            cache: RecordCache::new(shared.cache_budget.clone()),
+            cleanup: end,
         })
     }
 
     pub(super) fn dir(&self) -> &Path {
-        &self.end.dir
+        &self.cleanup.dir
     }
 
-    /// Hashes of its tables, as far as they are known.
-    pub(super) fn hashes(&self) -> Arc<Hashes> {
+    /// Returns the cache of this generation's table hashes.
+    pub(super) fn hashes(&self) -> Arc<TableHashes> {
         self.hashes.clone()
     }
 
-    pub(super) fn closed(&self) -> Arc<Closed> {
-        self.end.closed.clone()
+    pub(super) fn closed(&self) -> Arc<CloseSignal> {
+        self.cleanup.closed.clone()
     }
 
-    /// Removes the directory once the last reader is gone.
+    /// Marks the directory for deletion when the last reader is dropped.
     pub(super) fn retire(&self) {
-        self.end.obsolete.store(true, Ordering::Release);
+        self.cleanup.obsolete.store(true, Ordering::Release);
     }
 
-    /// After a failed switch: removes the directory unless the marker came to name it.
-    pub(super) fn retire_unless_named(&self, places: &Places) {
-        if !matches!(places.read_marker(), Ok(Some(number)) if number == self.number) {
+    /// Cleans up after a failed switch: retires this generation unless the marker already points to it.
+    pub(super) fn retire_unless_current(&self, paths: &ReplicaPaths) {
+        if !matches!(paths.read_marker(), Ok(Some(number)) if number == self.number) {
             self.retire();
         }
     }
 
-    pub(super) fn commit(&self, changes: &[Change], applied: &Applied) -> io::Result<()> {
+    pub(super) fn commit(&self, changes: &[Change], applied: &AppliedPosition) -> io::Result<()> {
         let bytes: usize = changes
             .iter()
             .map(|c| c.key.len() + c.value.as_ref().map_or(0, Bytes::len) + 16)
@@ -128,14 +134,14 @@ impl Generation {
         let mut batch = WriteBatch::with_capacity_bytes(bytes + 256);
         for change in changes {
             if change.key.len() < FIRST_KEY.len() {
-                return Err(misuse("a record's key has at least two bytes"));
+                return Err(invalid_input("record key must be at least 2 bytes long"));
             }
             match &change.value {
                 Some(value) => batch.put(&change.key, value),
                 None => batch.delete(&change.key),
             }
         }
-        batch.put(APPLIED_KEY, seal::applied(applied));
+        batch.put(APPLIED_KEY, seal::encode_applied(applied));
         let mut options = WriteOptions::new();
         options.disable_wal(true);
         let write = || {
@@ -143,33 +149,34 @@ impl Generation {
                 .write_opt(batch, &options)
                 .map_err(|error| rocks_error(self.dir(), "cannot write the state in", &error))
         };
-        self.hot.commit(changes, write)
+        self.cache.commit(changes, write)
     }
 
-    pub(super) fn applied(&self) -> io::Result<Option<Applied>> {
+    pub(super) fn applied(&self) -> io::Result<Option<AppliedPosition>> {
         read_applied(&self.db, self.dir())
     }
 
-    /// All of it as it is now, unless that takes more than `most_bytes`. One iterator reads both position and records, so they
-    /// belong together whatever is committed meanwhile.
-    pub(super) fn image(&self, most_bytes: u64) -> io::Result<Option<Image>> {
+    /// Copies the state into memory, or returns `None` if it exceeds `max_bytes`. One iterator reads both the
+    /// applied position and the records, so they are consistent despite concurrent commits.
+    pub(super) fn image(&self, max_bytes: u64) -> io::Result<Option<Image>> {
         let mut options = ReadOptions::default();
         options.fill_cache(false);
-        let mut all = self.db.raw_iterator_opt(options);
-        let (mut applied, mut records, mut size_bytes) = (None, Vec::new(), image::RECORD_BYTES);
-        all.seek_to_first();
-        while let Some((key, value)) = all.item() {
-            size_bytes += key.len() + value.len() + image::RECORD_BYTES;
-            if size_bytes as u64 > most_bytes {
+        let mut iterator = self.db.raw_iterator_opt(options);
+        let (mut applied, mut records, mut size_bytes) = (None, Vec::new(), image::RECORD_OVERHEAD_BYTES);
+        iterator.seek_to_first();
+        while let Some((key, value)) = iterator.item() {
+            size_bytes += key.len() + value.len() + image::RECORD_OVERHEAD_BYTES;
+            if size_bytes as u64 > max_bytes {
                 return Ok(None);
             }
             match key {
                 APPLIED_KEY => applied = Some(parse_applied(self.dir(), value)?),
                 _ => records.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value))),
             }
-            all.next();
+            iterator.next();
         }
-        all.status()
+        iterator
+            .status()
             .map_err(|error| rocks_error(self.dir(), "cannot read the state in", &error))?;
         let records = records.into_iter().collect();
         Ok(Some(Image { applied, records }))
@@ -182,20 +189,20 @@ impl Generation {
     }
 }
 
-impl Drop for End {
+impl Drop for GenerationCleanup {
     fn drop(&mut self) {
         if self.obsolete.load(Ordering::Acquire)
             && let Err(error) = files::remove_dir(&self.dir)
         {
-            tracing::warn!(dir = %self.dir.display(), %error, "an old generation stays until the next start");
+            tracing::warn!(dir = %self.dir.display(), %error, "failed to remove old generation");
         }
         *self.closed.done.lock() = true;
         self.closed.changed.notify_all();
     }
 }
 
-/// The position in an open database, whether it is live or a copy.
-pub(super) fn read_applied(db: &DB, dir: &Path) -> io::Result<Option<Applied>> {
+/// Reads the applied position from a live database or a checkpoint.
+pub(super) fn read_applied(db: &DB, dir: &Path) -> io::Result<Option<AppliedPosition>> {
     let failed = |error: rocksdb::Error| rocks_error(dir, "cannot read the state in", &error);
     let Some(value) = db.get_pinned(APPLIED_KEY).map_err(failed)? else {
         return Ok(None);
@@ -203,11 +210,11 @@ pub(super) fn read_applied(db: &DB, dir: &Path) -> io::Result<Option<Applied>> {
     parse_applied(dir, &value).map(Some)
 }
 
-fn parse_applied(dir: &Path, value: &[u8]) -> io::Result<Applied> {
-    seal::parse_applied(&format!("the position in {}", dir.display()), value)
+fn parse_applied(dir: &Path, value: &[u8]) -> io::Result<AppliedPosition> {
+    seal::parse_applied(&format!("the applied position in {}", dir.display()), value)
 }
 
-/// Reads every block, so that each checksum is verified. Rests meanwhile.
+/// Reads every block to verify its checksum. Throttled.
 pub(super) fn verify(db: &DB, dir: &Path) -> io::Result<()> {
     let mut options = ReadOptions::default();
     options.fill_cache(false);
@@ -215,9 +222,9 @@ pub(super) fn verify(db: &DB, dir: &Path) -> io::Result<()> {
     options.set_readahead_size(READ_AHEAD_BYTES);
     let mut records = db.raw_iterator_opt(options);
     records.seek_to_first();
-    let mut rests = Rests::new();
+    let mut throttle = Throttle::new();
     while let Some((key, value)) = records.item() {
-        rests.after((key.len() + value.len()) as u64);
+        throttle.consume((key.len() + value.len()) as u64);
         records.next();
     }
     records
@@ -227,7 +234,7 @@ pub(super) fn verify(db: &DB, dir: &Path) -> io::Result<()> {
 
 impl View for Generation {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
-        self.hot
+        self.cache
             .read(key, || get(&self.db, self.dir(), key, &ReadOptions::default()))
     }
 
@@ -242,7 +249,7 @@ impl View for Generation {
     }
 }
 
-fn unreadable(dir: &Path, error: &rocksdb::Error) -> ViewError {
+fn read_error(dir: &Path, error: &rocksdb::Error) -> ViewError {
     view_error(rocks_error(dir, "cannot read the state in", error))
 }
 
@@ -252,7 +259,7 @@ fn get(db: &DB, dir: &Path, key: &[u8], options: &ReadOptions) -> Result<Option<
     }
     let value = db
         .get_pinned_opt(key, options)
-        .map_err(|error| unreadable(dir, &error))?;
+        .map_err(|error| read_error(dir, &error))?;
     Ok(value.map(|value| Bytes::copy_from_slice(&value)))
 }
 
@@ -285,23 +292,23 @@ fn scan(
             records.next();
         }
     }
-    records.status().map_err(|error| unreadable(dir, &error))
+    records.status().map_err(|error| read_error(dir, &error))
 }
 
-/// A database that nobody writes to.
-pub(super) struct Still<'a> {
+/// A view of a database that is opened read-only.
+pub(super) struct ReadOnlyView<'a> {
     pub(super) db: &'a DB,
     pub(super) dir: &'a Path,
 }
 
-impl View for Still<'_> {
+impl View for ReadOnlyView<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
         get(self.db, self.dir, key, &ReadOptions::default())
     }
 
     fn scan(&self, from: &[u8], to: &[u8], reverse: bool, visit: Visit<'_>) -> Result<(), ViewError> {
         let mut options = ReadOptions::default();
-        // Who begins before the first slot is likely to read everything.
+        // A scan that starts before the first slot is likely to read everything.
         if from.is_empty() {
             options.set_readahead_size(READ_AHEAD_BYTES);
         }
@@ -309,22 +316,22 @@ impl View for Still<'_> {
     }
 }
 
-/// A generation as it was at one moment.
-pub(super) struct Point {
-    /// Declared before the generation it points into, so dropped before it.
+/// A point-in-time view of a generation, backed by a RocksDB snapshot.
+pub(super) struct PointInTimeView {
+    /// Borrows from `generation`. Declared first, so that it is dropped first.
     snapshot: Snapshot<'static>,
     generation: Arc<Generation>,
 }
 
-impl Point {
-    pub(super) fn new(generation: Arc<Generation>) -> Point {
+impl PointInTimeView {
+    pub(super) fn new(generation: Arc<Generation>) -> PointInTimeView {
         let snapshot = generation.db.snapshot();
-        #[expect(unsafe_code, reason = "an owned snapshot borrows from what it owns")]
-        // SAFETY: only the lifetime changes. The snapshot borrows the `DB` inside `generation`, which an `Arc` keeps at
-        // one address and which `Point` keeps alive: fields are dropped in order of declaration, the snapshot first,
-        // and it never leaves this struct.
+        #[expect(unsafe_code, reason = "the snapshot borrows from a sibling field")]
+        // SAFETY: only the lifetime changes. The snapshot borrows the `DB` inside `generation`, which the
+        // `Arc` keeps alive at a fixed address. Fields are dropped in declaration order, so the snapshot is
+        // dropped first, and it never leaves this struct.
         let snapshot = unsafe { std::mem::transmute::<Snapshot<'_>, Snapshot<'static>>(snapshot) };
-        Point { snapshot, generation }
+        PointInTimeView { snapshot, generation }
     }
 
     fn options(&self) -> ReadOptions {
@@ -334,7 +341,7 @@ impl Point {
     }
 }
 
-impl View for Point {
+impl View for PointInTimeView {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
         get(&self.generation.db, self.generation.dir(), key, &self.options())
     }

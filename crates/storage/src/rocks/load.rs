@@ -1,4 +1,4 @@
-//! What is found in a log when it is opened: whose it is, and the bounds of each replica.
+//! Loads a log's owner and each replica's bounds and metadata when the log is opened.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,14 +10,14 @@ use parking_lot::Mutex;
 use rocksdb::{DB, ReadOptions, WriteOptions};
 use types::{ClusterId, NodeId, ReplicaId};
 
-use super::codec::{self, Wrong};
-use super::mirror::Mirror;
+use super::codec::{self, DecodeError};
+use super::mirror::LogMirror;
 use super::options::rocks_error;
-use crate::Owner;
-use crate::damaged;
+use crate::LogOwner;
+use crate::corrupt;
 
-/// Writes the owner into a new log; refuses an old one of another owner.
-pub(super) fn check_owner(db: &DB, dir: &Path, owner: Option<Owner>) -> io::Result<()> {
+/// Records the owner in a new log, or rejects an existing log that has a different owner.
+pub(super) fn check_owner(db: &DB, dir: &Path, owner: Option<LogOwner>) -> io::Result<()> {
     let failed = |error: &rocksdb::Error| rocks_error(dir, "cannot read the owner of the log", error);
     let dir_name = dir.display();
     let Some(value) = db.get(codec::OWNER_KEY).map_err(|error| failed(&error))? else {
@@ -25,24 +25,24 @@ pub(super) fn check_owner(db: &DB, dir: &Path, owner: Option<Owner>) -> io::Resu
         entries.seek_to_first();
         entries.status().map_err(|error| failed(&error))?;
         if entries.valid() {
-            return Err(damaged(format!(
-                "log {dir_name} has entries and no owner: not a holdfast log, or damaged"
+            return Err(corrupt(format!(
+                "log {dir_name} has entries but no owner record: it is corrupt or not a holdfast log"
             )));
         }
-        let owner = owner.unwrap_or(Owner {
+        let owner = owner.unwrap_or(LogOwner {
             cluster: ClusterId(0),
             node: NodeId(0),
         });
         let payload = [owner.cluster.0.to_le_bytes(), owner.node.0.to_le_bytes()].concat();
         let mut options = WriteOptions::new();
         options.set_sync(true);
-        let mark = codec::mark(&codec::OWNER_KEY, &payload);
+        let mark = codec::encode_mark(&codec::OWNER_KEY, &payload);
         return db
             .put_opt(codec::OWNER_KEY, mark, &options)
             .map_err(|error| failed(&error));
     };
     let payload = codec::parse_mark(&codec::OWNER_KEY, &value)
-        .map_err(|wrong| wrong.error(&format!("log {dir_name}: its owner record")))?;
+        .map_err(|decode_error| decode_error.error(&format!("log {dir_name}: its owner record")))?;
     let number = |at: usize| {
         payload
             .get(at..at + 8)
@@ -50,28 +50,28 @@ pub(super) fn check_owner(db: &DB, dir: &Path, owner: Option<Owner>) -> io::Resu
             .map(u64::from_le_bytes)
     };
     let (Some(cluster), Some(node)) = (number(0), number(8)) else {
-        return Err(damaged(format!("log {dir_name}: its owner record is too short")));
+        return Err(corrupt(format!("log {dir_name}: its owner record is too short")));
     };
-    let found = Owner {
+    let found = LogOwner {
         cluster: ClusterId(cluster),
         node: NodeId(node),
     };
     match owner {
-        Some(owner) if owner.cluster != found.cluster => Err(damaged(format!(
-            "log {dir_name} belongs to cluster {}, this node is of cluster {}: a log of another cluster is not opened",
+        Some(owner) if owner.cluster != found.cluster => Err(corrupt(format!(
+            "log {dir_name} belongs to another cluster ({}); this node is in cluster {}",
             found.cluster, owner.cluster
         ))),
-        Some(owner) if owner.node != found.node => Err(damaged(format!(
-            "log {dir_name} belongs to node {}, this is node {}: a copied log is not opened",
+        Some(owner) if owner.node != found.node => Err(corrupt(format!(
+            "log {dir_name} belongs to node {}, but this is node {}: refusing to open a copied log",
             found.node, owner.node
         ))),
         Some(_) | None => Ok(()),
     }
 }
 
-/// Finds all replicas by seeking from one to the next, and the bounds of each without reading what lies between.
-/// What is damaged of one replica is that replica's affair: the others are served.
-pub(super) fn replicas(db: &DB, dir: &Path) -> io::Result<BTreeMap<ReplicaId, Arc<Mutex<Mirror>>>> {
+/// Finds all replicas and their bounds by seeking, without scanning their entries. A replica with a corrupt
+/// log is marked as such and does not affect the others.
+pub(super) fn replicas(db: &DB, dir: &Path) -> io::Result<BTreeMap<ReplicaId, Arc<Mutex<LogMirror>>>> {
     let failed = |error: &rocksdb::Error| rocks_error(dir, "cannot read the log", error);
     let mut replicas = BTreeMap::new();
     let mut next = Some(ReplicaId(0));
@@ -83,16 +83,16 @@ pub(super) fn replicas(db: &DB, dir: &Path) -> io::Result<BTreeMap<ReplicaId, Ar
             break;
         };
         let Some((replica, _, _)) = codec::parse_key(key) else {
-            return Err(damaged(format!(
-                "log {}: a key of {} bytes is not ours",
+            return Err(corrupt(format!(
+                "log {}: unrecognized key of {} bytes",
                 dir.display(),
                 key.len()
             )));
         };
         let mirror = match replica_bounds(db, dir, replica) {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                tracing::error!(%replica, %error, "the log of a replica is damaged");
-                Mirror::broken(error.to_string())
+                tracing::error!(%replica, %error, "replica log is corrupt");
+                LogMirror::corrupted(error.to_string())
             }
             found => found?,
         };
@@ -102,24 +102,25 @@ pub(super) fn replicas(db: &DB, dir: &Path) -> io::Result<BTreeMap<ReplicaId, Ar
     Ok(replicas)
 }
 
-fn replica_bounds(db: &DB, dir: &Path, replica: ReplicaId) -> io::Result<Mirror> {
+fn replica_bounds(db: &DB, dir: &Path, replica: ReplicaId) -> io::Result<LogMirror> {
     let failed = |error: &rocksdb::Error| rocks_error(dir, "cannot read the log", error);
-    let wrong = |what: &str, wrong: Wrong| {
-        wrong.error(&format!("log {}: {what} of replica {replica}", dir.display()))
+    let decode_error = |what: &str, decode_error: DecodeError| {
+        decode_error.error(&format!("log {}: {what} of replica {replica}", dir.display()))
     };
-    let broken = |what: &str, text: &str| wrong(what, Wrong::Damaged(text.to_owned()));
-    let mark = |which: u64, name: &str| -> io::Result<Option<Bytes>> {
-        let key = codec::key(replica, codec::MARK, which);
+    let corrupt_error = |what: &str, text: &str| decode_error(what, DecodeError::Corrupt(text.to_owned()));
+    let mark = |mark_id: u64, name: &str| -> io::Result<Option<Bytes>> {
+        let key = codec::key(replica, codec::MARK, mark_id);
         let value = db.get_pinned(key).map_err(|error| failed(&error))?;
         value
-            .map(|value| codec::parse_mark(&key, &value).map_err(|found| wrong(name, found)))
+            .map(|value| codec::parse_mark(&key, &value).map_err(|found| decode_error(name, found)))
             .transpose()
     };
-    let mut mirror = Mirror::default();
+    let mut mirror = LogMirror::default();
     mirror.vote = mark(codec::VOTE, "the vote")?;
     mirror.committed = mark(codec::COMMITTED, "the committed id")?;
     if let Some(payload) = mark(codec::PURGED, "the purge mark")? {
-        let purged = codec::parse_purged(&payload).ok_or_else(|| broken("the purge mark", "is too short"))?;
+        let purged =
+            codec::parse_purged(&payload).ok_or_else(|| corrupt_error("the purge mark", "is too short"))?;
         mirror.purged = Some(purged);
     }
     let start = mirror.purged.as_ref().map_or(0, |(index, _)| index + 1);
@@ -138,19 +139,19 @@ fn replica_bounds(db: &DB, dir: &Path, replica: ReplicaId) -> io::Result<Mirror>
         }
         entries.status().map_err(|error| failed(&error))?;
         let Some((key, value)) = entries.item() else { break };
-        let (_, _, index) = codec::parse_key(key).ok_or_else(|| broken("a key", "is not ours"))?;
+        let (_, _, index) = codec::parse_key(key).ok_or_else(|| corrupt_error("a key", "is malformed"))?;
         let entry = codec::parse_entry(key, value);
-        let (data, before) = entry.map_err(|found| wrong(&format!("entry {index}"), found))?;
-        bounds.push((index, before, before + data.len() as u64));
+        let (data, offset) = entry.map_err(|found| decode_error(&format!("entry {index}"), found))?;
+        bounds.push((index, offset, offset + data.len() as u64));
     }
     match bounds[..] {
-        [(first, before, _), (last, _, after)] => {
+        [(first, offset, _), (last, _, end_offset)] => {
             if mirror.purged.is_some() && first != start {
-                return Err(broken(&format!("entry {start}"), "is missing"));
+                return Err(corrupt_error(&format!("entry {start}"), "is missing"));
             }
-            mirror.found(first, last + 1, before, after);
+            mirror.set_bounds(first, last + 1, offset, end_offset);
         }
-        _ => mirror.found(start, start, 0, 0),
+        _ => mirror.set_bounds(start, start, 0, 0),
     }
     Ok(mirror)
 }

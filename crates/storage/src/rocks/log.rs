@@ -1,72 +1,50 @@
-//! The log of all replicas of a node in one RocksDB. Layout: `codec`; writing: `writer`; recent entries: `mirror`.
+//! The RocksDB log store. See `codec` for the layout, `writer` for group commit, `mirror` for caching.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use rocksdb::{DB, DBRecoveryMode, ReadOptions};
 use types::{ReplicaId, limits};
 
-use super::codec;
-use super::load;
-use super::mirror::Mirror;
+use super::counters::Counters;
+use super::mirror::LogMirror;
 use super::options::{Options, environment, rocks_error};
-use super::tail;
-use super::writer::{self, Op, Queue, Queued};
-use crate::{Done, Fatal, LogRecord, LogState, LogStats, LogStore, damaged, lock, misuse};
+use super::writer::{self, LogOp, QueuedOp, WriteQueue};
+use super::{codec, load, tail};
+use crate::{
+    FatalHandler, LogRecord, LogState, LogStats, LogStore, WriteCallback, corrupt, invalid_input, lock,
+};
 
-/// The log store. Dropping it writes what is queued and closes the database.
+/// The production [`LogStore`]. Dropping it writes all queued operations and closes the database.
 pub struct Log {
-    shared: Arc<Shared>,
+    shared: Arc<LogShared>,
     writer: Option<JoinHandle<()>>,
 }
 
-pub(super) struct Shared {
+pub(super) struct LogShared {
     pub(super) db: DB,
     pub(super) dir: PathBuf,
     pub(super) options: Options,
-    pub(super) queue: Queue,
-    pub(super) fatal: Fatal,
+    pub(super) queue: WriteQueue,
+    pub(super) fatal: FatalHandler,
     pub(super) counters: Counters,
-    pub(super) replicas: RwLock<BTreeMap<ReplicaId, Arc<Mutex<Mirror>>>>,
-}
-
-#[derive(Default)]
-pub(super) struct Counters {
-    syncs: AtomicU64,
-    sync_us: AtomicU64,
-    slowest_us: AtomicU64,
-    operations: AtomicU64,
-    pub(super) bytes: AtomicU64,
-    pub(super) bytes_at_reclaim: AtomicU64,
-}
-
-impl Counters {
-    pub(super) fn count(&self, elapsed: Duration, operations: u64, bytes: u64) {
-        let us = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
-        self.syncs.fetch_add(1, Ordering::Relaxed);
-        self.sync_us.fetch_add(us, Ordering::Relaxed);
-        self.slowest_us.fetch_max(us, Ordering::Relaxed);
-        self.operations.fetch_add(operations, Ordering::Relaxed);
-        self.bytes.fetch_add(bytes, Ordering::Relaxed);
-    }
+    pub(super) replicas: RwLock<BTreeMap<ReplicaId, Arc<Mutex<LogMirror>>>>,
 }
 
 impl Log {
-    /// Opens or creates the log in `dir`. `InvalidData`: damaged, of another format, or another cluster's or node's.
-    /// `ResourceBusy`: open in another process.
-    pub fn open(dir: &Path, options: Options, fatal: Fatal) -> io::Result<Arc<dyn LogStore>> {
+    /// Opens or creates the log in `dir`. Fails with `InvalidData` if it is corrupt or has another owner,
+    /// `Unsupported` if it has another format version, and `ResourceBusy` if another process has it open.
+    pub fn open(dir: &Path, options: Options, fatal: FatalHandler) -> io::Result<Arc<dyn LogStore>> {
         Ok(Arc::new(Log::start(dir, options, fatal)?))
     }
 
-    fn start(dir: &Path, options: Options, fatal: Fatal) -> io::Result<Log> {
+    fn start(dir: &Path, options: Options, fatal: FatalHandler) -> io::Result<Log> {
         lock::create_dir(dir)?;
         let env = environment(&options)?;
         let mut settings = options.log(&env)?;
@@ -74,11 +52,11 @@ impl Log {
         let db = open_db(&mut settings, dir)?;
         load::check_owner(&db, dir, options.owner)?;
         let replicas = load::replicas(&db, dir)?;
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(LogShared {
             db,
             dir: dir.to_owned(),
             options,
-            queue: Queue::default(),
+            queue: WriteQueue::default(),
             fatal,
             counters: Counters::default(),
             replicas: RwLock::new(replicas),
@@ -90,21 +68,21 @@ impl Log {
         })
     }
 
-    /// Applies an operation to the mirror and queues it, as one step for others of the same replica.
+    /// Applies an operation to the mirror and enqueues it, atomically with respect to the same replica.
     fn submit(
         &self,
         replica: ReplicaId,
-        done: Done,
-        apply: impl FnOnce(&mut Mirror) -> io::Result<Option<Op>>,
+        done: WriteCallback,
+        apply: impl FnOnce(&mut LogMirror) -> io::Result<Option<LogOp>>,
     ) {
         if !self.on_writer() {
-            self.shared.queue.wait_for_room();
+            self.shared.queue.wait_for_capacity();
         }
-        let refused = self
+        let completed = self
             .shared
             .with_mirror(replica, |mirror, state| match apply(state) {
                 Ok(Some(op)) => {
-                    let queued = Queued {
+                    let queued = QueuedOp {
                         replica,
                         mirror: mirror.clone(),
                         epoch: state.epoch(),
@@ -117,7 +95,7 @@ impl Log {
                 Ok(None) => Some((done, Ok(()))),
                 Err(error) => Some((done, Err(error))),
             });
-        if let Some((done, result)) = refused {
+        if let Some((done, result)) = completed {
             done(result);
         }
     }
@@ -129,30 +107,30 @@ impl Log {
     }
 }
 
-/// Opens the database. What a power cut tore at its end was never acknowledged: it is dropped, and nothing else is.
+/// Opens the database. Drops a final write torn by a power failure, since it was never acknowledged.
 fn open_db(settings: &mut rocksdb::Options, dir: &Path) -> io::Result<DB> {
     let failed = |error: &rocksdb::Error| rocks_error(dir, "cannot open the log", error);
-    let refused = match DB::open(settings, dir) {
+    let cause = match DB::open(settings, dir) {
         Ok(db) => return Ok(db),
         Err(error) => error,
     };
-    let torn = match refused.kind() {
+    let torn = match cause.kind() {
         rocksdb::ErrorKind::Corruption => tail::find(dir)?,
         _ => None,
     };
     let Some(torn) = torn else {
-        return Err(failed(&refused));
+        return Err(failed(&cause));
     };
     tracing::warn!(
-        file = %torn.file.display(), offset = torn.offset, bytes = torn.size_bytes, error = %refused,
-        "the last write to the log was torn before it was synced, and is dropped",
+        file = %torn.file.display(), offset = torn.offset, bytes = torn.size_bytes, error = %cause,
+        "dropping the last log write, which was torn before it was synced",
     );
     settings.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     DB::open(settings, dir).map_err(|error| failed(&error))
 }
 
-/// The one thread that owns the log's disk: it blocks in syncs, and never waits for a task.
-fn spawn_writer(shared: Arc<Shared>) -> io::Result<JoinHandle<()>> {
+/// Starts the only thread that writes the log. It blocks on syncs and never waits for an async task.
+fn spawn_writer(shared: Arc<LogShared>) -> io::Result<JoinHandle<()>> {
     thread::Builder::new()
         .name("log-writer".into())
         .spawn(move || writer::run(&shared))
@@ -165,15 +143,15 @@ impl Drop for Log {
             && let Some(writer) = self.writer.take()
             && writer.join().is_err()
         {
-            tracing::error!(dir = %self.shared.dir.display(), "the log's writer panicked");
+            tracing::error!(dir = %self.shared.dir.display(), "log writer thread panicked");
         }
     }
 }
 
 impl LogStore for Log {
-    fn append(&self, replica: ReplicaId, records: Vec<LogRecord>, done: Done) {
+    fn append(&self, replica: ReplicaId, records: Vec<LogRecord>, done: WriteCallback) {
         self.submit(replica, done, |mirror| {
-            mirror.whole()?;
+            mirror.check_intact()?;
             let Some(first) = records.first() else {
                 return Ok(None);
             };
@@ -181,21 +159,21 @@ impl LogStore for Log {
             for (record, index) in records.iter().zip(start..) {
                 if record.index != index {
                     let found = record.index;
-                    return Err(misuse(format!(
-                        "replica {replica}: appending {found}, expected {index}"
+                    return Err(invalid_input(format!(
+                        "replica {replica}: cannot append entry {found}, expected index {index}"
                     )));
                 }
             }
-            let before = mirror.append(&records);
-            Ok(Some(Op::Append { records, before }))
+            let offset = mirror.append(&records);
+            Ok(Some(LogOp::Append { records, offset }))
         });
     }
 
-    fn save_vote(&self, replica: ReplicaId, vote: Bytes, done: Done) {
+    fn save_vote(&self, replica: ReplicaId, vote: Bytes, done: WriteCallback) {
         self.submit(replica, done, |mirror| {
-            mirror.whole()?;
+            mirror.check_intact()?;
             mirror.vote = Some(vote.clone());
-            Ok(Some(Op::Vote(vote)))
+            Ok(Some(LogOp::Vote(vote)))
         });
     }
 
@@ -206,9 +184,9 @@ impl LogStore for Log {
         });
     }
 
-    fn truncate_after(&self, replica: ReplicaId, last: Option<u64>, done: Done) {
+    fn truncate_after(&self, replica: ReplicaId, last: Option<u64>, done: WriteCallback) {
         self.submit(replica, done, |mirror| {
-            mirror.whole()?;
+            mirror.check_intact()?;
             let from = last.map_or(mirror.first(), |last| last + 1);
             let to = mirror.next();
             if from >= to {
@@ -216,19 +194,19 @@ impl LogStore for Log {
             }
             if from < mirror.first() {
                 let first = mirror.first();
-                return Err(misuse(format!(
-                    "replica {replica}: truncating to {from}, the log begins at {first}"
+                return Err(invalid_input(format!(
+                    "replica {replica}: cannot truncate at {from}, the log starts at {first}"
                 )));
             }
-            let before = self.shared.before(replica, mirror, from)?;
-            mirror.truncate(from, before);
-            Ok(Some(Op::Truncate { from, to }))
+            let offset = self.shared.offset_of(replica, mirror, from)?;
+            mirror.truncate(from, offset);
+            Ok(Some(LogOp::Truncate { from, to }))
         });
     }
 
-    fn purge(&self, replica: ReplicaId, through: u64, id: Bytes, done: Done) {
+    fn purge(&self, replica: ReplicaId, through: u64, id: Bytes, done: WriteCallback) {
         self.submit(replica, done, |mirror| {
-            mirror.whole()?;
+            mirror.check_intact()?;
             if mirror
                 .purged
                 .as_ref()
@@ -237,9 +215,9 @@ impl LogStore for Log {
                 return Ok(None);
             }
             let from = mirror.first();
-            let before = self.shared.before(replica, mirror, through + 1)?;
-            mirror.purge(through, id.clone(), before);
-            Ok(Some(Op::Purge {
+            let offset = self.shared.offset_of(replica, mirror, through + 1)?;
+            mirror.purge(through, id.clone(), offset);
+            Ok(Some(LogOp::Purge {
                 from: from.min(through),
                 through,
                 id,
@@ -247,10 +225,10 @@ impl LogStore for Log {
         });
     }
 
-    fn remove(&self, replica: ReplicaId, done: Done) {
+    fn remove(&self, replica: ReplicaId, done: WriteCallback) {
         self.submit(replica, done, |mirror| {
             mirror.clear();
-            Ok(Some(Op::Remove))
+            Ok(Some(LogOp::Remove))
         });
     }
 
@@ -262,7 +240,7 @@ impl LogStore for Log {
             let mut records = Vec::new();
             let mut bytes = 0;
             let state = mirror.lock();
-            state.whole()?;
+            state.check_intact()?;
             let (first, epoch) = (state.first(), state.epoch());
             let range = range.start.max(first)..range.end.min(state.next());
             if range.is_empty() {
@@ -283,7 +261,7 @@ impl LogStore for Log {
                     return Ok(records);
                 }
                 if state.cached_from() > split {
-                    continue; // Some of what was cached has been evicted meanwhile.
+                    continue; // Entries were evicted while the lock was released.
                 }
                 take_cached(&state, split..range.end, max_bytes, &mut bytes, &mut records);
             } else {
@@ -298,7 +276,7 @@ impl LogStore for Log {
             return Ok(LogState::default());
         };
         let mirror = mirror.lock();
-        mirror.whole()?;
+        mirror.check_intact()?;
         let entry = |index| self.shared.entry(replica, &mirror, index);
         let last = mirror.last();
         Ok(LogState {
@@ -325,24 +303,17 @@ impl LogStore for Log {
             .map_or(0, |mirror| mirror.lock().size_bytes())
     }
 
-    fn reclaim(&self, go_on: &dyn Fn() -> bool) {
-        self.shared.reclaim(go_on);
+    fn reclaim(&self, should_continue: &dyn Fn() -> bool) {
+        self.shared.reclaim(should_continue);
     }
 
     fn stats(&self) -> LogStats {
-        let counters = &self.shared.counters;
-        LogStats {
-            syncs: counters.syncs.load(Ordering::Relaxed),
-            sync_us: counters.sync_us.load(Ordering::Relaxed),
-            slowest_us: counters.slowest_us.swap(0, Ordering::Relaxed),
-            operations: counters.operations.load(Ordering::Relaxed),
-            bytes: counters.bytes.load(Ordering::Relaxed),
-        }
+        self.shared.counters.stats()
     }
 }
 
 fn take_cached(
-    mirror: &Mirror,
+    mirror: &LogMirror,
     range: Range<u64>,
     max_bytes: usize,
     bytes: &mut usize,
@@ -357,65 +328,64 @@ fn take_cached(
     }
 }
 
-impl Shared {
-    fn find(&self, replica: ReplicaId) -> Option<Arc<Mutex<Mirror>>> {
+impl LogShared {
+    fn find(&self, replica: ReplicaId) -> Option<Arc<Mutex<LogMirror>>> {
         self.replicas.read().get(&replica).cloned()
     }
 
-    fn mirror(&self, replica: ReplicaId) -> Arc<Mutex<Mirror>> {
-        assert_ne!(replica, ReplicaId(u64::MAX), "this id is the store's own");
+    fn mirror(&self, replica: ReplicaId) -> Arc<Mutex<LogMirror>> {
+        assert_ne!(replica, ReplicaId(u64::MAX), "this replica id is reserved");
         match self.find(replica) {
             Some(mirror) => mirror,
             None => self.replicas.write().entry(replica).or_default().clone(),
         }
     }
 
-    /// Changes the mirror that stands for the replica now.
     fn with_mirror<T>(
         &self,
         replica: ReplicaId,
-        act: impl FnOnce(&Arc<Mutex<Mirror>>, &mut Mirror) -> T,
+        action: impl FnOnce(&Arc<Mutex<LogMirror>>, &mut LogMirror) -> T,
     ) -> T {
         loop {
             let mirror = self.mirror(replica);
             let mut state = mirror.lock();
-            if !state.gone {
-                return act(&mirror, &mut state);
+            if !state.removed {
+                return action(&mirror, &mut state);
             }
         }
     }
 
-    /// A removal was written: forgets the replica, unless it has been given something since.
-    pub(super) fn removed(&self, replica: ReplicaId, mirror: &Arc<Mutex<Mirror>>) {
+    /// Evicts a replica's mirror once its removal is durable, unless it has received new writes.
+    pub(super) fn evict_removed(&self, replica: ReplicaId, mirror: &Arc<Mutex<LogMirror>>) {
         let mut replicas = self.replicas.write();
         let mut state = mirror.lock();
-        let mine = replicas
+        let is_current = replicas
             .get(&replica)
             .is_some_and(|found| Arc::ptr_eq(found, mirror));
-        if mine && state.is_empty() {
-            state.gone = true;
+        if is_current && state.is_empty() {
+            state.removed = true;
             replicas.remove(&replica);
         }
     }
 
-    /// Bytes of recent entries that each replica may keep.
+    /// Returns the entry cache size per replica, in bytes.
     pub(super) fn cache_budget(&self) -> usize {
         let replicas = self.replicas.read().len().max(1);
         limits::LOG_CACHE_BYTES.min(limits::LOG_CACHE_NODE_BYTES / replicas)
     }
 
-    /// Bytes of the replica's log ahead of `index`.
-    fn before(&self, replica: ReplicaId, mirror: &Mirror, index: u64) -> io::Result<u64> {
+    /// Returns the byte offset of entry `index` in the replica's log.
+    fn offset_of(&self, replica: ReplicaId, mirror: &LogMirror, index: u64) -> io::Result<u64> {
         if let Some(cached) = mirror.cached(index) {
-            return Ok(cached.before);
+            return Ok(cached.offset);
         }
         if index >= mirror.next() {
-            return Ok(mirror.next_before());
+            return Ok(mirror.next_offset());
         }
-        self.stored(replica, index).map(|(_, before)| before)
+        self.stored(replica, index).map(|(_, offset)| offset)
     }
 
-    fn entry(&self, replica: ReplicaId, mirror: &Mirror, index: u64) -> io::Result<LogRecord> {
+    fn entry(&self, replica: ReplicaId, mirror: &LogMirror, index: u64) -> io::Result<LogRecord> {
         match mirror.cached(index) {
             Some(cached) => Ok(cached.record.clone()),
             None => self
@@ -429,10 +399,10 @@ impl Shared {
         match self
             .db
             .get_pinned(key)
-            .map_err(|error| self.unreadable(replica, index, &error))?
+            .map_err(|error| self.read_error(replica, index, &error))?
         {
             Some(value) => self.parse(replica, index, &key, &value),
-            None => Err(self.broken(replica, index, "is missing")),
+            None => Err(self.corruption(replica, index, "is missing")),
         }
     }
 
@@ -451,10 +421,10 @@ impl Shared {
         for index in range {
             iterator
                 .status()
-                .map_err(|error| self.unreadable(replica, index, &error))?;
+                .map_err(|error| self.read_error(replica, index, &error))?;
             let expected = codec::key(replica, codec::ENTRY, index);
             let Some((_, value)) = iterator.item().filter(|(key, _)| *key == expected) else {
-                return Err(self.broken(replica, index, "is missing"));
+                return Err(self.corruption(replica, index, "is missing"));
             };
             let (data, _) = self.parse(replica, index, &expected, value)?;
             if !records.is_empty() && bytes + data.len() > max {
@@ -468,16 +438,16 @@ impl Shared {
     }
 
     fn parse(&self, replica: ReplicaId, index: u64, key: &[u8], value: &[u8]) -> io::Result<(Bytes, u64)> {
-        codec::parse_entry(key, value).map_err(|wrong| self.broken(replica, index, &wrong.to_string()))
+        codec::parse_entry(key, value).map_err(|reason| self.corruption(replica, index, &reason.to_string()))
     }
 
-    fn unreadable(&self, replica: ReplicaId, index: u64, error: &rocksdb::Error) -> io::Error {
-        let doing = format!("cannot read entry {index} of replica {replica} in");
-        rocks_error(&self.dir, &doing, error)
+    fn read_error(&self, replica: ReplicaId, index: u64, error: &rocksdb::Error) -> io::Error {
+        let operation = format!("cannot read entry {index} of replica {replica} in");
+        rocks_error(&self.dir, &operation, error)
     }
 
-    /// Names the files that may hold the entry, newest level first.
-    fn broken(&self, replica: ReplicaId, index: u64, wrong: &str) -> io::Error {
+    /// Builds a corruption error that lists the tables that may hold the entry, newest level first.
+    fn corruption(&self, replica: ReplicaId, index: u64, reason: &str) -> io::Error {
         let key = codec::key(replica, codec::ENTRY, index);
         let covers = |from: &Option<Vec<u8>>, to: &Option<Vec<u8>>| {
             from.as_deref() <= Some(&key[..]) && Some(&key[..]) <= to.as_deref()
@@ -491,8 +461,8 @@ impl Shared {
             Err(error) => vec![error.to_string()],
         };
         let dir = self.dir.display();
-        damaged(format!(
-            "log {dir}: entry {index} of replica {replica} {wrong} (files {})",
+        corrupt(format!(
+            "log {dir}: entry {index} of replica {replica} {reason} (files {})",
             files.join(" ")
         ))
     }
@@ -505,27 +475,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn removed_replicas_take_nothing_from_the_cache_of_the_others() {
+    fn removed_replicas_release_their_cache_budget() {
         let dir = tempfile::tempdir().unwrap();
-        let fatal: Fatal = Arc::new(|error| panic!("{error}"));
+        let fatal: FatalHandler = Arc::new(|error| panic!("{error}"));
         let log = Log::start(dir.path(), Options::default(), fatal).unwrap();
         let (sender, receiver) = channel();
-        let told = || -> Done {
+        let callback = || -> WriteCallback {
             let sender = sender.clone();
             Box::new(move |result| sender.send(result).unwrap())
         };
-        let whole = log.shared.cache_budget();
+        let full_budget = log.shared.cache_budget();
         for id in 1..=200 {
-            log.save_vote(ReplicaId(id), Bytes::from_static(b"vote"), told());
-            log.remove(ReplicaId(id), told());
+            log.save_vote(ReplicaId(id), Bytes::from_static(b"vote"), callback());
+            log.remove(ReplicaId(id), callback());
         }
         (0..400).for_each(|_| receiver.recv().unwrap().unwrap());
-        assert_eq!(log.shared.cache_budget(), whole);
+        assert_eq!(log.shared.cache_budget(), full_budget);
         assert_eq!(log.shared.replicas.read().len(), 0);
-        // One that comes back before its removal is written keeps what it was given.
+        // A replica that is written again before its removal is durable keeps the new data.
         for _ in 0..200 {
-            log.remove(ReplicaId(7), told());
-            log.save_vote(ReplicaId(7), Bytes::from_static(b"again"), told());
+            log.remove(ReplicaId(7), callback());
+            log.save_vote(ReplicaId(7), Bytes::from_static(b"again"), callback());
             assert_eq!(log.state(ReplicaId(7)).unwrap().vote.unwrap(), "again");
         }
         (0..400).for_each(|_| receiver.recv().unwrap().unwrap());

@@ -1,12 +1,19 @@
-//! All partitions' state of a node: which directories there are, which of them counts, and who has it open.
+//! Directory layout, opening and removal of the partition stores on a node.
+//!
+//! A marker file selects each replica's current generation. Installing a checkpoint and removing a replica
+//! each take effect through one atomic rename of the marker, so the next startup can clean up after a crash
+//! at any step.
 //!
 //! ```text
 //! ROOT/LOCK                     held while the stores are open
-//! ROOT/P/R.current              names the generation that counts; written whole or not at all
-//! ROOT/P/R-G/                   a generation: one RocksDB
-//! ROOT/P/R-N.incoming           being received; ROOT/P/R-N.checkpoint: frozen copy. Removed at open
-//! ROOT/P/R.removed              was R.current: the replica is being removed; carried on at open
+//! ROOT/P/R.current              marker: number of the current generation, replaced atomically
+//! ROOT/P/R-G/                   generation G of replica R of partition P: one RocksDB
+//! ROOT/P/R-N.incoming           checkpoint being received; removed at startup
+//! ROOT/P/R-N.checkpoint         local checkpoint; removed at startup
+//! ROOT/P/R.removed              renamed marker: removal is in progress and resumes at startup
 //! ```
+
+pub(super) mod read_only;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -20,48 +27,53 @@ use types::{PartitionId, ReplicaId};
 
 use super::checkpoint::RocksIncoming;
 use super::files;
-use super::generation::{Closed, Generation};
-use super::options::{Options, Shared};
-use super::state::Store;
+use super::generation::{CloseSignal, Generation};
+use super::options::{Options, PartitionResources};
+use super::state::RocksStore;
 use crate::lock::DirLock;
-use crate::{Incoming, PartitionStore, PartitionStores, damaged, misuse, other_format};
+use crate::{
+    IncomingCheckpoint, PartitionStore, PartitionStores, corrupt, invalid_input, unsupported_format,
+};
 
-/// Longest wait for another thread to finish closing the same replica.
-const CLOSE_PATIENCE: Duration = Duration::from_secs(30);
+/// How long to wait for another thread to finish closing the same replica.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 const MARKER_FORMAT: u8 = 1;
 
 /// Number of a replica's first generation.
-const FIRST: u64 = 1;
+const FIRST_GENERATION: u64 = 1;
 
-/// Where one replica's files are.
+/// The paths of one replica's files.
 #[derive(Clone)]
-pub(super) struct Places {
+pub(super) struct ReplicaPaths {
     dir: PathBuf,
     replica: ReplicaId,
 }
 
-impl Places {
+impl ReplicaPaths {
     pub(super) fn generation(&self, number: u64) -> PathBuf {
         self.dir.join(format!("{}-{number}", self.replica))
     }
 
-    pub(super) fn copy(&self, number: u64, kind: &str) -> PathBuf {
+    pub(super) fn checkpoint(&self, number: u64, kind: &str) -> PathBuf {
         self.dir.join(format!("{}-{number}.{kind}", self.replica))
     }
 
-    /// Where a copy of this replica may be left for people, beside all partitions; `None` if there is one of its partition.
-    pub(super) fn aside(&self) -> io::Result<Option<PathBuf>> {
+    /// Returns the path for a quarantined copy of this replica, in a sibling of the root directory. Returns
+    /// `None` if the partition already has one.
+    pub(super) fn quarantine_path(&self) -> io::Result<Option<PathBuf>> {
         let partition = self.dir.file_name().unwrap_or_default().to_string_lossy();
         let root = self.dir.parent().unwrap_or(&self.dir);
-        let aside = root.with_file_name("quarantine");
-        files::create_dir(aside.parent().unwrap_or(root), &aside)?;
-        let begins = format!("{partition}-");
-        let known = files::names(&aside)?.iter().any(|name| name.starts_with(&begins));
-        Ok((!known).then(|| aside.join(format!("{begins}{}", self.replica))))
+        let quarantine = root.with_file_name("quarantine");
+        files::create_dir(quarantine.parent().unwrap_or(root), &quarantine)?;
+        let prefix = format!("{partition}-");
+        let exists = files::names(&quarantine)?
+            .iter()
+            .any(|name| name.starts_with(&prefix));
+        Ok((!exists).then(|| quarantine.join(format!("{prefix}{}", self.replica))))
     }
 
-    /// Whether a path lies among this replica's.
+    /// Returns whether `path` is one of this replica's directories.
     pub(super) fn owns(&self, path: &Path) -> bool {
         let name = path
             .file_name()
@@ -91,14 +103,14 @@ impl Places {
         match content.split_first() {
             Some((&MARKER_FORMAT, rest)) => match rest.try_into() {
                 Ok(number) => Ok(Some(u64::from_le_bytes(number))),
-                Err(_) => Err(damaged(format!("{} has a wrong length", path.display()))),
+                Err(_) => Err(corrupt(format!("{} has an invalid length", path.display()))),
             },
-            Some((format, _)) => Err(other_format(path.display(), format, MARKER_FORMAT)),
-            None => Err(damaged(format!("{} is empty", path.display()))),
+            Some((format, _)) => Err(unsupported_format(path.display(), format, MARKER_FORMAT)),
+            None => Err(corrupt(format!("{} is empty", path.display()))),
         }
     }
 
-    /// Names of this replica's directories: generations and copies.
+    /// Lists this replica's generation and checkpoint directories.
     fn directories(&self) -> io::Result<Vec<String>> {
         let mut names = files::names(&self.dir)?;
         names.retain(|name| replica_of(name) == Some(self.replica));
@@ -106,56 +118,56 @@ impl Places {
     }
 }
 
-/// `12` of `12-3` and `12-3.incoming`.
+/// Parses the replica id: `12` from `12-3` or `12-3.incoming`.
 fn replica_of(name: &str) -> Option<ReplicaId> {
     name.split_once('-')?.0.parse().ok()
 }
 
-/// `12` and `3` of `12-3`.
+/// Parses the replica id and generation number: `(12, 3)` from `12-3`.
 fn generation_of(name: &str) -> Option<(ReplicaId, u64)> {
     let (replica, number) = name.split_once('-')?;
     Some((replica.parse().ok()?, number.parse().ok()?))
 }
 
-/// Who has a replica open.
+/// Tracks a replica's open store and generations.
 #[derive(Default)]
-pub(super) struct Slot {
-    store: Weak<Store>,
-    /// Generations that are not closed, oldest first. Points keep those before the last.
-    held: Vec<Held>,
+pub(super) struct ReplicaHandles {
+    store: Weak<RocksStore>,
+    /// Generations that are still open, oldest first. Only point-in-time views keep older ones open.
+    generations: Vec<OpenGeneration>,
 }
 
-struct Held {
+struct OpenGeneration {
     generation: Weak<Generation>,
-    closed: Arc<Closed>,
+    closed: Arc<CloseSignal>,
 }
 
-impl Slot {
-    pub(super) fn hold(&mut self, generation: &Arc<Generation>) {
-        let held = Held {
+impl ReplicaHandles {
+    pub(super) fn track(&mut self, generation: &Arc<Generation>) {
+        let held = OpenGeneration {
             generation: Arc::downgrade(generation),
             closed: generation.closed(),
         };
-        self.held
+        self.generations
             .retain(|other| !other.closed.is_done() && !Arc::ptr_eq(&other.closed, &held.closed));
-        self.held.push(held);
+        self.generations.push(held);
     }
 }
 
-type Slots = BTreeMap<(PartitionId, ReplicaId), Arc<Mutex<Slot>>>;
+type HandlesByReplica = BTreeMap<(PartitionId, ReplicaId), Arc<Mutex<ReplicaHandles>>>;
 
 /// The stores of all partitions of a node.
 pub struct Partitions {
     root: PathBuf,
-    shared: Arc<Shared>,
-    slots: Mutex<Slots>,
+    shared: Arc<PartitionResources>,
+    slots: Mutex<HandlesByReplica>,
 }
 
 impl Partitions {
-    /// Opens the directory of all partitions and removes what crashes left in it. Opens no partition. `Unsupported`:
-    /// another version of holdfast wrote one of them, and nothing was touched.
+    /// Locks the root directory and removes crash leftovers, without opening any partition. Fails with
+    /// `Unsupported`, before changing anything, if another version of Holdfast wrote a marker.
     pub fn open(dir: &Path, options: Options) -> io::Result<Arc<dyn PartitionStores>> {
-        let shared = Arc::new(Shared::new(options, DirLock::acquire(dir)?)?);
+        let shared = Arc::new(PartitionResources::new(options, DirLock::acquire(dir)?)?);
         let partitions = Partitions {
             root: dir.to_owned(),
             shared,
@@ -171,14 +183,14 @@ impl Partitions {
         Ok(Arc::new(partitions))
     }
 
-    fn places(&self, partition: PartitionId, replica: ReplicaId) -> Places {
-        Places {
+    fn paths(&self, partition: PartitionId, replica: ReplicaId) -> ReplicaPaths {
+        ReplicaPaths {
             dir: self.root.join(partition.to_string()),
             replica,
         }
     }
 
-    fn slot(&self, partition: PartitionId, replica: ReplicaId) -> Arc<Mutex<Slot>> {
+    fn slot(&self, partition: PartitionId, replica: ReplicaId) -> Arc<Mutex<ReplicaHandles>> {
         self.slots.lock().entry((partition, replica)).or_default().clone()
     }
 
@@ -189,12 +201,13 @@ impl Partitions {
             .collect())
     }
 
-    /// Refuses what another version wrote. Damage is found when a replica is opened, and costs that replica alone.
+    /// Rejects markers with an unknown format version. Corruption is reported later, when the replica is
+    /// opened, so that it affects only that replica.
     fn check_formats(&self, partition: PartitionId) -> io::Result<()> {
         for name in files::names(&self.root.join(partition.to_string()))? {
             let replica = name.strip_suffix(".current").and_then(|id| id.parse().ok());
             if let Some(replica) = replica
-                && let Err(error) = self.places(partition, replica).read_marker()
+                && let Err(error) = self.paths(partition, replica).read_marker()
                 && error.kind() == io::ErrorKind::Unsupported
             {
                 return Err(error);
@@ -203,7 +216,8 @@ impl Partitions {
         Ok(())
     }
 
-    /// Removes copies, finishes removals, and removes generations that a readable marker does not name.
+    /// Removes checkpoints, completes interrupted removals, and removes generations that a readable marker
+    /// does not point to.
     fn clean(&self, partition: PartitionId) -> io::Result<()> {
         let dir = self.root.join(partition.to_string());
         for name in files::names(&dir)? {
@@ -212,67 +226,73 @@ impl Partitions {
                 .strip_suffix(".removed")
                 .and_then(|replica| replica.parse().ok())
             {
-                finish_removal(&self.places(partition, replica), &[])?;
+                finish_removal(&self.paths(partition, replica), &[])?;
             } else if name.ends_with(".tmp") || name.ends_with(".incoming") || name.ends_with(".checkpoint") {
-                tracing::info!(path = %path.display(), "removing what a crash left");
+                tracing::info!(path = %path.display(), "removing crash leftover");
                 if path.is_dir() {
                     files::remove_dir(&path)?
                 } else {
                     fs::remove_file(&path)?
                 }
             } else if let Some((replica, number)) = generation_of(&name)
-                && let Ok(Some(current)) = self.places(partition, replica).read_marker()
+                && let Ok(Some(current)) = self.paths(partition, replica).read_marker()
                 && current != number
             {
-                tracing::info!(path = %path.display(), current, "removing another generation");
+                tracing::info!(path = %path.display(), current, "removing stale generation");
                 files::remove_dir(&path)?;
             }
         }
         Ok(())
     }
 
-    fn open_generation(&self, places: &Places) -> io::Result<Generation> {
-        if let Some(number) = places.read_marker()? {
-            return Generation::open(&self.shared, places.generation(number), number, false);
+    fn open_generation(&self, paths: &ReplicaPaths) -> io::Result<Generation> {
+        if let Some(number) = paths.read_marker()? {
+            return Generation::open(&self.shared, paths.generation(number), number, false);
         }
-        for name in places.directories()? {
-            let path = places.dir.join(&name);
-            // A first open that crashed before its marker has flushed nothing: it has no table.
+        for name in paths.directories()? {
+            let path = paths.dir.join(&name);
+            // If the first open crashed before writing the marker, nothing was flushed, so there are no
+            // tables.
             let tables = files::names(&path)?.iter().any(|file| file.ends_with(".sst"));
-            if generation_of(&name) != Some((places.replica, FIRST)) || tables {
-                let (path, marker) = (path.display(), places.marker());
-                return Err(damaged(format!(
-                    "{path} holds state, but its marker {} is gone",
+            if generation_of(&name) != Some((paths.replica, FIRST_GENERATION)) || tables {
+                let (path, marker) = (path.display(), paths.marker());
+                return Err(corrupt(format!(
+                    "{path} holds state, but its marker {} is missing",
                     marker.display()
                 )));
             }
             files::remove_dir(&path)?;
         }
-        files::create_dir(&self.root, &places.dir)?;
-        let generation = Generation::open(&self.shared, places.generation(FIRST), FIRST, true)?;
-        files::sync_dir(&places.dir)?;
-        places.write_marker(FIRST)?;
+        files::create_dir(&self.root, &paths.dir)?;
+        let generation = Generation::open(
+            &self.shared,
+            paths.generation(FIRST_GENERATION),
+            FIRST_GENERATION,
+            true,
+        )?;
+        files::sync_dir(&paths.dir)?;
+        paths.write_marker(FIRST_GENERATION)?;
         Ok(generation)
     }
 }
 
-/// Removes everything of a replica whose marker was turned into a removal mark, but what is still being read.
-fn finish_removal(places: &Places, in_use: &[&Path]) -> io::Result<()> {
-    for name in places.directories()? {
-        let path = places.dir.join(name);
+/// Deletes the files of a replica that is marked as removed, except for the directories in `in_use`.
+fn finish_removal(paths: &ReplicaPaths, in_use: &[&Path]) -> io::Result<()> {
+    for name in paths.directories()? {
+        let path = paths.dir.join(name);
         if !in_use.contains(&path.as_path()) {
-            files::remove_dir_slowly(&path)?;
+            files::remove_dir_throttled(&path)?;
         }
     }
     if in_use.is_empty() {
-        fs::remove_file(places.removal())?;
+        fs::remove_file(paths.removal())?;
     }
-    files::sync_dir(&places.dir)
+    files::sync_dir(&paths.dir)
 }
 
 impl PartitionStores for Partitions {
     fn open(&self, partition: PartitionId, replica: ReplicaId) -> io::Result<Arc<dyn PartitionStore>> {
-        let places = self.places(partition, replica);
+        let paths = self.paths(partition, replica);
         let shared_slot = self.slot(partition, replica);
         let mut slot = shared_slot.lock();
         let busy = |what: &str| {
@@ -280,26 +300,26 @@ impl PartitionStores for Partitions {
             Err(io::Error::new(io::ErrorKind::ResourceBusy, text))
         };
         if slot.store.strong_count() > 0 {
-            return busy("open already");
+            return busy("already open");
         }
-        if places.removal().exists() {
-            return busy("being removed, and something still reads it");
+        if paths.removal().exists() {
+            return busy("being removed and still has readers");
         }
-        let newest = slot.held.last();
+        let newest = slot.generations.last();
         let generation = match newest.and_then(|held| held.generation.upgrade()) {
-            // Somebody still holds a point of it: the database is open, and goes on.
+            // A point-in-time view has kept the database open, so reuse it.
             Some(generation) => generation,
             None => {
-                if newest.is_some_and(|held| !held.closed.wait(CLOSE_PATIENCE)) {
+                if newest.is_some_and(|held| !held.closed.wait(CLOSE_TIMEOUT)) {
                     return busy("still being closed");
                 }
-                Arc::new(self.open_generation(&places)?)
+                Arc::new(self.open_generation(&paths)?)
             }
         };
-        slot.hold(&generation);
-        let store = Arc::new(Store::new(
+        slot.track(&generation);
+        let store = Arc::new(RocksStore::new(
             self.shared.clone(),
-            places,
+            paths,
             shared_slot.clone(),
             generation,
         ));
@@ -307,62 +327,64 @@ impl PartitionStores for Partitions {
         Ok(store)
     }
 
-    fn receive(&self, partition: PartitionId, replica: ReplicaId) -> io::Result<Box<dyn Incoming>> {
-        let places = self.places(partition, replica);
-        files::create_dir(&self.root, &places.dir)?;
-        let incoming = RocksIncoming::begin(&self.shared, places.copy(FIRST, "incoming"))?;
+    fn receive(&self, partition: PartitionId, replica: ReplicaId) -> io::Result<Box<dyn IncomingCheckpoint>> {
+        let paths = self.paths(partition, replica);
+        files::create_dir(&self.root, &paths.dir)?;
+        let incoming = RocksIncoming::begin(&self.shared, paths.checkpoint(FIRST_GENERATION, "incoming"))?;
         Ok(Box::new(incoming))
     }
 
-    fn found(
+    fn bootstrap(
         &self,
         partition: PartitionId,
         replica: ReplicaId,
-        incoming: Box<dyn Incoming>,
+        incoming: Box<dyn IncomingCheckpoint>,
     ) -> io::Result<Arc<dyn PartitionStore>> {
-        let places = self.places(partition, replica);
-        let incoming = RocksIncoming::of(incoming, &places)?;
-        if places.marker().exists() || places.removal().exists() {
-            return Err(misuse(format!("replica {replica} has begun already")));
+        let paths = self.paths(partition, replica);
+        let incoming = RocksIncoming::downcast(incoming, &paths)?;
+        if paths.marker().exists() || paths.removal().exists() {
+            return Err(invalid_input(format!(
+                "cannot bootstrap replica {replica}: it already exists"
+            )));
         }
-        incoming.rename(&places.generation(FIRST))?;
-        places.write_marker(FIRST)?;
+        incoming.rename(&paths.generation(FIRST_GENERATION))?;
+        paths.write_marker(FIRST_GENERATION)?;
         self.open(partition, replica)
     }
 
     fn remove(&self, partition: PartitionId, replica: ReplicaId) -> io::Result<()> {
-        let places = self.places(partition, replica);
+        let paths = self.paths(partition, replica);
         let slot = self.slot(partition, replica);
         let mut slot = slot.lock();
         if slot.store.strong_count() > 0 {
             let text =
-                format!("replica {replica} of partition {partition} is open: close it before removing it");
+                format!("cannot remove replica {replica} of partition {partition}: close its store first");
             return Err(io::Error::new(io::ErrorKind::ResourceBusy, text));
         }
-        if !places.marker().exists() && !places.removal().exists() && places.directories()?.is_empty() {
+        if !paths.marker().exists() && !paths.removal().exists() && paths.directories()?.is_empty() {
             return Ok(());
         }
-        if places.marker().exists() {
-            fs::rename(places.marker(), places.removal())?;
+        if paths.marker().exists() {
+            fs::rename(paths.marker(), paths.removal())?;
         } else {
-            files::write_sealed(&places.removal(), &[])?;
+            files::write_sealed(&paths.removal(), &[])?;
         }
-        files::sync_dir(&places.dir)?;
+        files::sync_dir(&paths.dir)?;
         let mut reading = Vec::new();
-        for held in &slot.held {
+        for held in &slot.generations {
             if let Some(generation) = held.generation.upgrade() {
                 generation.retire();
                 reading.push(generation);
-            } else if !held.closed.wait(CLOSE_PATIENCE) {
+            } else if !held.closed.wait(CLOSE_TIMEOUT) {
                 return Err(io::Error::new(
                     io::ErrorKind::ResourceBusy,
-                    "the replica is still being closed",
+                    "cannot remove the replica: its store is still closing",
                 ));
             }
         }
-        slot.held.retain(|held| !held.closed.is_done());
+        slot.generations.retain(|held| !held.closed.is_done());
         let in_use: Vec<&Path> = reading.iter().map(|generation| generation.dir()).collect();
-        finish_removal(&places, &in_use)
+        finish_removal(&paths, &in_use)
     }
 
     fn list(&self) -> io::Result<Vec<(PartitionId, ReplicaId)>> {

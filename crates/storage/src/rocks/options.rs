@@ -1,4 +1,4 @@
-//! What the stores can be told, and the RocksDB settings that follow from it. Figures: `docs/benchmarks.md`.
+//! Store options and the RocksDB settings derived from them. See `docs/benchmarks.md` for measurements.
 
 use std::io;
 use std::path::Path;
@@ -9,72 +9,76 @@ use rocksdb::{
     WriteBufferManager,
 };
 
-use super::hot::Budget;
-use super::pace::Pace;
+use super::compaction_throttle::CompactionThrottle;
+use super::record_cache::CacheBudget;
 use crate::lock::{self, DirLock};
-use crate::{Done, Finish, Owner, damaged};
+use crate::{CallbackDispatcher, LogOwner, WriteCallback, corrupt};
 
-/// The moments between which a crash leaves something different behind.
+/// Points at which tests can inject a crash, an error or a delay. A crash at each leaves a different state on
+/// disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Step {
-    /// The log's writer has a batch and has not begun to write it.
+pub enum FailPoint {
+    /// The log writer has built a batch but has not started writing it.
     LogBeforeSync,
-    /// The batch is durable, nobody was told.
+    /// The batch is durable, but no callback has run.
     LogAfterSync,
     /// A state commit is about to be applied.
     BeforeCommit,
     /// A state commit was applied, in memory only.
     AfterCommit,
-    /// A new generation is complete and open; the marker still names the old one.
+    /// A new generation is complete and open, but the marker still points to the old one.
     BeforeMarker,
-    /// The marker names the new generation; the old one is still there.
+    /// The marker points to the new generation, and the old one still exists.
     AfterMarker,
 }
 
-/// Tables that the log keeps open at most.
+/// Maximum number of tables that the log keeps open.
 pub const LOG_FILES: usize = 256;
-/// Tables that one partition keeps open at most.
+/// Maximum number of tables that one partition keeps open.
 pub const STATE_FILES: usize = 64;
 
-/// Than the threads that serve. Where processors are short, a compaction gets a tenth of one: requests go first, and it still keeps
-/// up with what they write. With less, tables could pile up until writes stand still (docs/rfc/0067).
-const COMPACTIONS_NICER: i32 = 10;
+/// Niceness of compaction threads relative to the threads that serve requests. Under CPU contention a
+/// compaction gets about a tenth of a core, so requests go first and compaction still keeps up. With a
+/// smaller share, tables could pile up until writes stall (docs/design/storage.md).
+const COMPACTION_NICENESS: i32 = 10;
 
-/// Tables in level 0 of a partition that begin a compaction, however small they are.
-const SMALL_TABLES: i32 = 16;
+/// Number of level-0 tables that triggers a compaction of a partition, regardless of their size.
+const L0_COMPACTION_TRIGGER: i32 = 16;
 
-/// Some 25 MB a second, in pieces shorter than a request (docs/rfc/0068).
-pub(super) const PACE: Pace = Pace {
-    piece_bytes: 32 << 10,
-    rest_micros: 1000,
-    most_tables: SMALL_TABLES as u64 + 1,
-    most_due_bytes: 512 << 20,
+/// Limits a compaction to about 25 MB/s, in bursts shorter than a request (docs/design/storage.md).
+pub(super) const COMPACTION_THROTTLE: CompactionThrottle = CompactionThrottle {
+    chunk_bytes: 32 << 10,
+    pause_micros: 1000,
+    max_l0_tables: L0_COMPACTION_TRIGGER as u64 + 1,
+    max_pending_bytes: 512 << 20,
 };
 
-/// Called at each [`Step`], on the thread that does the work. An error counts as the disk's, a pause as a slow disk.
-pub type Probe = Arc<dyn Fn(Step) -> io::Result<()> + Send + Sync>;
+/// Called at each [`FailPoint`] on the thread doing the work. Returning an error simulates a disk error, and
+/// blocking simulates a slow disk.
+pub type FailPointHook = Arc<dyn Fn(FailPoint) -> io::Result<()> + Send + Sync>;
 
-/// Settings of both stores. The defaults suit three nodes with up to a few hundred partitions.
+/// Options for both stores. The defaults suit three nodes with up to a few hundred partitions.
 #[derive(Clone)]
 pub struct Options {
-    /// Refuses a log written for someone else. Default: not checked.
-    pub owner: Option<Owner>,
-    /// One memtable of the log, in bytes. Default 16 MiB. More: fewer flushes, longer replay after a crash.
+    /// Expected owner of the log. A log with a different owner is rejected. Default: not checked.
+    pub owner: Option<LogOwner>,
+    /// Size of one log memtable. Default: 16 MiB. Larger means fewer flushes but slower crash recovery.
     pub log_buffer_bytes: usize,
-    /// One memtable of a partition, in bytes. Default 24 MiB. More: fewer flushes, a longer tail to replay from the log.
+    /// Size of one partition memtable. Default: 24 MiB. Larger means fewer flushes but more Raft log to
+    /// replay after a crash.
     pub state_buffer_bytes: usize,
-    /// All partitions' memtables together, in bytes. Default 96 MiB. Too little makes many small flushes.
+    /// Total size of all partitions' memtables. Default: 96 MiB. Too small a value causes many small flushes.
     pub state_buffers_bytes: usize,
-    /// Block cache of all partitions, in bytes. Default 96 MiB.
+    /// Size of the block cache shared by all partitions. Default: 96 MiB.
     pub cache_bytes: usize,
-    /// Records of all partitions that apply reads again and again, in bytes. Default 32 MiB.
-    pub hot_bytes: usize,
-    /// Threads for compactions; flushes have half as many. Default 2.
+    /// Total size of all partitions' caches of frequently read records. Default: 32 MiB.
+    pub record_cache_bytes: usize,
+    /// Number of compaction threads. Flushes get half as many. Default: 2.
     pub background_threads: i32,
-    /// Who calls back when a batch of the log is durable. Default: the log's writer itself.
-    pub finish: Option<Finish>,
+    /// Runs the callbacks of a completed log batch. Default: the log writer thread runs them.
+    pub dispatch: Option<CallbackDispatcher>,
     /// Test hook. Default: none.
-    pub probe: Option<Probe>,
+    pub fail_point: Option<FailPointHook>,
 }
 
 impl Default for Options {
@@ -85,27 +89,27 @@ impl Default for Options {
             state_buffer_bytes: 24 << 20,
             state_buffers_bytes: 96 << 20,
             cache_bytes: 96 << 20,
-            hot_bytes: 32 << 20,
+            record_cache_bytes: 32 << 20,
             background_threads: 2,
-            finish: None,
-            probe: None,
+            dispatch: None,
+            fail_point: None,
         }
     }
 }
 
 impl Options {
-    pub(super) fn probe(&self, step: Step) -> io::Result<()> {
-        self.probe.as_ref().map_or(Ok(()), |probe| probe(step))
+    pub(super) fn fail_point(&self, step: FailPoint) -> io::Result<()> {
+        self.fail_point.as_ref().map_or(Ok(()), |probe| probe(step))
     }
 
-    pub(super) fn finish(&self, finished: Vec<(Done, io::Result<()>)>) {
-        match &self.finish {
+    pub(super) fn dispatch(&self, finished: Vec<(WriteCallback, io::Result<()>)>) {
+        match &self.dispatch {
             Some(finish) => finish(finished),
             None => finished.into_iter().for_each(|(done, result)| done(result)),
         }
     }
 
-    /// What both kinds of database share: few threads, few files, a quiet info log.
+    /// Settings common to the log and the partitions: few threads, few files and a quiet info log.
     fn base(&self, mut db: rocksdb::Options, env: &Env) -> rocksdb::Options {
         db.set_env(env);
         db.set_max_background_jobs(3);
@@ -116,24 +120,28 @@ impl Options {
         db.set_stats_persist_period_sec(0);
         db.set_skip_stats_update_on_db_open(true);
         db.set_paranoid_checks(true);
-        // Else a whole table goes to the disk at its end, and syncs of the log wait behind it.
+        // The default reserves 4 MiB of disk for each database, and a node may have a thousand.
+        db.set_manifest_preallocation_size(32 << 10);
+        // Otherwise a table is written back in one burst when it is finished, which stalls log syncs.
         db.set_bytes_per_sync(512 << 10);
-        PACE.set(&mut db);
+        COMPACTION_THROTTLE.set(&mut db);
         db
     }
 
-    /// The log: written once, read rarely, purged soon. Nothing is compressed; three memtables are merged before a
-    /// flush, since most entries are purged before they need to reach a file.
+    /// Settings for the log, which is written once, rarely read and soon purged. Compression is off. Three
+    /// memtables are merged per flush, because most entries are purged before they need to reach a table.
     ///
-    /// Each write is synced before the next begins, so after a crash only the last record of the write-ahead log can be
-    /// cut short, and nobody was told of it: `TolerateCorruptedTailRecords` drops that one and refuses damage anywhere
-    /// else, where `PointInTime` would silently forget what follows. One that lacks pages in its middle it refuses too:
-    /// that is for `tail` to tell.
+    /// Each write is synced before the next starts, so a crash can tear only the last record of the
+    /// write-ahead log, which was never acknowledged. `TolerateCorruptedTailRecords` drops a truncated last
+    /// record and rejects corruption anywhere else, whereas `PointInTime` would silently drop everything
+    /// after it. It also rejects a last record with missing pages in the middle; the `tail` module handles
+    /// that case.
     ///
-    /// A write-ahead log that is full is recorded in the manifest, so that one that goes missing is noticed. Unless it
-    /// is let go of in the background, RocksDB records it again with every later sync, which doubles their number.
+    /// Full write-ahead log files are tracked in the manifest so that a missing one is detected. Unless they
+    /// are closed in the background, RocksDB records them again on every later sync, which doubles the number
+    /// of syncs.
     pub(super) fn log(&self, env: &Env) -> io::Result<rocksdb::Options> {
-        // The library has no method for this one.
+        // The `rocksdb` crate has no setter for this option.
         let named =
             rocksdb::Options::default().get_options_from_string("background_close_inactive_wals=true");
         let mut db = self.base(named.map_err(io::Error::other)?, env);
@@ -157,32 +165,33 @@ impl Options {
     }
 }
 
-/// What all partitions of a node share.
-pub(super) struct Shared {
+/// Resources shared by all partitions on a node.
+pub(super) struct PartitionResources {
     pub(super) options: Options,
     env: Env,
     cache: Cache,
     buffers: WriteBufferManager,
-    pub(super) hot: Arc<Budget>,
+    pub(super) cache_budget: Arc<CacheBudget>,
     _lock: DirLock,
 }
 
-impl Shared {
-    pub(super) fn new(options: Options, lock: DirLock) -> io::Result<Shared> {
+impl PartitionResources {
+    pub(super) fn new(options: Options, lock: DirLock) -> io::Result<PartitionResources> {
         let env = environment(&options)?;
-        // Memtables are charged to it, so what they do not need is there for blocks.
-        let mut room = LruCacheOptions::default();
-        room.set_capacity(options.cache_bytes + options.state_buffers_bytes);
-        // In 64 parts, as is usual, full memtables left some without room for a single filter: each read brought it from its file.
-        room.set_num_shard_bits(2);
-        let cache = Cache::new_lru_cache_opts(&room);
+        // Memtables are charged to the block cache, so memory they do not use is available for blocks.
+        let mut cache_options = LruCacheOptions::default();
+        cache_options.set_capacity(options.cache_bytes + options.state_buffers_bytes);
+        // With the default 64 shards, full memtables can leave a shard without space for a single filter, and
+        // every read then loads the filter from its file.
+        cache_options.set_num_shard_bits(2);
+        let cache = Cache::new_lru_cache_opts(&cache_options);
         let buffers = WriteBufferManager::new_write_buffer_manager_with_cache(
             options.state_buffers_bytes,
             false,
             cache.clone(),
         );
-        Ok(Shared {
-            hot: Arc::new(Budget::new(options.hot_bytes)),
+        Ok(PartitionResources {
+            cache_budget: Arc::new(CacheBudget::new(options.record_cache_bytes)),
             options,
             env,
             cache,
@@ -191,25 +200,27 @@ impl Shared {
         })
     }
 
-    /// A partition: no write-ahead log is used, the one column family makes data and position atomic.
+    /// Settings for a partition. It uses no write-ahead log. A single column family keeps the data and the
+    /// applied position atomic across flushes.
     ///
-    /// A file of level 0 is compacted with others that cover the same keys, all of them: waiting for more of
-    /// them makes compactions fewer, and the filters keep reads from looking into each. Each snapshot flushes one, however
-    /// little was changed, and after a compaction the next sends everything: so there may be 16 small ones, where large ones
-    /// are compacted for their bytes (docs/rfc/0064).
-    pub(super) fn state(&self, create: bool) -> io::Result<rocksdb::Options> {
+    /// A level-0 table is compacted together with every table that overlaps it. A high trigger makes such
+    /// compactions rarer, and Bloom filters keep point reads from searching each table. Every snapshot
+    /// flushes a table, however little changed, and the first snapshot after a compaction has to upload
+    /// everything. So up to 16 small tables may accumulate, while large ones trigger a compaction by size
+    /// (docs/design/storage.md).
+    pub(super) fn state_options(&self, create: bool) -> io::Result<rocksdb::Options> {
         let mut db = self.options.base(rocksdb::Options::default(), &self.env);
         db.create_if_missing(create);
         db.set_error_if_exists(create);
         db.set_write_buffer_size(self.options.state_buffer_bytes);
         db.set_max_write_buffer_number(3);
-        db.set_level_zero_file_num_compaction_trigger(SMALL_TABLES);
+        db.set_level_zero_file_num_compaction_trigger(L0_COMPACTION_TRIGGER);
         db.set_max_bytes_for_level_base(128 << 20);
         db.set_level_zero_slowdown_writes_trigger(28);
         db.set_arena_block_size(64 << 10);
         db.set_max_open_files(STATE_FILES as i32);
         db.set_table_cache_num_shard_bits(0);
-        // What was just flushed is rewritten soon: compressing it would be done twice.
+        // Freshly flushed tables are rewritten soon, so compressing them is wasted work.
         db.set_compression_per_level(&[DBCompressionType::None, DBCompressionType::Lz4]);
         db.set_write_buffer_manager(&self.buffers);
         db.set_level_compaction_dynamic_level_bytes(true);
@@ -224,10 +235,10 @@ impl Shared {
         Ok(db)
     }
 
-    /// A copy, which is read to be verified. It is made of the files of an open partition, and what the cache has of
-    /// those says nothing of what is on the disk.
-    pub(super) fn copy(&self) -> io::Result<rocksdb::Options> {
-        let mut db = self.state(false)?;
+    /// Settings for a checkpoint, which is read in order to verify it. The block cache is disabled: the
+    /// checkpoint shares its files with an open partition, and cached blocks would hide corruption on disk.
+    pub(super) fn checkpoint_options(&self) -> io::Result<rocksdb::Options> {
+        let mut db = self.state_options(false)?;
         let mut table = BlockBasedOptions::default();
         table.disable_cache();
         db.set_block_based_table_factory(&table);
@@ -235,14 +246,14 @@ impl Shared {
     }
 }
 
-/// RocksDB's threads belong to the process: the log and all partitions share them.
+/// Configures RocksDB's thread pools. They are process-wide, so the log and all partitions share them.
 pub(super) fn environment(options: &Options) -> io::Result<Env> {
     let mut env = Env::new().map_err(io::Error::other)?;
     env.set_high_priority_background_threads((options.background_threads / 2).max(1));
-    // A thread is as nice as the one that starts it, and RocksDB's own setting knows only the extreme.
+    // Threads inherit their creator's niceness, and RocksDB's own setting offers only the lowest priority.
     let start_compacting = || {
-        if let Err(error) = rustix::process::nice(COMPACTIONS_NICER) {
-            tracing::debug!(%error, "compactions are as urgent as requests");
+        if let Err(error) = rustix::process::nice(COMPACTION_NICENESS) {
+            tracing::debug!(%error, "failed to lower the priority of compaction threads");
         }
         env.set_low_priority_background_threads(options.background_threads.max(1));
     };
@@ -254,20 +265,21 @@ pub(super) fn environment(options: &Options) -> io::Result<Env> {
     Ok(env)
 }
 
-/// RocksDB's error, with the directory named and the kind that callers act on: `InvalidData` is damage,
-/// `ResourceBusy` another process, `StorageFull` a full disk, the rest the disk itself.
-pub(super) fn rocks_error(dir: &Path, doing: &str, error: &rocksdb::Error) -> io::Error {
+/// Converts a RocksDB error, adding the directory and the kind that callers act on: `InvalidData` for
+/// corruption, `ResourceBusy` if another process holds the lock, `StorageFull` for a full disk. Any other
+/// kind means a disk failure.
+pub(super) fn rocks_error(dir: &Path, operation: &str, error: &rocksdb::Error) -> io::Error {
     let text = error.as_ref();
-    let full = format!("{doing} {}: {text}", dir.display());
+    let message = format!("{operation} {}: {text}", dir.display());
     let missing = text.contains("No such file") || text.contains("does not exist");
     match error.kind() {
         _ if text.contains("lock file") || text.contains("lock hold by current process") => lock::in_use(dir),
-        rocksdb::ErrorKind::Corruption => damaged(full),
-        rocksdb::ErrorKind::IOError | rocksdb::ErrorKind::InvalidArgument if missing => damaged(full),
+        rocksdb::ErrorKind::Corruption => corrupt(message),
+        rocksdb::ErrorKind::IOError | rocksdb::ErrorKind::InvalidArgument if missing => corrupt(message),
         rocksdb::ErrorKind::IOError if text.contains("No space left") => {
-            io::Error::new(io::ErrorKind::StorageFull, full)
+            io::Error::new(io::ErrorKind::StorageFull, message)
         }
-        _ => io::Error::other(full),
+        _ => io::Error::other(message),
     }
 }
 
@@ -279,23 +291,26 @@ mod tests {
 
     use super::*;
 
-    /// Of the threads of this process that have this name.
+    /// Returns the niceness of each thread in this process that has the given name.
     fn niceness(name: &str) -> Vec<i32> {
-        let of = |task: io::Result<fs::DirEntry>| {
+        let read_thread = |task: io::Result<fs::DirEntry>| {
             let task = task.ok()?;
             let named = fs::read_to_string(task.path().join("comm")).ok()?;
             let id = Pid::from_raw(task.file_name().to_str()?.parse().ok()?);
             getpriority_process(id).ok().filter(|_| named.trim() == name)
         };
-        fs::read_dir("/proc/self/task").unwrap().filter_map(of).collect()
+        fs::read_dir("/proc/self/task")
+            .unwrap()
+            .filter_map(read_thread)
+            .collect()
     }
 
-    /// Writes wait for a flush as soon as buffers are full.
+    /// Flushes must keep their priority, because writes wait for them once the memtables are full.
     #[test]
-    fn compactions_give_way_and_nobody_else() {
+    fn only_compaction_threads_have_lower_priority() {
         let own = getpriority_process(None).unwrap();
         environment(&Options::default()).unwrap();
-        assert_eq!(niceness("rocksdb:low"), [(own + COMPACTIONS_NICER).min(19); 2]);
+        assert_eq!(niceness("rocksdb:low"), [(own + COMPACTION_NICENESS).min(19); 2]);
         assert_eq!(niceness("rocksdb:high"), [own]);
         assert_eq!(getpriority_process(None).unwrap(), own);
     }

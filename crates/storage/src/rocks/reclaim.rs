@@ -1,59 +1,65 @@
-//! Space that removed records take in files. RocksDB drops them when it compacts the files that have them, and by itself it does so
-//! only for the sake of what is written.
+//! Reclaims the disk space of deleted records.
+//!
+//! RocksDB drops a deleted record only when it compacts the tables that hold it, and only new writes trigger
+//! automatic compactions. An idle database would keep the space indefinitely.
 
 use std::sync::atomic::Ordering;
 
 use rocksdb::DB;
 use rocksdb::properties::{AGGREGATED_TABLE_PROPERTIES, LIVE_SST_FILES_SIZE};
-use types::limits::{RECLAIM_CALM_BYTES, RECLAIM_LOG_BYTES};
+use types::limits::{RECLAIM_IDLE_WRITE_BYTES, RECLAIM_LOG_BYTES};
 
 use super::files;
-use super::log::Shared;
+use super::log::LogShared;
 
-/// What an entry of the log takes beside its data, at most.
-const ENTRY_BYTES: u64 = 64;
+/// Upper bound on the stored size of a log entry in addition to its data.
+const ENTRY_OVERHEAD_BYTES: u64 = 64;
 /// RocksDB's default is seven levels, filled from the last one up.
 const LAST_LEVEL: i32 = 6;
 
-/// Bytes of all tables.
+/// Returns the total size of all live tables.
 pub(super) fn size_bytes(db: &DB) -> u64 {
     let size = db.property_int_value(LIVE_SST_FILES_SIZE);
     size.ok().flatten().unwrap_or(0)
 }
 
-/// Bytes of keys and values that were removed since they were written to a table. There is a mark for each such record, and all
-/// count as alike. Asks each table, open or not.
+/// Estimates the bytes of deleted keys and values in tables, as the number of tombstones times the average
+/// record size. Reads the properties of every table, including those that are not open.
 pub(super) fn removed_bytes(db: &DB) -> u64 {
-    let told = db.property_value(AGGREGATED_TABLE_PROPERTIES);
-    let told = told.ok().flatten().unwrap_or_default();
+    let properties = db.property_value(AGGREGATED_TABLE_PROPERTIES);
+    let properties = properties.ok().flatten().unwrap_or_default();
     let number = |name: &str| -> u64 {
-        let mut each = told.split("; ").filter_map(|property| property.split_once('='));
-        let found = each.find(|(known, _)| *known == name);
+        let mut pairs = properties
+            .split("; ")
+            .filter_map(|property| property.split_once('='));
+        let found = pairs.find(|(key, _)| *key == name);
         found.and_then(|(_, value)| value.parse().ok()).unwrap_or(0)
     };
-    let marks = number("# deletions");
-    let records = number("# entries").saturating_sub(marks);
+    let tombstones = number("# deletions");
+    let records = number("# entries").saturating_sub(tombstones);
     let bytes = number("raw key size") + number("raw value size");
-    bytes.checked_div(records).unwrap_or(0) * marks.min(records)
+    bytes.checked_div(records).unwrap_or(0) * tombstones.min(records)
 }
 
-/// Flushes, and brings all files down to the last level, where nothing is kept of what was removed: one after another, as long as
-/// it is to `go_on`. Writes go on, and so do other compactions. What goes wrong RocksDB tells the next who writes.
-pub(super) fn compact(db: &DB, go_on: &dyn Fn() -> bool) {
+/// Flushes, then compacts every table into the last level, where deleted records are dropped. Works one table
+/// at a time while `should_continue` returns true. Writes and other compactions continue. RocksDB reports any
+/// error to the next writer.
+pub(super) fn compact(db: &DB, should_continue: &dyn Fn() -> bool) {
     if db.flush().is_err() {
         return;
     }
     let mut from = Vec::new();
-    while go_on()
+    while should_continue()
         && let Some(first) = next_above(db, &from)
     {
-        // All files that may have this key, and what they cover below: a small part of a large database.
+        // Compacts the tables that may hold this key and those they overlap in lower levels, which is a small
+        // part of a large database.
         db.compact_range(Some(&first), Some(&first));
         from = [&first[..], &[0]].concat();
     }
 }
 
-/// Where the next file begins, at `from` or after it, that is not in the last level.
+/// Returns the lowest start key, at or after `from`, among the tables above the last level.
 fn next_above(db: &DB, from: &[u8]) -> Option<Vec<u8>> {
     let files = db.live_files().ok()?.into_iter();
     let above = files.filter(|file| file.level < LAST_LEVEL);
@@ -63,30 +69,31 @@ fn next_above(db: &DB, from: &[u8]) -> Option<Vec<u8>> {
         .min()
 }
 
-impl Shared {
-    /// Compacts the log if half of its files was purged, so that a byte given back costs at most one that is written anew.
-    pub(super) fn reclaim(&self, go_on: &dyn Fn() -> bool) {
+impl LogShared {
+    /// Compacts the log if at least half of its table bytes were purged, so that freeing a byte costs at most
+    /// one rewritten byte.
+    pub(super) fn reclaim(&self, should_continue: &dyn Fn() -> bool) {
         let written = self.counters.bytes.load(Ordering::Relaxed);
         let since = written - self.counters.bytes_at_reclaim.swap(written, Ordering::Relaxed);
         let size_bytes = size_bytes(&self.db);
-        if since > RECLAIM_CALM_BYTES || size_bytes < RECLAIM_LOG_BYTES {
+        if since > RECLAIM_IDLE_WRITE_BYTES || size_bytes < RECLAIM_LOG_BYTES {
             return;
         }
         let mut kept_bytes = 0;
         for mirror in self.replicas.read().values() {
             let mirror = mirror.lock();
-            if mirror.whole().is_err() {
-                // What a damaged one has is not known, and stays until it is removed.
+            if mirror.check_intact().is_err() {
+                // The size of a corrupt replica's log is unknown, and its entries stay until it is removed.
                 return;
             }
-            kept_bytes += mirror.size_bytes() + (mirror.next() - mirror.first()) * ENTRY_BYTES;
+            kept_bytes += mirror.size_bytes() + (mirror.next() - mirror.first()) * ENTRY_OVERHEAD_BYTES;
         }
         let purged_bytes = size_bytes.saturating_sub(kept_bytes);
-        // Unknown is none. Half of it is left to others.
-        let room_bytes = files::free_bytes(&self.dir).unwrap_or(0) / 2;
-        if purged_bytes >= RECLAIM_LOG_BYTES.max(size_bytes / 2) && kept_bytes <= room_bytes {
-            compact(&self.db, go_on);
-            tracing::info!(purged_bytes, "the disk has back what was purged from the log");
+        // Treat unknown free space as zero, and leave half of it for other writers.
+        let available_bytes = files::free_bytes(&self.dir).unwrap_or(0) / 2;
+        if purged_bytes >= RECLAIM_LOG_BYTES.max(size_bytes / 2) && kept_bytes <= available_bytes {
+            compact(&self.db, should_continue);
+            tracing::info!(purged_bytes, "reclaimed disk space of purged log entries");
         }
     }
 }

@@ -1,9 +1,12 @@
-//! The state of one replica: the current generation, and how another takes its place.
+//! The partition store of one replica: its current generation, and the atomic switch to a new one.
 //!
 //! ```text
-//! install:  R-7.incoming --rename--> R-7 --open--> marker R.current = 7 (fsync, rename, fsync) --> R-6 is removed
-//!           a crash before the marker leaves R-6 in force; leftovers are removed at the next open
+//! install:  rename R-N.incoming to R-7  ->  open R-7  ->  write marker R.current = 7  ->  retire R-6
+//!                                                         (fsync, rename, fsync)
 //! ```
+//!
+//! Writing the marker is the commit point. A crash before it leaves `R-6` current. Leftover
+//! directories are removed at the next startup.
 
 use std::io;
 use std::path::PathBuf;
@@ -17,35 +20,35 @@ use parking_lot::{Mutex, RwLock};
 
 use super::checkpoint::{RocksCheckpoint, RocksIncoming};
 use super::files;
-use super::generation::{Generation, Point};
-use super::open::{Places, Slot};
-use super::options::{Shared, Step};
+use super::generation::{Generation, PointInTimeView};
+use super::open::{ReplicaHandles, ReplicaPaths};
+use super::options::{FailPoint, PartitionResources};
 use super::reclaim;
-use crate::{Applied, Checkpoint, Incoming, PartitionStore, PointView, misuse};
+use crate::{AppliedPosition, Checkpoint, IncomingCheckpoint, PartitionStore, PointView, invalid_input};
 
-pub(super) struct Store {
-    pub(super) shared: Arc<Shared>,
-    pub(super) places: Places,
-    pub(super) slot: Arc<Mutex<Slot>>,
+pub(super) struct RocksStore {
+    pub(super) shared: Arc<PartitionResources>,
+    pub(super) paths: ReplicaPaths,
+    pub(super) slot: Arc<Mutex<ReplicaHandles>>,
     current: RwLock<Arc<Generation>>,
     installing: Mutex<()>,
-    copies: AtomicU64,
+    next_checkpoint: AtomicU64,
 }
 
-impl Store {
+impl RocksStore {
     pub(super) fn new(
-        shared: Arc<Shared>,
-        places: Places,
-        slot: Arc<Mutex<Slot>>,
+        shared: Arc<PartitionResources>,
+        paths: ReplicaPaths,
+        slot: Arc<Mutex<ReplicaHandles>>,
         generation: Arc<Generation>,
-    ) -> Store {
-        Store {
+    ) -> RocksStore {
+        RocksStore {
             shared,
-            places,
+            paths,
             slot,
             current: RwLock::new(generation),
             installing: Mutex::new(()),
-            copies: AtomicU64::new(1),
+            next_checkpoint: AtomicU64::new(1),
         }
     }
 
@@ -53,27 +56,27 @@ impl Store {
         self.current.read().clone()
     }
 
-    /// A name for a copy that no other of this process has. What an earlier process left was removed at its open.
-    fn copy_dir(&self, kind: &str) -> PathBuf {
-        self.places
-            .copy(self.copies.fetch_add(1, Ordering::Relaxed), kind)
+    /// Returns an unused checkpoint path. Checkpoints of earlier processes were removed at startup.
+    fn checkpoint_dir(&self, kind: &str) -> PathBuf {
+        self.paths
+            .checkpoint(self.next_checkpoint.fetch_add(1, Ordering::Relaxed), kind)
     }
 
     fn switch(&self, generation: Arc<Generation>) -> io::Result<()> {
-        self.shared.options.probe(Step::BeforeMarker)?;
-        self.places.write_marker(generation.number)?;
-        self.shared.options.probe(Step::AfterMarker)?;
-        self.slot.lock().hold(&generation);
+        self.shared.options.fail_point(FailPoint::BeforeMarker)?;
+        self.paths.write_marker(generation.number)?;
+        self.shared.options.fail_point(FailPoint::AfterMarker)?;
+        self.slot.lock().track(&generation);
         let old = std::mem::replace(&mut *self.current.write(), generation);
         old.retire();
         Ok(())
     }
 }
 
-/// Reads whichever generation is current.
-struct Latest<'a>(&'a Store);
+/// A view in which each read uses the current generation.
+struct LatestView<'a>(&'a RocksStore);
 
-impl View for Latest<'_> {
+impl View for LatestView<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
         self.0.current().get(key)
     }
@@ -83,22 +86,22 @@ impl View for Latest<'_> {
     }
 }
 
-impl PartitionStore for Store {
+impl PartitionStore for RocksStore {
     fn latest(&self) -> Box<dyn View + Send + '_> {
-        Box::new(Latest(self))
+        Box::new(LatestView(self))
     }
 
     fn point(&self) -> Arc<dyn PointView> {
-        Arc::new(Point::new(self.current()))
+        Arc::new(PointInTimeView::new(self.current()))
     }
 
-    fn commit(&self, changes: &[Change], applied: &Applied) -> io::Result<()> {
-        self.shared.options.probe(Step::BeforeCommit)?;
+    fn commit(&self, changes: &[Change], applied: &AppliedPosition) -> io::Result<()> {
+        self.shared.options.fail_point(FailPoint::BeforeCommit)?;
         self.current().commit(changes, applied)?;
-        self.shared.options.probe(Step::AfterCommit)
+        self.shared.options.fail_point(FailPoint::AfterCommit)
     }
 
-    fn applied(&self) -> io::Result<Option<Applied>> {
+    fn applied(&self) -> io::Result<Option<AppliedPosition>> {
         self.current().applied()
     }
 
@@ -109,43 +112,45 @@ impl PartitionStore for Store {
     fn checkpoint(&self) -> io::Result<Arc<dyn Checkpoint>> {
         let generation = self.current();
         if generation.applied()?.is_none() {
-            return Err(misuse("nothing was committed yet: there is nothing to freeze"));
+            return Err(invalid_input(
+                "cannot create checkpoint: nothing has been committed",
+            ));
         }
-        let dir = self.copy_dir("checkpoint");
-        Ok(Arc::new(RocksCheckpoint::take(&self.shared, &generation, dir)?))
+        let dir = self.checkpoint_dir("checkpoint");
+        Ok(Arc::new(RocksCheckpoint::create(&self.shared, &generation, dir)?))
     }
 
     fn capture(&self, small_bytes: u64) -> io::Result<Arc<dyn Checkpoint>> {
         match self.current().image(small_bytes)? {
-            Some(image) => Arc::new(image).freeze(),
+            Some(image) => Arc::new(image).into_checkpoint(),
             None => self.checkpoint(),
         }
     }
 
-    fn set_aside(&self) -> io::Result<Option<PathBuf>> {
-        let Some(dir) = self.places.aside()? else {
+    fn quarantine(&self) -> io::Result<Option<PathBuf>> {
+        let Some(dir) = self.paths.quarantine_path()? else {
             return Ok(None);
         };
-        RocksCheckpoint::take(&self.shared, &self.current(), dir.clone())?.keep();
+        RocksCheckpoint::create(&self.shared, &self.current(), dir.clone())?.keep();
         Ok(Some(dir))
     }
 
-    fn install(&self, incoming: Box<dyn Incoming>) -> io::Result<()> {
-        let incoming = RocksIncoming::of(incoming, &self.places)?;
+    fn install(&self, incoming: Box<dyn IncomingCheckpoint>) -> io::Result<()> {
+        let incoming = RocksIncoming::downcast(incoming, &self.paths)?;
         let _one_at_a_time = self.installing.lock();
         let number = self.current().number + 1;
-        let dir = self.places.generation(number);
+        let dir = self.paths.generation(number);
         files::remove_dir(&dir)?;
         incoming.rename(&dir)?;
         let generation = Arc::new(Generation::open(&self.shared, dir, number, false)?);
         self.switch(generation.clone())
-            .inspect_err(|_| generation.retire_unless_named(&self.places))
+            .inspect_err(|_| generation.retire_unless_current(&self.paths))
     }
 
-    fn receive(&self) -> io::Result<Box<dyn Incoming>> {
+    fn receive(&self) -> io::Result<Box<dyn IncomingCheckpoint>> {
         Ok(Box::new(RocksIncoming::begin(
             &self.shared,
-            self.copy_dir("incoming"),
+            self.checkpoint_dir("incoming"),
         )?))
     }
 

@@ -1,18 +1,26 @@
-//! The end of a write-ahead log that RocksDB refuses: whether its damage can only be that of a write which a power cut
-//! tore, and which nobody was told of. RFC 0025. Must never: call damage torn that may be of what was synced.
+//! Torn-write detection for the tail of RocksDB's write-ahead log.
+//!
+//! RocksDB tolerates a truncated last record but rejects one with a hole, which a power failure during the
+//! sync can leave. Such a write was never acknowledged and is safe to drop. This module decides whether a
+//! torn write is the only possible cause of the corruption. It must never classify corruption of synced data
+//! as a torn write (docs/design/storage.md).
 //!
 //! ```text
-//! file     blocks of 32 KiB; a record is one write, in one fragment per block that it touches
-//! fragment crc32c u32, masked | length u16 | kind u8 | part of the record     (none begins in a block's last 6 bytes)
+//! file     32 KiB blocks; a record is one write, split into one fragment per block that it touches
+//! fragment masked crc32c u32 | length u16 | kind u8 | payload    (never starts in a block's last 6 bytes)
 //! ```
-//! Each write is synced before the next begins: torn is the last record of the newest file, or none. Its pages reach the
-//! disk in any order, and one that did not reads as zeros. So the rule is:
-//! 1. Every file before the newest is whole, and so is every record of the newest up to some record.
-//! 2. From there to the end of the file, fragments lie as those of that one record do.
-//! 3. Each of them is whole, or cut short by the end of the file, or has a page of zeros in it; one at least has.
-//! 4. Where such a page took a fragment's header, no other record begins in that block.
-//! 5. Where the header is there, no change of one byte mends the fragment: zeros may have been written, and a flipped bit
-//!    beside them is damage to what may have been acknowledged.
+//!
+//! Each write is synced before the next starts, so only the last record of the newest file can be torn. Its
+//! pages reach the disk in any order, and a missing page reads as zeros. The tail is torn if all of these
+//! hold:
+//!
+//! 1. All older files are intact, and so is the newest file up to some record.
+//! 2. From there to the end of the file, the fragments are laid out as those of a single record.
+//! 3. Each fragment is intact, is truncated by the end of the file, or contains a zeroed page. At least one
+//!    contains a zeroed page.
+//! 4. If a zeroed page covers a fragment's header, no other record starts in that block.
+//! 5. If the header is present, no single-byte change makes the checksum match. The zeros might be real data,
+//!    and a bit flip next to them is corruption of a write that may have been acknowledged.
 
 use std::fs;
 use std::io;
@@ -27,27 +35,29 @@ const FULL: u8 = 1;
 const FIRST: u8 = 2;
 const MIDDLE: u8 = 3;
 const LAST: u8 = 4;
-/// What write-back writes at once.
+/// Unit of writeback.
 const PAGE: usize = 4096;
-/// A page that the record shares, with the record before it or with the end of the file, must have this many of its bytes.
-/// A header is never zeros: where the page took one, the header alone will do.
-const LEAST_ZEROS: usize = 512;
-/// A file that is no longer has no operation in it: a record's header, a sequence number, a count of zero. RocksDB writes
-/// that at the end of a recovery that dropped something.
-const NOTHING: u64 = HEADER as u64 + 12;
+/// A zeroed page that the record fills only partly (its first or last) counts as missing only if it holds
+/// this many of the record's bytes. A valid header is never all zeros, so a zeroed header is enough by
+/// itself.
+const MIN_ZERO_BYTES: usize = 512;
+/// Size of a file that holds only an empty batch: a record header, a sequence number and a count of zero.
+/// RocksDB writes one at the end of a recovery that dropped data.
+const EMPTY_LOG_BYTES: u64 = HEADER as u64 + 12;
 
-/// A torn write.
+/// Location of a torn write.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Torn {
-    /// The file that ends with it.
+    /// The write-ahead log file that ends with the torn record.
     pub(super) file: PathBuf,
-    /// Where it begins.
+    /// Offset of the record in the file.
     pub(super) offset: usize,
-    /// Bytes from there to the end.
+    /// Bytes from `offset` to the end of the file.
     pub(super) size_bytes: usize,
 }
 
-/// Finds a torn write in a log that is not open. `None`: there is none, or something else is damaged too.
+/// Finds a torn write in a log that is not open. Returns `None` if there is none, or if there is any other
+/// corruption.
 pub(super) fn find(dir: &Path) -> io::Result<Option<Torn>> {
     let mut logs: Vec<(u64, PathBuf)> = files::names(dir)?
         .iter()
@@ -55,12 +65,12 @@ pub(super) fn find(dir: &Path) -> io::Result<Option<Torn>> {
         .collect();
     logs.sort();
     while let Some((_, newest)) = logs.pop() {
-        if fs::metadata(&newest)?.len() <= NOTHING {
+        if fs::metadata(&newest)?.len() <= EMPTY_LOG_BYTES {
             continue;
         }
         for (_, older) in &logs {
             let bytes = fs::read(older)?;
-            if first_damaged(&bytes) < bytes.len() {
+            if first_corrupt(&bytes) < bytes.len() {
                 return Ok(None);
             }
         }
@@ -78,101 +88,103 @@ fn block_end(at: usize) -> usize {
     (at / BLOCK + 1) * BLOCK
 }
 
-/// Checksum, length and kind.
+/// Parses the checksum, length and kind of the fragment at `at`.
 fn header(bytes: &[u8], at: usize) -> Option<(u32, usize, u8)> {
     let [a, b, c, d, low, high, kind] = *bytes.get(at..)?.first_chunk::<HEADER>()?;
     let length = usize::from(u16::from_le_bytes([low, high]));
     Some((unmask(u32::from_le_bytes([a, b, c, d])), length, kind))
 }
 
-/// Kind and end of the fragment at `at`, if there is a whole one.
+/// Returns the kind and end offset of the fragment at `at`, if it is intact.
 fn fragment(bytes: &[u8], at: usize) -> Option<(u8, usize)> {
-    let (sum, length, kind) = header(bytes, at)?;
+    let (checksum, length, kind) = header(bytes, at)?;
     let end = at + HEADER + length;
-    let whole = end <= block_end(at) && crc(bytes.get(at + HEADER - 1..end)?) == sum;
-    whole.then_some((kind, end))
+    let intact = end <= block_end(at) && crc(bytes.get(at + HEADER - 1..end)?) == checksum;
+    intact.then_some((kind, end))
 }
 
-/// Where the first record begins that is not whole; no less than the length if all are.
-fn first_damaged(bytes: &[u8]) -> usize {
-    let (mut at, mut begun) = (0, None);
+/// Returns the offset of the first record that is not intact, or at least `bytes.len()` if all are intact.
+fn first_corrupt(bytes: &[u8]) -> usize {
+    let (mut at, mut record_start) = (0, None);
     loop {
         if block_end(at) - at < HEADER {
             at = block_end(at);
         }
-        let (end, open) = match (fragment(bytes, at), begun) {
+        let (end, open) = match (fragment(bytes, at), record_start) {
             (Some((FULL, end)), None) => (end, None),
             (Some((FIRST, end)), None) => (end, Some(at)),
-            (Some((MIDDLE, end)), Some(_)) => (end, begun),
+            (Some((MIDDLE, end)), Some(_)) => (end, record_start),
             (Some((LAST, end)), Some(_)) => (end, None),
-            (Some(_) | None, _) => return begun.unwrap_or(at),
+            (Some(_) | None, _) => return record_start.unwrap_or(at),
         };
-        (at, begun) = (end, open);
+        (at, record_start) = (end, open);
     }
 }
 
-/// What a fragment is, if it is one of a torn record.
+/// Condition of one fragment of a torn record.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Part {
-    Whole,
-    /// The file ends within it.
-    Cut,
-    /// A page of it is missing.
+enum FragmentState {
+    Intact,
+    /// The file ends inside the fragment.
+    Truncated,
+    /// One of the fragment's pages is missing.
     Torn,
 }
 
-/// Where the last record begins, if it is torn and nothing else is damaged.
+/// Returns the offset of the last record if it is torn and nothing else is corrupt.
 fn torn_at(bytes: &[u8]) -> Option<usize> {
-    let start = first_damaged(bytes);
+    let start = first_corrupt(bytes);
     let mut at = start;
     let mut torn = false;
     while at < bytes.len() {
-        torn |= part(bytes, start, at)? == Part::Torn;
+        torn |= classify_fragment(bytes, start, at)? == FragmentState::Torn;
         at = block_end(at);
     }
     torn.then_some(start)
 }
 
-/// The fragment at `at` of the record at `start`, which reaches to the end of the file. `None`: it is damaged otherwise.
-fn part(bytes: &[u8], start: usize, at: usize) -> Option<Part> {
+/// Classifies the fragment at `at` of the last record, which begins at `start`. Returns `None` if a torn
+/// write cannot explain its condition.
+fn classify_fragment(bytes: &[u8], start: usize, at: usize) -> Option<FragmentState> {
     let end = block_end(at).min(bytes.len());
-    let missing = |to: usize, least: usize| has_missing_page(bytes, start, at..to, least);
+    let missing = |to: usize, min_len: usize| has_missing_page(bytes, start, at..to, min_len);
     if missing(end.min(at + HEADER), HEADER) {
         let hidden = (at + 1..end).any(|at| begins_record(bytes, at));
-        return (!hidden).then_some(Part::Torn);
+        return (!hidden).then_some(FragmentState::Torn);
     }
-    let Some((sum, length, kind)) = header(&bytes[..end], at) else {
-        return Some(Part::Cut);
+    let Some((checksum, length, kind)) = header(&bytes[..end], at) else {
+        return Some(FragmentState::Truncated);
     };
-    let (stop, room) = (at + HEADER + length, block_end(at) - at - HEADER);
+    let (stop, capacity) = (at + HEADER + length, block_end(at) - at - HEADER);
     let begins = at == start;
-    let goes_on = kind == if begins { FIRST } else { MIDDLE } && length == room;
-    let closes = kind == if begins { FULL } else { LAST } && length <= room && stop >= bytes.len();
-    if !goes_on && !closes {
+    let continues = kind == if begins { FIRST } else { MIDDLE } && length == capacity;
+    let closes = kind == if begins { FULL } else { LAST } && length <= capacity && stop >= bytes.len();
+    if !continues && !closes {
         return None;
     }
     if stop > bytes.len() {
-        return Some(Part::Cut);
+        return Some(FragmentState::Truncated);
     }
     let checked = &bytes[at + HEADER - 1..stop];
-    let found = crc(checked);
-    if found == sum {
-        return Some(Part::Whole);
+    let computed = crc(checked);
+    if computed == checksum {
+        return Some(FragmentState::Intact);
     }
-    let torn = missing(end, LEAST_ZEROS) && !one_byte_mends(found, sum, checked.len());
-    torn.then_some(Part::Torn)
+    let torn = missing(end, MIN_ZERO_BYTES) && !one_byte_fixes(computed, checksum, checked.len());
+    torn.then_some(FragmentState::Torn)
 }
 
-/// Whether a page that `range` touches reads as zeros, as far as it is of the record at `start`, and is `least` long.
-fn has_missing_page(bytes: &[u8], start: usize, range: Range<usize>, least: usize) -> bool {
+/// Returns whether `range` touches a page whose part of the record at `start` is all zeros and at least
+/// `min_len` bytes long.
+fn has_missing_page(bytes: &[u8], start: usize, range: Range<usize>, min_len: usize) -> bool {
     (range.start / PAGE..range.end.div_ceil(PAGE)).any(|page| {
-        let piece = &bytes[start.max(page * PAGE)..bytes.len().min((page + 1) * PAGE)];
-        piece.len() >= least && piece.iter().all(|byte| *byte == 0)
+        let part = &bytes[start.max(page * PAGE)..bytes.len().min((page + 1) * PAGE)];
+        part.len() >= min_len && part.iter().all(|byte| *byte == 0)
     })
 }
 
 fn begins_record(bytes: &[u8], at: usize) -> bool {
-    // The kind first: it is all that most places need.
+    // Check the kind first: it rules out most offsets without computing a checksum.
     matches!(bytes.get(at + HEADER - 1), Some(&(FULL | FIRST))) && fragment(bytes, at).is_some()
 }
 
@@ -192,8 +204,8 @@ const CRC: [u32; 256] = {
     table
 };
 
-/// The byte whose entry in [`CRC`] has this first byte: there is exactly one.
-const BY_FIRST: [u8; 256] = {
+/// Maps the top byte of each [`CRC`] entry back to its index. The top bytes are unique.
+const CRC_BY_TOP_BYTE: [u8; 256] = {
     let mut table = [0; 256];
     let mut byte = 0;
     while byte < 256 {
@@ -209,29 +221,31 @@ fn crc(bytes: &[u8]) -> u32 {
     !bytes.iter().fold(u32::MAX, step)
 }
 
-/// RocksDB keeps checksums turned and raised by a constant.
-fn unmask(sum: u32) -> u32 {
-    sum.wrapping_sub(0xa282_ead8).rotate_left(15)
+/// Undoes RocksDB's checksum masking, which is a rotation plus a constant.
+fn unmask(checksum: u32) -> u32 {
+    checksum.wrapping_sub(0xa282_ead8).rotate_left(15)
 }
 
 fn mask(crc: u32) -> u32 {
     crc.rotate_right(15).wrapping_add(0xa282_ead8)
 }
 
-/// Whether other content in one byte, of the `length` that were checked or of the checksum itself, would make them agree.
-fn one_byte_mends(found: u32, sum: u32, length: usize) -> bool {
-    let apart = (mask(found) ^ mask(sum)).to_le_bytes();
-    if apart.iter().filter(|byte| **byte != 0).count() == 1 {
+/// Returns whether changing one byte, in the `length` checked bytes or in the stored checksum, would make the
+/// checksums match.
+fn one_byte_fixes(computed: u32, checksum: u32, length: usize) -> bool {
+    let diff = (mask(computed) ^ mask(checksum)).to_le_bytes();
+    if diff.iter().filter(|byte| **byte != 0).count() == 1 {
         return true;
     }
-    // What one byte adds is its entry in the table, moved on by a step for each byte that follows: go back from the last.
-    let mut apart = found ^ sum;
+    // A changed byte alters the CRC by a table entry, advanced one step per following byte. Run the CRC
+    // backwards from the last byte and look for such an entry.
+    let mut diff = computed ^ checksum;
     (0..length).any(|_| {
-        let byte = BY_FIRST[(apart >> 24) as usize];
+        let byte = CRC_BY_TOP_BYTE[(diff >> 24) as usize];
         let entry = CRC[usize::from(byte)];
-        let mends = apart == entry && byte != 0;
-        apart = ((apart ^ entry) << 8) | u32::from(byte);
-        mends
+        let fixes = diff == entry && byte != 0;
+        diff = ((diff ^ entry) << 8) | u32::from(byte);
+        fixes
     })
 }
 

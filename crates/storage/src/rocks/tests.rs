@@ -1,10 +1,10 @@
-//! Tests of the RocksDB stores: conformance, damage, refusals, and processes that die.
+//! Tests of the RocksDB stores: conformance, corruption, rejected operations and process crashes.
 
+mod compaction_throttle;
+mod corruption;
 mod crash;
-mod damage;
 mod image;
-mod pace;
-mod refuse;
+mod rejection;
 mod space;
 
 use std::fs;
@@ -20,21 +20,21 @@ use machine::Change;
 use tempfile::TempDir;
 use types::ReplicaId;
 
-use super::{DirDisk, Log, Options, Partitions, Step};
+use super::{DirDisk, FailPoint, Log, Options, Partitions};
 use crate::suite::{self, Fixture};
-use crate::{Applied, Checkpoint, Incoming, Owner, PartitionStore};
-use crate::{Fatal, LogRecord, LogStore, PartitionStores};
+use crate::{AppliedPosition, Checkpoint, IncomingCheckpoint, LogOwner, PartitionStore};
+use crate::{FatalHandler, LogRecord, LogStore, PartitionStores};
 
-/// A crash is modelled by copying the files while the process that wrote them still has them open: what it held in
-/// memory is not in the copy.
-struct Rocks {
+/// Simulates a crash by copying the files while they are still open, so the copy lacks whatever was only in
+/// process memory.
+struct RocksFixture {
     root: TempDir,
     boot: u32,
 }
 
-impl Rocks {
-    fn new() -> Rocks {
-        Rocks {
+impl RocksFixture {
+    fn new() -> RocksFixture {
+        RocksFixture {
             root: tempfile::tempdir().unwrap(),
             boot: 0,
         }
@@ -45,7 +45,7 @@ impl Rocks {
     }
 }
 
-impl Fixture for Rocks {
+impl Fixture for RocksFixture {
     fn log(&mut self) -> io::Result<Arc<dyn LogStore>> {
         Log::open(&self.dir().join("log"), Options::default(), no_fatal())
     }
@@ -62,7 +62,7 @@ impl Fixture for Rocks {
 }
 
 #[test]
-fn the_whole_disk_conforms() {
+fn disk_conforms() {
     for (name, case) in suite::DISK_CASES {
         println!("{name}");
         let root = tempfile::tempdir().unwrap();
@@ -80,7 +80,7 @@ fn copy_tree(from: &Path, to: &Path) {
             copy_tree(&entry.path(), &to);
         } else {
             match fs::copy(entry.path(), to) {
-                // RocksDB removes what a flush made obsolete in the background.
+                // RocksDB deletes obsolete files in the background after a flush.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 copied => drop(copied.unwrap()),
             }
@@ -88,17 +88,17 @@ fn copy_tree(from: &Path, to: &Path) {
     }
 }
 
-fn wait_for(what: &str, so: impl Fn() -> bool) {
+fn wait_for(what: &str, condition: impl Fn() -> bool) {
     for _ in 0..600 {
-        if so() {
+        if condition() {
             return;
         }
         thread::park_timeout(Duration::from_millis(100));
     }
-    panic!("{what}: still not so after a minute");
+    panic!("timed out after a minute waiting until {what}");
 }
 
-fn no_fatal() -> Fatal {
+fn no_fatal() -> FatalHandler {
     Arc::new(|error| panic!("fatal: {error}"))
 }
 
@@ -110,7 +110,7 @@ fn record(index: u64) -> LogRecord {
 }
 
 fn owned(cluster: u64, node: u64) -> Options {
-    let owner = Owner {
+    let owner = LogOwner {
         cluster: types::ClusterId(cluster),
         node: types::NodeId(node),
     };
@@ -120,7 +120,7 @@ fn owned(cluster: u64, node: u64) -> Options {
     }
 }
 
-/// Files in `dir` whose names end so, sorted.
+/// Lists the files in `dir` whose names end with `suffix`, sorted.
 fn files(dir: &Path, suffix: &str) -> Vec<PathBuf> {
     let mut found: Vec<PathBuf> = fs::read_dir(dir)
         .unwrap()
@@ -133,7 +133,7 @@ fn files(dir: &Path, suffix: &str) -> Vec<PathBuf> {
 
 #[test]
 fn conforms() {
-    suite::run(|| Box::new(Rocks::new()));
+    suite::run(|| Box::new(RocksFixture::new()));
 }
 
 /// Appends one record of `bytes` zeros, and waits until it is durable.
@@ -152,9 +152,9 @@ fn append_filled(log: &dyn LogStore, index: u64, bytes: usize, filling: u8) {
     durable.recv().unwrap().unwrap();
 }
 
-/// RocksDB can write to its manifest with each sync once a write-ahead log is full: see `Options::log`.
+/// Once a write-ahead log is full, RocksDB can write to its manifest on every sync. See `Options::log`.
 #[test]
-fn a_sync_is_of_the_write_ahead_log_alone() {
+fn sync_does_not_write_the_manifest() {
     let dir = tempfile::tempdir().unwrap();
     let options = Options {
         log_buffer_bytes: 1 << 20,
@@ -174,17 +174,17 @@ fn a_sync_is_of_the_write_ahead_log_alone() {
     };
     let before = manifests();
     (1..=50).for_each(|n| append(&*log, index + n, 10));
-    // One record may still tell of the log that is full.
+    // One manifest record for the full write-ahead log is allowed.
     let grown = manifests() - before;
     assert!(grown < 200, "50 syncs wrote {grown} bytes to the manifest");
 }
 
-/// Directories in `dir`.
+/// Counts the directories in `dir`.
 fn dirs(dir: &Path) -> usize {
     files(dir, "").iter().filter(|path| path.is_dir()).count()
 }
 
-/// Files below `dir`.
+/// Counts the files under `dir`, recursively.
 fn count(dir: &Path) -> usize {
     let below = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     below
@@ -195,12 +195,12 @@ fn count(dir: &Path) -> usize {
         .sum()
 }
 
-/// A replica's state with something in it.
-fn filled(stores: &dyn PartitionStores) -> Arc<dyn PartitionStore> {
+/// Opens a store and flushes one record to it.
+fn filled_store(stores: &dyn PartitionStores) -> Arc<dyn PartitionStore> {
     let store = stores.open(types::PartitionId(1), ReplicaId(1)).unwrap();
-    let applied = Applied {
+    let applied = AppliedPosition {
         log_id: Bytes::from_static(b"1"),
-        ..Applied::default()
+        ..AppliedPosition::default()
     };
     let key = Bytes::from_static(b"key");
     let value = Some(key.clone());
@@ -209,8 +209,8 @@ fn filled(stores: &dyn PartitionStores) -> Arc<dyn PartitionStore> {
     store
 }
 
-/// A copy of it, as it comes from another node, not finished.
-fn sent(store: &dyn PartitionStore, checkpoint: &dyn Checkpoint) -> Box<dyn Incoming> {
+/// Transfers `checkpoint` to `store` as another node would, without finishing it.
+fn transfer(store: &dyn PartitionStore, checkpoint: &dyn Checkpoint) -> Box<dyn IncomingCheckpoint> {
     let mut incoming = store.receive().unwrap();
     for file in checkpoint.files() {
         let data = checkpoint.read(&file.name, 0, usize::MAX).unwrap();
@@ -219,111 +219,117 @@ fn sent(store: &dyn PartitionStore, checkpoint: &dyn Checkpoint) -> Box<dyn Inco
     incoming
 }
 
-/// What is copied for another node, or comes from one, would fill the disk.
+/// Leaked outgoing or incoming checkpoints would fill the disk.
 #[test]
-fn copies_go_away_with_their_owners() {
-    let mut rocks = Rocks::new();
+fn checkpoints_are_deleted_on_drop() {
+    let mut rocks = RocksFixture::new();
     let stores = rocks.stores().unwrap();
-    let store = filled(&*stores);
+    let store = filled_store(&*stores);
     let before = count(&rocks.dir());
     let checkpoint = store.checkpoint().unwrap();
-    let incoming = sent(&*store, &*checkpoint);
+    let incoming = transfer(&*store, &*checkpoint);
     assert!(count(&rocks.dir()) >= before + 2 * checkpoint.files().len());
     drop((checkpoint, incoming));
     assert_eq!(count(&rocks.dir()), before);
 }
 
 #[test]
-fn a_removed_replica_keeps_each_generation_that_is_read() {
+fn removal_keeps_generations_that_have_readers() {
     let root = tempfile::tempdir().unwrap();
     let (partition, replica) = (types::PartitionId(1), ReplicaId(1));
     let stores = Partitions::open(root.path(), Options::default()).unwrap();
-    let store = filled(&*stores);
+    let store = filled_store(&*stores);
     let point = store.point();
-    let mut incoming = sent(&*store, &*store.checkpoint().unwrap());
+    let mut incoming = transfer(&*store, &*store.checkpoint().unwrap());
     incoming.finish().unwrap();
     store.install(incoming).unwrap();
     drop(store);
     let generations = || dirs(&root.path().join("1"));
     for _ in 0..2 {
         stores.remove(partition, replica).unwrap();
-        assert_eq!(generations(), 1, "the one that is read");
+        assert_eq!(generations(), 1, "the generation with a reader remains");
         assert_eq!(point.get(b"key").unwrap().unwrap(), "key");
         assert!(stores.open(partition, replica).is_err(), "being removed");
     }
     drop(point);
     stores.remove(partition, replica).unwrap();
-    assert_eq!(count(root.path()), 1, "the lock");
+    assert_eq!(count(root.path()), 1, "only the lock file remains");
     drop(stores.open(partition, replica).unwrap());
 }
 
 #[test]
-fn a_switch_that_fails_leaves_what_the_marker_names() {
-    for (step, left) in [(Step::BeforeMarker, 1), (Step::AfterMarker, 2)] {
+fn failed_install_keeps_the_marked_generation() {
+    for (step, left) in [(FailPoint::BeforeMarker, 1), (FailPoint::AfterMarker, 2)] {
         let root = tempfile::tempdir().unwrap();
-        let probe = move |now: Step| match now == step {
-            true => Err(io::Error::other("the disk fails")),
+        let probe = move |now: FailPoint| match now == step {
+            true => Err(io::Error::other("injected disk failure")),
             false => Ok(()),
         };
         let options = Options {
-            probe: Some(Arc::new(probe)),
+            fail_point: Some(Arc::new(probe)),
             ..Options::default()
         };
         let stores = Partitions::open(root.path(), options).unwrap();
-        let store = filled(&*stores);
-        let mut incoming = sent(&*store, &*store.checkpoint().unwrap());
+        let store = filled_store(&*stores);
+        let mut incoming = transfer(&*store, &*store.checkpoint().unwrap());
         incoming.finish().unwrap();
         let generations = || dirs(&root.path().join("1"));
-        assert_eq!(generations(), 2, "the state and the copy");
+        assert_eq!(generations(), 2, "the state and the checkpoint");
         assert!(store.install(incoming).is_err());
         assert_eq!(generations(), left, "{step:?}");
     }
 }
 
 #[test]
-fn more_replicas_may_have_more_files_open() {
-    let log = crate::open_files(0);
+fn file_limit_grows_with_replicas() {
+    let log = crate::max_open_files(0);
     assert!(log >= 2 * super::LOG_FILES as u64);
-    assert_eq!(crate::open_files(10) - log, 20 * super::STATE_FILES as u64);
+    assert_eq!(crate::max_open_files(10) - log, 20 * super::STATE_FILES as u64);
 }
 
-/// Of the first replica of each partition that is given up, beside all partitions.
+/// Only the first replica of each partition is kept, in a sibling of the partitions directory.
 #[test]
-fn one_copy_of_each_partition_is_set_aside_for_people() {
+fn one_copy_per_partition_is_quarantined() {
     let root = tempfile::tempdir().unwrap();
     let path = root.path().join("partitions");
     let stores = Partitions::open(&path, Options::default()).unwrap();
-    let first = filled(&*stores);
-    let aside = first.set_aside().unwrap().expect("the first");
-    assert_eq!(aside, root.path().join("quarantine/1-1"));
-    assert_eq!(first.set_aside().unwrap(), None);
+    let first = filled_store(&*stores);
+    let quarantined = first.quarantine().unwrap().expect("the first copy is kept");
+    assert_eq!(quarantined, root.path().join("quarantine/1-1"));
+    assert_eq!(first.quarantine().unwrap(), None);
     let partition = types::PartitionId(11);
     let other = stores.open(partition, ReplicaId(3)).unwrap();
-    other.commit(&[], &Applied::default()).unwrap();
-    assert!(other.set_aside().unwrap().is_some(), "of another partition");
+    other.commit(&[], &AppliedPosition::default()).unwrap();
+    assert!(
+        other.quarantine().unwrap().is_some(),
+        "each partition gets a copy"
+    );
     drop((first, other));
     stores.remove(types::PartitionId(1), ReplicaId(1)).unwrap();
     drop(stores);
     drop(Partitions::open(&path, Options::default()).unwrap());
-    assert!(!files(&aside, ".sst").is_empty(), "it stays");
+    assert!(
+        !files(&quarantined, ".sst").is_empty(),
+        "the quarantined copy remains"
+    );
 }
 
 #[test]
-#[expect(clippy::disallowed_methods, reason = "a real thread takes real time")]
-fn the_last_one_told_may_close_the_log() {
+#[expect(clippy::disallowed_methods, reason = "waits for a real thread")]
+fn callback_may_drop_the_last_log_handle() {
     let dir = tempfile::tempdir().unwrap();
     let log = Log::open(dir.path(), Options::default(), no_fatal()).unwrap();
     let (sender, closed) = channel();
-    let (last, give) = channel::<Arc<dyn LogStore>>();
+    let (last, handle) = channel::<Arc<dyn LogStore>>();
     let done = Box::new(move |result: io::Result<()>| {
-        drop(give.recv().unwrap());
+        drop(handle.recv().unwrap());
         sender.send(result).unwrap();
     });
     log.append(ReplicaId(1), vec![record(1)], done);
     last.send(log).unwrap();
-    let told = closed.recv_timeout(std::time::Duration::from_secs(60));
-    told.expect("it does not wait for itself").unwrap();
-    // The writer closes the database after that, and a process that ends meanwhile aborts.
+    let outcome = closed.recv_timeout(std::time::Duration::from_secs(60));
+    outcome.expect("the writer must not join itself").unwrap();
+    // Wait until the writer has closed the database: a process that exits during the close aborts.
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
     while let Err(error) = Log::open(dir.path(), Options::default(), no_fatal()) {
         assert!(std::time::Instant::now() < deadline, "{error}");

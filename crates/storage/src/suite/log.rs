@@ -1,11 +1,11 @@
-//! What a log store must do.
+//! Conformance cases for [`LogStore`].
 
 use std::ops::Range;
 
 use bytes::Bytes;
 use types::ReplicaId;
 
-use super::{Fixture, PATIENCE, done, durable, wait};
+use super::{Fixture, TIMEOUT, done, durable, wait};
 use crate::{LogRecord, LogState, LogStore};
 
 const A: ReplicaId = ReplicaId(1);
@@ -39,7 +39,7 @@ fn check(log: &dyn LogStore, replica: ReplicaId, expected: &[LogRecord]) {
     assert_eq!(log.size_bytes(replica), bytes as u64);
 }
 
-pub(super) fn entries_are_readable_at_once(fixture: &mut dyn Fixture) {
+pub(super) fn entries_are_readable_immediately(fixture: &mut dyn Fixture) {
     let log = fixture.log().expect("opens");
     assert_eq!(log.replicas().expect("readable"), vec![]);
     assert_eq!(log.state(A).expect("readable"), LogState::default());
@@ -53,7 +53,7 @@ pub(super) fn entries_are_readable_at_once(fixture: &mut dyn Fixture) {
         }
     }
     for receiver in waiting {
-        receiver.recv_timeout(PATIENCE).expect("fires").expect("succeeds");
+        receiver.recv_timeout(TIMEOUT).expect("fires").expect("succeeds");
     }
     let stats = log.stats();
     assert!(
@@ -93,7 +93,8 @@ pub(super) fn reads_are_bounded(fixture: &mut dyn Fixture) {
         }
         assert_eq!(log.read(B, 0..99, usize::MAX).expect("readable"), vec![]);
     }
-    // What does not fit ends it, though the next one would: the one is on disk alone, the other in memory as well.
+    // A read stops at the first entry that does not fit, even if the next one would. Here the large entry is
+    // only on disk, and the next one is also cached.
     let large = LogRecord {
         index: 15,
         data: Bytes::from(vec![0; 100]),
@@ -110,7 +111,7 @@ pub(super) fn truncates(fixture: &mut dyn Fixture) {
     let log = fixture.log().expect("opens");
     append(&*log, A, 1..11, "old");
     append(&*log, B, 1..11, "other");
-    // All three are queued together: the second must not be undone by the first's completion.
+    // All three are queued together. Completing the first must not undo the second.
     let (first, second, third) = (done(), done(), done());
     log.append(A, records(11..13, "old"), first.0);
     log.truncate_after(A, Some(5), second.0);
@@ -118,7 +119,7 @@ pub(super) fn truncates(fixture: &mut dyn Fixture) {
     let expected = [records(1..6, "old"), records(6..9, "new")].concat();
     check(&*log, A, &expected);
     for receiver in [first.1, second.1, third.1] {
-        receiver.recv_timeout(PATIENCE).expect("fires").expect("succeeds");
+        receiver.recv_timeout(TIMEOUT).expect("fires").expect("succeeds");
     }
     check(&*log, A, &expected);
     durable(|done| log.truncate_after(A, Some(8), done));
@@ -173,23 +174,23 @@ pub(super) fn purges(fixture: &mut dyn Fixture) {
     durable(|done| log.purge(A, 15, Bytes::from_static(b"id of 15"), done));
     append(&*log, A, 21..22, "a");
     check(&*log, A, &records(16..22, "a"));
-    wait(|done| log.truncate_after(A, Some(3), done)).expect_err("what is purged cannot be truncated");
+    wait(|done| log.truncate_after(A, Some(3), done)).expect_err("purged entries cannot be truncated");
 }
 
 pub(super) fn purges_past_the_end(fixture: &mut dyn Fixture) {
     let log = fixture.log().expect("opens");
     append(&*log, A, 1..4, "a");
     let id = Bytes::from_static(b"from a snapshot");
-    // The append is still queued when the purge overtakes its entries.
+    // The append is still queued when the purge covers its entries.
     let (first, second) = (done(), done());
     log.append(A, records(4..8, "a"), first.0);
     log.purge(A, 100, id.clone(), second.0);
     check(&*log, A, &[]);
     for receiver in [first.1, second.1] {
-        receiver.recv_timeout(PATIENCE).expect("fires").expect("succeeds");
+        receiver.recv_timeout(TIMEOUT).expect("fires").expect("succeeds");
     }
     check(&*log, A, &[]);
-    wait(|done| log.append(A, records(8..9, "a"), done)).expect_err("must follow what is purged");
+    wait(|done| log.append(A, records(8..9, "a"), done)).expect_err("must follow the purged index");
     append(&*log, A, 101..103, "a");
     drop(log);
     let log = fixture.log().expect("opens again");
@@ -258,11 +259,11 @@ pub(super) fn callbacks_in_order(fixture: &mut dyn Fixture) {
         );
     }
     for number in 0..200 {
-        assert_eq!(receiver.recv_timeout(PATIENCE), Ok((number, true)));
+        assert_eq!(receiver.recv_timeout(TIMEOUT), Ok((number, true)));
     }
 }
 
-pub(super) fn gaps_are_refused(fixture: &mut dyn Fixture) {
+pub(super) fn gaps_are_rejected(fixture: &mut dyn Fixture) {
     let log = fixture.log().expect("opens");
     append(&*log, A, 3..5, "a");
     for bad in [
@@ -270,7 +271,7 @@ pub(super) fn gaps_are_refused(fixture: &mut dyn Fixture) {
         vec![record(4, "again")],
         vec![record(5, "a"), record(7, "gap")],
     ] {
-        let error = wait(|done| log.append(A, bad, done)).expect_err("not dense");
+        let error = wait(|done| log.append(A, bad, done)).expect_err("not contiguous");
         assert_eq!(error.kind(), std::io::ErrorKind::InvalidInput);
     }
     durable(|done| log.append(A, Vec::new(), done));

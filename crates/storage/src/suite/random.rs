@@ -1,4 +1,4 @@
-//! A log store against a plain map, over many made-up histories with reopening and crashes.
+//! Compares a log store with a map-based model over random operations, reopens and crashes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,15 +7,15 @@ use std::sync::mpsc::Receiver;
 use bytes::Bytes;
 use types::ReplicaId;
 
-use super::{Fixture, PATIENCE, done};
+use super::{Fixture, TIMEOUT, done};
 use crate::{LogRecord, LogStore};
 
 const REPLICAS: [ReplicaId; 3] = [ReplicaId(1), ReplicaId(2), ReplicaId(1 << 40)];
 
-/// xorshift: the same histories every time.
-struct Numbers(u64);
+/// Xorshift generator with a fixed seed, so that runs are reproducible.
+struct XorShift(u64);
 
-impl Numbers {
+impl XorShift {
     fn below(&mut self, n: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -43,20 +43,20 @@ impl Model {
 }
 
 struct Run {
-    numbers: Numbers,
+    rng: XorShift,
     log: Arc<dyn LogStore>,
     models: BTreeMap<ReplicaId, Model>,
     waiting: Vec<Receiver<std::io::Result<()>>>,
 }
 
-pub(super) fn log_equals_a_map(fixture: &mut dyn Fixture) {
+pub(super) fn log_matches_model(fixture: &mut dyn Fixture) {
     let models = REPLICAS
         .iter()
         .map(|replica| (*replica, Model::default()))
         .collect();
     let log = fixture.log().expect("opens");
     let mut run = Run {
-        numbers: Numbers(0x9e37_79b9_7f4a_7c15),
+        rng: XorShift(0x9e37_79b9_7f4a_7c15),
         log,
         models,
         waiting: Vec::new(),
@@ -67,12 +67,12 @@ pub(super) fn log_equals_a_map(fixture: &mut dyn Fixture) {
             run.check();
         }
         if step % 250 == 249 {
-            run.settle();
+            run.wait_for_pending();
             run.check();
             if step % 500 == 249 {
                 fixture.crash();
             } else {
-                // Closes it before it is opened again.
+                // Close the store before reopening it.
                 run.log = Arc::new(Closed);
             }
             run.log = fixture.log().expect("opens again");
@@ -83,11 +83,11 @@ pub(super) fn log_equals_a_map(fixture: &mut dyn Fixture) {
 
 impl Run {
     fn step(&mut self) {
-        let replica = REPLICAS[self.numbers.below(3) as usize];
-        let choice = self.numbers.below(20);
-        let count = 1 + self.numbers.below(5);
-        let large = self.numbers.below(4) == 0;
-        let pick = self.numbers.below(1 << 32);
+        let replica = REPLICAS[self.rng.below(3) as usize];
+        let choice = self.rng.below(20);
+        let count = 1 + self.rng.below(5);
+        let large = self.rng.below(4) == 0;
+        let pick = self.rng.below(1 << 32);
         let model = self.models.get_mut(&replica).expect("known");
         let (done, receiver) = done();
         match choice {
@@ -135,9 +135,9 @@ impl Run {
         }
     }
 
-    fn settle(&mut self) {
+    fn wait_for_pending(&mut self) {
         for receiver in self.waiting.drain(..) {
-            receiver.recv_timeout(PATIENCE).expect("fires").expect("succeeds");
+            receiver.recv_timeout(TIMEOUT).expect("fires").expect("succeeds");
         }
     }
 
@@ -174,24 +174,24 @@ impl Run {
     }
 }
 
-/// Stands where the store was while it is opened again.
+/// Placeholder for the store while it is being reopened.
 struct Closed;
 
 impl LogStore for Closed {
-    fn append(&self, _: ReplicaId, _: Vec<LogRecord>, _: crate::Done) {}
-    fn save_vote(&self, _: ReplicaId, _: Bytes, _: crate::Done) {}
+    fn append(&self, _: ReplicaId, _: Vec<LogRecord>, _: crate::WriteCallback) {}
+    fn save_vote(&self, _: ReplicaId, _: Bytes, _: crate::WriteCallback) {}
     fn save_committed(&self, _: ReplicaId, _: Bytes) {}
-    fn truncate_after(&self, _: ReplicaId, _: Option<u64>, _: crate::Done) {}
-    fn purge(&self, _: ReplicaId, _: u64, _: Bytes, _: crate::Done) {}
-    fn remove(&self, _: ReplicaId, _: crate::Done) {}
+    fn truncate_after(&self, _: ReplicaId, _: Option<u64>, _: crate::WriteCallback) {}
+    fn purge(&self, _: ReplicaId, _: u64, _: Bytes, _: crate::WriteCallback) {}
+    fn remove(&self, _: ReplicaId, _: crate::WriteCallback) {}
     fn read(&self, _: ReplicaId, _: std::ops::Range<u64>, _: usize) -> std::io::Result<Vec<LogRecord>> {
-        Err(crate::misuse("closed"))
+        Err(crate::invalid_input("closed"))
     }
     fn state(&self, _: ReplicaId) -> std::io::Result<crate::LogState> {
-        Err(crate::misuse("closed"))
+        Err(crate::invalid_input("closed"))
     }
     fn replicas(&self) -> std::io::Result<Vec<ReplicaId>> {
-        Err(crate::misuse("closed"))
+        Err(crate::invalid_input("closed"))
     }
     fn size_bytes(&self, _: ReplicaId) -> u64 {
         0

@@ -1,4 +1,4 @@
-//! What a partition store must do.
+//! Conformance cases for [`PartitionStore`].
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,14 +9,14 @@ use machine::{Change, View};
 use types::{PartitionId, ReplicaId};
 
 use super::Fixture;
-use crate::{Applied, Checkpoint, Incoming, PartitionStore};
+use crate::{AppliedPosition, Checkpoint, IncomingCheckpoint, PartitionStore};
 
 const P: PartitionId = PartitionId(3);
 const R: ReplicaId = ReplicaId(7);
 const S: ReplicaId = ReplicaId(8);
 
-fn at(index: u64) -> Applied {
-    Applied {
+fn at(index: u64) -> AppliedPosition {
+    AppliedPosition {
         log_id: Bytes::from(format!("log {index}")),
         membership: Bytes::from(format!("members {index}")),
     }
@@ -40,7 +40,7 @@ fn delete(number: u64) -> Change {
     }
 }
 
-/// Commit number `index`: writes its own key, overwrites a shared one.
+/// Makes commit number `index`, which writes its own key and overwrites a shared one.
 fn commit(store: &dyn PartitionStore, index: u64) {
     let changes = [
         put(index, &format!("value {index}")),
@@ -59,11 +59,11 @@ fn dump(view: &dyn View) -> BTreeMap<Bytes, Bytes> {
     found
 }
 
-fn keys(view: &dyn View, from: &[u8], to: &[u8], reverse: bool, most: usize) -> Vec<Bytes> {
+fn keys(view: &dyn View, from: &[u8], to: &[u8], reverse: bool, limit: usize) -> Vec<Bytes> {
     let mut found = Vec::new();
     view.scan(from, to, reverse, &mut |key, _| {
         found.push(Bytes::copy_from_slice(key));
-        if found.len() == most {
+        if found.len() == limit {
             ControlFlow::Break(())
         } else {
             ControlFlow::Continue(())
@@ -84,7 +84,7 @@ fn after(index: u64) -> BTreeMap<Bytes, Bytes> {
     expected
 }
 
-fn copy(from: &dyn Checkpoint, into: &mut dyn Incoming) -> io::Result<()> {
+fn copy(from: &dyn Checkpoint, into: &mut dyn IncomingCheckpoint) -> io::Result<()> {
     for file in from.files() {
         let mut offset = 0;
         loop {
@@ -186,7 +186,7 @@ pub(super) fn points_do_not_change(fixture: &mut dyn Fixture) {
     assert_eq!(dump(&*points[4].1), after(5));
 }
 
-pub(super) fn data_and_position_are_one(fixture: &mut dyn Fixture) {
+pub(super) fn data_and_position_are_atomic(fixture: &mut dyn Fixture) {
     for round in 0..3 {
         let stores = fixture.stores().expect("opens");
         let store = stores.open(P, R).expect("opens");
@@ -222,7 +222,7 @@ pub(super) fn crash_loses_a_suffix(fixture: &mut dyn Fixture) {
         assert_eq!(
             dump(&*store.latest()),
             after(index),
-            "data goes with the position"
+            "the data must match the applied position"
         );
     }
 }
@@ -230,75 +230,75 @@ pub(super) fn crash_loses_a_suffix(fixture: &mut dyn Fixture) {
 pub(super) fn checkpoint_installs_elsewhere(fixture: &mut dyn Fixture) {
     let stores = fixture.stores().expect("opens");
     let source = stores.open(P, R).expect("opens");
-    assert!(source.checkpoint().is_err(), "nothing to freeze");
+    assert!(source.checkpoint().is_err(), "nothing to checkpoint");
     for index in 1..=30 {
         commit(&*source, index);
     }
-    let frozen = source.checkpoint().expect("freezes");
+    let checkpoint = source.checkpoint().expect("checkpoints");
     for index in 31..=40 {
         commit(&*source, index);
     }
     source.flush().expect("flushes");
-    assert_eq!(frozen.applied(), at(30));
-    assert_eq!(dump(&*frozen.view()), after(30), "what came later is not in it");
-    assert!(frozen.files().is_sorted_by(|a, b| a.name < b.name));
-    assert!(frozen.read("no such file", 0, 10).is_err());
+    assert_eq!(checkpoint.applied(), at(30));
+    assert_eq!(dump(&*checkpoint.view()), after(30), "later commits are excluded");
+    assert!(checkpoint.files().is_sorted_by(|a, b| a.name < b.name));
+    assert!(checkpoint.read("no such file", 0, 10).is_err());
 
     let target = stores.open(P, S).expect("opens");
     commit(&*target, 1);
     let old = target.point();
-    let mut incoming = target.receive().expect("begins");
-    copy(&*frozen, &mut *incoming).expect("copies");
+    let mut incoming = target.receive().expect("receives");
+    copy(&*checkpoint, &mut *incoming).expect("copies");
     assert!(incoming.view().is_err(), "not finished");
-    assert_eq!(incoming.finish().expect("is whole"), at(30));
+    assert_eq!(incoming.finish().expect("is intact"), at(30));
     assert_eq!(dump(&*incoming.view().expect("finished")), after(30));
     target.install(incoming).expect("installs");
     assert_eq!(target.applied().expect("readable"), Some(at(30)));
     assert_eq!(dump(&*target.latest()), after(30));
-    assert_eq!(dump(&*old), after(1), "a point survives an install");
+    assert_eq!(dump(&*old), after(1), "a view survives an install");
     drop(old);
     commit(&*target, 31);
     target.flush().expect("flushes");
 
-    // Its own checkpoint takes it back; dropping one that was not installed changes nothing.
-    let mut incoming = target.receive().expect("begins");
-    copy(&*frozen, &mut *incoming).expect("copies");
+    // Dropping a checkpoint that was received but not installed changes nothing.
+    let mut incoming = target.receive().expect("receives");
+    copy(&*checkpoint, &mut *incoming).expect("copies");
     drop(incoming);
     assert_eq!(dump(&*target.latest()), after(31));
-    let mut unfinished = target.receive().expect("begins");
-    copy(&*frozen, &mut *unfinished).expect("copies");
+    let mut unfinished = target.receive().expect("receives");
+    copy(&*checkpoint, &mut *unfinished).expect("copies");
     assert!(target.install(unfinished).is_err(), "not finished");
-    let mut foreign = source.receive().expect("begins");
-    copy(&*frozen, &mut *foreign).expect("copies");
-    foreign.finish().expect("is whole");
-    assert!(target.install(foreign).is_err(), "received by another");
-    drop((frozen, source, target));
+    let mut foreign = source.receive().expect("receives");
+    copy(&*checkpoint, &mut *foreign).expect("copies");
+    foreign.finish().expect("is intact");
+    assert!(target.install(foreign).is_err(), "received by another store");
+    drop((checkpoint, source, target));
     fixture.crash();
     let stores = fixture.stores().expect("opens after a crash");
     assert_eq!(dump(&*stores.open(P, S).expect("opens").latest()), after(31));
     assert_eq!(dump(&*stores.open(P, R).expect("opens").latest()), after(40));
 }
 
-pub(super) fn a_replica_begins_with_a_copy(fixture: &mut dyn Fixture) {
+pub(super) fn bootstraps_from_checkpoint(fixture: &mut dyn Fixture) {
     let stores = fixture.stores().expect("opens");
     let source = stores.open(P, R).expect("opens");
     (1..=30).for_each(|index| commit(&*source, index));
-    let frozen = source.checkpoint().expect("freezes");
-    let mut incoming = stores.receive(P, S).expect("begins");
-    copy(&*frozen, &mut *incoming).expect("copies");
-    assert_eq!(incoming.open().expect("is whole"), at(30));
+    let checkpoint = source.checkpoint().expect("checkpoints");
+    let mut incoming = stores.receive(P, S).expect("receives");
+    copy(&*checkpoint, &mut *incoming).expect("copies");
+    assert_eq!(incoming.open().expect("is intact"), at(30));
     assert_eq!(dump(&*incoming.view().expect("open")), after(30));
-    let begun = stores.found(P, S, incoming).expect("begins with it");
-    commit(&*begun, 31);
-    begun.flush().expect("flushes");
-    let mut foreign = stores.receive(PartitionId(9), S).expect("begins");
-    copy(&*frozen, &mut *foreign).expect("copies");
-    foreign.open().expect("is whole");
+    let bootstrapped = stores.bootstrap(P, S, incoming).expect("bootstraps");
+    commit(&*bootstrapped, 31);
+    bootstrapped.flush().expect("flushes");
+    let mut foreign = stores.receive(PartitionId(9), S).expect("receives");
+    copy(&*checkpoint, &mut *foreign).expect("copies");
+    foreign.open().expect("is intact");
     assert!(
-        stores.found(PartitionId(8), S, foreign).is_err(),
-        "received for another"
+        stores.bootstrap(PartitionId(8), S, foreign).is_err(),
+        "received for another partition"
     );
-    drop((frozen, source, begun, stores));
+    drop((checkpoint, source, bootstrapped, stores));
     fixture.crash();
     let stores = fixture.stores().expect("opens after a crash");
     assert_eq!(dump(&*stores.open(P, S).expect("opens").latest()), after(31));
@@ -308,20 +308,23 @@ pub(super) fn a_capture_installs_elsewhere(fixture: &mut dyn Fixture) {
     for (partition, small_bytes) in [(PartitionId(1), 100), (PartitionId(2), 1 << 20)] {
         let stores = fixture.stores().expect("opens");
         let source = stores.open(partition, R).expect("opens");
-        assert!(source.capture(small_bytes).is_err(), "nothing to freeze");
+        assert!(source.capture(small_bytes).is_err(), "nothing to checkpoint");
         source.commit(&[put(99, "goes")], &at(0)).expect("commits");
         (1..=20).for_each(|index| commit(&*source, index));
         source.flush().expect("flushes");
         source.commit(&[delete(99)], &at(20)).expect("commits");
         (21..=30).for_each(|index| commit(&*source, index));
-        let frozen = source.capture(small_bytes).expect("freezes");
+        let checkpoint = source.capture(small_bytes).expect("checkpoints");
         commit(&*source, 31);
-        assert_eq!((frozen.applied(), dump(&*frozen.view())), (at(30), after(30)));
+        assert_eq!(
+            (checkpoint.applied(), dump(&*checkpoint.view())),
+            (at(30), after(30))
+        );
         let target = stores.open(partition, S).expect("opens");
-        let mut incoming = target.receive().expect("begins");
-        copy(&*frozen, &mut *incoming).expect("copies");
-        assert_eq!(incoming.open().expect("is whole"), at(30));
-        assert_eq!(incoming.finish().expect("is whole"), at(30));
+        let mut incoming = target.receive().expect("receives");
+        copy(&*checkpoint, &mut *incoming).expect("copies");
+        assert_eq!(incoming.open().expect("is intact"), at(30));
+        assert_eq!(incoming.finish().expect("is intact"), at(30));
         target.install(incoming).expect("installs");
         fixture.crash();
         let stores = fixture.stores().expect("opens after a crash");
@@ -331,26 +334,26 @@ pub(super) fn a_capture_installs_elsewhere(fixture: &mut dyn Fixture) {
     }
 }
 
-pub(super) fn bad_copies_are_refused(fixture: &mut dyn Fixture) {
+pub(super) fn bad_checkpoints_are_rejected(fixture: &mut dyn Fixture) {
     let stores = fixture.stores().expect("opens");
     let source = stores.open(P, R).expect("opens");
     (1..=200).for_each(|index| commit(&*source, index));
     let target = stores.open(P, S).expect("opens");
     assert!(
-        target.receive().expect("begins").finish().is_err(),
+        target.receive().expect("receives").finish().is_err(),
         "nothing was received"
     );
-    check_refused(&*source.checkpoint().expect("freezes"), &*target);
-    check_refused(&*source.capture(1 << 20).expect("freezes"), &*target);
+    check_rejected(&*source.checkpoint().expect("checkpoints"), &*target);
+    check_rejected(&*source.capture(1 << 20).expect("checkpoints"), &*target);
 }
 
-fn check_refused(frozen: &dyn Checkpoint, target: &dyn PartitionStore) {
-    for bad in frozen.files() {
+fn check_rejected(checkpoint: &dyn Checkpoint, target: &dyn PartitionStore) {
+    for bad in checkpoint.files() {
         for fault in ["missing", "short", "flipped"] {
-            let mut incoming = target.receive().expect("begins");
-            for file in frozen.files() {
+            let mut incoming = target.receive().expect("receives");
+            for file in checkpoint.files() {
                 let size = usize::try_from(file.size_bytes).expect("small");
-                let mut data = frozen.read(&file.name, 0, size).expect("readable").to_vec();
+                let mut data = checkpoint.read(&file.name, 0, size).expect("readable").to_vec();
                 if file.name == bad.name {
                     match fault {
                         "missing" => continue,
@@ -372,10 +375,10 @@ fn check_refused(frozen: &dyn Checkpoint, target: &dyn PartitionStore) {
     assert_eq!(target.applied().expect("readable"), None);
 }
 
-pub(super) fn foreign_names_are_refused(fixture: &mut dyn Fixture) {
+pub(super) fn invalid_names_are_rejected(fixture: &mut dyn Fixture) {
     let stores = fixture.stores().expect("opens");
     let store = stores.open(P, R).expect("opens");
-    let mut incoming = store.receive().expect("begins");
+    let mut incoming = store.receive().expect("receives");
     for name in [
         "../escape.sst",
         "/etc/escape.sst",
@@ -410,7 +413,7 @@ pub(super) fn opens_once_lists_removes(fixture: &mut dyn Fixture) {
     assert!(stores.free_bytes().expect("readable") > 0);
     drop(first);
     stores.remove(P, R).expect("removes");
-    stores.remove(P, R).expect("again, with nothing there");
+    stores.remove(P, R).expect("removal is idempotent");
     assert_eq!(stores.list().expect("readable"), vec![(PartitionId(0), S)]);
     let first = stores.open(P, R).expect("opens a new one");
     assert_eq!(first.applied().expect("readable"), None);
@@ -423,7 +426,7 @@ pub(super) fn opens_once_lists_removes(fixture: &mut dyn Fixture) {
     );
 }
 
-pub(super) fn partitions_are_apart(fixture: &mut dyn Fixture) {
+pub(super) fn partitions_are_isolated(fixture: &mut dyn Fixture) {
     let stores = fixture.stores().expect("opens");
     let open: Vec<_> = (0..4)
         .map(|p| {

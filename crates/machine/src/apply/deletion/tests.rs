@@ -1,10 +1,11 @@
-//! Whatever state a key space is in, it can be deleted: nothing is left, nobody is served, and others notice nothing.
+//! Tests that a key space in any state can be deleted: its records are removed, requests are rejected, and
+//! other key spaces are unaffected.
 
 use types::NamespaceId;
 
 use super::*;
 use crate::command::*;
-use crate::query::{Ask, Told};
+use crate::query::{QueryKind, QueryResult};
 use crate::record::{kv, state};
 use crate::testing::{Replica, SPACE, command, put, refusal_of};
 
@@ -14,7 +15,7 @@ const OTHER: Space = Space {
     namespace: NamespaceId(SPACE.namespace.0 + 1),
 };
 
-fn of_session(seq: u64, body: Body) -> Command {
+fn in_session(seq: u64, body: Body) -> Command {
     Command {
         client_id: CLIENT,
         seq,
@@ -26,20 +27,20 @@ fn spaces(replica: &Replica) -> Vec<Space> {
     state::namespaces_in(&replica.view).expect("memory never fails")
 }
 
-/// Keys with history, some of them on a lease, and a session that has written one.
+/// A key space with history, leased keys, and a session that has written a key.
 fn used() -> Replica {
     let mut replica = Replica::default();
     replica.reply(command(OTHER, put("a", "other", 0)));
-    replica.done(Body::LeaseGrant(LeaseGrant { id: 7, ttl_s: 60 }));
+    replica.execute(Body::LeaseGrant(LeaseGrant { id: 7, ttl_s: 60 }));
     for key in 0..10 {
-        replica.done(put(&format!("k{}", key % 4), "v", if key < 5 { 7 } else { 0 }));
+        replica.execute(put(&format!("k{}", key % 4), "v", if key < 5 { 7 } else { 0 }));
     }
-    replica.reply(of_session(0, Body::SessionOpen(SessionOpen {})));
-    replica.reply(of_session(1, put("s", "v", 0)));
+    replica.reply(in_session(0, Body::SessionOpen(SessionOpen {})));
+    replica.reply(in_session(1, put("s", "v", 0)));
     replica
 }
 
-/// Half of a key space that is being filled.
+/// A key space with an unfinished restore.
 fn half_restored() -> Replica {
     let mut replica = Replica::default();
     replica.reply(command(OTHER, put("a", "other", 0)));
@@ -52,7 +53,7 @@ fn half_restored() -> Replica {
         RestoreStep::Begin(RestoreBegin { revision: 5 }),
         RestoreStep::Fill(RestoreFill {
             leases: vec![lease],
-            pairs: Vec::new(),
+            records: Vec::new(),
         }),
     ];
     for (number, step) in (0..).zip(steps) {
@@ -76,7 +77,7 @@ fn assert_closed(replica: &mut Replica) {
         put("late", "v", 0),
         Body::LeaseKeepAlive(LeaseId { id: 7 }),
         Body::NamespaceConfigure(NamespaceSettings::default()),
-        Body::SessionExpire(SessionExpire { silent_since_ms: 1 }),
+        Body::SessionExpire(SessionExpire { idle_since_ms: 1 }),
         Body::Restore(begin),
     ] {
         assert_eq!(
@@ -90,15 +91,18 @@ fn assert_closed(replica: &mut Replica) {
         (1, put("s", "v", 0)),
         (2, put("s", "v", 0)),
     ] {
-        let told = replica.reply(of_session(seq, body)).done.expect("always done");
-        assert_eq!(refusal_of(&told), Some(RefusalKind::NotFound));
+        let result = replica
+            .reply(in_session(seq, body))
+            .result
+            .expect("a reply has a result");
+        assert_eq!(refusal_of(&result), Some(RefusalKind::NotFound));
     }
-    let told = replica.ask(Ask::Namespace(Empty {}));
-    assert!(matches!(told, Told::Refused(refusal) if refusal.kind() == RefusalKind::NotFound));
+    let result = replica.query(QueryKind::Namespace(Empty {}));
+    assert!(matches!(result, QueryResult::Refused(refusal) if refusal.kind() == RefusalKind::NotFound));
 }
 
 #[test]
-fn a_key_space_is_closed_at_once_and_emptied_in_steps() {
+fn deletion_closes_immediately_and_cleans_up_in_steps() {
     for mut replica in [used(), half_restored(), Replica::default()] {
         let others = spaces(&replica).contains(&OTHER);
         for _ in 0..2 {
@@ -107,26 +111,22 @@ fn a_key_space_is_closed_at_once_and_emptied_in_steps() {
         }
         assert_eq!(kv::compaction_pending(&replica.view), Ok(vec![SPACE]));
         let mut steps = 0;
-        while let Done::Step(StepDone {
+        while let CommandResult::Step(StepResult {
             remaining: true,
             removed,
-        }) = replica.done(Body::CompactStep(CompactStep { records: 3 }))
+        }) = replica.execute(Body::CompactStep(CompactStep { records: 3 }))
         {
             assert!((1..=3).contains(&removed), "{removed} in one step");
             assert_closed(&mut replica);
             steps += 1;
-            assert!(steps < 100, "it never ends");
+            assert!(steps < 100, "cleanup does not terminate");
         }
         assert_eq!(spaces(&replica), if others { vec![OTHER] } else { vec![] });
         assert_eq!(state::read(&replica.view).expect("readable").sessions, 0);
-        assert_eq!(
-            replica.refusal(Body::NamespaceDelete(Empty {})),
-            None,
-            "told again"
-        );
+        assert_eq!(replica.refusal(Body::NamespaceDelete(Empty {})), None, "a retry");
         assert_closed(&mut replica);
         assert_eq!(kv::compaction_pending(&replica.view), Ok(vec![]));
         let other = replica.reply(command(OTHER, put("a", "goes on", 0)));
-        assert!(matches!(other.done, Some(Done::Put(_))), "{other:?}");
+        assert!(matches!(other.result, Some(CommandResult::Put(_))), "{other:?}");
     }
 }

@@ -1,40 +1,44 @@
-//! Hosts: one for each data directory of an agent, and one of each name.
+//! Host registration. Each agent data directory is one host, and host names are unique.
+//!
+//! Do not reword the refusal messages: sessions cache them (see [`mod@crate::apply`]).
 
 use types::limits;
 
-use super::super::{Stop, refusal, refusal_at};
+use super::super::{CommandError, refusal, refusal_with_detail};
 use super::Edit;
-use crate::outcome::{Allocated, Done, Empty, RefusalKind};
+use crate::command::BOUNDED_RANGES_FORMAT;
+use crate::outcome::{Allocated, CommandResult, Empty, RefusalKind};
 use crate::record::Space;
 use crate::record::key::{self, Kind};
 use crate::record::meta::{self as records, Host, PutHost, RemoveHost, SetHostLeaving};
 
 impl Edit<'_, '_> {
-    pub(super) fn put_host(&mut self, request: &PutHost) -> Result<Done, Stop> {
-        let wanted = &request.host;
-        if wanted.uid == 0 || records::fault_of_name(&wanted.name).is_some() {
+    pub(super) fn put_host(&mut self, request: &PutHost) -> Result<CommandResult, CommandError> {
+        let requested = &request.host;
+        if requested.uid == 0 || records::name_error(&requested.name).is_some() {
             let text =
                 "a host has a name of letters, digits, dots, dashes and underscores, and a data directory";
             return Err(refusal(RefusalKind::Invalid, text).into());
         }
         let hosts = records::hosts(&self.context.overlay)?;
-        let known = hosts.iter().find(|host| host.uid == wanted.uid);
+        let existing = hosts.iter().find(|host| host.uid == requested.uid);
         let other = hosts
             .iter()
-            .find(|host| host.uid != wanted.uid && host.name == wanted.name);
+            .find(|host| host.uid != requested.uid && host.name == requested.name);
         if let Some(other) = other {
             if !request.replace {
                 let text = format!(
                     "host {} is another one, with a data directory of its own",
                     other.name
                 );
-                return Err(refusal_at(RefusalKind::AlreadyExists, text, other.id as i64).into());
+                return Err(refusal_with_detail(RefusalKind::AlreadyExists, text, other.id as i64).into());
             }
-            self.forget_host(other.id)?;
+            self.delete_host(other.id)?;
         }
-        let (id, leaving) = match known {
-            Some(known) => (known.id, known.leaving),
-            None if hosts.len() >= limits::HOSTS => {
+        let replaces = other.is_some() && self.context.state.format >= BOUNDED_RANGES_FORMAT;
+        let (id, leaving) = match existing {
+            Some(existing) => (existing.id, existing.leaving),
+            None if !replaces && hosts.len() >= limits::HOSTS => {
                 let text = format!("the cluster has {} hosts, the limit", limits::HOSTS);
                 return Err(refusal(RefusalKind::LimitReached, text).into());
             }
@@ -46,16 +50,16 @@ impl Edit<'_, '_> {
         let host = Host {
             id,
             leaving,
-            ..wanted.clone()
+            ..requested.clone()
         };
-        if known != Some(&host) {
+        if existing != Some(&host) {
             self.put(Kind::Host, id, &host)?;
             self.changed();
         }
-        Ok(Done::Allocated(Allocated { id, generation: 0 }))
+        Ok(CommandResult::Allocated(Allocated { id, generation: 0 }))
     }
 
-    fn forget_host(&mut self, id: u64) -> Result<(), Stop> {
+    fn delete_host(&mut self, id: u64) -> Result<(), CommandError> {
         self.context
             .overlay
             .remove(key::number(Space::PARTITION, Kind::Host, id))?;
@@ -63,15 +67,18 @@ impl Edit<'_, '_> {
         Ok(())
     }
 
-    pub(super) fn remove_host(&mut self, request: &RemoveHost) -> Result<Done, Stop> {
-        // Told again, it is gone already.
+    pub(super) fn remove_host(&mut self, request: &RemoveHost) -> Result<CommandResult, CommandError> {
+        // Idempotent: a retry finds the host already removed.
         if records::host(&self.context.overlay, request.host)?.is_some() {
-            self.forget_host(request.host)?;
+            self.delete_host(request.host)?;
         }
-        Ok(Done::Empty(Empty {}))
+        Ok(CommandResult::Empty(Empty {}))
     }
 
-    pub(super) fn set_host_leaving(&mut self, request: &SetHostLeaving) -> Result<Done, Stop> {
+    pub(super) fn set_host_leaving(
+        &mut self,
+        request: &SetHostLeaving,
+    ) -> Result<CommandResult, CommandError> {
         let Some(mut host) = records::host(&self.context.overlay, request.host)? else {
             let text = format!("there is no host {}", request.host);
             return Err(refusal(RefusalKind::NotFound, text).into());
@@ -81,6 +88,6 @@ impl Edit<'_, '_> {
             self.put(Kind::Host, host.id, &host)?;
             self.changed();
         }
-        Ok(Done::Empty(Empty {}))
+        Ok(CommandResult::Empty(Empty {}))
     }
 }

@@ -1,29 +1,31 @@
-//! Namespaces: names are unique, numbers are never used again.
+//! Namespace creation, update and deletion. Names are unique and ids are never reused.
+//!
+//! Do not reword the refusal messages: sessions cache them (see [`mod@crate::apply`]).
 
 use types::limits;
 
-use super::super::{Stop, refusal, refusal_at};
+use super::super::{CommandError, refusal, refusal_with_detail};
 use super::Edit;
 use crate::command::NamespaceSettings;
-use crate::outcome::{Allocated, Done, Refusal, RefusalKind};
+use crate::outcome::{Allocated, CommandResult, Refusal, RefusalKind};
 use crate::record::Space;
 use crate::record::key::{self, Kind};
 use crate::record::meta::{self as records, DEFAULT_NAMESPACE, DeleteNamespace, Namespace};
 use crate::record::snapshot::{self, PutSchedule};
 
 impl Edit<'_, '_> {
-    pub(super) fn put_namespace(&mut self, request: &Namespace) -> Result<Done, Stop> {
+    pub(super) fn put_namespace(&mut self, request: &Namespace) -> Result<CommandResult, CommandError> {
         if request.id == 0 {
             return self.create_namespace(request);
         }
-        let known = records::namespace(&self.context.overlay, request.id)?;
+        let existing = records::namespace(&self.context.overlay, request.id)?;
         let missing = || {
             refusal(
                 RefusalKind::NotFound,
                 format!("there is no namespace {}", request.id),
             )
         };
-        let mut namespace = known.ok_or_else(missing)?;
+        let mut namespace = existing.ok_or_else(missing)?;
         if !request.name.is_empty() && request.name != namespace.name {
             return Err(refusal(RefusalKind::Invalid, "a namespace cannot be renamed").into());
         }
@@ -32,7 +34,7 @@ impl Edit<'_, '_> {
                 "namespace {} is at generation {}",
                 namespace.name, namespace.generation
             );
-            return Err(refusal_at(RefusalKind::Stale, text, namespace.generation as i64).into());
+            return Err(refusal_with_detail(RefusalKind::Stale, text, namespace.generation as i64).into());
         }
         check_settings(request.settings.as_ref())?;
         if namespace.settings != request.settings {
@@ -41,31 +43,31 @@ impl Edit<'_, '_> {
             self.put(Kind::NamespaceEntry, u64::from(namespace.id), &namespace)?;
             self.changed();
         }
-        Ok(Done::Allocated(Allocated {
+        Ok(CommandResult::Allocated(Allocated {
             id: u64::from(namespace.id),
             generation: namespace.generation,
         }))
     }
 
-    fn create_namespace(&mut self, request: &Namespace) -> Result<Done, Stop> {
+    fn create_namespace(&mut self, request: &Namespace) -> Result<CommandResult, CommandError> {
         let name = &request.name;
         let (namespace, service) = records::service_of(name).unzip();
         for part in [namespace.unwrap_or(name)].into_iter().chain(service) {
-            if let Some(fault) = records::fault_of_name(part) {
-                return Err(refusal(RefusalKind::Invalid, fault).into());
+            if let Some(error) = records::name_error(part) {
+                return Err(refusal(RefusalKind::Invalid, error).into());
             }
         }
         check_settings(request.settings.as_ref())?;
         let namespaces = records::namespaces(&self.context.overlay)?;
-        if let Some(home) = namespace
-            && !namespaces.iter().any(|known| known.name == home)
+        if let Some(parent) = namespace
+            && !namespaces.iter().any(|existing| existing.name == parent)
         {
-            let text = format!("namespace {home} does not exist");
+            let text = format!("namespace {parent} does not exist");
             return Err(refusal(RefusalKind::NotFound, text).into());
         }
-        if let Some(known) = namespaces.iter().find(|known| known.name == *name) {
+        if let Some(existing) = namespaces.iter().find(|existing| existing.name == *name) {
             let text = format!("namespace {name} exists");
-            return Err(refusal_at(RefusalKind::AlreadyExists, text, i64::from(known.id)).into());
+            return Err(refusal_with_detail(RefusalKind::AlreadyExists, text, i64::from(existing.id)).into());
         }
         if namespaces.len() >= limits::NAMESPACES as usize {
             let text = format!("the cluster has {} namespaces, the limit", limits::NAMESPACES);
@@ -80,13 +82,16 @@ impl Edit<'_, '_> {
         };
         self.put(Kind::NamespaceEntry, u64::from(id), &namespace)?;
         self.changed();
-        Ok(Done::Allocated(Allocated {
+        Ok(CommandResult::Allocated(Allocated {
             id: u64::from(id),
             generation: 1,
         }))
     }
 
-    pub(super) fn delete_namespace(&mut self, request: &DeleteNamespace) -> Result<Done, Stop> {
+    pub(super) fn delete_namespace(
+        &mut self,
+        request: &DeleteNamespace,
+    ) -> Result<CommandResult, CommandError> {
         let name = &request.name;
         if name == DEFAULT_NAMESPACE {
             let text =
@@ -94,31 +99,33 @@ impl Edit<'_, '_> {
             return Err(refusal(RefusalKind::Invalid, text).into());
         }
         let namespaces = records::namespaces(&self.context.overlay)?;
-        let is_of =
-            |known: &&Namespace| records::service_of(&known.name).is_some_and(|(home, _)| home == name);
-        if let Some(service) = namespaces.iter().find(is_of) {
+        let is_child = |existing: &&Namespace| {
+            records::service_of(&existing.name).is_some_and(|(parent, _)| parent == name)
+        };
+        if let Some(service) = namespaces.iter().find(is_child) {
             let text = format!("namespace {name} has services: delete {} first", service.name);
             return Err(refusal(RefusalKind::Stale, text).into());
         }
-        let Some(known) = namespaces.into_iter().find(|known| known.name == *name) else {
+        let Some(existing) = namespaces.into_iter().find(|existing| existing.name == *name) else {
             let text = format!("namespace {name} does not exist");
             return Err(refusal(RefusalKind::NotFound, text).into());
         };
-        // While it is there: a schedule of nothing cannot be named any more.
-        let unscheduled = snapshot::Change::PutSchedule(PutSchedule {
-            namespace: known.id,
+        // Remove the schedule first, because `PutSchedule` requires the namespace to exist.
+        let remove_schedule = snapshot::Change::PutSchedule(PutSchedule {
+            namespace: existing.id,
             ..PutSchedule::default()
         });
         self.snapshots(&snapshot::Command {
-            change: Some(unscheduled),
+            change: Some(remove_schedule),
         })?;
-        let id = u64::from(known.id);
+        let id = u64::from(existing.id);
         let entry = key::number(Space::PARTITION, Kind::NamespaceEntry, id);
         self.context.overlay.remove(entry)?;
+        self.cluster.alarms.retain(|alarm| alarm.namespace != existing.id);
         self.changed();
-        Ok(Done::Allocated(Allocated {
+        Ok(CommandResult::Allocated(Allocated {
             id,
-            generation: known.generation,
+            generation: existing.generation,
         }))
     }
 }

@@ -1,29 +1,32 @@
-//! Nodes: admitted once per data directory, removed for ever.
+//! Node membership. Each data directory is admitted once, and removal is permanent.
+//!
+//! Do not reword the refusal messages: sessions cache them (see [`mod@crate::apply`]).
 
 use types::limits;
 
-use super::super::{Stop, refusal, refusal_at};
+use super::super::{CommandError, refusal, refusal_with_detail};
 use super::Edit;
-use crate::outcome::{Allocated, Done, Empty, Refusal, RefusalKind};
+use crate::outcome::{Allocated, CommandResult, Empty, Refusal, RefusalKind};
 use crate::record::key::Kind;
 use crate::record::meta::{self as records, Node, NodeRef, NodeState, Partition, SetNodeState};
 
-/// At the address that the cluster knows, it is the known node with another directory; elsewhere, another node.
-fn other_incarnation(known: &Node, request: &Node) -> Refusal {
-    let id = known.id;
-    let text = if request.peer_address == known.peer_address {
+/// The refusal for a node id that belongs to another incarnation. The same peer address suggests a wiped data
+/// directory, and a different address a second node that reuses the id.
+fn other_incarnation(existing: &Node, request: &Node) -> Refusal {
+    let id = existing.id;
+    let text = if request.peer_address == existing.peer_address {
         format!("node id {id} belongs to another incarnation: the data directory of node {id} was wiped")
     } else {
         format!(
             "node id {id} belongs to another incarnation, at {}: it is reused by {}",
-            known.peer_address, request.peer_address
+            existing.peer_address, request.peer_address
         )
     };
     refusal(RefusalKind::AlreadyExists, text)
 }
 
 impl Edit<'_, '_> {
-    pub(super) fn admit(&mut self, request: &Node) -> Result<Done, Stop> {
+    pub(super) fn admit(&mut self, request: &Node) -> Result<CommandResult, CommandError> {
         if request.incarnation == 0 || request.id > u64::from(u32::MAX) {
             return Err(refusal(
                 RefusalKind::Invalid,
@@ -33,8 +36,8 @@ impl Edit<'_, '_> {
         }
         self.check_version(request)?;
         let nodes = records::nodes(&self.context.overlay)?;
-        if let Some(known) = nodes.iter().find(|node| node.incarnation == request.incarnation) {
-            return self.admit_again(known, request);
+        if let Some(existing) = nodes.iter().find(|node| node.incarnation == request.incarnation) {
+            return self.readmit(existing, request);
         }
         if let Some(other) = nodes.iter().find(|node| node.id == request.id) {
             return Err(match other.state() {
@@ -43,11 +46,11 @@ impl Edit<'_, '_> {
             }
             .into());
         }
-        let held = nodes
+        let members = nodes
             .iter()
             .filter(|node| node.state() != NodeState::Removed)
             .count();
-        if held >= limits::NODES {
+        if members >= limits::NODES {
             let text = format!("the cluster has {} nodes, the limit", limits::NODES);
             return Err(refusal(RefusalKind::LimitReached, text).into());
         }
@@ -68,37 +71,38 @@ impl Edit<'_, '_> {
         )?;
         self.join_meta(id)?;
         self.changed();
-        Ok(Done::Allocated(Allocated { id, generation: 1 }))
+        Ok(CommandResult::Allocated(Allocated { id, generation: 1 }))
     }
 
-    /// A node whose first admission it did not hear of, or that changed its addresses since.
-    fn admit_again(&mut self, known: &Node, request: &Node) -> Result<Done, Stop> {
-        if known.state() == NodeState::Removed {
-            return Err(refusal(RefusalKind::Stale, format!("node {} was removed", known.id)).into());
+    /// Readmits a known node, which missed the reply to its first admission or has changed its addresses.
+    fn readmit(&mut self, existing: &Node, request: &Node) -> Result<CommandResult, CommandError> {
+        if existing.state() == NodeState::Removed {
+            return Err(refusal(RefusalKind::Stale, format!("node {} was removed", existing.id)).into());
         }
-        if request.id != 0 && request.id != known.id {
-            let text = format!("this data directory is node {}, not {}", known.id, request.id);
-            return Err(refusal_at(RefusalKind::AlreadyExists, text, known.id as i64).into());
+        if request.id != 0 && request.id != existing.id {
+            let text = format!("this data directory is node {}, not {}", existing.id, request.id);
+            return Err(refusal_with_detail(RefusalKind::AlreadyExists, text, existing.id as i64).into());
         }
-        let boots = known.boots.max(request.boots);
+        let boots = existing.boots.max(request.boots);
         let node = Node {
-            id: known.id,
-            state: known.state,
+            id: existing.id,
+            state: existing.state,
             boots,
             ..request.clone()
         };
-        if node != *known {
+        if node != *existing {
             self.put(Kind::Node, node.id, &node)?;
             self.changed();
         }
-        Ok(Done::Allocated(Allocated {
-            id: known.id,
+        Ok(CommandResult::Allocated(Allocated {
+            id: existing.id,
             generation: 1,
         }))
     }
 
-    /// Every node follows the meta partition; the first few vote in it.
-    fn join_meta(&mut self, node: u64) -> Result<(), Stop> {
+    /// Gives a node a replica of the meta partition: a voter up to the replication factor, otherwise a
+    /// learner.
+    fn join_meta(&mut self, node: u64) -> Result<(), CommandError> {
         let mut partition = self.partition(0)?;
         let voters = partition.replicas.iter().filter(|replica| replica.voter).count();
         let replica = self.new_replica(node, voters < limits::REPLICATION_FACTOR, false);
@@ -107,34 +111,34 @@ impl Edit<'_, '_> {
         Ok(())
     }
 
-    pub(super) fn started(&mut self, request: &Node) -> Result<Done, Stop> {
-        let known = self.node(request.id)?;
-        if known.incarnation != request.incarnation {
-            return Err(other_incarnation(&known, request).into());
+    pub(super) fn started(&mut self, request: &Node) -> Result<CommandResult, CommandError> {
+        let existing = self.node(request.id)?;
+        if existing.incarnation != request.incarnation {
+            return Err(other_incarnation(&existing, request).into());
         }
-        if request.boots < known.boots {
+        if request.boots < existing.boots {
             let text = format!(
                 "node {} was started {} times, this copy {}",
-                known.id, known.boots, request.boots
+                existing.id, existing.boots, request.boots
             );
-            return Err(refusal_at(RefusalKind::Stale, text, known.boots as i64).into());
+            return Err(refusal_with_detail(RefusalKind::Stale, text, existing.boots as i64).into());
         }
         self.check_version(request)?;
         let mut node = Node {
-            state: known.state,
+            state: existing.state,
             ..request.clone()
         };
         if node.name.is_empty() {
-            node.name.clone_from(&known.name);
+            node.name.clone_from(&existing.name);
         }
-        if node != known {
+        if node != existing {
             self.put(Kind::Node, node.id, &node)?;
             self.changed();
         }
-        Ok(Done::Empty(Empty {}))
+        Ok(CommandResult::Empty(Empty {}))
     }
 
-    pub(super) fn set_state(&mut self, request: &SetNodeState) -> Result<Done, Stop> {
+    pub(super) fn set_state(&mut self, request: &SetNodeState) -> Result<CommandResult, CommandError> {
         let mut node = self.node(request.node)?;
         match request.state() {
             NodeState::Active | NodeState::Draining => {}
@@ -147,13 +151,13 @@ impl Edit<'_, '_> {
             self.put(Kind::Node, node.id, &node)?;
             self.changed();
         }
-        Ok(Done::Empty(Empty {}))
+        Ok(CommandResult::Empty(Empty {}))
     }
 
-    pub(super) fn remove_node(&mut self, request: &NodeRef) -> Result<Done, Stop> {
-        let known = records::node(&self.context.overlay, request.node)?;
-        if known.is_some_and(|node| node.state() == NodeState::Removed) {
-            return Ok(Done::Empty(Empty {}));
+    pub(super) fn remove_node(&mut self, request: &NodeRef) -> Result<CommandResult, CommandError> {
+        let existing = records::node(&self.context.overlay, request.node)?;
+        if existing.is_some_and(|node| node.state() == NodeState::Removed) {
+            return Ok(CommandResult::Empty(Empty {}));
         }
         let mut node = self.node(request.node)?;
         let partitions = records::partitions(&self.context.overlay)?;
@@ -163,11 +167,11 @@ impl Edit<'_, '_> {
                 "node {} still holds a replica of partition {}",
                 node.id, partition.id
             );
-            return Err(refusal_at(RefusalKind::Stale, text, i64::from(partition.id)).into());
+            return Err(refusal_with_detail(RefusalKind::Stale, text, i64::from(partition.id)).into());
         }
         node.set_state(NodeState::Removed);
         self.put(Kind::Node, node.id, &node)?;
         self.changed();
-        Ok(Done::Empty(Empty {}))
+        Ok(CommandResult::Empty(Empty {}))
     }
 }

@@ -1,64 +1,66 @@
-//! Where replicas are wanted; each change names the generation it was planned from.
+//! Desired replica placement. Each change carries the partition generation that it was planned from.
+//!
+//! Do not reword the refusal messages: sessions cache them (see [`mod@crate::apply`]).
 
-use super::super::{Stop, refusal, refusal_at};
+use super::super::{CommandError, refusal, refusal_with_detail};
 use super::Edit;
-use crate::outcome::{Allocated, Done, Refusal, RefusalKind};
+use crate::outcome::{Allocated, CommandResult, Empty, Refusal, RefusalKind};
 use crate::record::meta::{
-    self as records, AddReplica, MoveReplica, NodeState, Partition, RemoveReplica, SetVoter,
+    self as records, AddReplica, LeaderPin, MoveReplica, NodeState, Partition, RemoveReplica, SetVoter,
 };
 
 impl Edit<'_, '_> {
-    pub(super) fn add_replica(&mut self, request: &AddReplica) -> Result<Done, Stop> {
+    pub(super) fn add_replica(&mut self, request: &AddReplica) -> Result<CommandResult, CommandError> {
         let mut partition = self.partition_at(request.partition, request.generation)?;
         self.check_active(request.node)?;
-        if let Some(place) = place_on(&partition, request.node) {
-            let replica = partition.replicas[place].id;
+        if let Some(index) = index_on_node(&partition, request.node) {
+            let replica = partition.replicas[index].id;
             let text = format!(
                 "node {} holds replica {replica} of partition {}",
                 request.node, partition.id
             );
-            return Err(refusal_at(RefusalKind::AlreadyExists, text, replica as i64).into());
+            return Err(refusal_with_detail(RefusalKind::AlreadyExists, text, replica as i64).into());
         }
         let replica = self.new_replica(request.node, request.voter, false);
         let id = replica.id;
         partition.replicas.push(replica);
         let generation = self.put_partition(partition)?;
         self.changed();
-        Ok(Done::Allocated(Allocated { id, generation }))
+        Ok(CommandResult::Allocated(Allocated { id, generation }))
     }
 
-    pub(super) fn remove_replica(&mut self, request: &RemoveReplica) -> Result<Done, Stop> {
+    pub(super) fn remove_replica(&mut self, request: &RemoveReplica) -> Result<CommandResult, CommandError> {
         let mut partition = self.partition_at(request.partition, request.generation)?;
-        let place = place(&partition, request.replica)?;
-        if last_voter(&partition, place) {
+        let index = index_of(&partition, request.replica)?;
+        if is_last_voter(&partition, index) {
             return Err(refusal(
                 RefusalKind::Invalid,
                 "the last voter of a partition cannot be removed",
             )
             .into());
         }
-        let gone = partition.replicas.remove(place);
-        if let Some(heir) = partition
+        let removed = partition.replicas.remove(index);
+        if let Some(replacement) = partition
             .replicas
             .iter_mut()
-            .find(|other| other.replaces == gone.id)
+            .find(|other| other.replaces == removed.id)
         {
-            heir.replaces = gone.replaces;
+            replacement.replaces = removed.replaces;
         }
         let generation = self.put_partition(partition)?;
         self.changed();
-        Ok(Done::Allocated(Allocated {
+        Ok(CommandResult::Allocated(Allocated {
             id: request.replica,
             generation,
         }))
     }
 
-    pub(super) fn move_replica(&mut self, request: &MoveReplica) -> Result<Done, Stop> {
-        let known = self.partition_at(request.partition, request.generation)?;
-        let old = place_on(&known, request.from);
-        let new = place_on(&known, request.to);
-        self.check_move(&known, request, old, new)?;
-        let mut partition = known.clone();
+    pub(super) fn move_replica(&mut self, request: &MoveReplica) -> Result<CommandResult, CommandError> {
+        let existing = self.partition_at(request.partition, request.generation)?;
+        let old = index_on_node(&existing, request.from);
+        let new = index_on_node(&existing, request.to);
+        self.check_move(&existing, request, old, new)?;
+        let mut partition = existing.clone();
         let new = match new {
             Some(new) => new,
             None => {
@@ -71,30 +73,31 @@ impl Edit<'_, '_> {
         if let Some(old) = old {
             let leaving = &mut partition.replicas[old];
             if leaving.replaces == id {
-                // The way back of a move that has not ended.
+                // This reverses a move that is still in progress.
                 leaving.replaces = 0;
             }
             let (leaving, voter) = (leaving.id, leaving.voter);
-            let heir = &mut partition.replicas[new];
-            heir.replaces = leaving;
-            heir.voter |= voter;
+            let replacement = &mut partition.replicas[new];
+            replacement.replaces = leaving;
+            replacement.voter |= voter;
         }
-        let mut generation = known.generation;
-        if partition != known {
+        let mut generation = existing.generation;
+        if partition != existing {
             generation = self.put_partition(partition)?;
             self.changed();
         }
-        Ok(Done::Allocated(Allocated { id, generation }))
+        Ok(CommandResult::Allocated(Allocated { id, generation }))
     }
 
-    /// Invariant: nobody has two heirs, and no chain of them closes; so somebody always stays (`invariant::map`).
+    /// Invariant: a replica has at most one replacement, and replacements never form a cycle, so every chain
+    /// of moves ends in a replica that stays (`invariant::map`).
     fn check_move(
         &self,
         partition: &Partition,
         request: &MoveReplica,
         old: Option<usize>,
         new: Option<usize>,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), CommandError> {
         let (from, to) = (request.from, request.to);
         if partition.id == 0 || from == to {
             let text = "the meta partition stays on every node, and a move has two nodes";
@@ -103,8 +106,8 @@ impl Edit<'_, '_> {
         if records::node(&self.context.overlay, from)?.is_none() {
             return Err(refusal(RefusalKind::NotFound, format!("there is no node {from}")).into());
         }
-        let Some(old) = old.map(|place| &partition.replicas[place]) else {
-            // It is done, or there is nothing to do it with.
+        let Some(old) = old.map(|index| &partition.replicas[index]) else {
+            // The source has no replica: either the move is complete or there was nothing to move.
             return match new {
                 Some(_) => Ok(()),
                 None => Err(refusal(
@@ -119,20 +122,23 @@ impl Edit<'_, '_> {
             let text = format!("replica {replica} is moving to node {node}");
             Err(refusal(RefusalKind::Stale, text).into())
         };
-        if let Some(heir) = partition.heir(old.id).filter(|heir| heir.node != to) {
-            return busy(old.id, heir.node);
+        if let Some(replacement) = partition
+            .replacement_for(old.id)
+            .filter(|replacement| replacement.node != to)
+        {
+            return busy(old.id, replacement.node);
         }
-        let Some(new) = new.map(|place| &partition.replicas[place]) else {
+        let Some(new) = new.map(|index| &partition.replicas[index]) else {
             return Ok(());
         };
-        match partition.heir(new.id) {
-            Some(heir) if heir.id != old.id => busy(new.id, heir.node),
+        match partition.replacement_for(new.id) {
+            Some(replacement) if replacement.id != old.id => busy(new.id, replacement.node),
             _ if new.replaces != 0 && new.replaces != old.id => busy(new.replaces, to),
             _ => Ok(()),
         }
     }
 
-    fn check_active(&self, node: u64) -> Result<(), Stop> {
+    fn check_active(&self, node: u64) -> Result<(), CommandError> {
         match self.node(node)?.state() {
             NodeState::Active => Ok(()),
             NodeState::Draining | NodeState::Removed => {
@@ -141,10 +147,28 @@ impl Edit<'_, '_> {
         }
     }
 
-    pub(super) fn set_voter(&mut self, request: &SetVoter) -> Result<Done, Stop> {
+    pub(super) fn pin_leader(&mut self, pin: LeaderPin) -> Result<CommandResult, CommandError> {
+        let partition = self.partition(pin.partition)?;
+        if !index_on_node(&partition, pin.node).is_some_and(|index| partition.replicas[index].voter) {
+            let text = format!(
+                "node {} holds no voting replica of partition {}",
+                pin.node, pin.partition
+            );
+            return Err(refusal(RefusalKind::Invalid, text).into());
+        }
+        let pins = &mut self.cluster.leader_pins;
+        if !pins.contains(&pin) {
+            pins.retain(|other| other.partition != pin.partition);
+            pins.insert(pins.partition_point(|other| other.partition < pin.partition), pin);
+            self.changed();
+        }
+        Ok(CommandResult::Empty(Empty {}))
+    }
+
+    pub(super) fn set_voter(&mut self, request: &SetVoter) -> Result<CommandResult, CommandError> {
         let mut partition = self.partition_at(request.partition, request.generation)?;
-        let place = place(&partition, request.replica)?;
-        if !request.voter && last_voter(&partition, place) {
+        let index = index_of(&partition, request.replica)?;
+        if !request.voter && is_last_voter(&partition, index) {
             return Err(refusal(
                 RefusalKind::Invalid,
                 "the last voter of a partition must go on voting",
@@ -152,33 +176,36 @@ impl Edit<'_, '_> {
             .into());
         }
         let mut generation = partition.generation;
-        if partition.replicas[place].voter != request.voter {
-            partition.replicas[place].voter = request.voter;
+        if partition.replicas[index].voter != request.voter {
+            partition.replicas[index].voter = request.voter;
             generation = self.put_partition(partition)?;
             self.changed();
         }
-        Ok(Done::Allocated(Allocated {
+        Ok(CommandResult::Allocated(Allocated {
             id: request.replica,
             generation,
         }))
     }
 }
 
-/// Where the replica of a node stands among those of a partition.
-fn place_on(partition: &Partition, node: u64) -> Option<usize> {
+/// Index in `partition.replicas` of the replica on `node`.
+fn index_on_node(partition: &Partition, node: u64) -> Option<usize> {
     partition.replicas.iter().position(|replica| replica.node == node)
 }
 
-/// Where a replica stands among those of its partition.
-fn place(partition: &Partition, replica: u64) -> Result<usize, Refusal> {
-    let place = partition.replicas.iter().position(|known| known.id == replica);
-    place.ok_or_else(|| {
+/// Index in `partition.replicas` of the replica with this id.
+fn index_of(partition: &Partition, replica: u64) -> Result<usize, Refusal> {
+    let index = partition
+        .replicas
+        .iter()
+        .position(|existing| existing.id == replica);
+    index.ok_or_else(|| {
         let text = format!("partition {} has no replica {replica}", partition.id);
         refusal(RefusalKind::NotFound, text)
     })
 }
 
-fn last_voter(partition: &Partition, place: usize) -> bool {
+fn is_last_voter(partition: &Partition, index: usize) -> bool {
     let voters = partition.replicas.iter().filter(|replica| replica.voter).count();
-    voters == 1 && partition.replicas[place].voter
+    voters == 1 && partition.replicas[index].voter
 }

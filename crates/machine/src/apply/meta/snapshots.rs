@@ -1,7 +1,10 @@
-//! Snapshot jobs: begun, called off, published, forgotten; and their schedules. What becomes of single partitions is in
-//! `tasks`.
+//! The lifecycle of snapshot jobs: start, cancel, publish and delete. `tasks` handles individual partitions
+//! and `schedules` handles schedules.
 //!
-//! Must never: raise the map's revision. Progress would wake everybody who watches the map.
+//! These commands must never increment the map's revision, or job progress would wake every watcher of the
+//! map.
+//!
+//! Do not reword the refusal messages: sessions cache them (see [`mod@crate::apply`]).
 
 use std::collections::BTreeMap;
 
@@ -9,14 +12,14 @@ use bytes::Bytes;
 use types::epoch::SNAPSHOT_JOBS_SINCE;
 use types::limits;
 
-use super::super::{Context, Stop, refusal, refusal_at};
+use super::super::{CommandError, Context, refusal, refusal_with_detail};
 use super::Edit;
-use crate::outcome::{Allocated, Done, Effect, Empty, Refusal, RefusalKind};
+use crate::outcome::{Allocated, CommandResult, Effect, Empty, Refusal, RefusalKind};
 use crate::record::key::{self, Kind};
 use crate::record::meta::Cluster;
 use crate::record::snapshot::{
-    self as records, Begin, Cause, Change, Command, Finish, Happened, Job, JobRef, JobState, Label, Numbers,
-    Part, PartState, SetLimits, Want, Wanted,
+    self as records, Begin, Cause, Change, Command, Finish, Job, JobEvent, JobRef, JobState, Label, Part,
+    PartState, RequestedPartition, SetLimits, SnapshotCounters, Waiter,
 };
 use crate::record::{Space, encode};
 use crate::view::ViewError;
@@ -25,49 +28,51 @@ mod schedules;
 mod tasks;
 
 impl Edit<'_, '_> {
-    pub(super) fn snapshots(&mut self, command: &Command) -> Result<Done, Stop> {
+    pub(super) fn snapshots(&mut self, command: &Command) -> Result<CommandResult, CommandError> {
         if self.cluster.version < SNAPSHOT_JOBS_SINCE.0 {
             let text = format!(
                 "snapshot jobs need version {SNAPSHOT_JOBS_SINCE} on every node, the cluster is at {}",
                 self.cluster.version
             );
-            return Err(refusal_at(RefusalKind::Stale, text, i64::from(self.cluster.version)).into());
+            return Err(
+                refusal_with_detail(RefusalKind::Stale, text, i64::from(self.cluster.version)).into(),
+            );
         }
-        let mut numbers = records::numbers(&self.context.overlay)?;
-        numbers.revision += 1;
-        let mut jobs = Jobs {
+        let mut counters = records::counters(&self.context.overlay)?;
+        counters.revision += 1;
+        let mut jobs = JobsEdit {
             context: self.context,
             cluster: self.cluster,
-            numbers,
+            counters,
             changed: false,
         };
         let change = command.change.as_ref();
-        let done = match change.expect("checked before anything is executed") {
+        let result = match change.expect("unknown commands fail before dispatch") {
             Change::Begin(request) => jobs.begin(request),
             Change::Assign(request) => jobs.assign(request),
             Change::Fail(request) => jobs.fail(request),
             Change::Report(request) => jobs.report(request),
             Change::Cancel(request) => jobs.cancel(request),
             Change::Finish(request) => jobs.finish(request),
-            Change::Forget(request) => jobs.forget(request),
+            Change::Delete(request) => jobs.delete(request),
             Change::PutSchedule(request) => jobs.put_schedule(request),
             Change::SetLimits(request) => jobs.set_limits(request),
         }?;
         if jobs.changed {
-            let numbers = encode(&jobs.numbers);
-            jobs.put(key::single(Space::PARTITION, Kind::Snapshots), numbers)?;
+            let counters = encode(&jobs.counters);
+            jobs.put(key::single(Space::PARTITION, Kind::Snapshots), counters)?;
             jobs.context.push_effect(Effect::SnapshotsChanged);
         }
-        Ok(done)
+        Ok(result)
     }
 }
 
-/// One change being made. Writes only after its last refusal.
-struct Jobs<'c, 'v> {
+/// One change in progress. There is no rollback, so handlers must finish validating before they write.
+struct JobsEdit<'c, 'v> {
     context: &'c mut Context<'v>,
     cluster: &'c Cluster,
-    /// With the revision that this change makes, if it makes one.
-    numbers: Numbers,
+    /// The revision is already incremented. It is written back only if `changed` is set.
+    counters: SnapshotCounters,
     changed: bool,
 }
 
@@ -79,12 +84,12 @@ fn part_key(job: u64, partition: u32) -> Bytes {
     key::numbers(Space::PARTITION, Kind::SnapshotPart, job, u64::from(partition))
 }
 
-/// The beginning of a text, as much as is kept.
-fn cut(text: &str) -> String {
+/// Truncates a message to the stored limit, at a character boundary.
+fn truncate_text(text: &str) -> String {
     text[..text.floor_char_boundary(limits::SNAPSHOT_TEXT_BYTES)].to_owned()
 }
 
-impl Jobs<'_, '_> {
+impl JobsEdit<'_, '_> {
     fn put(&mut self, key: Bytes, record: Bytes) -> Result<(), ViewError> {
         self.changed = true;
         self.context.overlay.put(key, record)
@@ -95,67 +100,68 @@ impl Jobs<'_, '_> {
         self.context.overlay.remove(key)
     }
 
-    fn begin(&mut self, request: &Begin) -> Result<Done, Stop> {
+    fn begin(&mut self, request: &Begin) -> Result<CommandResult, CommandError> {
         check_labels(&request.labels)?;
-        let wanted = self.wanted(&request.wanted)?;
+        let partitions = self.requested_partitions(&request.partitions)?;
         let schedule = self.schedule_due(request)?;
-        let old = self.to_forget(wanted.len())?;
-        // From here on nothing is refused.
+        let old = self.jobs_to_evict(partitions.len())?;
+        // Validation is complete. Nothing below rejects the command.
         for job in old {
             self.drop_job(job)?;
         }
-        self.numbers.last_job += 1;
+        self.counters.last_job += 1;
         let job = Job {
-            id: self.numbers.last_job,
+            id: self.counters.last_job,
             cause: request.cause,
             namespace: request.namespace,
             labels: request.labels.clone(),
-            begun_ms: self.context.clock_ms(),
-            begun_wall_ms: self.context.state.wall_ms,
-            parts: wanted.len() as u32,
+            started_ms: self.context.clock_ms(),
+            started_wall_ms: self.context.state.wall_ms,
+            parts: partitions.len() as u32,
             with_set: request.with_set,
             ..Job::default()
         };
         self.put(job_key(job.id), encode(&job))?;
-        for (partition, min_index) in wanted {
-            let want = Want {
+        for (partition, min_index) in partitions {
+            let waiter = Waiter {
                 job: job.id,
                 min_index,
                 failures: 0,
             };
-            self.want(partition, want)?;
+            self.add_waiter(partition, waiter)?;
         }
         if let Some(mut schedule) = schedule {
             schedule.job = job.id;
             self.put_changed_schedule(schedule)?;
         }
-        Ok(Done::Allocated(Allocated {
+        Ok(CommandResult::Allocated(Allocated {
             id: job.id,
-            generation: self.numbers.revision,
+            generation: self.counters.revision,
         }))
     }
 
-    /// The partitions asked for, each once, with the log index asked for.
-    fn wanted(&self, asked: &[Wanted]) -> Result<BTreeMap<u32, u64>, Refusal> {
-        if asked.is_empty() {
+    /// Deduplicates the requested partitions, keeping the highest minimum log index of each.
+    fn requested_partitions(&self, requested: &[RequestedPartition]) -> Result<BTreeMap<u32, u64>, Refusal> {
+        if requested.is_empty() {
             return Ok((0..=self.cluster.partitions).map(|id| (id, 0)).collect());
         }
-        let mut wanted = BTreeMap::new();
-        for Wanted { partition, min_index } in asked {
+        let mut partitions = BTreeMap::new();
+        for RequestedPartition { partition, min_index } in requested {
             if *partition > self.cluster.partitions {
                 let text = format!("there is no partition {partition}");
                 return Err(refusal(RefusalKind::NotFound, text));
             }
-            let known = wanted.entry(*partition).or_insert(0);
-            *known = (*known).max(*min_index);
+            let highest = partitions.entry(*partition).or_insert(0);
+            *highest = (*highest).max(*min_index);
         }
-        Ok(wanted)
+        Ok(partitions)
     }
 
-    /// The jobs that must go for one of so many parts; refuses it if too many are under way.
-    fn to_forget(&self, parts: usize) -> Result<Vec<u64>, Stop> {
+    /// Returns the finished jobs to evict so that a new job with `parts` parts fits. Rejects the new job if
+    /// too many are in progress.
+    fn jobs_to_evict(&self, parts: usize) -> Result<Vec<u64>, CommandError> {
         let jobs = records::jobs(&self.context.overlay)?;
-        let open = jobs.iter().filter(|job| !job.state().is_over()).count();
+        let open = jobs.iter().filter(|job| !job.state().is_terminal()).count();
         if open >= limits::SNAPSHOT_JOBS_OPEN {
             let text = format!("{open} snapshot jobs are under way, the limit");
             return Err(refusal(RefusalKind::LimitReached, text).into());
@@ -163,7 +169,7 @@ impl Jobs<'_, '_> {
         let mut count = jobs.len() + 1;
         let mut parts = parts + jobs.iter().map(|job| job.parts as usize).sum::<usize>();
         let mut old = Vec::new();
-        for job in jobs.iter().filter(|job| job.state().is_over()) {
+        for job in jobs.iter().filter(|job| job.state().is_terminal()) {
             if count <= limits::SNAPSHOT_JOBS && parts <= limits::SNAPSHOT_PARTS {
                 break;
             }
@@ -181,25 +187,25 @@ impl Jobs<'_, '_> {
         self.remove(job_key(id))
     }
 
-    /// A job that is there; `None` if it was forgotten.
-    fn known(&self, id: u64) -> Result<Option<Job>, Stop> {
-        if id == 0 || id > self.numbers.last_job {
+    /// Reads a job. Returns `None` if it was deleted, and rejects an id that was never allocated.
+    fn find_job(&self, id: u64) -> Result<Option<Job>, CommandError> {
+        if id == 0 || id > self.counters.last_job {
             return Err(refusal(RefusalKind::NotFound, format!("there is no snapshot job {id}")).into());
         }
         Ok(records::job(&self.context.overlay, id)?)
     }
 
-    fn cancel(&mut self, request: &JobRef) -> Result<Done, Stop> {
-        let Some(mut job) = self.known(request.job)? else {
-            return Err(not_possible(request.job, "was forgotten").into());
+    fn cancel(&mut self, request: &JobRef) -> Result<CommandResult, CommandError> {
+        let Some(mut job) = self.find_job(request.job)? else {
+            return Err(invalid_state(request.job, "was forgotten").into());
         };
         if job.state() == JobState::Cancelled {
-            return Ok(Done::Empty(Empty {}));
+            return Ok(CommandResult::Empty(Empty {}));
         }
-        if job.state().after(Happened::Cancelled).is_none() {
-            return Err(not_possible(job.id, is_in(job.state())).into());
+        if job.state().after(JobEvent::Cancelled).is_none() {
+            return Err(invalid_state(job.id, describe_state(job.state())).into());
         }
-        for partition in self.unwant(job.id)? {
+        for partition in self.remove_waiter(job.id)? {
             let part = Part {
                 partition,
                 state: PartState::Cancelled as i32,
@@ -207,95 +213,100 @@ impl Jobs<'_, '_> {
             };
             self.put(part_key(job.id, partition), encode(&part))?;
         }
-        self.happened(&mut job, Happened::Cancelled)?;
+        self.transition(&mut job, JobEvent::Cancelled)?;
         self.put(job_key(job.id), encode(&job))?;
-        Ok(Done::Empty(Empty {}))
+        Ok(CommandResult::Empty(Empty {}))
     }
 
-    fn finish(&mut self, request: &Finish) -> Result<Done, Stop> {
+    fn finish(&mut self, request: &Finish) -> Result<CommandResult, CommandError> {
         if request.manifest.len() > limits::MANIFEST_HASH_BYTES {
             return Err(refusal(RefusalKind::Invalid, "too long a hash of a set's manifest").into());
         }
-        let Some(mut job) = self.known(request.job)? else {
-            return Err(not_possible(request.job, "was forgotten").into());
+        let Some(mut job) = self.find_job(request.job)? else {
+            return Err(invalid_state(request.job, "was forgotten").into());
         };
-        let happened = match request.manifest.is_empty() {
-            true => Happened::NotPublished,
-            false => Happened::Published,
+        let event = match request.manifest.is_empty() {
+            true => JobEvent::NotPublished,
+            false => JobEvent::Published,
         };
-        if job.state().after(happened).is_none() {
-            let told = job.set != 0 && job.manifest == request.manifest && job.state().is_over();
-            return match told {
-                true => Ok(Done::Empty(Empty {})),
-                false => Err(not_possible(job.id, is_in(job.state())).into()),
+        if job.state().after(event).is_none() {
+            let is_retry = job.set != 0 && job.manifest == request.manifest && job.state().is_terminal();
+            return match is_retry {
+                true => Ok(CommandResult::Empty(Empty {})),
+                false => Err(invalid_state(job.id, describe_state(job.state())).into()),
             };
         }
         job.manifest.clone_from(&request.manifest);
-        if happened == Happened::NotPublished {
-            job.text = cut(&request.text);
+        if event == JobEvent::NotPublished {
+            job.text = truncate_text(&request.text);
         }
-        self.happened(&mut job, happened)?;
+        self.transition(&mut job, event)?;
         self.put(job_key(job.id), encode(&job))?;
-        Ok(Done::Empty(Empty {}))
+        Ok(CommandResult::Empty(Empty {}))
     }
 
-    fn forget(&mut self, request: &JobRef) -> Result<Done, Stop> {
-        if let Some(job) = self.known(request.job)? {
-            if !job.state().is_over() {
-                return Err(not_possible(job.id, is_in(job.state())).into());
+    fn delete(&mut self, request: &JobRef) -> Result<CommandResult, CommandError> {
+        if let Some(job) = self.find_job(request.job)? {
+            if !job.state().is_terminal() {
+                return Err(invalid_state(job.id, describe_state(job.state())).into());
             }
             self.drop_job(job.id)?;
         }
-        Ok(Done::Empty(Empty {}))
+        Ok(CommandResult::Empty(Empty {}))
     }
 
-    fn set_limits(&mut self, request: &SetLimits) -> Result<Done, Stop> {
+    fn set_limits(&mut self, request: &SetLimits) -> Result<CommandResult, CommandError> {
         if request.attempts as usize > limits::SNAPSHOT_ATTEMPTS {
-            let most = limits::SNAPSHOT_ATTEMPTS;
-            let text = format!("{} partitions at once, the limit is {most}", request.attempts);
+            let limit = limits::SNAPSHOT_ATTEMPTS;
+            let text = format!("{} partitions at once, the limit is {limit}", request.attempts);
             return Err(refusal(RefusalKind::Invalid, text).into());
         }
-        // Told again, it only has the next steps planned at once.
-        self.numbers.attempts_set = request.attempts;
+        // Marked as changed even if the limit is the same. That only makes the leader plan again immediately.
+        self.counters.attempts_override = request.attempts;
         self.changed = true;
-        Ok(Done::Empty(Empty {}))
+        Ok(CommandResult::Empty(Empty {}))
     }
 
-    /// Moves a job on, with what goes with the new state. The caller writes it.
+    /// Applies a state transition and updates the fields that go with the new state. The caller writes the
+    /// job.
     ///
-    /// Invariant: only along the table of [`JobState::after`]; callers have asked it, or know that it allows this.
-    fn happened(&mut self, job: &mut Job, happened: Happened) -> Result<(), ViewError> {
-        let next = job.state().after(happened);
+    /// The caller must ensure that [`JobState::after`] allows the transition.
+    fn transition(&mut self, job: &mut Job, event: JobEvent) -> Result<(), ViewError> {
+        let next = job.state().after(event);
         let next = next.ok_or_else(|| {
             let state = job.state();
-            ViewError::new(format!("job {} cannot be {state:?} when {happened:?}", job.id))
+            ViewError::new(format!(
+                "snapshot job {} got event {event:?} in state {state:?}",
+                job.id
+            ))
         })?;
         job.set_state(next);
         match next {
             JobState::Running => {}
             JobState::Publishing => {
-                self.numbers.last_set += 1;
-                job.set = self.numbers.last_set;
+                self.counters.last_set += 1;
+                job.set = self.counters.last_set;
                 job.taken_ms = self.context.clock_ms();
             }
             JobState::Done | JobState::Failed | JobState::Cancelled => {
                 job.ended_ms = self.context.clock_ms();
                 job.ended_wall_ms = self.context.state.wall_ms;
-                self.regular_ended(job)?;
+                self.record_interval_run(job)?;
             }
         }
         Ok(())
     }
 
-    /// A regular job that was taken, or called off by a person, counts for its schedule; a failed one is made up for.
-    fn regular_ended(&mut self, job: &Job) -> Result<(), ViewError> {
+    /// Records a completed or cancelled interval job as its schedule's last run. A failed job does not count,
+    /// so the schedule retries.
+    fn record_interval_run(&mut self, job: &Job) -> Result<(), ViewError> {
         if job.cause() != Cause::Interval || job.state() == JobState::Failed {
             return Ok(());
         }
         let schedule = records::schedule(&self.context.overlay, job.namespace)?;
         if let Some(mut schedule) = schedule.filter(|schedule| schedule.job == job.id) {
-            schedule.regular_ms = job.begun_ms;
-            schedule.regular_wall_ms = job.begun_wall_ms;
+            schedule.last_interval_ms = job.started_ms;
+            schedule.last_interval_wall_ms = job.started_wall_ms;
             self.put_changed_schedule(schedule)?;
         }
         Ok(())
@@ -313,15 +324,15 @@ fn check_labels(labels: &[Label]) -> Result<(), Refusal> {
     } else if labels.iter().any(|label| label.key.is_empty()) {
         "a label without a name".into()
     } else if let Some(label) = labels.iter().find(too_long) {
-        let most = limits::SNAPSHOT_LABEL_BYTES;
-        format!("label {} is longer than {most} bytes", cut(&label.key))
+        let limit = limits::SNAPSHOT_LABEL_BYTES;
+        format!("label {} is longer than {limit} bytes", truncate_text(&label.key))
     } else {
         return Ok(());
     };
     Err(refusal(RefusalKind::Invalid, text))
 }
 
-fn is_in(state: JobState) -> &'static str {
+fn describe_state(state: JobState) -> &'static str {
     match state {
         JobState::Running => "is still being taken",
         JobState::Publishing => "is taken, and its set is being published",
@@ -331,10 +342,10 @@ fn is_in(state: JobState) -> &'static str {
     }
 }
 
-fn not_possible(job: u64, why: &str) -> Refusal {
-    refusal_at(
+fn invalid_state(job: u64, reason: &str) -> Refusal {
+    refusal_with_detail(
         RefusalKind::Stale,
-        format!("snapshot job {job} {why}"),
+        format!("snapshot job {job} {reason}"),
         job.min(i64::MAX as u64) as i64,
     )
 }

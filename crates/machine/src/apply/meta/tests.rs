@@ -1,27 +1,28 @@
-//! The life of a cluster's records, step by step, and what is refused at each.
+//! Tests of changes to the cluster map and of what is rejected at each stage.
 
 use types::epoch::SLOT_MAP_SINCE;
 
 use crate::command::Body;
-use crate::outcome::{Allocated, Done, Effect, RefusalKind};
+use crate::outcome::{Allocated, CommandResult, Effect, RefusalKind};
 use crate::record::Space;
 use crate::record::meta::*;
 use crate::record::session;
 use crate::testing::{Replica, command, refusal_of};
 
 mod hosts;
+mod maintenance;
 mod nodes;
 
 fn change(replica: &mut Replica, change: Change) -> Result<Option<Allocated>, RefusalKind> {
     let body = Body::Meta(MetaCommand { change: Some(change) });
-    let done = replica
+    let result = replica
         .reply(command(Space::PARTITION, body))
-        .done
-        .expect("always done");
-    match refusal_of(&done) {
+        .result
+        .expect("a reply has a result");
+    match refusal_of(&result) {
         Some(kind) => Err(kind),
-        None => Ok(match done {
-            Done::Allocated(allocated) => Some(allocated),
+        None => Ok(match result {
+            CommandResult::Allocated(allocated) => Some(allocated),
             _ => None,
         }),
     }
@@ -45,7 +46,7 @@ fn cluster() -> Replica {
     cluster_of(1)
 }
 
-/// A new cluster of this version, with one node.
+/// A new single-node cluster at `version`.
 fn cluster_of(version: u32) -> Replica {
     let mut replica = Replica::default();
     let bootstrap = Bootstrap {
@@ -88,9 +89,9 @@ fn bootstrap_happens_once() {
     }
     let mut replica = cluster();
     assert_eq!(replica.outcome.effects, vec![Effect::MetaChanged]);
-    let told = map(&replica);
-    assert_eq!(told.partitions.len(), 3);
-    for partition in &told.partitions {
+    let stored = map(&replica);
+    assert_eq!(stored.partitions.len(), 3);
+    for partition in &stored.partitions {
         let founder = Replica0 {
             id: u64::from(partition.id) + 1,
             node: 1,
@@ -101,7 +102,7 @@ fn bootstrap_happens_once() {
         assert_eq!((partition.generation, &partition.replicas), (1, &vec![founder]));
     }
     assert_eq!(
-        (told.namespaces[0].id, told.namespaces[0].name.as_str()),
+        (stored.namespaces[0].id, stored.namespaces[0].name.as_str()),
         (1, "default")
     );
     let again = Bootstrap {
@@ -119,7 +120,7 @@ fn bootstrap_happens_once() {
 use crate::record::meta::Replica as Replica0;
 
 #[test]
-fn slots_are_recorded_since_every_node_knows_the_record() {
+fn slot_map_is_gated_by_cluster_version() {
     let since = SLOT_MAP_SINCE.0;
     for (version, slots) in [(since - 1, SlotMap::default()), (since, SlotMap::spread(2))] {
         let replica = cluster_of(version);
@@ -128,7 +129,7 @@ fn slots_are_recorded_since_every_node_knows_the_record() {
 }
 
 #[test]
-fn nodes_are_admitted_by_incarnation_and_never_come_back() {
+fn nodes_are_admitted_by_incarnation_and_removed_permanently() {
     let mut replica = cluster();
     assert_eq!(id(change(&mut replica, Change::AdmitNode(node(0, 200)))), 2);
     assert_eq!(
@@ -159,23 +160,23 @@ fn nodes_are_admitted_by_incarnation_and_never_come_back() {
     for (request, kind) in cases {
         assert_eq!(change(&mut replica, Change::AdmitNode(request)), Err(kind));
     }
-    let holds = Change::RemoveNode(NodeRef { node: 10 });
-    assert_eq!(change(&mut replica, holds.clone()), Err(RefusalKind::Stale));
+    let remove_node = Change::RemoveNode(NodeRef { node: 10 });
+    assert_eq!(change(&mut replica, remove_node.clone()), Err(RefusalKind::Stale));
     let meta = map(&replica).partitions[0].clone();
-    let gone = meta
+    let learner = meta
         .replicas
         .iter()
         .find(|replica| replica.node == 10)
-        .expect("there")
+        .expect("exists")
         .id;
     let remove = RemoveReplica {
         partition: 0,
         generation: meta.generation,
-        replica: gone,
+        replica: learner,
     };
-    change(&mut replica, Change::RemoveReplica(remove)).expect("a learner may go");
-    assert_eq!(change(&mut replica, holds.clone()), Ok(None));
-    assert_eq!(change(&mut replica, holds), Ok(None), "a retry");
+    change(&mut replica, Change::RemoveReplica(remove)).expect("a learner can be removed");
+    assert_eq!(change(&mut replica, remove_node.clone()), Ok(None));
+    assert_eq!(change(&mut replica, remove_node), Ok(None), "a retry");
     for request in [node(0, 400), node(10, 700)] {
         assert_eq!(
             change(&mut replica, Change::AdmitNode(request)),
@@ -186,7 +187,7 @@ fn nodes_are_admitted_by_incarnation_and_never_come_back() {
 }
 
 #[test]
-fn a_start_of_an_old_copy_is_refused() {
+fn start_from_a_stale_data_directory_is_rejected() {
     let mut replica = cluster();
     let started = |boots| {
         Change::NodeStarted(Node {
@@ -248,7 +249,7 @@ fn replicas_change_by_generation() {
     );
     let voting = change(&mut replica, vote(2, added.id, true))
         .expect("not refused")
-        .expect("told");
+        .expect("allocated");
     assert_eq!(voting.generation, 3);
     let remove = |generation, replica| {
         Change::RemoveReplica(RemoveReplica {
@@ -258,7 +259,7 @@ fn replicas_change_by_generation() {
         })
     };
     assert_eq!(change(&mut replica, remove(2, 2)), Err(RefusalKind::Stale));
-    change(&mut replica, remove(3, 2)).expect("another one votes");
+    change(&mut replica, remove(3, 2)).expect("another voter remains");
     assert_eq!(
         change(&mut replica, remove(4, added.id)),
         Err(RefusalKind::Invalid),
@@ -290,7 +291,7 @@ fn replicas_change_by_generation() {
     );
 }
 
-/// Node and what it replaces, of each replica of partition 1.
+/// `(node, replaces, voter)` for each replica of partition 1.
 fn placed(replica: &Replica) -> Vec<(u64, u64, bool)> {
     let map = map(replica);
     let all = map.partitions[1].replicas.iter();
@@ -308,7 +309,7 @@ fn moved(from: u64, to: u64) -> Change {
 }
 
 #[test]
-fn a_move_is_wanted_once_and_can_be_called_off() {
+fn replica_move_is_idempotent_and_reversible() {
     let mut replica = cluster();
     for incarnation in [200, 300] {
         change(&mut replica, Change::AdmitNode(node(0, incarnation))).expect("admitted");
@@ -340,27 +341,27 @@ fn a_move_is_wanted_once_and_can_be_called_off() {
     }
     let old = map(&replica).partitions[1].replicas[0].id;
     let new = id(change(&mut replica, moved(1, 2)));
-    let wanted = vec![(1, 0, true), (2, old, true)];
-    assert_eq!(placed(&replica), wanted);
+    let expected = vec![(1, 0, true), (2, old, true)];
+    assert_eq!(placed(&replica), expected);
     let before = revision(&replica);
-    assert_eq!(id(change(&mut replica, moved(1, 2))), new, "told again");
+    assert_eq!(id(change(&mut replica, moved(1, 2))), new, "a retry");
     assert_eq!(revision(&replica), before);
     assert_eq!(
         change(&mut replica, moved(1, 3)),
         Err(RefusalKind::Stale),
-        "it goes elsewhere"
+        "already moving to another node"
     );
-    // The way back.
+    // Reverse the move.
     assert_eq!(id(change(&mut replica, moved(2, 1))), old);
     assert_eq!(placed(&replica), vec![(1, new, true), (2, 0, true)]);
     assert_eq!(id(change(&mut replica, moved(1, 2))), new);
-    assert_eq!(placed(&replica), wanted);
-    // On from there, while the first one is under way; then the one in the middle goes.
+    assert_eq!(placed(&replica), expected);
+    // Chain a second move while the first is in progress, then remove the middle replica.
     change(&mut replica, moved(2, 3)).expect("not refused");
     assert_eq!(
         change(&mut replica, moved(3, 1)),
         Err(RefusalKind::Stale),
-        "a circle"
+        "a cycle"
     );
     let remove = |replica| {
         Change::RemoveReplica(RemoveReplica {
@@ -373,11 +374,14 @@ fn a_move_is_wanted_once_and_can_be_called_off() {
     assert_eq!(placed(&replica), vec![(1, 0, true), (3, old, true)]);
     change(&mut replica, remove(old)).expect("not the last voter");
     assert_eq!(placed(&replica), vec![(3, 0, true)]);
-    assert!(change(&mut replica, moved(1, 3)).is_ok(), "it is done");
+    assert!(
+        change(&mut replica, moved(1, 3)).is_ok(),
+        "the move is already complete"
+    );
 }
 
 #[test]
-fn a_move_takes_a_replica_that_is_there() {
+fn replica_move_reuses_a_replica_on_the_target() {
     let mut replica = cluster();
     change(&mut replica, Change::AdmitNode(node(0, 200))).expect("admitted");
     let add = AddReplica {
@@ -393,13 +397,13 @@ fn a_move_takes_a_replica_that_is_there() {
 }
 
 #[test]
-fn what_is_no_command_is_new_until_it_is_noted() {
+fn noop_consumes_a_sequence_number() {
     let mut replica = cluster();
     let is_new = |replica: &Replica| session::is_new(&replica.view, Space::PARTITION, 5, 1);
     let open = Body::SessionOpen(crate::command::SessionOpen {});
     let note = |token| {
         Body::Meta(MetaCommand {
-            change: Some(Change::Note(Note { token })),
+            change: Some(Change::Noop(Noop { token })),
         })
     };
     let send = |replica: &mut Replica, body| {
@@ -408,12 +412,12 @@ fn what_is_no_command_is_new_until_it_is_noted() {
             seq: 1,
             ..command(Space::PARTITION, body)
         };
-        replica.reply(sent).done
+        replica.reply(sent).result
     };
-    assert_eq!(is_new(&replica), Ok(false), "nobody knows the session");
+    assert_eq!(is_new(&replica), Ok(false), "the session is not open");
     send(&mut replica, open);
     assert_eq!(is_new(&replica), Ok(true));
-    let first = Some(Done::Allocated(Allocated {
+    let first = Some(CommandResult::Allocated(Allocated {
         id: 77,
         generation: 0,
     }));
@@ -423,12 +427,12 @@ fn what_is_no_command_is_new_until_it_is_noted() {
 }
 
 #[test]
-fn a_wiped_node_and_a_reused_id_are_told_apart() {
+fn wiped_node_and_reused_id_get_different_messages() {
     let mut replica = cluster();
-    let mut said = |change| {
+    let mut refusal_text = |change| {
         let body = Body::Meta(MetaCommand { change: Some(change) });
-        match replica.reply(command(Space::PARTITION, body)).done {
-            Some(Done::Refused(refusal)) => refusal.text,
+        match replica.reply(command(Space::PARTITION, body)).result {
+            Some(CommandResult::Refused(refusal)) => refusal.text,
             other => panic!("not refused: {other:?}"),
         }
     };
@@ -437,17 +441,17 @@ fn a_wiped_node_and_a_reused_id_are_told_apart() {
         ..node(1, 500)
     };
     for change in [Change::AdmitNode(wiped.clone()), Change::NodeStarted(wiped)] {
-        let text = said(change);
+        let text = refusal_text(change);
         assert!(text.ends_with("was wiped"), "{text}");
     }
     for change in [Change::AdmitNode(node(1, 500)), Change::NodeStarted(node(1, 500))] {
-        let text = said(change);
+        let text = refusal_text(change);
         assert!(text.ends_with("at h100:1: it is reused by h500:1"), "{text}");
     }
 }
 
 #[test]
-fn namespaces_have_names_once_and_numbers_for_ever() {
+fn namespace_names_are_unique_and_immutable() {
     let mut replica = cluster();
     let named = |name: &str| {
         Change::PutNamespace(Namespace {
@@ -495,7 +499,7 @@ fn namespaces_have_names_once_and_numbers_for_ever() {
 }
 
 #[test]
-fn the_version_is_raised_when_every_node_understands_it_and_then_binds() {
+fn raising_the_version_needs_all_nodes_and_blocks_older_builds() {
     let mut replica = cluster();
     let raise = || Change::RaiseVersion(RaiseVersion { version: 2 });
     assert_eq!(change(&mut replica, raise()), Err(RefusalKind::Stale));
@@ -511,7 +515,7 @@ fn the_version_is_raised_when_every_node_understands_it_and_then_binds() {
     assert_eq!(revision(&replica), before + 1);
     assert_eq!(change(&mut replica, raise()), Ok(None), "raised already");
     assert_eq!(revision(&replica), before + 1);
-    // From now on an older build is not let in, neither as a new node nor as the old one started again.
+    // An older build is now rejected, both as a new node and as a downgrade of the existing one.
     let refused = Err(RefusalKind::Invalid);
     assert_eq!(change(&mut replica, Change::AdmitNode(node(0, 101))), refused);
     let downgraded = Node {

@@ -1,24 +1,31 @@
-//! Jobs, and who is at them. They change often: an owner's plan stays right whatever becomes of them.
+//! The job queue of a service. Jobs change often, so these commands do not invalidate the owner's plans.
+//!
+//! Do not reword the failure text in `claim_job`: job records store it (see [`mod@crate::apply`]).
 
 use types::limits;
 
-use super::{Edit, allocated, cut, found};
-use crate::apply::{Stop, refusal};
-use crate::outcome::{Done, RefusalKind};
-use crate::service::command::{CancelJob, ClaimJob, SubmitJob, TellJob};
+use super::{Edit, allocated, check_size, require_found, truncate_text};
+use crate::apply::{CommandError, refusal};
+use crate::outcome::{CommandResult, RefusalKind};
+use crate::service::command::{CancelJob, ClaimJob, ReportJob, SubmitJob};
 use crate::service::record::{Token, token};
 use crate::service::{Family, Job, JobState, read};
 
 impl Edit<'_, '_> {
-    pub(super) fn submit_job(&mut self, request: &SubmitJob) -> Result<Done, Stop> {
-        check_size("what a job says", request.data.len(), limits::JOB_BYTES)?;
-        check_size("a token", request.token.len(), limits::SERVICE_TEXT_BYTES)?;
+    pub(super) fn submit_job(&mut self, request: &SubmitJob) -> Result<CommandResult, CommandError> {
+        check_size("job data", request.data.len(), limits::JOB_BYTES)?;
+        check_size("token", request.token.len(), limits::SERVICE_TEXT_BYTES)?;
         let is_named = !request.token.is_empty();
-        if is_named && let Some(known) = read::job_of(&self.context.overlay, self.space, &request.token)? {
-            return Ok(allocated(known, 0));
+        if is_named
+            && let Some(current) = read::job_by_token(&self.context.overlay, self.space, &request.token)?
+        {
+            return Ok(allocated(current, 0));
         }
         if self.service.jobs.open >= limits::JOBS_OPEN {
-            let text = format!("{} jobs wait or are being done, the limit", limits::JOBS_OPEN);
+            let text = format!(
+                "job queue is full: the limit is {} unfinished jobs",
+                limits::JOBS_OPEN
+            );
             return Err(refusal(RefusalKind::LimitReached, text).into());
         }
         self.service.jobs.open += 1;
@@ -38,25 +45,22 @@ impl Edit<'_, '_> {
         Ok(allocated(id, 0))
     }
 
-    pub(super) fn claim_job(&mut self, request: &ClaimJob) -> Result<Done, Stop> {
+    pub(super) fn claim_job(&mut self, request: &ClaimJob) -> Result<CommandResult, CommandError> {
         if request.worker.is_empty() || request.ttl_ms == 0 {
-            return Err(refusal(RefusalKind::Invalid, "a worker has a name, and claims for a time").into());
+            let text = "claiming a job requires a worker name and a TTL greater than 0";
+            return Err(refusal(RefusalKind::Invalid, text).into());
         }
-        check_size(
-            "a worker's name",
-            request.worker.len(),
-            limits::SERVICE_TEXT_BYTES,
-        )?;
+        check_size("worker", request.worker.len(), limits::SERVICE_TEXT_BYTES)?;
         let now_ms = self.context.clock_ms();
         let mut open = read::jobs(&self.context.overlay, self.space)?;
-        open.retain(|job| !job.state().is_over());
+        open.retain(|job| !job.state().is_terminal());
         let is_held = |job: &&Job| job.state() == JobState::Claimed && job.until_ms > now_ms;
-        if let Some(mine) = open
+        if let Some(held) = open
             .iter()
             .filter(is_held)
             .find(|job| job.worker == request.worker)
         {
-            return Ok(allocated(mine.id, 0));
+            return Ok(allocated(held.id, 0));
         }
         for job in open.into_iter().filter(|job| !is_held(&job)) {
             if job.claims >= limits::JOB_CLAIMS {
@@ -65,8 +69,8 @@ impl Edit<'_, '_> {
                 continue;
             }
             let id = job.id;
-            self.have(job.instance, id, 0)?;
-            self.have(request.instance, 0, id)?;
+            self.set_instance_job(job.instance, id, 0)?;
+            self.set_instance_job(request.instance, 0, id)?;
             let claimed = Job {
                 state: JobState::Claimed as i32,
                 worker: request.worker.clone(),
@@ -81,18 +85,18 @@ impl Edit<'_, '_> {
         Ok(allocated(0, 0))
     }
 
-    pub(super) fn tell_job(&mut self, request: &TellJob) -> Result<Done, Stop> {
-        check_size("what comes of a job", request.result.len(), limits::JOB_BYTES)?;
+    pub(super) fn report_job(&mut self, request: &ReportJob) -> Result<CommandResult, CommandError> {
+        check_size("job result", request.result.len(), limits::JOB_BYTES)?;
         let job = self.job(request.job)?;
-        let (known, next) = (job.state(), request.state());
-        let is_mine = job.worker == request.worker;
-        if is_mine && known.is_over() && known == next {
-            // Told again.
+        let (current, next) = (job.state(), request.state());
+        let is_claimant = job.worker == request.worker;
+        if is_claimant && current.is_terminal() && current == next {
+            // A retry of the report that ended the job.
             return Ok(allocated(job.id, 0));
         }
-        if !is_mine || known != JobState::Claimed {
+        if !is_claimant || current != JobState::Claimed {
             let text = format!(
-                "job {} is not {}'s any more: it is {known:?}",
+                "job {} is not claimed by worker {} (job state: {current:?})",
                 job.id, request.worker
             );
             return Err(refusal(RefusalKind::Stale, text).into());
@@ -107,72 +111,65 @@ impl Edit<'_, '_> {
                 self.end_job(Job { result, ..job }, next, &request.text)?;
             }
             JobState::Waiting | JobState::Cancelled => {
-                let text = "a worker is at its job, has done it, or has failed";
+                let text = format!("reported job state must be Claimed, Done or Failed, got {next:?}");
                 return Err(refusal(RefusalKind::Invalid, text).into());
             }
         }
         Ok(allocated(request.job, 0))
     }
 
-    pub(super) fn cancel_job(&mut self, request: &CancelJob) -> Result<Done, Stop> {
+    pub(super) fn cancel_job(&mut self, request: &CancelJob) -> Result<CommandResult, CommandError> {
         let job = self.job(request.job)?;
         match job.state() {
             JobState::Waiting | JobState::Claimed => self.end_job(job, JobState::Cancelled, "")?,
             JobState::Cancelled => {}
             state @ (JobState::Done | JobState::Failed) => {
-                let text = format!("job {} is over: {state:?}", job.id);
+                let text = format!(
+                    "cannot cancel job {}: it has already finished ({state:?})",
+                    job.id
+                );
                 return Err(refusal(RefusalKind::Stale, text).into());
             }
         }
         Ok(allocated(request.job, 0))
     }
 
-    fn job(&self, id: u64) -> Result<Job, Stop> {
-        found("job", id, read::job(&self.context.overlay, self.space, id))
+    fn job(&self, id: u64) -> Result<Job, CommandError> {
+        require_found("job", id, read::job(&self.context.overlay, self.space, id))
     }
 
-    /// Ends a job. The oldest of those that are over goes.
-    fn end_job(&mut self, job: Job, state: JobState, text: &str) -> Result<(), Stop> {
+    /// Ends a job, and evicts the oldest finished job if too many are retained.
+    fn end_job(&mut self, job: Job, state: JobState, text: &str) -> Result<(), CommandError> {
         let id = job.id;
-        self.have(job.instance, id, 0)?;
+        self.set_instance_job(job.instance, id, 0)?;
         let ended = Job {
             state: state as i32,
-            text: cut(text),
+            text: truncate_text(text),
             ended_wall_ms: self.context.state.wall_ms,
             ..job
         };
         self.put(Family::Job.key(id), &ended);
         self.service.jobs.open -= 1;
-        self.service.jobs.over.push(id);
-        if self.service.jobs.over.len() > limits::JOBS_OVER {
-            let old = self.service.jobs.over.remove(0);
-            let gone = self.job(old)?;
+        self.service.jobs.finished.push(id);
+        if self.service.jobs.finished.len() > limits::JOBS_FINISHED {
+            let old = self.service.jobs.finished.remove(0);
+            let evicted = self.job(old)?;
             self.remove(Family::Job.key(old));
-            if !gone.token.is_empty() {
-                self.remove(token(&gone.token));
+            if !evicted.token.is_empty() {
+                self.remove(token(&evicted.token));
             }
         }
         Ok(())
     }
 
-    /// Notes that an instance is at another job than it was, if it is at that one.
-    fn have(&mut self, instance: u64, before: u64, after: u64) -> Result<(), Stop> {
-        let known = read::instance(&self.context.overlay, self.space, instance)?;
-        if let Some(mut known) = known.filter(|known| known.job == before || after != 0) {
-            known.job = after;
-            self.put(Family::Instance.key(instance), &known);
+    /// Sets an instance's current job to `after`. Clearing it (`after` is 0) happens only if it is still
+    /// `before`.
+    fn set_instance_job(&mut self, instance: u64, before: u64, after: u64) -> Result<(), CommandError> {
+        let current = read::instance(&self.context.overlay, self.space, instance)?;
+        if let Some(mut current) = current.filter(|current| current.job == before || after != 0) {
+            current.job = after;
+            self.put(Family::Instance.key(instance), &current);
         }
         Ok(())
     }
-}
-
-fn check_size(what: &str, size: usize, most: usize) -> Result<(), Stop> {
-    if size <= most {
-        return Ok(());
-    }
-    Err(refusal(
-        RefusalKind::Invalid,
-        format!("{what} has {size} bytes, the limit is {most}"),
-    )
-    .into())
 }

@@ -1,49 +1,65 @@
-//! Who looks after a service, and what they do about it.
+//! Service ownership and fencing.
 //!
-//! Invariant: whatever the order in which two owners' steps come, none takes effect that was planned by the older one, or from
-//! what is not there any more.
+//! A deposed leader or a stalled external controller may still believe that it owns a service, and its steps
+//! can reach the log after a new owner's. Even the current owner plans from a state that may change before
+//! its step commits. Two checks at apply time handle this:
+//!
+//! - The *owner epoch* is a fencing token. Each change of owner increments it, and a step must carry the
+//!   current one.
+//! - The *generation* is an optimistic concurrency check. Each change that affects planning increments it,
+//!   and a step must carry the current one.
+//!
+//! Invariant: in whatever order steps arrive, none takes effect that comes from a former owner or was planned
+//! from an outdated state. The claim's TTL only delays takeover; safety does not depend on it.
+//!
+//! Do not reword the event texts: they are replicated state (see [`mod@crate::apply`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use types::injected_bug::{self, InjectedBug};
 use types::limits;
-use types::planted::{self, Planted};
 
-use super::wish::check_instances;
-use super::{Edit, allocated, cut, found};
-use crate::apply::{Stop, refusal, refusal_at};
-use crate::outcome::{Done, Empty, Refusal, RefusalKind};
+use super::desired_state::check_instances;
+use super::{Edit, allocated, require_found, truncate_text};
+use crate::apply::{CommandError, refusal, refusal_with_detail};
+use crate::outcome::{CommandResult, Empty, Refusal, RefusalKind};
 use crate::service::command::{Claim, Step};
 use crate::service::record::LOAD;
-use crate::service::{Desired, Endpoint, Family, Instance, InstanceState, Owner, Phase, Spec, Status, read};
+use crate::service::{Desired, Endpoint, Family, Instance, InstanceState, Owner, Phase, Status, read};
 
 impl Edit<'_, '_> {
-    pub(super) fn claim(&mut self, request: &Claim) -> Result<Done, Stop> {
+    pub(super) fn claim(&mut self, request: &Claim) -> Result<CommandResult, CommandError> {
         if request.owner.is_empty() || request.owner.len() > limits::SERVICE_TEXT_BYTES {
-            return Err(refusal(RefusalKind::Invalid, "whoever claims a service has a name").into());
+            let text = format!(
+                "owner must be 1 to {} bytes, got {}",
+                limits::SERVICE_TEXT_BYTES,
+                request.owner.len()
+            );
+            return Err(refusal(RefusalKind::Invalid, text).into());
         }
         let now_ms = self.context.clock_ms();
         let known_epoch = self.service.restore_epoch;
         if request.restore_epoch > known_epoch {
             self.service.restore_epoch = request.restore_epoch;
-            // At its first claim nothing was given out yet.
+            // Epoch 0 means that this is the first claim, so there are no earlier ids to jump past.
             if known_epoch != 0 {
                 self.service.last.jump();
             }
         }
-        let known = self.service.owner.take();
+        let existing = self.service.owner.take();
         let until_ms = match request.ttl_ms {
             0 => 0,
             ttl_ms => now_ms.saturating_add(ttl_ms),
         };
-        let epoch = match &known {
+        let epoch = match &existing {
             Some(owner) if owner.name == request.owner => owner.epoch,
             Some(owner) if owner.until_ms > now_ms => {
                 let left_ms = owner.until_ms - now_ms;
-                let text = format!("{} looks after it for {left_ms} ms more", owner.name);
-                return Err(refusal_at(RefusalKind::Stale, text, left_ms as i64).into());
+                let text = format!("service is owned by {} for another {left_ms} ms", owner.name);
+                return Err(refusal_with_detail(RefusalKind::Stale, text, left_ms as i64).into());
             }
             _ => {
-                if planted::is(Planted::FailuresReset) {
+                if injected_bug::is_enabled(InjectedBug::FailuresReset) {
                     for mut instance in read::instances(&self.context.overlay, self.space)? {
                         instance.failures_ms.clear();
                         self.put(Family::Instance.key(instance.id), &instance);
@@ -61,30 +77,54 @@ impl Edit<'_, '_> {
         Ok(allocated(epoch, epoch))
     }
 
-    pub(super) fn step(&mut self, request: &Step) -> Result<Done, Stop> {
-        self.check_epoch(request.epoch)?;
-        let now = self.service.generation;
-        if request.generation != now {
-            let text = format!(
-                "planned from generation {}, the service is at {now}",
-                request.generation
-            );
-            return Err(refusal_at(RefusalKind::Stale, text, now as i64).into());
-        }
+    pub(super) fn step(&mut self, request: &Step) -> Result<CommandResult, CommandError> {
+        self.check_step(request)?;
+        self.check_no_components("a step without groups")?;
         let mut instances: BTreeMap<u64, Instance> = BTreeMap::new();
         for instance in read::instances(&self.context.overlay, self.space)? {
             instances.insert(instance.id, instance);
         }
-        let endpoints = self.endpoints(&instances)?;
-        for id in &request.removed {
-            self.remove_instance(&mut instances, *id)?;
+        let endpoints = self.endpoints(&instances, &self.service.status.clone())?;
+        self.change_instances(&mut instances, &request.removed, &request.instances)?;
+        self.change_service(request, instances.is_empty())?;
+        self.change_endpoints(&endpoints, &instances, &self.service.status.clone())?;
+        Ok(CommandResult::Empty(Empty {}))
+    }
+
+    /// Rejects a step from a former owner or from an outdated state.
+    pub(super) fn check_step(&self, request: &Step) -> Result<(), Refusal> {
+        self.check_epoch(request.epoch)?;
+        let current = self.service.generation;
+        if request.generation != current {
+            let text = format!(
+                "stale step: planned from generation {}, but the service is at generation {current}",
+                request.generation
+            );
+            return Err(refusal_with_detail(RefusalKind::Stale, text, current as i64));
         }
-        for instance in &request.instances {
-            self.move_instance(&mut instances, instance)?;
+        Ok(())
+    }
+
+    /// Changes the instances of a service or of one group.
+    pub(super) fn change_instances(
+        &mut self,
+        instances: &mut BTreeMap<u64, Instance>,
+        removed: &[u64],
+        changed: &[Instance],
+    ) -> Result<(), CommandError> {
+        for id in removed {
+            self.remove_instance(instances, *id)?;
         }
-        check_places(&instances)?;
+        for instance in changed {
+            self.update_instance(instances, instance)?;
+        }
+        Ok(check_unique_ordinals(instances)?)
+    }
+
+    /// Applies the parts of a step that concern the whole service.
+    pub(super) fn change_service(&mut self, request: &Step, is_empty: bool) -> Result<(), CommandError> {
         if let Some(status) = &request.status {
-            self.move_status(status, instances.is_empty())?;
+            self.update_status(status, is_empty)?;
         }
         for operation in &request.operations {
             self.put_operation(operation)?;
@@ -93,50 +133,58 @@ impl Edit<'_, '_> {
             self.put(LOAD.into(), load);
         }
         if request.version != 0 {
-            let known = read::version(&self.context.overlay, self.space, request.version);
-            let version = found("version", request.version, known)?;
-            self.want_version(&version, "the newer one was taken back")?;
+            let existing = read::version(&self.context.overlay, self.space, request.version);
+            let version = require_found("version", request.version, existing)?;
+            self.set_desired_version(&version, "the newer one was taken back")?;
         }
-        self.change_endpoints(&endpoints, &instances)?;
-        Ok(Done::Empty(Empty {}))
-    }
-
-    fn remove_instance(&mut self, instances: &mut BTreeMap<u64, Instance>, id: u64) -> Result<(), Stop> {
-        let known = found("instance", id, Ok(instances.remove(&id)))?;
-        if !known.state().may_go() {
-            return Err(illegal(&format!("instance {id}"), &format!("{:?}", known.state()), "gone").into());
-        }
-        self.remove(Family::Instance.key(id));
-        self.note(id, &format!("{:?}", known.state()), "gone", &known.text);
         Ok(())
     }
 
-    /// Takes an instance as it is to be, if it may become that.
-    fn move_instance(
+    fn remove_instance(
         &mut self,
         instances: &mut BTreeMap<u64, Instance>,
-        wanted: &Instance,
-    ) -> Result<(), Stop> {
-        let mut next = wanted.clone();
-        next.text = cut(&next.text);
+        id: u64,
+    ) -> Result<(), CommandError> {
+        let existing = require_found("instance", id, Ok(instances.remove(&id)))?;
+        if !existing.state().is_removable() {
+            let text = format!("cannot remove instance {id} in state {:?}", existing.state());
+            return Err(refusal(RefusalKind::IllegalTransition, text).into());
+        }
+        self.remove(Family::Instance.key(id));
+        self.record_event(id, &format!("{:?}", existing.state()), "gone", &existing.text);
+        Ok(())
+    }
+
+    /// Creates an instance, or updates it if the transition is allowed.
+    pub(super) fn update_instance(
+        &mut self,
+        instances: &mut BTreeMap<u64, Instance>,
+        requested: &Instance,
+    ) -> Result<(), CommandError> {
+        let mut next = requested.clone();
+        next.text = truncate_text(&next.text);
         let now_ms = self.context.clock_ms();
         let state = next.state();
         if next.id == 0 {
             if state != InstanceState::Pending || next.incarnation != 0 {
-                return Err(refusal(RefusalKind::Invalid, "a new instance has not been started yet").into());
+                let text = format!(
+                    "a new instance must be Pending with incarnation 0, got {state:?} with incarnation {}",
+                    next.incarnation
+                );
+                return Err(refusal(RefusalKind::Invalid, text).into());
             }
             self.service.last.instance += 1;
             next.id = self.service.last.instance;
             next.since_ms = now_ms;
-            self.note(next.id, "", &format!("{state:?}"), &next.text);
+            self.record_event(next.id, "", &format!("{state:?}"), &next.text);
         } else {
-            let known = found("instance", next.id, Ok(instances.get(&next.id)))?;
-            let old = known.state();
-            check_move(known, &next)?;
-            next.job = known.job;
-            next.since_ms = if old == state { known.since_ms } else { now_ms };
+            let existing = require_found("instance", next.id, Ok(instances.get(&next.id)))?;
+            let old = existing.state();
+            check_transition(existing, &next)?;
+            next.job = existing.job;
+            next.since_ms = if old == state { existing.since_ms } else { now_ms };
             if old != state {
-                self.note(next.id, &format!("{old:?}"), &format!("{state:?}"), &next.text);
+                self.record_event(next.id, &format!("{old:?}"), &format!("{state:?}"), &next.text);
             }
         }
         self.put(Family::Instance.key(next.id), &next);
@@ -145,55 +193,52 @@ impl Edit<'_, '_> {
         Ok(())
     }
 
-    fn move_status(&mut self, next: &Status, is_empty: bool) -> Result<(), Stop> {
+    fn update_status(&mut self, next: &Status, is_empty: bool) -> Result<(), CommandError> {
         let (old, new) = (self.service.status.phase(), next.phase());
-        if !old.may_become(new) {
+        if !old.can_transition_to(new) {
             return Err(illegal("the service", &format!("{old:?}"), &format!("{new:?}")).into());
         }
-        let is_to_go = self.service.desired() == Desired::Deleted;
-        if new == Phase::Terminated && !(is_empty && is_to_go) {
-            let text = "a service goes once that is wanted, and its last instance is gone";
-            return Err(refusal(RefusalKind::IllegalMove, text).into());
+        let is_deleted = self.service.desired() == Desired::Deleted;
+        if new == Phase::Terminated && !(is_empty && is_deleted) {
+            let text = "a service can be Terminated only after it is deleted and has no instances";
+            return Err(refusal(RefusalKind::IllegalTransition, text).into());
         }
-        check_instances(next.instances)?;
+        if self.desired_spec()?.components.is_empty() {
+            check_instances(next.instances)?;
+        }
         if old != new {
-            self.note(0, &format!("{old:?}"), &format!("{new:?}"), &next.reason);
+            self.record_event(0, &format!("{old:?}"), &format!("{new:?}"), &next.reason);
         }
         self.service.status = Status {
-            reason: cut(&next.reason),
+            reason: truncate_text(&next.reason),
             ..next.clone()
         };
         Ok(())
     }
 
-    /// What load balancers see, by instance.
-    fn endpoints(&self, instances: &BTreeMap<u64, Instance>) -> Result<BTreeMap<u64, Endpoint>, Stop> {
-        let mut specs: BTreeMap<u64, Option<Spec>> = BTreeMap::new();
+    /// Computes the endpoints that load balancers should see, by instance id.
+    pub(super) fn endpoints(
+        &mut self,
+        instances: &BTreeMap<u64, Instance>,
+        status: &Status,
+    ) -> Result<BTreeMap<u64, Endpoint>, CommandError> {
         let mut endpoints = BTreeMap::new();
         for instance in instances.values() {
-            let spec = match specs.get(&instance.version) {
-                Some(spec) => spec,
-                None => {
-                    let version = read::version(&self.context.overlay, self.space, instance.version)?;
-                    specs
-                        .entry(instance.version)
-                        .or_insert(version.map(|version| version.spec))
-                }
-            };
-            let endpoint = spec
-                .as_ref()
-                .and_then(|spec| instance.endpoint(&self.service.status, spec));
+            let spec = self.spec(instance.version)?;
+            let part = spec.as_ref().and_then(|spec| spec.part(&instance.component));
+            let endpoint = part.and_then(|part| instance.endpoint(status, part));
             endpoints.extend(endpoint.map(|endpoint| (instance.id, endpoint)));
         }
         Ok(endpoints)
     }
 
-    fn change_endpoints(
+    pub(super) fn change_endpoints(
         &mut self,
         before: &BTreeMap<u64, Endpoint>,
         instances: &BTreeMap<u64, Instance>,
-    ) -> Result<(), Stop> {
-        let after = self.endpoints(instances)?;
+        status: &Status,
+    ) -> Result<(), CommandError> {
+        let after = self.endpoints(instances, status)?;
         for (id, endpoint) in &after {
             if before.get(id) != Some(endpoint) {
                 self.put(Family::Endpoint.key(*id), endpoint);
@@ -206,41 +251,42 @@ impl Edit<'_, '_> {
     }
 }
 
-/// Refuses what an instance cannot become from what it is.
-fn check_move(known: &Instance, next: &Instance) -> Result<(), Refusal> {
-    let what = || format!("instance {}", known.id);
-    let (old, new) = (known.state(), next.state());
-    if !old.may_become(new) {
+/// Rejects an illegal change of an instance's state, ordinal, incarnation or host.
+fn check_transition(existing: &Instance, next: &Instance) -> Result<(), Refusal> {
+    let what = || format!("instance {}", existing.id);
+    let (old, new) = (existing.state(), next.state());
+    if !old.can_transition_to(new) {
         return Err(illegal(&what(), &format!("{old:?}"), &format!("{new:?}")));
     }
-    if known.ordinal != next.ordinal {
-        let (from, to) = (known.ordinal.to_string(), next.ordinal.to_string());
+    if existing.ordinal != next.ordinal {
+        let (from, to) = (existing.ordinal.to_string(), next.ordinal.to_string());
         return Err(illegal(
             &what(),
             &format!("ordinal {from}"),
             &format!("ordinal {to}"),
         ));
     }
-    // Each start has a number of its own, and is on one host only.
+    // Every start needs a higher incarnation, and the host can change only with a start.
     let starts = old == InstanceState::Pending && new == InstanceState::Provisioning;
     let is_numbered = match starts {
-        true => next.incarnation > known.incarnation,
-        false => next.incarnation == known.incarnation,
+        true => next.incarnation > existing.incarnation,
+        false => next.incarnation == existing.incarnation,
     };
-    if !is_numbered || (next.host != known.host && !starts) {
-        let is = |instance: &Instance| format!("start {} on host {}", instance.incarnation, instance.host);
-        return Err(illegal(&what(), &is(known), &is(next)));
+    if !is_numbered || (next.host != existing.host && !starts) {
+        let describe =
+            |instance: &Instance| format!("incarnation {} on host {}", instance.incarnation, instance.host);
+        return Err(illegal(&what(), &describe(existing), &describe(next)));
     }
     Ok(())
 }
 
-/// Refuses two instances in one place.
-fn check_places(instances: &BTreeMap<u64, Instance>) -> Result<(), Refusal> {
+/// Rejects two instances with the same ordinal.
+fn check_unique_ordinals(instances: &BTreeMap<u64, Instance>) -> Result<(), Refusal> {
     let mut taken = BTreeSet::new();
-    for instance in instances.values().filter(|instance| instance.has_place()) {
+    for instance in instances.values().filter(|instance| instance.holds_ordinal()) {
         if !taken.insert(instance.ordinal) {
             let text = format!("two instances have ordinal {}", instance.ordinal);
-            return Err(refusal(RefusalKind::IllegalMove, text));
+            return Err(refusal(RefusalKind::IllegalTransition, text));
         }
     }
     Ok(())
@@ -248,7 +294,7 @@ fn check_places(instances: &BTreeMap<u64, Instance>) -> Result<(), Refusal> {
 
 fn illegal(what: &str, from: &str, to: &str) -> Refusal {
     refusal(
-        RefusalKind::IllegalMove,
-        format!("{what} cannot become {to} from {from}"),
+        RefusalKind::IllegalTransition,
+        format!("{what} cannot transition from {from} to {to}"),
     )
 }

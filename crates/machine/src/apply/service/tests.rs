@@ -1,14 +1,14 @@
-//! Services, one command after the other; after each, the invariants of `testing` hold.
+//! Tests of service commands. `testing` checks the invariants after each command.
 
+mod desired_state;
 mod jobs;
 mod operations;
 mod owner;
-mod wishes;
 
 use types::limits;
 
 use crate::command::Body;
-use crate::outcome::{Done, RefusalKind};
+use crate::outcome::{CommandResult, RefusalKind};
 use crate::service::command::*;
 use crate::service::*;
 use crate::testing::{Replica, SPACE, refusal_of};
@@ -20,23 +20,23 @@ fn spec(word: &str) -> Spec {
         name: "http".into(),
         port: 0,
     }];
-    spec.filled()
+    spec.with_defaults()
 }
 
-fn ask(replica: &mut Replica, change: Change) -> Done {
-    replica.done(Body::Service(Box::new(ServiceCommand { change: Some(change) })))
+fn send(replica: &mut Replica, change: Change) -> CommandResult {
+    replica.execute(Body::Service(Box::new(ServiceCommand::from(change))))
 }
 
-/// The number that a command was answered with.
-fn number(replica: &mut Replica, change: Change) -> u64 {
-    match ask(replica, change) {
-        Done::Allocated(allocated) => allocated.id,
-        other => panic!("no number: {other:?}"),
+/// Applies a change and returns the id in its reply.
+fn allocated_id(replica: &mut Replica, change: Change) -> u64 {
+    match send(replica, change) {
+        CommandResult::Allocated(allocated) => allocated.id,
+        other => panic!("expected an id, got: {other:?}"),
     }
 }
 
 fn refused(replica: &mut Replica, change: Change) -> Option<RefusalKind> {
-    refusal_of(&ask(replica, change))
+    refusal_of(&send(replica, change))
 }
 
 fn apply(word: &str) -> Change {
@@ -55,16 +55,16 @@ fn claim(owner: &str, ttl_ms: u64) -> Change {
     })
 }
 
-fn all(replica: &Replica) -> Everything {
-    read::everything(&replica.view, SPACE)
+fn all(replica: &Replica) -> ServiceRecords {
+    read::service_records(&replica.view, SPACE)
         .expect("memory never fails")
-        .expect("there is a service")
+        .expect("the service exists")
 }
 
-/// What a change is answered with, if it writes nothing.
-fn silent(replica: &mut Replica, change: Change) -> Option<Done> {
+/// Applies a change and returns its result if it left the service record unchanged.
+fn result_if_unchanged(replica: &mut Replica, change: Change) -> Option<CommandResult> {
     let before = all(replica).service;
-    let done = ask(replica, change);
+    let done = send(replica, change);
     (before == all(replica).service).then_some(done)
 }
 
@@ -72,13 +72,13 @@ fn events(replica: &Replica) -> Vec<Event> {
     read::all(&replica.view, SPACE, Family::Event).expect("memory never fails")
 }
 
-/// The newest event: of which instance, what it was, what it is, and why.
-fn noted(replica: &Replica) -> (u64, String, String, String) {
-    let last = events(replica).pop().expect("something was noted");
+/// The latest event, as `(instance, from, to, text)`.
+fn last_event(replica: &Replica) -> (u64, String, String, String) {
+    let last = events(replica).pop().expect("there is an event");
     (last.instance, last.from, last.to, last.text)
 }
 
-/// A step of the newest owner, from what is there.
+/// An empty step with the current epoch and generation.
 fn step(replica: &Replica) -> Step {
     let service = all(replica).service;
     Step {
@@ -96,11 +96,11 @@ fn new_instance(ordinal: u32) -> Instance {
     }
 }
 
-/// A service with one instance that waits for a host.
+/// A claimed service with one pending instance.
 fn with_instance() -> Replica {
     let mut replica = Replica::default();
-    assert_eq!(number(&mut replica, apply("one")), 1);
-    assert_eq!(number(&mut replica, claim("a", 0)), 1);
+    assert_eq!(allocated_id(&mut replica, apply("one")), 1);
+    assert_eq!(allocated_id(&mut replica, claim("a", 0)), 1);
     let instances = vec![new_instance(0)];
     let first = Step {
         instances,
@@ -110,8 +110,8 @@ fn with_instance() -> Replica {
     replica
 }
 
-/// Moves instance 1, as its owner would.
-fn become_state(replica: &mut Replica, state: InstanceState) -> Option<RefusalKind> {
+/// Moves instance 1 to `state`, as the owner would.
+fn transition_to(replica: &mut Replica, state: InstanceState) -> Option<RefusalKind> {
     let mut instance = all(replica).instances[0].clone();
     if instance.state() == InstanceState::Pending && state == InstanceState::Provisioning {
         instance.incarnation += 1;
@@ -127,16 +127,16 @@ fn become_state(replica: &mut Replica, state: InstanceState) -> Option<RefusalKi
 }
 
 #[test]
-fn the_same_twice_is_one_version() {
+fn applying_the_same_spec_adds_no_version() {
     let mut replica = Replica::default();
-    assert_eq!(number(&mut replica, apply("one")), 1);
+    assert_eq!(allocated_id(&mut replica, apply("one")), 1);
     let revision = replica.outcome.replies[0].revision;
-    assert_eq!(number(&mut replica, apply("one")), 1);
+    assert_eq!(allocated_id(&mut replica, apply("one")), 1);
     assert_eq!(
         replica.outcome.replies[0].revision, revision,
         "nothing was written"
     );
-    assert_eq!(number(&mut replica, apply("two")), 2);
+    assert_eq!(allocated_id(&mut replica, apply("two")), 2);
     let stale = Change::Apply(Box::new(Apply {
         spec: spec("three"),
         version: 1,
@@ -149,13 +149,17 @@ fn the_same_twice_is_one_version() {
         ..Apply::default()
     }));
     assert_eq!(refused(&mut replica, again), Some(RefusalKind::AlreadyExists));
-    assert_eq!(refused(&mut replica, apply("")), None, "an empty word is a word");
+    assert_eq!(
+        refused(&mut replica, apply("")),
+        None,
+        "an empty argument is valid"
+    );
 }
 
 #[test]
-fn clients_do_not_write_its_records_and_it_takes_no_key_space_of_theirs() {
+fn services_and_clients_cannot_share_a_key_space() {
     let mut replica = Replica::default();
-    number(&mut replica, apply("one"));
+    allocated_id(&mut replica, apply("one"));
     let put = crate::testing::put("service", "x", 0);
     assert_eq!(replica.refusal(put), Some(RefusalKind::Invalid));
     let mut other = Replica::default();
@@ -164,30 +168,34 @@ fn clients_do_not_write_its_records_and_it_takes_no_key_space_of_theirs() {
 }
 
 #[test]
-fn only_the_newest_owner_steps_and_only_from_what_is_there() {
+fn step_requires_current_epoch_and_generation() {
     let mut replica = with_instance();
     let old = step(&replica);
-    assert_eq!(number(&mut replica, claim("a", 0)), 1, "it owns it already");
-    assert_eq!(number(&mut replica, claim("b", 5000)), 2);
+    assert_eq!(allocated_id(&mut replica, claim("a", 0)), 1, "already the owner");
+    assert_eq!(allocated_id(&mut replica, claim("b", 5000)), 2);
     let late = Change::Step(old);
     assert_eq!(refused(&mut replica, late), Some(RefusalKind::StaleEpoch));
     let planned = step(&replica);
-    number(&mut replica, apply("two"));
+    allocated_id(&mut replica, apply("two"));
     let outdated = Change::Step(planned);
     assert_eq!(refused(&mut replica, outdated), Some(RefusalKind::Stale));
     assert_eq!(refused(&mut replica, claim("a", 0)), Some(RefusalKind::Stale));
     replica.clock_ms += 5000;
-    assert_eq!(number(&mut replica, claim("a", 0)), 3, "its time is over");
+    assert_eq!(
+        allocated_id(&mut replica, claim("a", 0)),
+        3,
+        "the claim has expired"
+    );
 }
 
 #[test]
-fn an_instance_takes_requests_while_it_is_ready() {
+fn endpoint_follows_instance_state() {
     use InstanceState::*;
     let mut replica = with_instance();
     let endpoints = |replica: &Replica| -> Vec<Endpoint> {
         read::all(&replica.view, SPACE, Family::Endpoint).expect("memory never fails")
     };
-    for (state, told) in [
+    for (state, expected) in [
         (Provisioning, None),
         (Starting, None),
         (Ready, Some(false)),
@@ -197,26 +205,26 @@ fn an_instance_takes_requests_while_it_is_ready() {
         (Terminating, None),
         (Offline, None),
     ] {
-        assert_eq!(become_state(&mut replica, state), None, "{state:?}");
+        assert_eq!(transition_to(&mut replica, state), None, "{state:?}");
         let found = endpoints(&replica).first().map(|endpoint| endpoint.draining);
-        assert_eq!(found, told, "{state:?}");
+        assert_eq!(found, expected, "{state:?}");
     }
-    let (_, from, to, _) = noted(&replica);
+    let (_, from, to, _) = last_event(&replica);
     assert_eq!((from.as_str(), to.as_str()), ("Terminating", "Offline"));
 }
 
 #[test]
-fn illegal_moves_are_refused_and_change_nothing() {
+fn illegal_transitions_are_rejected_and_change_nothing() {
     use InstanceState::*;
     let mut replica = with_instance();
     for state in [Ready, Draining, Terminating, Lost] {
         assert_eq!(
-            become_state(&mut replica, state),
-            Some(RefusalKind::IllegalMove),
+            transition_to(&mut replica, state),
+            Some(RefusalKind::IllegalTransition),
             "{state:?}"
         );
     }
-    assert_eq!(become_state(&mut replica, Provisioning), None);
+    assert_eq!(transition_to(&mut replica, Provisioning), None);
     let before = replica.view.clone();
     let change = |change: &dyn Fn(&mut Instance)| {
         let mut instance = all(&replica).instances[0].clone();
@@ -228,17 +236,20 @@ fn illegal_moves_are_refused_and_change_nothing() {
     };
     let illegal = [
         ("another host", change(&|instance| instance.host = 8)),
-        ("another start", change(&|instance| instance.incarnation += 1)),
-        ("another place", change(&|instance| instance.ordinal = 3)),
         (
-            "gone while it may run",
+            "another incarnation",
+            change(&|instance| instance.incarnation += 1),
+        ),
+        ("another ordinal", change(&|instance| instance.ordinal = 3)),
+        (
+            "removed while it may be running",
             Step {
                 removed: vec![1],
                 ..step(&replica)
             },
         ),
         (
-            "two in one place",
+            "duplicate ordinal",
             Step {
                 instances: vec![new_instance(0)],
                 ..step(&replica)
@@ -247,7 +258,7 @@ fn illegal_moves_are_refused_and_change_nothing() {
     ];
     for (what, illegal) in illegal {
         let refusal = refused(&mut replica, Change::Step(illegal));
-        assert_eq!(refusal, Some(RefusalKind::IllegalMove), "{what}");
+        assert_eq!(refusal, Some(RefusalKind::IllegalTransition), "{what}");
     }
     let records = |view: &crate::MemView| -> Vec<_> {
         let own = crate::record::state::state_key();
@@ -258,18 +269,18 @@ fn illegal_moves_are_refused_and_change_nothing() {
 }
 
 #[test]
-fn numbers_are_not_given_twice_and_a_service_goes_last() {
+fn instance_ids_are_not_reused_and_service_terminates_last() {
     let mut replica = with_instance();
-    let gone = |replica: &Replica, phase| Step {
+    let with_phase = |replica: &Replica, phase| Step {
         status: Some(Status {
             phase: phase as i32,
             ..all(replica).service.status
         }),
         ..step(replica)
     };
-    let early = gone(&replica, Phase::Terminated);
+    let early = with_phase(&replica, Phase::Terminated);
     let early = refused(&mut replica, Change::Step(early));
-    assert_eq!(early, Some(RefusalKind::IllegalMove));
+    assert_eq!(early, Some(RefusalKind::IllegalTransition));
     let swap = Step {
         removed: vec![1],
         instances: vec![new_instance(0)],
@@ -278,17 +289,20 @@ fn numbers_are_not_given_twice_and_a_service_goes_last() {
     assert_eq!(refused(&mut replica, Change::Step(swap)), None);
     assert_eq!(all(&replica).instances[0].id, 2);
     let desired = Desired::Deleted as i32;
-    assert_eq!(refused(&mut replica, Change::Want(Want { desired })), None);
+    assert_eq!(
+        refused(&mut replica, Change::SetDesired(SetDesired { desired })),
+        None
+    );
     assert_eq!(refused(&mut replica, apply("two")), Some(RefusalKind::Stale));
     let last = Step {
         removed: vec![2],
-        ..gone(&replica, Phase::Terminated)
+        ..with_phase(&replica, Phase::Terminated)
     };
     assert_eq!(refused(&mut replica, Change::Step(last)), None);
 }
 
 #[test]
-fn an_operation_is_begun_once_and_goes_on_where_it_is() {
+fn operation_starts_once_and_advances_in_order() {
     let mut replica = with_instance();
     let begin = |token: &str| {
         Change::Begin(Begin {
@@ -298,9 +312,9 @@ fn an_operation_is_begun_once_and_goes_on_where_it_is() {
             ..Begin::default()
         })
     };
-    assert_eq!(number(&mut replica, begin("x")), 1);
-    assert_eq!(number(&mut replica, begin("x")), 1);
-    assert_eq!(number(&mut replica, begin("y")), 2);
+    assert_eq!(allocated_id(&mut replica, begin("x")), 1);
+    assert_eq!(allocated_id(&mut replica, begin("x")), 1);
+    assert_eq!(allocated_id(&mut replica, begin("y")), 2);
     let advance = |step: u64, state: OperationState| {
         Change::Advance(Advance {
             epoch: 1,
@@ -311,8 +325,8 @@ fn an_operation_is_begun_once_and_goes_on_where_it_is() {
         })
     };
     let running = OperationState::Running;
-    number(&mut replica, advance(1, running));
-    number(&mut replica, advance(1, running));
+    allocated_id(&mut replica, advance(1, running));
+    allocated_id(&mut replica, advance(1, running));
     let operation = &all(&replica).operations[0];
     assert_eq!((operation.step, operation.attempt), (1, 2));
     assert_eq!(
@@ -329,35 +343,35 @@ fn an_operation_is_begun_once_and_goes_on_where_it_is() {
     );
     assert_eq!(
         refused(&mut replica, advance(1, running)),
-        Some(RefusalKind::IllegalMove)
+        Some(RefusalKind::IllegalTransition)
     );
-    number(&mut replica, advance(1, OperationState::Cancelled));
-    number(&mut replica, advance(1, OperationState::Cancelled));
+    allocated_id(&mut replica, advance(1, OperationState::Cancelled));
+    allocated_id(&mut replica, advance(1, OperationState::Cancelled));
     assert_eq!(
         refused(&mut replica, advance(1, running)),
-        Some(RefusalKind::IllegalMove)
+        Some(RefusalKind::IllegalTransition)
     );
 }
 
 #[test]
-fn what_is_kept_is_bounded() {
+fn retained_records_are_bounded() {
     let mut replica = with_instance();
     for n in 0..400 {
-        number(&mut replica, apply(&format!("word {n}")));
+        allocated_id(&mut replica, apply(&format!("word {n}")));
         let begin = Begin {
             epoch: 1,
             kind: "k".into(),
             token: n.to_string(),
             ..Begin::default()
         };
-        let operation = number(&mut replica, Change::Begin(begin));
+        let operation = allocated_id(&mut replica, Change::Begin(begin));
         let done = Advance {
             epoch: 1,
             operation,
             state: OperationState::Done as i32,
             ..Advance::default()
         };
-        number(&mut replica, Change::Advance(done));
+        allocated_id(&mut replica, Change::Advance(done));
         replica.clock_ms += types::limits::LOAD_BUCKET_MS;
         let report = load::Report {
             reporter: "lb".into(),
@@ -366,14 +380,14 @@ fn what_is_kept_is_bounded() {
         assert_eq!(refused(&mut replica, Change::Report(report)), None);
     }
     let all = all(&replica);
-    // The instance's own version stays.
+    // The instance's version is retained in addition.
     assert_eq!(all.versions.len(), types::limits::SERVICE_VERSIONS as usize + 1);
     assert_eq!(all.operations.len(), types::limits::SERVICE_OPERATIONS);
     assert_eq!(all.load.buckets.len(), types::limits::LOAD_BUCKETS);
 }
 
 #[test]
-fn a_report_sent_twice_counts_once() {
+fn duplicate_load_report_counts_once() {
     let mut replica = with_instance();
     let report = |reporter: &str, requests| {
         Change::Report(load::Report {
@@ -386,10 +400,10 @@ fn a_report_sent_twice_counts_once() {
         assert_eq!(refused(&mut replica, report(reporter, requests)), None);
     }
     let load = all(&replica).load;
-    let told: Vec<_> = load.buckets[0]
+    let requests_by_reporter: Vec<_> = load.buckets[0]
         .reports
         .iter()
         .map(|report| report.requests)
         .collect();
-    assert_eq!(told, [1, 5]);
+    assert_eq!(requests_by_reporter, [1, 5]);
 }

@@ -1,12 +1,12 @@
-//! What is exactly at a limit passes, and one more does not.
+//! Boundary tests: a request exactly at a limit succeeds, and one above it fails.
 
 use prost::Message;
 
 use super::*;
 
 fn check(replica: &mut Replica, body: Body, refused: Option<RefusalKind>) {
-    let asked = format!("{body:.200?}");
-    assert_eq!(replica.refusal(body), refused, "{asked}");
+    let label = format!("{body:.200?}");
+    assert_eq!(replica.refusal(body), refused, "{label}");
 }
 
 fn range(change: fn(&mut RangeRequest)) -> RequestOp {
@@ -28,12 +28,12 @@ fn keys_requests_and_leases_may_be_as_large_as_their_limits() {
     let bytes_of = |value: usize| {
         let body = put("a", &"v".repeat(value), 0);
         let Body::Put(request) = &body else {
-            unreachable!("made above")
+            unreachable!("constructed above")
         };
         (request.encoded_len(), body)
     };
-    let over = bytes_of(limits::REQUEST_BYTES).0 - limits::REQUEST_BYTES;
-    let (bytes, body) = bytes_of(limits::REQUEST_BYTES - over);
+    let overhead = bytes_of(limits::REQUEST_BYTES).0 - limits::REQUEST_BYTES;
+    let (bytes, body) = bytes_of(limits::REQUEST_BYTES - overhead);
     assert_eq!(bytes, limits::REQUEST_BYTES);
     check(&mut replica, body, None);
     let ttl_s = limits::LEASE_TTL_MAX_S;
@@ -41,7 +41,7 @@ fn keys_requests_and_leases_may_be_as_large_as_their_limits() {
 }
 
 #[test]
-fn a_quota_may_be_used_up_and_what_adds_nothing_passes_beyond_it() {
+fn quota_is_inclusive_and_never_blocks_reads_or_deletes() {
     let mut replica = Replica::default();
     let quota = |quota_bytes| {
         Body::NamespaceConfigure(NamespaceSettings {
@@ -56,14 +56,14 @@ fn a_quota_may_be_used_up_and_what_adds_nothing_passes_beyond_it() {
         Some(RefusalKind::NoSpace),
     );
     check(&mut replica, put("a", "123456789", 0), None);
-    // The quota can be lowered below what is there.
+    // The quota can be lowered below the current usage.
     check(&mut replica, quota(5), None);
     check(&mut replica, txn(vec![range(|_| ())]), None);
     check(&mut replica, txn(vec![op(delete("a", b""))]), None);
 }
 
 #[test]
-fn leases_take_room_while_they_live() {
+fn leases_count_against_the_quota() {
     let mut replica = Replica::default();
     let settings = NamespaceSettings {
         quota_bytes: 3 * limits::LEASE_BYTES,
@@ -87,7 +87,7 @@ fn leases_take_room_while_they_live() {
 }
 
 #[test]
-fn a_value_that_is_kept_takes_room_once_more() {
+fn ignore_value_counts_against_the_quota() {
     let mut replica = Replica::default();
     let settings = NamespaceSettings {
         quota_bytes: 12,
@@ -109,7 +109,7 @@ fn a_value_that_is_kept_takes_room_once_more() {
 }
 
 #[test]
-fn a_nested_transaction_has_the_operations_that_its_parent_leaves() {
+fn nested_transaction_shares_the_operation_limit() {
     let puts = |from: usize, count: usize| -> Vec<RequestOp> {
         let keys = from..from + count;
         keys.map(|key| op(put(&format!("k{key}"), "", 0))).collect()
@@ -130,7 +130,7 @@ fn a_nested_transaction_has_the_operations_that_its_parent_leaves() {
 }
 
 #[test]
-fn ranges_have_the_orders_and_targets_that_etcd_has() {
+fn range_validates_sort_options_and_key() {
     let mut replica = Replica::default();
     let invalid = Some(RefusalKind::Invalid);
     check(
@@ -151,15 +151,16 @@ fn ranges_have_the_orders_and_targets_that_etcd_has() {
         txn(vec![range(keyless)]),
         Some(RefusalKind::EmptyKey),
     );
-    let Told::Refused(refusal) = replica.ask(Ask::Range(RangeRequest::default())) else {
-        panic!("a range without a key is answered")
+    let QueryResult::Refused(refusal) = replica.query(QueryKind::Range(RangeRequest::default())) else {
+        panic!("a range without a key was accepted")
     };
     assert_eq!(refusal.kind(), RefusalKind::EmptyKey);
 }
 
-/// Four keys are written in this order; the range has the last two, now as in the past, however many are asked for.
+/// Writes four keys so that the filter selects `c` and `d`, at the current or a past revision and with any
+/// limit.
 #[test]
-fn a_range_has_the_keys_of_the_revisions_that_it_asks_for() {
+fn range_applies_revision_filters() {
     let check = |order: [&str; 4], change: fn(&mut RangeRequest)| {
         let mut replica = Replica::default();
         for key in order.into_iter().chain(["later"]) {
@@ -181,23 +182,24 @@ fn a_range_has_the_keys_of_the_revisions_that_it_asks_for() {
                 ..RangeRequest::default()
             };
             change(&mut request);
-            let Told::Range(range) = replica.ask(Ask::Range(request.clone())) else {
-                panic!("{request:?} is answered")
+            let QueryResult::Range(range) = replica.query(QueryKind::Range(request.clone())) else {
+                panic!("{request:?} was rejected")
             };
-            let told: Vec<u8> = range.kvs.iter().flat_map(|kv| kv.key.to_vec()).collect();
-            assert_eq!((&told[..], range.more), (keys.as_bytes(), more), "{request:?}");
+            let actual: Vec<u8> = range.kvs.iter().flat_map(|kv| kv.key.to_vec()).collect();
+            assert_eq!((&actual[..], range.more), (keys.as_bytes(), more), "{request:?}");
         }
     };
-    let (forth, back) = (["a", "b", "c", "d"], ["d", "c", "b", "a"]);
-    check(forth, |range| range.min_mod_revision = 4);
-    check(forth, |range| range.min_create_revision = 4);
-    check(back, |range| range.max_mod_revision = 3);
-    check(back, |range| range.max_create_revision = 3);
+    let (ascending, descending) = (["a", "b", "c", "d"], ["d", "c", "b", "a"]);
+    check(ascending, |range| range.min_mod_revision = 4);
+    check(ascending, |range| range.min_create_revision = 4);
+    check(descending, |range| range.max_mod_revision = 3);
+    check(descending, |range| range.max_create_revision = 3);
 }
 
-/// As etcd: alone, a negative revision means the newest; in a transaction, only -1 does, and only before any compaction.
+/// As in etcd, a negative revision in a standalone range means the current one. In a transaction only -1
+/// does, and only before the first compaction.
 #[test]
-fn a_negative_revision_in_a_transaction_is_a_compacted_one() {
+fn negative_revision_in_a_transaction_is_compacted() {
     let mut replica = Replica::default();
     replica.put("a", "1");
     let compacted = Some(RefusalKind::Compacted);
@@ -216,16 +218,16 @@ fn a_negative_revision_in_a_transaction_is_a_compacted_one() {
     check(&mut replica, txn(vec![range(|_| ())]), None);
 }
 
-/// A large space is asked for little: what is not shown is not read either.
+/// A limited or count-only range over all keys does not scan the whole key space.
 #[test]
-fn a_range_reads_no_more_than_it_shows() {
+fn range_over_all_keys_stops_scanning_at_the_limit() {
     let mut replica = Replica::default();
     for key in 0..50 {
         replica.put(&format!("k{key:02}"), "v");
     }
     let all = Bytes::from_static(b"\0");
-    let met = |count_only: bool, limit: i64| {
-        let view = Counting::new(&replica.view);
+    let scan = |count_only: bool, limit: i64| {
+        let view = CountingView::new(&replica.view);
         let request = RangeRequest {
             key: all.clone(),
             range_end: all.clone(),
@@ -236,48 +238,52 @@ fn a_range_reads_no_more_than_it_shows() {
         let query = Query {
             slot: u32::from(SPACE.slot.0),
             namespace: SPACE.namespace.0,
-            ask: Some(Ask::Range(request)),
+            kind: Some(QueryKind::Range(request)),
             clock_ms: 0,
         };
-        let answer = crate::answer(&view, &query).expect("memory never fails");
-        let Some(Told::Range(range)) = answer.told else {
-            panic!("{answer:?}")
+        let response = crate::execute_query(&view, &query).expect("memory never fails");
+        let Some(QueryResult::Range(range)) = response.result else {
+            panic!("{response:?}")
         };
-        (range.count, range.kvs.len(), range.more, view.met.get())
+        (range.count, range.kvs.len(), range.more, view.scanned.get())
     };
-    assert_eq!(met(true, 0), (50, 0, false, 0), "the number of all keys is known");
-    // One more than shown tells whether there is more, and the one after it ends the scan.
-    assert_eq!(met(false, 3), (50, 3, true, 5));
-    assert_eq!(met(false, 0), (50, 50, false, 50));
+    assert_eq!(
+        scan(true, 0),
+        (50, 0, false, 0),
+        "the key count is in the metadata"
+    );
+    // One record past the limit determines `more`, and the next one ends the scan.
+    assert_eq!(scan(false, 3), (50, 3, true, 5));
+    assert_eq!(scan(false, 0), (50, 50, false, 50));
 }
 
 #[test]
-#[should_panic(expected = "revisions only grow")]
-fn a_revision_that_falls_stops_the_process() {
-    set_numbers(3, 2);
+#[should_panic(expected = "revisions must not decrease")]
+fn decreasing_revision_panics() {
+    set_revisions(3, 2);
 }
 
 #[test]
-#[should_panic(expected = "revisions only grow")]
-fn a_compact_revision_that_falls_stops_the_process() {
-    set_numbers(5, 1);
+#[should_panic(expected = "revisions must not decrease")]
+fn decreasing_compact_revision_panics() {
+    set_revisions(5, 1);
 }
 
 #[test]
 #[should_panic(expected = "compacted past the current revision")]
-fn a_compact_revision_past_the_current_one_stops_the_process() {
-    set_numbers(5, 6);
+fn compact_revision_past_the_current_one_panics() {
+    set_revisions(5, 6);
 }
 
-/// Over revision 4, compacted at 2.
-fn set_numbers(revision: i64, compact_revision: i64) {
+/// Sets the given revisions on a key space that is at revision 4 and compacted at 2.
+fn set_revisions(revision: i64, compact_revision: i64) {
     let view = MemView::default();
     let mut context = crate::apply::Context::new(&view).expect("memory never fails");
-    let numbers = |revision, compact_revision| record::kv::Namespace {
+    let metadata = |revision, compact_revision| record::kv::Namespace {
         revision,
         compact_revision,
         ..Default::default()
     };
-    context.set_numbers(SPACE, numbers(4, 2));
-    context.set_numbers(SPACE, numbers(revision, compact_revision));
+    context.set_metadata(SPACE, metadata(4, 2));
+    context.set_metadata(SPACE, metadata(revision, compact_revision));
 }

@@ -1,4 +1,4 @@
-//! Writes that concern more bytes than should be held at once.
+//! Tests of writes that touch more data than should be held in memory.
 
 use super::*;
 use crate::apply::Context;
@@ -8,10 +8,10 @@ use crate::apply::lease;
 /// 40 keys of 1 MiB, attached to a lease.
 fn forty() -> Replica {
     let mut replica = Replica::default();
-    replica.done(Body::LeaseGrant(LeaseGrant { id: 4, ttl_s: 60 }));
+    replica.execute(Body::LeaseGrant(LeaseGrant { id: 4, ttl_s: 60 }));
     let value = "v".repeat(1 << 20);
     for n in 0..40 {
-        replica.done(put(&format!("k{n:02}"), &value, 4));
+        replica.execute(put(&format!("k{n:02}"), &value, 4));
     }
     replica
 }
@@ -25,9 +25,9 @@ fn all(prev_kv: bool) -> DeleteRangeRequest {
     }
 }
 
-/// Bytes of values that a batch holds after `write`, and how many it read to get there.
+/// Returns the value bytes that the batch holds after `write`, and the value bytes that it read.
 fn held(replica: &Replica, write: impl FnOnce(&mut Context<'_>)) -> (usize, usize) {
-    let view = Counting::new(&replica.view);
+    let view = CountingView::new(&replica.view);
     let mut context = Context::new(&view).expect("memory never fails");
     write(&mut context);
     let events = context.events.iter().flat_map(|events| &events.events);
@@ -37,11 +37,11 @@ fn held(replica: &Replica, write: impl FnOnce(&mut Context<'_>)) -> (usize, usiz
 }
 
 #[test]
-fn values_that_nobody_asked_for_are_read_once_and_not_held() {
+fn deleted_values_are_read_once_and_not_retained() {
     let replica = forty();
     let (held_bytes, read_bytes) = held(&replica, |context| {
-        let done = kv_write::delete_range(context, SPACE, &all(false)).expect("done");
-        assert!(matches!(done, Done::Deleted(deleted) if deleted.deleted == 40));
+        let result = kv_write::delete_range(context, SPACE, &all(false)).expect("done");
+        assert!(matches!(result, CommandResult::Deleted(deleted) if deleted.deleted == 40));
     });
     assert!(held_bytes < 1 << 20, "{held_bytes} bytes held");
     assert!(read_bytes < 41 << 20, "{read_bytes} bytes read");
@@ -53,25 +53,25 @@ fn values_that_nobody_asked_for_are_read_once_and_not_held() {
 }
 
 #[test]
-fn events_with_too_many_previous_pairs_are_left_to_history() {
+fn oversized_prev_kvs_are_omitted_from_events() {
     let mut replica = forty();
-    replica.done(delete("k00", b"k13"));
+    replica.execute(delete("k00", b"k13"));
     let few = replica.outcome.events.remove(0);
-    assert!(!few.cut && few.events.iter().all(|event| event.prev_kv.is_some()));
-    let Done::Deleted(deleted) = replica.done(Body::DeleteRange(all(true))) else {
+    assert!(!few.prev_kvs_omitted && few.events.iter().all(|event| event.prev_kv.is_some()));
+    let CommandResult::Deleted(deleted) = replica.execute(Body::DeleteRange(all(true))) else {
         panic!("{:?}", replica.outcome.replies)
     };
     assert_eq!((deleted.deleted, deleted.prev_kvs.len()), (27, 27));
     let many = replica.outcome.events.remove(0);
-    assert_eq!((many.cut, many.events.len()), (true, 27));
+    assert_eq!((many.prev_kvs_omitted, many.events.len()), (true, 27));
     assert!(many.events.iter().all(|event| event.prev_kv.is_none()));
     assert_eq!(many.revision, few.revision + 1);
 }
 
 #[test]
-fn an_answer_that_could_not_be_sent_is_refused_before_anything_changes() {
+fn oversized_response_is_rejected_without_changes() {
     let mut replica = forty();
-    let revision = numbers(&replica).revision;
+    let revision = namespace_info(&replica).revision;
     let deletes = |prev_kv| {
         let halves = [("a", "k30"), ("k30", "z")].map(|(key, end)| RequestOp {
             operation: Some(Operation::DeleteRange(DeleteRangeRequest {
@@ -84,11 +84,11 @@ fn an_answer_that_could_not_be_sent_is_refused_before_anything_changes() {
     };
     for body in [Body::DeleteRange(all(true)), deletes(true)] {
         assert_eq!(replica.refusal(body), Some(RefusalKind::Invalid));
-        assert_eq!(numbers(&replica).revision, revision);
+        assert_eq!(namespace_info(&replica).revision, revision);
     }
     assert_eq!(replica.refusal(deletes(false)), None);
     assert_eq!(
-        (numbers(&replica).revision, numbers(&replica).keys),
+        (namespace_info(&replica).revision, namespace_info(&replica).keys),
         (revision + 1, 0)
     );
 }

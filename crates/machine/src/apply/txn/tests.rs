@@ -1,4 +1,4 @@
-//! Which transactions would write a key twice: the check against one that compares each with each.
+//! Tests the duplicate key check for transactions against a naive pairwise comparison.
 
 use proptest::prelude::*;
 
@@ -67,29 +67,29 @@ impl Naive {
     }
 
     /// `None` if a key would be written twice.
-    fn of(operations: &[RequestOp]) -> Option<Naive> {
+    fn from_operations(operations: &[RequestOp]) -> Option<Naive> {
         let mut all = Naive::default();
         for op in operations {
-            let mut these = Naive::default();
+            let mut op_writes = Naive::default();
             match op.operation.as_ref().expect("generated") {
-                Operation::Put(put) => these.puts.push(put.key.clone()),
-                Operation::DeleteRange(delete) => {
-                    these.deletes.push(UserRange::new(&delete.key, &delete.range_end))
-                }
+                Operation::Put(put) => op_writes.puts.push(put.key.clone()),
+                Operation::DeleteRange(delete) => op_writes
+                    .deletes
+                    .push(UserRange::new(&delete.key, &delete.range_end)),
                 Operation::Txn(nested) => {
-                    these = Naive::of(&nested.success)?;
-                    let other = Naive::of(&nested.failure)?;
-                    these.puts.extend(other.puts);
-                    these.deletes.extend(other.deletes);
+                    op_writes = Naive::from_operations(&nested.success)?;
+                    let other = Naive::from_operations(&nested.failure)?;
+                    op_writes.puts.extend(other.puts);
+                    op_writes.deletes.extend(other.deletes);
                 }
                 Operation::Range(_) => {}
             }
-            let twice = these.puts.iter().any(|key| all.puts.contains(key));
-            if twice || all.deletes_any(&these.puts) || these.deletes_any(&all.puts) {
+            let twice = op_writes.puts.iter().any(|key| all.puts.contains(key));
+            if twice || all.deletes_any(&op_writes.puts) || op_writes.deletes_any(&all.puts) {
                 return None;
             }
-            all.puts.extend(these.puts);
-            all.deletes.extend(these.deletes);
+            all.puts.extend(op_writes.puts);
+            all.deletes.extend(op_writes.deletes);
         }
         Some(all)
     }
@@ -97,7 +97,7 @@ impl Naive {
 
 proptest! {
     #[test]
-    fn the_verdict_on_nested_transactions_is_that_of_comparing_each_with_each(operations in operations(3)) {
-        prop_assert_eq!(intervals(&operations).is_ok(), Naive::of(&operations).is_some());
+    fn duplicate_key_check_matches_pairwise_comparison(operations in operations(3)) {
+        prop_assert_eq!(check_intervals(&operations).is_ok(), Naive::from_operations(&operations).is_some());
     }
 }

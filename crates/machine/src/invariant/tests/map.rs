@@ -1,4 +1,4 @@
-//! Damage to the cluster's records.
+//! Tests that corruption of the cluster map is detected.
 
 use super::check;
 use crate::MemView;
@@ -10,7 +10,7 @@ use crate::record::meta::{
 use crate::record::{Space, encode};
 use crate::testing::{Replica, command};
 
-/// Two nodes and one partition, whose replica is moving from one to the other.
+/// Two nodes and one data partition, whose replica is moving from one node to the other.
 fn cluster() -> MemView {
     let mut replica = Replica::default();
     let node = |incarnation| Node {
@@ -41,22 +41,22 @@ fn cluster() -> MemView {
     replica.view
 }
 
-/// Partition 1 is something else.
+/// Corrupts partition 1 with `change` and expects a violation containing `text`.
 fn check_partition(change: impl FnOnce(&mut Partition), text: &str) {
-    let sound = cluster();
-    let mut partition = meta::partition(&sound, 1).expect("readable").expect("there");
+    let valid = cluster();
+    let mut partition = meta::partition(&valid, 1).expect("readable").expect("exists");
     change(&mut partition);
     let key = key::number(Space::PARTITION, Kind::Partition, 1);
-    check(&sound, key, encode(&partition), text);
+    check(&valid, key, encode(&partition), text);
 }
 
-/// The cluster's own record is something else.
+/// Corrupts the cluster record with `change` and expects a violation containing `text`.
 fn check_cluster(change: impl FnOnce(&mut meta::Cluster), text: &str) {
-    let sound = cluster();
-    let mut cluster = meta::cluster(&sound).expect("readable").expect("there");
+    let valid = cluster();
+    let mut cluster = meta::cluster(&valid).expect("readable").expect("exists");
     change(&mut cluster);
     check(
-        &sound,
+        &valid,
         key::single(Space::PARTITION, Kind::Cluster),
         encode(&cluster),
         text,
@@ -64,7 +64,7 @@ fn check_cluster(change: impl FnOnce(&mut meta::Cluster), text: &str) {
 }
 
 #[test]
-fn ids_past_their_allocators_are_noticed() {
+fn detects_ids_past_their_allocators() {
     check_cluster(|cluster| cluster.next_node = 2, "node 2 is past its allocator");
     check_cluster(
         |cluster| cluster.next_replica = 4,
@@ -74,22 +74,19 @@ fn ids_past_their_allocators_are_noticed() {
         |cluster| cluster.next_namespace = 1,
         "default is past its allocator",
     );
-    check_cluster(
-        |cluster| cluster.partitions = 2,
-        "3 partitions are wanted, 2 are there",
-    );
+    check_cluster(|cluster| cluster.partitions = 2, "expected 3 partitions, found 2");
 }
 
 #[test]
-fn two_of_what_there_is_once_are_noticed() {
-    let sound = cluster();
-    let mut node = meta::node(&sound, 2).expect("readable").expect("there");
+fn detects_duplicates() {
+    let valid = cluster();
+    let mut node = meta::node(&valid, 2).expect("readable").expect("exists");
     node.incarnation = 100;
     let key = key::number(Space::PARTITION, Kind::Node, 2);
-    check(&sound, key, encode(&node), "two nodes share an incarnation");
-    let namespace = meta::namespace(&sound, 1).expect("readable").expect("there");
+    check(&valid, key, encode(&node), "two nodes share an incarnation");
+    let namespace = meta::namespace(&valid, 1).expect("readable").expect("exists");
     let key = key::number(Space::PARTITION, Kind::NamespaceEntry, 2);
-    check(&sound, key, encode(&namespace), "two namespaces share a name");
+    check(&valid, key, encode(&namespace), "two namespaces share a name");
     check_partition(
         |partition| partition.replicas[1].id = 1,
         "replica 1 of partition 1 is not unique",
@@ -98,37 +95,37 @@ fn two_of_what_there_is_once_are_noticed() {
 }
 
 #[test]
-fn replicas_on_nodes_that_are_not_there_are_noticed() {
+fn detects_replica_on_missing_node() {
     check_partition(|partition| partition.replicas[1].node = 3, "is on node 3");
 }
 
 #[test]
-fn a_partition_without_a_voter_is_noticed() {
-    let silence = |partition: &mut Partition| {
+fn detects_partition_without_a_voter() {
+    let demote_all = |partition: &mut Partition| {
         let replicas = partition.replicas.iter_mut();
         replicas.for_each(|replica| replica.voter = false);
     };
-    check_partition(silence, "partition 1 has no voter");
+    check_partition(demote_all, "partition 1 has no voter");
 }
 
 #[test]
-fn moves_that_do_not_end_are_noticed() {
+fn detects_invalid_replica_moves() {
     check_partition(
         |partition| partition.replicas[1].replaces = 77,
-        "replaces 77, gone or taken",
+        "replaces 77, which is missing",
     );
-    let two_heirs = |partition: &mut Partition| {
+    let two_replacements = |partition: &mut Partition| {
         let mut other = partition.replicas[1].clone();
         other.id = 1;
         partition.replicas.push(other);
     };
-    check_partition(two_heirs, "gone or taken");
-    let circle = |partition: &mut Partition| partition.replicas[0].replaces = partition.replicas[1].id;
-    check_partition(circle, "nobody stays");
+    check_partition(two_replacements, "already being replaced");
+    let cycle = |partition: &mut Partition| partition.replicas[0].replaces = partition.replicas[1].id;
+    check_partition(cycle, "form a cycle");
 }
 
 #[test]
-fn slots_that_are_nowhere_are_noticed() {
+fn detects_invalid_slot_map() {
     let check_slots = |ranges: &[(u32, u32)], text| {
         let range = |&(first, partition)| SlotRange { first, partition };
         let slots = SlotMap {

@@ -1,4 +1,4 @@
-//! Damage to the records of a service.
+//! Tests that corruption of a service's records is detected.
 
 use super::found;
 use crate::MemView;
@@ -10,12 +10,13 @@ use crate::service::record::SERVICE;
 use crate::service::*;
 use crate::testing::{Replica, SPACE};
 
-fn tell(replica: &mut Replica, change: Change) {
-    let done = replica.done(Body::Service(Box::new(ServiceCommand { change: Some(change) })));
-    assert_eq!(crate::testing::refusal_of(&done), None);
+fn send(replica: &mut Replica, change: Change) {
+    let result = replica.execute(Body::Service(Box::new(ServiceCommand::from(change))));
+    assert_eq!(crate::testing::refusal_of(&result), None);
 }
 
-/// Two instances, of which the first is ready and at a job; another job waits, and one is over.
+/// A service with two instances. The first is ready and holds a job; a second job is waiting and a third is
+/// cancelled.
 fn service() -> MemView {
     let mut replica = Replica::default();
     let mut spec = Spec::default();
@@ -24,8 +25,8 @@ fn service() -> MemView {
         name: "http".into(),
         port: 0,
     });
-    let spec = spec.filled();
-    tell(
+    let spec = spec.with_defaults();
+    send(
         &mut replica,
         Change::Apply(Box::new(Apply {
             spec,
@@ -33,7 +34,7 @@ fn service() -> MemView {
         })),
     );
     let owner = "a".into();
-    tell(
+    send(
         &mut replica,
         Change::Claim(Claim {
             owner,
@@ -57,61 +58,61 @@ fn service() -> MemView {
     ] {
         let service = read::service(&replica.view, SPACE)
             .expect("readable")
-            .expect("there");
+            .expect("exists");
         let next = Step {
             epoch: 1,
             generation: service.generation,
             instances,
             ..Step::default()
         };
-        tell(&mut replica, Change::Step(next));
+        send(&mut replica, Change::Step(next));
     }
     for _ in 0..3 {
-        tell(&mut replica, Change::SubmitJob(SubmitJob::default()));
+        send(&mut replica, Change::SubmitJob(SubmitJob::default()));
     }
     let claim = ClaimJob {
         worker: "w".into(),
         instance: 1,
         ttl_ms: 1000,
     };
-    tell(&mut replica, Change::ClaimJob(claim));
-    tell(&mut replica, Change::CancelJob(CancelJob { job: 3 }));
+    send(&mut replica, Change::ClaimJob(claim));
+    send(&mut replica, Change::CancelJob(CancelJob { job: 3 }));
     replica.view
 }
 
-/// One record of the service is something else.
+/// Corrupts one of the service's records with `change` and expects a violation containing `text`.
 fn check<M: prost::Message + Default>(user_key: &[u8], change: impl FnOnce(&mut M), text: &str) {
-    let sound = service();
-    let mut head = kv::head(&sound, SPACE, user_key)
+    let valid = service();
+    let mut head = kv::head(&valid, SPACE, user_key)
         .expect("readable")
-        .expect("there");
+        .expect("exists");
     let mut record: M = decode("a record", head.kv.value).expect("readable");
     change(&mut record);
     head.kv.value = encode(&record);
-    super::check(&sound, key::head(SPACE, user_key), encode(&head), text);
+    super::check(&valid, key::head(SPACE, user_key), encode(&head), text);
 }
 
 #[test]
-fn numbers_that_were_not_given_out_are_noticed() {
+fn detects_unallocated_ids() {
     check(
         SERVICE,
         |service: &mut Service| service.last.instance = 1,
-        "instance 2 has a number",
+        "instance 2 is past its allocator",
     );
     check(
         SERVICE,
         |service: &mut Service| service.last.event = 1,
-        "an event has a number",
+        "an event is past its allocator",
     );
     check(
         SERVICE,
         |service: &mut Service| service.version = 2,
-        "version 2 is wanted, and not there",
+        "desired version 2 is missing",
     );
 }
 
 #[test]
-fn instances_that_do_not_agree_are_noticed() {
+fn detects_inconsistent_instances() {
     let second = &Family::Instance.key(2)[..];
     check(
         second,
@@ -121,46 +122,57 @@ fn instances_that_do_not_agree_are_noticed() {
     check(
         second,
         |one: &mut Instance| one.version = 2,
-        "instance 2 is of version 2, which is gone",
+        "instance 2 refers to missing version 2",
     );
     let first = &Family::Instance.key(1)[..];
     check(
         first,
         |one: &mut Instance| one.zone = "b".into(),
-        "load balancers are told",
+        "the stored endpoints are",
     );
 }
 
 #[test]
-fn jobs_that_do_not_agree_are_noticed() {
+fn detects_inconsistent_jobs() {
     check(
         SERVICE,
         |service: &mut Service| service.jobs.open = 1,
-        "2 jobs are open, and 1 counted",
+        "2 jobs are open, but the open count is 1",
     );
     check(
         SERVICE,
-        |service: &mut Service| service.jobs.over.clear(),
-        "3 jobs, 2 open",
+        |service: &mut Service| service.jobs.finished.clear(),
+        "3 jobs, but 2 are open",
     );
     let first = &Family::Job.key(1)[..];
-    check(first, |job: &mut Job| job.instance = 2, "instance 1 is at job 1");
+    check(
+        first,
+        |job: &mut Job| job.instance = 2,
+        "instance 1 has not claimed its job 1",
+    );
     check(
         first,
         |job: &mut Job| job.set_state(JobState::Waiting),
-        "instance 1 is at job 1",
+        "instance 1 has not claimed its job 1",
     );
     let second = &Family::Instance.key(2)[..];
-    check(second, |one: &mut Instance| one.job = 1, "instance 2 is at job 1");
+    check(
+        second,
+        |one: &mut Instance| one.job = 1,
+        "instance 2 has not claimed its job 1",
+    );
 }
 
 #[test]
-fn a_key_space_without_its_service_is_noticed() {
-    let mut damaged = service();
-    damaged.remove(&key::head(SPACE, SERVICE));
-    assert!(found(&damaged, "is a service's, and has none"));
-    let mut numbers = kv::namespace(&damaged, SPACE).expect("readable");
-    numbers.service = false;
-    damaged.put(key::single(SPACE, Kind::Namespace), encode(&numbers));
-    assert!(!found(&damaged, "is a service's"), "it is anybody's");
+fn detects_missing_service_record() {
+    let mut corrupt = service();
+    corrupt.remove(&key::head(SPACE, SERVICE));
+    assert!(found(&corrupt, "has no service record"));
+    let mut metadata = kv::namespace(&corrupt, SPACE).expect("readable");
+    metadata.service = false;
+    corrupt.put(key::single(SPACE, Kind::Namespace), encode(&metadata));
+    assert!(
+        !found(&corrupt, "is marked as a service"),
+        "an ordinary key space"
+    );
 }

@@ -1,4 +1,4 @@
-//! Damage to the records of snapshot jobs.
+//! Tests that corruption of snapshot records is detected.
 
 use super::check;
 use crate::MemView;
@@ -9,7 +9,7 @@ use crate::record::snapshot::{self as records, *};
 use crate::record::{Space, encode};
 use crate::testing::{Replica, command};
 
-/// Job 1 has partition 1 and waits for partition 2, which job 2 wants too; job 3 has all it asked for, and waits for its set.
+/// Job 1 has finished partition 1 and is waiting for partition 2, as is job 2. Job 3 is publishing its set.
 fn jobs() -> MemView {
     let mut replica = Replica::default();
     let node = Node {
@@ -24,17 +24,17 @@ fn jobs() -> MemView {
         version: 2,
     });
     let begin = |partitions: &[u32]| {
-        let wanted = partitions.iter().map(|id| Wanted {
+        let requested = partitions.iter().map(|id| RequestedPartition {
             partition: *id,
             min_index: 0,
         });
         Change::Begin(Begin {
-            wanted: wanted.collect(),
+            partitions: requested.collect(),
             with_set: true,
             ..Begin::default()
         })
     };
-    let assigned = |partition| Assigned {
+    let assigned = |partition| TaskAssignment {
         partition,
         generation: 1,
         node: 1,
@@ -44,7 +44,7 @@ fn jobs() -> MemView {
         manifest: "hash".into(),
         ..Taken::default()
     };
-    let reported = Reported {
+    let reported = AttemptReport {
         partition: 1,
         attempt: 1,
         node: 1,
@@ -67,8 +67,8 @@ fn jobs() -> MemView {
             settings: Some(settings),
         }),
     ];
-    let of_jobs = |change| meta::Change::Snapshots(Command { change: Some(change) });
-    for change in [bootstrap].into_iter().chain(changes.map(of_jobs)) {
+    let to_meta = |change| meta::Change::Snapshots(Command { change: Some(change) });
+    for change in [bootstrap].into_iter().chain(changes.map(to_meta)) {
         let body = Body::Meta(MetaCommand { change: Some(change) });
         replica.reply(command(Space::PARTITION, body));
     }
@@ -76,24 +76,24 @@ fn jobs() -> MemView {
 }
 
 fn check_job(id: u64, change: impl FnOnce(&mut Job), text: &str) {
-    let sound = jobs();
-    let mut job = records::job(&sound, id).expect("readable").expect("there");
+    let valid = jobs();
+    let mut job = records::job(&valid, id).expect("readable").expect("exists");
     change(&mut job);
     let key = key::number(Space::PARTITION, Kind::SnapshotJob, job.id);
-    check(&sound, key, encode(&job), text);
+    check(&valid, key, encode(&job), text);
 }
 
-/// The task of partition 2 is something else.
+/// Corrupts the task of partition 2 with `change` and expects a violation containing `text`.
 fn check_task(change: impl FnOnce(&mut Task), text: &str) {
-    let sound = jobs();
-    let mut task = records::task(&sound, 2).expect("readable").expect("there");
+    let valid = jobs();
+    let mut task = records::task(&valid, 2).expect("readable").expect("exists");
     change(&mut task);
     let key = key::number(Space::PARTITION, Kind::SnapshotTask, u64::from(task.partition));
-    check(&sound, key, encode(&task), text);
+    check(&valid, key, encode(&task), text);
 }
 
 #[test]
-fn a_job_that_is_not_what_its_parts_say_is_noticed() {
+fn detects_job_inconsistent_with_its_parts() {
     check_job(1, |job| job.set_state(JobState::Done), "job 1 is Done");
     check_job(1, |job| job.set_state(JobState::Failed), "job 1 is Failed");
     check_job(1, |job| job.set_state(JobState::Cancelled), "job 1 is Cancelled");
@@ -105,12 +105,12 @@ fn a_job_that_is_not_what_its_parts_say_is_noticed() {
     check_job(
         1,
         |job| job.parts = 3,
-        "job 1 is about 3 partitions, 1 are over and 1",
+        "job 1 covers 3 partitions, but 1 are finished and 1",
     );
 }
 
 #[test]
-fn numbers_past_their_allocators_are_noticed() {
+fn detects_ids_past_their_allocators() {
     check_job(3, |job| job.id = 4, "job 4 or its set 1 is past its allocator");
     check_job(3, |job| job.set = 2, "job 3 or its set 2 is past its allocator");
     check_job(
@@ -119,37 +119,40 @@ fn numbers_past_their_allocators_are_noticed() {
         "job 3 or its set 1 is past its allocator, or not unique",
     );
     let attempt = |task: &mut Task| {
-        task.running = Some(Running {
+        task.running = Some(RunningAttempt {
             attempt: 3,
-            ..Running::default()
+            ..RunningAttempt::default()
         });
     };
     check_task(attempt, "attempt 3 at partition 2 is not one of 1..=2");
-    let sound = jobs();
-    let mut schedule = records::schedule(&sound, 0).expect("readable").expect("set");
+    let valid = jobs();
+    let mut schedule = records::schedule(&valid, 0).expect("readable").expect("set");
     schedule.job = 4;
     let key = key::number(Space::PARTITION, Kind::SnapshotSchedule, 0);
-    check(&sound, key, encode(&schedule), "namespace 0 is ahead");
-    let mut latest = records::latest_of(&sound, 1).expect("readable").expect("taken");
+    check(&valid, key, encode(&schedule), "namespace 0 is ahead");
+    let mut latest = records::latest_of(&valid, 1).expect("readable").expect("taken");
     latest.attempt = 3;
     let key = key::number(Space::PARTITION, Kind::SnapshotLatest, 1);
     check(
-        &sound,
+        &valid,
         key,
         encode(&latest),
-        "the newest snapshot of partition 1 cannot be",
+        "the latest snapshot of partition 1 is invalid",
     );
 }
 
 #[test]
-fn partitions_taken_for_nobody_are_noticed() {
-    check_task(|task| task.wants.clear(), "partition 2 is taken for nobody");
-    check_task(|task| task.wants[0].job = 2, "job 2 wants partition 2 twice");
-    check_task(|task| task.wants[0].job = 9, "for jobs that are not there: {9");
+fn detects_inconsistent_tasks() {
+    check_task(|task| task.waiters.clear(), "partition 2 has no waiters");
     check_task(
-        |task| task.wants[0].job = 3,
-        "job 3 is about 1 partitions, 1 are over and 1",
+        |task| task.waiters[0].job = 2,
+        "job 2 waits for partition 2 twice",
     );
-    check_task(|task| task.wants[0].failures = 8, "failed too often");
-    check_task(|task| task.partition = 3, "or does not exist");
+    check_task(|task| task.waiters[0].job = 9, "refer to missing jobs: {9");
+    check_task(
+        |task| task.waiters[0].job = 3,
+        "job 3 covers 1 partitions, but 1 are finished and 1",
+    );
+    check_task(|task| task.waiters[0].failures = 8, "past the failure limit");
+    check_task(|task| task.partition = 3, "the partition does not exist");
 }

@@ -1,11 +1,11 @@
-//! Order and inverses of the key codec.
+//! Tests that the key encoding preserves order and round-trips.
 
 use proptest::prelude::*;
 use types::{NamespaceId, Slot};
 
 use super::*;
 
-const HERE: Space = Space {
+const SPACE: Space = Space {
     slot: Slot(7),
     namespace: NamespaceId(9),
 };
@@ -23,20 +23,20 @@ proptest! {
     #[test]
     fn ranges_agree_with_their_bounds(key in bytes(), end in bytes(), probe in bytes(), revision in 1i64..9) {
         let range = UserRange::new(&key.into(), &end.into());
-        let (from, to) = range.heads(HERE);
-        let head = head(HERE, &probe);
+        let (from, to) = range.heads(SPACE);
+        let head = head(SPACE, &probe);
         prop_assert_eq!(from <= head && head < to, range.contains(&probe));
-        let (from, to) = range.versions(HERE);
-        let version = version(HERE, &probe, revision);
+        let (from, to) = range.versions(SPACE);
+        let version = version(SPACE, &probe, revision);
         prop_assert_eq!(from <= version && version < to, range.contains(&probe));
     }
 
     #[test]
     fn lease_ids_keep_their_order(a in any::<i64>(), b in any::<i64>()) {
-        prop_assert_eq!(a.cmp(&b), lease(HERE, a).cmp(&lease(HERE, b)));
-        prop_assert_eq!(lease_id(number_at(&lease(HERE, a)[PREFIX_BYTES..], 0).expect("long enough")), a);
-        let (from, to) = attachments(HERE, a);
-        let probe = attachment(HERE, b, b"k");
+        prop_assert_eq!(a.cmp(&b), lease(SPACE, a).cmp(&lease(SPACE, b)));
+        prop_assert_eq!(lease_id(number_at(&lease(SPACE, a)[PREFIX_BYTES..], 0).expect("long enough")), a);
+        let (from, to) = attachments(SPACE, a);
+        let probe = attachment(SPACE, b, b"k");
         prop_assert_eq!(from <= probe && probe < to, a == b);
     }
 }
@@ -46,8 +46,8 @@ fn bytes() -> impl Strategy<Value = Vec<u8>> {
 }
 
 #[test]
-fn spaces_follow_each_other() {
-    let (from, next) = space(HERE);
+fn space_key_ranges_are_contiguous() {
+    let (from, next) = space(SPACE);
     assert_eq!(from.as_ref(), [0, 7, 0, 0, 0, 9]);
     assert_eq!(next.expect("not the last").as_ref(), [0, 7, 0, 0, 0, 10]);
     let (_, next) = space(Space::new(Slot(7), NamespaceId(u32::MAX)));
@@ -56,8 +56,8 @@ fn spaces_follow_each_other() {
 }
 
 #[test]
-fn what_is_no_escaped_key_is_damage() {
-    for damaged in [
+fn invalid_escaping_is_an_error() {
+    for corrupt in [
         &b""[..],
         b"a",
         b"\0",
@@ -66,20 +66,20 @@ fn what_is_no_escaped_key_is_damage() {
         b"\0\0\x01",
         b"a\0\x01b",
     ] {
-        assert!(unescape(damaged).is_err(), "{damaged:?}");
+        assert!(unescape(corrupt).is_err(), "{corrupt:?}");
     }
 }
 
 #[test]
-fn what_is_too_short_for_its_numbers_is_damage() {
-    let key = log(HERE, 5, 6);
+fn truncated_key_is_an_error() {
+    let key = log(SPACE, 5, 6);
     let (space, kind, family_key) = split(&key).expect("own encoding");
-    assert_eq!((space, kind), (HERE, Kind::Log as u8));
+    assert_eq!((space, kind), (SPACE, Kind::Log as u8));
     assert_eq!(split_log(family_key).expect("own encoding"), (5, 6));
     assert!(split(&key[..PREFIX_BYTES - 1]).is_err());
     assert!(
         split(&key[..PREFIX_BYTES]).is_ok(),
-        "of some kinds there is one record"
+        "singleton kinds have an empty family key"
     );
     assert!(split_log(&family_key[..11]).is_err());
     assert!(number_at(family_key, 5).is_err());

@@ -2,27 +2,28 @@
 
 use std::collections::BTreeMap;
 
-/// One host: a data directory of an agent. One that was wiped is another host.
+/// A host, identified by its agent's data directory. Wiping the directory creates a new host.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Host {
-    /// Given at its first registration, and never again. In a request: 0.
+    /// Allocated at first registration and never reused. 0 in a request.
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// Of one host only.
+    /// Unique among hosts.
     #[prost(string, tag = "2")]
     pub name: String,
-    /// Of its data directory, chosen at random.
+    /// Random id of the data directory.
     #[prost(uint64, tag = "3")]
     pub uid: u64,
     #[prost(btree_map = "string, string", tag = "4")]
     pub labels: BTreeMap<String, String>,
-    /// Thousandths of a processor that instances can have, all together.
+    /// CPU capacity for all instances together, in millicores.
     #[prost(uint64, tag = "5")]
     pub cpu_milli: u64,
-    /// Memory that instances can have, all together.
+    /// Memory capacity for all instances together.
     #[prost(uint64, tag = "6")]
     pub memory_bytes: u64,
-    /// It takes no new instances, and those that it has go elsewhere. Kept when it registers again.
+    /// The host is draining: it gets no new instances and its current ones are moved. Survives
+    /// re-registration.
     #[prost(bool, tag = "7")]
     pub leaving: bool,
 }
@@ -32,7 +33,7 @@ pub struct Host {
 pub struct PutHost {
     #[prost(message, required, tag = "1")]
     pub host: Host,
-    /// Takes the name from another one, which is forgotten. Else that is refused (`AlreadyExists`).
+    /// If another host has the same name, removes that host instead of failing with `AlreadyExists`.
     #[prost(bool, tag = "2")]
     pub replace: bool,
 }

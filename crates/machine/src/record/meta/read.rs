@@ -1,11 +1,11 @@
-//! Readers of the cluster's records.
+//! Functions that read the cluster map.
 
 use super::{Cluster, ClusterMap, Host, Namespace, Node, Partition, SlotMap};
 use crate::record::key::{self, Kind};
 use crate::record::{Space, read_all, read_one};
 use crate::view::{View, ViewError};
 
-/// All of it.
+/// Reads the entire cluster map.
 pub fn read(view: &dyn View) -> Result<ClusterMap, ViewError> {
     Ok(ClusterMap {
         cluster: cluster(view)?,
@@ -21,32 +21,32 @@ pub fn read(view: &dyn View) -> Result<ClusterMap, ViewError> {
     })
 }
 
-/// The cluster; `None` before bootstrap.
+/// Reads the cluster record; `None` before bootstrap.
 pub fn cluster(view: &dyn View) -> Result<Option<Cluster>, ViewError> {
     read_one(view, key::single(Space::PARTITION, Kind::Cluster))
 }
 
-/// Which partition holds which slot; empty where there is no record of it.
+/// Reads the slot map, which is empty if there is no record.
 fn slots(view: &dyn View) -> Result<SlotMap, ViewError> {
     Ok(read_one(view, key::single(Space::PARTITION, Kind::Slots))?.unwrap_or_default())
 }
 
-/// A host by id.
+/// Reads a host by id.
 pub fn host(view: &dyn View, id: u64) -> Result<Option<Host>, ViewError> {
     read_one(view, key::number(Space::PARTITION, Kind::Host, id))
 }
 
-/// All hosts by id.
+/// Reads all hosts, sorted by id.
 pub fn hosts(view: &dyn View) -> Result<Vec<Host>, ViewError> {
     read_all(view, key::family(Space::PARTITION, Kind::Host))
 }
 
-/// A node by id.
+/// Reads a node by id.
 pub fn node(view: &dyn View, id: u64) -> Result<Option<Node>, ViewError> {
     read_one(view, key::number(Space::PARTITION, Kind::Node, id))
 }
 
-/// A partition by id.
+/// Reads a partition by id.
 pub fn partition(view: &dyn View, id: u32) -> Result<Option<Partition>, ViewError> {
     read_one(
         view,
@@ -54,7 +54,7 @@ pub fn partition(view: &dyn View, id: u32) -> Result<Option<Partition>, ViewErro
     )
 }
 
-/// A namespace by id.
+/// Reads a namespace by id.
 pub fn namespace(view: &dyn View, id: u32) -> Result<Option<Namespace>, ViewError> {
     read_one(
         view,
@@ -62,17 +62,17 @@ pub fn namespace(view: &dyn View, id: u32) -> Result<Option<Namespace>, ViewErro
     )
 }
 
-/// All nodes by id, removed ones included.
+/// Reads all nodes, including removed ones, sorted by id.
 pub fn nodes(view: &dyn View) -> Result<Vec<Node>, ViewError> {
     read_all(view, key::family(Space::PARTITION, Kind::Node))
 }
 
-/// All partitions by id.
+/// Reads all partitions, sorted by id.
 pub fn partitions(view: &dyn View) -> Result<Vec<Partition>, ViewError> {
     read_all(view, key::family(Space::PARTITION, Kind::Partition))
 }
 
-/// All namespaces by id.
+/// Reads all namespaces, sorted by id.
 pub fn namespaces(view: &dyn View) -> Result<Vec<Namespace>, ViewError> {
     read_all(view, key::family(Space::PARTITION, Kind::NamespaceEntry))
 }

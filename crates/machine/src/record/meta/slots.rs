@@ -1,18 +1,19 @@
-//! Which partition holds which slot.
+//! The mapping from hash slots to partitions.
 
 use types::{PartitionId, Slot, id::SLOTS};
 
 use super::ClusterMap;
 
-/// All slots, in ranges: one record. Without it, as in clusters from before there was one, they are spread evenly.
+/// A singleton record that assigns ranges of slots to partitions. Clusters bootstrapped before this record
+/// existed do not have it, and their slots are spread evenly.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct SlotMap {
-    /// Ascending; the first one begins at slot 0.
+    /// Sorted by first slot. The first range starts at slot 0.
     #[prost(message, repeated, tag = "1")]
     pub ranges: Vec<SlotRange>,
 }
 
-/// Slots from one on, up to where the next range begins.
+/// The slots from `first` up to the start of the next range.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct SlotRange {
     #[prost(uint32, tag = "1")]
@@ -22,7 +23,7 @@ pub struct SlotRange {
 }
 
 impl SlotMap {
-    /// Evenly over so many partitions beside the meta partition.
+    /// Spreads the slots evenly over `partitions` partitions, not counting the meta partition.
     pub fn spread(partitions: u32) -> SlotMap {
         let mut ranges: Vec<SlotRange> = Vec::new();
         for slot in 0..SLOTS {
@@ -35,7 +36,7 @@ impl SlotMap {
         SlotMap { ranges }
     }
 
-    /// The partition of a slot; `None` if the record is not there.
+    /// The partition of a slot; `None` if the map is empty.
     pub fn partition_of(&self, slot: Slot) -> Option<PartitionId> {
         let after = self
             .ranges
@@ -45,7 +46,7 @@ impl SlotMap {
     }
 }
 
-/// The partition of a slot where they are spread evenly.
+/// The partition of a slot when slots are spread evenly.
 fn evenly(slot: Slot, partitions: u32) -> PartitionId {
     PartitionId(1 + u32::from(slot.0) * partitions.max(1) / u32::from(SLOTS))
 }
@@ -90,14 +91,14 @@ mod tests {
                 map(partitions, SlotMap::default()),
                 map(partitions, SlotMap::spread(partitions)),
             );
-            let of = |slot| new.partition_of(Slot(slot)).0;
-            assert_eq!((of(0), of(4095)), (1, partitions));
+            let owner = |slot| new.partition_of(Slot(slot)).0;
+            assert_eq!((owner(0), owner(4095)), (1, partitions));
             for slot in 1..4096 {
-                let step = of(slot) - of(slot - 1);
+                let step = owner(slot) - owner(slot - 1);
                 assert!(step <= 1, "{partitions}: slot {slot}");
                 assert_eq!(
                     old.partition_of(Slot(slot)).0,
-                    of(slot),
+                    owner(slot),
                     "{partitions}: slot {slot}"
                 );
             }
@@ -115,13 +116,16 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_is_where_the_record_says() {
+    fn slot_map_overrides_even_spread() {
         let range = |first, partition| SlotRange { first, partition };
         let slots = SlotMap {
             ranges: vec![range(0, 2), range(7, 1), range(8, 2)],
         };
         let map = map(2, slots);
-        let of = |slot| map.partition_of(Slot(slot)).0;
-        assert_eq!([of(0), of(6), of(7), of(8), of(4095)], [2, 2, 1, 2, 2]);
+        let owner = |slot| map.partition_of(Slot(slot)).0;
+        assert_eq!(
+            [owner(0), owner(6), owner(7), owner(8), owner(4095)],
+            [2, 2, 1, 2, 2]
+        );
     }
 }

@@ -1,5 +1,7 @@
-//! The commands about snapshot jobs. Lists, since one entry of the log carries what a whole round planned or what a node has
-//! done: an element that does not fit any more is passed over, and the others count.
+//! Commands for snapshot jobs.
+//!
+//! Several commands hold lists, so that one log entry can carry a whole planning round or all of a node's
+//! results. A stale element is skipped and the others still apply.
 
 use bytes::Bytes;
 use types::ClusterVersion;
@@ -7,41 +9,43 @@ use types::epoch::{SNAPSHOT_JOBS_SINCE, SNAPSHOT_LIMITS_SINCE};
 
 use super::{Cause, Failure, Label, ScheduleSettings, Taken};
 
-/// A change of jobs, tasks or schedules.
+/// A command that changes snapshot jobs, tasks or schedules.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Command {
     #[prost(oneof = "Change", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
     pub change: Option<Change>,
 }
 
-/// Closed list.
+/// The kinds of snapshot command.
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub enum Change {
-    /// A new job; reply `Allocated` with its id. Sent under a session, so that a retry does not begin another.
+    /// Starts a job and replies `Allocated` with its id. It is sent in a session, so a retry starts no second
+    /// job.
     #[prost(message, tag = "1")]
     Begin(Begin),
-    /// The plan of the meta partition's leader: who takes which waiting partitions.
+    /// Assigns waiting tasks to nodes, as planned by the meta leader.
     #[prost(message, tag = "2")]
     Assign(Assign),
-    /// The same leader gives attempts up, or found nobody for a partition that waits.
+    /// Records that the meta leader abandoned an attempt, or found no node for a waiting task.
     #[prost(message, tag = "3")]
     Fail(Fail),
-    /// What a node has done. Never refused for being late: a snapshot that is in the repository is one.
+    /// Reports a node's results. A late report is accepted, because its snapshot is in the repository
+    /// regardless.
     #[prost(message, tag = "4")]
     Report(Report),
-    /// Call a job off. Told again, it changes nothing; a job that ended otherwise refuses (`Stale`).
+    /// Cancels a job. Idempotent. Fails with `Stale` if the job is publishing or has ended in another way.
     #[prost(message, tag = "5")]
     Cancel(JobRef),
-    /// A job's set is published, or given up.
+    /// Records that a job's set was published, or that publishing failed.
     #[prost(message, tag = "6")]
     Finish(Finish),
-    /// Forget a job that is over, and its parts. The snapshots stay.
+    /// Deletes the records of a finished job and its parts. The snapshots stay in the repository.
     #[prost(message, tag = "7")]
-    Forget(JobRef),
-    /// Set, change or remove a schedule.
+    Delete(JobRef),
+    /// Creates, updates or removes a schedule.
     #[prost(message, tag = "8")]
     PutSchedule(PutSchedule),
-    /// Bound what is under way at once. Since version 4 of the cluster.
+    /// Limits the number of concurrent attempts. Requires cluster version 4.
     #[prost(message, tag = "9")]
     SetLimits(SetLimits),
 }
@@ -49,14 +53,15 @@ pub enum Change {
 /// See [`Change::SetLimits`].
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct SetLimits {
-    /// Attempts in the whole cluster, at most [`types::limits::SNAPSHOT_ATTEMPTS`]; 0: so many. Those under way go on.
+    /// Concurrent attempts in the cluster, at most [`types::limits::SNAPSHOT_ATTEMPTS`]; 0 selects that
+    /// maximum. Running attempts are not interrupted.
     #[prost(uint32, tag = "1")]
     pub attempts: u32,
 }
 
 impl Command {
-    /// See [`crate::Command::since`].
-    pub(crate) fn since(&self) -> ClusterVersion {
+    /// See [`crate::Command::min_cluster_version`].
+    pub(crate) fn min_cluster_version(&self) -> ClusterVersion {
         match &self.change {
             Some(Change::SetLimits(_)) => SNAPSHOT_LIMITS_SINCE,
             _ => SNAPSHOT_JOBS_SINCE,
@@ -67,9 +72,9 @@ impl Command {
 /// See [`Change::Begin`].
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Begin {
-    /// None: every partition of the cluster.
+    /// Empty selects every partition of the cluster.
     #[prost(message, repeated, tag = "1")]
-    pub wanted: Vec<Wanted>,
+    pub partitions: Vec<RequestedPartition>,
     #[prost(message, repeated, tag = "2")]
     pub labels: Vec<Label>,
     #[prost(enumeration = "Cause", tag = "3")]
@@ -77,7 +82,7 @@ pub struct Begin {
     /// See [`super::Job::namespace`].
     #[prost(uint32, tag = "4")]
     pub namespace: u32,
-    /// Of the schedule it was found due by; only for such causes.
+    /// Generation of the schedule that triggered the job. Used only for scheduled causes.
     #[prost(uint64, tag = "5")]
     pub generation: u64,
     /// See [`super::Job::with_set`].
@@ -85,34 +90,34 @@ pub struct Begin {
     pub with_set: bool,
 }
 
-/// A partition wanted.
+/// A partition to snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct Wanted {
+pub struct RequestedPartition {
     #[prost(uint32, tag = "1")]
     pub partition: u32,
-    /// See [`super::Want::min_index`]; 0: whatever is being taken will do.
+    /// See [`super::Waiter::min_index`]. With 0, any snapshot by the current task is acceptable.
     #[prost(uint64, tag = "2")]
     pub min_index: u64,
 }
 
-/// See [`Change::Assign`]. Refused (`Stale`) only if none of it fits.
+/// See [`Change::Assign`]. Fails with `Stale` only if no assignment applies.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Assign {
     #[prost(message, repeated, tag = "1")]
-    pub tasks: Vec<Assigned>,
+    pub tasks: Vec<TaskAssignment>,
 }
 
-/// One partition for one node, which must hold a replica of it.
+/// Assigns one partition's task to a node, which must hold a replica of the partition.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct Assigned {
+pub struct TaskAssignment {
     #[prost(uint32, tag = "1")]
     pub partition: u32,
-    /// The task's, as it was when planned.
+    /// The task's generation when the plan was computed.
     #[prost(uint64, tag = "2")]
     pub generation: u64,
     #[prost(uint64, tag = "3")]
     pub node: u64,
-    /// See [`super::Running::min_index`].
+    /// See [`super::RunningAttempt::min_index`].
     #[prost(uint64, tag = "4")]
     pub min_index: u64,
 }
@@ -121,15 +126,15 @@ pub struct Assigned {
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Fail {
     #[prost(message, repeated, tag = "1")]
-    pub tasks: Vec<Failed>,
+    pub tasks: Vec<TaskFailure>,
 }
 
 /// One task that failed without a report.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Failed {
+pub struct TaskFailure {
     #[prost(uint32, tag = "1")]
     pub partition: u32,
-    /// The task's, as it was when planned.
+    /// The task's generation when the plan was computed.
     #[prost(uint64, tag = "2")]
     pub generation: u64,
     #[prost(message, required, tag = "3")]
@@ -140,12 +145,12 @@ pub struct Failed {
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Report {
     #[prost(message, repeated, tag = "1")]
-    pub attempts: Vec<Reported>,
+    pub attempts: Vec<AttemptReport>,
 }
 
-/// The end of one attempt.
+/// The result of one attempt.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Reported {
+pub struct AttemptReport {
     #[prost(uint32, tag = "1")]
     pub partition: u32,
     #[prost(uint64, tag = "2")]
@@ -159,10 +164,10 @@ pub struct Reported {
 /// How an attempt ended.
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub enum Outcome {
-    /// The snapshot is in the repository, manifest and pointer included.
+    /// The snapshot is in the repository, including its manifest and pointer.
     #[prost(message, tag = "4")]
     Taken(Taken),
-    /// It is not.
+    /// The attempt failed.
     #[prost(message, tag = "5")]
     Failure(Failure),
 }
@@ -179,10 +184,10 @@ pub struct JobRef {
 pub struct Finish {
     #[prost(uint64, tag = "1")]
     pub job: u64,
-    /// Hash of the set's manifest; empty if it was given up.
+    /// Hash of the set's manifest; empty if publishing failed.
     #[prost(bytes = "bytes", tag = "2")]
     pub manifest: Bytes,
-    /// Why it was given up.
+    /// The error, if publishing failed.
     #[prost(string, tag = "3")]
     pub text: String,
 }
@@ -193,10 +198,10 @@ pub struct PutSchedule {
     /// 0 for the whole cluster.
     #[prost(uint32, tag = "1")]
     pub namespace: u32,
-    /// That of the record a plan was made from; 0 is a person's wish.
+    /// The generation that the plan was computed from. Operator requests pass 0, which skips the check.
     #[prost(uint64, tag = "2")]
     pub generation: u64,
-    /// None removes it.
+    /// `None` removes the schedule.
     #[prost(message, optional, tag = "3")]
     pub settings: Option<ScheduleSettings>,
 }

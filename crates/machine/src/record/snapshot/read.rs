@@ -1,29 +1,29 @@
-//! Readers of snapshot jobs.
+//! Functions that read snapshot jobs, tasks and schedules.
 
-use super::{Job, Latest, Numbers, Part, Schedule, Task};
+use super::{Job, LatestSnapshot, Part, Schedule, SnapshotCounters, Task};
 use crate::record::key::{self, Kind};
 use crate::record::{Space, read_all, read_one};
 use crate::view::{View, ViewError};
 
-/// Everything but the parts: what dispatch is planned from.
+/// All snapshot records except the parts. This is the planner's input for dispatch.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Snapshots {
     /// Revision and allocators.
-    pub numbers: Numbers,
-    /// Ascending by id.
+    pub counters: SnapshotCounters,
+    /// Sorted by id.
     pub jobs: Vec<Job>,
-    /// Ascending by partition.
+    /// Sorted by partition.
     pub tasks: Vec<Task>,
-    /// Ascending by partition; one that was never taken has none.
-    pub latest: Vec<Latest>,
-    /// Ascending by namespace, that of the whole cluster first.
+    /// Sorted by partition. A partition that was never snapshotted has no entry.
+    pub latest: Vec<LatestSnapshot>,
+    /// Sorted by namespace, so the cluster-wide schedule comes first.
     pub schedules: Vec<Schedule>,
 }
 
-/// All of it.
+/// Reads all snapshot records except the parts.
 pub fn read(view: &dyn View) -> Result<Snapshots, ViewError> {
     Ok(Snapshots {
-        numbers: numbers(view)?,
+        counters: counters(view)?,
         jobs: jobs(view)?,
         tasks: tasks(view)?,
         latest: latest(view)?,
@@ -31,34 +31,34 @@ pub fn read(view: &dyn View) -> Result<Snapshots, ViewError> {
     })
 }
 
-/// Revision and allocators.
-pub fn numbers(view: &dyn View) -> Result<Numbers, ViewError> {
-    let numbers = read_one(view, key::single(Space::PARTITION, Kind::Snapshots))?;
-    Ok(numbers.unwrap_or_default())
+/// Reads the revision and the id allocators.
+pub fn counters(view: &dyn View) -> Result<SnapshotCounters, ViewError> {
+    let stored = read_one(view, key::single(Space::PARTITION, Kind::Snapshots))?;
+    Ok(stored.unwrap_or_default())
 }
 
-/// All jobs that are kept, by id.
+/// Reads all retained jobs, sorted by id.
 pub fn jobs(view: &dyn View) -> Result<Vec<Job>, ViewError> {
     read_all(view, key::family(Space::PARTITION, Kind::SnapshotJob))
 }
 
-/// A job by id.
+/// Reads a job by id.
 pub fn job(view: &dyn View, id: u64) -> Result<Option<Job>, ViewError> {
     read_one(view, key::number(Space::PARTITION, Kind::SnapshotJob, id))
 }
 
-/// The parts of a job that are over, by partition. Those of a running job that are not are in the tasks that want it.
+/// Reads a job's finished parts, sorted by partition. Its unfinished partitions are in [`tasks`].
 pub fn parts(view: &dyn View, job: u64) -> Result<Vec<Part>, ViewError> {
     let first = |job| key::number(Space::PARTITION, Kind::SnapshotPart, job);
     read_all(view, (first(job), first(job.saturating_add(1))))
 }
 
-/// All partitions being taken.
+/// Reads all tasks.
 pub fn tasks(view: &dyn View) -> Result<Vec<Task>, ViewError> {
     read_all(view, key::family(Space::PARTITION, Kind::SnapshotTask))
 }
 
-/// The task of a partition, if it is being taken.
+/// Reads the task of a partition, if it has one.
 pub fn task(view: &dyn View, partition: u32) -> Result<Option<Task>, ViewError> {
     read_one(
         view,
@@ -66,25 +66,25 @@ pub fn task(view: &dyn View, partition: u32) -> Result<Option<Task>, ViewError> 
     )
 }
 
-/// The newest snapshot of each partition.
-pub fn latest(view: &dyn View) -> Result<Vec<Latest>, ViewError> {
+/// Reads the latest snapshot of each partition.
+pub fn latest(view: &dyn View) -> Result<Vec<LatestSnapshot>, ViewError> {
     read_all(view, key::family(Space::PARTITION, Kind::SnapshotLatest))
 }
 
-/// The newest snapshot of one.
-pub fn latest_of(view: &dyn View, partition: u32) -> Result<Option<Latest>, ViewError> {
+/// Reads the latest snapshot of one partition.
+pub fn latest_of(view: &dyn View, partition: u32) -> Result<Option<LatestSnapshot>, ViewError> {
     read_one(
         view,
         key::number(Space::PARTITION, Kind::SnapshotLatest, u64::from(partition)),
     )
 }
 
-/// All schedules.
+/// Reads all schedules.
 pub fn schedules(view: &dyn View) -> Result<Vec<Schedule>, ViewError> {
     read_all(view, key::family(Space::PARTITION, Kind::SnapshotSchedule))
 }
 
-/// The schedule of a namespace; 0 for that of the whole cluster.
+/// Reads the schedule of a namespace, or the cluster-wide schedule for namespace 0.
 pub fn schedule(view: &dyn View, namespace: u32) -> Result<Option<Schedule>, ViewError> {
     read_one(
         view,
@@ -92,8 +92,9 @@ pub fn schedule(view: &dyn View, namespace: u32) -> Result<Option<Schedule>, Vie
     )
 }
 
-/// Whether anything here goes by the machine's clock, so that it must be logged now and then.
-pub fn wants_clock(view: &dyn View) -> Result<bool, ViewError> {
+/// Whether any task or schedule exists. They depend on the partition clock, so the leader must keep advancing
+/// it.
+pub fn needs_clock(view: &dyn View) -> Result<bool, ViewError> {
     let mut found = false;
     for kind in [Kind::SnapshotTask, Kind::SnapshotSchedule] {
         let (from, to) = key::family(Space::PARTITION, kind);

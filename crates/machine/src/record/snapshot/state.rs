@@ -1,9 +1,9 @@
-//! How a job goes from state to state. What is not in the table is refused at apply, by every replica alike.
+//! The state transitions of a snapshot job. Every replica rejects any other transition at apply time.
 
-/// Where a job is.
+/// The state of a snapshot job.
 ///
 /// ```text
-/// running --> publishing --> done      (without a set: done at once)
+/// running --> publishing --> done      (a job without a set skips publishing)
 ///    |            |
 ///    +--> failed <+
 ///    +--> cancelled
@@ -11,57 +11,57 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum JobState {
-    /// Some of its partitions are not over.
+    /// Some partitions have no result yet.
     Running = 0,
-    /// All are taken and will not change; the leader of the meta partition publishes their set.
+    /// All partitions are snapshotted and the parts are final. The meta leader is publishing the set.
     Publishing = 1,
-    /// All there is to it is in the repository.
+    /// Everything is in the repository.
     Done = 2,
-    /// A partition was given up, or the set was.
+    /// A partition failed permanently, or publishing failed.
     Failed = 3,
-    /// Somebody called it off.
+    /// The job was cancelled.
     Cancelled = 4,
 }
 
-/// What happens to a job.
+/// An event that changes a job's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Happened {
-    /// Its last part is over, and all are taken.
+pub enum JobEvent {
+    /// The last part finished, and all parts succeeded.
     AllTaken {
-        /// Whether they become a set.
+        /// Whether the snapshots are to be published as a set.
         with_set: bool,
     },
-    /// Its last part is over, and one or more were given up.
+    /// The last part finished, and at least one part failed.
     SomeFailed,
-    /// Its set is published.
+    /// The set was published.
     Published,
-    /// Its set was given up.
+    /// Publishing the set failed.
     NotPublished,
-    /// Somebody calls it off.
+    /// Cancellation was requested.
     Cancelled,
 }
 
 impl JobState {
-    /// The state after that, if it can happen in this one.
-    pub fn after(self, happened: Happened) -> Option<JobState> {
-        match (self, happened) {
-            (JobState::Running, Happened::AllTaken { with_set: true }) => Some(JobState::Publishing),
-            (JobState::Running, Happened::AllTaken { with_set: false }) => Some(JobState::Done),
-            (JobState::Running, Happened::SomeFailed) => Some(JobState::Failed),
-            (JobState::Running, Happened::Cancelled) => Some(JobState::Cancelled),
-            (JobState::Publishing, Happened::Published) => Some(JobState::Done),
-            (JobState::Publishing, Happened::NotPublished) => Some(JobState::Failed),
-            (JobState::Running, Happened::Published | Happened::NotPublished) => None,
+    /// Returns the next state, or `None` if the event is not allowed in this state.
+    pub fn after(self, event: JobEvent) -> Option<JobState> {
+        match (self, event) {
+            (JobState::Running, JobEvent::AllTaken { with_set: true }) => Some(JobState::Publishing),
+            (JobState::Running, JobEvent::AllTaken { with_set: false }) => Some(JobState::Done),
+            (JobState::Running, JobEvent::SomeFailed) => Some(JobState::Failed),
+            (JobState::Running, JobEvent::Cancelled) => Some(JobState::Cancelled),
+            (JobState::Publishing, JobEvent::Published) => Some(JobState::Done),
+            (JobState::Publishing, JobEvent::NotPublished) => Some(JobState::Failed),
+            (JobState::Running, JobEvent::Published | JobEvent::NotPublished) => None,
             (
                 JobState::Publishing,
-                Happened::AllTaken { .. } | Happened::SomeFailed | Happened::Cancelled,
+                JobEvent::AllTaken { .. } | JobEvent::SomeFailed | JobEvent::Cancelled,
             ) => None,
             (JobState::Done | JobState::Failed | JobState::Cancelled, _) => None,
         }
     }
 
-    /// Whether nothing happens to it any more.
-    pub fn is_over(self) -> bool {
+    /// Whether the state is final.
+    pub fn is_terminal(self) -> bool {
         match self {
             JobState::Running | JobState::Publishing => false,
             JobState::Done | JobState::Failed | JobState::Cancelled => true,
@@ -82,18 +82,18 @@ mod tests {
     ];
 
     #[test]
-    fn what_is_over_stays_so_and_the_rest_can_end() {
+    fn only_terminal_states_have_no_transitions() {
         let all = [
-            Happened::AllTaken { with_set: true },
-            Happened::AllTaken { with_set: false },
-            Happened::SomeFailed,
-            Happened::Published,
-            Happened::NotPublished,
-            Happened::Cancelled,
+            JobEvent::AllTaken { with_set: true },
+            JobEvent::AllTaken { with_set: false },
+            JobEvent::SomeFailed,
+            JobEvent::Published,
+            JobEvent::NotPublished,
+            JobEvent::Cancelled,
         ];
         for state in STATES {
-            let next: Vec<JobState> = all.iter().filter_map(|happened| state.after(*happened)).collect();
-            assert_eq!(next.is_empty(), state.is_over(), "{state:?}");
+            let next: Vec<JobState> = all.iter().filter_map(|event| state.after(*event)).collect();
+            assert_eq!(next.is_empty(), state.is_terminal(), "{state:?}");
             assert!(
                 next.iter().all(|next| *next > state),
                 "{state:?} goes back: {next:?}"
@@ -101,9 +101,9 @@ mod tests {
         }
         let publishing = JobState::Publishing;
         assert_eq!(
-            publishing.after(Happened::Cancelled),
+            publishing.after(JobEvent::Cancelled),
             None,
-            "its set may be there"
+            "the set may already be published"
         );
     }
 }

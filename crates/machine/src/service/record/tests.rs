@@ -1,21 +1,21 @@
-//! Keys of records have their numbers, and load balancers see those instances that take requests.
+//! Tests of record keys and of which instances load balancers see.
 
 use super::super::spec::Port;
 use super::*;
 
 #[test]
-fn a_record_is_found_by_its_number_and_its_number_by_its_key() {
+fn record_keys_round_trip() {
     let key = Family::Instance.key(0x1f);
     assert_eq!(key, "instance/000000000000001f");
     assert_eq!(Family::Instance.number(&key), Some(0x1f));
     assert_eq!(Family::Job.number(&key), None);
     let (from, to) = Family::Instance.range();
     assert!(from < key && key < to);
-    assert!(TRAFFIC < &from[..], "it is not one of them");
+    assert!(TRAFFIC < &from[..], "the traffic key is outside the range");
 }
 
 #[test]
-fn in_a_change_all_at_once_requests_go_to_the_one_side_or_the_other() {
+fn blue_green_routes_to_one_side_only() {
     let rollout = |mode: Mode| {
         Some(Rollout {
             to: 2,
@@ -44,17 +44,17 @@ fn in_a_change_all_at_once_requests_go_to_the_one_side_or_the_other() {
             serving,
             ..Status::default()
         };
-        assert_eq!((status.sends_to(&old), status.sends_to(&new)), to, "{status:?}");
+        assert_eq!((status.routes_to(&old), status.routes_to(&new)), to, "{status:?}");
     }
     let restarted = Rollout {
         to: 2,
         ..Rollout::default()
     };
-    assert!(!restarted.brings(&new) && !restarted.brings(&old));
+    assert!(!restarted.includes(&new) && !restarted.includes(&old));
 }
 
 #[test]
-fn an_endpoint_is_where_an_instance_takes_requests() {
+fn endpoint_uses_the_traffic_port() {
     let instance = |state: InstanceState| Instance {
         id: 5,
         incarnation: 6,
@@ -72,7 +72,7 @@ fn an_endpoint_is_where_an_instance_takes_requests() {
         })
         .to_vec();
     spec.traffic.weight = 50;
-    let of = |state, spec: &Spec| instance(state).endpoint(&Status::default(), spec);
+    let endpoint_for = |state, spec: &Spec| instance(state).endpoint(&Status::default(), spec);
     let ready = Endpoint {
         instance: 5,
         incarnation: 6,
@@ -81,32 +81,37 @@ fn an_endpoint_is_where_an_instance_takes_requests() {
         version: 7,
         draining: false,
         weight: 50,
+        ..Endpoint::default()
     };
-    assert_eq!(of(InstanceState::Ready, &spec), Some(ready));
-    let draining = of(InstanceState::Draining, &spec).map(|endpoint| endpoint.draining);
+    assert_eq!(endpoint_for(InstanceState::Ready, &spec), Some(ready));
+    let draining = endpoint_for(InstanceState::Draining, &spec).map(|endpoint| endpoint.draining);
     assert_eq!(draining, Some(true));
-    assert_eq!(of(InstanceState::NotReady, &spec), None);
+    assert_eq!(endpoint_for(InstanceState::NotReady, &spec), None);
     spec.traffic.port = "admin".into();
-    let address = of(InstanceState::Ready, &spec).map(|endpoint| endpoint.address);
+    let address = endpoint_for(InstanceState::Ready, &spec).map(|endpoint| endpoint.address);
     assert_eq!(address.as_deref(), Some("h:2"));
     spec.traffic.port = "other".into();
-    assert_eq!(of(InstanceState::Ready, &spec), None, "it does not listen there");
+    assert_eq!(
+        endpoint_for(InstanceState::Ready, &spec),
+        None,
+        "the instance has no such port"
+    );
 }
 
 #[test]
-fn who_is_lost_or_kept_for_a_look_or_goes_has_no_place() {
-    for (state, wish, has_place) in [
-        (InstanceState::Ready, Wish::Same, true),
-        (InstanceState::Offline, Wish::Offline, true),
-        (InstanceState::Ready, Wish::Gone, false),
-        (InstanceState::Lost, Wish::Same, false),
-        (InstanceState::Quarantined, Wish::Same, false),
+fn lost_quarantined_and_deleted_instances_free_their_ordinal() {
+    for (state, intent, holds_ordinal) in [
+        (InstanceState::Ready, InstanceIntent::Same, true),
+        (InstanceState::Offline, InstanceIntent::Offline, true),
+        (InstanceState::Ready, InstanceIntent::Gone, false),
+        (InstanceState::Lost, InstanceIntent::Same, false),
+        (InstanceState::Quarantined, InstanceIntent::Same, false),
     ] {
         let instance = Instance {
             state: state as i32,
-            wish: wish as i32,
+            intent: intent as i32,
             ..Instance::default()
         };
-        assert_eq!(instance.has_place(), has_place, "{state:?}, {wish:?}");
+        assert_eq!(instance.holds_ordinal(), holds_ordinal, "{state:?}, {intent:?}");
     }
 }

@@ -1,9 +1,9 @@
-//! What a client leaves out is filled in as it is documented, and nothing else is changed.
+//! Tests that omitted fields get their documented defaults and that explicit values are kept.
 
 use super::*;
 
 #[test]
-fn what_is_left_out_has_its_default() {
+fn omitted_fields_get_defaults() {
     let mut spec = Spec::default();
     spec.launch.probe = Some(Probe::default());
     spec.traffic.journal = Some(Journal::default());
@@ -13,7 +13,7 @@ fn what_is_left_out_has_its_default() {
         successes: 1,
         failures: 3,
         deadline_ms: 1_200_000,
-        patience_ms: 180_000,
+        unready_timeout_ms: 180_000,
         ..Probe::default()
     };
     let journal = Journal {
@@ -22,7 +22,7 @@ fn what_is_left_out_has_its_default() {
         bytes: 65_536,
         keep_ms: 600_000,
     };
-    let wanted = Spec {
+    let expected = Spec {
         launch: Launch {
             driver: "exec".into(),
             probe: Some(probe),
@@ -56,25 +56,25 @@ fn what_is_left_out_has_its_default() {
             ..Update::default()
         },
         traffic: Traffic {
-            drain_ms: Some(10_000),
-            held: 1000,
-            held_ms: 60_000,
+            drain_ms: Some(300_000),
+            queue_size: 1000,
+            queue_timeout_ms: 60_000,
             journal: Some(journal),
             weight: 100,
             ..Traffic::default()
         },
         ..Spec::default()
     };
-    assert_eq!(spec.filled(), wanted);
+    assert_eq!(spec.with_defaults(), expected);
 }
 
 #[test]
-fn what_is_said_stays() {
+fn explicit_values_are_kept() {
     let filled = |min, max, unavailable, surge| {
         let mut spec = Spec::default();
         (spec.scaling.min, spec.scaling.max) = (min, max);
         (spec.update.max_unavailable, spec.update.max_surge) = (unavailable, surge);
-        let spec = spec.filled();
+        let spec = spec.with_defaults();
         let scales = spec.scales();
         let (scaling, update) = (spec.scaling, spec.update);
         (

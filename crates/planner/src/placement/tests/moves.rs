@@ -1,8 +1,8 @@
-//! A replica takes the place of another one, or is to and does not.
+//! Tests for completing and cancelling replica moves.
 
 use super::*;
 
-/// A settled cluster of four nodes and one partition, with a move of its first replica begun.
+/// Returns a converged cluster with one data partition and a move in progress, and the replica being moved.
 fn moving(voter: bool) -> (Model, Replica) {
     let mut model = Model::new(3, 1);
     model.converge();
@@ -34,18 +34,26 @@ fn moving(voter: bool) -> (Model, Replica) {
 }
 
 #[test]
-fn a_moved_replica_goes_once_its_heir_has_caught_up() {
+fn moved_replica_is_removed_once_replacement_catches_up() {
     for voter in [true, false] {
         let (mut model, old) = moving(voter);
-        let group = model.seen.partitions.get_mut(&PartitionId(1)).expect("seen");
+        let group = model
+            .observed
+            .partitions
+            .get_mut(&PartitionId(1))
+            .expect("it is observed");
         group.caught_up.remove(&ReplicaId(99));
-        // Ripe, and not frozen: no other rule takes either of the two away meanwhile.
-        assert_eq!(planned(&model, &Policy::default()), vec![]);
-        let group = model.seen.partitions.get_mut(&PartitionId(1)).expect("seen");
+        // Even with the grace period over and placement not frozen, neither replica is removed as surplus.
+        assert_eq!(planned(&model, &PlacementPolicy::default()), vec![]);
+        let group = model
+            .observed
+            .partitions
+            .get_mut(&PartitionId(1))
+            .expect("it is observed");
         group.caught_up.insert(ReplicaId(99));
-        let frozen = Policy {
+        let frozen = PlacementPolicy {
             frozen: true,
-            ..Policy::default()
+            ..PlacementPolicy::default()
         };
         let steps = planned(&model, &frozen);
         let is_old = |step: &Step| matches!(step, Step::Remove { replica, .. } if replica.0 == old.id);
@@ -54,19 +62,23 @@ fn a_moved_replica_goes_once_its_heir_has_caught_up() {
 }
 
 #[test]
-fn a_move_that_would_leave_no_sound_majority_waits() {
+fn move_waits_if_removal_would_lose_quorum() {
     let (mut model, _) = moving(true);
     let others: Vec<ReplicaId> = model.map.partitions[1].replicas[1..3]
         .iter()
         .map(|replica| ReplicaId(replica.id))
         .collect();
-    let group = model.seen.partitions.get_mut(&PartitionId(1)).expect("seen");
+    let group = model
+        .observed
+        .partitions
+        .get_mut(&PartitionId(1))
+        .expect("it is observed");
     group.caught_up.retain(|id| !others.contains(id));
-    assert_eq!(planned(&model, &Policy::default()), vec![]);
+    assert_eq!(planned(&model, &PlacementPolicy::default()), vec![]);
 }
 
-/// The old replica stays in the end.
-fn check_called_off(model: &mut Model, old: &Replica) {
+/// Checks that the old replica survives once placement converges.
+fn check_cancelled(model: &mut Model, old: &Replica) {
     model.converge();
     model.check_placed();
     let replicas = &model.map.partitions[1].replicas;
@@ -77,24 +89,32 @@ fn check_called_off(model: &mut Model, old: &Replica) {
 }
 
 #[test]
-fn a_move_to_a_node_that_is_drained_is_called_off() {
+fn move_to_draining_node_is_cancelled() {
     let (mut model, old) = moving(true);
-    model.state(4, NodeState::Draining);
-    check_called_off(&mut model, &old);
+    model.set_state(4, NodeState::Draining);
+    check_cancelled(&mut model, &old);
 }
 
-/// Its new replica has not caught up, and never will if the node is dead.
+/// The new replica has not caught up, and never will if its node is dead.
 #[test]
-fn a_move_to_a_node_that_is_drained_is_called_off_before_it_has_caught_up() {
+fn move_to_draining_node_is_cancelled_before_catch_up() {
     let (mut model, old) = moving(true);
-    let group = model.seen.partitions.get_mut(&PartitionId(1)).expect("seen");
+    let group = model
+        .observed
+        .partitions
+        .get_mut(&PartitionId(1))
+        .expect("it is observed");
     group.voters.remove(&ReplicaId(99));
     group.caught_up.remove(&ReplicaId(99));
     group.learners.insert(ReplicaId(99));
-    model.seen.alive.remove(&NodeId(4));
-    assert_eq!(planned(&model, &Policy::default()), vec![], "it may come back");
-    model.state(4, NodeState::Draining);
-    let steps = planned(&model, &Policy::default());
+    model.observed.alive.remove(&NodeId(4));
+    assert_eq!(
+        planned(&model, &PlacementPolicy::default()),
+        vec![],
+        "the node may come back"
+    );
+    model.set_state(4, NodeState::Draining);
+    let steps = planned(&model, &PlacementPolicy::default());
     let is_new = |step: &Step| {
         matches!(
             step,
@@ -105,11 +125,11 @@ fn a_move_to_a_node_that_is_drained_is_called_off_before_it_has_caught_up() {
         )
     };
     assert!(steps.len() == 1 && is_new(&steps[0]), "{steps:?}");
-    check_called_off(&mut model, &old);
+    check_cancelled(&mut model, &old);
 }
 
 #[test]
-fn a_voter_of_the_meta_partition_that_never_began_gives_way_when_its_node_is_drained() {
+fn pending_meta_voter_on_draining_node_is_demoted() {
     let mut model = Model::new(4, 1);
     model.converge();
     let meta = &model.map.partitions[0];
@@ -117,15 +137,19 @@ fn a_voter_of_the_meta_partition_that_never_began_gives_way_when_its_node_is_dra
         .replicas
         .iter()
         .find(|replica| replica.voter)
-        .expect("one votes");
+        .expect("there is a voter");
     let (id, node) = (ReplicaId(new.id), new.node);
-    let group = model.seen.partitions.get_mut(&PartitionId::META).expect("seen");
+    let group = model
+        .observed
+        .partitions
+        .get_mut(&PartitionId::META)
+        .expect("it is observed");
     group.voters.remove(&id);
     group.caught_up.remove(&id);
     group.learners.insert(id);
-    model.seen.alive.remove(&NodeId(node));
-    model.state(node, NodeState::Draining);
-    let steps = plan_placement(&model.map, &model.seen, &Policy::default());
+    model.observed.alive.remove(&NodeId(node));
+    model.set_state(node, NodeState::Draining);
+    let steps = plan_placement(&model.map, &model.observed, &PlacementPolicy::default());
     let demoted =
         |step: &Step| matches!(step, Step::SetVoter { replica, voter: false, .. } if *replica == id);
     assert!(steps.iter().any(demoted), "{steps:?}");

@@ -1,4 +1,4 @@
-//! Single plans, where a model that goes on until all is done would hide a detour.
+//! Tests of single plans. Running the model to convergence would hide unnecessary steps.
 
 use std::collections::BTreeMap;
 
@@ -6,18 +6,18 @@ use machine::record::meta::{NodeState, Replica};
 use types::{NodeId, PartitionId, ReplicaId};
 
 use super::{Model, planned};
-use crate::input::{PartitionSeen, Policy};
-use crate::placement::{Step, plan_placement, settled};
+use crate::input::{ObservedPartition, PlacementPolicy};
+use crate::placement::{Step, is_converged, plan_placement};
 
 fn plan(model: &Model, changes_in_flight: usize) -> Vec<Step> {
-    let policy = Policy {
+    let policy = PlacementPolicy {
         changes_in_flight,
-        ..Policy::default()
+        ..PlacementPolicy::default()
     };
-    plan_placement(&model.map, &model.seen, &policy)
+    plan_placement(&model.map, &model.observed, &policy)
 }
 
-/// Settled, with a fourth node that follows the meta partition and holds nothing else.
+/// Returns a converged cluster with a fourth node that holds only a meta replica.
 fn joined(partitions: u32) -> Model {
     let mut model = Model::new(3, partitions);
     model.converge();
@@ -29,12 +29,16 @@ fn joined(partitions: u32) -> Model {
     model
 }
 
-fn group(model: &mut Model, partition: u32) -> &mut PartitionSeen {
+fn group(model: &mut Model, partition: u32) -> &mut ObservedPartition {
     let id = PartitionId(partition);
-    model.seen.partitions.get_mut(&id).expect("settled before")
+    model
+        .observed
+        .partitions
+        .get_mut(&id)
+        .expect("the partition is observed")
 }
 
-/// How often each node is named.
+/// Counts the occurrences of each node.
 fn counted(nodes: impl Iterator<Item = NodeId>) -> Vec<(u64, usize)> {
     let mut counts = BTreeMap::new();
     nodes.for_each(|node| *counts.entry(node.0).or_default() += 1);
@@ -42,7 +46,7 @@ fn counted(nodes: impl Iterator<Item = NodeId>) -> Vec<(u64, usize)> {
 }
 
 #[test]
-fn no_more_is_added_than_is_missing_and_evenly() {
+fn adds_only_missing_replicas_and_spreads_them() {
     let mut model = Model::new(6, 10);
     model.settle();
     let added = plan(&model, 48).into_iter().filter_map(|step| match step {
@@ -52,7 +56,7 @@ fn no_more_is_added_than_is_missing_and_evenly() {
     assert_eq!(counted(added), vec![(2, 4), (3, 4), (4, 4), (5, 4), (6, 4)]);
 }
 
-/// Gives partitions 1, 2 and so on voters on these nodes.
+/// Places the voters of partitions 1, 2 and so on on the given nodes.
 fn place(model: &mut Model, nodes: &[&[u64]]) {
     for (partition, nodes) in model.map.partitions[1..].iter_mut().zip(nodes) {
         partition.replicas.clear();
@@ -74,7 +78,7 @@ fn voter(id: u64, node: u64) -> Replica {
 }
 
 #[test]
-fn what_is_removed_makes_room_in_the_same_plan() {
+fn removal_lowers_node_load_within_same_plan() {
     let mut model = joined(3);
     place(&mut model, &[&[1, 3, 4], &[1, 3], &[1, 2, 3]]);
     let added = |model: &Model| {
@@ -86,39 +90,39 @@ fn what_is_removed_makes_room_in_the_same_plan() {
     };
     let first = |model: &Model| added(model).next();
     assert_eq!(first(&model), Some((2, 2)), "nodes 2 and 4 hold one each");
-    model.seen.broken.insert(ReplicaId(104));
-    assert_eq!(first(&model), Some((2, 4)), "node 4 is to hold none");
+    model.observed.corrupt.insert(ReplicaId(104));
+    assert_eq!(first(&model), Some((2, 4)), "node 4 is about to hold none");
 }
 
 #[test]
-fn no_plan_begins_more_changes_than_the_policy_says() {
+fn plan_respects_in_flight_limit() {
     let mut model = Model::new(3, 16);
     model.settle();
     for changes_in_flight in [0, 1, 4, 9] {
-        let mut begun: Vec<_> = plan(&model, changes_in_flight)
+        let mut started: Vec<_> = plan(&model, changes_in_flight)
             .iter()
             .map(Step::partition)
             .collect();
-        begun.dedup();
-        assert_eq!(begun.len(), changes_in_flight);
+        started.dedup();
+        assert_eq!(started.len(), changes_in_flight);
     }
 }
 
 #[test]
-fn what_moves_already_counts_as_a_change_in_flight() {
+fn ongoing_changes_count_as_in_flight() {
     let mut model = joined(8);
     for partition in 1..=4 {
         group(&mut model, partition).voters.pop_first();
     }
-    let gone = model.map.partitions[7].replicas.pop().expect("placed");
-    group(&mut model, 7).voters.remove(&ReplicaId(gone.id));
-    assert_eq!(plan(&model, 4), vec![], "four are under way");
-    assert_eq!(plan(&model, 5).len(), 1, "one more may begin");
+    let removed = model.map.partitions[7].replicas.pop().expect("placed");
+    group(&mut model, 7).voters.remove(&ReplicaId(removed.id));
+    assert_eq!(plan(&model, 4), vec![], "four changes are in flight");
+    assert_eq!(plan(&model, 5).len(), 1, "one more change may start");
 }
 
-/// A node that joined and died keeps its share of partitions waiting, for as long as it is dead: the others go on.
+/// Partitions assigned to a node that joined and then died stay blocked, but the others must make progress.
 #[test]
-fn what_waits_for_a_dead_node_keeps_nobody_from_being_changed() {
+fn changes_blocked_on_dead_node_do_not_block_others() {
     let mut model = joined(8);
     model.join(9);
     for partition in 1..=4 {
@@ -126,34 +130,34 @@ fn what_waits_for_a_dead_node_keeps_nobody_from_being_changed() {
             .replicas
             .push(voter(900 + partition as u64, 9));
     }
-    let gone = model.map.partitions[7].replicas.pop().expect("placed");
-    group(&mut model, 7).voters.remove(&ReplicaId(gone.id));
-    assert_eq!(plan(&model, 4), vec![], "four are under way");
-    model.seen.alive.remove(&NodeId(9));
+    let removed = model.map.partitions[7].replicas.pop().expect("placed");
+    group(&mut model, 7).voters.remove(&ReplicaId(removed.id));
+    assert_eq!(plan(&model, 4), vec![], "four changes are in flight");
+    model.observed.alive.remove(&NodeId(9));
     let planned: Vec<_> = plan(&model, 4).iter().map(Step::partition).collect();
     assert!(planned.contains(&PartitionId(7)), "{planned:?}");
 }
 
 #[test]
-fn balance_waits_until_nothing_else_moves() {
+fn rebalancing_waits_for_other_changes() {
     let mut model = joined(8);
-    assert!(!plan(&model, 48).is_empty(), "there is something to balance");
+    assert!(!plan(&model, 48).is_empty(), "the cluster is unbalanced");
     group(&mut model, 3).voters.pop_first();
     assert_eq!(plan(&model, 48), vec![]);
 }
 
 #[test]
-fn nothing_is_moved_for_balance_while_frozen() {
+fn no_rebalancing_while_frozen() {
     let model = joined(8);
-    let frozen = Policy {
+    let frozen = PlacementPolicy {
         frozen: true,
-        ..Policy::default()
+        ..PlacementPolicy::default()
     };
-    assert_eq!(plan_placement(&model.map, &model.seen, &frozen), vec![]);
+    assert_eq!(plan_placement(&model.map, &model.observed, &frozen), vec![]);
 }
 
 #[test]
-fn balance_leaves_alone_what_has_no_leader() {
+fn rebalancing_skips_leaderless_partitions() {
     let mut model = joined(8);
     for partition in 1..=8 {
         group(&mut model, partition).leader = None;
@@ -162,7 +166,7 @@ fn balance_leaves_alone_what_has_no_leader() {
 }
 
 #[test]
-fn one_plan_evens_out_and_goes_no_further() {
+fn one_plan_balances_without_overshooting() {
     let model = joined(16);
     let steps = plan(&model, 1000);
     let from = steps.iter().filter_map(|step| match step {
@@ -178,36 +182,36 @@ fn one_plan_evens_out_and_goes_no_further() {
 }
 
 #[test]
-fn a_broken_replica_stays_while_the_others_are_no_sound_majority() {
+fn corrupt_replica_stays_while_others_lack_quorum() {
     let mut model = Model::new(3, 1);
     place(&mut model, &[&[1, 2, 3]]);
-    model.seen.broken.insert(ReplicaId(103));
+    model.observed.corrupt.insert(ReplicaId(103));
     group(&mut model, 1).caught_up.remove(&ReplicaId(102));
-    assert_eq!(planned(&model, &Policy::default()), vec![]);
+    assert_eq!(planned(&model, &PlacementPolicy::default()), vec![]);
     group(&mut model, 1).caught_up.insert(ReplicaId(102));
-    assert_eq!(planned(&model, &Policy::default()).len(), 1);
+    assert_eq!(planned(&model, &PlacementPolicy::default()).len(), 1);
 }
 
 #[test]
-fn a_broken_replica_of_the_meta_partition_is_replaced() {
+fn corrupt_meta_replica_is_replaced() {
     let mut model = joined(1);
-    let broken = model.map.partitions[0].replicas[1].clone();
-    model.seen.broken.insert(ReplicaId(broken.id));
+    let corrupt = model.map.partitions[0].replicas[1].clone();
+    model.observed.corrupt.insert(ReplicaId(corrupt.id));
     model.converge();
     let replicas = &model.map.partitions[0].replicas;
-    assert!(replicas.iter().all(|replica| replica.id != broken.id));
-    assert!(replicas.iter().any(|replica| replica.node == broken.node));
+    assert!(replicas.iter().all(|replica| replica.id != corrupt.id));
+    assert!(replicas.iter().any(|replica| replica.node == corrupt.node));
 }
 
 #[test]
-fn a_leaving_replica_stays_until_enough_others_have_caught_up() {
+fn draining_replica_stays_until_others_catch_up() {
     let mut model = joined(1);
     place(&mut model, &[&[1, 2, 3, 4]]);
-    model.state(4, NodeState::Draining);
+    model.set_state(4, NodeState::Draining);
     group(&mut model, 1).caught_up.remove(&ReplicaId(103));
-    assert_eq!(planned(&model, &Policy::default()), vec![]);
+    assert_eq!(planned(&model, &PlacementPolicy::default()), vec![]);
     group(&mut model, 1).caught_up.insert(ReplicaId(103));
-    let steps = planned(&model, &Policy::default());
+    let steps = planned(&model, &PlacementPolicy::default());
     assert!(
         matches!(
             steps[..],
@@ -221,13 +225,13 @@ fn a_leaving_replica_stays_until_enough_others_have_caught_up() {
 }
 
 #[test]
-fn a_surplus_is_dropped_from_the_voters_alone() {
+fn surplus_removal_ignores_learners() {
     let mut model = joined(1);
     model.join(5);
     place(&mut model, &[&[1, 2, 3, 4, 5]]);
     model.map.partitions[1].replicas[4].voter = false;
     model.settle();
-    let steps = planned(&model, &Policy::default());
+    let steps = planned(&model, &PlacementPolicy::default());
     assert!(
         matches!(
             steps[..],
@@ -241,25 +245,25 @@ fn a_surplus_is_dropped_from_the_voters_alone() {
 }
 
 #[test]
-fn a_membership_is_settled_if_voters_and_learners_are_as_wanted() {
+fn membership_is_converged_when_voters_and_learners_match() {
     let mut model = joined(1);
     place(&mut model, &[&[1, 2, 3]]);
     let partition = &mut model.map.partitions[1];
     partition.replicas[2].voter = false;
     let partition = partition.clone();
     let ids = |ids: &[u64]| ids.iter().map(|id| ReplicaId(*id)).collect();
-    for (voters, learners, wanted) in [
+    for (voters, learners, expected) in [
         (&[101, 102][..], &[103][..], true),
         (&[101, 102], &[], false),
         (&[101], &[103], false),
         (&[101, 102, 103], &[], false),
         (&[101, 102], &[103, 104], false),
     ] {
-        let group = PartitionSeen {
+        let group = ObservedPartition {
             voters: ids(voters),
             learners: ids(learners),
-            ..PartitionSeen::default()
+            ..ObservedPartition::default()
         };
-        assert_eq!(settled(&partition, &group), wanted, "{group:?}");
+        assert_eq!(is_converged(&partition, &group), expected, "{group:?}");
     }
 }

@@ -1,89 +1,103 @@
-//! What hosts say, and for how long they say nothing, becomes states of instances.
+//! Tests for the state transitions caused by host reports, timeouts and unreachable hosts.
 
 use std::collections::BTreeMap;
 
 use machine::service::InstanceState::*;
-use machine::service::{Cause, Desired, Instance, InstanceState, MISSED, Rollout, Trouble, Wish};
-use types::limits::{HOST_TROUBLE_MS, HOST_TROUBLES, RESTARTS_COUNTED};
+use machine::service::{
+    Cause, Desired, HostFailure, Instance, InstanceIntent, InstanceState, MISSING_ON_HOST, Rollout,
+};
+use types::limits::{HOST_FAILURE_TTL_MS, HOST_FAILURES, RESTART_BUDGET_MAX};
 
 use super::scene::{NOW_MS, Scene};
-use crate::services::{HostSeen, Process};
+use crate::services::{ObservedHost, ProcessStatus};
 
-const READY: Process = Process::Running { ready: true };
-const UNREADY: Process = Process::Running { ready: false };
+const READY: ProcessStatus = ProcessStatus::Running { ready: true };
+const UNREADY: ProcessStatus = ProcessStatus::Running { ready: false };
 
-fn ended() -> Process {
-    Process::Ended("status 1".into())
+fn exited() -> ProcessStatus {
+    ProcessStatus::Exited("status 1".into())
 }
 
-/// A service that wants one instance and has one, in this state, which has just begun.
-fn one(state: InstanceState) -> Scene {
+/// Creates a service with one desired instance, which has just entered `state`.
+fn single_instance(state: InstanceState) -> Scene {
     let mut scene = Scene::new(1);
     scene.add(state);
     scene
 }
 
 #[test]
-fn an_instance_becomes_what_its_host_says() {
+fn host_reports_drive_instance_state() {
     for (state, process, next, cause, text) in [
         (Provisioning, READY, Ready, Cause::None, ""),
         (Provisioning, UNREADY, Starting, Cause::None, ""),
-        (Provisioning, Process::Stopped, Provisioning, Cause::None, ""),
         (
             Provisioning,
-            Process::NotStarted("no program".into()),
+            ProcessStatus::Stopped,
+            Provisioning,
+            Cause::None,
+            "",
+        ),
+        (
+            Provisioning,
+            ProcessStatus::LaunchFailed("no program".into()),
             Pending,
             Cause::Launch,
             "no program",
         ),
         (
             Provisioning,
-            Process::Refused("no room".into()),
+            ProcessStatus::Rejected("no room".into()),
             Pending,
             Cause::Launch,
             "no room",
         ),
         (Starting, READY, Ready, Cause::None, ""),
         (Starting, UNREADY, Starting, Cause::None, ""),
-        (Starting, Process::Stopped, Pending, Cause::Ended, MISSED),
+        (
+            Starting,
+            ProcessStatus::Stopped,
+            Pending,
+            Cause::Exited,
+            MISSING_ON_HOST,
+        ),
         (Ready, READY, Ready, Cause::None, ""),
-        (Ready, UNREADY, NotReady, Cause::None, "its probe fails"),
-        (Ready, ended(), Pending, Cause::Ended, "status 1"),
+        (Ready, UNREADY, NotReady, Cause::None, "readiness probe failed"),
+        (Ready, exited(), Pending, Cause::Exited, "status 1"),
         (NotReady, READY, Ready, Cause::None, ""),
         (NotReady, UNREADY, NotReady, Cause::None, ""),
         (Draining, READY, Draining, Cause::None, ""),
-        (Draining, ended(), Terminating, Cause::Wanted, ""),
+        (Draining, exited(), Terminating, Cause::Requested, ""),
         (Terminating, READY, Terminating, Cause::None, ""),
-        (Terminating, Process::Stopped, Pending, Cause::Wanted, ""),
+        (Terminating, ProcessStatus::Stopped, Pending, Cause::Requested, ""),
         (Quarantined, UNREADY, Quarantined, Cause::None, ""),
-        // It is there for a look, running or not.
-        (Quarantined, ended(), Quarantined, Cause::None, ""),
-        (Lost, READY, NotReady, Cause::None, "its host is back"),
-        (Lost, ended(), Terminating, Cause::Ended, "status 1"),
+        // It stays quarantined whether or not it is running.
+        (Quarantined, exited(), Quarantined, Cause::None, ""),
+        (Lost, READY, NotReady, Cause::None, "host is reachable again"),
+        (Lost, exited(), Terminating, Cause::Exited, "status 1"),
     ] {
-        let mut scene = one(state);
-        let what = format!("{state:?}, {process:?}");
-        scene.says(1, process);
-        let is = &scene.next()[0];
+        let mut scene = single_instance(state);
+        let case = format!("{state:?}, {process:?}");
+        scene.report(1, process);
+        let actual = &scene.next()[0];
         assert_eq!(
-            (is.state(), is.cause(), is.text.as_str()),
+            (actual.state(), actual.cause(), actual.text.as_str()),
             (next, cause, text),
-            "{what}"
+            "{case}"
         );
-        assert_eq!(is.was_ready, next == Ready && state != Ready, "{what}");
+        assert_eq!(actual.was_ready, next == Ready && state != Ready, "{case}");
     }
 }
 
 #[test]
-fn what_is_said_of_an_older_start_is_no_news() {
-    let mut scene = one(Ready);
-    scene.says(1, ended());
-    scene.all.instances[0].incarnation = 2;
+fn report_for_older_incarnation_is_ignored() {
+    let mut scene = single_instance(Ready);
+    scene.report(1, exited());
+    scene.records.instances[0].incarnation = 2;
     assert_eq!(scene.plan().step, None);
 }
 
 #[test]
-fn an_instance_that_its_host_has_started_later_is_started_once_more() {
+fn later_incarnation_on_host_forces_restart() {
     for (state, next) in [
         (Provisioning, Pending),
         (Starting, Pending),
@@ -91,60 +105,66 @@ fn an_instance_that_its_host_has_started_later_is_started_once_more() {
         (NotReady, Pending),
         (Draining, Pending),
         (Quarantined, Quarantined),
-        // What it says of any start is that it is stopped.
+        // For a terminating instance, "stopped" is accepted from any later incarnation.
         (Terminating, Pending),
     ] {
-        let mut scene = one(state);
-        scene.all.instances[0].incarnation = 2;
-        scene.says(1, Process::Stopped);
-        scene.all.instances[0].incarnation = 1;
-        let is = &scene.next()[0];
-        assert_eq!(is.state(), next, "{state:?}");
-        assert!(is.failures_ms.is_empty(), "{state:?}: nothing has failed");
+        let mut scene = single_instance(state);
+        scene.records.instances[0].incarnation = 2;
+        scene.report(1, ProcessStatus::Stopped);
+        scene.records.instances[0].incarnation = 1;
+        let actual = &scene.next()[0];
+        assert_eq!(actual.state(), next, "{state:?}");
+        assert!(
+            actual.failures_ms.is_empty(),
+            "{state:?}: the restart must not count as a failure"
+        );
     }
 }
 
 #[test]
-fn addresses_stay_until_others_are_told() {
+fn addresses_persist_until_new_ones_are_reported() {
     let at = |address: &str| BTreeMap::from([("http".to_owned(), address.to_owned())]);
-    let mut scene = one(Ready);
-    scene.all.instances[0].addresses = at("a:1");
-    scene.says(1, READY);
+    let mut scene = single_instance(Ready);
+    scene.records.instances[0].addresses = at("a:1");
+    scene.report(1, READY);
     assert_eq!(scene.next()[0].addresses, at("a:1"));
-    scene.seen.entry(1).and_modify(|seen| seen.addresses = at("b:2"));
+    scene
+        .reports
+        .entry(1)
+        .and_modify(|report| report.addresses = at("b:2"));
     assert_eq!(scene.next()[0].addresses, at("b:2"));
 }
 
 #[test]
-fn what_ends_by_time_ends_then_and_not_before() {
+fn timeouts_fire_exactly_at_deadline() {
     for (state, next, cause) in [
-        (Draining, Terminating, Cause::Wanted),
+        (Draining, Terminating, Cause::Requested),
         (Starting, Terminating, Cause::Deadline),
         (NotReady, Terminating, Cause::Probe),
     ] {
-        let mut scene = one(state);
+        let mut scene = single_instance(state);
         let spec = scene.spec();
         spec.traffic.drain_ms = Some(5000);
         if let Some(probe) = &mut spec.launch.probe {
-            (probe.deadline_ms, probe.patience_ms) = (5000, 5000);
+            (probe.deadline_ms, probe.unready_timeout_ms) = (5000, 5000);
         }
         scene.now_ms = NOW_MS + 4999;
         assert_eq!(scene.states()[0], state);
         assert_eq!(scene.plan().wake_ms, Some(NOW_MS + 5000), "{state:?}");
         scene.now_ms = NOW_MS + 5000;
-        let is = &scene.next()[0];
+        let actual = &scene.next()[0];
         assert_eq!(
-            (is.state(), is.cause(), is.since_ms),
+            (actual.state(), actual.cause(), actual.since_ms),
             (next, cause, scene.now_ms),
             "{state:?}"
         );
-        let failures = usize::from(cause != Cause::Wanted);
-        assert_eq!(is.failures_ms.len(), failures, "{state:?}");
+        let failures = usize::from(cause != Cause::Requested);
+        assert_eq!(actual.failures_ms.len(), failures, "{state:?}");
     }
 }
 
 #[test]
-fn the_next_look_is_at_the_first_of_all_that_may_happen() {
+fn next_pass_is_scheduled_at_earliest_deadline() {
     let mut scene = Scene::new(3);
     for ago_ms in [1000, 3000, 2000] {
         scene.add(Draining).since_ms = NOW_MS - ago_ms;
@@ -154,7 +174,7 @@ fn the_next_look_is_at_the_first_of_all_that_may_happen() {
 }
 
 #[test]
-fn one_failed_instance_of_a_new_version_is_kept_if_that_is_wanted() {
+fn keep_failed_quarantines_only_one_new_instance() {
     for (keep, another, new, next) in [
         (true, false, true, Quarantined),
         (false, false, true, Terminating),
@@ -163,7 +183,7 @@ fn one_failed_instance_of_a_new_version_is_kept_if_that_is_wanted() {
     ] {
         let mut scene = Scene::new(1);
         let restarts = u64::from(!new);
-        scene.all.service.status.rollout = Some(Rollout {
+        scene.records.service.status.rollout = Some(Rollout {
             to: 1,
             restarts,
             ..Rollout::default()
@@ -178,101 +198,147 @@ fn one_failed_instance_of_a_new_version_is_kept_if_that_is_wanted() {
 }
 
 #[test]
-fn what_is_stopped_stays_so_only_if_that_is_wanted() {
-    for (wish, desired, cause, next, wish_then) in [
-        (Wish::Same, Desired::Running, Cause::Wanted, Pending, Wish::Same),
+fn stopped_instance_stays_stopped_only_if_desired() {
+    for (intent, desired, cause, next, expected_intent) in [
         (
-            Wish::Offline,
+            InstanceIntent::Same,
             Desired::Running,
-            Cause::Wanted,
-            Offline,
-            Wish::Offline,
+            Cause::Requested,
+            Pending,
+            InstanceIntent::Same,
         ),
-        (Wish::Same, Desired::Paused, Cause::Wanted, Offline, Wish::Same),
-        (Wish::Gone, Desired::Running, Cause::Wanted, Offline, Wish::Gone),
-        (Wish::Same, Desired::Deleted, Cause::Wanted, Offline, Wish::Gone),
-        (Wish::Gone, Desired::Running, Cause::Probe, Offline, Wish::Gone),
-        (Wish::Same, Desired::Running, Cause::Deadline, Pending, Wish::Same),
-        (Wish::Same, Desired::Running, Cause::Probe, Pending, Wish::Same),
+        (
+            InstanceIntent::Offline,
+            Desired::Running,
+            Cause::Requested,
+            Offline,
+            InstanceIntent::Offline,
+        ),
+        (
+            InstanceIntent::Same,
+            Desired::Paused,
+            Cause::Requested,
+            Offline,
+            InstanceIntent::Same,
+        ),
+        (
+            InstanceIntent::Gone,
+            Desired::Running,
+            Cause::Requested,
+            Offline,
+            InstanceIntent::Gone,
+        ),
+        (
+            InstanceIntent::Same,
+            Desired::Deleted,
+            Cause::Requested,
+            Offline,
+            InstanceIntent::Gone,
+        ),
+        (
+            InstanceIntent::Gone,
+            Desired::Running,
+            Cause::Probe,
+            Offline,
+            InstanceIntent::Gone,
+        ),
+        (
+            InstanceIntent::Same,
+            Desired::Running,
+            Cause::Deadline,
+            Pending,
+            InstanceIntent::Same,
+        ),
+        (
+            InstanceIntent::Same,
+            Desired::Running,
+            Cause::Probe,
+            Pending,
+            InstanceIntent::Same,
+        ),
     ] {
-        let mut scene = one(Terminating);
-        scene.all.service.set_desired(desired);
-        let instance = &mut scene.all.instances[0];
-        instance.set_wish(wish);
+        let mut scene = single_instance(Terminating);
+        scene.records.service.set_desired(desired);
+        let instance = &mut scene.records.instances[0];
+        instance.set_intent(intent);
         instance.set_cause(cause);
         instance.failures_ms = vec![NOW_MS - 1];
-        scene.says(1, Process::Stopped);
-        let is = &scene.next()[0];
-        let what = format!("{wish:?}, {desired:?}, {cause:?}");
-        assert_eq!((is.state(), is.wish()), (next, wish_then), "{what}");
-        // It is as new, or comes back after a pause.
-        let pauses = next == Pending && cause != Cause::Wanted;
-        assert_eq!(is.start_ms > NOW_MS, pauses, "{what}");
-        assert_eq!(is.failures_ms, [NOW_MS - 1], "{what}");
+        scene.report(1, ProcessStatus::Stopped);
+        let actual = &scene.next()[0];
+        let case = format!("{intent:?}, {desired:?}, {cause:?}");
+        assert_eq!(
+            (actual.state(), actual.intent()),
+            (next, expected_intent),
+            "{case}"
+        );
+        // A restart after a failure backs off. Any other restart is immediate.
+        let backs_off = next == Pending && cause != Cause::Requested;
+        assert_eq!(actual.start_ms > NOW_MS, backs_off, "{case}");
+        assert_eq!(actual.failures_ms, [NOW_MS - 1], "{case}");
     }
 }
 
 #[test]
-fn what_was_stopped_for_another_version_begins_without_failures() {
+fn instance_stopped_for_update_resets_failures() {
     for renewed in [false, true] {
-        let mut scene = one(Terminating);
-        let instance = &mut scene.all.instances[0];
-        instance.set_cause(Cause::Wanted);
+        let mut scene = single_instance(Terminating);
+        let instance = &mut scene.records.instances[0];
+        instance.set_cause(Cause::Requested);
         (instance.failures_ms, instance.start_ms) = (vec![NOW_MS - 1], 7);
         if renewed {
             scene.update();
         }
-        scene.says(1, Process::Stopped);
-        let is = scene.next().remove(0);
-        assert_eq!((is.version, is.start_ms), (1 + u64::from(renewed), 0));
+        scene.report(1, ProcessStatus::Stopped);
+        let actual = scene.next().remove(0);
+        assert_eq!((actual.version, actual.start_ms), (1 + u64::from(renewed), 0));
         assert_eq!(
-            is.failures_ms.is_empty(),
+            actual.failures_ms.is_empty(),
             renewed,
-            "a pause that was taken back changes nothing"
+            "only a new version resets the failures"
         );
     }
 }
 
-/// An instance that ends by itself after failures so long ago.
-fn fails_again(ago_ms: &[u64]) -> Instance {
-    let mut scene = one(Ready);
+/// Returns an instance after it exits, given how long ago its earlier failures were.
+fn after_another_failure(ago_ms: &[u64]) -> Instance {
+    let mut scene = single_instance(Ready);
     let restarts = &mut scene.spec().restarts;
     (restarts.max, restarts.window_ms) = (Some(3), 10_000);
     (restarts.backoff_min_ms, restarts.backoff_max_ms) = (100, 350);
     restarts.jitter_percent = Some(0);
-    let instance = &mut scene.all.instances[0];
+    let instance = &mut scene.records.instances[0];
     instance.was_ready = true;
     instance.failures_ms = ago_ms.iter().map(|ago_ms| NOW_MS - ago_ms).collect();
-    scene.says(1, ended());
+    scene.report(1, exited());
     scene.next().remove(0)
 }
 
 #[test]
-fn each_failure_within_the_window_doubles_the_pause_until_none_is_left() {
-    for (ago_ms, pause_ms) in [
+fn backoff_doubles_until_restart_budget_is_spent() {
+    for (ago_ms, backoff_ms) in [
         (&[][..], 100),
         (&[9999][..], 200),
         (&[10_000][..], 100),
         (&[2, 1][..], 350),
         (&[20_000, 2, 1][..], 350),
     ] {
-        let is = fails_again(ago_ms);
+        let actual = after_another_failure(ago_ms);
         assert_eq!(
-            (is.state(), is.start_ms),
-            (Pending, NOW_MS + pause_ms),
+            (actual.state(), actual.start_ms),
+            (Pending, NOW_MS + backoff_ms),
             "{ago_ms:?}"
         );
-        assert!(!is.was_ready);
+        assert!(!actual.was_ready);
     }
-    let is = fails_again(&[3, 2, 1]);
+    let actual = after_another_failure(&[3, 2, 1]);
     assert_eq!(
-        (is.state(), is.text.as_str()),
-        (Failed, "status 1; it failed 4 times")
+        (actual.state(), actual.text.as_str()),
+        (Failed, "status 1; failed 4 times, not restarting")
     );
 }
 
 #[test]
-fn what_failed_together_does_not_start_together() {
+fn jitter_spreads_restarts() {
     let mut scene = Scene::new(20);
     let restarts = &mut scene.spec().restarts;
     (restarts.backoff_min_ms, restarts.jitter_percent) = (10_000, Some(20));
@@ -280,9 +346,13 @@ fn what_failed_together_does_not_start_together() {
         scene.add(Ready);
     }
     for id in 1..=20 {
-        scene.says(id, ended());
+        scene.report(id, exited());
     }
-    let mut starts: Vec<u64> = scene.next().iter().map(|one| one.start_ms - NOW_MS).collect();
+    let mut starts: Vec<u64> = scene
+        .next()
+        .iter()
+        .map(|instance| instance.start_ms - NOW_MS)
+        .collect();
     assert!(starts.iter().all(|pause_ms| (8000..=10_000).contains(pause_ms)));
     starts.sort_unstable();
     starts.dedup();
@@ -290,13 +360,13 @@ fn what_failed_together_does_not_start_together() {
 }
 
 #[test]
-fn what_was_ready_for_long_has_no_failures_behind_it() {
+fn long_readiness_resets_failures() {
     for (state, since_ms, failures) in [(Ready, 5000, 1), (Ready, 4999, 3), (NotReady, 5000, 3)] {
-        let mut scene = one(state);
+        let mut scene = single_instance(state);
         scene.spec().restarts.reset_ms = 5000;
-        let instance = &mut scene.all.instances[0];
+        let instance = &mut scene.records.instances[0];
         (instance.since_ms, instance.failures_ms) = (NOW_MS - since_ms, vec![NOW_MS - 8000; 2]);
-        scene.says(1, ended());
+        scene.report(1, exited());
         assert_eq!(
             scene.next()[0].failures_ms.len(),
             failures,
@@ -306,160 +376,171 @@ fn what_was_ready_for_long_has_no_failures_behind_it() {
 }
 
 #[test]
-fn what_its_host_refuses_is_no_failure() {
-    let mut scene = one(Provisioning);
-    scene.says(1, Process::Refused("no room".into()));
-    let is = scene.next().remove(0);
-    assert_eq!((is.state(), is.failures_ms.len()), (Pending, 0));
-    assert!(is.start_ms > NOW_MS, "not at once again");
+fn rejected_start_is_not_a_failure() {
+    let mut scene = single_instance(Provisioning);
+    scene.report(1, ProcessStatus::Rejected("no room".into()));
+    let actual = scene.next().remove(0);
+    assert_eq!((actual.state(), actual.failures_ms.len()), (Pending, 0));
+    assert!(actual.start_ms > NOW_MS, "the retry is delayed");
 }
 
 #[test]
-fn another_one_is_started_where_a_host_does_not_begin() {
-    let mut scene = one(Provisioning);
-    scene.limits.launching_ms = 5000;
-    scene.all.instances[0].since_ms = NOW_MS - 4999;
+fn launch_timeout_replaces_instance_on_another_host() {
+    let mut scene = single_instance(Provisioning);
+    scene.limits.launch_timeout_ms = 5000;
+    scene.records.instances[0].since_ms = NOW_MS - 4999;
     assert_eq!(scene.states(), [Provisioning]);
     assert_eq!(scene.plan().wake_ms, Some(NOW_MS + 1));
     scene.now_ms += 1;
     assert_eq!(scene.states(), [Terminating, Pending]);
-    scene.hosts.get_mut(&1).expect("there").silent = true;
-    assert_eq!(scene.states(), [Provisioning], "nobody knows what it does");
-    scene.hosts.get_mut(&1).expect("there").silent = false;
-    scene.all.instances = scene.next();
-    scene.all.instances[1].id = 2;
-    assert_eq!(scene.next()[1].host, 0, "not there again");
-    scene.hosts.insert(2, HostSeen::default());
+    scene.hosts.get_mut(&1).expect("it exists").unreachable = true;
+    assert_eq!(
+        scene.states(),
+        [Provisioning],
+        "the launch does not time out on an unreachable host"
+    );
+    scene.hosts.get_mut(&1).expect("it exists").unreachable = false;
+    scene.records.instances = scene.next();
+    scene.records.instances[1].id = 2;
+    assert_eq!(scene.next()[1].host, 0, "the same host is not tried again");
+    scene.hosts.insert(2, ObservedHost::default());
     assert_eq!(scene.next()[1].host, 2);
 }
 
 #[test]
-fn no_more_failures_are_kept_than_end_an_instance() {
-    let ago_ms: Vec<u64> = (0..=RESTARTS_COUNTED as u64).rev().collect();
-    assert_eq!(fails_again(&ago_ms).failures_ms.len(), RESTARTS_COUNTED + 1);
+fn failure_history_is_bounded() {
+    let ago_ms: Vec<u64> = (0..=RESTART_BUDGET_MAX as u64).rev().collect();
+    assert_eq!(
+        after_another_failure(&ago_ms).failures_ms.len(),
+        RESTART_BUDGET_MAX + 1
+    );
 }
 
 #[test]
-fn the_largest_budget_has_an_end() {
-    let mut scene = one(Ready);
-    scene.spec().restarts.max = Some(RESTARTS_COUNTED as u32);
-    scene.all.instances[0].failures_ms = vec![NOW_MS - 1; RESTARTS_COUNTED];
-    scene.says(1, ended());
+fn maximum_restart_budget_can_be_exhausted() {
+    let mut scene = single_instance(Ready);
+    scene.spec().restarts.max = Some(RESTART_BUDGET_MAX as u32);
+    scene.records.instances[0].failures_ms = vec![NOW_MS - 1; RESTART_BUDGET_MAX];
+    scene.report(1, exited());
     assert_eq!(scene.states(), [Failed]);
 }
 
 #[test]
-fn only_failures_of_new_instances_count_against_a_new_version() {
+fn only_new_instances_count_as_rollout_failures() {
     for (restarts, failures) in [(0, 3), (1, 2)] {
-        let mut scene = one(Ready);
-        scene.all.service.restarts = restarts;
-        scene.all.service.status.rollout = Some(Rollout {
+        let mut scene = single_instance(Ready);
+        scene.records.service.restarts = restarts;
+        scene.records.service.status.rollout = Some(Rollout {
             to: 1,
             restarts,
             failures: 2,
             ..Rollout::default()
         });
-        scene.says(1, ended());
-        let status = scene.step().status.expect("it is not ready any more");
+        scene.report(1, exited());
+        let status = scene.step().status.expect("the health changes");
         assert_eq!(status.rollout.map(|rollout| rollout.failures), Some(failures));
     }
 }
 
 #[test]
-fn a_host_that_says_nothing_is_given_its_grace() {
-    let mut scene = one(Ready);
+fn unreachable_host_gets_grace_period() {
+    let mut scene = single_instance(Ready);
     scene.spec().placement.host_grace_ms = 5000;
-    let silent = HostSeen {
-        silent: true,
-        ..HostSeen::default()
+    let unreachable_host = ObservedHost {
+        unreachable: true,
+        ..ObservedHost::default()
     };
-    scene.hosts.insert(1, silent);
-    let is = scene.next().remove(0);
-    assert_eq!((is.state(), is.silent_ms), (Ready, NOW_MS));
+    scene.hosts.insert(1, unreachable_host);
+    let actual = scene.next().remove(0);
+    assert_eq!((actual.state(), actual.unreachable_since_ms), (Ready, NOW_MS));
     assert_eq!(scene.plan().wake_ms, Some(NOW_MS + 5000));
-    scene.all.instances[0] = is;
+    scene.records.instances[0] = actual;
     scene.now_ms += 4999;
     assert_eq!(scene.plan().step, None);
     scene.now_ms += 1;
-    assert_eq!(scene.states(), [Lost, Pending], "another one has its place");
-    scene.hosts.insert(1, HostSeen::default());
-    assert_eq!(scene.next()[0].silent_ms, 0, "it is heard again");
+    assert_eq!(scene.states(), [Lost, Pending], "the lost instance is replaced");
+    scene.hosts.insert(1, ObservedHost::default());
+    assert_eq!(
+        scene.next()[0].unreachable_since_ms,
+        0,
+        "the host is reachable again"
+    );
 }
 
 #[test]
-fn whoever_has_just_begun_to_look_takes_no_host_for_present_or_away() {
-    for (state, silent_ms) in [(Ready, 0), (Ready, NOW_MS - 9000), (Lost, NOW_MS - 9000)] {
-        let mut scene = one(state);
+fn host_with_unknown_reachability_changes_nothing() {
+    for (state, unreachable_since_ms) in [(Ready, 0), (Ready, NOW_MS - 9000), (Lost, NOW_MS - 9000)] {
+        let mut scene = single_instance(state);
         scene.spec().placement.host_grace_ms = 5000;
-        scene.all.instances[0].silent_ms = silent_ms;
+        scene.records.instances[0].unreachable_since_ms = unreachable_since_ms;
         if state == Lost {
-            // Another one has its place, and waits for a host.
+            // Its replacement holds the ordinal and is waiting for a host.
             scene.add(Pending).ordinal = 0;
         }
-        scene.hosts.get_mut(&1).expect("there").awaited = true;
-        let known = scene.all.instances.clone();
-        assert_eq!(scene.next(), known, "{state:?}, {silent_ms}");
+        scene.hosts.get_mut(&1).expect("it exists").reachability_unknown = true;
+        let before = scene.records.instances.clone();
+        assert_eq!(scene.next(), before, "{state:?}, {unreachable_since_ms}");
     }
 }
 
-/// What is remembered of hosts after the next step.
-fn troubles(scene: &Scene) -> Vec<Trouble> {
-    scene.step().status.unwrap_or_default().troubles
+/// Returns the recorded host failures after the next step.
+fn host_failures(scene: &Scene) -> Vec<HostFailure> {
+    scene.step().status.unwrap_or_default().host_failures
 }
 
 #[test]
-fn a_host_that_is_lost_is_remembered_once_and_for_a_while() {
+fn host_loss_is_recorded_once_and_expires() {
     let mut scene = Scene::new(2);
-    scene.now_ms = NOW_MS + HOST_TROUBLE_MS;
-    let silent_ms = scene.now_ms - scene.spec().placement.host_grace_ms;
+    scene.now_ms = NOW_MS + HOST_FAILURE_TTL_MS;
+    let unreachable_since_ms = scene.now_ms - scene.spec().placement.host_grace_ms;
     for _ in 0..2 {
         let instance = scene.add(Ready);
-        (instance.zone, instance.silent_ms) = ("a".into(), silent_ms);
+        (instance.zone, instance.unreachable_since_ms) = ("a".into(), unreachable_since_ms);
     }
-    scene.hosts.get_mut(&1).expect("there").silent = true;
-    let trouble = |host, at_ms| Trouble {
+    scene.hosts.get_mut(&1).expect("it exists").unreachable = true;
+    let failure = |host, at_ms| HostFailure {
         host,
         zone: "a".into(),
         at_ms,
     };
-    let lost = trouble(1, scene.now_ms);
-    assert_eq!(troubles(&scene), std::slice::from_ref(&lost));
-    let before = vec![trouble(1, NOW_MS), trouble(1, NOW_MS + 1)];
-    scene.all.service.status.troubles = before;
-    assert_eq!(troubles(&scene), [trouble(1, NOW_MS + 1), lost.clone()]);
-    scene.all.service.status.troubles = vec![trouble(2, silent_ms); HOST_TROUBLES];
-    let kept = troubles(&scene);
-    assert_eq!((kept.len(), kept.last()), (HOST_TROUBLES, Some(&lost)));
+    let lost = failure(1, scene.now_ms);
+    assert_eq!(host_failures(&scene), std::slice::from_ref(&lost));
+    let before = vec![failure(1, NOW_MS), failure(1, NOW_MS + 1)];
+    scene.records.service.status.host_failures = before;
+    assert_eq!(host_failures(&scene), [failure(1, NOW_MS + 1), lost.clone()]);
+    scene.records.service.status.host_failures = vec![failure(2, unreachable_since_ms); HOST_FAILURES];
+    let kept = host_failures(&scene);
+    assert_eq!((kept.len(), kept.last()), (HOST_FAILURES, Some(&lost)));
 }
 
 #[test]
-fn a_host_that_was_there_until_it_was_removed_is_no_loss() {
-    for (silent_ms, lost) in [(0, 0), (NOW_MS - 1, 1)] {
-        let mut scene = one(Ready);
-        scene.all.instances[0].silent_ms = silent_ms;
+fn removing_reachable_host_is_not_a_loss() {
+    for (unreachable_since_ms, lost) in [(0, 0), (NOW_MS - 1, 1)] {
+        let mut scene = single_instance(Ready);
+        scene.records.instances[0].unreachable_since_ms = unreachable_since_ms;
         scene.hosts.clear();
-        assert_eq!(troubles(&scene).len(), lost, "{silent_ms}");
+        assert_eq!(host_failures(&scene).len(), lost, "{unreachable_since_ms}");
     }
 }
 
 #[test]
-fn a_start_that_failed_is_remembered_and_no_other_failure() {
+fn only_launch_failures_are_recorded_against_host() {
     for (process, failed) in [
-        (Process::NotStarted("no program".into()), 1),
-        (Process::Refused("no room".into()), 0),
-        (ended(), 0),
+        (ProcessStatus::LaunchFailed("no program".into()), 1),
+        (ProcessStatus::Rejected("no room".into()), 0),
+        (exited(), 0),
     ] {
-        let mut scene = one(Provisioning);
-        scene.says(1, process.clone());
-        assert_eq!(troubles(&scene).len(), failed, "{process:?}");
+        let mut scene = single_instance(Provisioning);
+        scene.report(1, process.clone());
+        assert_eq!(host_failures(&scene).len(), failed, "{process:?}");
     }
-    let mut scene = one(Provisioning);
-    scene.now_ms += scene.limits.launching_ms;
-    assert_eq!(troubles(&scene).len(), 1, "its host has not begun");
+    let mut scene = single_instance(Provisioning);
+    scene.now_ms += scene.limits.launch_timeout_ms;
+    assert_eq!(host_failures(&scene).len(), 1, "a launch timeout is recorded too");
 }
 
 #[test]
-fn only_what_may_run_is_lost_with_its_host() {
+fn only_possibly_running_instances_are_lost_with_host() {
     for (state, next) in [
         (Ready, Lost),
         (Terminating, Lost),
@@ -467,15 +548,15 @@ fn only_what_may_run_is_lost_with_its_host() {
         (Offline, Offline),
         (Failed, Failed),
     ] {
-        let mut scene = one(state);
-        let instance = &mut scene.all.instances[0];
+        let mut scene = single_instance(state);
+        let instance = &mut scene.records.instances[0];
         instance.failures_ms = vec![1];
-        instance.set_wish(if state == Offline {
-            Wish::Offline
+        instance.set_intent(if state == Offline {
+            InstanceIntent::Offline
         } else {
-            Wish::Same
+            InstanceIntent::Same
         });
-        // The cluster does not know it any more: there is nobody to wait for.
+        // The host has been removed from the cluster, so there is no grace period.
         scene.hosts.clear();
         assert_eq!(scene.states()[0], next, "{state:?}");
     }

@@ -1,24 +1,24 @@
-//! On which host an instance is started, and when.
+//! Tests for where and when instances are started.
 
 use std::collections::BTreeMap;
 
 use machine::service::InstanceState::*;
-use machine::service::{Cause, Trouble, Wish};
-use types::limits::HOST_TROUBLE_MS;
+use machine::service::{Cause, HostFailure, InstanceIntent};
+use types::limits::HOST_FAILURE_TTL_MS;
 
 use super::scene::{NOW_MS, Scene};
-use crate::services::{HostSeen, InstanceSeen, Process};
+use crate::services::{ObservedHost, ObservedInstance, ProcessStatus};
 
-/// Instances that wait for a host; hosts 1, 2 and 3 are alike, with room for two of them.
+/// Creates pending instances and three identical hosts, each with capacity for two of them.
 fn waiting(instances: u32) -> Scene {
     let mut scene = Scene::new(instances);
     for _ in 0..instances {
         scene.add(Pending);
     }
-    let host = HostSeen {
+    let host = ObservedHost {
         free_cpu_milli: 2000,
         free_memory_bytes: 200,
-        ..HostSeen::default()
+        ..ObservedHost::default()
     };
     scene.hosts = (1..=3).map(|id| (id, host.clone())).collect();
     let launch = &mut scene.spec().launch;
@@ -26,13 +26,13 @@ fn waiting(instances: u32) -> Scene {
     scene
 }
 
-fn host(scene: &mut Scene, id: u64) -> &mut HostSeen {
-    scene.hosts.get_mut(&id).expect("it is there")
+fn host(scene: &mut Scene, id: u64) -> &mut ObservedHost {
+    scene.hosts.get_mut(&id).expect("it exists")
 }
 
-/// Where instances are after the next step; 0: nowhere.
+/// Returns each instance's host after the next step, or 0 if it has none.
 fn hosts(scene: &Scene) -> Vec<u64> {
-    scene.next().iter().map(|one| one.host).collect()
+    scene.next().iter().map(|instance| instance.host).collect()
 }
 
 fn zone(name: &str) -> BTreeMap<String, String> {
@@ -40,20 +40,20 @@ fn zone(name: &str) -> BTreeMap<String, String> {
 }
 
 #[test]
-fn an_instance_goes_only_where_it_may() {
-    let check = |change: &dyn Fn(&mut HostSeen), wanted: u64| {
+fn ineligible_hosts_are_skipped() {
+    let check = |change: &dyn Fn(&mut ObservedHost), expected: u64| {
         let mut scene = waiting(1);
         scene.spec().placement.labels = zone("a");
         scene.limits.starting_on_host = 2;
         scene.hosts.values_mut().for_each(|host| host.labels = zone("a"));
-        // It would be the first choice.
+        // Make host 1 the first choice.
         host(&mut scene, 1).free_memory_bytes += 1;
         change(host(&mut scene, 1));
-        assert_eq!(hosts(&scene), [wanted]);
+        assert_eq!(hosts(&scene), [expected]);
     };
     check(&|_| {}, 1);
-    check(&|host| host.silent = true, 2);
-    check(&|host| host.leaving = true, 2);
+    check(&|host| host.unreachable = true, 2);
+    check(&|host| host.draining = true, 2);
     check(&|host| host.labels = zone("b"), 2);
     check(&|host| host.labels.clear(), 2);
     check(&|host| host.free_cpu_milli = 999, 2);
@@ -63,25 +63,28 @@ fn an_instance_goes_only_where_it_may() {
 }
 
 #[test]
-fn a_host_is_filled_and_not_more_than_that() {
+fn host_capacity_is_not_exceeded() {
     let mut scene = waiting(4);
     scene.hosts.remove(&3);
     host(&mut scene, 2).free_cpu_milli = 1000;
     assert_eq!(hosts(&scene), [1, 2, 1, 0]);
     let last = &scene.next()[3];
     assert_eq!(last.state(), Pending);
-    assert_eq!(last.text, "no host has room for it, or the labels that it needs");
-    // It is said once.
+    assert_eq!(
+        last.text,
+        "no host has enough free CPU and memory and the required labels"
+    );
+    // The message is written only once.
     let status = scene.step().status.expect("nothing is ready");
-    scene.all.instances = scene.next();
-    scene.all.service.status = status;
+    scene.records.instances = scene.next();
+    scene.records.service.status = status;
     host(&mut scene, 1).free_cpu_milli = 0;
     host(&mut scene, 2).free_cpu_milli = 0;
     assert_eq!(scene.plan().step, None);
 }
 
 #[test]
-fn instances_are_spread_over_zones_then_hosts_then_by_what_is_free() {
+fn instances_spread_by_zone_then_host_then_free_capacity() {
     let mut scene = waiting(4);
     scene.spec().placement.spread_by = "zone".into();
     for (id, name) in [(1, "a"), (2, "a"), (3, "b")] {
@@ -89,105 +92,122 @@ fn instances_are_spread_over_zones_then_hosts_then_by_what_is_free() {
     }
     host(&mut scene, 2).free_memory_bytes += 1;
     assert_eq!(hosts(&scene), [2, 3, 1, 3]);
-    let zones: Vec<String> = scene.next().into_iter().map(|one| one.zone).collect();
+    let zones: Vec<String> = scene.next().into_iter().map(|instance| instance.zone).collect();
     assert_eq!(zones, ["a", "b", "a", "b"]);
 }
 
 #[test]
-fn places_that_lose_hosts_again_and_again_get_fewer_instances_and_are_not_forbidden() {
-    let check = |spread_by: &str, troubles: &[(u64, &str)], ago_ms: u64, wanted: [u64; 4]| {
+fn unreliable_locations_get_fewer_instances_but_are_not_excluded() {
+    let check = |spread_by: &str, failures: &[(u64, &str)], ago_ms: u64, expected: [u64; 4]| {
         let mut scene = waiting(4);
-        scene.now_ms = NOW_MS + HOST_TROUBLE_MS;
+        scene.now_ms = NOW_MS + HOST_FAILURE_TTL_MS;
         scene.spec().placement.spread_by = spread_by.into();
         let launch = &mut scene.spec().launch;
         (launch.cpu_milli, launch.memory_bytes) = (0, 0);
         for (id, name) in [(1, "a"), (2, "a"), (3, "b")] {
             host(&mut scene, id).labels = zone(name);
         }
-        let trouble = |(host, zone): &(u64, &str)| Trouble {
+        let failure = |(host, zone): &(u64, &str)| HostFailure {
             host: *host,
             zone: (*zone).to_owned(),
-            at_ms: NOW_MS + HOST_TROUBLE_MS - ago_ms,
+            at_ms: NOW_MS + HOST_FAILURE_TTL_MS - ago_ms,
         };
-        scene.all.service.status.troubles = troubles.iter().map(trouble).collect();
-        assert_eq!(hosts(&scene), wanted, "{spread_by:?}, {troubles:?}, {ago_ms}");
+        scene.records.service.status.host_failures = failures.iter().map(failure).collect();
+        assert_eq!(hosts(&scene), expected, "{spread_by:?}, {failures:?}, {ago_ms}");
     };
     check("zone", &[], 0, [1, 3, 2, 3]);
-    // Hosts die: zones stay even after one.
+    // A single host loss leaves the zones balanced.
     check("zone", &[(9, "b")], 0, [1, 3, 2, 3]);
     check("zone", &[(9, "b"), (8, "b")], 0, [1, 2, 3, 1]);
-    check("zone", &[(9, "b"), (8, "b")], HOST_TROUBLE_MS - 1, [1, 2, 3, 1]);
-    check("zone", &[(9, "b"), (8, "b")], HOST_TROUBLE_MS, [1, 3, 2, 3]);
-    // The host itself, whatever its zone.
+    check(
+        "zone",
+        &[(9, "b"), (8, "b")],
+        HOST_FAILURE_TTL_MS - 1,
+        [1, 2, 3, 1],
+    );
+    check("zone", &[(9, "b"), (8, "b")], HOST_FAILURE_TTL_MS, [1, 3, 2, 3]);
+    // Failures also count against the host itself, regardless of its zone.
     check("zone", &[(1, ""), (1, "")], 0, [2, 3, 2, 3]);
     check("", &[(1, "a"), (1, "a")], 0, [2, 3, 2, 3]);
 }
 
 #[test]
-fn what_runs_counts_where_it_is_and_what_has_lost_its_place_does_not() {
-    for (state, wish, next) in [
-        (Ready, Wish::Same, 2),
-        (Offline, Wish::Offline, 2),
-        (Ready, Wish::Gone, 1),
-        (Quarantined, Wish::Same, 1),
+fn spreading_counts_only_instances_that_hold_an_ordinal() {
+    for (state, intent, next) in [
+        (Ready, InstanceIntent::Same, 2),
+        (Offline, InstanceIntent::Offline, 2),
+        (Ready, InstanceIntent::Gone, 1),
+        (Quarantined, InstanceIntent::Same, 1),
     ] {
         let mut scene = waiting(1);
         scene.spec().scaling.min = 2;
         scene.spec().scaling.max = 2;
-        let known = scene.add(state);
-        known.set_wish(wish);
+        let existing = scene.add(state);
+        existing.set_intent(intent);
         host(&mut scene, 1).free_memory_bytes += 1;
-        assert_eq!(hosts(&scene)[0], next, "{state:?}, {wish:?}");
+        assert_eq!(hosts(&scene)[0], next, "{state:?}, {intent:?}");
     }
 }
 
 #[test]
-fn an_instance_goes_back_to_its_host_unless_that_is_on_its_way_out() {
-    let check = |change: &dyn Fn(&mut HostSeen), wanted: u64| {
+fn instance_returns_to_previous_host_if_available() {
+    let check = |change: &dyn Fn(&mut ObservedHost), expected: u64| {
         let mut scene = waiting(1);
-        let instance = &mut scene.all.instances[0];
+        let instance = &mut scene.records.instances[0];
         (instance.host, instance.incarnation) = (3, 4);
-        instance.addresses = zone("its port there");
+        instance.addresses = zone("previous address");
         change(host(&mut scene, 3));
-        let is = scene.next().remove(0);
+        let actual = scene.next().remove(0);
         if host(&mut scene, 3).starting > 0 {
-            return assert_eq!((is.host, is.state()), (3, Pending), "it waits for its turn there");
+            return assert_eq!(
+                (actual.host, actual.state()),
+                (3, Pending),
+                "it waits for the host's start limit"
+            );
         }
-        assert_eq!((is.host, is.incarnation, is.state()), (wanted, 5, Provisioning));
-        assert_eq!(is.addresses.is_empty(), wanted != 3, "its ports are kept with it");
+        assert_eq!(
+            (actual.host, actual.incarnation, actual.state()),
+            (expected, 5, Provisioning)
+        );
+        assert_eq!(
+            actual.addresses.is_empty(),
+            expected != 3,
+            "addresses are kept only on the same host"
+        );
     };
-    // What it needs is still its own there.
+    // The planner does not check the previous host's capacity.
     check(&|host| host.free_cpu_milli = 0, 3);
     check(&|host| host.starting = usize::MAX, 3);
-    check(&|host| host.silent = true, 1);
-    check(&|host| host.leaving = true, 1);
+    check(&|host| host.unreachable = true, 1);
+    check(&|host| host.draining = true, 1);
 }
 
 #[test]
-fn a_start_has_a_number_that_its_host_has_not_seen() {
+fn new_incarnation_exceeds_reported_one() {
     let mut scene = waiting(1);
-    let instance = &mut scene.all.instances[0];
+    let instance = &mut scene.records.instances[0];
     (instance.host, instance.incarnation, instance.was_ready) = (1, 4, true);
-    instance.set_cause(Cause::Ended);
-    let seen = InstanceSeen {
+    instance.set_cause(Cause::Exited);
+    let report = ObservedInstance {
         incarnation: 9,
-        process: Process::Stopped,
+        process: ProcessStatus::Stopped,
         addresses: BTreeMap::new(),
+        ..ObservedInstance::default()
     };
-    scene.seen.insert(1, seen);
-    let is = scene.next().remove(0);
+    scene.reports.insert(1, report);
+    let actual = scene.next().remove(0);
     assert_eq!(
-        (is.incarnation, is.was_ready, is.cause()),
+        (actual.incarnation, actual.was_ready, actual.cause()),
         (10, false, Cause::None)
     );
 }
 
 #[test]
-fn a_few_are_started_at_once_and_none_before_its_time() {
+fn starts_respect_service_limit_and_backoff() {
     let mut scene = waiting(5);
-    scene.all.instances[0].start_ms = NOW_MS + 500;
-    scene.all.instances[1].start_ms = NOW_MS;
-    scene.all.instances.pop();
+    scene.records.instances[0].start_ms = NOW_MS + 500;
+    scene.records.instances[1].start_ms = NOW_MS;
+    scene.records.instances.pop();
     scene.add(Starting);
     scene.limits.starting = 3;
     let states = [Pending, Provisioning, Provisioning, Pending, Starting];
@@ -196,7 +216,7 @@ fn a_few_are_started_at_once_and_none_before_its_time() {
 }
 
 #[test]
-fn one_host_starts_a_few_at_once() {
+fn starts_respect_host_limit() {
     let mut scene = waiting(3);
     scene.hosts.retain(|id, _| *id == 1);
     (
@@ -205,46 +225,50 @@ fn one_host_starts_a_few_at_once() {
     ) = (10_000, 10_000);
     scene.limits.starting_on_host = 2;
     assert_eq!(hosts(&scene), [1, 1, 0]);
-    // It waits for its turn, and nothing is wrong with that. Those that the host has not heard of yet count, too.
-    scene.all.instances = scene.next();
-    assert_eq!(scene.all.instances[2].text, "");
+    // Waiting for the limit is not reported as a problem. Starts that the host has not received yet count
+    // against the limit too.
+    scene.records.instances = scene.next();
+    assert_eq!(scene.records.instances[2].text, "");
     assert_eq!(hosts(&scene), [1, 1, 0]);
     assert_eq!(scene.plan().wake_ms, Some(NOW_MS + 1000));
 }
 
 #[test]
-fn what_is_on_its_way_out_is_not_started() {
-    for (wish, wanted) in [
-        (Wish::Same, Provisioning),
-        (Wish::Offline, Offline),
-        // Another one, which has no number yet.
-        (Wish::Gone, Pending),
+fn offline_or_removed_instance_is_not_started() {
+    for (intent, expected) in [
+        (InstanceIntent::Same, Provisioning),
+        (InstanceIntent::Offline, Offline),
+        // This is the replacement, which has no id yet.
+        (InstanceIntent::Gone, Pending),
     ] {
         let mut scene = waiting(1);
-        scene.all.instances[0].set_wish(wish);
-        assert_eq!(scene.states(), [wanted], "{wish:?}");
+        scene.records.instances[0].set_intent(intent);
+        assert_eq!(scene.states(), [expected], "{intent:?}");
     }
 }
 
 #[test]
-fn what_could_not_be_started_goes_elsewhere_unless_its_data_is_there() {
-    for (ran, free_cpu_milli, wanted) in [(false, 2000, 2), (true, 2000, 1), (true, 0, 2)] {
+fn failed_launch_moves_to_another_host_unless_instance_has_data() {
+    for (has_run, free_cpu_milli, expected) in [(false, 2000, 2), (true, 2000, 1), (true, 0, 2)] {
         let mut scene = waiting(1);
-        let instance = &mut scene.all.instances[0];
-        (instance.host, instance.incarnation, instance.ran) = (1, 1, ran);
+        let instance = &mut scene.records.instances[0];
+        (instance.host, instance.incarnation, instance.has_run) = (1, 1, has_run);
         instance.set_cause(Cause::Launch);
         host(&mut scene, 1).free_cpu_milli = free_cpu_milli;
-        let is = scene.next().remove(0);
+        let actual = scene.next().remove(0);
         assert_eq!(
-            (is.host, is.ran),
-            (wanted, ran && wanted == 1),
-            "{ran}, {free_cpu_milli}"
+            (actual.host, actual.has_run),
+            (expected, has_run && expected == 1),
+            "{has_run}, {free_cpu_milli}"
         );
     }
-    // There is no other one.
+    // With no other host, the same one is tried again.
     let mut scene = waiting(1);
-    (scene.all.instances[0].host, scene.all.instances[0].incarnation) = (1, 1);
-    scene.all.instances[0].set_cause(Cause::Launch);
+    (
+        scene.records.instances[0].host,
+        scene.records.instances[0].incarnation,
+    ) = (1, 1);
+    scene.records.instances[0].set_cause(Cause::Launch);
     scene.hosts.retain(|id, _| *id == 1);
     assert_eq!(hosts(&scene), [1]);
 }

@@ -1,33 +1,34 @@
-//! Records of a service as a test writes them, and what is planned from them next: one plan, and no machine that applies it.
+//! Test fixture for a single plan from records that the test builds directly, without a state machine.
 
 use std::collections::BTreeMap;
 
-use machine::service::spec::{Ask, Port, Probe};
-use machine::service::{Everything, Health, Instance, InstanceState, Owner, Phase, Spec, Step, Version};
+use machine::service::spec::{Port, Probe, ProbeAction};
+use machine::service::{Health, Instance, InstanceState, Owner, Phase, ServiceRecords, Spec, Step, Version};
 
 use crate::services::{
-    HostSeen, InstanceSeen, Process, ServiceInput, ServiceLimits, ServicePlan, plan_service,
+    ObservedHost, ObservedInstance, ProcessStatus, ServiceInput, ServiceLimits, ServicePlan, plan_service,
 };
 
-/// When each scene is.
+/// The initial time of every fixture.
 pub const NOW_MS: u64 = 1_000_000;
 
 pub struct Scene {
-    pub all: Everything,
-    pub hosts: BTreeMap<u64, HostSeen>,
-    pub seen: BTreeMap<u64, InstanceSeen>,
+    pub records: ServiceRecords,
+    pub hosts: BTreeMap<u64, ObservedHost>,
+    pub reports: BTreeMap<u64, ObservedInstance>,
     pub now_ms: u64,
     pub wall_ms: u64,
     pub limits: ServiceLimits,
 }
 
 impl Scene {
-    /// A service whose first version has proved itself, to have so many instances, and one host.
-    pub fn new(wanted: u32) -> Scene {
+    /// Creates a running service with one host and the given desired count. Version 1 is its last good
+    /// version.
+    pub fn new(desired: u32) -> Scene {
         let mut scene = Scene {
-            all: Everything::default(),
-            hosts: BTreeMap::from([(1, HostSeen::default())]),
-            seen: BTreeMap::new(),
+            records: ServiceRecords::default(),
+            hosts: BTreeMap::from([(1, ObservedHost::default())]),
+            reports: BTreeMap::new(),
             now_ms: NOW_MS,
             wall_ms: NOW_MS,
             limits: ServiceLimits::default(),
@@ -39,97 +40,98 @@ impl Scene {
             port: 0,
         });
         spec.launch.probe = Some(Probe {
-            ask: Some(Ask::Tcp(String::new())),
+            action: Some(ProbeAction::Tcp(String::new())),
             deadline_ms: 30_000,
             ..Probe::default()
         });
-        spec = spec.filled();
-        (spec.scaling.min, spec.scaling.max) = (wanted, wanted);
-        scene.all.versions.push(Version {
+        spec.traffic.drain_ms = Some(10_000);
+        spec = spec.with_defaults();
+        (spec.scaling.min, spec.scaling.max) = (desired, desired);
+        scene.records.versions.push(Version {
             number: 1,
             spec,
             ..Version::default()
         });
-        let service = &mut scene.all.service;
+        let service = &mut scene.records.service;
         (service.version, service.generation) = (1, 7);
         service.owner = Some(Owner {
             epoch: 3,
             ..Owner::default()
         });
-        (service.status.good, service.status.instances) = (1, wanted);
+        (service.status.last_good, service.status.instances) = (1, desired);
         service.status.set_phase(Phase::Running);
         service.status.set_health(Health::Ready);
         scene
     }
 
-    /// Of the wanted version.
+    /// Returns the desired version's specification.
     pub fn spec(&mut self) -> &mut Spec {
-        &mut self.all.versions.last_mut().expect("there is one").spec
+        &mut self.records.versions.last_mut().expect("a version exists").spec
     }
 
-    /// Wants another version, which starts something else.
+    /// Adds a version with a different command and makes it the desired one.
     pub fn update(&mut self) -> &mut Spec {
-        let mut version = self.all.versions.last().expect("there is one").clone();
+        let mut version = self.records.versions.last().expect("a version exists").clone();
         version.number += 1;
         version.spec.launch.command = vec![format!("version {}", version.number)];
-        self.all.service.version = version.number;
-        self.all.versions.push(version);
+        self.records.service.version = version.number;
+        self.records.versions.push(version);
         self.spec()
     }
 
-    /// One more instance of the wanted version in the next place, on host 1 if it was ever started.
+    /// Adds an instance of the desired version with the next ordinal. It is on host 1 unless it is pending.
     pub fn add(&mut self, state: InstanceState) -> &mut Instance {
-        let ordinal = self.all.instances.len() as u32;
+        let ordinal = self.records.instances.len() as u32;
         let started = u64::from(state != InstanceState::Pending);
-        self.all.instances.push(Instance {
+        self.records.instances.push(Instance {
             id: u64::from(ordinal) + 1,
             ordinal,
             incarnation: started,
             host: started,
             state: state as i32,
-            version: self.all.service.version,
-            restarts: self.all.service.restarts,
+            version: self.records.service.version,
+            restarts: self.records.service.restarts,
             since_ms: NOW_MS,
             ..Instance::default()
         });
-        self.all.instances.last_mut().expect("it was just added")
+        self.records.instances.last_mut().expect("just added")
     }
 
-    /// What the host of an instance says of its last start.
-    pub fn says(&mut self, id: u64, process: Process) {
-        let incarnation = self.all.instances[id as usize - 1].incarnation;
-        let seen = InstanceSeen {
+    /// Sets the host's report for the instance's current incarnation.
+    pub fn report(&mut self, id: u64, process: ProcessStatus) {
+        let incarnation = self.records.instances[id as usize - 1].incarnation;
+        let report = ObservedInstance {
             incarnation,
             process,
-            addresses: BTreeMap::new(),
+            ..ObservedInstance::default()
         };
-        self.seen.insert(id, seen);
+        self.reports.insert(id, report);
     }
 
     pub fn plan(&self) -> ServicePlan {
         let input = ServiceInput {
-            all: &self.all,
+            records: &self.records,
             hosts: &self.hosts,
-            seen: &self.seen,
+            reports: &self.reports,
             now_ms: self.now_ms,
             wall_ms: self.wall_ms,
         };
         plan_service(input, &self.limits)
     }
 
-    /// The next step; one without anything if there is nothing to do.
+    /// Returns the next step, which is empty if there is nothing to do.
     pub fn step(&self) -> Step {
         self.plan().step.unwrap_or_default()
     }
 
-    /// All instances after the next step, new ones last.
+    /// Returns all instances after the next step, with new ones last.
     pub fn next(&self) -> Vec<Instance> {
         let step = self.step();
-        let mut next = self.all.instances.clone();
-        next.retain(|one| !step.removed.contains(&one.id));
+        let mut next = self.records.instances.clone();
+        next.retain(|instance| !step.removed.contains(&instance.id));
         for changed in step.instances {
-            match next.iter_mut().find(|one| one.id == changed.id) {
-                Some(known) if changed.id != 0 => *known = changed,
+            match next.iter_mut().find(|instance| instance.id == changed.id) {
+                Some(existing) if changed.id != 0 => *existing = changed,
                 _ => next.push(changed),
             }
         }

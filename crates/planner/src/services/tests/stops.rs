@@ -1,35 +1,35 @@
-//! How many instances are stopped at once, of a service and on a host.
+//! Tests for the per-service and per-host limits on concurrent stops.
 
 use machine::service::InstanceState::*;
-use machine::service::command::{Change, Want};
-use machine::service::{Cause, Desired, InstanceState, Phase, Wish};
+use machine::service::command::{Change, SetDesired};
+use machine::service::{Cause, Desired, InstanceIntent, InstanceState, Phase};
 
 use super::scene::{NOW_MS, Scene};
 use super::world::World;
-use crate::services::HostSeen;
+use crate::services::ObservedHost;
 
-/// Instances on host 1, in these states since long ago.
-fn with(states: &[InstanceState]) -> Scene {
+/// Creates instances on host 1 that have been in these states for a long time.
+fn with_states(states: &[InstanceState]) -> Scene {
     let mut scene = Scene::new(states.len() as u32);
     for state in states {
         scene.add(*state).since_ms = 0;
     }
-    scene.hosts.insert(2, HostSeen::default());
+    scene.hosts.insert(2, ObservedHost::default());
     scene
 }
 
 #[test]
-fn a_host_stops_a_few_at_once_whatever_they_are_stopped_for() {
-    let check = |states: &[InstanceState], change: &dyn Fn(&mut Scene), then: &[InstanceState]| {
-        let mut scene = with(states);
+fn host_stop_limit_applies_to_every_cause() {
+    let check = |states: &[InstanceState], change: &dyn Fn(&mut Scene), expected: &[InstanceState]| {
+        let mut scene = with_states(states);
         scene.limits.stopping_on_host = 2;
         change(&mut scene);
-        assert_eq!(scene.states()[..states.len()], *then, "{states:?}");
-        // Nobody says when another service's instances are stopped.
+        assert_eq!(scene.states()[..states.len()], *expected, "{states:?}");
+        // The planner polls, because it is not notified when another service's instances have stopped.
         assert_eq!(scene.plan().wake_ms, Some(NOW_MS + 1000), "{states:?}");
     };
     let none = |_: &mut Scene| {};
-    let want = |desired: Desired| move |scene: &mut Scene| scene.all.service.set_desired(desired);
+    let set_desired = |desired: Desired| move |scene: &mut Scene| scene.records.service.set_desired(desired);
     check(
         &[Draining, Draining, Draining],
         &none,
@@ -43,85 +43,87 @@ fn a_host_stops_a_few_at_once_whatever_they_are_stopped_for() {
     for desired in [Desired::Paused, Desired::Deleted] {
         check(
             &[NotReady, NotReady, NotReady],
-            &want(desired),
+            &set_desired(desired),
             &[Terminating, Terminating, NotReady],
         );
     }
-    // Those that are on their way already count, whoever had them stopped.
+    // Stops already in flight count, whichever service they belong to.
     check(
         &[Terminating, Draining, Draining],
         &none,
         &[Terminating, Terminating, Draining],
     );
-    let others = |scene: &mut Scene| scene.hosts.get_mut(&1).expect("there").stopping = 1;
+    let others = |scene: &mut Scene| scene.hosts.get_mut(&1).expect("it exists").stopping = 1;
     check(&[Draining, Draining], &others, &[Terminating, Draining]);
 }
 
 #[test]
-fn each_host_has_its_own_turn() {
-    let mut scene = with(&[Draining, Draining, Draining]);
+fn stop_limit_is_per_host() {
+    let mut scene = with_states(&[Draining, Draining, Draining]);
     scene.limits.stopping_on_host = 1;
-    scene.all.instances[2].host = 2;
+    scene.records.instances[2].host = 2;
     assert_eq!(scene.states(), [Terminating, Draining, Terminating]);
 }
 
 #[test]
-fn a_service_stops_a_few_at_once_unless_all_are_to_stop() {
+fn service_stop_limit_is_lifted_when_all_instances_stop() {
     for (desired, last) in [(Desired::Running, Draining), (Desired::Paused, Terminating)] {
-        let mut scene = with(&[Terminating, Draining, Draining]);
+        let mut scene = with_states(&[Terminating, Draining, Draining]);
         scene.limits.stopping = 2;
-        scene.all.service.set_desired(desired);
+        scene.records.service.set_desired(desired);
         assert_eq!(scene.states(), [Terminating, Terminating, last], "{desired:?}");
     }
 }
 
 #[test]
-fn what_was_never_begun_takes_no_turn() {
-    let mut scene = with(&[Terminating, Draining]);
+fn unlaunched_instance_does_not_count_against_stop_limit() {
+    let mut scene = with_states(&[Terminating, Draining]);
     scene.limits.stopping_on_host = 1;
-    scene.all.instances[0].set_cause(Cause::Launch);
+    scene.records.instances[0].set_cause(Cause::Launch);
     assert_eq!(scene.states()[..2], [Terminating, Terminating]);
 }
 
 #[test]
-fn what_waits_to_be_stopped_has_failed_once() {
-    let mut scene = with(&[Starting]);
+fn delayed_stop_counts_one_failure() {
+    let mut scene = with_states(&[Starting]);
     scene.limits.stopping_on_host = 0;
-    assert_eq!(scene.next(), scene.all.instances);
+    assert_eq!(scene.next(), scene.records.instances);
     scene.limits.stopping_on_host = 1;
     assert_eq!(scene.next()[0].failures_ms, [NOW_MS]);
 }
 
 #[test]
-fn what_waits_to_be_stopped_takes_room() {
+fn instances_waiting_to_stop_count_against_surge() {
     let before = [Starting, Starting, Ready, Ready];
-    let mut scene = with(&before);
-    for leaving in &mut scene.all.instances[..2] {
-        leaving.since_ms = NOW_MS;
-        leaving.set_wish(Wish::Gone);
+    let mut scene = with_states(&before);
+    for removed in &mut scene.records.instances[..2] {
+        removed.since_ms = NOW_MS;
+        removed.set_intent(InstanceIntent::Gone);
     }
     scene.limits.stopping_on_host = 0;
     let update = scene.update();
     (update.update.max_unavailable, update.update.max_surge) = (0, 1);
     let states = scene.states();
     assert_eq!(states[..4], before);
-    assert_eq!(states[4..], [Pending], "one beside those that there are");
+    assert_eq!(states[4..], [Pending], "only one surge instance is added");
 }
 
-/// How many instances in these states the host has that has most of them.
-fn most(world: &World, states: &[InstanceState]) -> usize {
-    let all = world.all();
+/// Returns the highest number of instances in these states on any host.
+fn max_per_host(world: &World, states: &[InstanceState]) -> usize {
+    let all = world.records();
     let on = |host: u64| {
-        let here = all.instances.iter().filter(|one| one.host == host);
-        here.filter(|one| states.contains(&one.state())).count()
+        let on_host = all.instances.iter().filter(|instance| instance.host == host);
+        on_host
+            .filter(|instance| states.contains(&instance.state()))
+            .count()
     };
     (1..=4).map(on).max().unwrap_or(0)
 }
 
 #[test]
-fn no_host_starts_or_stops_more_at_once_whoever_comes_next() {
+fn host_limits_hold_across_owner_changes() {
     let mut world = World::new();
-    world.hurry();
+    world.skip_most_checks();
     world.apply("good", |spec| spec.scaling.min = 200);
     let mut busiest = (0, 0);
     for (desired, phase) in [
@@ -129,18 +131,18 @@ fn no_host_starts_or_stops_more_at_once_whoever_comes_next() {
         (Desired::Deleted, Phase::Terminated),
     ] {
         let desired = desired as i32;
-        world.tell(Change::Want(Want { desired }));
+        world.commit(Change::SetDesired(SetDesired { desired }));
         for owner in 0..200 {
             world.claim(&format!("owner {owner}"));
-            world.pass(100);
+            world.advance(100);
             world.plan();
             let now = (
-                most(&world, &[Provisioning, Starting]),
-                most(&world, &[Terminating]),
+                max_per_host(&world, &[Provisioning, Starting]),
+                max_per_host(&world, &[Terminating]),
             );
             busiest = (busiest.0.max(now.0), busiest.1.max(now.1));
         }
-        assert_eq!(world.all().service.status.phase(), phase);
+        assert_eq!(world.records().service.status.phase(), phase);
     }
     assert_eq!(busiest, (16, 16));
 }

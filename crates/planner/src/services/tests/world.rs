@@ -1,17 +1,21 @@
-//! One service on four hosts in two zones. Commands are applied by the real machine; hosts do as they are told, and remember
-//! each start.
+//! Test fixture: one service on four simulated hosts in two zones. The real state machine applies the
+//! commands. The hosts follow their assignments and record every start.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use machine::command::{Body, Compact, CompactStep};
-use machine::outcome::{Done, Refusal, RefusalKind};
+use machine::outcome::{CommandResult, Refusal, RefusalKind};
 use machine::record::{Space, kv};
 use machine::service::command::{Apply, Change, Claim};
-use machine::service::spec::{Ask, Port, Probe};
-use machine::service::{Everything, InstanceState, ServiceCommand, Spec, read};
+use machine::service::spec::{Port, Probe, ProbeAction};
+use machine::service::{InstanceState, ServiceCommand, ServiceRecords, Spec, read};
 use types::{NamespaceId, Slot};
 
-use crate::services::{HostSeen, InstanceSeen, Process, ServiceInput, ServiceLimits, orders, plan_service};
+use crate::services::{
+    HostReport, ObservedDirectory, ObservedHost, ObservedInstance, ProcessStatus, ServiceInput,
+    ServiceLimits, assignments, erased_directories, plan_service,
+};
 use crate::testing::Partition;
 
 const SPACE: Space = Space {
@@ -20,57 +24,68 @@ const SPACE: Space = Space {
 };
 
 struct Host {
-    reached: bool,
-    /// It is to have none.
-    leaving: bool,
-    /// The newest that it was told: owner's epoch, and generation of the service. What is older is refused.
-    told: (u64, u64),
-    /// By id: which start, what of it, and when it was made.
-    has: BTreeMap<u64, (u64, Process, u64)>,
+    reachable: bool,
+    /// The host is being drained.
+    draining: bool,
+    /// The newest fencing token received: owner epoch and service generation. Older assignments are rejected.
+    fence: (u64, u64),
+    /// Incarnation, process state and start time, by instance id.
+    processes: BTreeMap<u64, (u64, ProcessStatus, u64)>,
+    /// The data directories on disk, each with the instance that uses it or 0. Only tracked with `has_data`.
+    directories: BTreeMap<u64, u64>,
+    /// Everything else that the planner sees of the host.
+    observed: ObservedHost,
 }
 
 pub struct World {
     state: Partition,
     pub clock_ms: u64,
+    /// Whether instances write to their data directory.
+    pub has_data: bool,
     hosts: BTreeMap<u64, Host>,
-    /// Every start there ever was.
+    /// Every start so far, as (instance id, incarnation).
     started: BTreeSet<(u64, u64)>,
 }
 
 impl World {
     pub fn new() -> World {
         let host = || Host {
-            reached: true,
-            leaving: false,
-            told: (0, 0),
-            has: BTreeMap::new(),
+            reachable: true,
+            draining: false,
+            fence: (0, 0),
+            processes: BTreeMap::new(),
+            directories: BTreeMap::new(),
+            observed: ObservedHost::default(),
         };
         World {
             state: Partition::default(),
             clock_ms: 1_000_000,
+            has_data: false,
             hosts: (1..=4).map(|id| (id, host())).collect(),
             started: BTreeSet::new(),
         }
     }
 
-    /// Applies a specification; `word` says how its instances do: `crash`, `missing`, `stuck`, or well.
-    pub fn apply(&mut self, word: &str, change: impl FnOnce(&mut Spec)) {
+    /// Applies a specification. `behavior` is `crash`, `missing` or `stuck`, or any other word for instances
+    /// that become ready.
+    pub fn apply(&mut self, behavior: &str, change: impl FnOnce(&mut Spec)) {
         let mut spec = Spec::default();
-        spec.launch.command = vec![word.to_owned()];
+        spec.launch.command = vec![behavior.to_owned()];
         spec.launch.ports.push(Port {
             name: "http".into(),
             port: 0,
         });
         spec.launch.probe = Some(Probe {
-            ask: Some(Ask::Tcp(String::new())),
+            action: Some(ProbeAction::Tcp(String::new())),
             deadline_ms: 30_000,
             ..Probe::default()
         });
         spec.placement.spread_by = "zone".into();
+        spec.traffic.drain_ms = Some(10_000);
         change(&mut spec);
-        let spec = spec.filled();
-        assert_eq!(spec.faults(), []);
-        self.tell(Change::Apply(Box::new(Apply {
+        let spec = spec.with_defaults();
+        assert_eq!(spec.validate(), []);
+        self.commit(Change::Apply(Box::new(Apply {
             spec,
             ..Apply::default()
         })));
@@ -79,27 +94,27 @@ impl World {
 
     pub fn claim(&mut self, owner: &str) {
         let owner = owner.to_owned();
-        self.tell(Change::Claim(Claim {
+        self.commit(Change::Claim(Claim {
             owner,
             ..Claim::default()
         }));
     }
 
-    pub fn tell(&mut self, change: Change) {
-        if let Some(refusal) = self.propose(change) {
-            panic!("refused: {}", refusal.text);
+    pub fn commit(&mut self, change: Change) {
+        if let Some(rejection) = self.propose(change) {
+            panic!("command rejected: {}", rejection.text);
         }
     }
 
     pub fn propose(&mut self, change: Change) -> Option<Refusal> {
         let change = Some(change);
-        match self.apply_body(Body::Service(Box::new(ServiceCommand { change }))) {
-            Some(Done::Refused(refusal)) => Some(refusal),
+        match self.apply_body(Body::Service(Box::new(ServiceCommand { change, force: false }))) {
+            Some(CommandResult::Refused(rejection)) => Some(rejection),
             _ => None,
         }
     }
 
-    fn apply_body(&mut self, body: Body) -> Option<Done> {
+    fn apply_body(&mut self, body: Body) -> Option<CommandResult> {
         let command = machine::Command {
             slot: u32::from(SPACE.slot.0),
             namespace: SPACE.namespace.0,
@@ -109,117 +124,159 @@ impl World {
         self.state.apply(self.clock_ms, command)
     }
 
-    pub fn all(&self) -> Everything {
-        let read = read::everything(&self.state.view, SPACE).expect("memory never fails");
-        read.expect("there is a service")
+    pub fn records(&self) -> ServiceRecords {
+        let read = read::service_records(&self.state.view, SPACE).expect("an in-memory view cannot fail");
+        read.expect("the service exists")
     }
 
-    /// Tells every host that is reached what it is to have, as a controller sees it.
-    pub fn deliver(&mut self, all: &Everything) {
+    /// Sends every reachable host the assignments derived from `all`, which may be stale.
+    pub fn deliver(&mut self, all: &ServiceRecords) {
         let epoch = all.service.owner.as_ref().map_or(0, |owner| owner.epoch);
         let now = (epoch, all.service.generation);
         let now_ms = self.clock_ms;
-        for (id, host) in self.hosts.iter_mut().filter(|(_, host)| host.reached) {
-            if now < host.told {
+        for (id, host) in self.hosts.iter_mut().filter(|(_, host)| host.reachable) {
+            if now < host.fence {
                 continue;
             }
-            host.told = now;
-            let orders = orders(all, *id);
-            host.has
-                .retain(|id, _| orders.iter().any(|order| order.instance.id == *id));
-            for order in orders {
+            host.fence = now;
+            let assigned = assignments(all, *id);
+            host.processes
+                .retain(|id, _| assigned.iter().any(|order| order.instance.id == *id));
+            host.directories.values_mut().for_each(|user| *user = 0);
+            for order in assigned.iter().filter(|_| self.has_data) {
+                let volume = order
+                    .instance
+                    .volume_id()
+                    .expect("an assigned instance has a host");
+                host.directories.insert(volume.directory, order.instance.id);
+            }
+            let erased = erased_directories(all, *id);
+            host.directories
+                .retain(|id, user| *user != 0 || !erased.contains(id));
+            for order in assigned {
                 let (id, incarnation) = (order.instance.id, order.instance.incarnation);
-                let known = host.has.get(&id).map_or(0, |(incarnation, ..)| *incarnation);
-                if !order.runs {
-                    host.has.insert(id, (incarnation, Process::Stopped, now_ms));
-                } else if known < incarnation {
+                let last_incarnation = host
+                    .processes
+                    .get(&id)
+                    .map_or(0, |(incarnation, ..)| *incarnation);
+                if !order.should_run {
+                    host.processes
+                        .insert(id, (incarnation, ProcessStatus::Stopped, now_ms));
+                } else if last_incarnation < incarnation {
                     assert!(
                         self.started.insert((id, incarnation)),
-                        "{id} was started {incarnation} twice"
+                        "instance {id} started incarnation {incarnation} twice"
                     );
                     let process = match order.version.spec.launch.command[0].as_str() {
-                        "crash" => Process::Ended("status 1".into()),
-                        "missing" => Process::NotStarted("no such program".into()),
-                        _ => Process::Running { ready: false },
+                        "crash" => ProcessStatus::Exited("status 1".into()),
+                        "missing" => ProcessStatus::LaunchFailed("no such program".into()),
+                        _ => ProcessStatus::Running { ready: false },
                     };
-                    host.has.insert(id, (incarnation, process, now_ms));
+                    host.processes.insert(id, (incarnation, process, now_ms));
                 }
             }
         }
     }
 
-    /// Time passes; what can become ready, does.
-    pub fn pass(&mut self, ms: u64) {
+    /// Advances the clock. Processes become ready 300 ms after they start, unless they are `stuck`.
+    pub fn advance(&mut self, ms: u64) {
         self.clock_ms += ms;
-        let all = self.all();
-        for (id, (_, process, since_ms)) in self.hosts.values_mut().flat_map(|host| &mut host.has) {
+        let all = self.records();
+        for (id, (_, process, since_ms)) in self.hosts.values_mut().flat_map(|host| &mut host.processes) {
             let version = all
                 .instances
                 .iter()
-                .find(|one| one.id == *id)
-                .map_or(0, |one| one.version);
-            let word = all
+                .find(|instance| instance.id == *id)
+                .map_or(0, |instance| instance.version);
+            let behavior = all
                 .version(version)
                 .map(|version| version.spec.launch.command[0].clone());
-            let is_stuck = word.as_deref() == Some("stuck");
-            if *process == (Process::Running { ready: false })
+            let is_stuck = behavior.as_deref() == Some("stuck");
+            if *process == (ProcessStatus::Running { ready: false })
                 && !is_stuck
                 && *since_ms + 300 <= self.clock_ms
             {
-                *process = Process::Running { ready: true };
+                *process = ProcessStatus::Running { ready: true };
             }
         }
     }
 
-    /// What hosts say now.
-    fn seen(&self) -> BTreeMap<u64, InstanceSeen> {
-        let reached = self.hosts.iter().filter(|(_, host)| host.reached);
-        let seen = reached.flat_map(|(host, of)| {
-            of.has.iter().map(move |(id, (incarnation, process, _))| {
-                let address = format!("host-{host}:{id}");
-                let seen = InstanceSeen {
-                    incarnation: *incarnation,
-                    process: process.clone(),
-                    addresses: BTreeMap::from([("http".into(), address)]),
-                };
-                (*id, seen)
-            })
+    /// Returns the reachable hosts' reports, by instance id.
+    fn reports(&self) -> BTreeMap<u64, ObservedInstance> {
+        let reachable = self.hosts.iter().filter(|(_, host)| host.reachable);
+        let reports = reachable.flat_map(|(host, state)| {
+            state
+                .processes
+                .iter()
+                .map(move |(id, (incarnation, process, _))| {
+                    let address = format!("host-{host}:{id}");
+                    let reports = ObservedInstance {
+                        incarnation: *incarnation,
+                        process: process.clone(),
+                        addresses: BTreeMap::from([("http".into(), address)]),
+                        ..ObservedInstance::default()
+                    };
+                    (*id, reports)
+                })
         });
-        seen.collect()
+        reports.collect()
     }
 
-    /// The owner looks, plans and writes; `None`: there was nothing to do. Nobody is told yet.
+    /// Runs one reconcile pass and commits its step without delivering it. Returns `None` if there was
+    /// nothing to do.
     pub fn plan(&mut self) -> Option<()> {
-        let all = self.all();
+        let all = self.records();
         self.deliver(&all);
         let hosts = self.hosts.iter().map(|(id, host)| {
             let zone = if id % 2 == 0 { "a" } else { "b" };
-            let seen = HostSeen {
-                labels: BTreeMap::from([("zone".into(), zone.into())]),
-                silent: !host.reached,
-                leaving: host.leaving,
-                ..HostSeen::default()
+            let directory = |(id, user): (&u64, &u64)| {
+                let retained = *user == 0;
+                (
+                    *id,
+                    ObservedDirectory {
+                        retained,
+                        ..ObservedDirectory::default()
+                    },
+                )
             };
-            (*id, seen)
+            let mut erased = erased_directories(&all, *id);
+            erased.retain(|id| host.reachable && !host.directories.contains_key(id));
+            let mut reports = ObservedHost {
+                unreachable: !host.reachable,
+                draining: host.draining,
+                report: Arc::new(HostReport {
+                    directories: host.directories.iter().map(directory).collect(),
+                    erased: erased.into_iter().collect(),
+                    ..HostReport::default()
+                }),
+                ..host.observed.clone()
+            };
+            reports.labels.insert("zone".into(), zone.into());
+            (*id, reports)
         });
-        let (hosts, seen) = (hosts.collect(), self.seen());
+        let (hosts, reports) = (hosts.collect(), self.reports());
         let input = ServiceInput {
-            all: &all,
+            records: &all,
             hosts: &hosts,
-            seen: &seen,
+            reports: &reports,
             now_ms: self.clock_ms,
             wall_ms: self.clock_ms,
         };
-        let step = plan_service(input, &ServiceLimits::default()).step?;
-        if let Some(refusal) = self.propose(Change::Step(step.clone())) {
-            assert_eq!(refusal.kind(), RefusalKind::Stale, "{}: {step:?}", refusal.text);
+        let step = plan_service(input, &ServiceLimits::default()).take_change()?;
+        if let Some(rejection) = self.propose(step.clone()) {
+            assert_eq!(
+                rejection.kind(),
+                RefusalKind::Stale,
+                "{}: {step:?}",
+                rejection.text
+            );
         }
         Some(())
     }
 
-    /// Time passes, the owner does all there is to do, and hosts are told.
+    /// Advances the clock and reconciles until there is nothing to do. Returns whether any step was planned.
     pub fn round(&mut self, ms: u64) -> bool {
-        self.pass(ms);
+        self.advance(ms);
         let mut busy = false;
         for _ in 0..50 {
             if self.plan().is_none() {
@@ -227,106 +284,134 @@ impl World {
             }
             busy = true;
         }
-        panic!("there is always something to do: {:#?}", self.all());
+        panic!("still planning steps after 50 passes: {:#?}", self.records());
     }
 
-    /// Until nothing is left to do for long; `look` sees the world after each round.
-    pub fn settle_with(&mut self, mut look: impl FnMut(&World)) {
-        let mut quiet = 0;
+    /// Runs rounds until the service has been idle for a long time, calling `check` after each.
+    pub fn settle_with(&mut self, mut check: impl FnMut(&World)) {
+        let mut idle_rounds = 0;
         for _ in 0..2000 {
-            quiet = if self.round(500) { 0 } else { quiet + 1 };
-            look(self);
-            if quiet > 130 {
+            idle_rounds = if self.round(500) { 0 } else { idle_rounds + 1 };
+            check(self);
+            if idle_rounds > 130 {
                 return;
             }
         }
-        panic!("it does not settle: {:#?}", self.all());
+        panic!("the service did not settle: {:#?}", self.records());
     }
 
     pub fn settle(&mut self) {
         self.settle_with(|_| {});
     }
 
-    /// The same while one host stays cut off.
-    pub fn settle_but(&mut self, host: u64) {
-        self.settle_with(|world| assert!(!world.hosts[&host].reached));
+    /// Settles while `host` stays unreachable.
+    pub fn settle_without(&mut self, host: u64) {
+        self.settle_with(|world| assert!(!world.hosts[&host].reachable));
     }
 
-    pub fn cut(&mut self, host: u64) {
-        self.hosts.entry(host).and_modify(|host| host.reached = false);
+    pub fn disconnect(&mut self, host: u64) {
+        self.hosts.entry(host).and_modify(|host| host.reachable = false);
     }
 
     pub fn drain(&mut self, host: u64) {
-        self.hosts.entry(host).and_modify(|host| host.leaving = true);
+        self.hosts.entry(host).and_modify(|host| host.draining = true);
     }
 
     pub fn heal(&mut self, host: u64) {
-        self.hosts.entry(host).and_modify(|host| host.reached = true);
+        self.hosts.entry(host).and_modify(|host| host.reachable = true);
     }
 
-    /// A process ends by itself.
+    pub fn host(&mut self, host: u64) -> &mut ObservedHost {
+        &mut self.hosts.get_mut(&host).expect("the host exists").observed
+    }
+
+    /// Lists the data directories on all disks, as (host, directory).
+    pub fn directories(&self) -> Vec<(u64, u64)> {
+        let hosts = self.hosts.iter();
+        hosts
+            .flat_map(|(id, host)| host.directories.keys().map(|directory| (*id, *directory)))
+            .collect()
+    }
+
+    /// Proposes a change that may abandon data.
+    pub fn force(&mut self, change: Change) {
+        let command = ServiceCommand {
+            change: Some(change),
+            force: true,
+        };
+        let result = self.apply_body(Body::Service(Box::new(command)));
+        assert!(!matches!(result, Some(CommandResult::Refused(_))), "{result:?}");
+    }
+
+    /// Makes an instance's process exit.
     pub fn crash(&mut self, instance: u64) {
         for host in self.hosts.values_mut() {
-            if let Some((_, process, _)) = host.has.get_mut(&instance)
-                && matches!(process, Process::Running { .. })
+            if let Some((_, process, _)) = host.processes.get_mut(&instance)
+                && matches!(process, ProcessStatus::Running { .. })
             {
-                *process = Process::Ended("killed".into());
+                *process = ProcessStatus::Exited("killed".into());
             }
         }
     }
 
-    /// Processes that run, wherever.
+    /// Counts the running processes on all hosts.
     pub fn running(&self) -> usize {
-        let has = self.hosts.values().flat_map(|host| host.has.values());
-        has.filter(|(_, process, _)| matches!(process, Process::Running { .. }))
+        let processes = self.hosts.values().flat_map(|host| host.processes.values());
+        processes
+            .filter(|(_, process, _)| matches!(process, ProcessStatus::Running { .. }))
             .count()
     }
 
-    /// Instances that the records call ready.
+    /// Counts the instances recorded as ready.
     pub fn ready(&self) -> usize {
-        let instances = self.all().instances.into_iter();
+        let instances = self.records().instances.into_iter();
         instances
-            .filter(|one| one.state() == InstanceState::Ready)
+            .filter(|instance| instance.state() == InstanceState::Ready)
             .count()
     }
 
     /// The versions that load balancers send new requests to.
     pub fn endpoints(&self) -> Vec<u64> {
-        let all = self.all();
-        let endpoint = |one: &machine::service::Instance| {
-            let spec = &all.version(one.version)?.spec;
-            one.endpoint(&all.service.status, spec)
-                .filter(|told| !told.draining)
+        let all = self.records();
+        let endpoint = |instance: &machine::service::Instance| {
+            let spec = &all.version(instance.version)?.spec;
+            instance
+                .endpoint(&all.service.status, spec)
+                .filter(|target| !target.draining)
         };
         all.instances
             .iter()
             .filter_map(endpoint)
-            .map(|told| told.version)
+            .map(|target| target.version)
             .collect()
     }
 
-    /// For many changes: looks at the machine's invariants after some of them.
-    pub fn hurry(&mut self) {
-        self.state.unlooked = 100;
+    /// Speeds up long tests by checking the state machine's invariants only occasionally.
+    pub fn skip_most_checks(&mut self) {
+        self.state.skipped_checks = 100;
     }
 
-    /// Commands so far.
+    /// Returns the number of commands applied.
     pub fn changes(&self) -> u64 {
         self.state.changes()
     }
 
-    /// Forgets all history, as clients' namespaces have it done by age and count.
+    /// Compacts all history, as automatic compaction does on a real cluster.
     pub fn compact(&mut self) {
-        let numbers = kv::namespace(&self.state.view, SPACE).expect("memory never fails");
+        let numbers = kv::namespace(&self.state.view, SPACE).expect("an in-memory view cannot fail");
         let revision = numbers.revision;
         let compacted = self.apply_body(Body::Compact(Compact { revision }));
-        assert!(!matches!(compacted, Some(Done::Refused(_))), "{compacted:?}");
-        while let Some(Done::Step(step)) = self.apply_body(Body::CompactStep(CompactStep { records: 0 }))
+        assert!(
+            !matches!(compacted, Some(CommandResult::Refused(_))),
+            "{compacted:?}"
+        );
+        while let Some(CommandResult::Step(step)) =
+            self.apply_body(Body::CompactStep(CompactStep { records: 0 }))
             && step.remaining
         {}
     }
 
-    /// Of all records of the partition.
+    /// Returns the total size of the partition's records.
     pub fn bytes(&self) -> usize {
         let records = self.state.view.iter();
         records.map(|(key, value)| key.len() + value.len()).sum()

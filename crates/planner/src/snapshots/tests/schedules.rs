@@ -1,4 +1,4 @@
-//! Tables for schedules.
+//! Table-driven tests for snapshot schedules.
 
 use std::collections::BTreeSet;
 
@@ -9,10 +9,11 @@ use super::*;
 use crate::snapshots::due_snapshots;
 
 const HOUR_MS: u64 = 3_600_000;
-/// Noon of some day.
+/// Noon on an arbitrary day.
 const NOON_MS: u64 = 20_000 * 24 * HOUR_MS + 12 * HOUR_MS;
 
-/// An hour after the last regular job, with partitions 1 to 3 ten entries past their snapshots.
+/// Builds a model one hour after the last interval job, with partitions 1 to 3 ten entries past their
+/// snapshots.
 fn scheduled(settings: ScheduleSettings) -> Model {
     let mut model = model(3);
     (1..=3).for_each(|partition| model.taken_by(partition, 2, 1));
@@ -23,8 +24,8 @@ fn scheduled(settings: ScheduleSettings) -> Model {
         generation: 8,
         settings,
         job: 2,
-        regular_ms: 9 * HOUR_MS,
-        regular_wall_ms: NOON_MS - HOUR_MS,
+        last_interval_ms: 9 * HOUR_MS,
+        last_interval_wall_ms: NOON_MS - HOUR_MS,
     });
     model
 }
@@ -40,7 +41,7 @@ fn due(model: &Model) -> Option<Begin> {
     due_snapshots(model.input(), &SnapshotLimits::default(), NOON_MS).pop()
 }
 
-/// What is begun at noon, after `change`: why, and which partitions.
+/// Checks the cause and the partitions of the job that is due at noon after `change`.
 fn check(
     name: &str,
     settings: ScheduleSettings,
@@ -49,12 +50,21 @@ fn check(
 ) {
     let mut model = scheduled(settings);
     change(&mut model);
-    let begun = due(&model);
-    let partitions =
-        |begin: &Begin| -> Vec<u32> { begin.wanted.iter().map(|wanted| wanted.partition).collect() };
-    let told = begun.as_ref().map(|begin| (begin.cause(), partitions(begin)));
-    assert_eq!(told, expected.map(|(cause, ids)| (cause, ids.to_vec())), "{name}");
-    if let Some(begin) = begun {
+    let started = due(&model);
+    let partitions = |begin: &Begin| -> Vec<u32> {
+        begin
+            .partitions
+            .iter()
+            .map(|requested| requested.partition)
+            .collect()
+    };
+    let actual = started.as_ref().map(|begin| (begin.cause(), partitions(begin)));
+    assert_eq!(
+        actual,
+        expected.map(|(cause, ids)| (cause, ids.to_vec())),
+        "{name}"
+    );
+    if let Some(begin) = started {
         assert_eq!(
             (begin.generation, begin.with_set),
             (8, begin.cause() == Cause::Interval)
@@ -63,27 +73,32 @@ fn check(
 }
 
 #[test]
-fn an_interval_is_over_by_either_clock() {
-    /// Moves the last regular job on both clocks.
+fn interval_elapses_on_either_clock() {
+    /// Shifts the last interval job forward on each clock.
     fn later(clock_ms: u64, wall_ms: u64) -> impl FnOnce(&mut Model) {
         move |model| {
-            model.snapshots.schedules[0].regular_ms += clock_ms;
-            model.snapshots.schedules[0].regular_wall_ms += wall_ms;
+            model.snapshots.schedules[0].last_interval_ms += clock_ms;
+            model.snapshots.schedules[0].last_interval_wall_ms += wall_ms;
         }
     }
     let all = Some((Cause::Interval, [0, 1, 2, 3].as_slice()));
     check("after an hour", hourly(), all, later(0, 0));
-    check("a moment before", hourly(), None, later(1, 1));
+    check("just before the hour", hourly(), None, later(1, 1));
     check("the cluster was down", hourly(), all, later(HOUR_MS, 0));
-    check("somebody set the time back", hourly(), all, later(0, 9 * HOUR_MS));
-    check("there was none", hourly(), all, |model| {
-        model.snapshots.schedules[0].regular_ms = model.now_ms;
-        model.snapshots.schedules[0].regular_wall_ms = 0;
+    check(
+        "the wall clock was set back",
+        hourly(),
+        all,
+        later(0, 9 * HOUR_MS),
+    );
+    check("no previous job", hourly(), all, |model| {
+        model.snapshots.schedules[0].last_interval_ms = model.now_ms;
+        model.snapshots.schedules[0].last_interval_wall_ms = 0;
     });
 }
 
 #[test]
-fn partitions_that_have_grown_are_taken_and_the_meta_partition_with_them() {
+fn grown_partitions_are_snapshotted_with_meta_partition() {
     fn applied(partition: u32, index: u64) -> impl FnOnce(&mut Model) {
         move |model| {
             model.partitions.applied.insert(PartitionId(partition), index);
@@ -104,12 +119,22 @@ fn partitions_that_have_grown_are_taken_and_the_meta_partition_with_them() {
         ..ScheduleSettings::default()
     };
     check("ten entries", grown, None, |_| {});
-    check("eleven", grown, Some((Cause::Entries, &[0, 2])), applied(2, 51));
-    check("each job makes it grow", grown, None, applied(0, 5000));
+    check(
+        "eleven entries",
+        grown,
+        Some((Cause::Entries, &[0, 2])),
+        applied(2, 51),
+    );
+    check(
+        "growth of the meta partition is ignored",
+        grown,
+        None,
+        applied(0, 5000),
+    );
     check("99 bytes", grown, None, written(99));
     check("100 bytes", grown, Some((Cause::Bytes, &[0, 3])), written(100));
     check(
-        "before a restore",
+        "snapshot from another restore epoch",
         grown,
         Some((Cause::Entries, &[0, 1])),
         |model| {
@@ -119,7 +144,7 @@ fn partitions_that_have_grown_are_taken_and_the_meta_partition_with_them() {
 }
 
 #[test]
-fn one_job_at_a_time_and_a_pause_after_a_failure() {
+fn schedule_runs_one_job_at_a_time_and_delays_after_failure() {
     let retry_ms = SnapshotLimits::default().retry_ms;
     for (state, ended_ms, begins) in [
         (JobState::Running, 0, false),
@@ -142,7 +167,7 @@ fn one_job_at_a_time_and_a_pause_after_a_failure() {
 }
 
 #[test]
-fn jobs_begin_in_their_window() {
+fn jobs_start_only_within_window() {
     const NOON: u32 = 12 * 60;
     for (from_minute, until_minute, begins) in [
         (0, 0, true),
@@ -158,20 +183,20 @@ fn jobs_begin_in_their_window() {
             until_minute,
             ..hourly()
         };
-        let begun = due(&scheduled(settings)).is_some();
-        assert_eq!(begun, begins, "from {from_minute} until {until_minute}");
+        let started = due(&scheduled(settings)).is_some();
+        assert_eq!(started, begins, "from {from_minute} until {until_minute}");
     }
 }
 
 #[test]
-fn a_namespace_s_schedule_is_about_its_partitions() {
+fn namespace_schedule_covers_only_its_partitions() {
     let mut model = scheduled(hourly());
     model.snapshots.schedules[0].namespace = 5;
-    assert_eq!(due(&model), None, "it holds nothing yet");
+    assert_eq!(due(&model), None, "the namespace has no partitions yet");
     let held = BTreeSet::from([PartitionId(2)]);
-    model.partitions.held.insert(NamespaceId(5), held);
+    model.partitions.namespace_partitions.insert(NamespaceId(5), held);
     let begin = due(&model).expect("due");
-    let first = begin.wanted[0].partition;
-    assert_eq!((begin.namespace, begin.wanted.len(), first), (5, 1, 2));
-    assert!(!begin.with_set, "it would pass for one of the whole cluster");
+    let first = begin.partitions[0].partition;
+    assert_eq!((begin.namespace, begin.partitions.len(), first), (5, 1, 2));
+    assert!(!begin.with_set, "a partial set would be mistaken for a full one");
 }

@@ -1,26 +1,27 @@
-//! Plans carried out on the real machine while nodes die, lag and report late, twice or never, and while the leader that
-//! plans changes in the midst of it: every job ends, and no bound is exceeded at any step.
+//! Property test that applies snapshot plans to the real state machine while nodes die, lag, and report late,
+//! twice or never, and while the planning leader changes mid-plan. Every job must end, and no limit may be
+//! exceeded at any step.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use machine::command::Body;
 use machine::record::meta::{self, AddReplica, Bootstrap, MetaCommand, Node};
 use machine::record::snapshot::{
-    self as records, Begin, Change, Command, Failure, Finish, JobRef, JobState, Outcome, Report, Reported,
-    SetLimits, Snapshots, Taken, Wanted,
+    self as records, AttemptReport, Begin, Change, Command, Failure, Finish, JobRef, JobState, Outcome,
+    Report, RequestedPartition, SetLimits, Snapshots, Taken,
 };
 use proptest::prelude::*;
 use types::{NodeId, PartitionId, ReplicaId, Slot};
 
-use crate::input::{Observed, PartitionSeen};
-use crate::snapshots::{SnapshotInput, SnapshotLimits, SnapshotsSeen, plan_snapshots};
+use crate::input::{ObservedCluster, ObservedPartition};
+use crate::snapshots::{ObservedSnapshots, SnapshotInput, SnapshotLimits, plan_snapshots};
 use crate::testing::Partition;
 
 const PARTITIONS: u32 = 5;
-/// Attempts under way in the cluster, until an operator says otherwise.
-const AT_ONCE: u32 = 4;
+/// The initial cluster-wide limit on attempts in flight.
+const MAX_ATTEMPTS: u32 = 4;
 const LIMITS: SnapshotLimits = SnapshotLimits {
-    node: 2,
+    attempts_per_node: 2,
     attempt_ms: 20_000,
     publish_ms: 30_000,
     reuse_wait_ms: 2_000,
@@ -33,36 +34,36 @@ const LIMITS: SnapshotLimits = SnapshotLimits {
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    /// Of this node.
-    Dies(u64),
-    Returns(u64),
-    /// Its replica of that partition.
-    Lags(u64, u32),
-    CatchesUp(u64, u32),
-    /// Leaders move.
-    Elects(u64),
-    /// So many partitions from this one on are asked for, from a log index on.
-    Begins(u32, u32, u64),
-    /// The job begun so many before the last.
-    Cancels(u64),
-    /// Any attempt there ever was, counted from the last.
-    Reports(u64, bool),
-    /// A leader publishes a set, or cannot.
-    Publishes(bool),
-    Passes(u64),
-    /// A plan, of which so many commands are proposed before its leader is gone.
-    Plans(usize),
-    /// An operator wants so many attempts at once.
-    Bounds(u32),
+    /// The node dies.
+    Crash(u64),
+    Restart(u64),
+    /// The node's replica of the partition falls behind.
+    Lag(u64, u32),
+    CatchUp(u64, u32),
+    /// Leadership rotates by this many nodes.
+    RotateLeaders(u64),
+    /// Starts a job: first partition, number of partitions, minimum log index.
+    Begin(u32, u32, u64),
+    /// Cancels a job, counting back from the latest.
+    Cancel(u64),
+    /// Reports success or failure of any attempt so far, counting back from the latest.
+    Report(u64, bool),
+    /// The leader publishes a set, or fails to.
+    Publish(bool),
+    AdvanceClock(u64),
+    /// The leader plans, and dies after proposing this many commands.
+    Plan(usize),
+    /// An operator sets the cluster-wide limit on attempts.
+    SetLimit(u32),
 }
 
-/// How a world goes on after all steps.
+/// How the cluster behaves after the random steps.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum End {
-    AllIsWell,
+    Healthy,
     EveryAttemptFails,
     /// No node ever reports.
-    Silence,
+    NoReports,
     AllAreDead,
 }
 
@@ -70,18 +71,18 @@ fn step() -> impl Strategy<Value = Step> {
     let node = || 1u64..4;
     let partition = || 0..=PARTITIONS;
     prop_oneof![
-        1 => node().prop_map(Step::Dies),
-        2 => node().prop_map(Step::Returns),
-        1 => (node(), partition()).prop_map(|(node, id)| Step::Lags(node, id)),
-        1 => (node(), partition()).prop_map(|(node, id)| Step::CatchesUp(node, id)),
-        1 => node().prop_map(Step::Elects),
-        2 => (partition(), 1u32..7, 0u64..14).prop_map(|(id, count, index)| Step::Begins(id, count, index)),
-        1 => (0u64..4).prop_map(Step::Cancels),
-        6 => (0u64..6, prop::bool::weighted(0.7)).prop_map(|(back, taken)| Step::Reports(back, taken)),
-        1 => any::<bool>().prop_map(Step::Publishes),
-        3 => (0u64..9000).prop_map(Step::Passes),
-        6 => (0usize..4).prop_map(Step::Plans),
-        1 => (1u32..6).prop_map(Step::Bounds),
+        1 => node().prop_map(Step::Crash),
+        2 => node().prop_map(Step::Restart),
+        1 => (node(), partition()).prop_map(|(node, id)| Step::Lag(node, id)),
+        1 => (node(), partition()).prop_map(|(node, id)| Step::CatchUp(node, id)),
+        1 => node().prop_map(Step::RotateLeaders),
+        2 => (partition(), 1u32..7, 0u64..14).prop_map(|(id, count, index)| Step::Begin(id, count, index)),
+        1 => (0u64..4).prop_map(Step::Cancel),
+        6 => (0u64..6, prop::bool::weighted(0.7)).prop_map(|(back, taken)| Step::Report(back, taken)),
+        1 => any::<bool>().prop_map(Step::Publish),
+        3 => (0u64..9000).prop_map(Step::AdvanceClock),
+        6 => (0usize..4).prop_map(Step::Plan),
+        1 => (1u32..6).prop_map(Step::SetLimit),
     ]
 }
 
@@ -90,8 +91,8 @@ struct World {
     clock_ms: u64,
     dead: BTreeSet<u64>,
     lagging: BTreeSet<(u64, u32)>,
-    turn: u64,
-    /// Where each attempt was, by number.
+    leader_offset: u64,
+    /// The partition and node of each attempt, by attempt number.
     attempts: BTreeMap<u64, (u32, u64)>,
 }
 
@@ -102,7 +103,7 @@ impl World {
             clock_ms: 0,
             dead: BTreeSet::new(),
             lagging: BTreeSet::new(),
-            turn: 0,
+            leader_offset: 0,
             attempts: BTreeMap::new(),
         };
         let node = |incarnation| Node {
@@ -129,12 +130,12 @@ impl World {
                 }));
             }
         }
-        world.bound(AT_ONCE);
+        world.set_limit(MAX_ATTEMPTS);
         world
     }
 
-    fn bound(&mut self, attempts: u32) {
-        self.tell(Change::SetLimits(SetLimits { attempts }));
+    fn set_limit(&mut self, attempts: u32) {
+        self.commit(Change::SetLimits(SetLimits { attempts }));
     }
 
     fn change(&mut self, change: meta::Change) {
@@ -146,11 +147,14 @@ impl World {
         self.state.apply(self.clock_ms, command);
     }
 
-    fn tell(&mut self, change: Change) {
+    fn commit(&mut self, change: Change) {
         self.change(meta::Change::Snapshots(Command { change: Some(change) }));
         for task in self.snapshots().tasks {
-            if let Some(now) = task.running {
-                self.attempts.insert(now.attempt, (task.partition, now.node));
+            if let Some(attempt_in_flight) = task.running {
+                self.attempts.insert(
+                    attempt_in_flight.attempt,
+                    (task.partition, attempt_in_flight.node),
+                );
             }
         }
     }
@@ -159,40 +163,42 @@ impl World {
         records::read(&self.state.view).expect("readable")
     }
 
-    fn observed(&self, map: &meta::ClusterMap) -> Observed {
-        let mut seen = Observed {
+    fn observed(&self, map: &meta::ClusterMap) -> ObservedCluster {
+        let mut cluster_view = ObservedCluster {
             alive: (1..=3)
                 .filter(|node| !self.dead.contains(node))
                 .map(NodeId)
                 .collect(),
-            ..Observed::default()
+            ..ObservedCluster::default()
         };
         for partition in &map.partitions {
-            let lives = |node: &u64| !self.dead.contains(node);
-            let mut turns = (0..3).map(|n| 1 + (self.turn + u64::from(partition.id) + n) % 3);
-            let Some(leader) = turns.find(lives) else { continue };
-            let level = |node: u64| lives(&node) && !self.lagging.contains(&(node, partition.id));
+            let is_alive = |node: &u64| !self.dead.contains(node);
+            let mut turns = (0..3).map(|n| 1 + (self.leader_offset + u64::from(partition.id) + n) % 3);
+            let Some(leader) = turns.find(is_alive) else {
+                continue;
+            };
+            let is_caught_up = |node: u64| is_alive(&node) && !self.lagging.contains(&(node, partition.id));
             let caught_up = partition
                 .replicas
                 .iter()
-                .filter(|replica| replica.node == leader || level(replica.node));
-            let group = PartitionSeen {
+                .filter(|replica| replica.node == leader || is_caught_up(replica.node));
+            let group = ObservedPartition {
                 leader: Some(NodeId(leader)),
                 caught_up: caught_up.map(|replica| ReplicaId(replica.id)).collect(),
-                ..PartitionSeen::default()
+                ..ObservedPartition::default()
             };
-            seen.partitions.insert(PartitionId(partition.id), group);
+            cluster_view.partitions.insert(PartitionId(partition.id), group);
         }
-        seen
+        cluster_view
     }
 
-    /// Plans as a leader that knows nothing but the records, and proposes so many of the commands.
+    /// Plans from the records alone, as a new leader would, and proposes the first `commands` commands.
     fn plan(&mut self, commands: usize) {
         let map = meta::read(&self.state.view).expect("readable");
         let (snapshots, nodes) = (self.snapshots(), self.observed(&map));
-        let partitions = SnapshotsSeen {
+        let partitions = ObservedSnapshots {
             applied: (0..=PARTITIONS).map(|id| (PartitionId(id), 10)).collect(),
-            ..SnapshotsSeen::default()
+            ..ObservedSnapshots::default()
         };
         let input = SnapshotInput {
             map: &map,
@@ -213,39 +219,42 @@ impl World {
                 let failures = task.expect("assigned").failures.iter();
                 failures.filter(|failure| failure.node == node).count()
             };
-            let able = |node: u64| {
+            let eligible = |node: u64| {
                 let mut replicas = partition.replicas.iter();
                 replicas
                     .any(|replica| replica.node == node && group.caught_up.contains(&ReplicaId(replica.id)))
             };
             let node = assigned.node;
-            assert!(able(node), "{assigned:?} cannot be done");
+            assert!(eligible(node), "{assigned:?} names an ineligible node");
             let better = (1..=3).find(|other| {
-                able(*other) && group.leader != Some(NodeId(*other)) && failed(*other) <= failed(node)
+                eligible(*other) && group.leader != Some(NodeId(*other)) && failed(*other) <= failed(node)
             });
-            let leads = group.leader == Some(NodeId(node));
+            let is_leader = group.leader == Some(NodeId(node));
             assert!(
-                !leads || better.is_none(),
-                "{assigned:?}, though {better:?} follows"
+                !is_leader || better.is_none(),
+                "{assigned:?} names the leader, but follower {better:?} is eligible"
             );
         }
-        let before = self.under_way().values().sum::<usize>();
+        let before = self.in_flight().values().sum::<usize>();
         plan.changes()
             .into_iter()
             .take(commands)
-            .for_each(|change| self.tell(change));
-        let load = self.under_way();
-        assert!(load.values().all(|load| *load <= LIMITS.node), "{load:?}");
-        // Those that were under way when the bound was lowered go on.
-        let most = before.max(self.snapshots().numbers.attempts_max());
-        assert!(load.values().sum::<usize>() <= most, "{load:?}, at most {most}");
+            .for_each(|change| self.commit(change));
+        let load = self.in_flight();
+        assert!(
+            load.values().all(|load| *load <= LIMITS.attempts_per_node),
+            "{load:?}"
+        );
+        // Lowering the limit does not cancel attempts that are already in flight.
+        let limit = before.max(self.snapshots().counters.attempts_max());
+        assert!(load.values().sum::<usize>() <= limit, "{load:?}, at most {limit}");
     }
 
-    /// Attempts by node.
-    fn under_way(&self) -> BTreeMap<u64, usize> {
+    /// Counts the attempts in flight per node.
+    fn in_flight(&self) -> BTreeMap<u64, usize> {
         let mut load = BTreeMap::new();
-        for now in self.snapshots().tasks.iter().filter_map(|task| task.running) {
-            *load.entry(now.node).or_default() += 1;
+        for attempt_in_flight in self.snapshots().tasks.iter().filter_map(|task| task.running) {
+            *load.entry(attempt_in_flight.node).or_default() += 1;
         }
         load
     }
@@ -260,13 +269,13 @@ impl World {
             }),
             false => Outcome::Failure(Failure::default()),
         };
-        let attempts = vec![Reported {
+        let attempts = vec![AttemptReport {
             partition,
             attempt,
             node,
             outcome: Some(outcome),
         }];
-        self.tell(Change::Report(Report { attempts }));
+        self.commit(Change::Report(Report { attempts }));
     }
 
     fn publish(&mut self, published: bool) {
@@ -275,84 +284,88 @@ impl World {
         if let Some(job) = job.filter(|_| published) {
             let (job, manifest) = (job.id, "set".into());
             let text = String::new();
-            self.tell(Change::Finish(Finish { job, manifest, text }));
+            self.commit(Change::Finish(Finish { job, manifest, text }));
         }
     }
 
     fn step(&mut self, step: Step) {
         match step {
-            Step::Dies(node) => {
+            Step::Crash(node) => {
                 self.dead.insert(node);
             }
-            Step::Returns(node) => {
+            Step::Restart(node) => {
                 self.dead.remove(&node);
             }
-            Step::Lags(node, partition) => {
+            Step::Lag(node, partition) => {
                 self.lagging.insert((node, partition));
             }
-            Step::CatchesUp(node, partition) => {
+            Step::CatchUp(node, partition) => {
                 self.lagging.remove(&(node, partition));
             }
-            Step::Elects(turn) => self.turn += turn,
-            Step::Begins(first, count, min_index) => {
-                let wanted = (first..=PARTITIONS)
+            Step::RotateLeaders(offset) => self.leader_offset += offset,
+            Step::Begin(first, count, min_index) => {
+                let requested = (first..=PARTITIONS)
                     .take(count as usize)
-                    .map(|partition| Wanted { partition, min_index });
-                self.tell(Change::Begin(Begin {
-                    wanted: wanted.collect(),
+                    .map(|partition| RequestedPartition { partition, min_index });
+                self.commit(Change::Begin(Begin {
+                    partitions: requested.collect(),
                     with_set: min_index % 2 == 0,
                     ..Begin::default()
                 }));
             }
-            Step::Cancels(back) => {
-                let job = self.snapshots().numbers.last_job.saturating_sub(back);
-                self.tell(Change::Cancel(JobRef { job }));
+            Step::Cancel(back) => {
+                let job = self.snapshots().counters.last_job.saturating_sub(back);
+                self.commit(Change::Cancel(JobRef { job }));
             }
-            Step::Reports(back, taken) => {
+            Step::Report(back, taken) => {
                 let last = self.attempts.keys().next_back().copied().unwrap_or(0);
                 let attempt = last.saturating_sub(back);
                 if self.attempts.contains_key(&attempt) {
                     self.report(attempt, taken);
                 }
             }
-            Step::Publishes(published) => self.publish(published),
-            Step::Passes(ms) => self.clock_ms += ms,
-            Step::Plans(commands) => self.plan(commands),
-            Step::Bounds(attempts) => self.bound(attempts),
+            Step::Publish(published) => self.publish(published),
+            Step::AdvanceClock(ms) => self.clock_ms += ms,
+            Step::Plan(commands) => self.plan(commands),
+            Step::SetLimit(attempts) => self.set_limit(attempts),
         }
     }
 
-    /// Goes on until every job is over; returns how long that took.
+    /// Runs until every job has ended, and returns the elapsed milliseconds.
     fn end(&mut self, end: End) -> u64 {
-        let begun_ms = self.clock_ms;
-        self.bound(AT_ONCE);
+        let start_ms = self.clock_ms;
+        self.set_limit(MAX_ATTEMPTS);
         self.lagging.clear();
         self.dead = match end {
             End::AllAreDead => (1..=3).collect(),
-            End::AllIsWell | End::EveryAttemptFails | End::Silence => BTreeSet::new(),
+            End::Healthy | End::EveryAttemptFails | End::NoReports => BTreeSet::new(),
         };
-        while self.snapshots().jobs.iter().any(|job| !job.state().is_over()) {
+        while self.snapshots().jobs.iter().any(|job| !job.state().is_terminal()) {
             self.clock_ms += 500;
-            assert!(self.clock_ms < begun_ms + 1_000_000, "{:?}", self.snapshots());
+            assert!(self.clock_ms < start_ms + 1_000_000, "{:?}", self.snapshots());
             self.plan(usize::MAX);
             let tasks = self.snapshots().tasks;
             let running = tasks.iter().filter_map(|task| task.running);
             match end {
-                End::AllIsWell => running.for_each(|now| self.report(now.attempt, true)),
-                End::EveryAttemptFails => running.for_each(|now| self.report(now.attempt, false)),
-                End::Silence | End::AllAreDead => {}
+                End::Healthy => {
+                    running.for_each(|attempt_in_flight| self.report(attempt_in_flight.attempt, true))
+                }
+                End::EveryAttemptFails => {
+                    running.for_each(|attempt_in_flight| self.report(attempt_in_flight.attempt, false))
+                }
+                End::NoReports | End::AllAreDead => {}
             }
-            self.publish(end == End::AllIsWell);
+            self.publish(end == End::Healthy);
         }
-        self.clock_ms - begun_ms
+        self.clock_ms - start_ms
     }
 }
 
 proptest! {
     #[test]
-    fn every_job_ends_whoever_dies(
+    fn every_job_ends_despite_failures(
         steps in prop::collection::vec(step(), 0..60),
-        end in prop::sample::select(vec![End::AllIsWell, End::EveryAttemptFails, End::Silence, End::AllAreDead]),
+        end in prop::sample::select(vec![End::Healthy, End::EveryAttemptFails, End::NoReports, End::AllAreDead]),
     ) {
         let mut world = World::new();
         steps.into_iter().for_each(|step| world.step(step));
@@ -361,11 +374,11 @@ proptest! {
 }
 
 #[test]
-fn all_is_taken_soon_where_nothing_happens() {
+fn job_completes_quickly_without_failures() {
     let mut world = World::new();
-    world.tell(Change::Begin(Begin::default()));
-    let took_ms = world.end(End::AllIsWell);
+    world.commit(Change::Begin(Begin::default()));
+    let elapsed_ms = world.end(End::Healthy);
     let job = &world.snapshots().jobs[0];
     assert_eq!((job.state(), job.taken), (JobState::Done, PARTITIONS + 1));
-    assert_eq!(took_ms, 1000, "four partitions, then two");
+    assert_eq!(elapsed_ms, 1000, "four partitions, then two");
 }

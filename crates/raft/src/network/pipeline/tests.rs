@@ -1,23 +1,23 @@
-//! When requests go out, what waits for others to go with, and what becomes of answers.
+//! Tests of append timing, batching and response handling.
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use openraft::raft::StreamAppendError;
 
-use super::super::APPEND_LIMIT;
-use super::super::tests::desk::{Answer, Sender, at_once, never};
+use super::super::APPEND_TIMEOUT;
+use super::super::tests::scripted_peer::{ResponseFuture, Sender, immediate, never};
 use super::*;
-use crate::peer::tests::handed::pass_by;
+use crate::peer::tests::in_memory::sleep_virtual;
 use crate::types::{Entry, LeaderId, Payload, Vote};
 
-type Answered = super::Answer;
+type PipelineResult = super::AppendResult;
 
 fn id(index: u64) -> LogId {
     let leader_id = LeaderId { term: 1, node_id: 1 };
     LogId { leader_id, index }
 }
 
-/// With entry `index`, or with none after it.
+/// Builds a request that carries entry `index`, or an empty request that follows it.
 fn request(index: u64, entries: bool) -> AppendRequest {
     let entry = Entry {
         log_id: id(index),
@@ -31,91 +31,98 @@ fn request(index: u64, entries: bool) -> AppendRequest {
     }
 }
 
-fn answer(response: AppendResponse) -> Bytes {
-    convert::encode(&convert::append_response_out(&response))
+fn encode_response(response: AppendResponse) -> Bytes {
+    convert::encode(&convert::append_response_to_proto(&response))
 }
 
-fn taken(_: Kind, _: Bytes) -> Answer {
-    at_once(Ok(answer(AppendResponse::Success)))
+fn accept_all(_: Kind, _: Bytes) -> ResponseFuture {
+    immediate(Ok(encode_response(AppendResponse::Success)))
 }
 
-/// Entries 1.., all there at once, and nothing after them.
+/// Requests for entries 1 to `count`, all available immediately.
 fn entries(count: u64) -> impl Stream<Item = AppendRequest> + Unpin {
     futures::stream::iter((1..=count).map(|index| request(index, true)))
 }
 
-/// openraft opens a stream again and again for a member that is away, and waits within it.
+/// openraft keeps reopening the stream to an unreachable member, and backs off while it is open.
 #[tokio::test(start_paused = true)]
-async fn a_stream_that_sent_nothing_says_nothing_of_its_member() {
-    let mut sender = Sender::to(taken).await;
+async fn idle_stream_does_not_mark_follower_prompt() {
+    let mut sender = Sender::to(accept_all).await;
     let (second, third) = (sender.client(2).await, sender.client(3).await);
-    let nothing = futures::stream::pending::<AppendRequest>();
-    let mut stream = Pipeline::new(&third, nothing, APPEND_LIMIT);
+    let no_requests = futures::stream::pending::<AppendRequest>();
+    let mut stream = Pipeline::new(&third, no_requests, APPEND_TIMEOUT);
     assert!(futures::poll!(stream.next()).is_pending());
-    assert!(!second.may_gather(Instant::now()), "every commit depends on it");
-    third.tell(Pace::Done);
-    assert!(second.may_gather(Instant::now()));
+    assert!(!second.may_batch(Instant::now()), "every commit depends on it");
+    third.set_ack_state(AckState::Idle);
+    assert!(second.may_batch(Instant::now()));
 }
 
 #[tokio::test(start_paused = true)]
-async fn entries_gather_only_while_the_other_member_answers_in_time() {
+async fn batches_only_while_other_follower_is_prompt() {
     for (other, waits, expected) in [
-        (Some(Pace::Done), false, [0, 5, 10]),
-        (Some(Pace::Away), false, [0, 0, 0]),
-        // It was sent something just now, and does not answer.
+        (Some(AckState::Idle), false, [0, 5, 10]),
+        (Some(AckState::Unreachable), false, [0, 0, 0]),
+        // The other follower was just sent an append and does not respond.
         (None, false, [0, 2, 2]),
-        // Somebody waits for these entries where they go.
-        (Some(Pace::Done), true, [0, 0, 0]),
+        // A client on the follower's node is waiting for these entries.
+        (Some(AckState::Idle), true, [0, 0, 0]),
     ] {
-        let mut sender = Sender::to(taken).await;
+        let mut sender = Sender::to(accept_all).await;
         let (second, third) = (sender.client(2).await, sender.client(3).await);
-        third.tell(other.unwrap_or(Pace::Since(Instant::now())));
+        third.set_ack_state(other.unwrap_or(AckState::PendingSince(Instant::now())));
         if waits {
-            second.network.asked.note(second.partition, second.node);
+            second.network.forwarders.record(second.partition, second.node);
         }
-        let answers: Vec<Answered> = Pipeline::new(&second, entries(3), APPEND_LIMIT).collect().await;
-        assert_eq!(answers.len(), 3);
-        assert_eq!(sender.came_ms(Kind::Append), expected, "{other:?}");
+        let results: Vec<PipelineResult> = Pipeline::new(&second, entries(3), APPEND_TIMEOUT).collect().await;
+        assert_eq!(results.len(), 3);
+        assert_eq!(sender.arrival_times_ms(Kind::Append), expected, "{other:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_member_that_does_not_answer_holds_nobody_else_up() {
+async fn unresponsive_follower_stops_batching_and_times_out() {
     let mut sender = Sender::to(|_, _| never()).await;
     let (second, third) = (sender.client(2).await, sender.client(3).await);
-    let mut stream = Pipeline::new(&third, entries(1).chain(futures::stream::pending()), APPEND_LIMIT);
+    let mut stream = Pipeline::new(
+        &third,
+        entries(1).chain(futures::stream::pending()),
+        APPEND_TIMEOUT,
+    );
     assert!(futures::poll!(stream.next()).is_pending());
-    let gathers = || second.may_gather(Instant::now());
-    assert!(gathers(), "it may answer yet");
+    let batches = || second.may_batch(Instant::now());
+    assert!(batches(), "the other follower is not late yet");
     tokio::time::advance(Duration::from_millis(2)).await;
-    assert!(!gathers());
-    let begun = Instant::now();
-    let late = stream.next().await.expect("an answer");
+    assert!(!batches());
+    let start = Instant::now();
+    let late = stream.next().await.expect("a result");
     assert!(late.is_err(), "{late:?}");
-    let waited = begun.elapsed() + Duration::from_millis(2);
-    assert!((APPEND_LIMIT..APPEND_LIMIT * 2).contains(&waited), "{waited:?}");
-    assert!(stream.next().await.is_none(), "what follows is not waited for");
+    let waited = start.elapsed() + Duration::from_millis(2);
+    assert!(
+        (APPEND_TIMEOUT..APPEND_TIMEOUT * 2).contains(&waited),
+        "{waited:?}"
+    );
+    assert!(stream.next().await.is_none(), "the stream ends after a timeout");
 }
 
 #[tokio::test(start_paused = true)]
-async fn so_many_are_in_flight_and_no_more() {
+async fn in_flight_appends_are_bounded() {
     let mut sender = Sender::to(|_, _| never()).await;
     let client = sender.client(2).await;
-    let mut stream = Pipeline::new(&client, entries(1000), APPEND_LIMIT);
+    let mut stream = Pipeline::new(&client, entries(1000), APPEND_TIMEOUT);
     assert!(futures::poll!(stream.next()).is_pending());
-    pass_by(Duration::from_millis(10)).await;
-    assert_eq!(sender.came_ms(Kind::Append).len(), APPENDS_IN_FLIGHT);
+    sleep_virtual(Duration::from_millis(10)).await;
+    assert_eq!(sender.arrival_times_ms(Kind::Append).len(), APPENDS_IN_FLIGHT);
 }
 
 #[tokio::test(start_paused = true)]
-async fn news_of_commits_goes_with_the_next_entries_or_soon_by_itself() {
+async fn commit_index_is_piggybacked_or_sent_after_delay() {
     let after = |ms: u64, request: AppendRequest| async move {
-        pass_by(Duration::from_millis(ms)).await;
+        sleep_virtual(Duration::from_millis(ms)).await;
         request
     };
-    // Two with nothing but news, then an entry; then news again, and the end of all, or nothing more for long.
+    // Two commit-only requests and an entry, then another commit-only request. The input then ends or idles.
     for (last_ms, ends) in [(10, true), (11, false)] {
-        let mut sender = Sender::to(taken).await;
+        let mut sender = Sender::to(accept_all).await;
         let client = sender.client(2).await;
         let first = futures::stream::iter([request(5, false), request(5, false), request(6, true)]);
         let then = futures::stream::once(Box::pin(after(10, request(6, false))));
@@ -123,17 +130,18 @@ async fn news_of_commits_goes_with_the_next_entries_or_soon_by_itself() {
             true => futures::stream::empty().boxed(),
             false => futures::stream::pending().boxed(),
         };
-        let stream = Pipeline::new(&client, first.chain(then).chain(rest), APPEND_LIMIT);
+        let stream = Pipeline::new(&client, first.chain(then).chain(rest), APPEND_TIMEOUT);
         let waited = tokio::time::timeout(Duration::from_millis(50), stream.count()).await;
         assert_eq!(waited.is_ok(), ends);
-        assert_eq!(sender.came_ms(Kind::Append), [0, last_ms]);
+        assert_eq!(sender.arrival_times_ms(Kind::Append), [0, last_ms]);
     }
 }
 
 #[test]
-fn an_answer_says_up_to_where_the_logs_agree_and_whether_to_go_on() {
+fn response_yields_match_index_and_completeness() {
     let (before, last) = (Some(id(4)), Some(id(9)));
-    let read = |response: AppendResponse, prev: Option<LogId>| read(answer(response), prev, last).ok();
+    let read =
+        |response: AppendResponse, prev: Option<LogId>| read(encode_response(response), prev, last).ok();
     assert_eq!(read(AppendResponse::Success, before), Some((Ok(last), true)));
     assert_eq!(
         read(AppendResponse::PartialSuccess(last), before),
@@ -152,7 +160,7 @@ fn an_answer_says_up_to_where_the_logs_agree_and_whether_to_go_on() {
     assert_eq!(
         read(AppendResponse::Conflict, None),
         None,
-        "an empty log contradicts nothing"
+        "a conflict needs a previous log id"
     );
     let vote = Vote::new_committed(3, 2);
     let deposed = StreamAppendError::HigherVote(vote);
@@ -162,13 +170,13 @@ fn an_answer_says_up_to_where_the_logs_agree_and_whether_to_go_on() {
     );
 }
 
-/// What it was sent after that contradicts its log too.
+/// Later requests would conflict with the follower's log too.
 #[tokio::test(start_paused = true)]
-async fn after_a_conflict_no_more_answers_are_waited_for() {
-    let mut sender = Sender::to(|_, _| at_once(Ok(answer(AppendResponse::Conflict)))).await;
+async fn conflict_ends_stream() {
+    let mut sender = Sender::to(|_, _| immediate(Ok(encode_response(AppendResponse::Conflict)))).await;
     let client = sender.client(2).await;
     let requests = futures::stream::iter((5..9).map(|index| request(index, true)));
-    let answers: Vec<Answered> = Pipeline::new(&client, requests, APPEND_LIMIT).collect().await;
-    assert_eq!(answers.len(), 1, "{answers:?}");
-    assert!(matches!(&answers[0], Ok(Err(StreamAppendError::Conflict(at))) if *at == id(4)));
+    let results: Vec<PipelineResult> = Pipeline::new(&client, requests, APPEND_TIMEOUT).collect().await;
+    assert_eq!(results.len(), 1, "{results:?}");
+    assert!(matches!(&results[0], Ok(Err(StreamAppendError::Conflict(at))) if *at == id(4)));
 }

@@ -1,4 +1,4 @@
-//! Room on the disk, installations that take long, and states that are not taken.
+//! Tests of disk space admission, slow installations and rejected snapshots.
 
 use std::any::Any;
 use std::time::Duration;
@@ -7,17 +7,17 @@ use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Condvar;
 use proto::peer::{LogId, SnapshotMeta as WireMeta};
 use storage::memory::MemoryDisk;
-use storage::{Applied, Checkpoint, PointView};
+use storage::{AppliedPosition, Checkpoint, PointView};
 
-use super::super::tests::{Nothing, Process, eventually, propose};
+use super::super::tests::{Process, StubHandler, eventually, propose};
 use super::*;
-use crate::peer::tests::handed::{Hand, outside, pass_by};
+use crate::peer::tests::in_memory::{FakeClock, sleep_virtual, test_env};
 
 mod transfers;
 
 fn begin(meta: WireMeta, vote: &Vote, files: Vec<FileSize>) -> Bytes {
     convert::encode(&CheckpointBegin {
-        vote: Some(convert::vote_out(vote)),
+        vote: Some(convert::vote_to_proto(vote)),
         meta: Some(meta),
         files,
         elsewhere: None,
@@ -31,19 +31,23 @@ fn begin_of(size_bytes: u64) -> Bytes {
 fn begin_of_files(files: &[(&str, u64)]) -> Bytes {
     let meta = WireMeta {
         last_log_id: Some(LogId::default()),
-        membership: Some(convert::stored_membership_out(&Default::default())),
+        membership: Some(convert::stored_membership_to_proto(&Default::default())),
         snapshot_id: "a".into(),
     };
     let files = files.iter().map(|(name, size_bytes)| FileSize {
         name: (*name).into(),
         size_bytes: *size_bytes,
     });
-    begin(meta, &convert::vote_in(&Default::default()), files.collect())
+    begin(
+        meta,
+        &convert::vote_from_proto(&Default::default()),
+        files.collect(),
+    )
 }
 
 #[tokio::test]
-async fn sizes_that_no_number_holds_have_no_room() {
-    let receiving = Receiving::new(Env::production(), Arc::new(|| Ok(1000)));
+async fn overflowing_sizes_are_rejected() {
+    let receiving = SnapshotReceiver::new(Env::production(), Arc::new(|| Ok(1000)));
     let store = MemoryDisk::new()
         .stores()
         .open(PartitionId(1), ReplicaId(2))
@@ -57,13 +61,13 @@ async fn sizes_that_no_number_holds_have_no_room() {
 }
 
 #[tokio::test]
-async fn what_has_no_room_is_refused_and_what_is_left_lying_makes_room() {
-    let clock = Arc::new(Hand::default());
+async fn space_is_reserved_until_idle_transfer_expires() {
+    let clock = Arc::new(FakeClock::default());
     let env = Env {
         clock: clock.clone(),
         ..Env::production()
     };
-    let receiving = Arc::new(Receiving::new(env, Arc::new(|| Ok(1000))));
+    let receiving = Arc::new(SnapshotReceiver::new(env, Arc::new(|| Ok(1000))));
     let stores = MemoryDisk::new().stores();
     let at = |partition: u32| (PartitionId(partition), ReplicaId(2));
     let begin = |partition: u32, bytes: u64| {
@@ -81,54 +85,54 @@ async fn what_has_no_room_is_refused_and_what_is_left_lying_makes_room() {
         }
     };
     assert_eq!(begin(1, 1001).await, Err(tonic::Code::ResourceExhausted));
-    let first = begin(1, 600).await.expect("there is room");
+    let first = begin(1, 600).await.expect("accepted");
     assert_eq!(
         begin(2, 401).await,
         Err(tonic::Code::ResourceExhausted),
-        "it is promised"
+        "the space is reserved"
     );
-    begin(2, 400).await.expect("there is room for both");
-    *clock.0.lock() += TRANSFER_IDLE;
-    // It never ends; its first look is at once.
+    begin(2, 400).await.expect("both fit");
+    *clock.0.lock() += TRANSFER_IDLE_TIMEOUT;
+    // The sweep loops forever, but its first pass runs immediately.
     let _ = tokio::time::timeout(Duration::from_millis(50), sweep(Arc::downgrade(&receiving))).await;
     assert!(
         receiving.transfers.lock().is_empty(),
-        "nobody has carried them on"
+        "idle transfers are dropped"
     );
     let chunk = convert::encode(&CheckpointChunk {
         transfer_id: first,
         name: "STATE".into(),
         ..CheckpointChunk::default()
     });
-    let late = receiving.chunk(at(1), chunk).await.expect_err("it is gone");
+    let late = receiving.chunk(at(1), chunk).await.expect_err("expired");
     assert_eq!(late.code(), tonic::Code::Aborted);
-    begin(3, 1000).await.expect("there is room again");
+    begin(3, 1000).await.expect("the space was released");
 }
 
-/// Lets installations begin.
+/// Blocks installations until it is opened.
 #[derive(Default)]
 struct Gate {
     open: Mutex<bool>,
     opened: Condvar,
 }
 
-/// A store whose copies take long to be opened.
-struct Slow {
+/// A store whose incoming checkpoints block on a gate when they are finished.
+struct GatedStore {
     store: Arc<dyn PartitionStore>,
     gate: Arc<Gate>,
 }
 
-struct SlowIncoming {
-    incoming: Box<dyn Incoming>,
+struct GatedIncoming {
+    incoming: Box<dyn IncomingCheckpoint>,
     gate: Arc<Gate>,
 }
 
-impl Incoming for SlowIncoming {
+impl IncomingCheckpoint for GatedIncoming {
     fn write(&mut self, name: &str, offset: u64, data: &[u8]) -> io::Result<()> {
         self.incoming.write(name, offset, data)
     }
 
-    fn finish(&mut self) -> io::Result<Applied> {
+    fn finish(&mut self) -> io::Result<AppliedPosition> {
         self.gate
             .opened
             .wait_while(&mut self.gate.open.lock(), |open| !*open);
@@ -144,7 +148,7 @@ impl Incoming for SlowIncoming {
     }
 }
 
-impl PartitionStore for Slow {
+impl PartitionStore for GatedStore {
     fn latest(&self) -> Box<dyn machine::View + Send + '_> {
         self.store.latest()
     }
@@ -153,11 +157,11 @@ impl PartitionStore for Slow {
         self.store.point()
     }
 
-    fn commit(&self, changes: &[machine::Change], applied: &Applied) -> io::Result<()> {
+    fn commit(&self, changes: &[machine::Change], applied: &AppliedPosition) -> io::Result<()> {
         self.store.commit(changes, applied)
     }
 
-    fn applied(&self) -> io::Result<Option<Applied>> {
+    fn applied(&self) -> io::Result<Option<AppliedPosition>> {
         self.store.applied()
     }
 
@@ -169,12 +173,12 @@ impl PartitionStore for Slow {
         self.store.checkpoint()
     }
 
-    fn install(&self, incoming: Box<dyn Incoming>) -> io::Result<()> {
+    fn install(&self, incoming: Box<dyn IncomingCheckpoint>) -> io::Result<()> {
         self.store.install(incoming)
     }
 
-    fn receive(&self) -> io::Result<Box<dyn Incoming>> {
-        Ok(Box::new(SlowIncoming {
+    fn receive(&self) -> io::Result<Box<dyn IncomingCheckpoint>> {
+        Ok(Box::new(GatedIncoming {
             incoming: self.store.receive()?,
             gate: self.gate.clone(),
         }))
@@ -185,20 +189,22 @@ impl PartitionStore for Slow {
     }
 }
 
-/// The checkpoint of a group, sent to that group itself: it has everything already, and says so.
+/// Sends a group its own checkpoint. It already has that state and responds with its vote.
 #[test]
-fn an_installation_is_asked_for_until_it_is_over() {
+fn installation_is_polled_until_complete() {
     let process = Process::start(1, crate::Timing::default());
     let at = (PartitionId(0), ReplicaId(1));
-    let replica = process.on(process.node.found(at.0, at.1)).expect("founded");
-    eventually("it leads", || replica.is_leader());
+    let replica = process
+        .block_on(process.node.bootstrap(at.0, at.1))
+        .expect("bootstrapped");
+    eventually("it is leader", || replica.is_leader());
     assert!(propose(&process, 0));
     let raft = replica.group().raft.clone();
     let checkpoint = replica.store().checkpoint().expect("checkpoint");
-    let (log_id, membership) = convert::applied_in(&checkpoint.applied()).expect("applied");
+    let (log_id, membership) = convert::decode_applied(&checkpoint.applied()).expect("applied");
     let meta = WireMeta {
-        last_log_id: Some(convert::log_id_out(&log_id)),
-        membership: Some(convert::stored_membership_out(&membership)),
+        last_log_id: Some(convert::log_id_to_proto(&log_id)),
+        membership: Some(convert::stored_membership_to_proto(&membership)),
         snapshot_id: "a".into(),
     };
     let file = checkpoint.files().remove(0);
@@ -210,12 +216,12 @@ fn an_installation_is_asked_for_until_it_is_over() {
     };
     let begin = begin(meta, &vote, vec![size]);
     let gate = Arc::new(Gate::default());
-    let store = Arc::new(Slow {
+    let store = Arc::new(GatedStore {
         store: replica.store(),
         gate: gate.clone(),
     });
-    let receiving = Receiving::new(Env::production(), Arc::new(|| Ok(u64::MAX)));
-    process.on(async {
+    let receiving = SnapshotReceiver::new(Env::production(), Arc::new(|| Ok(u64::MAX)));
+    process.block_on(async {
         let begun = receiving
             .begin(at, store.clone(), begin.clone())
             .await
@@ -228,52 +234,58 @@ fn an_installation_is_asked_for_until_it_is_over() {
             hash: xxhash_rust::xxh3::xxh3_64(&data),
             data: data.clone(),
         };
-        receiving.chunk(at, convert::encode(&chunk)).await.expect("taken");
+        receiving
+            .chunk(at, convert::encode(&chunk))
+            .await
+            .expect("accepted");
         let end = convert::encode(&CheckpointEnd {
             transfer_id: begun.transfer_id,
         });
-        let ask = || async {
+        let poll_end = || async {
             let done = receiving
-                .end(at, raft.clone(), Arc::<Nothing>::default(), end.clone())
+                .end(at, raft.clone(), Arc::<StubHandler>::default(), end.clone())
                 .await
                 .expect("no failure");
             convert::decode::<CheckpointDone>("done", done).expect("decoded")
         };
-        assert_eq!(ask().await.vote, None, "it goes on");
-        // The connection breaks, and the transfer is taken up again: nothing is sent twice.
-        let again = receiving.begin(at, store.clone(), begin).await.expect("again");
-        let again: CheckpointBegun = convert::decode("begun", again).expect("decoded");
-        assert_eq!((again.transfer_id, again.received.len()), (begun.transfer_id, 1));
+        assert_eq!(poll_end().await.vote, None, "still installing");
+        // Resume as after a lost connection. No data has to be sent again.
+        let resumed = receiving.begin(at, store.clone(), begin).await.expect("resumed");
+        let resumed: CheckpointBegun = convert::decode("begun", resumed).expect("decoded");
+        assert_eq!(
+            (resumed.transfer_id, resumed.received.len()),
+            (begun.transfer_id, 1)
+        );
         *gate.open.lock() = true;
         gate.opened.notify_all();
-        let done = ask().await.vote.expect("it is over");
-        assert_eq!(convert::vote_in(&done), vote);
-        assert_eq!(ask().await.vote, Some(done), "asked once more, the same");
+        let done = poll_end().await.vote.expect("installed");
+        assert_eq!(convert::vote_from_proto(&done), vote);
+        assert_eq!(poll_end().await.vote, Some(done), "polling is idempotent");
     });
 }
 
-/// A state without records that ends at `index` of `term`.
+/// An empty checkpoint whose last applied entry has this term and index.
 fn state_at(term: u64, index: u64, like: &dyn PartitionStore) -> Arc<dyn Checkpoint> {
     let applied = like.applied().expect("readable").expect("some");
-    let (mut log_id, membership) = convert::applied_in(&applied).expect("decoded");
+    let (mut log_id, membership) = convert::decode_applied(&applied).expect("decoded");
     (log_id.leader_id.term, log_id.index) = (term, index);
     let store = MemoryDisk::new().stores().open(PartitionId(0), ReplicaId(1));
     let store = store.expect("opened");
     store
-        .commit(&[], &convert::applied_out(&log_id, &membership))
+        .commit(&[], &convert::encode_applied(&log_id, &membership))
         .expect("committed");
     store.checkpoint().expect("checkpoint")
 }
 
-/// Sends a whole state as a leader with that vote would; returns the vote of the receiver.
+/// Sends a checkpoint as a leader with this vote would. Returns the receiver's vote.
 async fn send(replica: &crate::Replica, vote: &Vote, checkpoint: &dyn Checkpoint) -> Result<Vote, Status> {
     let at = (PartitionId(0), ReplicaId(1));
     let raft = replica.group().raft.clone();
-    let receiving = Receiving::new(Env::production(), Arc::new(|| Ok(u64::MAX)));
-    let (log_id, membership) = convert::applied_in(&checkpoint.applied()).expect("applied");
+    let receiving = SnapshotReceiver::new(Env::production(), Arc::new(|| Ok(u64::MAX)));
+    let (log_id, membership) = convert::decode_applied(&checkpoint.applied()).expect("applied");
     let meta = WireMeta {
-        last_log_id: Some(convert::log_id_out(&log_id)),
-        membership: Some(convert::stored_membership_out(&membership)),
+        last_log_id: Some(convert::log_id_to_proto(&log_id)),
+        membership: Some(convert::stored_membership_to_proto(&membership)),
         snapshot_id: "a".into(),
     };
     let file = checkpoint.files().remove(0);
@@ -299,30 +311,30 @@ async fn send(replica: &crate::Replica, vote: &Vote, checkpoint: &dyn Checkpoint
     });
     loop {
         let done = receiving
-            .end(at, raft.clone(), Arc::<Nothing>::default(), end.clone())
+            .end(at, raft.clone(), Arc::<StubHandler>::default(), end.clone())
             .await?;
         let done: CheckpointDone = convert::decode("done", done)?;
         if let Some(vote) = done.vote {
-            return Ok(convert::vote_in(&vote));
+            return Ok(convert::vote_from_proto(&vote));
         }
     }
 }
 
-/// A group of one that has committed something.
+/// Starts a single-replica group and commits some entries.
 fn committed() -> (Process, crate::Replica) {
     let process = Process::start(1, crate::Timing::default());
-    let replica = process.on(process.node.found(PartitionId(0), ReplicaId(1)));
-    let replica = replica.expect("founded");
-    eventually("it leads", || replica.is_leader());
+    let replica = process.block_on(process.node.bootstrap(PartitionId(0), ReplicaId(1)));
+    let replica = replica.expect("bootstrapped");
+    eventually("it is leader", || replica.is_leader());
     for _ in 0..5 {
         assert!(propose(&process, 0));
     }
     (process, replica)
 }
 
-/// openraft 1892: what a state would take back, or what a leader sends that is none any more, is not installed.
+/// openraft 1892: a snapshot that would roll back the state, or that comes from a deposed leader, is ignored.
 #[test]
-fn a_state_that_is_older_or_of_a_deposed_leader_is_not_taken() {
+fn stale_or_deposed_leader_snapshot_is_ignored() {
     let (process, replica) = committed();
     let own = replica.group().raft.metrics().borrow_watched().vote;
     let (store, applied) = (replica.store(), replica.status().applied);
@@ -335,37 +347,37 @@ fn a_state_that_is_older_or_of_a_deposed_leader_is_not_taken() {
     ];
     for (vote, term, index) in cases {
         let checkpoint = state_at(term, index, &*store);
-        let answered = process.on(send(&replica, &vote, &*checkpoint));
-        assert_eq!(answered.expect("answered"), own, "the vote that stands");
+        let response = process.block_on(send(&replica, &vote, &*checkpoint));
+        assert_eq!(response.expect("a response"), own, "the vote is unchanged");
         assert_eq!(store.applied().expect("readable"), before);
     }
-    assert!(propose(&process, 0), "it goes on");
+    assert!(propose(&process, 0), "the group still works");
 }
 
-/// The same of a state that contradicts what is committed: no correct leader sends one. The replica's core panics, which ends
-/// the process, and its state stays as it is.
+/// No correct leader sends a snapshot that conflicts with committed entries. The Raft core panics, which ends
+/// the process in production, and the state is left unchanged.
 #[test]
-fn a_state_that_contradicts_what_is_committed_is_not_taken() {
+fn snapshot_conflicting_with_committed_log_is_not_installed() {
     let (process, replica) = committed();
     let (store, applied) = (replica.store(), replica.status().applied);
     let before = store.applied().expect("readable");
     let checkpoint = state_at(9, applied - 2, &*store);
-    let answered = process.on(send(&replica, &Vote::new_committed(9, 2), &*checkpoint));
-    assert!(answered.is_err(), "{answered:?}");
-    let core = process.on(replica.group().raft.with_raft_state(|_| ()));
-    assert!(core.is_err(), "it goes on");
+    let response = process.block_on(send(&replica, &Vote::new_committed(9, 2), &*checkpoint));
+    assert!(response.is_err(), "{response:?}");
+    let core = process.block_on(replica.group().raft.with_raft_state(|_| ()));
+    assert!(core.is_err(), "the core is still running");
     assert_eq!(store.applied().expect("readable"), before);
 }
 
-/// For its clients, at first.
-const HELD_BACK: Duration = Duration::from_secs(7);
+/// How long a fetch is throttled at its start.
+const THROTTLED_TIME: Duration = Duration::from_secs(7);
 
-/// A host that never gets done with what it brings. Counts what it has begun, and how long it held that back.
+/// A handler whose fetches never complete. It counts the fetches and their throttled time.
 #[derive(Default)]
-struct Hangs(AtomicU64, Mutex<Duration>);
+struct HangingFetcher(AtomicU64, Mutex<Duration>);
 
 #[async_trait::async_trait]
-impl RequestHandler for Hangs {
+impl RequestHandler for HangingFetcher {
     async fn handle(
         &self,
         from: types::NodeId,
@@ -374,7 +386,7 @@ impl RequestHandler for Hangs {
         body: Bytes,
         id: Bytes,
     ) -> Result<Bytes, Status> {
-        RequestHandler::handle(&Nothing::default(), from, kind, partition, body, id).await
+        RequestHandler::handle(&StubHandler::default(), from, kind, partition, body, id).await
     }
 
     async fn handle_stream(
@@ -385,77 +397,82 @@ impl RequestHandler for Hangs {
         body: Bytes,
         out: tokio::sync::mpsc::Sender<Bytes>,
     ) -> Result<(), Status> {
-        RequestHandler::handle_stream(&Nothing::default(), from, kind, partition, body, out).await
+        RequestHandler::handle_stream(&StubHandler::default(), from, kind, partition, body, out).await
     }
 
     async fn join(&self, request: proto::peer::JoinRequest) -> Result<proto::peer::JoinReply, Status> {
-        RequestHandler::join(&Nothing::default(), request).await
+        RequestHandler::join(&StubHandler::default(), request).await
     }
 
-    async fn fetch(&self, _: PartitionId, _: &str, _: Box<dyn Incoming>) -> io::Result<Box<dyn Incoming>> {
+    async fn fetch(
+        &self,
+        _: PartitionId,
+        _: &str,
+        _: Box<dyn IncomingCheckpoint>,
+    ) -> io::Result<Box<dyn IncomingCheckpoint>> {
         self.0.fetch_add(1, Ordering::Relaxed);
-        tokio::time::advance(HELD_BACK).await;
-        *self.1.lock() += HELD_BACK;
+        tokio::time::advance(THROTTLED_TIME).await;
+        *self.1.lock() += THROTTLED_TIME;
         std::future::pending().await
     }
 
-    fn given_way(&self) -> Duration {
+    fn throttled_time(&self) -> Duration {
         *self.1.lock()
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_does_not_come_from_elsewhere_is_not_waited_for_for_ever() {
+async fn fetch_times_out_or_is_cancelled() {
     let stores = MemoryDisk::new().stores();
     let store = stores.open(PartitionId(1), ReplicaId(2)).expect("opened");
-    let copy = FileSize {
+    let snapshot = FileSize {
         name: "copy".into(),
-        size_bytes: 10 * FETCH_BYTES_PER_SECOND,
+        size_bytes: 10 * MIN_FETCH_BYTES_PER_SECOND,
     };
-    for left in [false, true] {
-        let (waiting, given_up) = oneshot::channel();
-        let waiting = (!left).then_some(waiting);
+    for abandoned in [false, true] {
+        let (waiting, cancelled) = oneshot::channel();
+        let waiting = (!abandoned).then_some(waiting);
         let began = tokio::time::Instant::now();
         let incoming = store.receive().expect("received");
         let fetched = fetch(
-            &Hangs::default(),
+            &HangingFetcher::default(),
             PartitionId(1),
-            copy.clone(),
+            snapshot.clone(),
             incoming,
-            given_up,
+            cancelled,
         )
         .await;
-        let refused = fetched.err().expect("it never came");
-        assert_eq!(refused.code(), tonic::Code::Aborted);
-        let patience = if left {
+        let status = fetched.err().expect("the fetch fails");
+        assert_eq!(status.code(), tonic::Code::Aborted);
+        let expected = if abandoned {
             Duration::ZERO
         } else {
-            FETCH_LIMIT + Duration::from_secs(10) + HELD_BACK
+            FETCH_BASE_TIMEOUT + Duration::from_secs(10) + THROTTLED_TIME
         };
-        let took = began.elapsed();
+        let elapsed = began.elapsed();
         assert!(
-            took >= patience && took < patience + Duration::from_secs(1),
-            "{took:?}"
+            elapsed >= expected && elapsed < expected + Duration::from_secs(1),
+            "{elapsed:?}"
         );
         drop(waiting);
     }
 }
 
-/// The files are the same, whoever leads: only the end is reported to another.
+/// A repository snapshot is the same under any leader. Only the recipient of the result changes.
 #[test]
-fn a_new_leader_takes_up_what_the_replica_is_bringing() {
+fn new_leader_resumes_running_fetch() {
     let (process, replica) = committed();
     let (at, raft) = ((PartitionId(0), ReplicaId(1)), replica.group().raft.clone());
-    let receiving = Receiving::new(Env::production(), Arc::new(|| Ok(u64::MAX)));
-    let host = Arc::new(Hangs::default());
-    let ask = async |term: u64, name: &str| {
+    let receiving = SnapshotReceiver::new(Env::production(), Arc::new(|| Ok(u64::MAX)));
+    let handler = Arc::new(HangingFetcher::default());
+    let poll_end = async |term: u64, name: &str| {
         let meta = WireMeta {
             last_log_id: Some(LogId::default()),
-            membership: Some(convert::stored_membership_out(&Default::default())),
+            membership: Some(convert::stored_membership_to_proto(&Default::default())),
             snapshot_id: format!("{term}"),
         };
         let begin = convert::encode(&CheckpointBegin {
-            vote: Some(convert::vote_out(&Vote::new_committed(term, 2))),
+            vote: Some(convert::vote_to_proto(&Vote::new_committed(term, 2))),
             meta: Some(meta),
             files: Vec::new(),
             elsewhere: Some(FileSize {
@@ -468,22 +485,22 @@ fn a_new_leader_takes_up_what_the_replica_is_bringing() {
         let end = convert::encode(&CheckpointEnd {
             transfer_id: begun.transfer_id,
         });
-        let done = receiving.end(at, raft.clone(), host.clone(), end).await;
+        let done = receiving.end(at, raft.clone(), handler.clone(), end).await;
         let done: CheckpointDone = convert::decode("done", done.expect("no failure")).expect("decoded");
-        assert_eq!(done.vote, None, "it goes on");
+        assert_eq!(done.vote, None, "still fetching");
         let vote = *receiving.transfers.lock()[&at].vote.lock();
-        (vote.leader_id.term, host.0.load(Ordering::Relaxed))
+        (vote.leader_id.term, handler.0.load(Ordering::Relaxed))
     };
-    process.on(async {
-        assert_eq!(ask(5, "copy").await, (5, 1));
-        assert_eq!(ask(6, "copy").await, (6, 1), "the same");
-        assert_eq!(ask(7, "newer").await, (7, 2));
+    process.block_on(async {
+        assert_eq!(poll_end(5, "copy").await, (5, 1));
+        assert_eq!(poll_end(6, "copy").await, (6, 1), "the fetch is reused");
+        assert_eq!(poll_end(7, "newer").await, (7, 2));
     });
 }
 
 #[test]
-fn a_sender_is_told_what_kind_of_failure_the_disk_had() {
-    let code = |kind: io::ErrorKind| disk(io::Error::from(kind)).code();
+fn disk_errors_map_to_status_codes() {
+    let code = |kind: io::ErrorKind| disk_status(io::Error::from(kind)).code();
     assert_eq!(code(io::ErrorKind::StorageFull), tonic::Code::ResourceExhausted);
     assert_eq!(code(io::ErrorKind::InvalidData), tonic::Code::DataLoss);
     assert_eq!(code(io::ErrorKind::PermissionDenied), tonic::Code::Internal);

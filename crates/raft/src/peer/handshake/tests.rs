@@ -1,9 +1,9 @@
-//! Each rule refuses what it should, by name, and nothing else.
+//! Tests that each handshake rule rejects exactly the hellos it should, with the right reason.
 
 use super::*;
 
-fn mine() -> Mine {
-    Mine {
+fn local_identity() -> LocalIdentity {
+    LocalIdentity {
         cluster: ClusterId(7),
         node: NodeId(1),
         incarnation: Incarnation(11),
@@ -15,65 +15,69 @@ fn mine() -> Mine {
     }
 }
 
-fn theirs() -> Hello {
-    let them = Mine {
+fn peer_hello() -> Hello {
+    let identity = LocalIdentity {
         node: NodeId(2),
         incarnation: Incarnation(22),
         boot: BootId(202),
         boots: 5,
-        ..mine()
+        ..local_identity()
     };
-    them.hello(Lane::Control, NodeId(1))
+    identity.hello(Lane::Control, NodeId(1))
 }
 
-fn check(change: impl FnOnce(&mut Hello), known: Known<'_>, seen: Seen) -> Result<(), Refusal> {
-    let mut hello = theirs();
+fn check(change: impl FnOnce(&mut Hello), entry: MapEntry<'_>, last: LastAccepted) -> Result<(), Refusal> {
+    let mut hello = peer_hello();
     change(&mut hello);
-    check_cluster(&hello, &mine(), false)?;
-    check_node(&hello, known, &seen)
+    check_cluster(&hello, &local_identity(), false)?;
+    check_node(&hello, entry, &last)
 }
 
-const MEMBER: Known<'_> = Known::Member(Incarnation(22), "127.0.0.1:1");
+const MEMBER: MapEntry<'_> = MapEntry::Member(Incarnation(22), "127.0.0.1:1");
 
-fn refused(change: impl FnOnce(&mut Hello), known: Known<'_>, seen: Seen) -> (RefusalKind, String) {
-    let refusal = check(change, known, seen).expect_err("must be refused");
-    // The refused side reads the same from the wire.
+fn refused(
+    change: impl FnOnce(&mut Hello),
+    entry: MapEntry<'_>,
+    last: LastAccepted,
+) -> (RefusalKind, String) {
+    let refusal = check(change, entry, last).expect_err("must be refused");
+    // The rejection round-trips through its gRPC status.
     assert_eq!(Refusal::from_status(&refusal.status()), Some(refusal.clone()));
     (refusal.kind, refusal.text)
 }
 
 #[test]
-fn lets_members_in() {
-    assert_eq!(check(|_| {}, MEMBER, Seen::default()), Ok(()));
+fn accepts_members() {
+    assert_eq!(check(|_| {}, MEMBER, LastAccepted::default()), Ok(()));
     assert_eq!(
         check(
             |_| {},
-            Known::Member(Incarnation(0), "127.0.0.1:1"),
-            Seen::default()
+            MapEntry::Member(Incarnation(0), "127.0.0.1:1"),
+            LastAccepted::default()
         ),
         Ok(())
     );
-    let same = Seen {
+    let same = LastAccepted {
         boot: BootId(202),
         boots: 5,
-        listed: 0,
+        min_boots: 0,
         address: String::new(),
         live: true,
     };
     assert_eq!(check(|_| {}, MEMBER, same), Ok(()));
-    let before = Seen {
+    let before = LastAccepted {
         boot: BootId(201),
         boots: 4,
-        listed: 0,
+        min_boots: 0,
         address: String::new(),
         live: false,
     };
     assert_eq!(check(|_| {}, MEMBER, before), Ok(()));
-    let listed = Seen {
-        listed: 5,
-        ..Seen::default()
+    let listed = LastAccepted {
+        min_boots: 5,
+        ..LastAccepted::default()
     };
-    assert_eq!(check(|_| {}, MEMBER, listed.clone()), Ok(()), "as the map has it");
+    assert_eq!(check(|_| {}, MEMBER, listed.clone()), Ok(()), "matches the map");
     assert_eq!(
         check(|hello| hello.boots = 0, MEMBER, listed),
         Ok(()),
@@ -82,9 +86,15 @@ fn lets_members_in() {
 }
 
 #[test]
-fn refuses_by_name() {
-    let none = Seen::default;
-    type Case = (fn(&mut Hello), Known<'static>, Seen, RefusalKind, &'static str);
+fn rejection_names_failed_rule() {
+    let none = LastAccepted::default;
+    type Case = (
+        fn(&mut Hello),
+        MapEntry<'static>,
+        LastAccepted,
+        RefusalKind,
+        &'static str,
+    );
     let cases: Vec<Case> = vec![
         (
             |hello| hello.format = 9,
@@ -123,14 +133,14 @@ fn refuses_by_name() {
         ),
         (
             |_| {},
-            Known::No,
+            MapEntry::Absent,
             none(),
             RefusalKind::UnknownNode,
             "unknown node id",
         ),
         (
             |_| {},
-            Known::Removed,
+            MapEntry::Removed,
             none(),
             RefusalKind::Removed,
             "removed node",
@@ -155,10 +165,10 @@ fn refuses_by_name() {
         (
             |hello| hello.boots = 4,
             MEMBER,
-            Seen {
+            LastAccepted {
                 boot: BootId(1),
                 boots: 5,
-                listed: 0,
+                min_boots: 0,
                 address: "a:1".into(),
                 live: true,
             },
@@ -168,17 +178,20 @@ fn refuses_by_name() {
         (
             |_| {},
             MEMBER,
-            Seen { listed: 6, ..none() },
+            LastAccepted {
+                min_boots: 6,
+                ..none()
+            },
             RefusalKind::OlderCopy,
-            "it was started 5 times, 6 were seen",
+            "it was started 5 times, expected at least 6",
         ),
         (
             |_| {},
             MEMBER,
-            Seen {
+            LastAccepted {
                 boot: BootId(1),
                 boots: 4,
-                listed: 0,
+                min_boots: 0,
                 address: "a:1".into(),
                 live: true,
             },
@@ -188,10 +201,10 @@ fn refuses_by_name() {
         (
             |_| {},
             MEMBER,
-            Seen {
+            LastAccepted {
                 boot: BootId(1),
                 boots: 5,
-                listed: 0,
+                min_boots: 0,
                 address: "a:1".into(),
                 live: false,
             },
@@ -199,10 +212,10 @@ fn refuses_by_name() {
             "copied directory",
         ),
     ];
-    for (change, known, seen, kind, text) in cases {
-        let (was, said) = refused(change, known, seen);
-        assert_eq!(was, kind, "{said}");
-        assert!(said.contains(text), "{said}");
+    for (change, entry, last, kind, text) in cases {
+        let (actual, message) = refused(change, entry, last);
+        assert_eq!(actual, kind, "{message}");
+        assert!(message.contains(text), "{message}");
     }
 }
 

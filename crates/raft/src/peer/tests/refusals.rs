@@ -1,74 +1,75 @@
-//! Who is not let in, and how both sides learn of it.
+//! Tests of handshake rejections and how both sides report them.
 
 use super::*;
 
-/// Starts node 2 as `them`, lets it meet node 1 and returns what node 1 kept of the refusals.
-fn refused(them: Mine, dial_as: u64, removed: Vec<u64>) -> (String, Option<String>) {
-    let (one, two) = (Process::fresh(1), Process::start(them, "127.0.0.1:0"));
+/// Connects a process with identity `identity` to node 1. Returns node 1's rejection message and the fatal
+/// error of the rejected process, if any.
+fn refused(identity: LocalIdentity, dial_as: u64, removed: Vec<u64>) -> (String, Option<String>) {
+    let (one, two) = (Process::fresh(1), Process::start(identity, "127.0.0.1:0"));
     let members = vec![known(2, 22, "127.0.0.1:1")];
     let members = if removed.is_empty() { members } else { Vec::new() };
-    one.on(async {
+    one.block_on(async {
         one.peers
             .set_peers(members, removed.into_iter().map(NodeId).collect())
     });
     let address = one.address.clone();
-    two.on(async { two.peers.set_peers(vec![known(dial_as, 0, &address)], Vec::new()) });
+    two.block_on(async { two.peers.set_peers(vec![known(dial_as, 0, &address)], Vec::new()) });
     eventually("the refusal is known on both sides", || {
         one.peers.stats().refusals > 0 && two.peers.stats().refused_by_others > 0
     });
-    let here = one
+    let local = one
         .peers
         .stats()
         .last_refusals
         .first()
         .map(|(_, text)| text.clone())
         .unwrap_or_default();
-    let there = two
+    let remote = two
         .peers
         .stats()
         .last_refusals
         .first()
         .map(|(_, text)| text.clone())
         .unwrap_or_default();
-    let sentence = here
+    let reason = local
         .split_once(": ")
         .and_then(|(_, rest)| rest.split_once(": "))
         .map(|(_, text)| text);
-    assert!(there.contains(sentence.expect("a sentence")), "{here} | {there}");
+    assert!(remote.contains(reason.expect("a reason")), "{local} | {remote}");
     let fatal = two.peers.fatal_refusal().borrow().clone();
-    (here, fatal)
+    (local, fatal)
 }
 
 #[test]
 fn refusals_name_the_rule_on_both_sides() {
-    let cases: Vec<(Mine, u64, Vec<u64>, &str, bool)> = vec![
+    let cases: Vec<(LocalIdentity, u64, Vec<u64>, &str, bool)> = vec![
         (
-            Mine {
+            LocalIdentity {
                 cluster: ClusterId(8),
-                ..mine(2, 1)
+                ..local_identity(2, 1)
             },
             1,
             vec![],
             "foreign cluster id",
             true,
         ),
-        (mine(2, 1), 5, vec![], "wrong node", false),
-        (mine(3, 1), 1, vec![], "unknown node id", false),
+        (local_identity(2, 1), 5, vec![], "wrong node", false),
+        (local_identity(3, 1), 1, vec![], "unknown node id", false),
         (
-            Mine {
+            LocalIdentity {
                 incarnation: Incarnation(99),
-                ..mine(2, 1)
+                ..local_identity(2, 1)
             },
             1,
             vec![],
             "another incarnation, at 127.0.0.1:1: it is reused by",
             true,
         ),
-        (mine(2, 1), 1, vec![2], "removed node", true),
+        (local_identity(2, 1), 1, vec![2], "removed node", true),
         (
-            Mine {
+            LocalIdentity {
                 version: ClusterVersion(0),
-                ..mine(2, 1)
+                ..local_identity(2, 1)
             },
             1,
             vec![],
@@ -76,9 +77,9 @@ fn refusals_name_the_rule_on_both_sides() {
             true,
         ),
     ];
-    for (them, dial_as, removed, text, stops) in cases {
-        let (said, fatal) = refused(them, dial_as, removed);
-        assert!(said.contains(text), "{said}");
+    for (identity, dial_as, removed, text, stops) in cases {
+        let (message, fatal) = refused(identity, dial_as, removed);
+        assert!(message.contains(text), "{message}");
         assert_eq!(fatal.is_some(), stops, "{text}: {fatal:?}");
         if let Some(fatal) = fatal {
             assert!(fatal.contains(text), "{fatal}");
@@ -86,37 +87,47 @@ fn refusals_name_the_rule_on_both_sides() {
     }
 }
 
-/// Nobody has seen the newer one: the peers have restarted since. The map has its count.
+/// The peers have restarted and never saw the newer boot, but the cluster map has its count.
 #[test]
-fn an_older_copy_is_refused_by_what_the_map_says() {
-    let (one, two) = (Process::fresh(1), Process::start(mine(2, 5), "127.0.0.1:0"));
+fn older_copy_is_rejected_by_boot_count_in_map() {
+    let (one, two) = (
+        Process::fresh(1),
+        Process::start(local_identity(2, 5), "127.0.0.1:0"),
+    );
     let listed = KnownPeer {
         boots: 6,
         ..known(2, 22, &two.address)
     };
-    one.on(async { one.peers.set_peers(vec![listed], Vec::new()) });
-    two.knows(&[(1, &one.address)]);
+    one.block_on(async { one.peers.set_peers(vec![listed], Vec::new()) });
+    two.set_peers(&[(1, &one.address)]);
     let mut fatal = two.peers.fatal_refusal();
-    let told = two.on(async {
-        let told = tokio::time::timeout(LIMIT, fatal.wait_for(Option::is_some)).await;
-        told.expect("in time").expect("alive").clone().unwrap_or_default()
+    let message = two.block_on(async {
+        let message = tokio::time::timeout(TIMEOUT, fatal.wait_for(Option::is_some)).await;
+        message
+            .expect("in time")
+            .expect("alive")
+            .clone()
+            .unwrap_or_default()
     });
-    assert!(told.contains("older copy of the data directory"), "{told}");
+    assert!(message.contains("older copy of the data directory"), "{message}");
 }
 
 #[test]
-fn an_older_copy_is_refused_and_stops() {
-    let (one, mut two) = (Process::fresh(1), Process::start(mine(2, 5), "127.0.0.1:0"));
-    one.knows(&[(2, &two.address)]);
-    two.knows(&[(1, &one.address)]);
+fn older_copy_gets_fatal_rejection() {
+    let (one, mut two) = (
+        Process::fresh(1),
+        Process::start(local_identity(2, 5), "127.0.0.1:0"),
+    );
+    one.set_peers(&[(2, &two.address)]);
+    two.set_peers(&[(1, &one.address)]);
     eventually("the newer one is connected", || {
         two.peers.is_connected(NodeId(1)) && one.peers.is_connected(NodeId(2))
     });
     two.kill();
-    eventually("it is gone", || !one.peers.is_connected(NodeId(2)));
-    let copy = Process::start(mine(2, 4), "127.0.0.1:0");
-    copy.knows(&[(1, &one.address)]);
-    eventually("the copy is told to stop", || {
+    eventually("it is disconnected", || !one.peers.is_connected(NodeId(2)));
+    let copy = Process::start(local_identity(2, 4), "127.0.0.1:0");
+    copy.set_peers(&[(1, &one.address)]);
+    eventually("the copy gets a fatal rejection", || {
         copy.peers.fatal_refusal().borrow().is_some()
     });
     let fatal = copy.peers.fatal_refusal().borrow().clone().unwrap_or_default();
@@ -124,11 +135,11 @@ fn an_older_copy_is_refused_and_stops() {
 }
 
 #[test]
-fn a_second_live_process_of_a_node_is_refused_and_stops() {
+fn duplicate_process_gets_fatal_rejection() {
     let (one, two) = pair();
-    let second = Process::start(mine(2, 2), "127.0.0.1:0");
-    second.knows(&[(1, &one.address)]);
-    eventually("the second is told to stop", || {
+    let second = Process::start(local_identity(2, 2), "127.0.0.1:0");
+    second.set_peers(&[(1, &one.address)]);
+    eventually("the second process gets a fatal rejection", || {
         second.peers.fatal_refusal().borrow().is_some()
     });
     let fatal = second.peers.fatal_refusal().borrow().clone().unwrap_or_default();
@@ -137,7 +148,7 @@ fn a_second_live_process_of_a_node_is_refused_and_stops() {
         two.address
     );
     assert!(fatal.contains(&text), "{fatal}");
-    assert!(two.peers.is_connected(NodeId(1)), "the first goes on");
+    assert!(two.peers.is_connected(NodeId(1)), "the first is unaffected");
     assert!(one.peers.is_connected(NodeId(2)));
     assert!(two.peers.fatal_refusal().borrow().is_none());
 }

@@ -1,4 +1,4 @@
-//! What goes together in one entry, and in which order.
+//! Tests of batch contents and ordering.
 
 use futures::FutureExt;
 use machine::Command;
@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 
 use super::*;
 
-/// A command that is known by its number: below 0 it is a renewal, else a put.
+/// Builds a command identified by `number`: a lease renewal if it is negative, otherwise a put.
 fn numbered(number: i64, size_bytes: usize) -> Proposal {
     let body = if number < 0 {
         Body::LeaseKeepAlive(LeaseId { id: number })
@@ -23,7 +23,7 @@ fn numbered(number: i64, size_bytes: usize) -> Proposal {
             ..Command::default()
         },
         size_bytes,
-        answer: oneshot::channel().0,
+        responder: oneshot::channel().0,
     }
 }
 
@@ -35,8 +35,8 @@ fn number(proposal: &Proposal) -> i64 {
     }
 }
 
-/// What goes together in each entry, until nothing waits.
-fn entries(queued: &mut Queued) -> Vec<Vec<i64>> {
+/// Drains the queue and returns the command numbers of each batch.
+fn entries(queued: &mut ProposalReceiver) -> Vec<Vec<i64>> {
     let (mut entries, mut rest) = (Vec::new(), None);
     while let Some(first) = rest.take().or_else(|| queued.next().now_or_never().flatten()) {
         let (batch, left) = queued.collect(first);
@@ -47,12 +47,12 @@ fn entries(queued: &mut Queued) -> Vec<Vec<i64>> {
 }
 
 #[test]
-fn renewals_go_before_a_full_queue_of_puts_and_keep_none_out() {
+fn renewals_have_priority_without_starving_puts() {
     let (queue, mut queued) = queue();
     let puts: Vec<i64> = (0..PARTITION_QUEUE as i64).collect();
     let renewals: Vec<i64> = (1..=PARTITION_QUEUE as i64).map(|n| -n).collect();
     for number in puts.iter().chain(&renewals) {
-        queue.push(numbered(*number, 1)).expect("there is room");
+        queue.push(numbered(*number, 1)).expect("accepted");
     }
     assert_eq!(queue.depth(), 2 * PARTITION_QUEUE);
     for more in [0, -1] {
@@ -60,51 +60,60 @@ fn renewals_go_before_a_full_queue_of_puts_and_keep_none_out() {
     }
     let entries = entries(&mut queued);
     for (at, entry) in entries.iter().enumerate() {
-        let half = at * OTHERS_KEPT..(at + 1) * OTHERS_KEPT;
+        let half = at * RESERVED_NORMAL_SLOTS..(at + 1) * RESERVED_NORMAL_SLOTS;
         assert_eq!(*entry, [&renewals[half.clone()], &puts[half]].concat());
     }
-    assert_eq!((entries.len(), queue.depth()), (PARTITION_QUEUE / OTHERS_KEPT, 0));
+    assert_eq!(
+        (entries.len(), queue.depth()),
+        (PARTITION_QUEUE / RESERVED_NORMAL_SLOTS, 0)
+    );
 }
 
 #[test]
-fn renewals_take_the_places_that_no_put_wants() {
+fn renewals_fill_unused_reserved_slots() {
     let (queue, mut queued) = queue();
     let renewals: Vec<i64> = (1..=BATCH_COMMANDS as i64).map(|n| -n).collect();
     for number in [1].iter().chain(&renewals) {
-        queue.push(numbered(*number, 1)).expect("there is room");
+        queue.push(numbered(*number, 1)).expect("accepted");
     }
-    let (last, before) = renewals.split_last().expect("there are some");
+    let (last, before) = renewals.split_last().expect("not empty");
     assert_eq!(entries(&mut queued), [[before, &[1]].concat(), vec![*last]]);
 }
 
 #[test]
-fn what_does_not_fit_any_more_begins_the_next_entry() {
+fn overflowing_command_starts_next_batch() {
     let (queue, mut queued) = queue();
     for (number, size_bytes) in [(1, 1), (2, BATCH_BYTES), (3, 1), (-1, 1)] {
-        queue.push(numbered(number, size_bytes)).expect("there is room");
+        queue.push(numbered(number, size_bytes)).expect("accepted");
     }
     assert_eq!(entries(&mut queued), [vec![-1, 1], vec![2], vec![3]]);
 }
 
 #[test]
-fn an_entry_is_filled_to_the_last_byte() {
+fn batch_fills_to_exact_byte_limit() {
     let (queue, mut queued) = queue();
     for (number, size_bytes) in [(1, 1), (2, 1), (3, BATCH_BYTES - 2), (4, 1)] {
-        queue.push(numbered(number, size_bytes)).expect("there is room");
+        queue.push(numbered(number, size_bytes)).expect("accepted");
     }
     assert_eq!(entries(&mut queued), [vec![1, 2, 3], vec![4]]);
 }
 
 #[test]
-fn both_lanes_end_together_and_give_up_what_they_hold() {
+fn closed_queue_rejects_pushes_and_drains() {
     let (queue, mut queued) = queue();
     for held in [1, -1] {
-        queue.push(numbered(held, 1)).expect("there is room");
+        queue.push(numbered(held, 1)).expect("accepted");
     }
     queued.close();
     for late in [2, -2] {
         assert_eq!(queue.push(numbered(late, 1)), Err(ProposeError::Stopped));
     }
     assert_eq!(entries(&mut queued), [[-1, 1]]);
-    assert!(queued.next().now_or_never().expect("it has ended").is_none());
+    assert!(
+        queued
+            .next()
+            .now_or_never()
+            .expect("the queue is closed")
+            .is_none()
+    );
 }

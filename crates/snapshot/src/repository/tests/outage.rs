@@ -1,5 +1,4 @@
-//! A store that goes away in the middle of a snapshot, loses an answer, or is full: what is asked again, for how long, and
-//! what the next attempt finds.
+//! Tests for retries and resumed uploads when the store has an outage, loses a response or is full.
 
 use std::fmt;
 use std::io;
@@ -16,17 +15,17 @@ use types::PartitionId;
 
 use super::*;
 use crate::scheduler::Scheduler;
-use crate::testing::{publish, upload, whole};
+use crate::testing::{assert_references_intact, publish, upload};
 use crate::upload::Upload;
 
-/// What is wrong from when on.
+/// The failures to inject.
 #[derive(Default)]
 struct Faults {
-    /// So many requests go through; then none does until a time.
-    gone: Option<(u64, Instant)>,
-    /// So many objects are created without anybody being told.
-    untold: u64,
-    /// Nothing can be written.
+    /// After this many more requests, all requests fail until the given time.
+    outage: Option<(u64, Instant)>,
+    /// Number of creates that succeed but whose response is lost.
+    lost_responses: u64,
+    /// Whether all writes fail for lack of space.
     full: bool,
 }
 
@@ -44,9 +43,9 @@ fn failure(kind: io::ErrorKind) -> StoreError {
 }
 
 impl Faulty {
-    fn reach(&self) -> StoreResult<()> {
+    fn check_reachable(&self) -> StoreResult<()> {
         let mut faults = self.faults.lock();
-        match &mut faults.gone {
+        match &mut faults.outage {
             Some((0, until)) if Instant::now() < *until => Err(failure(io::ErrorKind::ConnectionRefused)),
             Some((0, _)) | None => Ok(()),
             Some((left, _)) => {
@@ -56,8 +55,8 @@ impl Faulty {
         }
     }
 
-    fn goes_away(&self, after: u64, outage: Duration) {
-        self.faults.lock().gone = Some((after, Instant::now() + outage));
+    fn schedule_outage(&self, after: u64, outage: Duration) {
+        self.faults.lock().outage = Some((after, Instant::now() + outage));
     }
 }
 
@@ -81,15 +80,15 @@ impl ObjectStore for Faulty {
         payload: PutPayload,
         options: PutOptions,
     ) -> StoreResult<PutResult> {
-        self.reach()?;
+        self.check_reachable()?;
         if self.faults.lock().full {
             return Err(failure(io::ErrorKind::StorageFull));
         }
         let creates = options.mode == PutMode::Create;
         let done = self.inner.put_opts(path, payload, options).await?;
         let mut faults = self.faults.lock();
-        if creates && faults.untold > 0 {
-            faults.untold -= 1;
+        if creates && faults.lost_responses > 0 {
+            faults.lost_responses -= 1;
             return Err(failure(io::ErrorKind::ConnectionReset));
         }
         Ok(done)
@@ -100,12 +99,12 @@ impl ObjectStore for Faulty {
         path: &Path,
         options: PutMultipartOptions,
     ) -> StoreResult<Box<dyn MultipartUpload>> {
-        self.reach()?;
+        self.check_reachable()?;
         self.inner.put_multipart_opts(path, options).await
     }
 
     async fn get_opts(&self, path: &Path, options: GetOptions) -> StoreResult<GetResult> {
-        self.reach()?;
+        self.check_reachable()?;
         self.inner.get_opts(path, options).await
     }
 
@@ -113,26 +112,26 @@ impl ObjectStore for Faulty {
         &self,
         paths: BoxStream<'static, StoreResult<Path>>,
     ) -> BoxStream<'static, StoreResult<Path>> {
-        match self.reach() {
+        match self.check_reachable() {
             Ok(()) => self.inner.delete_stream(paths),
             Err(error) => stream::iter([Err(error)]).boxed(),
         }
     }
 
-    fn list(&self, folder: Option<&Path>) -> BoxStream<'static, StoreResult<ObjectMeta>> {
-        match self.reach() {
-            Ok(()) => self.inner.list(folder),
+    fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, StoreResult<ObjectMeta>> {
+        match self.check_reachable() {
+            Ok(()) => self.inner.list(prefix),
             Err(error) => stream::iter([Err(error)]).boxed(),
         }
     }
 
-    async fn list_with_delimiter(&self, folder: Option<&Path>) -> StoreResult<ListResult> {
-        self.reach()?;
-        self.inner.list_with_delimiter(folder).await
+    async fn list_with_delimiter(&self, prefix: Option<&Path>) -> StoreResult<ListResult> {
+        self.check_reachable()?;
+        self.inner.list_with_delimiter(prefix).await
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> StoreResult<()> {
-        self.reach()?;
+        self.check_reachable()?;
         self.inner.copy_opts(from, to, options).await
     }
 }
@@ -142,13 +141,13 @@ const FILE_BYTES: usize = 1000;
 fn config() -> Config {
     Config {
         inline_bytes: 0,
-        side_by_side: 1,
+        concurrency: 1,
         ..Config::default()
     }
 }
 
-/// A repository over the store, and a snapshot of ten files for it.
-fn beginning(store: &Faulty) -> (Repository, Upload) {
+/// Returns a repository on `store` and an upload of ten files.
+fn setup(store: &Faulty) -> (Repository, Upload) {
     let names: Vec<String> = (0..10).map(|n| format!("{n:06}.sst")).collect();
     let content = |n: usize| Bytes::from(vec![n as u8; FILE_BYTES]);
     let files: Vec<(&str, Bytes)> = names
@@ -156,68 +155,74 @@ fn beginning(store: &Faulty) -> (Repository, Upload) {
         .enumerate()
         .map(|(n, name)| (name.as_str(), content(n)))
         .collect();
-    let repository = Repository::over(Arc::new(store.clone()), &config(), CLUSTER, &env(1));
+    let repository = Repository::with_store(Arc::new(store.clone()), &config(), CLUSTER, &env(1));
     (repository, upload(1, 5, &files))
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_outage_within_the_budget_only_delays() {
+async fn outage_within_retry_budget_only_delays_upload() {
     let store = Faulty::default();
-    let (repository, snapshot) = beginning(&store);
+    let (repository, snapshot) = setup(&store);
     let outage = Duration::from_secs(60);
-    store.goes_away(6, outage);
-    let began = Instant::now();
+    store.schedule_outage(6, outage);
+    let start = Instant::now();
     let done = publish(&repository, &snapshot, &Scheduler::new(&config(), 0)).await;
-    assert_eq!(done.expect("it passes").sent_bytes, 10 * FILE_BYTES as u64);
-    let late = began.elapsed() - outage;
-    assert!(
-        late <= Duration::from_millis(config().retry_most_ms),
-        "ended {late:?} after it"
+    assert_eq!(
+        done.expect("the outage ends in time").sent_bytes,
+        10 * FILE_BYTES as u64
     );
-    whole(&*store.inner).await;
+    let late = start.elapsed() - outage;
+    assert!(
+        late <= Duration::from_millis(config().retry_max_ms),
+        "finished {late:?} after the outage"
+    );
+    assert_references_intact(&*store.inner).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_longer_outage_ends_the_attempt_and_the_next_sends_the_rest() {
+async fn longer_outage_fails_attempt_and_next_attempt_resumes() {
     let store = Faulty::default();
-    let (repository, snapshot) = beginning(&store);
+    let (repository, snapshot) = setup(&store);
     let scheduler = Scheduler::new(&config(), 0);
-    store.goes_away(6, Duration::from_secs(3600));
-    let began = Instant::now();
+    store.schedule_outage(6, Duration::from_secs(3600));
+    let start = Instant::now();
     let failed = publish(&repository, &snapshot, &scheduler).await;
-    assert_eq!(failed.expect_err("it is gone").cause, Cause::Unavailable);
-    assert!(began.elapsed() <= Duration::from_millis(config().retry_budget_ms));
+    assert_eq!(
+        failed.expect_err("the outage outlasts the budget").cause,
+        Cause::Unavailable
+    );
+    assert!(start.elapsed() <= Duration::from_millis(config().retry_budget_ms));
     assert!(repository.counts().failures["unavailable"] > 10);
-    store.faults.lock().gone = None;
+    store.faults.lock().outage = None;
     let done = publish(&repository, &snapshot, &scheduler).await;
-    let done = done.expect("it is back");
+    let done = done.expect("the store is back");
     assert!(done.reused_bytes > 0, "{done:?}");
     assert_eq!(done.sent_bytes + done.reused_bytes, 10 * FILE_BYTES as u64);
-    whole(&*store.inner).await;
+    assert_references_intact(&*store.inner).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_was_created_untold_is_there_once() {
+async fn create_with_lost_response_is_idempotent() {
     let store = Faulty::default();
-    let (repository, snapshot) = beginning(&store);
-    store.faults.lock().untold = 1;
+    let (repository, snapshot) = setup(&store);
+    store.faults.lock().lost_responses = 1;
     let done = publish(&repository, &snapshot, &Scheduler::new(&config(), 0)).await;
-    let done = done.expect("it is there");
+    let done = done.expect("published");
     assert_eq!(repository.counts().retries, 1);
-    let there = repository.snapshot_ids(PartitionId(1)).await.expect("listed");
-    assert_eq!(there, [done.id]);
+    let ids = repository.snapshot_ids(PartitionId(1)).await.expect("listed");
+    assert_eq!(ids, [done.id]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_store_is_told_at_once() {
+async fn full_store_fails_without_retries() {
     let store = Faulty::default();
-    let (repository, snapshot) = beginning(&store);
+    let (repository, snapshot) = setup(&store);
     store.faults.lock().full = true;
-    let began = Instant::now();
+    let start = Instant::now();
     let failed = publish(&repository, &snapshot, &Scheduler::new(&config(), 0)).await;
-    assert_eq!(failed.expect_err("no room").cause, Cause::Full);
+    assert_eq!(failed.expect_err("the store is full").cause, Cause::Full);
     assert_eq!(
-        (repository.counts().retries, began.elapsed()),
+        (repository.counts().retries, start.elapsed()),
         (0, Duration::ZERO)
     );
 }

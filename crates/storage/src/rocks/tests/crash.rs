@@ -1,5 +1,7 @@
-//! Processes that die at every step of the write order, and what they leave behind. The test binary starts itself as a
-//! child that works on a directory, says on its output what was acknowledged, and dies; the parent opens what is left.
+//! Crash tests for every step of the write order.
+//!
+//! The test binary runs itself as a child process that writes to a directory, prints each acknowledged
+//! operation, and dies. The parent then opens the directory and checks it.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -13,12 +15,11 @@ use std::sync::mpsc::channel;
 
 use bytes::Bytes;
 use machine::Change;
-use types::promise::assert_kept;
 use types::{PartitionId, ReplicaId};
 
-use super::super::{Log, Options, Partitions, Probe, Step};
+use super::super::{FailPoint, FailPointHook, Log, Options, Partitions};
 use super::no_fatal;
-use crate::{Applied, LogRecord, LogStore, PartitionStore};
+use crate::{AppliedPosition, LogRecord, LogStore, PartitionStore};
 
 const CHILD: &str = "HOLDFAST_STORAGE_CHILD";
 const STEP: &str = "HOLDFAST_STORAGE_STEP";
@@ -26,7 +27,7 @@ const ROUNDS: u64 = 120;
 const SOURCES: [ReplicaId; 2] = [ReplicaId(1), ReplicaId(2)];
 const TARGET: ReplicaId = ReplicaId(3);
 
-/// Where a child kills itself, besides the stores' own steps: the caller's, between one store and the other.
+/// Additional fail points in the calling code, between operations on the two stores.
 const CALLER_STEPS: [&str; 3] = ["BetweenLogAndState", "AfterFlush", "AfterFinish"];
 
 fn entry(replica: ReplicaId, index: u64) -> LogRecord {
@@ -36,14 +37,14 @@ fn entry(replica: ReplicaId, index: u64) -> LogRecord {
     }
 }
 
-fn applied(index: u64) -> Applied {
-    Applied {
+fn applied(index: u64) -> AppliedPosition {
+    AppliedPosition {
         log_id: Bytes::from(index.to_string()),
         membership: Bytes::from_static(b"members"),
     }
 }
 
-fn index_of(applied: Option<Applied>) -> u64 {
+fn index_of(applied: Option<AppliedPosition>) -> u64 {
     applied.map_or(0, |applied| {
         String::from_utf8_lossy(&applied.log_id).parse().unwrap()
     })
@@ -64,41 +65,41 @@ fn changes(replica: ReplicaId, index: u64) -> [Change; 2] {
     ]
 }
 
-/// Dies at the `nth` time that `name` is reached, without any clean-up.
-struct Fuse {
+/// Aborts the process, without cleanup, the `nth` time that the fail point `name` is reached.
+struct CrashPoint {
     name: String,
     nth: usize,
-    seen: AtomicUsize,
+    hits: AtomicUsize,
 }
 
-impl Fuse {
+impl CrashPoint {
     fn reached(&self, name: &str) {
-        if self.name == name && self.seen.fetch_add(1, Ordering::SeqCst) + 1 == self.nth {
+        if self.name == name && self.hits.fetch_add(1, Ordering::SeqCst) + 1 == self.nth {
             std::process::abort();
         }
     }
 }
 
-/// The child's whole life. Does nothing when run as an ordinary test.
+/// Entry point of the child process. Does nothing when run as an ordinary test.
 #[test]
 fn child_process() {
     let Ok(dir) = env::var(CHILD) else { return };
-    let fuse = env::var(STEP).unwrap_or_default();
-    let (name, nth) = fuse
+    let crash_point = env::var(STEP).unwrap_or_default();
+    let (name, nth) = crash_point
         .split_once(' ')
         .map_or(("", 0), |(name, nth)| (name, nth.parse().unwrap()));
-    let fuse = Arc::new(Fuse {
+    let crash_point = Arc::new(CrashPoint {
         name: name.to_owned(),
         nth,
-        seen: AtomicUsize::new(0),
+        hits: AtomicUsize::new(0),
     });
-    let probed = fuse.clone();
-    let probe: Probe = Arc::new(move |step: Step| {
+    let probed = crash_point.clone();
+    let probe: FailPointHook = Arc::new(move |step: FailPoint| {
         probed.reached(&format!("{step:?}"));
         Ok(())
     });
     let options = Options {
-        probe: Some(probe),
+        fail_point: Some(probe),
         ..Options::default()
     };
     let log = Log::open(&Path::new(&dir).join("log"), options.clone(), no_fatal()).unwrap();
@@ -117,61 +118,61 @@ fn child_process() {
         .collect();
     for index in 1..=ROUNDS {
         for (id, store) in &open {
-            work(&fuse, &*log, *id, &**store, index);
+            work(&crash_point, &*log, *id, &**store, index);
         }
         if index.is_multiple_of(20) {
-            install(&fuse, &*open[0].1, &*target);
-            say(&format!("installed {TARGET} {index}"));
+            install(&crash_point, &*open[0].1, &*target);
+            report(&format!("installed {TARGET} {index}"));
         }
     }
-    say("end 0 0");
+    report("end 0 0");
 }
 
-fn say(line: &str) {
-    // One write: a line is there whole or not at all.
+fn report(line: &str) {
+    // A single write, so that a crash cannot leave a partial line.
     io::stdout()
         .write_all(format!("\nack {line}\n").as_bytes())
         .unwrap();
     io::stdout().flush().unwrap();
 }
 
-fn durable(start: impl FnOnce(crate::Done)) {
+fn durable(start: impl FnOnce(crate::WriteCallback)) {
     let (sender, receiver) = channel();
     start(Box::new(move |result| sender.send(result).unwrap()));
     receiver.recv().unwrap().unwrap();
 }
 
-fn work(fuse: &Fuse, log: &dyn LogStore, id: ReplicaId, store: &dyn PartitionStore, index: u64) {
+fn work(crash_point: &CrashPoint, log: &dyn LogStore, id: ReplicaId, store: &dyn PartitionStore, index: u64) {
     durable(|done| log.append(id, vec![entry(id, index)], done));
-    say(&format!("appended {id} {index}"));
+    report(&format!("appended {id} {index}"));
     if index.is_multiple_of(7) {
         durable(|done| log.save_vote(id, Bytes::from(index.to_string()), done));
-        say(&format!("voted {id} {index}"));
+        report(&format!("voted {id} {index}"));
     }
-    fuse.reached("BetweenLogAndState");
+    crash_point.reached("BetweenLogAndState");
     store.commit(&changes(id, index), &applied(index)).unwrap();
     if index.is_multiple_of(10) {
         store.flush().unwrap();
-        say(&format!("flushed {id} {index}"));
-        fuse.reached("AfterFlush");
+        report(&format!("flushed {id} {index}"));
+        crash_point.reached("AfterFlush");
         durable(|done| log.purge(id, index - 5, Bytes::from_static(b"purged"), done));
-        say(&format!("purged {id} {}", index - 5));
+        report(&format!("purged {id} {}", index - 5));
     }
 }
 
-fn install(fuse: &Fuse, from: &dyn PartitionStore, to: &dyn PartitionStore) {
-    let frozen = from.checkpoint().unwrap();
+fn install(crash_point: &CrashPoint, from: &dyn PartitionStore, to: &dyn PartitionStore) {
+    let checkpoint = from.checkpoint().unwrap();
     let mut incoming = to.receive().unwrap();
-    for file in frozen.files() {
-        let data = frozen.read(&file.name, 0, usize::MAX).unwrap();
+    for file in checkpoint.files() {
+        let data = checkpoint.read(&file.name, 0, usize::MAX).unwrap();
         incoming.write(&file.name, 0, &data).unwrap();
     }
     incoming.finish().unwrap();
-    fuse.reached("AfterFinish");
+    crash_point.reached("AfterFinish");
     to.install(incoming).unwrap();
 }
 
-/// The newest index acknowledged, by what and for whom.
+/// The highest acknowledged index, by operation and replica.
 type Acknowledged = BTreeMap<(String, ReplicaId), u64>;
 
 fn start(dir: &Path, step: &str) -> (Child, BufReader<ChildStdout>) {
@@ -192,11 +193,11 @@ fn start(dir: &Path, step: &str) -> (Child, BufReader<ChildStdout>) {
     (child, output)
 }
 
-/// Reads acknowledgements until the child ends; kills it after `most` of them.
-fn run(dir: &Path, step: &str, most: usize) -> Acknowledged {
+/// Reads acknowledgements until the child exits. Kills it after `kill_after` of them.
+fn run(dir: &Path, step: &str, kill_after: usize) -> Acknowledged {
     let (mut child, output) = start(dir, step);
     let mut acknowledged = Acknowledged::new();
-    let mut seen = 0;
+    let mut count = 0;
     for line in output.lines() {
         let line = line.unwrap();
         let parts: Vec<&str> = line.split(' ').collect();
@@ -205,17 +206,17 @@ fn run(dir: &Path, step: &str, most: usize) -> Acknowledged {
                 (what.to_owned(), replica.parse().unwrap()),
                 index.parse().unwrap(),
             );
-            seen += 1;
-            if seen == most {
-                child.kill().unwrap(); // SIGKILL; what it said before that is still read.
+            count += 1;
+            if count == kill_after {
+                child.kill().unwrap(); // SIGKILL; earlier output is still read.
             }
         }
     }
     let status = child.wait().unwrap();
-    assert!(!status.success(), "{step}: the child dies");
+    assert!(!status.success(), "{step}: the child must crash");
     assert!(
-        seen > 0 && !acknowledged.contains_key(&("end".to_owned(), ReplicaId(0))),
-        "{step}: it dies on the way"
+        count > 0 && !acknowledged.contains_key(&("end".to_owned(), ReplicaId(0))),
+        "{step}: the child must crash midway"
     );
     acknowledged
 }
@@ -228,9 +229,9 @@ fn check(name: &str, dir: &Path, acknowledged: &Acknowledged) {
         let state = log.state(id).unwrap();
         let purged = state.purged.as_ref().map_or(0, |(index, _)| *index);
         let last = state.last.as_ref().map_or(purged, |record| record.index);
-        assert_kept(
+        assert!(
             last >= newest("appended", id),
-            format_args!("{name}: log of {id} ends at {last}: {acknowledged:?}"),
+            "{name}: log of {id} ends at {last}: {acknowledged:?}"
         );
         assert!(
             purged >= newest("purged", id) && purged <= newest("flushed", id),
@@ -238,28 +239,25 @@ fn check(name: &str, dir: &Path, acknowledged: &Acknowledged) {
         );
         let expected: Vec<LogRecord> = (purged + 1..=last).map(|index| entry(id, index)).collect();
         let found = log.read(id, 0..u64::MAX, usize::MAX).unwrap();
-        assert_kept(
-            found == expected,
-            format_args!("{name}: {found:?}, not {expected:?}"),
-        );
+        assert!(found == expected, "{name}: {found:?}, not {expected:?}");
         let vote = state
             .vote
             .map_or(0, |vote| String::from_utf8_lossy(&vote).parse::<u64>().unwrap());
-        assert_kept(vote >= newest("voted", id), format_args!("{name}: vote {vote}"));
+        assert!(vote >= newest("voted", id), "{name}: vote {vote}");
 
         let store = stores
             .open(PartitionId(u32::try_from(id.0).unwrap()), id)
             .unwrap();
         let index = check_state(name, &*store, id);
-        assert_kept(
+        assert!(
             index >= newest("flushed", id),
-            format_args!("{name}: state of {id} at {index}: {acknowledged:?}"),
+            "{name}: state of {id} at {index}: {acknowledged:?}"
         );
         assert!(
             purged <= index && index <= last,
-            "{name}: the log continues the state: {purged} {index} {last}"
+            "{name}: the log must cover the applied index: {purged} {index} {last}"
         );
-        // What is missing is replayed from the log.
+        // Replay the lost commits from the log.
         for index in index + 1..=last {
             store.commit(&changes(id, index), &applied(index)).unwrap();
         }
@@ -267,14 +265,11 @@ fn check(name: &str, dir: &Path, acknowledged: &Acknowledged) {
     }
     let target = stores.open(PartitionId(1), TARGET).unwrap();
     let installed = check_state(name, &*target, SOURCES[0]);
-    assert_kept(
-        installed >= newest("installed", TARGET),
-        format_args!("{name}: installed {installed}: {acknowledged:?}"),
-    );
     assert!(
-        installed.is_multiple_of(20),
-        "{name}: an install is whole or not at all"
+        installed >= newest("installed", TARGET),
+        "{name}: installed {installed}: {acknowledged:?}"
     );
+    assert!(installed.is_multiple_of(20), "{name}: an install must be atomic");
     let names = super::files(&dir.join("partitions/1"), "");
     assert_eq!(
         names.len(),
@@ -283,7 +278,7 @@ fn check(name: &str, dir: &Path, acknowledged: &Acknowledged) {
     );
 }
 
-/// Checks that the records are exactly those of the position, and returns it.
+/// Checks that the records match the applied index exactly, and returns that index.
 fn check_state(name: &str, store: &dyn PartitionStore, id: ReplicaId) -> u64 {
     let index = index_of(store.applied().unwrap());
     let mut expected: BTreeMap<Bytes, Bytes> = BTreeMap::new();
@@ -298,19 +293,19 @@ fn check_state(name: &str, store: &dyn PartitionStore, id: ReplicaId) -> u64 {
     })
     .unwrap();
     let text = format_args!("{name}: state of {id} at {index} holds {} records", found.len());
-    assert_kept(found == expected, text);
+    assert!(found == expected, "{text}");
     index
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_whatever_step_a_process_dies_at() {
+fn acknowledged_writes_survive_a_crash_at_every_fail_point() {
     let steps = [
-        Step::LogBeforeSync,
-        Step::LogAfterSync,
-        Step::BeforeCommit,
-        Step::AfterCommit,
-        Step::BeforeMarker,
-        Step::AfterMarker,
+        FailPoint::LogBeforeSync,
+        FailPoint::LogAfterSync,
+        FailPoint::BeforeCommit,
+        FailPoint::AfterCommit,
+        FailPoint::BeforeMarker,
+        FailPoint::AfterMarker,
     ];
     let steps = steps.map(|step| format!("{step:?}"));
     for step in steps.iter().map(String::as_str).chain(CALLER_STEPS) {
@@ -318,15 +313,15 @@ fn nothing_acknowledged_is_lost_whatever_step_a_process_dies_at() {
         let moments: &[usize] = if rare { &[1, 3] } else { &[2, 9, 17] };
         for nth in moments {
             let dir = tempfile::tempdir().unwrap();
-            let fuse = format!("{step} {nth}");
-            let acknowledged = run(dir.path(), &fuse, usize::MAX);
-            check(&fuse, dir.path(), &acknowledged);
+            let crash_point = format!("{step} {nth}");
+            let acknowledged = run(dir.path(), &crash_point, usize::MAX);
+            check(&crash_point, dir.path(), &acknowledged);
         }
     }
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_when_a_process_is_killed_at_any_moment() {
+fn acknowledged_writes_survive_sigkill() {
     for after in [1, 10, 57, 133, 260] {
         let dir = tempfile::tempdir().unwrap();
         let acknowledged = run(dir.path(), "", after);
@@ -334,7 +329,7 @@ fn nothing_acknowledged_is_lost_when_a_process_is_killed_at_any_moment() {
     }
 }
 
-/// No write-ahead log for the state: what was not flushed is gone, as one suffix, and the log has it.
+/// The state has no write-ahead log, so a crash loses all unflushed commits. The Raft log still has them.
 #[test]
 fn unflushed_commits_are_lost_together() {
     let dir = tempfile::tempdir().unwrap();

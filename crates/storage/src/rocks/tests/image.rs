@@ -1,4 +1,4 @@
-//! Small states are copied into memory: which ones, and at which position.
+//! Tests of capturing a small state as an in-memory image.
 
 use types::PartitionId;
 
@@ -10,19 +10,19 @@ fn open(dir: &Path) -> Arc<dyn PartitionStore> {
     stores.open(PartitionId(1), ReplicaId(1)).unwrap()
 }
 
-/// Writes its own position under one key.
+/// Commits `index` both as the applied position and as the value of one key.
 fn advance(store: &dyn PartitionStore, index: u64) {
     let log_id = Bytes::from(index.to_string());
     let (key, value) = (Bytes::from_static(b"at"), Some(log_id.clone()));
-    let applied = Applied {
+    let applied = AppliedPosition {
         log_id,
-        ..Applied::default()
+        ..AppliedPosition::default()
     };
     store.commit(&[Change { key, value }], &applied).unwrap();
 }
 
 #[test]
-fn what_has_room_is_copied_without_a_flush() {
+fn small_state_is_captured_without_a_flush() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     advance(&*store, 1);
@@ -36,21 +36,24 @@ fn what_has_room_is_copied_without_a_flush() {
 }
 
 #[test]
-fn position_and_records_belong_together_while_commits_go_on() {
+fn capture_is_consistent_under_concurrent_commits() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     advance(&*store, 0);
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| (1..50_000).for_each(|index| advance(&*store, index)));
         while !writer.is_finished() {
-            let frozen = store.capture(1000).unwrap();
-            assert_eq!(frozen.view().get(b"at").unwrap(), Some(frozen.applied().log_id));
+            let checkpoint = store.capture(1000).unwrap();
+            assert_eq!(
+                checkpoint.view().get(b"at").unwrap(),
+                Some(checkpoint.applied().log_id)
+            );
         }
     });
 }
 
 #[test]
-fn an_image_comes_alone() {
+fn image_with_extra_files_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     advance(&*store, 1);

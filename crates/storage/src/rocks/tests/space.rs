@@ -1,4 +1,4 @@
-//! What was removed is off the disk once it is reclaimed. Directories are measured, not what RocksDB says of them.
+//! Tests of space reclamation. They measure directory sizes instead of trusting RocksDB's statistics.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use crate::rocks::reclaim::{compact, size_bytes};
 
 const VALUES: u64 = 320;
 const VALUE_BYTES: usize = 128 << 10;
-/// All of them, which do not compress.
+/// Total size of the values, which are incompressible.
 const ALL_BYTES: u64 = VALUES * VALUE_BYTES as u64;
 
 fn value(n: u64) -> Bytes {
@@ -31,35 +31,35 @@ fn open(root: &Path) -> Arc<dyn PartitionStore> {
     stores.open(PartitionId(1), ReplicaId(1)).unwrap()
 }
 
-/// A commit for each record: all are written, or all but the first are removed.
+/// Writes all records or, if `written` is false, deletes all but the first. Uses one commit per record.
 fn commit(store: &dyn PartitionStore, written: bool) {
     for n in 0..VALUES {
         let change = Change {
             key: key(n),
             value: (written || n == 0).then(|| value(n)),
         };
-        let applied = Applied {
+        let applied = AppliedPosition {
             log_id: Bytes::from(n.to_string()),
-            ..Applied::default()
+            ..AppliedPosition::default()
         };
         store.commit(&[change], &applied).unwrap();
     }
 }
 
-/// Bytes of all files below `dir`.
-fn taken(dir: &Path) -> u64 {
+/// Returns the total size of the files under `dir`.
+fn disk_usage(dir: &Path) -> u64 {
     let below = files(dir, "").into_iter();
     below
         .map(|path| match path.is_dir() {
-            true => taken(&path),
-            // RocksDB removes files at any time.
+            true => disk_usage(&path),
+            // RocksDB may delete a file at any time.
             false => fs::metadata(path).map_or(0, |found| found.len()),
         })
         .sum()
 }
 
 #[test]
-fn what_is_removed_takes_space_until_it_is_reclaimed() {
+fn deleted_records_use_space_until_reclaimed() {
     let root = tempfile::tempdir().unwrap();
     let store = open(root.path());
     commit(&*store, true);
@@ -67,31 +67,37 @@ fn what_is_removed_takes_space_until_it_is_reclaimed() {
     commit(&*store, false);
     store.flush().unwrap();
     drop(store);
-    let before = taken(root.path());
+    let before = disk_usage(root.path());
     assert!(
         before > ALL_BYTES / 2,
-        "{before} bytes: RocksDB does it by itself"
+        "{before} bytes: RocksDB reclaimed the space on its own"
     );
 
-    // Another process finds out from the files.
+    // After reopening, the estimate comes from the tables alone.
     let store = open(root.path());
     let removed = store.removed_bytes();
-    let about = ALL_BYTES * 9 / 10..=ALL_BYTES * 11 / 10;
-    assert!(about.contains(&removed), "{removed} of {ALL_BYTES} bytes");
+    let expected_range = ALL_BYTES * 9 / 10..=ALL_BYTES * 11 / 10;
+    assert!(
+        expected_range.contains(&removed),
+        "{removed} of {ALL_BYTES} bytes"
+    );
     store.reclaim(&|| false);
-    let after = taken(root.path());
-    assert!(after > before / 2, "{after} bytes: who stops waits for it");
+    let after = disk_usage(root.path());
+    assert!(
+        after > before / 2,
+        "{after} bytes: reclaim ran despite being cancelled"
+    );
     store.reclaim(&|| true);
-    wait_for("the directory shrinks", || taken(root.path()) < 1 << 20);
+    wait_for("the directory shrinks", || disk_usage(root.path()) < 1 << 20);
     assert_eq!(store.removed_bytes(), 0);
     assert_eq!(store.latest().get(&key(0)).unwrap(), Some(value(0)));
     assert_eq!(store.latest().get(&key(1)).unwrap(), None);
     assert_eq!(store.applied().unwrap().unwrap().log_id, (VALUES - 1).to_string());
 }
 
-/// Somebody nearly always reads when a replica's files are compacted.
+/// In production, a replica almost always has readers while it is compacted.
 #[test]
-fn what_is_read_meanwhile_goes_when_it_is_read() {
+fn space_pinned_by_readers_is_freed_when_they_finish() {
     let root = tempfile::tempdir().unwrap();
     let store = open(root.path());
     commit(&*store, true);
@@ -106,15 +112,15 @@ fn what_is_read_meanwhile_goes_when_it_is_read() {
     read(&*point);
     read(&*checkpoint.view());
     drop((point, checkpoint));
-    // As happens each second: whenever a reader ends, RocksDB looks for what it may drop by now.
+    // When a snapshot is released, RocksDB checks what it can drop. In production that happens every second.
     commit(&*store, false);
     drop(store.point());
-    wait_for("the directory shrinks", || taken(root.path()) < 1 << 20);
+    wait_for("the directory shrinks", || disk_usage(root.path()) < 1 << 20);
 }
 
-/// In a large database there are many files, and most of what is removed lies deep.
+/// A large database has many tables, and most deleted records are in the deeper levels.
 #[test]
-fn each_level_gives_back_what_was_removed() {
+fn space_is_reclaimed_from_every_level() {
     let dir = tempfile::tempdir().unwrap();
     let mut options = rocksdb::Options::default();
     options.create_if_missing(true);
@@ -124,7 +130,7 @@ fn each_level_gives_back_what_was_removed() {
     let db = rocksdb::DB::open(&options, dir.path()).unwrap();
     let records: Vec<Bytes> = (0..64).map(value).collect();
     for (n, record) in records.iter().flat_map(|value| value.chunks(1 << 10)).enumerate() {
-        // Not in their order, or each file would go down as it is.
+        // Write out of key order, or RocksDB would move each table down without rewriting it.
         db.put((n as u64).reverse_bits().to_be_bytes(), record).unwrap();
     }
     db.flush().unwrap();
@@ -141,7 +147,7 @@ fn each_level_gives_back_what_was_removed() {
 }
 
 #[test]
-fn a_purged_log_takes_space_until_it_is_reclaimed() {
+fn purged_log_uses_space_until_reclaimed() {
     let dir = tempfile::tempdir().unwrap();
     let options = Options {
         log_buffer_bytes: 1 << 20,
@@ -154,13 +160,13 @@ fn a_purged_log_takes_space_until_it_is_reclaimed() {
     log.purge(ReplicaId(1), 99, Bytes::from_static(b"99"), done);
     durable.recv().unwrap().unwrap();
     log.reclaim(&|| true);
-    let before = taken(dir.path());
+    let before = disk_usage(dir.path());
     assert!(
         before > 64 << 20,
-        "{before} bytes: much was written, and RocksDB is left to itself"
+        "{before} bytes: reclaim must be skipped after heavy writes"
     );
     log.reclaim(&|| true);
-    wait_for("the directory shrinks", || taken(dir.path()) < 8 << 20);
+    wait_for("the directory shrinks", || disk_usage(dir.path()) < 8 << 20);
     let kept = log.read(ReplicaId(1), 0..101, usize::MAX).unwrap();
     assert_eq!(kept.iter().map(|record| record.index).collect::<Vec<_>>(), [100]);
 }

@@ -1,22 +1,23 @@
-//! When jobs begin without being asked for. Whether one is due is found outside the machine (`planner`): here it is checked
-//! that it was found from the schedule as it is.
+//! Snapshot schedules. `planner` decides when a job is due; this module checks that the decision was based on
+//! the current schedule.
+//!
+//! Do not reword the refusal messages: sessions cache them (see [`mod@crate::apply`]).
 
 use types::limits;
 
-use super::super::super::{Stop, refusal, refusal_at};
-use super::Jobs;
-use crate::outcome::{Allocated, Done, Refusal, RefusalKind};
+use super::super::super::{CommandError, refusal, refusal_with_detail};
+use super::JobsEdit;
+use crate::outcome::{Allocated, CommandResult, Refusal, RefusalKind};
 use crate::record::key::{self, Kind};
 use crate::record::snapshot::{self as records, Begin, PutSchedule, Schedule, ScheduleSettings};
 use crate::record::{Space, encode, meta};
 use crate::view::ViewError;
 
-/// Minutes of a day.
 const DAY_MINUTES: u32 = 24 * 60;
 
-impl Jobs<'_, '_> {
-    /// The schedule that a job is begun by, if it is by one.
-    pub(super) fn schedule_due(&self, request: &Begin) -> Result<Option<Schedule>, Stop> {
+impl JobsEdit<'_, '_> {
+    /// Returns the schedule that triggered a job, or `None` for a manual job.
+    pub(super) fn schedule_due(&self, request: &Begin) -> Result<Option<Schedule>, CommandError> {
         self.check_namespace(request.namespace)?;
         if !request.cause().is_scheduled() {
             return Ok(None);
@@ -28,7 +29,7 @@ impl Jobs<'_, '_> {
         }
     }
 
-    fn check_namespace(&self, namespace: u32) -> Result<(), Stop> {
+    fn check_namespace(&self, namespace: u32) -> Result<(), CommandError> {
         if namespace != 0 && meta::namespace(&self.context.overlay, namespace)?.is_none() {
             return Err(refusal(
                 RefusalKind::NotFound,
@@ -39,48 +40,48 @@ impl Jobs<'_, '_> {
         Ok(())
     }
 
-    /// A schedule whose generation is the one asked for, if one is.
-    fn schedule_at(&self, namespace: u32, generation: u64) -> Result<Option<Schedule>, Stop> {
+    /// Reads a schedule and checks that it is at `generation`, unless that is 0.
+    fn schedule_at(&self, namespace: u32, generation: u64) -> Result<Option<Schedule>, CommandError> {
         let schedule = records::schedule(&self.context.overlay, namespace)?;
-        let now = schedule.as_ref().map_or(0, |schedule| schedule.generation);
-        if generation != 0 && generation != now {
-            let text = format!("the snapshot schedule is at generation {now}, not {generation}");
-            return Err(refusal_at(RefusalKind::Stale, text, now as i64).into());
+        let current = schedule.as_ref().map_or(0, |schedule| schedule.generation);
+        if generation != 0 && generation != current {
+            let text = format!("the snapshot schedule is at generation {current}, not {generation}");
+            return Err(refusal_with_detail(RefusalKind::Stale, text, current as i64).into());
         }
         Ok(schedule)
     }
 
-    pub(super) fn put_schedule(&mut self, request: &PutSchedule) -> Result<Done, Stop> {
+    pub(super) fn put_schedule(&mut self, request: &PutSchedule) -> Result<CommandResult, CommandError> {
         self.check_namespace(request.namespace)?;
-        let known = self.schedule_at(request.namespace, request.generation)?;
-        let mut generation = known.as_ref().map_or(0, |schedule| schedule.generation);
-        match (known, request.settings) {
+        let existing = self.schedule_at(request.namespace, request.generation)?;
+        let mut generation = existing.as_ref().map_or(0, |schedule| schedule.generation);
+        match (existing, request.settings) {
             (None, None) => {}
             (Some(_), None) => {
                 self.remove(schedule_key(request.namespace))?;
-                generation = self.numbers.revision;
+                generation = self.counters.revision;
             }
-            (Some(known), Some(settings)) if known.settings == settings => {}
-            (known, Some(settings)) => {
+            (Some(existing), Some(settings)) if existing.settings == settings => {}
+            (existing, Some(settings)) => {
                 check(&settings)?;
                 let schedule = Schedule {
                     namespace: request.namespace,
                     settings,
-                    ..known.unwrap_or_default()
+                    ..existing.unwrap_or_default()
                 };
                 self.put_changed_schedule(schedule)?;
-                generation = self.numbers.revision;
+                generation = self.counters.revision;
             }
         }
-        Ok(Done::Allocated(Allocated {
+        Ok(CommandResult::Allocated(Allocated {
             id: u64::from(request.namespace),
             generation,
         }))
     }
 
-    /// Writes a schedule under a new generation, which no other and no later one has.
+    /// Writes a schedule with a new generation. Using the snapshot revision ensures that it is never reused.
     pub(super) fn put_changed_schedule(&mut self, mut schedule: Schedule) -> Result<(), ViewError> {
-        schedule.generation = self.numbers.revision;
+        schedule.generation = self.counters.revision;
         self.put(schedule_key(schedule.namespace), encode(&schedule))
     }
 }

@@ -1,18 +1,21 @@
-//! What becomes of single partitions: wanted, assigned, failed, taken.
+//! The lifecycle of per-partition snapshot tasks: requested, assigned, failed, completed.
 //!
-//! Invariant: a partition is taken by one task at a time, and whatever happens to it, each job that wants it hears of it
-//! exactly once (`invariant::snapshots`).
+//! Invariant: a partition has at most one task at a time, and each waiting job gets exactly one result for it
+//! (`invariant::snapshots`).
+//!
+//! Do not reword the refusal messages or the `TooOld` failure text. Sessions cache the former and tasks store
+//! the latter (see [`mod@crate::apply`]).
 
 use types::limits;
 
-use super::super::super::{Stop, refusal};
-use super::{Jobs, cut, job_key, part_key};
-use crate::outcome::{Done, Empty, Refusal, RefusalKind};
+use super::super::super::{CommandError, refusal};
+use super::{JobsEdit, job_key, part_key, truncate_text};
+use crate::outcome::{CommandResult, Empty, Refusal, RefusalKind};
 use crate::record::key::{self, Kind};
 use crate::record::meta::{self, NodeState};
 use crate::record::snapshot::{
-    self as records, Assign, Assigned, Fail, Failure, FailureCause, Happened, Latest, Outcome, Part,
-    PartState, Report, Reported, Running, Taken, Task, Want,
+    self as records, Assign, AttemptReport, Fail, Failure, FailureCause, JobEvent, LatestSnapshot, Outcome,
+    Part, PartState, Report, RunningAttempt, Taken, Task, TaskAssignment, Waiter,
 };
 use crate::record::{Space, encode};
 use crate::view::ViewError;
@@ -21,29 +24,29 @@ fn task_key(partition: u32) -> bytes::Bytes {
     key::number(Space::PARTITION, Kind::SnapshotTask, u64::from(partition))
 }
 
-impl Jobs<'_, '_> {
-    /// Names a job in the task of a partition, which is begun if there is none.
-    pub(super) fn want(&mut self, partition: u32, want: Want) -> Result<(), ViewError> {
-        let known = records::task(&self.context.overlay, partition)?;
-        let mut task = known.unwrap_or_else(|| Task {
+impl JobsEdit<'_, '_> {
+    /// Adds a job to a partition's task, creating the task if necessary.
+    pub(super) fn add_waiter(&mut self, partition: u32, waiter: Waiter) -> Result<(), ViewError> {
+        let existing = records::task(&self.context.overlay, partition)?;
+        let mut task = existing.unwrap_or_else(|| Task {
             partition,
-            generation: self.numbers.revision,
-            begun_ms: self.context.clock_ms(),
+            generation: self.counters.revision,
+            started_ms: self.context.clock_ms(),
             since_ms: self.context.clock_ms(),
-            first_attempt: self.numbers.last_attempt + 1,
+            first_attempt: self.counters.last_attempt + 1,
             ..Task::default()
         });
-        task.wants.push(want);
+        task.waiters.push(waiter);
         self.put(task_key(partition), encode(&task))
     }
 
-    /// Takes a job out of all tasks; returns the partitions it still wanted.
-    pub(super) fn unwant(&mut self, job: u64) -> Result<Vec<u32>, ViewError> {
+    /// Removes a job from all tasks and returns the partitions that it was still waiting for.
+    pub(super) fn remove_waiter(&mut self, job: u64) -> Result<Vec<u32>, ViewError> {
         let mut left = Vec::new();
         for mut task in records::tasks(&self.context.overlay)? {
-            let before = task.wants.len();
-            task.wants.retain(|want| want.job != job);
-            if task.wants.len() < before {
+            let before = task.waiters.len();
+            task.waiters.retain(|waiter| waiter.job != job);
+            if task.waiters.len() < before {
                 left.push(task.partition);
                 self.put_task(&task)?;
             }
@@ -51,41 +54,42 @@ impl Jobs<'_, '_> {
         Ok(left)
     }
 
-    /// Writes a task, or removes it if nobody wants it any more.
+    /// Writes a task, or deletes it if no job is waiting for it.
     fn put_task(&mut self, task: &Task) -> Result<(), ViewError> {
-        match task.wants.is_empty() {
+        match task.waiters.is_empty() {
             true => self.remove(task_key(task.partition)),
             false => self.put(task_key(task.partition), encode(task)),
         }
     }
 
-    pub(super) fn assign(&mut self, request: &Assign) -> Result<Done, Stop> {
+    pub(super) fn assign(&mut self, request: &Assign) -> Result<CommandResult, CommandError> {
         let tasks = records::tasks(&self.context.overlay)?;
-        let mut under_way = tasks.iter().filter(|task| task.running.is_some()).count();
+        let mut in_flight = tasks.iter().filter(|task| task.running.is_some()).count();
         for assigned in &request.tasks {
-            // Also where the plan is from before the bound was lowered, or another leader has planned meanwhile.
-            if under_way >= self.numbers.attempts_max() {
+            // Enforced here too, because the plan may predate a lower limit or race with another leader's
+            // plan.
+            if in_flight >= self.counters.attempts_max() {
                 break;
             }
             let Some(mut task) = self.assignable(assigned)? else {
                 continue;
             };
-            under_way += 1;
-            self.numbers.last_attempt += 1;
-            task.generation = self.numbers.revision;
+            in_flight += 1;
+            self.counters.last_attempt += 1;
+            task.generation = self.counters.revision;
             task.since_ms = self.context.clock_ms();
-            task.running = Some(Running {
-                attempt: self.numbers.last_attempt,
+            task.running = Some(RunningAttempt {
+                attempt: self.counters.last_attempt,
                 node: assigned.node,
                 min_index: assigned.min_index,
             });
             self.put_task(&task)?;
         }
-        self.unless_all_passed_over()
+        self.reject_if_unchanged()
     }
 
-    /// The task, if it waits as it was planned from, and the node can take it.
-    fn assignable(&self, assigned: &Assigned) -> Result<Option<Task>, ViewError> {
+    /// Returns the task if it is waiting, is at the planned generation, and the node holds a replica.
+    fn assignable(&self, assigned: &TaskAssignment) -> Result<Option<Task>, ViewError> {
         let overlay = &self.context.overlay;
         let task = records::task(overlay, assigned.partition)?
             .filter(|task| task.generation == assigned.generation && task.running.is_none());
@@ -94,27 +98,27 @@ impl Jobs<'_, '_> {
         }
         let node = meta::node(overlay, assigned.node)?;
         let partition = meta::partition(overlay, assigned.partition)?;
-        let there = node.is_some_and(|node| node.state() != NodeState::Removed);
+        let is_member = node.is_some_and(|node| node.state() != NodeState::Removed);
         let holds = partition.is_some_and(|partition| {
             let mut replicas = partition.replicas.iter();
             replicas.any(|replica| replica.node == assigned.node)
         });
-        Ok(task.filter(|_| there && holds))
+        Ok(task.filter(|_| is_member && holds))
     }
 
-    pub(super) fn fail(&mut self, request: &Fail) -> Result<Done, Stop> {
+    pub(super) fn fail(&mut self, request: &Fail) -> Result<CommandResult, CommandError> {
         for failed in &request.tasks {
             let task = records::task(&self.context.overlay, failed.partition)?;
             if let Some(task) = task.filter(|task| task.generation == failed.generation) {
-                self.failed(task, failed.failure.clone())?;
+                self.record_failure(task, failed.failure.clone())?;
             }
         }
-        self.unless_all_passed_over()
+        self.reject_if_unchanged()
     }
 
-    fn unless_all_passed_over(&self) -> Result<Done, Stop> {
+    fn reject_if_unchanged(&self) -> Result<CommandResult, CommandError> {
         match self.changed {
-            true => Ok(Done::Empty(Empty {})),
+            true => Ok(CommandResult::Empty(Empty {})),
             false => {
                 let text = "no snapshot task is any more as it was when this was planned";
                 Err(refusal(RefusalKind::Stale, text).into())
@@ -122,48 +126,55 @@ impl Jobs<'_, '_> {
         }
     }
 
-    /// The task waits again. A job that has seen enough failures gives the partition up.
-    fn failed(&mut self, mut task: Task, failure: Failure) -> Result<(), ViewError> {
+    /// Records a failure and returns the task to waiting. The partition fails for jobs that reach the failure
+    /// limit.
+    fn record_failure(&mut self, mut task: Task, failure: Failure) -> Result<(), ViewError> {
         let failure = Failure {
-            text: cut(&failure.text),
+            text: truncate_text(&failure.text),
             ..failure
         };
         task.running = None;
-        task.generation = self.numbers.revision;
+        task.generation = self.counters.revision;
         task.since_ms = self.context.clock_ms();
         if task.failures.len() >= limits::SNAPSHOT_FAILURES {
             task.failures.remove(0);
         }
         task.failures.push(failure.clone());
-        task.wants.iter_mut().for_each(|want| want.failures += 1);
-        let over = |want: &mut Want| want.failures as usize >= limits::SNAPSHOT_FAILURES;
-        let given_up: Vec<Want> = task.wants.extract_if(.., over).collect();
+        task.waiters.iter_mut().for_each(|waiter| waiter.failures += 1);
+        let at_limit = |waiter: &mut Waiter| waiter.failures as usize >= limits::SNAPSHOT_FAILURES;
+        let exhausted: Vec<Waiter> = task.waiters.extract_if(.., at_limit).collect();
         self.put_task(&task)?;
-        for want in given_up {
+        for waiter in exhausted {
             let part = Part {
                 partition: task.partition,
                 state: PartState::Failed as i32,
                 node: failure.node,
                 failure: Some(failure.clone()),
-                failures: want.failures,
+                failures: waiter.failures,
                 ..Part::default()
             };
-            self.part_over(want.job, &part)?;
+            self.finish_part(waiter.job, &part)?;
         }
         Ok(())
     }
 
-    pub(super) fn report(&mut self, request: &Report) -> Result<Done, Stop> {
-        request.attempts.iter().try_for_each(|told| self.check(told))?;
-        for told in &request.attempts {
-            match &told.outcome {
-                Some(Outcome::Taken(taken)) => self.taken(told, taken)?,
+    pub(super) fn report(&mut self, request: &Report) -> Result<CommandResult, CommandError> {
+        request
+            .attempts
+            .iter()
+            .try_for_each(|reported| self.check(reported))?;
+        for reported in &request.attempts {
+            match &reported.outcome {
+                Some(Outcome::Taken(taken)) => self.record_snapshot(reported, taken)?,
                 Some(Outcome::Failure(failure)) => {
-                    let task = records::task(&self.context.overlay, told.partition)?;
-                    let is_this = |task: &Task| task.running.is_some_and(|now| now.attempt == told.attempt);
+                    let task = records::task(&self.context.overlay, reported.partition)?;
+                    let is_this = |task: &Task| {
+                        task.running
+                            .is_some_and(|current| current.attempt == reported.attempt)
+                    };
                     if let Some(task) = task.filter(is_this) {
-                        let node = told.node;
-                        self.failed(
+                        let node = reported.node;
+                        self.record_failure(
                             task,
                             Failure {
                                 node,
@@ -175,90 +186,100 @@ impl Jobs<'_, '_> {
                 None => {}
             }
         }
-        Ok(Done::Empty(Empty {}))
+        Ok(CommandResult::Empty(Empty {}))
     }
 
-    /// Refuses what no node of this cluster can have done.
-    fn check(&self, told: &Reported) -> Result<(), Refusal> {
-        let manifest = match &told.outcome {
+    /// Rejects a report that no node of this cluster could have produced.
+    fn check(&self, report: &AttemptReport) -> Result<(), Refusal> {
+        let manifest = match &report.outcome {
             Some(Outcome::Taken(taken)) => (1..=limits::MANIFEST_HASH_BYTES).contains(&taken.manifest.len()),
             Some(Outcome::Failure(_)) => true,
             None => false,
         };
-        let known = told.partition <= self.cluster.partitions
-            && (1..=self.numbers.last_attempt).contains(&told.attempt)
+        let valid = report.partition <= self.cluster.partitions
+            && (1..=self.counters.last_attempt).contains(&report.attempt)
             && manifest;
-        if known {
+        if valid {
             return Ok(());
         }
         let text = format!(
             "a report of attempt {} at partition {} makes no sense",
-            told.attempt, told.partition
+            report.attempt, report.partition
         );
         Err(refusal(RefusalKind::Invalid, text))
     }
 
-    /// A snapshot is in the repository: whichever attempt of this task made it, it is as good as another's.
-    fn taken(&mut self, told: &Reported, taken: &Taken) -> Result<(), ViewError> {
-        self.note_latest(told, taken)?;
-        let task = records::task(&self.context.overlay, told.partition)?;
-        let Some(mut task) = task.filter(|task| told.attempt >= task.first_attempt) else {
+    /// Records a completed snapshot. Any attempt of the current task counts, even one that was considered
+    /// failed.
+    fn record_snapshot(&mut self, report: &AttemptReport, taken: &Taken) -> Result<(), ViewError> {
+        self.update_latest(report, taken)?;
+        let task = records::task(&self.context.overlay, report.partition)?;
+        let Some(mut task) = task.filter(|task| report.attempt >= task.first_attempt) else {
             return Ok(());
         };
-        let new_enough = |want: &mut Want| want.min_index <= taken.index;
-        let served: Vec<Want> = task.wants.extract_if(.., new_enough).collect();
-        let running = task.running.is_some_and(|now| now.attempt == told.attempt);
-        if running && !task.wants.is_empty() {
+        let new_enough = |waiter: &mut Waiter| waiter.min_index <= taken.index;
+        let served: Vec<Waiter> = task.waiters.extract_if(.., new_enough).collect();
+        let running = task
+            .running
+            .is_some_and(|current| current.attempt == report.attempt);
+        if running && !task.waiters.is_empty() {
             let cause = FailureCause::TooOld as i32;
             let text = format!("it was taken at log index {}", taken.index);
-            let node = told.node;
-            self.failed(task, Failure { node, cause, text })?;
+            let node = report.node;
+            self.record_failure(task, Failure { node, cause, text })?;
         } else if !served.is_empty() {
             self.put_task(&task)?;
         }
-        for want in served {
+        for waiter in served {
             let part = Part {
-                partition: told.partition,
+                partition: report.partition,
                 state: PartState::Taken as i32,
-                node: told.node,
-                attempt: told.attempt,
+                node: report.node,
+                attempt: report.attempt,
                 taken: Some(taken.clone()),
                 failure: None,
-                failures: want.failures,
+                failures: waiter.failures,
             };
-            self.part_over(want.job, &part)?;
+            self.finish_part(waiter.job, &part)?;
         }
         Ok(())
     }
 
-    /// Invariant: of two snapshots of a partition the one of the later state stays, in whatever order they are told.
-    fn note_latest(&mut self, told: &Reported, taken: &Taken) -> Result<(), ViewError> {
-        let known = records::latest_of(&self.context.overlay, told.partition)?;
+    /// Updates the partition's latest snapshot. The one with the later state wins, in whatever order they are
+    /// reported.
+    fn update_latest(&mut self, report: &AttemptReport, taken: &Taken) -> Result<(), ViewError> {
+        let existing = records::latest_of(&self.context.overlay, report.partition)?;
         let restore_epoch = self.cluster.restore_epoch;
-        let place = (restore_epoch, taken.index, told.attempt);
-        if known.is_some_and(|known| (known.restore_epoch, known.taken.index, known.attempt) >= place) {
+        let rank = (restore_epoch, taken.index, report.attempt);
+        if existing
+            .is_some_and(|existing| (existing.restore_epoch, existing.taken.index, existing.attempt) >= rank)
+        {
             return Ok(());
         }
-        let latest = Latest {
-            partition: told.partition,
-            node: told.node,
-            attempt: told.attempt,
+        let latest = LatestSnapshot {
+            partition: report.partition,
+            node: report.node,
+            attempt: report.attempt,
             restore_epoch,
-            begun_ms: self.context.clock_ms().saturating_sub(taken.duration_ms),
-            begun_wall_ms: self.context.state.wall_ms.saturating_sub(taken.duration_ms),
+            started_ms: self.context.clock_ms().saturating_sub(taken.duration_ms),
+            started_wall_ms: self.context.state.wall_ms.saturating_sub(taken.duration_ms),
             taken: taken.clone(),
         };
-        let key = key::number(Space::PARTITION, Kind::SnapshotLatest, u64::from(told.partition));
+        let key = key::number(
+            Space::PARTITION,
+            Kind::SnapshotLatest,
+            u64::from(report.partition),
+        );
         self.put(key, encode(&latest))
     }
 
-    /// One partition less to wait for; with the last one the job goes on.
-    fn part_over(&mut self, id: u64, part: &Part) -> Result<(), ViewError> {
+    /// Records a job's result for one partition. The last result advances the job's state.
+    fn finish_part(&mut self, id: u64, part: &Part) -> Result<(), ViewError> {
         let job = records::job(&self.context.overlay, id)?;
         let mut job = job.ok_or_else(|| {
             let partition = part.partition;
             ViewError::new(format!(
-                "partition {partition} is taken for job {id}, which is not there"
+                "the snapshot task of partition {partition} refers to missing job {id}"
             ))
         })?;
         self.put(part_key(id, part.partition), encode(part))?;
@@ -273,9 +294,9 @@ impl Jobs<'_, '_> {
         }
         if job.taken == job.parts {
             let with_set = job.with_set;
-            self.happened(&mut job, Happened::AllTaken { with_set })?;
+            self.transition(&mut job, JobEvent::AllTaken { with_set })?;
         } else if job.taken + job.failed == job.parts {
-            self.happened(&mut job, Happened::SomeFailed)?;
+            self.transition(&mut job, JobEvent::SomeFailed)?;
         }
         self.put(job_key(id), encode(&job))
     }

@@ -1,9 +1,9 @@
-//! The life of snapshot jobs, step by step, and what is refused at each.
+//! Tests of the snapshot job lifecycle and of what is rejected at each stage.
 
 use types::limits;
 
 use crate::command::Body;
-use crate::outcome::{Done, Effect, RefusalKind};
+use crate::outcome::{CommandResult, Effect, RefusalKind};
 use crate::record::Space;
 use crate::record::meta::{self, AddReplica, Bootstrap, MetaCommand, Node};
 use crate::record::snapshot::*;
@@ -11,7 +11,7 @@ use crate::testing::{Replica, command, refusal_of};
 
 mod schedules;
 
-/// A cluster of three nodes and three partitions, the latter on the first two nodes.
+/// A cluster with three nodes and three data partitions, which are placed on the first two nodes.
 struct World(Replica);
 
 impl World {
@@ -41,65 +41,67 @@ impl World {
         world
     }
 
-    fn change(&mut self, change: meta::Change) -> Done {
+    fn change(&mut self, change: meta::Change) -> CommandResult {
         let body = Body::Meta(MetaCommand { change: Some(change) });
         let reply = self.0.reply(command(Space::PARTITION, body));
-        reply.done.expect("always done")
+        reply.result.expect("a reply has a result")
     }
 
-    /// The id told, or how it was refused.
-    fn tell(&mut self, change: Change) -> Result<u64, RefusalKind> {
-        let done = self.change(meta::Change::Snapshots(Command { change: Some(change) }));
-        match (refusal_of(&done), done) {
+    /// Applies a change and returns the id in the reply, or the kind of refusal.
+    fn send(&mut self, change: Change) -> Result<u64, RefusalKind> {
+        let result = self.change(meta::Change::Snapshots(Command { change: Some(change) }));
+        match (refusal_of(&result), result) {
             (Some(kind), _) => Err(kind),
-            (None, Done::Allocated(allocated)) => Ok(allocated.id),
+            (None, CommandResult::Allocated(allocated)) => Ok(allocated.id),
             (None, _) => Ok(0),
         }
     }
 
-    /// A job with a set, for these partitions from these log indexes on.
-    fn begin(&mut self, wanted: &[(u32, u64)]) -> u64 {
-        let wanted = wanted.iter().map(|(partition, min_index)| Wanted {
-            partition: *partition,
-            min_index: *min_index,
-        });
+    /// Starts a job with a set, for the given `(partition, min_index)` pairs.
+    fn begin(&mut self, partitions: &[(u32, u64)]) -> u64 {
+        let partitions = partitions
+            .iter()
+            .map(|(partition, min_index)| RequestedPartition {
+                partition: *partition,
+                min_index: *min_index,
+            });
         let begin = Begin {
-            wanted: wanted.collect(),
+            partitions: partitions.collect(),
             with_set: true,
             ..Begin::default()
         };
-        self.tell(Change::Begin(begin)).expect("not refused")
+        self.send(Change::Begin(begin)).expect("not refused")
     }
 
     fn task(&self, partition: u32) -> Option<Task> {
         task(&self.0.view, partition).expect("readable")
     }
 
-    fn assigned(&self, partition: u32, node: u64) -> Assigned {
-        Assigned {
+    fn assigned(&self, partition: u32, node: u64) -> TaskAssignment {
+        TaskAssignment {
             partition,
-            generation: self.task(partition).expect("wanted").generation,
+            generation: self.task(partition).expect("the task exists").generation,
             node,
             min_index: 0,
         }
     }
 
-    /// Returns the attempt.
+    /// Assigns a partition's task and returns the attempt id.
     fn assign(&mut self, partition: u32, node: u64) -> u64 {
         let tasks = vec![self.assigned(partition, node)];
-        self.tell(Change::Assign(Assign { tasks })).expect("not refused");
-        let running = self.task(partition).expect("wanted").running;
+        self.send(Change::Assign(Assign { tasks })).expect("not refused");
+        let running = self.task(partition).expect("the task exists").running;
         running.expect("assigned").attempt
     }
 
     fn report(&mut self, partition: u32, attempt: u64, outcome: Outcome) {
-        let attempts = vec![Reported {
+        let attempts = vec![AttemptReport {
             partition,
             attempt,
             node: 1,
             outcome: Some(outcome),
         }];
-        self.tell(Change::Report(Report { attempts }))
+        self.send(Change::Report(Report { attempts }))
             .expect("not refused");
     }
 
@@ -145,36 +147,39 @@ fn finish(job: u64, manifest: &'static str) -> Change {
 }
 
 #[test]
-fn a_job_ends_with_a_set_and_the_map_stays_as_it_is() {
+fn job_publishes_a_set_without_changing_the_map() {
     let mut world = World::new(2);
     let before = world.map_revision();
     let job = world.begin(&[]);
     assert_eq!(world.0.outcome.effects, vec![Effect::SnapshotsChanged]);
-    assert_eq!(world.job(job).parts, 4, "the meta partition too");
-    assert_eq!(world.tell(finish(job, "set")), Err(RefusalKind::Stale));
+    assert_eq!(world.job(job).parts, 4, "includes the meta partition");
+    assert_eq!(world.send(finish(job, "set")), Err(RefusalKind::Stale));
     for partition in 0..=3 {
         assert_eq!(world.states(), vec![JobState::Running]);
         let attempt = world.assign(partition, 1);
         world.report(partition, attempt, taken(9));
     }
-    let told = world.job(job);
-    assert_eq!((told.state(), told.set), (JobState::Publishing, 1));
-    assert_eq!((told.taken, told.sent_bytes, told.reused_bytes), (4, 20, 28));
+    let stored = world.job(job);
+    assert_eq!((stored.state(), stored.set), (JobState::Publishing, 1));
+    assert_eq!(
+        (stored.taken, stored.sent_bytes, stored.reused_bytes),
+        (4, 20, 28)
+    );
     let cancel = Change::Cancel(JobRef { job });
     assert_eq!(
-        world.tell(cancel.clone()),
+        world.send(cancel.clone()),
         Err(RefusalKind::Stale),
-        "its set may be there"
+        "the set may already be published"
     );
     for _ in 0..2 {
-        assert_eq!(world.tell(finish(job, "set")), Ok(0), "told again too");
+        assert_eq!(world.send(finish(job, "set")), Ok(0), "a retry");
     }
     assert_eq!(
-        world.tell(finish(job, "")),
+        world.send(finish(job, "")),
         Err(RefusalKind::Stale),
-        "who was too late"
+        "a conflicting late result"
     );
-    assert_eq!(world.tell(cancel), Err(RefusalKind::Stale));
+    assert_eq!(world.send(cancel), Err(RefusalKind::Stale));
     assert_eq!(world.job(job).manifest, "set");
     assert_eq!(world.states(), vec![JobState::Done]);
     assert_eq!(world.map_revision(), before);
@@ -182,64 +187,67 @@ fn a_job_ends_with_a_set_and_the_map_stays_as_it_is() {
 }
 
 #[test]
-fn without_a_set_it_is_done_at_once_and_a_set_can_be_given_up() {
+fn publishing_is_optional_and_can_fail() {
     let mut world = World::new(2);
     let begin = Change::Begin(Begin {
-        wanted: vec![Wanted {
+        partitions: vec![RequestedPartition {
             partition: 1,
             min_index: 0,
         }],
         ..Begin::default()
     });
-    let alone = world.tell(begin).expect("not refused");
+    let without_set = world.send(begin).expect("not refused");
     let with_set = world.begin(&[(1, 0)]);
     let attempt = world.assign(1, 1);
     world.report(1, attempt, taken(9));
     assert_eq!(world.states(), vec![JobState::Done, JobState::Publishing]);
-    assert_eq!((world.job(alone).set, world.job(with_set).set), (0, 1));
+    assert_eq!((world.job(without_set).set, world.job(with_set).set), (0, 1));
     for _ in 0..2 {
-        assert_eq!(world.tell(finish(with_set, "")), Ok(0));
+        assert_eq!(world.send(finish(with_set, "")), Ok(0));
     }
     let failed = world.job(with_set);
     assert_eq!((failed.state(), failed.text.as_str()), (JobState::Failed, "late"));
 }
 
 #[test]
-fn who_comes_later_joins_and_who_leaves_takes_nothing_along() {
+fn shared_task_survives_cancellation_of_one_job() {
     let mut world = World::new(2);
     let first = world.begin(&[(1, 0), (2, 0)]);
     let attempt = world.assign(1, 2);
     let second = world.begin(&[(1, 0)]);
     for _ in 0..2 {
         assert_eq!(
-            world.tell(Change::Cancel(JobRef { job: first })),
+            world.send(Change::Cancel(JobRef { job: first })),
             Ok(0),
-            "told again too"
+            "a retry"
         );
     }
-    assert_eq!(world.task(2), None, "nobody wants it");
-    let running = world.task(1).expect("the second job wants it").running;
-    assert_eq!(running.expect("it goes on").attempt, attempt);
+    assert_eq!(world.task(2), None, "no job is waiting for it");
+    let running = world.task(1).expect("the second job is waiting").running;
+    assert_eq!(running.expect("still running").attempt, attempt);
     world.report(1, attempt, taken(9));
     assert_eq!(world.states(), vec![JobState::Cancelled, JobState::Publishing]);
-    let of = |job| parts(&world.0.view, job).expect("readable");
-    let states: Vec<_> = of(first)
+    let parts_for = |job| parts(&world.0.view, job).expect("readable");
+    let states: Vec<_> = parts_for(first)
         .iter()
         .map(|part| (part.partition, part.state()))
         .collect();
     assert_eq!(states, vec![(1, PartState::Cancelled), (2, PartState::Cancelled)]);
-    assert_eq!((of(second).len(), of(second)[0].attempt), (1, attempt));
+    assert_eq!(
+        (parts_for(second).len(), parts_for(second)[0].attempt),
+        (1, attempt)
+    );
 }
 
 #[test]
-fn a_snapshot_serves_those_it_is_new_enough_for() {
+fn snapshot_completes_jobs_whose_min_index_it_reaches() {
     let mut world = World::new(2);
     let (early, late) = (world.begin(&[(1, 5)]), world.begin(&[(1, 10), (1, 7)]));
     let attempt = world.assign(1, 1);
     world.report(1, attempt, taken(9));
     assert_eq!(world.job(early).state(), JobState::Publishing);
     assert_eq!(world.job(late).state(), JobState::Running);
-    let task = world.task(1).expect("still wanted");
+    let task = world.task(1).expect("still pending");
     assert_eq!(
         (task.running, task.failures[0].cause()),
         (None, FailureCause::TooOld)
@@ -250,7 +258,7 @@ fn a_snapshot_serves_those_it_is_new_enough_for() {
 }
 
 #[test]
-fn each_job_gives_up_after_so_many_failures_of_its_own() {
+fn failure_limit_applies_per_job() {
     let mut world = World::new(2);
     let first = world.begin(&[(1, 0), (2, 0)]);
     let attempt = world.assign(2, 1);
@@ -264,24 +272,24 @@ fn each_job_gives_up_after_so_many_failures_of_its_own() {
         let attempt = world.assign(1, 1);
         let text = "ä".repeat(limits::SNAPSHOT_TEXT_BYTES);
         world.report(1, attempt, failure(&text));
-        world.report(1, attempt, failure("told again"));
+        world.report(1, attempt, failure("a retry"));
     }
     assert_eq!(world.states(), vec![JobState::Failed, JobState::Running]);
     let part = parts(&world.0.view, first).expect("readable").remove(0);
     assert_eq!((part.state(), part.node), (PartState::Failed, 1));
-    let text = part.failure.expect("told").text;
+    let text = part.failure.expect("has a failure").text;
     assert_eq!(text, "ä".repeat(limits::SNAPSHOT_TEXT_BYTES / 2));
-    // What the leader says of one that waits counts too.
+    // Failures that the leader reports for a waiting task count too.
     for _ in 0..3 {
         assert_eq!(world.job(second).state(), JobState::Running);
-        let failed = Failed {
+        let failed = TaskFailure {
             partition: 1,
-            generation: world.task(1).expect("wanted").generation,
+            generation: world.task(1).expect("the task exists").generation,
             failure: Failure::default(),
         };
         let fail = Change::Fail(Fail { tasks: vec![failed] });
-        assert_eq!(world.tell(fail.clone()), Ok(0));
-        assert_eq!(world.tell(fail), Err(RefusalKind::Stale), "planned from what was");
+        assert_eq!(world.send(fail.clone()), Ok(0));
+        assert_eq!(world.send(fail), Err(RefusalKind::Stale), "stale generation");
     }
     assert_eq!(world.job(second).state(), JobState::Failed);
     assert_eq!(world.task(1), None);
@@ -292,25 +300,25 @@ fn a_late_success_counts_for_its_own_task_only() {
     let mut world = World::new(2);
     let job = world.begin(&[(1, 0)]);
     let lost = world.assign(1, 1);
-    world.report(1, lost, failure("it seemed so"));
+    world.report(1, lost, failure("presumed failed"));
     let second = world.assign(1, 2);
-    world.report(1, lost, failure("of an older attempt"));
-    assert!(world.task(1).expect("wanted").running.is_some());
+    world.report(1, lost, failure("from an older attempt"));
+    assert!(world.task(1).expect("the task exists").running.is_some());
     world.report(1, lost, taken(8));
     assert_eq!(world.job(job).state(), JobState::Publishing);
-    assert_eq!(world.task(1), None, "who takes it still may stop");
+    assert_eq!(world.task(1), None, "the running attempt is no longer needed");
     let next = world.begin(&[(1, 0)]);
     world.report(1, second, taken(9));
     assert_eq!(
         world.job(next).state(),
         JobState::Running,
-        "it was made for somebody else"
+        "the attempt belongs to an earlier task"
     );
     let newest = || latest_of(&world.0.view, 1).expect("readable").expect("taken");
     assert_eq!(
         (newest().attempt, newest().taken.index),
         (second, 9),
-        "but it is there"
+        "it still becomes the latest snapshot"
     );
     world.report(1, lost, taken(8));
     let newest = latest_of(&world.0.view, 1).expect("readable").expect("taken");
@@ -318,15 +326,15 @@ fn a_late_success_counts_for_its_own_task_only() {
 }
 
 #[test]
-fn only_who_can_take_it_is_assigned() {
+fn invalid_assignments_are_skipped() {
     let mut world = World::new(2);
     world.begin(&[(1, 0), (2, 0)]);
     let good = world.assigned(1, 2);
     let wrong = [
-        Assigned { node: 3, ..good },
-        Assigned { node: 9, ..good },
-        Assigned { partition: 3, ..good },
-        Assigned {
+        TaskAssignment { node: 3, ..good },
+        TaskAssignment { node: 9, ..good },
+        TaskAssignment { partition: 3, ..good },
+        TaskAssignment {
             generation: good.generation + 1,
             ..good
         },
@@ -335,29 +343,29 @@ fn only_who_can_take_it_is_assigned() {
         let assign = Change::Assign(Assign {
             tasks: vec![assigned],
         });
-        assert_eq!(world.tell(assign), Err(RefusalKind::Stale), "{assigned:?}");
+        assert_eq!(world.send(assign), Err(RefusalKind::Stale), "{assigned:?}");
     }
     let tasks = vec![wrong[0], good, good, world.assigned(2, 1)];
     assert_eq!(
-        world.tell(Change::Assign(Assign { tasks })),
+        world.send(Change::Assign(Assign { tasks })),
         Ok(0),
-        "the rest counts"
+        "the valid assignments apply"
     );
     let attempt = |partition| {
         world
             .task(partition)
             .and_then(|task| task.running)
-            .map(|now| now.attempt)
+            .map(|current| current.attempt)
     };
     assert_eq!((attempt(1), attempt(2)), (Some(1), Some(2)));
 }
 
 #[test]
-fn what_makes_no_sense_is_refused_whole() {
+fn invalid_commands_are_rejected_atomically() {
     let mut world = World::new(2);
     let job = world.begin(&[(1, 0)]);
     let attempt = world.assign(1, 1);
-    let good = Reported {
+    let good = AttemptReport {
         partition: 1,
         attempt,
         node: 1,
@@ -365,30 +373,30 @@ fn what_makes_no_sense_is_refused_whole() {
     };
     let unnamed = Outcome::Taken(Taken::default());
     for wrong in [
-        Reported {
+        AttemptReport {
             partition: 4,
             ..good.clone()
         },
-        Reported {
+        AttemptReport {
             attempt: 0,
             ..good.clone()
         },
-        Reported {
+        AttemptReport {
             attempt: attempt + 1,
             ..good.clone()
         },
-        Reported {
+        AttemptReport {
             outcome: None,
             ..good.clone()
         },
-        Reported {
+        AttemptReport {
             outcome: Some(unnamed),
             ..good.clone()
         },
     ] {
         let attempts = vec![good.clone(), wrong];
         assert_eq!(
-            world.tell(Change::Report(Report { attempts })),
+            world.send(Change::Report(Report { attempts })),
             Err(RefusalKind::Invalid)
         );
         assert_eq!(world.job(job).state(), JobState::Running);
@@ -408,40 +416,40 @@ fn what_makes_no_sense_is_refused_whole() {
         vec![label("k", limits::SNAPSHOT_LABEL_BYTES)],
         vec![label("k", 1); limits::SNAPSHOT_LABELS + 1],
     ] {
-        assert_eq!(world.tell(labelled(labels)), Err(RefusalKind::Invalid));
+        assert_eq!(world.send(labelled(labels)), Err(RefusalKind::Invalid));
     }
     let longest = vec![label("k", limits::SNAPSHOT_LABEL_BYTES - 1); limits::SNAPSHOT_LABELS];
-    assert!(world.tell(labelled(longest)).is_ok());
-    let nowhere = vec![Wanted {
+    assert!(world.send(labelled(longest)).is_ok());
+    let unknown_partition = vec![RequestedPartition {
         partition: 4,
         min_index: 0,
     }];
     let begin = Begin {
-        wanted: nowhere,
+        partitions: unknown_partition,
         ..Begin::default()
     };
-    assert_eq!(world.tell(Change::Begin(begin)), Err(RefusalKind::NotFound));
+    assert_eq!(world.send(Change::Begin(begin)), Err(RefusalKind::NotFound));
     for job in [0, 99] {
         let unknown = [
             Change::Cancel(JobRef { job }),
-            Change::Forget(JobRef { job }),
+            Change::Delete(JobRef { job }),
             finish(job, "x"),
         ];
         for change in unknown {
-            assert_eq!(world.tell(change), Err(RefusalKind::NotFound));
+            assert_eq!(world.send(change), Err(RefusalKind::NotFound));
         }
     }
 }
 
 #[test]
-fn jobs_are_bounded_and_the_oldest_that_are_over_go() {
+fn oldest_finished_jobs_are_evicted() {
     let mut world = World::new(2);
     let open = world.begin(&[(1, 0)]);
-    let forget = |job| Change::Forget(JobRef { job });
-    assert_eq!(world.tell(forget(open)), Err(RefusalKind::Stale));
+    let delete_job = |job| Change::Delete(JobRef { job });
+    assert_eq!(world.send(delete_job(open)), Err(RefusalKind::Stale));
     for _ in 0..limits::SNAPSHOT_JOBS + 3 {
         let job = world.begin(&[(2, 0)]);
-        world.tell(Change::Cancel(JobRef { job })).expect("not refused");
+        world.send(Change::Cancel(JobRef { job })).expect("not refused");
     }
     let ids = |world: &World| -> Vec<u64> {
         let jobs = jobs(&world.0.view).expect("readable");
@@ -454,30 +462,33 @@ fn jobs_are_bounded_and_the_oldest_that_are_over_go() {
     );
     assert_eq!(parts(&world.0.view, open + 4).expect("readable"), vec![]);
     for _ in 0..2 {
-        assert_eq!(world.tell(forget(open + 5)), Ok(0), "told again too");
+        assert_eq!(world.send(delete_job(open + 5)), Ok(0), "a retry");
     }
     assert_eq!(ids(&world)[1], open + 6);
     assert_eq!(
-        world.tell(Change::Cancel(JobRef { job: open + 5 })),
+        world.send(Change::Cancel(JobRef { job: open + 5 })),
         Err(RefusalKind::Stale)
     );
     for _ in 1..limits::SNAPSHOT_JOBS_OPEN {
         world.begin(&[(1, 0)]);
     }
     let one_more = Change::Begin(Begin::default());
-    assert_eq!(world.tell(one_more), Err(RefusalKind::LimitReached));
+    assert_eq!(world.send(one_more), Err(RefusalKind::LimitReached));
 }
 
 #[test]
-fn they_wait_for_the_cluster_s_version() {
+fn snapshot_jobs_require_cluster_version_2() {
     let mut world = World::new(1);
     let begin = Change::Begin(Begin::default());
-    assert_eq!(world.tell(begin.clone()), Err(RefusalKind::Stale));
+    assert_eq!(world.send(begin.clone()), Err(RefusalKind::Stale));
     let change = meta::Change::Snapshots(Command { change: Some(begin) });
-    let of = |change| command(Space::PARTITION, Body::Meta(MetaCommand { change: Some(change) }));
-    assert_eq!(of(change).since(), types::ClusterVersion(2));
-    let other = of(meta::Change::Note(meta::Note { token: 1 }));
-    assert_eq!(other.since(), types::ClusterVersion(1));
-    let unknown = of(meta::Change::Snapshots(Command { change: None }));
+    let meta_command = |change| command(Space::PARTITION, Body::Meta(MetaCommand { change: Some(change) }));
+    assert_eq!(
+        meta_command(change).min_cluster_version(),
+        types::ClusterVersion(2)
+    );
+    let other = meta_command(meta::Change::Noop(meta::Noop { token: 1 }));
+    assert_eq!(other.min_cluster_version(), types::ClusterVersion(1));
+    let unknown = meta_command(meta::Change::Snapshots(Command { change: None }));
     assert!(!unknown.is_known() && other.is_known());
 }

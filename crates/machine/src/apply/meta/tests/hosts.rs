@@ -1,4 +1,4 @@
-//! Hosts, and the key spaces of services.
+//! Tests of host registration and of service key spaces in the cluster map.
 
 use crate::record::meta::{Host, PutHost, RemoveHost, SetHostLeaving};
 
@@ -15,7 +15,7 @@ fn host(name: &str, uid: u64, replace: bool) -> Change {
 }
 
 #[test]
-fn a_host_is_a_data_directory_and_has_its_name_to_itself() {
+fn host_is_identified_by_uid_and_has_a_unique_name() {
     let mut replica = cluster();
     assert_eq!(id(change(&mut replica, host("a", 10, false))), 1);
     assert_eq!(id(change(&mut replica, host("b", 20, false))), 2);
@@ -28,23 +28,26 @@ fn a_host_is_a_data_directory_and_has_its_name_to_itself() {
     };
     assert_eq!(change(&mut replica, Change::SetHostLeaving(leaving)), Ok(None));
     assert_eq!(id(change(&mut replica, host("c", 10, false))), 1);
-    let of = |replica: &Replica| -> Vec<(u64, String, bool)> {
+    let list_hosts = |replica: &Replica| -> Vec<(u64, String, bool)> {
         let hosts = map(replica).hosts.into_iter();
         hosts.map(|host| (host.id, host.name, host.leaving)).collect()
     };
-    assert_eq!(of(&replica), [(1, "c".into(), true), (2, "b".into(), false)]);
+    assert_eq!(
+        list_hosts(&replica),
+        [(1, "c".into(), true), (2, "b".into(), false)]
+    );
     let refused = change(&mut replica, host("b", 30, false));
     assert_eq!(refused, Err(RefusalKind::AlreadyExists));
     assert_eq!(
         id(change(&mut replica, host("b", 30, true))),
         3,
-        "a number is not given twice"
+        "ids are not reused"
     );
     for _ in 0..2 {
-        let gone = Change::RemoveHost(RemoveHost { host: 1 });
-        assert_eq!(change(&mut replica, gone), Ok(None));
+        let remove = Change::RemoveHost(RemoveHost { host: 1 });
+        assert_eq!(change(&mut replica, remove), Ok(None));
     }
-    assert_eq!(of(&replica), [(3, "b".into(), false)]);
+    assert_eq!(list_hosts(&replica), [(3, "b".into(), false)]);
     let unknown = SetHostLeaving {
         host: 1,
         leaving: true,
@@ -62,7 +65,7 @@ fn a_host_is_a_data_directory_and_has_its_name_to_itself() {
 }
 
 #[test]
-fn a_service_has_its_key_space_in_a_namespace_that_stays_as_long() {
+fn namespace_must_outlive_its_services() {
     let mut replica = cluster_of(types::epoch::CLUSTER_VERSION.0);
     let put = |name: &str| {
         Change::PutNamespace(Namespace {
@@ -75,6 +78,6 @@ fn a_service_has_its_key_space_in_a_namespace_that_stays_as_long() {
     change(&mut replica, put("blue")).expect("is new");
     change(&mut replica, put("blue/web")).expect("is new");
     assert_eq!(change(&mut replica, delete("blue")), Err(RefusalKind::Stale));
-    change(&mut replica, delete("blue/web")).expect("is there");
-    change(&mut replica, delete("blue")).expect("has no service any more");
+    change(&mut replica, delete("blue/web")).expect("exists");
+    change(&mut replica, delete("blue")).expect("has no services left");
 }

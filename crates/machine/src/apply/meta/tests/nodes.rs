@@ -1,4 +1,4 @@
-//! What a node may say of itself, and what the cluster knows better.
+//! Tests of which node fields a node reports and which the cluster controls.
 
 use types::limits;
 
@@ -18,17 +18,19 @@ fn drained(replica: &mut Replica, node: u64) {
 fn removed(replica: &mut Replica, node: u64) {
     let meta = map(replica).partitions[0].clone();
     let mut replicas = meta.replicas.iter();
-    let held = replicas.find(|replica| replica.node == node).expect("follows it");
-    let give_up = RemoveReplica {
+    let held = replicas
+        .find(|replica| replica.node == node)
+        .expect("has a meta replica");
+    let remove = RemoveReplica {
         partition: 0,
         generation: 0,
         replica: held.id,
     };
-    change(replica, Change::RemoveReplica(give_up)).expect("not the last voter");
+    change(replica, Change::RemoveReplica(remove)).expect("not the last voter");
     assert_eq!(change(replica, Change::RemoveNode(NodeRef { node })), Ok(None));
 }
 
-/// As somebody asks who thinks of itself as drained.
+/// The same node, claiming to be draining.
 fn draining(node: Node) -> Node {
     Node {
         state: NodeState::Draining as i32,
@@ -37,7 +39,7 @@ fn draining(node: Node) -> Node {
 }
 
 #[test]
-fn the_first_node_is_number_one_and_active() {
+fn first_node_has_id_one_and_is_active() {
     let bootstrap = |node| {
         Change::Bootstrap(Bootstrap {
             cluster_id: 7,
@@ -69,14 +71,14 @@ fn the_first_node_is_number_one_and_active() {
 }
 
 #[test]
-fn a_node_says_where_it_is_and_the_cluster_in_what_state() {
+fn node_can_update_its_address_but_not_its_state() {
     let mut replica = cluster();
     let boots = 3;
-    let asked = draining(Node {
+    let request = draining(Node {
         boots,
         ..node(0, 200)
     });
-    assert_eq!(id(change(&mut replica, Change::AdmitNode(asked))), 2);
+    assert_eq!(id(change(&mut replica, Change::AdmitNode(request))), 2);
     let admitted = Node {
         id: 2,
         boots,
@@ -87,7 +89,7 @@ fn a_node_says_where_it_is_and_the_cluster_in_what_state() {
     let before = revision(&replica);
     drained(&mut replica, 2);
     assert_eq!(revision(&replica), before, "it was draining already");
-    // A retry with an address of later, from an earlier copy of what it knows.
+    // A retry with a new address and an outdated boot count.
     let peer_address = String::from("elsewhere:1");
     let again = Node {
         peer_address: peer_address.clone(),
@@ -103,7 +105,7 @@ fn a_node_says_where_it_is_and_the_cluster_in_what_state() {
         ..admitted
     });
     assert_eq!(known(&replica, 2), expected);
-    // The same when it starts.
+    // A restart does not change the node's state either.
     let started = Node {
         boots: 4,
         ..node(2, 200)
@@ -116,16 +118,19 @@ fn a_node_says_where_it_is_and_the_cluster_in_what_state() {
 }
 
 #[test]
-fn ids_that_are_asked_for_are_small() {
+fn requested_node_ids_must_fit_in_u32() {
     let mut replica = cluster();
-    let most = u64::from(u32::MAX);
-    let too_large = Change::AdmitNode(node(most + 1, 200));
+    let max_id = u64::from(u32::MAX);
+    let too_large = Change::AdmitNode(node(max_id + 1, 200));
     assert_eq!(change(&mut replica, too_large), Err(RefusalKind::Invalid));
-    assert_eq!(id(change(&mut replica, Change::AdmitNode(node(most, 200)))), most);
+    assert_eq!(
+        id(change(&mut replica, Change::AdmitNode(node(max_id, 200)))),
+        max_id
+    );
 }
 
 #[test]
-fn a_cluster_has_so_many_nodes_those_that_were_removed_not_counted() {
+fn node_limit_excludes_removed_nodes() {
     let mut replica = cluster();
     for number in 2..=limits::NODES as u64 {
         let admitted = change(&mut replica, Change::AdmitNode(node(0, 1000 + number)));
@@ -138,7 +143,7 @@ fn a_cluster_has_so_many_nodes_those_that_were_removed_not_counted() {
 }
 
 #[test]
-fn a_removed_node_does_not_hold_the_version_back() {
+fn removed_node_does_not_block_a_version_upgrade() {
     let mut replica = cluster();
     let upgraded = |id, incarnation| Node {
         version: 2,
@@ -152,21 +157,21 @@ fn a_removed_node_does_not_hold_the_version_back() {
     assert_eq!(change(&mut replica, raise()), Ok(None));
 }
 
-/// It tells whoever asked what map to wait for.
+/// The revision tells the caller which map to wait for.
 #[test]
-fn a_change_is_answered_with_the_maps_revision() {
+fn reply_carries_the_map_revision() {
     let mut replica = cluster();
     for frozen in [true, false, false] {
         let change = Some(Change::SetFrozen(SetFrozen { frozen }));
         let body = Body::Meta(MetaCommand { change });
-        let told = replica.reply(command(Space::PARTITION, body)).revision;
-        assert_eq!(told as u64, revision(&replica));
+        let actual = replica.reply(command(Space::PARTITION, body)).revision;
+        assert_eq!(actual as u64, revision(&replica));
     }
     assert_eq!(revision(&replica), 3);
 }
 
 #[test]
-fn a_voter_can_be_made_a_learner_while_another_one_votes() {
+fn voter_can_be_demoted_if_another_voter_remains() {
     let mut replica = cluster();
     change(&mut replica, Change::AdmitNode(node(0, 200))).expect("admitted");
     let vote = |replica, voter| {
@@ -179,9 +184,9 @@ fn a_voter_can_be_made_a_learner_while_another_one_votes() {
     };
     let second = map(&replica).partitions[0].replicas[1].id;
     for (voter, generation) in [(true, 2), (false, 3), (false, 3), (true, 4)] {
-        let told = change(&mut replica, vote(second, voter)).expect("not refused");
+        let actual = change(&mut replica, vote(second, voter)).expect("not refused");
         assert_eq!(
-            told,
+            actual,
             Some(Allocated {
                 id: second,
                 generation
@@ -193,7 +198,7 @@ fn a_voter_can_be_made_a_learner_while_another_one_votes() {
 }
 
 #[test]
-fn nobody_takes_the_place_of_two() {
+fn replica_cannot_replace_two_others() {
     let mut replica = cluster();
     for incarnation in [200, 300] {
         change(&mut replica, Change::AdmitNode(node(0, incarnation))).expect("admitted");
@@ -212,7 +217,7 @@ fn nobody_takes_the_place_of_two() {
 }
 
 #[test]
-fn a_namespaces_settings_are_told_with_their_generation() {
+fn namespace_configuration_carries_the_generation() {
     let settings = crate::command::NamespaceSettings {
         quota_bytes: 5,
         ..Default::default()

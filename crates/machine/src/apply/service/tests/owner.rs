@@ -1,16 +1,16 @@
-//! Who looks after a service, and what their steps may say.
+//! Tests of service ownership and of the validation of steps.
 
 use super::*;
 use crate::outcome::Refusal;
 
 fn refusal(replica: &mut Replica, change: Change) -> Refusal {
-    match ask(replica, change) {
-        Done::Refused(refusal) => refusal,
+    match send(replica, change) {
+        CommandResult::Refused(refusal) => refusal,
         other => panic!("not refused: {other:?}"),
     }
 }
 
-/// The first instance as it is to be, in a step of the owner.
+/// Applies `change` to the first instance in a step by the owner.
 fn change(replica: &mut Replica, change: impl FnOnce(&mut Instance)) -> Option<RefusalKind> {
     let mut instance = all(replica).instances[0].clone();
     change(&mut instance);
@@ -30,35 +30,39 @@ fn status(replica: &mut Replica, status: Status) -> Option<RefusalKind> {
 }
 
 #[test]
-fn whoever_claims_a_service_has_it_until_its_time_is_over() {
+fn ownership_is_exclusive_until_the_ttl_expires() {
     let mut replica = with_instance();
     replica.clock_ms = 1000;
-    assert_eq!(number(&mut replica, claim("b", 5000)), 2);
+    assert_eq!(allocated_id(&mut replica, claim("b", 5000)), 2);
     replica.clock_ms = 2000;
     let held = refusal(&mut replica, claim("c", 0));
     assert_eq!((held.kind(), held.detail), (RefusalKind::Stale, 4000));
-    assert_eq!(held.text, "b looks after it for 4000 ms more");
+    assert_eq!(held.text, "service is owned by b for another 4000 ms");
     assert_eq!(
-        number(&mut replica, claim("b", 5000)),
+        allocated_id(&mut replica, claim("b", 5000)),
         2,
-        "it has it for longer now"
+        "the claim is extended"
     );
     replica.clock_ms = 6999;
     assert_eq!(refusal(&mut replica, claim("c", 0)).detail, 1);
     replica.clock_ms = 7000;
-    assert_eq!(number(&mut replica, claim("c", 0)), 3);
-    assert_eq!(number(&mut replica, claim("d", 0)), 4, "anybody can, at any time");
+    assert_eq!(allocated_id(&mut replica, claim("c", 0)), 3);
+    assert_eq!(
+        allocated_id(&mut replica, claim("d", 0)),
+        4,
+        "TTL 0 allows a takeover"
+    );
     let name = |bytes: usize| claim(&"x".repeat(bytes), 0);
     assert_eq!(refusal(&mut replica, name(0)).kind(), RefusalKind::Invalid);
     assert_eq!(
         refusal(&mut replica, name(limits::SERVICE_TEXT_BYTES + 1)).kind(),
         RefusalKind::Invalid
     );
-    assert_eq!(number(&mut replica, name(limits::SERVICE_TEXT_BYTES)), 5);
+    assert_eq!(allocated_id(&mut replica, name(limits::SERVICE_TEXT_BYTES)), 5);
 }
 
 #[test]
-fn after_a_restore_numbers_go_on_beyond_all_that_were_given_out() {
+fn allocators_jump_after_a_restore() {
     let mut replica = with_instance();
     let claim = |restore_epoch| {
         Change::Claim(Claim {
@@ -68,15 +72,15 @@ fn after_a_restore_numbers_go_on_beyond_all_that_were_given_out() {
         })
     };
     assert_eq!(
-        number(&mut replica, claim(4)),
+        allocated_id(&mut replica, claim(4)),
         2,
-        "the first one knows of no restore"
+        "the first restore epoch causes no jump"
     );
     let before = all(&replica).service.last;
-    number(&mut replica, claim(4));
+    allocated_id(&mut replica, claim(4));
     assert_eq!(all(&replica).service.last, before);
-    number(&mut replica, claim(5));
-    let jumped = Last {
+    allocated_id(&mut replica, claim(5));
+    let jumped = IdAllocators {
         instance: before.instance + 1_000_000,
         operation: before.operation + 1_000_000,
         epoch: before.epoch + 1_000_000,
@@ -84,22 +88,22 @@ fn after_a_restore_numbers_go_on_beyond_all_that_were_given_out() {
         ..before
     };
     assert_eq!(all(&replica).service.last, jumped);
-    number(&mut replica, claim(4));
+    allocated_id(&mut replica, claim(4));
     assert_eq!(all(&replica).service.restore_epoch, 5);
 }
 
 #[test]
-fn nobody_steps_without_a_claim() {
+fn step_requires_a_claim() {
     let mut replica = Replica::default();
-    number(&mut replica, apply("one"));
+    allocated_id(&mut replica, apply("one"));
     let first = Change::Step(step(&replica));
-    let nobodys = refusal(&mut replica, first);
-    assert_eq!(nobodys.kind(), RefusalKind::StaleEpoch);
-    assert_eq!(nobodys.text, "nobody looks after it yet: claim it first");
+    let unclaimed = refusal(&mut replica, first);
+    assert_eq!(unclaimed.kind(), RefusalKind::StaleEpoch);
+    assert_eq!(unclaimed.text, "service has no owner; claim it first");
 }
 
 #[test]
-fn an_instance_begins_with_nothing_done() {
+fn new_instance_must_be_pending_with_incarnation_zero() {
     let mut replica = with_instance();
     for (state, incarnation) in [(InstanceState::Provisioning, 0), (InstanceState::Pending, 1)] {
         let new = Instance {
@@ -117,24 +121,24 @@ fn an_instance_begins_with_nothing_done() {
 }
 
 #[test]
-fn an_instance_is_known_to_be_in_its_state_since_it_came_to_it() {
+fn since_ms_changes_only_with_the_state() {
     let mut replica = Replica {
         clock_ms: 500,
         ..Replica::default()
     };
-    number(&mut replica, apply("one"));
-    number(&mut replica, claim("a", 0));
+    allocated_id(&mut replica, apply("one"));
+    allocated_id(&mut replica, claim("a", 0));
     let first = Step {
         instances: vec![new_instance(0)],
         ..step(&replica)
     };
-    ask(&mut replica, Change::Step(first));
+    send(&mut replica, Change::Step(first));
     assert_eq!(
-        noted(&replica),
+        last_event(&replica),
         (1, String::new(), "Pending".into(), String::new())
     );
     replica.clock_ms = 600;
-    let noted_before = events(&replica).len();
+    let events_before = events(&replica).len();
     let long = "é".repeat(limits::SERVICE_TEXT_BYTES);
     assert_eq!(
         change(&mut replica, |one| (one.since_ms, one.text) = (0, long)),
@@ -142,7 +146,7 @@ fn an_instance_is_known_to_be_in_its_state_since_it_came_to_it() {
     );
     let is = &all(&replica).instances[0];
     assert_eq!((is.since_ms, is.text.len()), (500, limits::SERVICE_TEXT_BYTES));
-    assert_eq!(events(&replica).len(), noted_before, "it has not moved");
+    assert_eq!(events(&replica).len(), events_before, "the state is unchanged");
     let starts = |one: &mut Instance| {
         one.set_state(InstanceState::Provisioning);
         (one.incarnation, one.text) = (1, "why".into());
@@ -150,13 +154,13 @@ fn an_instance_is_known_to_be_in_its_state_since_it_came_to_it() {
     assert_eq!(change(&mut replica, starts), None);
     assert_eq!(all(&replica).instances[0].since_ms, 600);
     assert_eq!(
-        noted(&replica),
+        last_event(&replica),
         (1, "Pending".into(), "Provisioning".into(), "why".into())
     );
 }
 
 #[test]
-fn each_start_has_a_number_of_its_own_and_may_be_on_another_host() {
+fn start_needs_a_new_incarnation_and_may_change_host() {
     let mut replica = with_instance();
     let start = |incarnation, host| {
         move |one: &mut Instance| {
@@ -164,12 +168,16 @@ fn each_start_has_a_number_of_its_own_and_may_be_on_another_host() {
             (one.incarnation, one.host) = (incarnation, host);
         }
     };
-    let illegal = Some(RefusalKind::IllegalMove);
-    assert_eq!(change(&mut replica, start(0, 7)), illegal, "it has none");
+    let illegal = Some(RefusalKind::IllegalTransition);
+    assert_eq!(
+        change(&mut replica, start(0, 7)),
+        illegal,
+        "needs a new incarnation"
+    );
     assert_eq!(
         change(&mut replica, start(3, 7)),
         None,
-        "some were made before a restore"
+        "incarnations may be skipped after a restore"
     );
     assert_eq!(
         change(&mut replica, |one| one.set_state(InstanceState::Pending)),
@@ -178,14 +186,14 @@ fn each_start_has_a_number_of_its_own_and_may_be_on_another_host() {
     assert_eq!(
         change(&mut replica, |one| one.host = 8),
         illegal,
-        "it does not move while it waits"
+        "the host changes only with a start"
     );
-    assert_eq!(change(&mut replica, start(3, 8)), illegal, "it was made");
+    assert_eq!(change(&mut replica, start(3, 8)), illegal, "incarnation reused");
     assert_eq!(change(&mut replica, start(4, 8)), None);
 }
 
 #[test]
-fn a_service_is_what_its_owner_says_if_it_may_become_that() {
+fn status_update_requires_a_legal_phase_transition() {
     let mut replica = with_instance();
     let is = |phase: Phase, reason: &str| Status {
         phase: phase as i32,
@@ -194,34 +202,34 @@ fn a_service_is_what_its_owner_says_if_it_may_become_that() {
     };
     assert_eq!(
         status(&mut replica, is(Phase::Running, "")),
-        Some(RefusalKind::IllegalMove)
+        Some(RefusalKind::IllegalTransition)
     );
     assert_eq!(status(&mut replica, is(Phase::Initializing, "first")), None);
     assert_eq!(
-        noted(&replica),
+        last_event(&replica),
         (0, "Registered".into(), "Initializing".into(), "first".into())
     );
-    let noted_before = events(&replica).len();
+    let events_before = events(&replica).len();
     let long = "x".repeat(limits::SERVICE_TEXT_BYTES + 1);
     assert_eq!(status(&mut replica, is(Phase::Initializing, &long)), None);
     assert_eq!(all(&replica).service.status.reason, long[1..]);
-    assert_eq!(events(&replica).len(), noted_before, "its phase is the same");
+    assert_eq!(events(&replica).len(), events_before, "the phase is unchanged");
     let with = |instances| Status {
         instances,
         ..is(Phase::Initializing, "")
     };
-    let most = limits::SERVICE_INSTANCES;
-    assert_eq!(status(&mut replica, with(most)), None);
-    assert_eq!(status(&mut replica, with(most + 1)), Some(RefusalKind::Invalid));
+    let limit = limits::SERVICE_INSTANCES;
+    assert_eq!(status(&mut replica, with(limit)), None);
+    assert_eq!(status(&mut replica, with(limit + 1)), Some(RefusalKind::Invalid));
 }
 
 #[test]
-fn a_service_has_gone_once_that_is_wanted_and_nothing_of_it_is_left() {
-    for (is_wanted, is_empty) in [(false, false), (false, true), (true, false), (true, true)] {
+fn termination_requires_deletion_and_no_instances() {
+    for (is_deleted, is_empty) in [(false, false), (false, true), (true, false), (true, true)] {
         let mut replica = with_instance();
-        if is_wanted {
+        if is_deleted {
             let desired = Desired::Deleted as i32;
-            ask(&mut replica, Change::Want(Want { desired }));
+            send(&mut replica, Change::SetDesired(SetDesired { desired }));
         }
         let last = Step {
             removed: if is_empty { vec![1] } else { vec![] },
@@ -231,32 +239,32 @@ fn a_service_has_gone_once_that_is_wanted_and_nothing_of_it_is_left() {
             }),
             ..step(&replica)
         };
-        let refusal = (!is_wanted || !is_empty).then_some(RefusalKind::IllegalMove);
+        let refusal = (!is_deleted || !is_empty).then_some(RefusalKind::IllegalTransition);
         assert_eq!(
             refused(&mut replica, Change::Step(last)),
             refusal,
-            "{is_wanted}, {is_empty}"
+            "{is_deleted}, {is_empty}"
         );
     }
 }
 
 #[test]
-fn an_owner_takes_back_a_version_that_is_there() {
+fn step_can_roll_back_to_an_existing_version() {
     let mut replica = with_instance();
-    number(&mut replica, apply("two"));
-    let back = |replica: &Replica, version| {
+    allocated_id(&mut replica, apply("two"));
+    let roll_back = |replica: &Replica, version| {
         Change::Step(Step {
             version,
             ..step(replica)
         })
     };
-    let unknown = back(&replica, 9);
+    let unknown = roll_back(&replica, 9);
     assert_eq!(refused(&mut replica, unknown), Some(RefusalKind::NotFound));
-    let none = back(&replica, 0);
+    let none = roll_back(&replica, 0);
     assert_eq!(refused(&mut replica, none), None);
     assert_eq!(all(&replica).service.version, 2);
-    let first = back(&replica, 1);
+    let first = roll_back(&replica, 1);
     assert_eq!(refused(&mut replica, first), None);
     assert_eq!(all(&replica).service.version, 1);
-    assert_eq!(noted(&replica).3, "the newer one was taken back");
+    assert_eq!(last_event(&replica).3, "the newer one was taken back");
 }

@@ -1,4 +1,4 @@
-//! Schedules, and the jobs begun by them.
+//! Tests of snapshot schedules and the jobs they start.
 
 use super::*;
 
@@ -23,7 +23,7 @@ fn put(settings: Option<ScheduleSettings>, generation: u64) -> Change {
 
 fn due(generation: u64, cause: Cause) -> Change {
     Change::Begin(Begin {
-        wanted: vec![Wanted {
+        partitions: vec![RequestedPartition {
             partition: 1,
             min_index: 0,
         }],
@@ -38,11 +38,11 @@ impl World {
         schedule(&self.0.view, 0).expect("readable").expect("set")
     }
 
-    /// A job by the schedule, that ends so.
+    /// Starts a scheduled job and drives it to the state `end`.
     fn scheduled(&mut self, cause: Cause, end: JobState) -> u64 {
         self.0.clock_ms += 10;
         let generation = self.schedule().generation;
-        let job = self.tell(due(generation, cause)).expect("not refused");
+        let job = self.send(due(generation, cause)).expect("not refused");
         self.0.clock_ms += 5;
         match end {
             JobState::Done => {
@@ -54,7 +54,7 @@ impl World {
                 self.report(1, attempt, failure(""));
             }),
             JobState::Cancelled | JobState::Running | JobState::Publishing => {
-                self.tell(Change::Cancel(JobRef { job })).expect("not refused");
+                self.send(Change::Cancel(JobRef { job })).expect("not refused");
             }
         }
         assert_eq!(self.job(job).state(), end);
@@ -63,30 +63,30 @@ impl World {
 }
 
 #[test]
-fn only_one_job_is_begun_for_one_reason() {
+fn schedule_generation_prevents_duplicate_jobs() {
     let mut world = World::new(2);
-    assert_eq!(world.tell(due(0, Cause::Interval)), Err(RefusalKind::NotFound));
-    world.tell(put(Some(HOURLY), 0)).expect("not refused");
+    assert_eq!(world.send(due(0, Cause::Interval)), Err(RefusalKind::NotFound));
+    world.send(put(Some(HOURLY), 0)).expect("not refused");
     let generation = world.schedule().generation;
-    assert_eq!(world.tell(put(Some(HOURLY), 0)), Ok(0), "the same again");
+    assert_eq!(world.send(put(Some(HOURLY), 0)), Ok(0), "idempotent");
     assert_eq!(world.schedule().generation, generation);
-    let job = world.tell(due(generation, Cause::Entries)).expect("not refused");
+    let job = world.send(due(generation, Cause::Entries)).expect("not refused");
     assert_eq!(world.schedule().job, job);
     assert_eq!(
-        world.tell(due(generation, Cause::Entries)),
+        world.send(due(generation, Cause::Entries)),
         Err(RefusalKind::Stale)
     );
-    assert_eq!(world.tell(put(None, generation)), Err(RefusalKind::Stale));
-    assert_eq!(world.tell(put(None, 0)), Ok(0));
+    assert_eq!(world.send(put(None, generation)), Err(RefusalKind::Stale));
+    assert_eq!(world.send(put(None, 0)), Ok(0));
     assert_eq!(schedules(&world.0.view).expect("readable"), vec![]);
-    world.tell(put(Some(HOURLY), 0)).expect("not refused");
-    assert!(world.schedule().generation > generation, "never used again");
+    world.send(put(Some(HOURLY), 0)).expect("not refused");
+    assert!(world.schedule().generation > generation, "never reused");
 }
 
 #[test]
-fn a_regular_job_counts_unless_it_failed() {
+fn interval_job_counts_as_last_run_unless_it_failed() {
     let mut world = World::new(2);
-    world.tell(put(Some(HOURLY), 0)).expect("not refused");
+    world.send(put(Some(HOURLY), 0)).expect("not refused");
     let mut counted = 0;
     for (cause, end, counts) in [
         (Cause::Interval, JobState::Failed, false),
@@ -96,20 +96,24 @@ fn a_regular_job_counts_unless_it_failed() {
     ] {
         let job = world.scheduled(cause, end);
         if counts {
-            counted = world.job(job).begun_ms;
+            counted = world.job(job).started_ms;
         }
-        assert_eq!(world.schedule().regular_ms, counted, "{cause:?} {end:?}");
+        assert_eq!(world.schedule().last_interval_ms, counted, "{cause:?} {end:?}");
     }
     let paused = ScheduleSettings {
         paused: true,
         ..HOURLY
     };
-    world.tell(put(Some(paused), 0)).expect("not refused");
-    assert_eq!(world.schedule().regular_ms, counted, "it is not begun anew");
+    world.send(put(Some(paused), 0)).expect("not refused");
+    assert_eq!(
+        world.schedule().last_interval_ms,
+        counted,
+        "an update keeps the last run time"
+    );
 }
 
 #[test]
-fn settings_that_cannot_be_are_refused() {
+fn invalid_schedule_settings_are_rejected() {
     let mut world = World::new(2);
     for settings in [
         ScheduleSettings {
@@ -125,30 +129,30 @@ fn settings_that_cannot_be_are_refused() {
             ..HOURLY
         },
     ] {
-        assert_eq!(world.tell(put(Some(settings), 0)), Err(RefusalKind::Invalid));
+        assert_eq!(world.send(put(Some(settings), 0)), Err(RefusalKind::Invalid));
     }
-    let nowhere = PutSchedule {
+    let unknown_namespace = PutSchedule {
         namespace: 9,
         generation: 0,
         settings: Some(HOURLY),
     };
     assert_eq!(
-        world.tell(Change::PutSchedule(nowhere)),
+        world.send(Change::PutSchedule(unknown_namespace)),
         Err(RefusalKind::NotFound)
     );
 }
 
 #[test]
-fn a_deleted_namespace_takes_its_schedule_along_and_leaves_its_name() {
+fn namespace_deletion_removes_its_schedule_and_frees_its_name() {
     let mut world = World::new(2);
     let name = || "blue".to_owned();
     let make = |world: &mut World| {
-        let made = world.change(meta::Change::PutNamespace(meta::Namespace {
+        let created = world.change(meta::Change::PutNamespace(meta::Namespace {
             name: name(),
             ..meta::Namespace::default()
         }));
-        match made {
-            Done::Allocated(made) => made.id as u32,
+        match created {
+            CommandResult::Allocated(created) => created.id as u32,
             other => panic!("{other:?}"),
         }
     };
@@ -158,10 +162,10 @@ fn a_deleted_namespace_takes_its_schedule_along_and_leaves_its_name() {
         generation: 0,
         settings: Some(HOURLY),
     };
-    world.tell(Change::PutSchedule(hourly)).expect("not refused");
+    world.send(Change::PutSchedule(hourly)).expect("not refused");
     let delete = |name: String| meta::Change::DeleteNamespace(meta::DeleteNamespace { name });
-    let gone = world.change(delete(name()));
-    assert!(matches!(gone, Done::Allocated(gone) if gone.id == u64::from(first)));
+    let deleted = world.change(delete(name()));
+    assert!(matches!(deleted, CommandResult::Allocated(deleted) if deleted.id == u64::from(first)));
     assert_eq!(world.0.outcome.effects.len(), 2, "{:?}", world.0.outcome.effects);
     assert_eq!(schedules(&world.0.view).expect("readable"), vec![]);
     for (name, kind) in [
@@ -170,5 +174,5 @@ fn a_deleted_namespace_takes_its_schedule_along_and_leaves_its_name() {
     ] {
         assert_eq!(refusal_of(&world.change(delete(name))), Some(kind));
     }
-    assert!(make(&mut world) > first, "never used again");
+    assert!(make(&mut world) > first, "never reused");
 }

@@ -1,0 +1,99 @@
+//! What an instance's process, probes and hooks are given: directories, environment, user and topology.
+
+use proto::v1::Peer;
+
+use super::{Agent, InstanceKey};
+use crate::command_runner::InstanceCommands;
+use crate::environment::{Environment, environment};
+use crate::exec::marker::{self, ProcessMarker};
+use crate::group::GroupInput;
+use crate::group::topology::Topology;
+use crate::service::Instance;
+use crate::status::addresses;
+use crate::store::InstancePaths;
+
+/// The current surroundings of an assigned instance.
+pub struct InstanceContext {
+    /// Name of the instance in log messages.
+    pub name: String,
+    pub paths: InstancePaths,
+    pub environment: Environment,
+    /// Working directory.
+    pub directory: String,
+    /// The user of the commands that run on the host. Empty for the agent's own.
+    pub user: String,
+    /// `None` for a service without components.
+    pub group: Option<GroupInput>,
+}
+
+impl Agent {
+    pub(super) fn context(&self, (space, id): InstanceKey, instance: &Instance) -> InstanceContext {
+        let service = &self.services[&space];
+        let order = instance.assignment.clone().unwrap_or_default();
+        let launch = order.launch.unwrap_or_default();
+        let paths = self.store.paths(space, instance.directory(id));
+        let topology = order.group.as_ref().map(|assignment| {
+            let own = Peer {
+                instance: id,
+                ordinal: order.ordinal,
+                addresses: addresses(&instance.ports, &self.config.address),
+            };
+            let default_port = launch.ports.first().map_or("", |port| &port.name);
+            Topology::new(assignment, own, default_port, &service.groups)
+        });
+        let environment = environment(
+            &self.host_environment,
+            service,
+            instance,
+            &paths,
+            topology.as_ref(),
+        );
+        // A container's user and working directory exist only in its image.
+        let is_container = launch.driver == "docker";
+        InstanceContext {
+            name: format!("{}/{}/{id}", service.namespace, service.name),
+            directory: match launch.directory.is_empty() || is_container {
+                true => paths.data().to_string_lossy().into_owned(),
+                false => launch.directory,
+            },
+            user: if is_container { String::new() } else { launch.user },
+            group: order
+                .group
+                .zip(topology)
+                .map(|(assignment, topology)| GroupInput {
+                    assignment,
+                    topology,
+                    environment: environment.clone(),
+                }),
+            environment,
+            paths,
+        }
+    }
+
+    /// Returns the tags of an instance's hooks and of its role probe. They are the same for all its starts.
+    pub(super) fn command_tags(&self, (space, instance): InstanceKey) -> [u64; 2] {
+        let owner = marker::owner(self.uid);
+        let mark = ProcessMarker {
+            space,
+            instance,
+            number: 0,
+        };
+        [mark.hook_tag(&owner), mark.role_probe_tag(&owner)]
+    }
+
+    /// Returns the tag of a service's `setup`. No instance has the id 0.
+    pub(super) fn setup_tag(&self, space: u32) -> u64 {
+        self.command_tags((space, 0))[0]
+    }
+
+    /// Prepares to run commands with `tag`, whose output goes to the instance's log.
+    pub(super) fn commands(&self, context: &InstanceContext, tag: u64) -> InstanceCommands {
+        InstanceCommands {
+            runner: self.runner.clone(),
+            directory: context.directory.clone(),
+            user: context.user.clone(),
+            tag,
+            log_home: Some(context.paths.home.clone()),
+        }
+    }
+}

@@ -1,0 +1,211 @@
+//! Applies events to the agent's state. Acting on the new state is left to the reconcile pass.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use proto::driver::Process;
+use proto::v1::to_host::What;
+use proto::v1::{HostForget, HostOrders};
+use tokio::time::Instant;
+use types::limits::HOST_DELETED_SERVICES;
+
+use super::watchers::Watchers;
+use super::{Agent, Event, InstanceKey, RETRY_DELAY};
+use crate::drivers;
+use crate::service::Instance;
+use crate::start::StartId;
+use crate::step::{ObservedState, Step};
+
+impl Agent {
+    pub(super) fn handle_event(&mut self, event: Event) {
+        match event {
+            Event::Controller { cluster, what } => match what {
+                // Handled by the controller stream itself.
+                What::Welcome(_) | What::Log(_) => {}
+                What::Orders(assignments) => self.apply_assignments(cluster, assignments),
+                What::Forget(deleted) => self.delete_services(cluster, deleted),
+            },
+            Event::Polled {
+                driver,
+                poll_iteration,
+                listed,
+            } => {
+                self.polling.remove(&driver);
+                let supports_options = self.driver_options.entry(driver.clone()).or_default();
+                match listed {
+                    Ok(listed) => {
+                        *supports_options = Some(listed.supports_options);
+                        self.apply_poll(&driver, poll_iteration, listed.processes);
+                    }
+                    Err(error) => tracing::warn!(
+                        driver,
+                        error = error.message(),
+                        "failed to list the driver's instances"
+                    ),
+                }
+                // Reconcile every service, which also retries failed steps.
+                self.dirty.extend(self.services.keys());
+            }
+            Event::StepFinished { key, step, outcome } => self.finish_step(key, step, outcome),
+            Event::ReadinessChanged { key, start, ready } => {
+                self.change_watchers(key, start, |watchers| watchers.ready = Some(ready));
+            }
+            Event::GroupChanged { key, start, status } => {
+                self.change_watchers(key, start, |watchers| watchers.group = Some(*status));
+            }
+            Event::SetupFinished {
+                space,
+                digest,
+                outcome,
+            } => self.finish_setup(space, digest, outcome),
+            Event::ErasureFinished {
+                space,
+                target,
+                is_erased,
+            } => self.finish_erasure(space, target, is_erased),
+            Event::Measured { space, measurements } => self.finish_measurement(space, measurements),
+        }
+    }
+
+    /// Records a result of a start's watchers, unless they have been cancelled since.
+    fn change_watchers(&mut self, key: InstanceKey, start: StartId, change: impl FnOnce(&mut Watchers)) {
+        let watchers = self.runtime.get_mut(&key).and_then(|live| live.watchers.as_mut());
+        if let Some(watchers) = watchers.filter(|watchers| watchers.start == start) {
+            change(watchers);
+            self.dirty.insert(key.0);
+        }
+    }
+
+    fn apply_assignments(&mut self, cluster: u64, assignments: HostOrders) {
+        let space = assignments.space;
+        let mut service = self.services.get(&space).cloned().unwrap_or_default();
+        let (namespace, name) = (assignments.namespace.clone(), assignments.name.clone());
+        if let Err(error) = service.apply(cluster, assignments) {
+            tracing::warn!(namespace, name, refused = %error, "rejected assignments");
+            return;
+        }
+        self.orphaned.remove(&space);
+        if self.services.get(&space) != Some(&service) {
+            self.services.insert(space, service);
+            self.unsaved.insert(space);
+            self.dirty.insert(space);
+        }
+    }
+
+    fn delete_services(&mut self, cluster: u64, deleted: HostForget) {
+        for space in deleted.spaces {
+            let Some(service) = self.services.get_mut(&space) else {
+                continue;
+            };
+            if !service.is_assigned() {
+                // The instances can stop without further delay, but the data may be another cluster's.
+                if self.orphaned.remove(&space).is_some() {
+                    tracing::warn!(
+                        space,
+                        "keeping the directories of a deleted service, because the host has no record of \
+                         which cluster assigned it; remove them by hand"
+                    );
+                    self.dirty.insert(space);
+                }
+            } else if service.cluster == cluster && !service.is_deleted() {
+                // A service of another cluster may still exist there, as after a restore elsewhere.
+                service.mark_deleted();
+                self.unsaved.insert(space);
+                self.dirty.insert(space);
+            }
+        }
+        let deleted: Vec<u32> = self
+            .services
+            .iter()
+            .filter(|(_, service)| service.is_tombstone())
+            .map(|(space, _)| *space)
+            .collect();
+        // Evict the oldest tombstones. Key spaces are allocated in ascending order, so those are the lowest.
+        for space in &deleted[..deleted.len().saturating_sub(HOST_DELETED_SERVICES)] {
+            self.services.remove(space);
+            self.unsaved.insert(*space);
+            self.dirty.insert(*space);
+        }
+    }
+
+    /// Records a driver's poll result, except for instances with a step since the poll was sent.
+    fn apply_poll(&mut self, driver: &str, poll_iteration: u64, processes: Vec<Process>) {
+        let idle = processes.iter().filter(|process| process.idle == Some(true));
+        let idle: BTreeSet<InstanceKey> = idle
+            .filter_map(|process| process.start)
+            .map(|start| (start.space, start.instance))
+            .collect();
+        let mut observed: BTreeMap<InstanceKey, ObservedState> =
+            processes.into_iter().filter_map(drivers::parse_process).collect();
+        for (space, service) in &mut self.services {
+            for (id, instance) in &mut service.instances {
+                let key = (*space, *id);
+                let observed = observed.remove(&key);
+                let live = self.runtime.entry(key).or_default();
+                if live.is_busy || live.changed_iteration > poll_iteration {
+                    continue;
+                }
+                if instance.driver.is_empty() && observed.is_some() {
+                    // An earlier agent started this instance, and its records were lost.
+                    instance.driver = driver.to_owned();
+                    self.unsaved.insert(*space);
+                }
+                if instance.driver == driver {
+                    live.observed.update(observed.unwrap_or(ObservedState::Absent));
+                    live.is_idle = idle.contains(&key);
+                }
+            }
+        }
+        if self.removed_iteration <= poll_iteration {
+            observed
+                .into_iter()
+                .for_each(|(key, observed)| self.record_orphan(driver, key, observed));
+        }
+    }
+
+    /// Records an orphan: an instance that a driver reports but that has no assignment.
+    fn record_orphan(&mut self, driver: &str, (space, id): InstanceKey, observed: ObservedState) {
+        let service = self.services.entry(space).or_default();
+        if !service.is_assigned() {
+            self.orphaned.entry(space).or_insert_with(Instant::now);
+        }
+        tracing::warn!(
+            space,
+            instance = id,
+            driver,
+            "found an instance without an assignment"
+        );
+        let instance = Instance {
+            start: observed.start().map_or(0, |start| start.0),
+            driver: driver.to_owned(),
+            ..Instance::default()
+        };
+        service.instances.insert(id, instance);
+        service.track_directories();
+        self.runtime.entry((space, id)).or_default().observed = observed;
+        self.unsaved.insert(space);
+    }
+
+    fn finish_step(&mut self, key: InstanceKey, step: Step, outcome: Result<ObservedState, String>) {
+        let (space, id) = key;
+        self.dirty.insert(space);
+        let live = self.runtime.entry(key).or_default();
+        (live.is_busy, live.changed_iteration) = (false, self.iteration);
+        (live.admitted, live.is_idle) = (None, false);
+        match outcome {
+            Ok(observed) => {
+                self.monitor.launches.inc_by(u64::from(step == Step::Launch));
+                live.launched = observed
+                    .start()
+                    .filter(|_| step == Step::Launch)
+                    .or(live.launched);
+                live.observed = observed;
+            }
+            Err(error) => {
+                self.monitor.step_failures.inc();
+                tracing::warn!(space, instance = id, ?step, error, "step failed; retrying");
+                live.observed = ObservedState::Unknown;
+                live.retry_at = Some(Instant::now() + RETRY_DELAY);
+            }
+        }
+    }
+}

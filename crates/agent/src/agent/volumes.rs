@@ -1,0 +1,241 @@
+//! Retains, measures and erases data directories.
+//!
+//! Invariants:
+//!
+//! - Data is erased only if the persisted state says so ([`Service::must_erase`]), and only while no instance
+//!   uses its directory. An instance is not launched while its directory is being erased.
+//! - A directory stays in the service's record, and so in its report, until it is gone from the disk.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use proto::v1::DirectoryStatus;
+use tokio::time::Instant;
+
+use super::{Agent, Event};
+use crate::service::Service;
+use crate::volume;
+
+/// Delay before a new directory is first measured, and the time between later measurements.
+const FIRST_MEASUREMENT_DELAY: Duration = Duration::from_secs(3);
+const MEASUREMENT_INTERVAL: Duration = Duration::from_secs(60);
+/// Delay before a failed erasure is retried.
+const ERASE_RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// A directory of a service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Target {
+    Data(u64),
+    /// `HOLDFAST_SHARED`, with the records of the setups that filled it.
+    Shared,
+}
+
+/// The result of measuring a data directory.
+pub struct Measurement {
+    id: u64,
+    /// `None` if the directory does not exist.
+    bytes: Option<u64>,
+    was_retained: bool,
+}
+
+/// The state of directories that is kept only in memory.
+#[derive(Default)]
+pub struct Volumes {
+    /// The last measured size, and when to measure again.
+    sizes: BTreeMap<(u32, u64), (u64, Instant)>,
+    /// Services with a measurement in flight.
+    measuring: BTreeSet<u32>,
+    erasing: BTreeSet<(u32, Target)>,
+}
+
+impl Volumes {
+    /// Returns whether a directory that an instance needs is being erased.
+    pub fn is_erasing(&self, space: u32, id: u64) -> bool {
+        [Target::Data(id), Target::Shared]
+            .iter()
+            .any(|target| self.erasing.contains(&(space, *target)))
+    }
+
+    /// Returns the status of a service's directories.
+    pub fn statuses(&self, space: u32, service: &Service) -> Vec<DirectoryStatus> {
+        let used = service.used_directories();
+        let statuses = service.directories.iter().map(|(id, directory)| DirectoryStatus {
+            id: *id,
+            bytes: self.sizes.get(&(space, *id)).map_or(0, |(bytes, _)| *bytes),
+            retained: !used.contains(id),
+            ordinal: directory.ordinal,
+            component: directory.component.clone(),
+            shard: directory.shard,
+        });
+        statuses.collect()
+    }
+}
+
+impl Agent {
+    /// Removes a directory that an instance has left if it is empty, and otherwise retains it.
+    pub(super) async fn release_directory(&mut self, space: u32, id: u64) {
+        if self.services[&space].used_directories().contains(&id) {
+            return;
+        }
+        let home = self.store.paths(space, id).home;
+        match self
+            .env
+            .blocking
+            .run(move || volume::remove_if_empty(&home))
+            .await
+            .flatten()
+        {
+            Ok(true) => return self.drop_directory(space, id),
+            Ok(false) => tracing::info!(space, directory = id, "retaining the data of a removed instance"),
+            Err(error) => {
+                tracing::warn!(space, directory = id, %error, "failed to remove an empty directory")
+            }
+        }
+        self.volumes
+            .sizes
+            .entry((space, id))
+            .or_insert((0, Instant::now()))
+            .1 = Instant::now();
+    }
+
+    /// Starts the erasures and measurements that are due. The service must have been persisted.
+    pub(super) fn sync_volumes(&mut self, space: u32) {
+        let Some(service) = self.services.get(&space) else {
+            return;
+        };
+        let (used, now) = (service.used_directories(), Instant::now());
+        let (mut targets, mut due) = (Vec::new(), Vec::new());
+        for id in service.directories.keys().copied() {
+            let is_retained = !used.contains(&id);
+            let first = if is_retained {
+                now
+            } else {
+                now + FIRST_MEASUREMENT_DELAY
+            };
+            if is_retained && service.must_erase(id) {
+                targets.push(Target::Data(id));
+            } else if self.volumes.sizes.entry((space, id)).or_insert((0, first)).1 <= now {
+                due.push((id, is_retained));
+            }
+        }
+        if service.has_shared && service.is_deleted() && service.instances.is_empty() {
+            targets.push(Target::Shared);
+        }
+        // If records were lost, only a driver knows which instances are still running.
+        if self.driver_options.len() == self.drivers.len() {
+            targets.into_iter().for_each(|target| self.erase(space, target));
+        }
+        if !due.is_empty() && self.volumes.measuring.insert(space) {
+            self.measure(space, due);
+        }
+    }
+
+    pub(super) fn finish_erasure(&mut self, space: u32, target: Target, is_erased: bool) {
+        self.volumes.erasing.remove(&(space, target));
+        self.dirty.insert(space);
+        let Some(service) = self.services.get_mut(&space).filter(|_| is_erased) else {
+            return;
+        };
+        match target {
+            // An instance has been assigned to the directory in the meantime.
+            Target::Data(id) if service.used_directories().contains(&id) => {}
+            Target::Data(id) => self.drop_directory(space, id),
+            Target::Shared => {
+                service.has_shared = false;
+                self.unsaved.insert(space);
+            }
+        }
+    }
+
+    pub(super) fn finish_measurement(&mut self, space: u32, measurements: Vec<Measurement>) {
+        self.volumes.measuring.remove(&space);
+        self.dirty.insert(space);
+        let used = self
+            .services
+            .get(&space)
+            .map(Service::used_directories)
+            .unwrap_or_default();
+        for Measurement {
+            id,
+            bytes,
+            was_retained,
+        } in measurements
+        {
+            if bytes.is_none() && was_retained && !used.contains(&id) {
+                // An operator has deleted it.
+                self.drop_directory(space, id);
+            } else if let Some(size) = self.volumes.sizes.get_mut(&(space, id)) {
+                size.0 = bytes.unwrap_or(0);
+            }
+        }
+    }
+
+    fn drop_directory(&mut self, space: u32, id: u64) {
+        self.volumes.sizes.remove(&(space, id));
+        if let Some(service) = self.services.get_mut(&space) {
+            service.directories.remove(&id);
+            self.unsaved.insert(space);
+        }
+    }
+
+    fn erase(&mut self, space: u32, target: Target) {
+        if !self.volumes.erasing.insert((space, target)) {
+            return;
+        }
+        let (paths, setup_tag) = match target {
+            Target::Data(id) => (vec![self.store.paths(space, id).home], None),
+            Target::Shared => {
+                self.setups.reset(space);
+                // The records go first, so that none outlasts the files that it stands for.
+                let paths = vec![self.store.setups(space), self.store.paths(space, 0).shared];
+                (paths, Some(self.setup_tag(space)))
+            }
+        };
+        let (blocking, runner) = (self.env.blocking, self.runner.clone());
+        self.spawn_job(async move {
+            let records = paths[0].clone();
+            if let Some(tag) = setup_tag
+                && blocking.run(move || records.exists()).await.unwrap_or(true)
+            {
+                runner.kill_tagged(tag).await;
+            }
+            let erase = move || paths.iter().try_for_each(|path| volume::erase(path));
+            let erased = blocking.run(erase).await.flatten();
+            match &erased {
+                Ok(()) => tracing::info!(space, directory = ?target, "erased a directory"),
+                Err(error) => {
+                    tracing::warn!(space, directory = ?target, %error, "erasure failed; retrying");
+                    tokio::time::sleep(ERASE_RETRY_DELAY).await;
+                }
+            }
+            Event::ErasureFinished {
+                space,
+                target,
+                is_erased: erased.is_ok(),
+            }
+        });
+    }
+
+    fn measure(&mut self, space: u32, due: Vec<(u64, bool)>) {
+        let mut homes = Vec::new();
+        for (id, was_retained) in due {
+            if let Some(size) = self.volumes.sizes.get_mut(&(space, id)) {
+                size.1 = Instant::now() + MEASUREMENT_INTERVAL;
+            }
+            homes.push((id, was_retained, self.store.paths(space, id).home));
+        }
+        let measure = move || {
+            let each = homes.into_iter().map(|(id, was_retained, home)| Measurement {
+                id,
+                bytes: volume::disk_usage(&home),
+                was_retained,
+            });
+            each.collect()
+        };
+        let blocking = self.env.blocking;
+        self.spawn_job(async move {
+            let measurements = blocking.run(measure).await.unwrap_or_default();
+            Event::Measured { space, measurements }
+        });
+    }
+}

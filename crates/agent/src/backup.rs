@@ -1,0 +1,404 @@
+//! Moves the files of `dump` and `load` hooks to and from the snapshot repository, through a controller. Hosts
+//! need no access to the repository.
+//!
+//! A `dump` hook runs only while a controller grants it a permit. If that controller fails, the finished file
+//! goes to another one without running the hook again.
+//!
+//! The file's directory belongs to the hook's user, who may have fewer privileges than the agent. The agent
+//! therefore follows no link in it, and uploads no file of another user.
+
+use std::collections::VecDeque;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Read, Seek, Write};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use env::Env;
+use holdfast_client::{Backoff, BackupStream, Client, ErrorKind, Options, v1};
+use rustix::fs::OFlags;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep};
+use tokio_stream::wrappers::ReceiverStream;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::links::EnvDialer;
+
+/// Size of the data in one message of an upload.
+const MESSAGE_BYTES: u64 = 512 * 1024;
+/// Bounds of the backoff between rounds over all controllers.
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(3);
+/// How long a transfer is retried after every controller has failed it once.
+const RETRY_BUDGET: Duration = Duration::from_secs(300);
+
+/// Runs `dump` and `load` hooks together with the transfer of their file.
+#[derive(Clone)]
+pub struct Transfer {
+    controllers: Arc<[String]>,
+    env: Env,
+}
+
+/// Why an attempt with one controller failed.
+enum Failure {
+    /// Another attempt may succeed.
+    Transient(String),
+    Permanent(String),
+}
+
+impl From<holdfast_client::Error> for Failure {
+    fn from(error: holdfast_client::Error) -> Failure {
+        use ErrorKind::{Retry, Unavailable, Unknown, Unsupported};
+        match error.kind {
+            Retry | Unavailable | Unknown | Unsupported => Failure::Transient(error.to_string()),
+            _ => Failure::Permanent(error.to_string()),
+        }
+    }
+}
+
+impl Transfer {
+    /// Creates a handle that finds the cluster through `controllers`.
+    pub fn new(controllers: Vec<String>, env: Env) -> Transfer {
+        let controllers = controllers.into();
+        Transfer { controllers, env }
+    }
+
+    /// Waits for a permit, runs `hook`, and uploads the `file` that it wrote. The hook does not run if the
+    /// repository already has this part. Removes the file, also if cancelled.
+    pub async fn dump(
+        &self,
+        assignment: &v1::GroupAssignment,
+        file: &Path,
+        hook: impl Future<Output = Result<(), String>>,
+    ) -> Result<(), String> {
+        let (part, file) = (part_of(assignment), self.prepare(file).await?);
+        let mut rotation = Rotation::new(self, &part);
+        let mut hook = Some(hook);
+        let result = loop {
+            let attempt = async {
+                let Some(upload) = Upload::open(&rotation.next().await?, &part).await? else {
+                    return Ok(());
+                };
+                if let Some(hook) = hook.take() {
+                    hook.await.map_err(Failure::Permanent)?;
+                }
+                self.send(upload, &file).await
+            };
+            let attempt = attempt.await;
+            if let Some(result) = rotation.conclude(attempt).await {
+                break result;
+            }
+        };
+        result.and(self.remove(&file).await)
+    }
+
+    /// Downloads and verifies `file`, and then runs `hook`. Removes the file, also if cancelled.
+    pub async fn load(
+        &self,
+        assignment: &v1::GroupAssignment,
+        file: &Path,
+        hook: impl Future<Output = Result<(), String>>,
+    ) -> Result<(), String> {
+        let (part, file) = (part_of(assignment), self.prepare(file).await?);
+        let mut rotation = Rotation::new(self, &part);
+        let result = loop {
+            let attempt = async { self.receive(&rotation.next().await?, &part, &file).await };
+            let attempt = attempt.await;
+            if let Some(result) = rotation.conclude(attempt).await {
+                break result;
+            }
+        };
+        let result = match result {
+            Ok(()) => hook.await,
+            failed => failed,
+        };
+        result.and(self.remove(&file).await)
+    }
+
+    async fn send(&self, mut upload: Upload, file: &Arc<HookFile>) -> Result<(), Failure> {
+        let opened = self.on_file("read", file, HookFile::open).await;
+        let opened = Arc::new(opened.map_err(Failure::Permanent)?);
+        loop {
+            let opened = opened.clone();
+            let read = self.on_file("read", file, move |_| {
+                let mut data = Vec::with_capacity(MESSAGE_BYTES as usize);
+                (&*opened).take(MESSAGE_BYTES).read_to_end(&mut data)?;
+                let total_bytes = data.is_empty().then_some((&*opened).stream_position()?);
+                Ok(v1::UploadBackupRequest {
+                    part: None,
+                    data,
+                    total_bytes,
+                })
+            });
+            let message = read.await.map_err(Failure::Permanent)?;
+            let is_last = message.total_bytes.is_some();
+            // A response before the last message can only be an error.
+            let response = tokio::select! {
+                Ok(()) = upload.requests.send(message) => match is_last {
+                    true => upload.responses.next().await,
+                    false => continue,
+                },
+                response = upload.responses.next() => response,
+            };
+            return match response?.stored {
+                true => Ok(()),
+                false => Err(Failure::Transient("the controller did not store the part".into())),
+            };
+        }
+    }
+
+    async fn receive(
+        &self,
+        client: &Client,
+        part: &v1::BackupPartRequest,
+        file: &Arc<HookFile>,
+    ) -> Result<(), Failure> {
+        let mut chunks = client.download_backup_part(part.clone()).await?;
+        let created = self.on_file("create", file, HookFile::create).await;
+        let created = Arc::new(created.map_err(Failure::Permanent)?);
+        loop {
+            let v1::BackupChunk { data, verified } = chunks.next().await?;
+            let created = created.clone();
+            let written = self.on_file("write", file, move |_| (&*created).write_all(&data));
+            written.await.map_err(Failure::Permanent)?;
+            if verified {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Removes what an interrupted attempt left at `path`.
+    async fn prepare(&self, path: &Path) -> Result<Arc<HookFile>, String> {
+        let file = HookFile::new(path).map_err(|error| file_error("open the directory of", path, &error))?;
+        let file = Arc::new(file);
+        self.remove(&file).await?;
+        Ok(file)
+    }
+
+    async fn remove(&self, file: &Arc<HookFile>) -> Result<(), String> {
+        self.on_file("remove", file, HookFile::remove).await
+    }
+
+    async fn on_file<T: Send + 'static>(
+        &self,
+        operation: &'static str,
+        file: &Arc<HookFile>,
+        work: impl FnOnce(&HookFile) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, String> {
+        let shared = file.clone();
+        let done = self.env.blocking.run(move || work(&shared)).await.flatten();
+        done.map_err(|error| file_error(operation, &file.display_path, &error))
+    }
+
+    fn client(&self, controllers: &[String]) -> Result<Client, holdfast_client::Error> {
+        let options = Options {
+            env: Some(Arc::new(EnvDialer(self.env.clone()))),
+            ..Options::default()
+        };
+        Client::new(controllers, options)
+    }
+}
+
+fn part_of(assignment: &v1::GroupAssignment) -> v1::BackupPartRequest {
+    let task = assignment.task.as_ref();
+    v1::BackupPartRequest {
+        backup: task.map(|task| task.backup.clone()).unwrap_or_default(),
+        component: assignment.component.clone(),
+        shard: assignment.shard,
+    }
+}
+
+fn file_error(operation: &str, path: &Path, error: &io::Error) -> String {
+    format!(
+        "cannot {operation} HOLDFAST_BACKUP_FILE ({}): {error}",
+        path.display()
+    )
+}
+
+/// An upload that has its permit.
+struct Upload {
+    requests: mpsc::Sender<v1::UploadBackupRequest>,
+    responses: BackupStream<v1::UploadBackupResponse>,
+}
+
+impl Upload {
+    /// Waits for a permit. Returns `None` if the part is already stored.
+    async fn open(client: &Client, part: &v1::BackupPartRequest) -> Result<Option<Upload>, Failure> {
+        let (requests, receiver) = mpsc::channel(1);
+        // Cannot fail: the channel is empty.
+        let _ = requests.try_send(v1::UploadBackupRequest {
+            part: Some(part.clone()),
+            ..v1::UploadBackupRequest::default()
+        });
+        let mut responses = client.upload_backup_part(ReceiverStream::new(receiver)).await?;
+        let is_stored = responses.next().await?.stored;
+        Ok((!is_stored).then_some(Upload { requests, responses }))
+    }
+}
+
+/// Tries the controllers in turn. Consecutive shards start with consecutive controllers.
+struct Rotation<'a> {
+    transfer: &'a Transfer,
+    offset: usize,
+    /// The controllers that have not been tried in this round.
+    remaining: VecDeque<String>,
+    backoff: Backoff,
+    /// When the first round ended without success.
+    failing_since: Option<Instant>,
+}
+
+impl<'a> Rotation<'a> {
+    fn new(transfer: &'a Transfer, part: &v1::BackupPartRequest) -> Rotation<'a> {
+        let hash = xxh3_64(format!("{}/{}", part.backup, part.component).as_bytes());
+        Rotation {
+            transfer,
+            offset: usize::from(hash as u16) + part.shard as usize,
+            remaining: VecDeque::new(),
+            backoff: Backoff::new(BACKOFF_MIN, BACKOFF_MAX),
+            failing_since: None,
+        }
+    }
+
+    /// Returns a client for the next controller. The configured addresses follow the advertised ones, which may
+    /// be unreachable from this host.
+    async fn next(&mut self) -> Result<Client, Failure> {
+        let configured = &*self.transfer.controllers;
+        if self.remaining.is_empty() {
+            let nodes = self.transfer.client(configured)?.map().await?.nodes.into_iter();
+            let nodes = nodes.filter(|node| node.state != "removed" && !node.client_address.is_empty());
+            self.remaining = nodes.map(|node| node.client_address).collect();
+            let first = self.offset.checked_rem(self.remaining.len());
+            self.remaining.rotate_left(first.unwrap_or(0));
+            for address in configured {
+                if !self.remaining.contains(address) {
+                    self.remaining.push_back(address.clone());
+                }
+            }
+        }
+        Ok(self.transfer.client(self.remaining.pop_front().as_slice())?)
+    }
+
+    /// Returns the result of the transfer, or `None` once it is time for another attempt.
+    async fn conclude(&mut self, attempt: Result<(), Failure>) -> Option<Result<(), String>> {
+        let error = match attempt {
+            Ok(()) => return Some(Ok(())),
+            Err(Failure::Permanent(error)) => return Some(Err(error)),
+            Err(Failure::Transient(error)) => error,
+        };
+        tracing::info!(error, "backup transfer failed; trying another controller");
+        if self.remaining.is_empty() {
+            if self.failing_since.get_or_insert_with(Instant::now).elapsed() > RETRY_BUDGET {
+                return Some(Err(error));
+            }
+            let random = self.transfer.env.rng.next_u64();
+            sleep(self.backoff.next_delay_with(random)).await;
+        }
+        None
+    }
+}
+
+/// The file that a hook writes or reads. It is removed on drop.
+struct HookFile {
+    /// Kept open, so that replacing the directory by a link does not redirect `path`.
+    directory: File,
+    path: PathBuf,
+    display_path: PathBuf,
+}
+
+impl HookFile {
+    fn new(path: &Path) -> io::Result<HookFile> {
+        let (parent, name) = path
+            .parent()
+            .zip(path.file_name())
+            .ok_or(io::ErrorKind::InvalidInput)?;
+        let directory = open_without_links(parent, OFlags::DIRECTORY)?;
+        Ok(HookFile {
+            path: Path::new(&format!("/proc/self/fd/{}", directory.as_raw_fd())).join(name),
+            directory,
+            display_path: path.to_owned(),
+        })
+    }
+
+    /// Returns the user and group that own the directory, unless that user is the agent's.
+    fn other_owner(&self) -> io::Result<Option<(u32, u32)>> {
+        let directory = self.directory.metadata()?;
+        let is_other = directory.uid() != rustix::process::geteuid().as_raw();
+        Ok(is_other.then_some((directory.uid(), directory.gid())))
+    }
+
+    /// Opens what a `dump` hook wrote.
+    fn open(&self) -> io::Result<File> {
+        if !fs::symlink_metadata(&self.path)?.is_file() {
+            return Err(io::Error::other("the hook must write a regular file"));
+        }
+        // Without `NONBLOCK`, opening would hang if the file has just been replaced by a named pipe.
+        let file = open_without_links(&self.path, OFlags::NONBLOCK)?;
+        let metadata = file.metadata()?;
+        if !metadata.is_file()
+            || self
+                .other_owner()?
+                .is_some_and(|(user, _)| user != metadata.uid())
+        {
+            return Err(io::Error::other("the file does not belong to the hook's user"));
+        }
+        Ok(file)
+    }
+
+    /// Creates an empty file for a `load` hook.
+    fn create(&self) -> io::Result<File> {
+        self.remove()?;
+        let mut options = OpenOptions::new();
+        let file = options
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&self.path)?;
+        if let Some((user, group)) = self.other_owner()? {
+            fchown(&file, Some(user), Some(group))?;
+        }
+        Ok(file)
+    }
+
+    fn remove(&self) -> io::Result<()> {
+        match fs::remove_file(&self.path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            Err(error) if error.kind() == io::ErrorKind::IsADirectory => fs::remove_dir_all(&self.path),
+            removed => removed,
+        }
+    }
+}
+
+impl Drop for HookFile {
+    fn drop(&mut self) {
+        if let Err(error) = self.remove() {
+            tracing::warn!(path = %self.display_path.display(), %error, "failed to remove a backup file");
+        }
+    }
+}
+
+fn open_without_links(path: &Path, flags: OFlags) -> io::Result<File> {
+    let flags = (flags | OFlags::NOFOLLOW).bits() as i32;
+    OpenOptions::new().read(true).custom_flags(flags).open(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn links_left_by_a_hook_are_not_followed() {
+        let directory = tempfile::tempdir().unwrap();
+        let (path, other) = (directory.path().join("dump"), directory.path().join("other"));
+        fs::write(&other, "kept").unwrap();
+        std::os::unix::fs::symlink(&other, &path).unwrap();
+        let file = HookFile::new(&path).unwrap();
+        assert!(file.open().unwrap_err().to_string().contains("regular file"));
+        file.create().unwrap().write_all(b"loaded").unwrap();
+        assert_eq!(fs::read(&path).unwrap(), b"loaded");
+        drop(file);
+        assert!(!path.exists());
+        assert_eq!(fs::read(&other).unwrap(), b"kept");
+    }
+}

@@ -1,0 +1,394 @@
+//! The `docker` driver: runs each start of an instance as one container.
+//!
+//! ```text
+//! docker/epoch               the highest agent epoch seen
+//! docker/instances/SPACE-ID  the latest start of an instance
+//! docker/cursors/SPACE-ID    how much of its container's output has been copied to its log
+//! ```
+//!
+//! Each running start has a supervisor task, which copies the container's output and records its exit. `List`
+//! reads only the records, so an engine that is down does not make instances look dead.
+//!
+//! Invariant: a start is persisted before its container is created, and only the call that persisted it
+//! starts the container. A supervisor that finds a container that never started removes it, so a start is
+//! launched at most once.
+
+mod container;
+mod engine;
+mod output;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bollard::models::{ContainerState, ContainerStateStatusEnum};
+use env::Env;
+use parking_lot::Mutex;
+use proto::driver::driver_server::Driver;
+use proto::driver::{
+    Call, LaunchRequest, ListRequest, ListResponse, Process, Start, State, StopRequest, StopResponse,
+};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tonic::{Request, Response, Status};
+
+use crate::command;
+use crate::config::Config;
+use crate::environment::Environment;
+use crate::exec::record::{EpochFence, StartRecord, persist_error};
+use crate::exec::{LogRotation, limits, log, marker, sockets};
+use crate::files::{self, FileError};
+use crate::task::ScopedTask;
+use container::{Container, HostSettings};
+use engine::{Engine, EngineError};
+
+/// Delay before a supervisor contacts the engine again.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long a killed container may take to disappear before the stop fails, and the agent retries it.
+const KILL_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long `List` waits for the engine to locate a draining container.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The exit status of a container whose program received SIGKILL.
+const KILLED: i64 = 128 + 9;
+
+/// The built-in container driver.
+pub struct DockerDriver {
+    shared: Arc<DockerState>,
+    slots: Mutex<BTreeMap<(u32, u64), Arc<Slot>>>,
+}
+
+/// State that the driver shares with its supervisors.
+struct DockerState {
+    dir: PathBuf,
+    host: HostSettings,
+    engine: Engine,
+    epoch: EpochFence,
+    env: Env,
+}
+
+/// One instance.
+#[derive(Default)]
+struct Slot {
+    record: watch::Sender<StartRecord>,
+    /// The supervisor of the latest start. Locked throughout a launch or a stop.
+    supervisor: tokio::sync::Mutex<Option<ScopedTask>>,
+}
+
+impl DockerDriver {
+    /// Opens the driver and adopts the containers that are already running. `owner` must be unique among the
+    /// agents that use the engine. The engine at `socket` need not be running yet.
+    pub fn open(
+        dir: &Path,
+        socket: &str,
+        owner: u64,
+        config: &Config,
+        env: &Env,
+    ) -> Result<DockerDriver, FileError> {
+        let records = files::read_all::<StartRecord>(&dir.join("instances"))?;
+        let cursors = dir.join("cursors");
+        std::fs::create_dir_all(&cursors).map_err(files::io_error("create", &cursors))?;
+        let inherited = config.inherit.iter();
+        let inherited = inherited.filter_map(|name| Some((name.clone(), std::env::var(name).ok()?)));
+        let shared = Arc::new(DockerState {
+            dir: dir.to_owned(),
+            host: HostSettings {
+                owner: marker::owner(owner),
+                address: config.address.clone(),
+                inherited: inherited.collect::<Environment>(),
+                logs: LogRotation {
+                    bytes: config.log_bytes,
+                    kept: config.rotated_logs,
+                },
+            },
+            engine: Engine::new(socket),
+            epoch: EpochFence::open(dir)?,
+            env: env.clone(),
+        });
+        let slots = records.into_iter().map(|(_, record)| {
+            let (key, is_running) = ((record.space, record.instance), record.is_running());
+            let record = watch::Sender::new(record);
+            let supervisor = is_running.then(|| shared.supervise(&record)).into();
+            (key, Arc::new(Slot { record, supervisor }))
+        });
+        let slots = Mutex::new(slots.collect());
+        Ok(DockerDriver { shared, slots })
+    }
+
+    async fn admit(&self, call: Option<Call>, start: Option<Start>) -> Result<(Start, Arc<Slot>), Status> {
+        self.shared.check_epoch(call).await?;
+        let start = start.ok_or_else(|| Status::invalid_argument("`start` is required"))?;
+        let slot = self
+            .slots
+            .lock()
+            .entry((start.space, start.instance))
+            .or_default()
+            .clone();
+        Ok((start, slot))
+    }
+}
+
+#[async_trait]
+impl Driver for DockerDriver {
+    async fn launch(&self, request: Request<LaunchRequest>) -> Result<Response<Process>, Status> {
+        let request = request.into_inner();
+        let (start, slot) = self.admit(request.call.clone(), request.start).await?;
+        let mut supervisor = slot.supervisor.lock().await;
+        let is_repeated = slot.record.borrow().is_repeated_by(&start)?;
+        let mut launched = Ok(());
+        if !is_repeated {
+            *supervisor = None;
+            launched = self.shared.launch(&start, &request, &slot.record).await;
+        }
+        let record = slot.record.borrow().clone();
+        if record.is_running() {
+            supervisor.get_or_insert_with(|| self.shared.supervise(&slot.record));
+        }
+        launched.map(|()| Response::new(record.process()))
+    }
+
+    async fn stop(&self, request: Request<StopRequest>) -> Result<Response<StopResponse>, Status> {
+        let request = request.into_inner();
+        let (start, slot) = self.admit(request.call, request.start).await?;
+        let mut supervisor = slot.supervisor.lock().await;
+        let record = slot.record.borrow().clone();
+        if record.number > start.number {
+            return Ok(Response::new(StopResponse {}));
+        }
+        if record.is_running() {
+            supervisor.get_or_insert_with(|| self.shared.supervise(&slot.record));
+            let grace = Duration::from_millis(request.grace_ms);
+            self.shared.terminate(&slot.record, grace).await?;
+        }
+        if request.forget && record.number != 0 {
+            self.shared.forget(&record).await?;
+            slot.record.send_replace(StartRecord::default());
+        }
+        Ok(Response::new(StopResponse {}))
+    }
+
+    async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
+        let ListRequest { call, draining } = request.into_inner();
+        self.shared.check_epoch(call).await?;
+        let records: Vec<StartRecord> = {
+            let mut slots = self.slots.lock();
+            // Drop empty slots that no call is using.
+            slots.retain(|_, slot| Arc::strong_count(slot) > 1 || slot.record.borrow().number != 0);
+            slots.values().map(|slot| slot.record.borrow().clone()).collect()
+        };
+        let processes = records
+            .iter()
+            .filter(|record| record.number != 0)
+            .map(|record| async {
+                let mut process = record.process();
+                if let Some(draining) = draining.iter().find(|draining| draining.start == process.start) {
+                    let idle = timeout(IDLE_TIMEOUT, self.shared.is_idle(record, draining.port)).await;
+                    process.idle = Some(idle == Ok(Some(true)));
+                }
+                process
+            });
+        Ok(Response::new(ListResponse {
+            processes: futures::future::join_all(processes.collect::<Vec<_>>()).await,
+            supports_options: true,
+        }))
+    }
+}
+
+impl DockerState {
+    async fn check_epoch(self: &Arc<Self>, call: Option<Call>) -> Result<(), Status> {
+        let shared = self.clone();
+        self.env
+            .blocking
+            .run(move || shared.epoch.check(call.as_ref()))
+            .await?
+    }
+
+    fn path(&self, kind: &str, record: &StartRecord) -> PathBuf {
+        self.dir
+            .join(kind)
+            .join(format!("{}-{}", record.space, record.instance))
+    }
+
+    async fn save(&self, record: &StartRecord) -> Result<(), Status> {
+        let (path, record) = (self.path("instances", record), record.clone());
+        let written = self.env.blocking.run(move || files::write(&path, &record));
+        written.await?.map_err(persist_error)
+    }
+
+    /// Performs a new start. After an error, the supervisor determines the outcome if the start was recorded.
+    async fn launch(
+        &self,
+        start: &Start,
+        request: &LaunchRequest,
+        slot: &watch::Sender<StartRecord>,
+    ) -> Result<(), Status> {
+        let mut record = StartRecord::new(start, request);
+        let name = self.host.name(&record);
+        let failure = match self.prepare(request, &record).await {
+            Err(reason) => reason,
+            Ok(container) => {
+                record.container_ports = container.ports.clone();
+                self.save(&record).await?;
+                slot.send_replace(record.clone());
+                match self.engine.run(&name, container.body, &request.data).await {
+                    Ok(()) => return Ok(()),
+                    Err(EngineError::Rejected(reason)) => {
+                        self.engine.remove(&name).await?;
+                        format!("cannot start the container: {reason}")
+                    }
+                    Err(unknown) => return Err(unknown.into()),
+                }
+            }
+        };
+        record.state = State::NotStarted.into();
+        record.text = failure;
+        self.save(&record).await?;
+        slot.send_replace(record);
+        Ok(())
+    }
+
+    /// Does what can be repeated safely: pulls the image, and describes the container.
+    async fn prepare(&self, request: &LaunchRequest, record: &StartRecord) -> Result<Container, String> {
+        let mut container = Container::new(request, record, &self.host)?;
+        let image = container.body.image.clone().unwrap_or_default();
+        let directory = self.engine.ensure_image(&image).await;
+        let directory = directory.map_err(|error| format!("cannot get image {image}: {error}"))?;
+        container.choose_directory(request, &directory);
+        Ok(container)
+    }
+
+    async fn terminate(&self, slot: &watch::Sender<StartRecord>, grace: Duration) -> Result<(), Status> {
+        let name = self.host.name(&slot.borrow());
+        // The engine has combined the service's stop signal with the image's.
+        let container = self.engine.inspect(&name).await?;
+        let signal = container.and_then(|container| container.config?.stop_signal);
+        let signal = signal.filter(|signal| !signal.is_empty());
+        let mut updates = slot.subscribe();
+        for (signal, limit) in [
+            (signal.as_deref().unwrap_or("SIGTERM"), grace),
+            ("SIGKILL", KILL_TIMEOUT),
+        ] {
+            self.engine.signal(&name, signal).await?;
+            if timeout(limit, updates.wait_for(|record| !record.is_running()))
+                .await
+                .is_ok()
+            {
+                return Ok(());
+            }
+        }
+        Err(Status::deadline_exceeded(
+            "container is still running after SIGKILL",
+        ))
+    }
+
+    async fn forget(&self, record: &StartRecord) -> Result<(), Status> {
+        let paths = ["cursors", "instances"].map(|kind| self.path(kind, record));
+        // An agent that died may have left a stopped container. A start that failed because the engine is
+        // unreachable must not wait for it.
+        let removed = self.engine.remove_labelled(&self.host.label(record)).await;
+        if record.state != State::NotStarted as i32 {
+            removed?;
+        }
+        let removed = self
+            .env
+            .blocking
+            .run(move || paths.iter().try_for_each(|path| files::remove(path)));
+        removed.await?.map_err(persist_error)
+    }
+
+    /// Looks for connections inside the container, because forwarded ones do not appear on the host.
+    async fn is_idle(&self, record: &StartRecord, host_port: u32) -> Option<bool> {
+        let port = *record.container_ports.get(&host_port)?;
+        let container = self.engine.inspect(&self.host.name(record)).await.ok()??;
+        let (id, pid) = (container.id?, container.state?.pid?);
+        let look = move || {
+            // The pid names another process if the agent and the engine are in different pid namespaces.
+            let cgroups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
+            Some(cgroups.contains(&id) && !sockets::busy_ports(&pid.to_string())?.contains(&port))
+        };
+        self.env.blocking.run(look).await.ok()?
+    }
+
+    fn supervise(self: &Arc<Self>, slot: &watch::Sender<StartRecord>) -> ScopedTask {
+        let (shared, slot) = (self.clone(), slot.clone());
+        ScopedTask::spawn(async move {
+            let mut record = slot.borrow().clone();
+            let mut last_error = String::new();
+            while let Err(error) = shared.await_exit(&mut record).await {
+                if last_error != error.message() {
+                    last_error = error.message().to_owned();
+                    tracing::warn!(start = %record.marker(), error = last_error, "cannot watch container");
+                }
+                sleep(RETRY_DELAY).await;
+            }
+            slot.send_replace(record);
+        })
+    }
+
+    /// Copies the container's output until it exits, records the exit and removes the container.
+    async fn await_exit(&self, record: &mut StartRecord) -> Result<(), Status> {
+        let name = self.host.name(record);
+        let mut has_followed = false;
+        while record.is_running() {
+            let state = self
+                .engine
+                .inspect(&name)
+                .await?
+                .and_then(|container| container.state);
+            let has_started =
+                |state: &ContainerState| state.status != Some(ContainerStateStatusEnum::CREATED);
+            let Some(state) = state.filter(has_started) else {
+                // Removed first, in case a request to start it is still in flight.
+                self.engine.remove(&name).await?;
+                record.text = "the container was removed, or its start was interrupted".to_owned();
+                break;
+            };
+            let is_running = state.running == Some(true);
+            if is_running && std::mem::replace(&mut has_followed, true) {
+                sleep(RETRY_DELAY).await;
+            }
+            let cursor = self.path("cursors", record);
+            let stream = self.engine.output(&name, is_running).await?;
+            output::copy(stream, record, cursor, self.host.logs, self.env.blocking).await?;
+            if !is_running {
+                let (exit, home) = (describe_exit(&state, record.memory_limit), record.home.clone());
+                record.text = self
+                    .env
+                    .blocking
+                    .run(move || log::with_last_line(exit, home.as_ref()))
+                    .await?;
+                break;
+            }
+        }
+        record.state = State::Ended.into();
+        self.save(record).await?;
+        let (mark, owner) = (record.marker(), &self.host.owner);
+        for tag in [
+            mark.probe_tag(owner),
+            mark.hook_tag(owner),
+            mark.role_probe_tag(owner),
+        ] {
+            command::kill_tagged(&self.env, tag).await;
+        }
+        // The container has stopped, so a failure must not delay the report. `forget` tries again.
+        if let Err(error) = self.engine.remove(&name).await {
+            tracing::warn!(container = name, %error, "failed to remove a stopped container");
+        }
+        Ok(())
+    }
+}
+
+fn describe_exit(state: &ContainerState, memory_limit: u64) -> String {
+    match (
+        state.exit_code.unwrap_or(-1),
+        state.oom_killed == Some(true),
+        memory_limit,
+    ) {
+        (_, true, 0) => "out of memory".to_owned(),
+        (_, true, limit) => limits::out_of_memory(limit),
+        // The engine misses an out-of-memory kill if it learns of the exit first.
+        (KILLED, false, limit @ 1..) => format!("killed, possibly {}", limits::out_of_memory(limit)),
+        (code, ..) => format!("exit status: {code}"),
+    }
+}

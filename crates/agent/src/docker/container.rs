@@ -1,0 +1,297 @@
+//! Translates a launch request into the description of a container.
+//!
+//! Directories are mounted at their paths on the host, because the agent has already expanded those paths in
+//! the command, the environment and the rendered files.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
+
+use bollard::models::{
+    ContainerCreateBody, DeviceRequest, HostConfig, HostConfigLogConfig, Mount, MountType, PortBinding,
+};
+use proto::driver::LaunchRequest;
+
+use crate::environment::Environment;
+use crate::exec::LogRotation;
+use crate::exec::record::StartRecord;
+
+/// The container label that identifies the agent and the instance.
+pub const LABEL: &str = "io.holdfast.instance";
+/// Minimum size of each of the two files in which the engine keeps output until the agent has copied it.
+const MIN_ENGINE_LOG_BYTES: u64 = 16 * 1024 * 1024;
+
+/// What all containers of an agent have in common.
+pub struct HostSettings {
+    /// Identifies this agent in names and labels.
+    pub owner: String,
+    /// The host's advertised address.
+    pub address: String,
+    /// The variables that processes inherit from the agent. They describe the host, so containers do not.
+    pub inherited: Environment,
+    pub logs: LogRotation,
+}
+
+impl HostSettings {
+    /// Returns the name of a start's container.
+    pub fn name(&self, record: &StartRecord) -> String {
+        format!("holdfast-{}-{}", self.owner, record.marker())
+    }
+
+    /// Returns the value of [`LABEL`] on all containers of an instance.
+    pub fn label(&self, record: &StartRecord) -> String {
+        format!("{}/{}-{}", self.owner, record.space, record.instance)
+    }
+}
+
+/// A container to create.
+pub struct Container {
+    pub body: ContainerCreateBody,
+    /// The port inside the container for each port on the host.
+    pub ports: BTreeMap<u32, u32>,
+}
+
+impl Container {
+    /// Fails if the driver's settings are invalid.
+    pub fn new(
+        request: &LaunchRequest,
+        record: &StartRecord,
+        host: &HostSettings,
+    ) -> Result<Container, String> {
+        check_settings(request)?;
+        let ports = request.ports.iter().map(|(name, port)| {
+            let fixed = request.settings.get(&format!("port.{name}"));
+            (*port, fixed.and_then(|fixed| fixed.parse().ok()).unwrap_or(*port))
+        });
+        let ports: BTreeMap<u32, u32> = ports.collect();
+        let variables = environment(request, &ports, host).into_iter();
+        let non_empty = |text: &String| (!text.is_empty()).then(|| text.clone());
+        let body = ContainerCreateBody {
+            image: request.settings.get("image").cloned(),
+            cmd: (!request.command.is_empty()).then(|| request.command.clone()),
+            env: Some(variables.map(|(name, value)| format!("{name}={value}")).collect()),
+            user: non_empty(&request.user),
+            stop_signal: non_empty(&request.stop_signal),
+            exposed_ports: Some(ports.values().map(|port| format!("{port}/tcp")).collect()),
+            labels: Some(HashMap::from([(LABEL.to_owned(), host.label(record))])),
+            host_config: Some(host_config(request, &ports, host)),
+            ..ContainerCreateBody::default()
+        };
+        Ok(Container { body, ports })
+    }
+
+    /// Sets the working directory. The default, the data directory, applies only to a service's own command
+    /// in an image that has no working directory.
+    pub fn choose_directory(&mut self, request: &LaunchRequest, image_directory: &str) {
+        if request.directory != request.data || (image_directory.is_empty() && !request.command.is_empty()) {
+            self.body.working_dir = Some(request.directory.clone());
+        }
+    }
+}
+
+fn check_settings(request: &LaunchRequest) -> Result<(), String> {
+    if !request.settings.contains_key("image") {
+        return Err("the docker driver needs an `image`".to_owned());
+    }
+    let is_image_character = |c: char| c.is_ascii_alphanumeric() || "._-/:@".contains(c);
+    for (key, value) in &request.settings {
+        let (is_valid, expected) = match (key.as_str(), key.strip_prefix("port.")) {
+            ("image", _) => (
+                value.starts_with(char::is_alphanumeric) && value.chars().all(is_image_character),
+                "an image such as nginx:1.27",
+            ),
+            ("data", _) => (value.starts_with('/'), "an absolute path"),
+            ("init", _) => (value.parse::<bool>().is_ok(), "true or false"),
+            (_, Some(name)) if request.ports.contains_key(name) => {
+                (matches!(value.parse::<u16>(), Ok(1..)), "a port number")
+            }
+            (_, Some(name)) => return Err(format!("setting `{key}`: the service has no port `{name}`")),
+            _ => {
+                return Err(format!(
+                    "unknown setting `{key}`; expected image, data, init or port.NAME"
+                ));
+            }
+        };
+        if !is_valid {
+            return Err(format!("setting `{key}` must be {expected}, got {value:?}"));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the environment as it must look from inside.
+fn environment(request: &LaunchRequest, ports: &BTreeMap<u32, u32>, host: &HostSettings) -> Environment {
+    let mut variables = request.environment.clone();
+    variables.retain(|name, value| host.inherited.get(name) != Some(value));
+    let port_variables = request.ports.keys();
+    let port_variables = port_variables.map(|name| format!("PORT_{}", name.to_uppercase().replace('-', "_")));
+    for name in port_variables.chain(["PORT".to_owned()]) {
+        if let Some(inside) = variables
+            .get(&name)
+            .and_then(|port| ports.get(&port.parse().ok()?))
+        {
+            variables.insert(name, inside.to_string());
+        }
+    }
+    if let Some(data) = request.settings.get("data") {
+        variables.insert("HOLDFAST_DATA".to_owned(), data.clone());
+    }
+    if let Some(gpus) = gpus(request) {
+        // A container sees only its own GPUs, numbered from 0.
+        let inside: Vec<String> = (0..gpus.len()).map(|index| index.to_string()).collect();
+        variables.insert("CUDA_VISIBLE_DEVICES".to_owned(), inside.join(","));
+    }
+    variables
+}
+
+fn gpus(request: &LaunchRequest) -> Option<Vec<String>> {
+    let list = request.environment.get("HOLDFAST_DEVICES_GPU");
+    list.filter(|list| !list.is_empty())
+        .map(|list| list.split(',').map(str::to_owned).collect())
+}
+
+fn host_config(request: &LaunchRequest, ports: &BTreeMap<u32, u32>, host: &HostSettings) -> HostConfig {
+    // An advertised address may belong to a NAT gateway, so only a loopback address is bound as such.
+    let loopback = host.address.parse().ok().filter(IpAddr::is_loopback);
+    let mut bindings: HashMap<String, Option<Vec<PortBinding>>> = HashMap::new();
+    for (outside, inside) in ports {
+        bindings
+            .entry(format!("{inside}/tcp"))
+            .or_default()
+            .get_or_insert_default()
+            .push(PortBinding {
+                host_ip: loopback.map(|address| address.to_string()),
+                host_port: Some(outside.to_string()),
+            });
+    }
+    let mount = |source: &String, target: &String, read_only| Mount {
+        typ: Some(MountType::BIND),
+        source: Some(source.clone()),
+        target: Some(target.clone()),
+        read_only: Some(read_only),
+        ..Mount::default()
+    };
+    let data = request.settings.get("data").filter(|path| **path != request.data);
+    let data = [&request.data]
+        .into_iter()
+        .chain(data)
+        .map(|target| mount(&request.data, target, false));
+    let gpus = gpus(request).map(|ids| DeviceRequest {
+        device_ids: Some(ids),
+        capabilities: Some(vec![vec!["gpu".to_owned()]]),
+        ..DeviceRequest::default()
+    });
+    let limit = |amount: u64| (amount > 0).then(|| i64::try_from(amount).unwrap_or(i64::MAX));
+    let log_options = [
+        ("max-size", host.logs.bytes.max(MIN_ENGINE_LOG_BYTES)),
+        ("max-file", 2),
+    ];
+    HostConfig {
+        // As process 1, a program would ignore every signal that it does not handle.
+        init: Some(request.settings.get("init").is_none_or(|init| init == "true")),
+        port_bindings: Some(bindings),
+        mounts: Some(
+            data.chain(request.mounts.iter().map(|path| mount(path, path, true)))
+                .collect(),
+        ),
+        device_requests: gpus.map(|gpus| vec![gpus]),
+        // A quota may exceed the host's CPUs, unlike `nano_cpus`. The default period is 100 ms.
+        cpu_quota: limit(request.cpu_limit_milli.saturating_mul(100)),
+        memory: limit(request.memory_limit_bytes),
+        memory_swap: limit(request.memory_limit_bytes),
+        log_config: Some(HostConfigLogConfig {
+            typ: Some("json-file".to_owned()),
+            config: Some(
+                log_options
+                    .map(|(name, value)| (name.to_owned(), value.to_string()))
+                    .into(),
+            ),
+        }),
+        ..HostConfig::default()
+    }
+}
+
+/// Resolves a container's user to a uid and, if it is known, a gid. `passwd` may be a tar archive.
+pub fn owner_ids(user: &str, passwd: &[u8]) -> Option<(u32, Option<u32>)> {
+    let (name, group) = user.split_once(':').unwrap_or((user, ""));
+    let passwd = String::from_utf8_lossy(passwd);
+    let account = passwd
+        .split(['\0', '\n'])
+        .find_map(|line| match line.split(':').collect::<Vec<_>>()[..] {
+            [login, _, uid, gid, ..] if login == name || uid == name => Some((uid, gid)),
+            _ => None,
+        });
+    let uid = account.map_or(name, |(uid, _)| uid).parse().ok()?;
+    Some((uid, group.parse().ok().or_else(|| account?.1.parse().ok())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn container(settings: &[(&str, &str)]) -> Result<Container, String> {
+        let map = |pairs: &[(&str, &str)]| {
+            pairs
+                .iter()
+                .map(|(a, b)| (a.to_string(), b.to_string()))
+                .collect()
+        };
+        let request = LaunchRequest {
+            settings: map(settings),
+            environment: map(&[
+                ("HOME", "/root"),
+                ("PATH", "/own"),
+                ("HOLDFAST_DEVICES_GPU", "1,3"),
+            ]),
+            ports: BTreeMap::from([("http".to_owned(), 20001)]),
+            ..LaunchRequest::default()
+        };
+        let host = HostSettings {
+            owner: "0a".to_owned(),
+            address: "10.0.0.5".to_owned(),
+            inherited: map(&[("HOME", "/root"), ("PATH", "/bin")]),
+            logs: LogRotation { bytes: 1, kept: 1 },
+        };
+        Container::new(&request, &StartRecord::default(), &host)
+    }
+
+    #[test]
+    fn gpus_are_requested_and_the_agents_variables_are_dropped() {
+        let body = container(&[("image", "a")]).expect("valid").body;
+        let expected = [
+            "CUDA_VISIBLE_DEVICES=0,1",
+            "HOLDFAST_DEVICES_GPU=1,3",
+            "PATH=/own",
+        ];
+        assert_eq!(body.env.expect("set"), expected);
+        let devices = body.host_config.and_then(|config| config.device_requests);
+        assert_eq!(
+            devices.expect("set")[0].device_ids,
+            Some(vec!["1".into(), "3".into()])
+        );
+    }
+
+    #[test]
+    fn invalid_settings_are_named() {
+        assert!(container(&[]).is_err());
+        for setting in [
+            ("image", "a?b"),
+            ("data", "d"),
+            ("port.http", "0"),
+            ("port.web", "80"),
+            ("x", ""),
+        ] {
+            let error = container(&[("image", "a"), setting]).err().expect(setting.0);
+            assert!(error.contains(&format!("`{}`", setting.0)), "{error}");
+        }
+    }
+
+    #[test]
+    fn users_are_resolved_in_the_image() {
+        let passwd = b"passwd\0\0app:x:70:71::/:/bin/sh\n";
+        let found = ["app", "70:5", "9", "other"].map(|user| owner_ids(user, passwd));
+        assert_eq!(
+            found,
+            [Some((70, Some(71))), Some((70, Some(5))), Some((9, None)), None]
+        );
+    }
+}

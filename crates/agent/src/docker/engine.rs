@@ -1,0 +1,221 @@
+//! The calls that the `docker` driver makes to the Docker Engine.
+
+use std::collections::HashMap;
+
+use bollard::container::LogOutput;
+use bollard::errors::Error;
+use bollard::models::{ContainerCreateBody, ContainerInspectResponse};
+use bollard::query_parameters::{
+    ContainerArchiveInfoOptions, CreateContainerOptions, CreateImageOptions, DownloadFromContainerOptions,
+    KillContainerOptions, ListContainersOptions, LogsOptions, RemoveContainerOptions,
+};
+use bollard::{API_DEFAULT_VERSION, Docker};
+use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
+use tokio::sync::OnceCell;
+use tonic::Status;
+
+use super::container::{LABEL, owner_ids};
+
+/// Time limit for the start of a response, in seconds. A streamed body may take any time.
+const TIMEOUT_SECONDS: u64 = 120;
+/// Number of bytes read from an image's `/etc/passwd`.
+const MAX_PASSWD_BYTES: usize = 1024 * 1024;
+const NOT_FOUND: u16 = 404;
+const CONFLICT: u16 = 409;
+
+/// A failed call.
+#[derive(Debug, thiserror::Error)]
+pub enum EngineError {
+    /// The engine responded with an error.
+    #[error("{0}")]
+    Rejected(String),
+    /// There was no response, so the outcome is unknown.
+    #[error("cannot reach the Docker Engine: {0}")]
+    Unreachable(String),
+}
+
+impl From<Error> for EngineError {
+    fn from(error: Error) -> EngineError {
+        match error {
+            Error::DockerResponseServerError { message, .. } => EngineError::Rejected(message),
+            Error::DockerStreamError { error } => EngineError::Rejected(error),
+            error => EngineError::Unreachable(holdfast_client::chain(&error)),
+        }
+    }
+}
+
+impl From<EngineError> for Status {
+    fn from(error: EngineError) -> Status {
+        Status::unavailable(error.to_string())
+    }
+}
+
+type Result<T, E = EngineError> = std::result::Result<T, E>;
+
+/// Converts a response with one of the given statuses to `None`.
+fn unless<T>(statuses: &[u16], result: Result<T, Error>) -> Result<Option<T>> {
+    match result {
+        Err(Error::DockerResponseServerError { status_code, .. }) if statuses.contains(&status_code) => {
+            Ok(None)
+        }
+        result => Ok(Some(result?)),
+    }
+}
+
+/// A client that connects on first use.
+pub struct Engine {
+    socket: String,
+    client: OnceCell<Docker>,
+}
+
+impl Engine {
+    pub fn new(socket: &str) -> Engine {
+        Engine {
+            socket: socket.to_owned(),
+            client: OnceCell::new(),
+        }
+    }
+
+    async fn client(&self) -> Result<&Docker> {
+        let connect = || async {
+            let client = Docker::connect_with_unix(&self.socket, TIMEOUT_SECONDS, API_DEFAULT_VERSION)?;
+            client.negotiate_version().await
+        };
+        Ok(self.client.get_or_try_init(connect).await?)
+    }
+
+    /// Pulls an image unless the engine has it. Returns its working directory, which may be empty.
+    pub async fn ensure_image(&self, image: &str) -> Result<String> {
+        let client = self.client().await?;
+        let found = match unless(&[NOT_FOUND], client.inspect_image(image).await)? {
+            Some(found) => found,
+            None => {
+                tracing::info!(image, "pulling image");
+                // Without a tag or a digest, the engine would pull every tag.
+                let has_tag = image.rsplit('/').next().is_some_and(|name| name.contains(':'));
+                let options = CreateImageOptions {
+                    from_image: Some(image.to_owned()),
+                    tag: (!has_tag).then(|| "latest".to_owned()),
+                    ..CreateImageOptions::default()
+                };
+                let progress = client.create_image(Some(options), None, None);
+                progress.try_for_each(|_| async { Ok(()) }).await?;
+                client.inspect_image(image).await?
+            }
+        };
+        Ok(found
+            .config
+            .and_then(|config| config.working_dir)
+            .unwrap_or_default())
+    }
+
+    /// Creates a container, gives the directory `data` to its user, and starts it.
+    pub async fn run(&self, name: &str, body: ContainerCreateBody, data: &str) -> Result<()> {
+        let client = self.client().await?;
+        let options = CreateContainerOptions {
+            name: Some(name.to_owned()),
+            ..CreateContainerOptions::default()
+        };
+        client.create_container(Some(options), body).await?;
+        let created = client.inspect_container(name, None).await?;
+        // Behind the init process, a missing program would look like one that ran and failed.
+        if let Some(path) = created.path.filter(|path| path.starts_with('/')) {
+            let options = ContainerArchiveInfoOptions { path: path.clone() };
+            let found = client.get_container_archive_info(name, Some(options)).await;
+            if let Ok(None) = unless(&[NOT_FOUND], found) {
+                return Err(EngineError::Rejected(format!("the image has no program {path}")));
+            }
+        }
+        let user = created.config.and_then(|config| config.user).unwrap_or_default();
+        if !user.is_empty()
+            && let Some((uid, gid)) = owner_ids(&user, &passwd(client, name).await)
+            && let Err(error) = std::os::unix::fs::lchown(data, Some(uid), gid)
+        {
+            tracing::warn!(data, user, %error, "cannot give the data directory to the container's user");
+        }
+        Ok(client.start_container(name, None).await?)
+    }
+
+    /// Returns `None` if there is no such container.
+    pub async fn inspect(&self, name: &str) -> Result<Option<ContainerInspectResponse>> {
+        unless(
+            &[NOT_FOUND],
+            self.client().await?.inspect_container(name, None).await,
+        )
+    }
+
+    /// Streams all of a container's output with timestamps. With `follow`, it lasts until the container
+    /// exits.
+    pub async fn output(&self, name: &str, follow: bool) -> Result<BoxStream<'static, Result<LogOutput>>> {
+        let client = self.client().await?;
+        let options = LogsOptions {
+            follow,
+            stdout: true,
+            stderr: true,
+            timestamps: true,
+            tail: "all".to_owned(),
+            ..LogsOptions::default()
+        };
+        let output = client.logs(name, Some(options)).map_err(EngineError::from);
+        if !follow {
+            return Ok(output.boxed());
+        }
+        // Some versions of the engine leave the stream open after the exit.
+        let exit = client.wait_container(name, None).boxed().into_future();
+        Ok(output.take_until(exit).boxed())
+    }
+
+    /// Signals a container, unless it has stopped.
+    pub async fn signal(&self, name: &str, signal: &str) -> Result<()> {
+        let options = KillContainerOptions {
+            signal: signal.to_owned(),
+        };
+        let sent = self.client().await?.kill_container(name, Some(options)).await;
+        unless(&[NOT_FOUND, CONFLICT], sent).map(drop)
+    }
+
+    /// Removes a container with its anonymous volumes, if it exists.
+    pub async fn remove(&self, name: &str) -> Result<()> {
+        let options = RemoveContainerOptions {
+            v: true,
+            force: true,
+            link: false,
+        };
+        let removed = self.client().await?.remove_container(name, Some(options)).await;
+        unless(&[NOT_FOUND], removed).map(drop)
+    }
+
+    /// Removes the containers that have this value for the driver's label.
+    pub async fn remove_labelled(&self, value: &str) -> Result<()> {
+        let options = ListContainersOptions {
+            all: true,
+            filters: Some(HashMap::from([(
+                "label".to_owned(),
+                vec![format!("{LABEL}={value}")],
+            )])),
+            ..ListContainersOptions::default()
+        };
+        for container in self.client().await?.list_containers(Some(options)).await? {
+            self.remove(&container.id.unwrap_or_default()).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns a container's `/etc/passwd` as a tar archive, or nothing if it has none.
+async fn passwd(client: &Docker, name: &str) -> Vec<u8> {
+    let options = DownloadFromContainerOptions {
+        path: "/etc/passwd".to_owned(),
+    };
+    let (mut chunks, mut archive) = (
+        client.download_from_container(name, Some(options)).boxed(),
+        Vec::new(),
+    );
+    while archive.len() < MAX_PASSWD_BYTES
+        && let Some(Ok(chunk)) = chunks.next().await
+    {
+        archive.extend(chunk);
+    }
+    archive
+}

@@ -1,0 +1,58 @@
+//! An instance's part in its group: topology, rendered files, role and lifecycle hooks.
+//!
+//! One task per running start (`supervisor`) receives the instance's assignment and reports a
+//! [`GroupStatus`]. A failover is safe only if a reported fence is final, so these invariants hold:
+//!
+//! - The task sees an assignment only after it is persisted. A restarted agent never acts on an older term.
+//! - At most one hook runs at a time, and a change of term or action cancels it.
+//! - All processes of earlier hooks are gone before a hook starts. Their tag depends only on the instance, so
+//!   this includes hooks of an earlier agent or start. A late `promote` therefore cannot undo a `fence`.
+//! - An action is reported only by a probe that started after its hook succeeded, with the term and round
+//!   that were current at that time (`role`).
+//!
+//! ```text
+//! persist -> cancel hook -> write files -> kill leftovers -> hook -> probe -> report
+//! ```
+
+pub mod files;
+pub mod hooks;
+mod probe_output;
+mod publisher;
+mod role;
+pub mod supervisor;
+pub mod topology;
+
+use std::time::Duration;
+
+use proto::v1::{GroupAssignment, RoleStatus, TaskStatus};
+
+use crate::environment::Environment;
+use topology::Topology;
+
+/// Everything that an instance's hooks and files depend on.
+#[derive(Clone, Debug, PartialEq)]
+pub struct GroupInput {
+    pub assignment: GroupAssignment,
+    pub topology: Topology,
+    pub environment: Environment,
+}
+
+/// The group's part of an instance's status. See `InstanceFact`.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct GroupStatus {
+    pub role: Option<RoleStatus>,
+    pub task: Option<TaskStatus>,
+    pub needs_restart: bool,
+    pub hook_error: String,
+}
+
+/// Returns the exponential backoff after `attempts` attempts.
+fn backoff((min, max): (Duration, Duration), attempts: u32) -> Duration {
+    let factor = 2_u32.saturating_pow(attempts.saturating_sub(1));
+    min.saturating_mul(factor).min(max)
+}
+
+/// Returns the longest prefix of at most `bytes` bytes.
+fn truncated(text: &str, bytes: usize) -> &str {
+    &text[..text.floor_char_boundary(bytes)]
+}

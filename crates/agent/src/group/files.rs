@@ -1,0 +1,204 @@
+//! The files that the agent keeps for a member of a group. All functions block.
+//!
+//! ```text
+//! group/topology.json  the topology
+//! group/files/NAME     the rendered templates
+//! group/started        digest of the files with `restart`, as the process found them at its start
+//! group/reconfigured   digest of the other files, as of the start or the last successful `reconfigure`
+//! group/role           digest of the last `promote` or `follow` that succeeded
+//! ```
+//!
+//! The digests let a restarted agent resume. They describe a running process, which does not survive a power
+//! failure, so nothing here is synced to disk.
+
+use std::fs;
+use std::io::{self, Write};
+use std::path::Path;
+
+use minijinja::syntax::SyntaxConfig;
+use minijinja::value::Serde;
+use minijinja::{AutoEscape, UndefinedBehavior, Value};
+use serde::Serialize;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use super::GroupInput;
+use super::topology::Topology;
+use crate::environment::Environment;
+use crate::volume;
+
+/// Names within the group directory.
+pub const TOPOLOGY: &str = "topology.json";
+pub const FILES: &str = "files";
+pub const STARTED: &str = "started";
+pub const RECONFIGURED: &str = "reconfigured";
+pub const ROLE: &str = "role";
+const TEMPORARY: &str = "new";
+
+/// Maximum number of instructions that one template executes, and the maximum size of its output.
+const TEMPLATE_FUEL: u64 = 2_000_000;
+const MAX_FILE_BYTES: usize = 4 * 1024 * 1024;
+
+/// The state of the rendered files.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct RenderedFiles {
+    /// Digest of the files whose change requires a restart.
+    pub restart: u64,
+    /// Digest of the other files.
+    pub reload: u64,
+    /// Why a template failed. Its file keeps the previous content.
+    pub error: Option<String>,
+}
+
+#[derive(Serialize)]
+struct TemplateContext<'a> {
+    #[serde(flatten)]
+    topology: &'a Topology,
+    env: &'a Environment,
+}
+
+/// Writes the files for a new start.
+pub fn create(dir: &Path, input: &GroupInput) -> io::Result<RenderedFiles> {
+    volume::erase(&dir.join(FILES))?;
+    let rendered = update(dir, input)?;
+    write_digest(dir, STARTED, rendered.restart)?;
+    write_digest(dir, RECONFIGURED, rendered.reload)?;
+    Ok(rendered)
+}
+
+/// Atomically replaces each file whose content has changed.
+pub fn update(dir: &Path, input: &GroupInput) -> io::Result<RenderedFiles> {
+    fs::create_dir_all(dir.join(FILES))?;
+    let replace = |path: &Path, content: &[u8]| {
+        if fs::read(path).is_ok_and(|old| old == content) {
+            return Ok(());
+        }
+        fs::write(dir.join(TEMPORARY), content)?;
+        fs::rename(dir.join(TEMPORARY), path)
+    };
+    replace(&dir.join(TOPOLOGY), &serde_json::to_vec(&input.topology)?)?;
+    let mut rendered = RenderedFiles::default();
+    for (name, file) in &input.assignment.files {
+        if matches!(name.as_str(), "" | "." | "..") || name.contains(['/', '\0']) {
+            rendered
+                .error
+                .get_or_insert(format!("invalid file name {name:?}"));
+            continue;
+        }
+        let path = dir.join(FILES).join(name);
+        let content = match render(name, &file.template, input) {
+            Ok(content) => replace(&path, &content).map(|()| content)?,
+            Err(error) => {
+                rendered
+                    .error
+                    .get_or_insert(format!("cannot render file {name:?}: {error}"));
+                fs::read(&path).unwrap_or_default()
+            }
+        };
+        let digest = match file.restart {
+            true => &mut rendered.restart,
+            false => &mut rendered.reload,
+        };
+        *digest ^= xxh3_64_with_seed(&content, xxh3_64(name.as_bytes()));
+    }
+    Ok(rendered)
+}
+
+/// Stores a digest under one of the names above.
+pub fn write_digest(dir: &Path, name: &str, digest: u64) -> io::Result<()> {
+    fs::write(dir.join(name), digest.to_string())
+}
+
+/// Returns a stored digest, if there is one.
+pub fn read_digest(dir: &Path, name: &str) -> Option<u64> {
+    fs::read_to_string(dir.join(name)).ok()?.parse().ok()
+}
+
+fn render(name: &str, template: &str, input: &GroupInput) -> Result<Vec<u8>, String> {
+    let mut output = BoundedOutput(Vec::new());
+    let mut attempt = || {
+        let mut jinja = minijinja::Environment::new();
+        jinja.set_syntax(SyntaxConfig::builder().keep_trailing_newline(true).build()?);
+        jinja.set_auto_escape_callback(|_| AutoEscape::None);
+        jinja.set_undefined_behavior(UndefinedBehavior::Strict);
+        jinja.set_fuel(Some(TEMPLATE_FUEL));
+        let context = Value::from(Serde(&TemplateContext {
+            topology: &input.topology,
+            env: &input.environment,
+        }));
+        let template = jinja.template_from_named_str(name, template)?;
+        template.render_captured_to(context, &mut output).map(drop)
+    };
+    attempt().map_err(|error: minijinja::Error| holdfast_client::chain(&error))?;
+    Ok(output.0)
+}
+
+struct BoundedOutput(Vec<u8>);
+
+impl Write for BoundedOutput {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.0.len() + bytes.len() > MAX_FILE_BYTES {
+            return Err(io::Error::other(format!(
+                "the output exceeds {MAX_FILE_BYTES} bytes"
+            )));
+        }
+        self.0.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::group::topology::tests::topology;
+    use proto::v1::{FileTemplate, GroupAssignment};
+
+    fn input(name: &str, template: &str, primary: u64) -> GroupInput {
+        let file = FileTemplate {
+            template: template.into(),
+            restart: false,
+        };
+        GroupInput {
+            assignment: GroupAssignment {
+                files: [(name.to_owned(), file)].into(),
+                ..GroupAssignment::default()
+            },
+            topology: topology(primary),
+            environment: [("PASSWORD".to_owned(), "<&>".to_owned())].into(),
+        }
+    }
+
+    #[test]
+    fn failing_template_keeps_the_previous_content() {
+        let dir = tempfile::tempdir().unwrap();
+        let template = "{{ primary.host }} {{ env.PASSWORD }} {{ components.proxy[0].peers[0].ports.sql }}\n";
+        let before = create(dir.path(), &input("a.xml", template, 1)).unwrap();
+        let after = update(dir.path(), &input("a.xml", template, 0)).unwrap();
+        assert_eq!((before.error, before.reload), (None, after.reload));
+        assert!(after.error.unwrap().contains("a.xml"));
+        let content = fs::read_to_string(dir.path().join("files/a.xml")).unwrap();
+        assert_eq!(content, "a <&> 5008\n");
+    }
+
+    #[test]
+    fn bad_names_and_templates_are_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let endless = "{% for a in range(9999) %}{% for b in range(9999) %}{% endfor %}{% endfor %}";
+        for (name, template, reason) in [
+            ("../started", "", "invalid file name"),
+            ("a", "{{ missing }}", "undefined"),
+            ("a", "{% if", "syntax"),
+            ("a", endless, "fuel"),
+            ("a", "{{ 'x' * 5000000 }}", "exceeds"),
+        ] {
+            let error = update(dir.path(), &input(name, template, 1))
+                .unwrap()
+                .error
+                .unwrap();
+            assert!(error.contains(reason), "{error}");
+        }
+        assert!(!dir.path().join(STARTED).exists() && !dir.path().join("files/a").exists());
+    }
+}

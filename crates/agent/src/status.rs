@@ -1,0 +1,95 @@
+//! The status of an instance as reported to controllers.
+//!
+//! A state that is not yet known is omitted. Controllers wait for a missing status, whereas they would act on
+//! a guess.
+
+use std::collections::BTreeMap;
+
+use proto::v1::{InstanceFact, ProcessState};
+
+use crate::probe::Readiness;
+use crate::service::Instance;
+use crate::start::StartId;
+use crate::step::ObservedState;
+
+/// Returns an instance's status, or `None` if it is not yet known. `ready` is the probe's verdict, once there
+/// is one.
+pub fn instance_status(
+    id: u64,
+    instance: &Instance,
+    observed: &ObservedState,
+    ready: Option<&Readiness>,
+    address: &str,
+) -> Option<InstanceFact> {
+    let (start, state, ready, text) = match (&instance.assignment, observed) {
+        (_, ObservedState::Unknown) => return None,
+        // An unassigned instance is reported until its driver has forgotten it.
+        (None, observed) => {
+            let runs = matches!(observed, ObservedState::Running(_));
+            let state = if runs {
+                ProcessState::ProcessRunning
+            } else {
+                ProcessState::ProcessStopped
+            };
+            (
+                observed.start().unwrap_or(StartId(instance.start)),
+                state,
+                false,
+                "",
+            )
+        }
+        (Some(order), observed) => {
+            let expected = StartId(instance.start);
+            let (state, ready, text) = match observed {
+                _ if observed.start().is_some_and(|start| start > expected) => return None,
+                ObservedState::Running(_) if !order.runs => (ProcessState::ProcessRunning, false, ""),
+                _ if !order.runs => (ProcessState::ProcessStopped, false, ""),
+                ObservedState::Running(start) if *start == expected => match ready? {
+                    Ok(()) => (ProcessState::ProcessRunning, true, ""),
+                    Err(reason) => (ProcessState::ProcessRunning, false, reason.as_str()),
+                },
+                ObservedState::Finished {
+                    start,
+                    has_run: ran,
+                    text,
+                } if *start == expected => match ran {
+                    true => (ProcessState::ProcessEnded, false, text.as_str()),
+                    false => (ProcessState::ProcessNotStarted, false, text.as_str()),
+                },
+                ObservedState::Rejected { start, text } if *start == expected => {
+                    (ProcessState::ProcessRefused, false, text.as_str())
+                }
+                // The assigned start has not been launched yet.
+                ObservedState::Unknown
+                | ObservedState::Absent
+                | ObservedState::Running(_)
+                | ObservedState::Finished { .. }
+                | ObservedState::Rejected { .. } => {
+                    return None;
+                }
+            };
+            (expected, state, ready, text)
+        }
+    };
+    let should_run = instance.assignment.as_ref().is_some_and(|order| order.runs);
+    Some(InstanceFact {
+        instance: id,
+        incarnation: start.incarnation(),
+        state: state.into(),
+        ready,
+        text: text.to_owned(),
+        addresses: addresses(&instance.ports, address),
+        stopping: state == ProcessState::ProcessRunning && !should_run,
+        ..InstanceFact::default()
+    })
+}
+
+/// Returns an instance's addresses by port name.
+pub fn addresses(ports: &BTreeMap<String, u32>, host: &str) -> BTreeMap<String, String> {
+    let each = ports.iter();
+    each.map(|(name, port)| (name.clone(), format!("{host}:{port}")))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,236 @@
+//! Tests of the `docker` driver against the local engine, with an image made of this machine's programs.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent::suite::{self, Fixture};
+use agent::{Config, DockerDriver};
+use env::Env;
+use proto::driver::driver_server::Driver;
+use proto::driver::{LaunchRequest, ListRequest, ListResponse, Process, State, StopRequest, StopResponse};
+use tonic::{Request, Response, Status, async_trait};
+
+use crate::drivers::unique_owner;
+use crate::options::{AWAIT_GO, TestStart, check_out_of_memory, check_stop_signal, eventually};
+
+const SOCKET: &str = "/var/run/docker.sock";
+/// Imports the image `$1` from the directory `$0`.
+const BUILD_IMAGE: &str = r#"set -e; mkdir -p "$0/bin" "$0/etc"; cd "$0"
+    echo 'app:x:70:71::/:/bin/sh' > etc/passwd
+    for name in sh sleep flock head tail id seq; do cp -L "$(PATH=/usr/bin:/bin which $name)" bin/; done
+    cp -L /usr/bin/perl bin/
+    cp -L --parents $(ldd bin/* | grep -o '[[:space:]]/[^ ]*' | sort -u) .
+    chmod -R a+rX .; tar -c . | docker -H "unix://$2" import - "$1""#;
+
+/// An image and a driver's directory. Removes the image and its containers on drop.
+struct Engine {
+    dir: tempfile::TempDir,
+    image: String,
+    owner: u64,
+}
+
+fn docker(arguments: &[&str]) -> Option<String> {
+    let output = Command::new("docker")
+        .args(["-H", &format!("unix://{SOCKET}")])
+        .args(arguments)
+        .output();
+    let output = output.ok().filter(|output| output.status.success())?;
+    Some(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+impl Engine {
+    fn new() -> Option<Engine> {
+        if !rustix::process::geteuid().is_root() || docker(&["version"]).is_none() {
+            eprintln!("skipped: needs root and a Docker daemon");
+            return None;
+        }
+        let (dir, owner) = (tempfile::tempdir().expect("temp dir"), unique_owner());
+        let image = format!("holdfast-driver-test:{owner}");
+        let mut build = Command::new("sh");
+        build
+            .args(["-c", BUILD_IMAGE])
+            .arg(dir.path().join("image"))
+            .args([&image, SOCKET]);
+        let built = build.output().expect("it runs");
+        assert!(built.status.success(), "{built:?}");
+        Some(Engine { dir, image, owner })
+    }
+
+    fn instances(&self) -> PathBuf {
+        self.dir.path().join("instances")
+    }
+
+    fn containers(&self) -> String {
+        let filter = format!("name=holdfast-{:016x}", self.owner);
+        docker(&["ps", "--all", "--quiet", "--filter", &filter]).unwrap_or_default()
+    }
+}
+
+impl Drop for Engine {
+    fn drop(&mut self) {
+        for container in self.containers().lines() {
+            docker(&["rm", "--force", container]);
+        }
+        docker(&["rmi", &self.image]);
+    }
+}
+
+fn open(dir: &Path, socket: &str, owner: u64) -> DockerDriver {
+    let config = Config {
+        log_bytes: 2000,
+        rotated_logs: 50,
+        ..Config::default()
+    };
+    DockerDriver::open(&dir.join("driver"), socket, owner, &config, &Env::production()).expect("it opens")
+}
+
+#[async_trait]
+impl Fixture for Engine {
+    async fn open(&mut self) -> Arc<dyn Driver> {
+        Arc::new(WithImage(
+            open(self.dir.path(), SOCKET, self.owner),
+            self.image.clone(),
+        ))
+    }
+}
+
+/// Adds the image to every launch.
+struct WithImage(DockerDriver, String);
+
+#[async_trait]
+impl Driver for WithImage {
+    async fn launch(&self, mut request: Request<LaunchRequest>) -> Result<Response<Process>, Status> {
+        request.get_mut().settings.insert("image".into(), self.1.clone());
+        self.0.launch(request).await
+    }
+
+    async fn stop(&self, request: Request<StopRequest>) -> Result<Response<StopResponse>, Status> {
+        self.0.stop(request).await
+    }
+
+    async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
+        self.0.list(request).await
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn docker_driver_conforms() {
+    let Some(mut engine) = Engine::new() else { return };
+    let dir = engine.instances();
+    suite::check(&mut engine, &dir).await;
+    assert_eq!(engine.containers(), "");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn container_honours_its_options() {
+    let Some(mut engine) = Engine::new() else { return };
+    let dir = engine.instances();
+    check_stop_signal(&mut engine, &dir).await;
+    check_out_of_memory(&mut engine, &dir).await;
+    check_ports_mounts_and_user(&mut engine, &dir).await;
+    check_output_is_copied_once(&mut engine, &dir).await;
+    assert_eq!(engine.containers(), "");
+}
+
+async fn check_ports_mounts_and_user(engine: &mut Engine, dir: &Path) {
+    // Holds each connection until the client closes it.
+    let script = r#"read word < "$SHARED/word"; exec perl -e '
+        socket(S, 2, 1, 0); bind(S, pack("Snx12", 2, $ENV{PORT})) and listen(S, 9) or die $!;
+        open(F, ">", "$ENV{HOLDFAST_DATA}/seen") or die $!; print F "@ARGV\n"; close F;
+        while (accept(C, S)) { <C>; close C }' $word $PORT $HOLDFAST_DATA $(id -u)"#;
+    let mut start = TestStart::new(engine.open().await, dir, 3, script);
+    let shared = dir.join("shared").to_string_lossy().into_owned();
+    std::fs::create_dir(&shared).expect("created");
+    std::fs::write(format!("{shared}/word"), "mounted\n").expect("written");
+    let net = Env::production().net;
+    let address = net
+        .listen("127.0.0.1:0")
+        .await
+        .expect("a free port")
+        .local_address()
+        .to_owned();
+    let port: u32 = address
+        .rsplit(':')
+        .next()
+        .and_then(|port| port.parse().ok())
+        .expect("a port");
+    let request = &mut start.request;
+    request.user = "app".into();
+    request.ports.insert("http".into(), port);
+    request.settings.extend([
+        ("port.http".into(), "8080".into()),
+        ("data".into(), "/var/data".into()),
+    ]);
+    request.environment.extend([
+        ("PORT".into(), port.to_string()),
+        ("SHARED".into(), shared.clone()),
+    ]);
+    request.mounts.push(shared);
+    let refusal = start.launch().await.text;
+    if refusal.contains("already in use") {
+        start.forget().await;
+        return eprintln!("skipped: another test took the port");
+    }
+    assert_eq!(refusal, "");
+    assert_eq!(start.read("seen").await, "mounted 8080 /var/data 70\n");
+    let wait = async |idle| {
+        let matches = async || (start.status(port).await.idle == Some(idle)).then_some(());
+        eventually("the port's state", matches).await;
+    };
+    let client = net
+        .connect(&address, Duration::from_secs(60))
+        .await
+        .expect("the port is published");
+    wait(false).await;
+    drop(client);
+    wait(true).await;
+    start.forget().await;
+}
+
+async fn check_output_is_copied_once(engine: &mut Engine, dir: &Path) {
+    let script = format!("seq 1 1000; {AWAIT_GO}; seq 1001 2000; printf end; echo > done; exit 3");
+    let mut start = TestStart::new(engine.open().await, dir, 4, &script);
+    assert_eq!(start.launch().await.text, "");
+    let home = PathBuf::from(&start.request.home);
+    let log = || {
+        let files = (1..=50)
+            .rev()
+            .map(|n| format!("log.{n}"))
+            .chain(["log".to_owned()]);
+        files
+            .filter_map(|file| std::fs::read_to_string(home.join(file)).ok())
+            .collect::<String>()
+    };
+    // The first half exceeds the size limit, and a batch is complete once it has been rotated.
+    let is_copied = async || {
+        let lock = std::fs::File::open(&home).and_then(|home| home.lock_shared().map(|()| home));
+        let is_settled = std::fs::metadata(home.join("log")).is_ok_and(|log| log.len() < 2000);
+        (lock.is_ok() && log().ends_with("\n1000\n") && is_settled).then_some(())
+    };
+    eventually("the first half", is_copied).await;
+    // The second half is written while no driver is running.
+    start.driver = Arc::new(open(&dir.join("unused"), SOCKET, 0));
+    std::fs::write(start.path("go"), "").expect("written");
+    start.read("done").await;
+    start.driver = engine.open().await;
+    assert_eq!(start.exit().await, "exit status: 3; last log line: end");
+    assert_eq!(
+        log(),
+        (1..=2000).map(|n| format!("{n}\n")).collect::<String>() + "end"
+    );
+    assert!(home.join("log.1").exists());
+    start.forget().await;
+}
+
+#[tokio::test]
+async fn start_fails_with_the_reason_without_an_engine() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let driver = open(dir.path(), &dir.path().join("no.sock").to_string_lossy(), 1);
+    let start = TestStart::new(Arc::new(WithImage(driver, "image".into())), dir.path(), 1, "true");
+    let process = start.launch().await;
+    assert_eq!(process.state(), State::NotStarted);
+    assert!(process.text.contains("no.sock"), "{}", process.text);
+    start.forget().await;
+}

@@ -1,0 +1,165 @@
+//! Lists, reads and deletes backups. These calls also see the backups of other clusters in the repository,
+//! because a cluster that replaces a lost one has a new id. If two have the same name, this cluster's wins.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use machine::record::meta::DEFAULT_NAMESPACE;
+use prost::Message;
+use proto::v1;
+use snapshot::{BackupManifest, BackupName, BackupPart, Cause, Error, Hash, Repository};
+use tonic::Status;
+
+use super::{Backups, parse_source, retention};
+
+pub(super) fn namespace_of(request: &v1::ServiceRequest) -> &str {
+    match request.namespace.as_str() {
+        "" => DEFAULT_NAMESPACE,
+        namespace => namespace,
+    }
+}
+
+/// Finds the cluster that has a manifest for a backup. Only a corrupt manifest is returned as the inner error.
+pub(super) async fn locate(
+    repository: &Repository,
+    name: &BackupName,
+) -> Result<Option<(Repository, Result<BackupManifest, Error>)>, Error> {
+    for cluster in repository.backup_clusters().await? {
+        match cluster.backup(name).await.transpose() {
+            None => {}
+            Some(Err(error)) if !matches!(error.cause, Cause::Corrupt(_)) => return Err(error),
+            Some(manifest) => return Ok(Some((cluster, manifest))),
+        }
+    }
+    Ok(None)
+}
+
+pub(super) fn not_found(name: &BackupName) -> Status {
+    Status::not_found(format!("backup {name} not found"))
+}
+
+fn describe(repository: &Repository, name: &BackupName, parts: &[BackupPart]) -> v1::Backup {
+    let describe_part = |part: &BackupPart| v1::BackupPart {
+        component: part.component.clone(),
+        shard: part.shard,
+        bytes: part.size_bytes,
+        checksum: Hash::from_slice(&part.hash)
+            .map(|hash| hash.to_string())
+            .unwrap_or_default(),
+    };
+    v1::Backup {
+        name: name.to_string(),
+        namespace: name.source().namespace().to_owned(),
+        service: name.source().service().to_owned(),
+        id: name.id().to_owned(),
+        bytes: parts.iter().map(|part| part.size_bytes).sum(),
+        parts: parts.iter().map(describe_part).collect(),
+        cluster_id: repository.cluster().0,
+        ..v1::Backup::default()
+    }
+}
+
+fn describe_complete(repository: &Repository, name: &BackupName, manifest: &BackupManifest) -> v1::Backup {
+    v1::Backup {
+        complete: true,
+        started_wall_ms: manifest.started_wall_ms,
+        finished_wall_ms: manifest.finished_wall_ms,
+        ..describe(repository, name, &manifest.parts)
+    }
+}
+
+/// See `Backups.List`.
+pub(super) async fn list(backups: &Backups, request: v1::ServiceRequest) -> Result<Vec<v1::Backup>, Status> {
+    let only = (!request.name.is_empty())
+        .then(|| parse_source(&request))
+        .transpose()?;
+    let list = move |repository: Repository| async move {
+        let mut found = BTreeMap::new();
+        for cluster in repository.backup_clusters().await? {
+            let sources = match &only {
+                Some(source) => vec![source.clone()],
+                None => cluster.backup_sources(Some(namespace_of(&request))).await?,
+            };
+            for source in sources {
+                for (name, manifest) in cluster.backups(&source).await? {
+                    let backup = match manifest {
+                        Ok(manifest) => describe_complete(&cluster, &name, &manifest),
+                        Err(error) => v1::Backup {
+                            error: error.reason(),
+                            ..describe(&cluster, &name, &[])
+                        },
+                    };
+                    // Ids have the time only in seconds.
+                    let time = name.id().split('-').next().map(str::to_owned);
+                    found
+                        .entry((source.clone(), time, name.operation()))
+                        .or_insert(backup);
+                }
+            }
+        }
+        Ok(found.into_values().collect())
+    };
+    backups.query(list).await
+}
+
+/// See `Backups.Get`.
+pub(super) async fn get(backups: &Backups, name: BackupName) -> Result<v1::Backup, Status> {
+    let missing = not_found(&name);
+    let read = move |repository: Repository| async move {
+        let Some((cluster, manifest)) = locate(&repository, &name).await? else {
+            let parts = repository.backup_parts(&name).await?;
+            return Ok((!parts.is_empty()).then(|| describe(&repository, &name, &parts)));
+        };
+        let manifest = manifest?;
+        let corrupt =
+            |error: prost::DecodeError| Error::new("read backup", &name, Cause::Corrupt(error.to_string()));
+        Ok(Some(v1::Backup {
+            spec: Some(v1::Spec::decode(&*manifest.spec).map_err(corrupt)?),
+            ..describe_complete(&cluster, &name, &manifest)
+        }))
+    };
+    backups.query(read).await?.ok_or(missing)
+}
+
+/// See `Backups.Delete`. Returns the size of the backup.
+pub(super) async fn delete(backups: &Arc<Backups>, name: BackupName) -> Result<u64, Status> {
+    backups.snapshotter()?;
+    if backups.running_operation(&name).await?.is_some() {
+        let text = format!(
+            "backup {name} is in progress; cancel operation {} first",
+            name.operation()
+        );
+        return Err(Status::failed_precondition(text));
+    }
+    let (restores, full_name) = (backups.restores().await?, name.to_string());
+    if let Some((_, service)) = restores.iter().find(|(backup, _)| *backup == full_name) {
+        let text =
+            format!("service {service} is being restored from backup {name}; wait for it or delete it");
+        return Err(Status::failed_precondition(text));
+    }
+    let backup = name.clone();
+    let retire = move |repository: Repository| async move {
+        let (cluster, parts) = match locate(&repository, &backup).await? {
+            Some((cluster, manifest)) => (cluster, manifest.unwrap_or_default().parts),
+            None => match repository.backup_parts(&backup).await? {
+                parts if parts.is_empty() => return Ok(None),
+                parts => (repository, parts),
+            },
+        };
+        cluster.retire_backup(&backup).await?;
+        Ok(Some((
+            cluster.cluster(),
+            parts.iter().map(|part| part.size_bytes).sum(),
+        )))
+    };
+    let retired = backups.query(retire).await?;
+    let (cluster, bytes) = retired.ok_or_else(|| not_found(&name))?;
+    backups.shared.metrics.backups.deleted.inc();
+    tracing::info!(backup = %name, "deleted backup");
+    let purge = move |repository: Repository| async move {
+        repository.for_cluster(cluster).purge_backup(&name).await
+    };
+    let owner = backups.clone();
+    retention::in_background(backups, async move { owner.with_repository(purge).await }).await;
+    Ok(bytes)
+}

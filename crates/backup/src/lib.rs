@@ -1,0 +1,175 @@
+//! Snapshots and restore.
+//!
+//! - `service`: the `holdfast.v1.Snapshots` API.
+//! - `coordinator`: on the meta leader, assigns partitions to nodes, publishes sets and applies retention.
+//! - `snapshotter`: on every node, exports the assigned partitions to the repository.
+//! - [`restore`]: builds a new cluster, or one namespace, from a set.
+//! - `backups`: the `holdfast.v1.Backups` API, for the data of services.
+//!
+//! The repository format and its permits are in crate `snapshot`.
+
+mod backups;
+pub mod config;
+mod coordinator;
+mod metrics;
+mod problems;
+pub mod restore;
+pub mod service;
+mod snapshotter;
+mod status;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, Weak};
+
+use futures::future::BoxFuture;
+use machine::{Effect, Outcome};
+use node::{Core, Hooks, Registry, ServerError, StateSource, TransferThrottle};
+use proto::peer::NodeReport;
+pub use snapshot::Store;
+use storage::IncomingCheckpoint;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use types::{NodeId, PartitionId};
+
+pub use backups::{Backups, Orchestrator, StartBackup};
+use config::SnapshotsConfig;
+pub use snapshotter::{Snapshotter, check_repository};
+
+/// Creates a restored service, given its namespace and name.
+pub type CreateService = Arc<
+    dyn Fn(String, String, restore::DesiredService) -> BoxFuture<'static, Result<(), ServerError>>
+        + Send
+        + Sync,
+>;
+
+/// Registers the API and, if a repository is configured, the tasks that take snapshots. `store` replaces the
+/// configured repository's store. Returns the snapshotter, if there is one, and the handle that completes backups.
+pub fn register(
+    registry: &mut Registry<'_>,
+    settings: &SnapshotsConfig,
+    store: Option<Store>,
+    create_service: CreateService,
+    orchestrator: Orchestrator,
+) -> (Option<Arc<Snapshotter>>, Arc<Backups>) {
+    let core = registry.core;
+    let shared = Arc::new(Shared::default());
+    shared.metrics.register(registry.metrics());
+    let env = &registry.host.env;
+    let snapshotter = Snapshotter::start(
+        registry.config,
+        settings,
+        core.cluster_id(),
+        env,
+        store,
+        shared.clone(),
+    );
+    let hooks = Arc::new(BackupHooks {
+        core: Arc::downgrade(core),
+        shared: shared.clone(),
+        snapshotter: snapshotter.clone(),
+    });
+    registry.hooks(hooks.clone());
+    registry.state_source(hooks);
+    registry.grpc(service::server(
+        core.clone(),
+        shared.clone(),
+        snapshotter.clone(),
+        create_service,
+    ));
+    if let Some(snapshotter) = &snapshotter {
+        registry.task(coordinator::run(core.clone(), snapshotter.clone()));
+        registry.task(coordinator::sweep_periodically(core.clone(), snapshotter.clone()));
+        registry.task(snapshotter::sample_load(core.clone(), snapshotter.clone()));
+        registry.task(snapshotter::monitor_health(snapshotter.clone()));
+        registry.graceful_task(snapshotter::run_attempts(
+            core.clone(),
+            snapshotter.clone(),
+            registry.shutdown.clone(),
+        ));
+    }
+    let backups = backups::register(registry, shared, snapshotter.clone(), orchestrator);
+    (snapshotter, backups)
+}
+
+/// State that exists whether or not this node has a repository.
+#[derive(Default)]
+struct Shared {
+    metrics: metrics::SnapshotMetrics,
+    /// Signals changes to the snapshot jobs, tasks and schedules in the local meta replica.
+    records_changed: watch::Sender<()>,
+    /// Cancelled when the node drains its client connections.
+    draining: CancellationToken,
+}
+
+struct BackupHooks {
+    core: Weak<Core>,
+    shared: Arc<Shared>,
+    snapshotter: Option<Arc<Snapshotter>>,
+}
+
+impl Hooks for BackupHooks {
+    fn applied(&self, _: PartitionId, outcome: &Arc<Outcome>) {
+        if outcome
+            .effects
+            .iter()
+            .any(|effect| matches!(effect, Effect::SnapshotsChanged))
+        {
+            self.shared.records_changed.send_replace(());
+        }
+    }
+
+    fn replica_reset(&self, partition: PartitionId) {
+        if partition == PartitionId::META {
+            self.shared.records_changed.send_replace(());
+        }
+    }
+
+    fn report(&self, report: &mut NodeReport) {
+        let Some(snapshotter) = &self.snapshotter else {
+            return;
+        };
+        report.takes_snapshots = true;
+        report.snapshots = snapshotter.report();
+        if let Some(failure) = snapshotter.last_failure() {
+            report.repository_trouble_lasts = failure.permanent;
+            report.repository_trouble = failure.text;
+        }
+    }
+
+    fn problems(&self, reports: &BTreeMap<NodeId, NodeReport>) -> Vec<String> {
+        let core = self.core.upgrade();
+        core.map(|core| problems::problems(&core, reports))
+            .unwrap_or_default()
+    }
+
+    fn draining(&self) {
+        self.shared.draining.cancel();
+    }
+
+    fn sample_metrics(&self) {
+        if let (Some(core), Some(snapshotter)) = (self.core.upgrade(), &self.snapshotter) {
+            self.shared.metrics.sample(&core, snapshotter);
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl StateSource for BackupHooks {
+    fn offer(&self, partition: PartitionId) -> Option<raft::SnapshotOffer> {
+        snapshotter::offer(&*self.core.upgrade()?, self.snapshotter.as_ref()?, partition)
+    }
+
+    async fn fetch(
+        &self,
+        partition: PartitionId,
+        name: &str,
+        into: Box<dyn IncomingCheckpoint>,
+        transfers: Arc<TransferThrottle>,
+    ) -> io::Result<Box<dyn IncomingCheckpoint>> {
+        let snapshotter = self.snapshotter.as_ref();
+        let snapshotter =
+            snapshotter.ok_or_else(|| io::Error::other("this node has no snapshot repository"))?;
+        snapshotter::fetch(snapshotter, transfers, partition, name, into).await
+    }
+}

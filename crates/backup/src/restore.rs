@@ -1,0 +1,120 @@
+//! Restores a cluster, a namespace or a service from a snapshot set.
+//!
+//! A cluster restore runs offline, because the old cluster may no longer exist. It produces the data
+//! directory of a cleanly stopped node that holds the only replica of every partition. That node starts
+//! normally and others join it, so the server needs no restore mode.
+//!
+//! - `source` selects the set and reads its manifests.
+//! - `cluster` creates the directory. `machine::restore` computes the changes that fence off the old cluster,
+//!   and `raft::GroupBootstrap` starts each new Raft group.
+//! - `partition` downloads and installs each partition.
+//! - [`recover`] and [`import`] fill the directory from surviving data directories or an etcd snapshot instead.
+//! - `namespace` downloads one namespace or service, which `crate::service` writes into a running cluster.
+//!
+//! Invariants:
+//!
+//! - No node can start from a partially restored directory. A marker file is created first and removed last
+//!   (see `node::identity`).
+//! - A failed restore removes what it wrote. If the process is killed, the next restore does so.
+//! - The repository is only read.
+//!
+//! See `docs/design/restore.md`.
+
+mod cluster;
+pub mod import;
+mod namespace;
+mod partition;
+pub mod recover;
+mod source;
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use futures::future::BoxFuture;
+use node::Host;
+use node::StartError;
+use node::identity::Identity;
+use types::{ClusterId, PartitionId};
+
+pub use namespace::{DesiredService, FetchedNamespace, fetch};
+pub use source::{NamespaceLocation, NamespaceRevision, RestoreSource, SetContents, SetSelector};
+
+use partition::ClusterRestore;
+
+/// Why a restore failed.
+#[derive(Debug, thiserror::Error)]
+pub enum RestoreError {
+    /// A repository request failed for a reason unrelated to the set.
+    #[error(transparent)]
+    Repository(#[from] snapshot::Error),
+    /// The repository holds several clusters, and none was selected.
+    #[error("{url} has snapshots of {} clusters: {}", found.len(), join_ids(found))]
+    AmbiguousCluster {
+        /// The repository URL.
+        url: String,
+        /// The clusters in the repository.
+        found: Vec<ClusterId>,
+    },
+    /// The requested cluster, set, namespace or service does not exist.
+    #[error("{url} has no {what}")]
+    NotFound {
+        /// The repository URL.
+        url: String,
+        /// A description of what is missing.
+        what: String,
+    },
+    /// The set is corrupt, incomplete or in an unsupported format.
+    #[error("set {set} cannot be restored")]
+    UnusableSet {
+        /// The set's number.
+        set: u64,
+        /// The newest older set that appears to be complete.
+        before: Option<u64>,
+        /// The cause, which names the affected object.
+        source: snapshot::Error,
+    },
+    /// The disk has too little free space.
+    #[error("not enough disk space: the restore needs {needed_bytes} bytes, but {free_bytes} are free")]
+    InsufficientSpace {
+        /// The space that the restore needs.
+        needed_bytes: u64,
+        /// The space available.
+        free_bytes: u64,
+    },
+    /// The data directory or its stores could not be prepared.
+    #[error(transparent)]
+    Directory(#[from] StartError),
+    /// A local disk operation failed.
+    #[error("cannot write partition {partition}")]
+    Disk {
+        /// The partition being written.
+        partition: PartitionId,
+        /// The underlying I/O error.
+        source: std::io::Error,
+    },
+}
+
+fn join_ids(clusters: &[ClusterId]) -> String {
+    let names: Vec<String> = clusters.iter().map(ClusterId::to_string).collect();
+    names.join(", ")
+}
+
+/// Creates the first node of a new cluster in the host's data directory, which must be unused. On failure the
+/// directory is left empty, and the leftovers of a killed restore are removed by the next call. `fetched`
+/// counts the bytes downloaded.
+pub fn restore<'a>(
+    source: &'a RestoreSource,
+    host: &'a Host,
+    fetched: &'a Arc<AtomicU64>,
+) -> BoxFuture<'a, Result<Identity, RestoreError>> {
+    let fill = move |cluster| async move {
+        let restore = ClusterRestore::new(source, &cluster, fetched.clone());
+        restore.restore_all(source.ids().collect()).await
+    };
+    Box::pin(cluster::create(
+        host,
+        source.map().clone(),
+        source.size_bytes(),
+        fill,
+    ))
+}

@@ -1,0 +1,172 @@
+//! Creates the data directory of a new cluster's first node. Restore, recovery and import differ only in where
+//! the partitions' records come from.
+
+use std::io;
+use std::sync::Arc;
+
+use env::Blocking;
+use machine::record::Space;
+use machine::record::meta::ClusterMap;
+use machine::restore::{self, Plan};
+use machine::{Change, View};
+use node::identity::{DataDir, Identity};
+use node::lifecycle::open_stores;
+use node::{Host, StartError};
+use proto::peer;
+use raft::GroupBootstrap;
+use storage::{AppliedPosition, PartitionStore, Stores};
+use types::{ClusterId, Incarnation, PartitionId, ReplicaId};
+
+use super::RestoreError;
+use super::source::space_of;
+
+/// The position of a partition that continues no earlier Raft log.
+pub(super) const FIRST_LOG_ID: peer::LogId = peer::LogId {
+    term: 1,
+    replica: 0,
+    index: 1,
+};
+
+/// The open stores of the new node, and the plan for its cluster.
+#[derive(Clone)]
+pub(super) struct NewCluster {
+    pub(super) stores: Stores,
+    pub(super) blocking: Blocking,
+    pub(super) plan: Arc<Plan>,
+    map: Arc<ClusterMap>,
+}
+
+/// Creates a cluster that succeeds the one with this `map`, which must have a cluster record. `fill` writes
+/// every partition. On failure the directory is left empty.
+pub(super) async fn create<E, F>(
+    host: &Host,
+    map: ClusterMap,
+    needed_bytes: u64,
+    fill: impl FnOnce(NewCluster) -> F,
+) -> Result<Identity, E>
+where
+    E: From<RestoreError>,
+    F: Future<Output = Result<(), E>>,
+{
+    let directory = |error| RestoreError::from(StartError::from(error));
+    // Check before locking, so that no lock file is created in a directory that is used for something else.
+    DataDir::check_empty(&*host.disk).map_err(directory)?;
+    let (rng, blocking) = (&host.env.rng, host.env.blocking);
+    let (cluster, incarnation) = (ClusterId(rng.nonzero()), Incarnation(rng.nonzero()));
+    let plan = Plan::new(map.clone(), cluster, incarnation).expect("the caller has checked the map");
+    let identity = Identity {
+        cluster,
+        node: plan.node(),
+        incarnation,
+    };
+    node::fd_limit::raise_limit();
+    let data = DataDir::lock_disk(host.disk.clone()).map_err(directory)?;
+    data.begin_restore().map_err(directory)?;
+    let filled = async {
+        let stores = open_stores(host, &identity).await.map_err(RestoreError::from)?;
+        let disk = |source| RestoreError::Disk {
+            partition: PartitionId::META,
+            source,
+        };
+        let free_bytes = stores.partitions.free_bytes().map_err(disk)?;
+        if free_bytes < needed_bytes {
+            return Err(RestoreError::InsufficientSpace {
+                needed_bytes,
+                free_bytes,
+            }
+            .into());
+        }
+        let filled = fill(NewCluster {
+            stores: stores.clone(),
+            blocking,
+            plan: Arc::new(plan),
+            map: Arc::new(map),
+        })
+        .await;
+        // Closing the log store blocks until its writer thread exits.
+        blocking.run(move || drop(stores)).await.map_err(disk)?;
+        filled
+    };
+    if let Err(error) = filled.await {
+        if let Err(cleanup_error) = data.abandon_restore() {
+            tracing::warn!(error = %cleanup_error, "cleanup failed; the next restore will retry it");
+        }
+        return Err(error);
+    }
+    data.finish_restore(&identity).map_err(directory)?;
+    Ok(identity)
+}
+
+/// Returns the key spaces that the map assigns to a partition.
+pub(super) fn mapped_spaces(map: &ClusterMap, partition: PartitionId) -> Vec<Space> {
+    let spaces = map.namespaces.iter().map(space_of);
+    spaces
+        .filter(|space| map.partition_of(space.slot) == partition)
+        .collect()
+}
+
+impl NewCluster {
+    /// Returns a partition's only replica.
+    pub(super) fn replica(&self, partition: PartitionId) -> io::Result<ReplicaId> {
+        let found = self.plan.replicas().find(|(id, _)| *id == partition);
+        found
+            .map(|(_, replica)| replica)
+            .ok_or_else(|| io::Error::other("the partition is not in the cluster map"))
+    }
+
+    /// Returns the Raft state of a partition whose records are at `position`.
+    pub(super) fn bootstrap(
+        &self,
+        partition: PartitionId,
+        position: &AppliedPosition,
+    ) -> io::Result<GroupBootstrap> {
+        Ok(GroupBootstrap::new(
+            position,
+            self.replica(partition)?,
+            self.plan.node(),
+        )?)
+    }
+
+    /// Returns the changes that fence off the old cluster, for a partition with the records in `view`.
+    pub(super) fn fence(&self, partition: PartitionId, view: &dyn View) -> io::Result<Vec<Change>> {
+        let changes = match partition {
+            PartitionId::META => self.plan.cluster(view),
+            _ => restore::keys(view, &mapped_spaces(&self.map, partition)),
+        };
+        changes.map_err(io::Error::other)
+    }
+
+    /// Returns the records of a partition whose data is lost.
+    pub(super) fn lost(&self, partition: PartitionId) -> io::Result<Vec<Change>> {
+        self.plan
+            .lost_partition(&mapped_spaces(&self.map, partition))
+            .map_err(io::Error::other)
+    }
+
+    /// Creates a partition whose log continues after `last`. `write` runs on a blocking thread and commits the
+    /// records to the empty store, at the position that it is given.
+    pub(super) async fn build<T: Send + 'static>(
+        &self,
+        partition: PartitionId,
+        last: peer::LogId,
+        write: impl FnOnce(&NewCluster, &dyn PartitionStore, &AppliedPosition) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let position = AppliedPosition {
+            log_id: raft::convert::encode(&last),
+            ..AppliedPosition::default()
+        };
+        let bootstrap = self.bootstrap(partition, &position)?;
+        let (cluster, applied) = (self.clone(), bootstrap.applied().clone());
+        let written = self.blocking.run(move || {
+            let store = cluster
+                .stores
+                .partitions
+                .open(partition, cluster.replica(partition)?)?;
+            store.commit(&[], &applied)?;
+            let result = write(&cluster, &*store, &applied)?;
+            store.flush().map(|()| result)
+        });
+        let result = written.await.flatten()?;
+        bootstrap.write(&*self.stores.log).await.map(|()| result)
+    }
+}

@@ -1,0 +1,147 @@
+//! Downloads the snapshot that contains a namespace, and turns it into the commands that copy the namespace
+//! into a running cluster. For a service, only the desired state is read.
+//!
+//! This module never writes to the cluster. The caller proposes the commands.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use env::{Blocking, Env};
+use machine::View;
+use machine::command::Restore;
+use machine::record::{Space, kv};
+use machine::restore::SpaceCopy;
+use machine::service::{Spec, read};
+use snapshot::{Cause, Manifest, Permits};
+use storage::{IncomingCheckpoint, PartitionStore};
+use tokio::runtime::Handle;
+
+use super::partition::CountingSink;
+use super::{NamespaceLocation, RestoreError, RestoreSource};
+use crate::snapshotter::verify_download;
+
+/// A namespace in a downloaded snapshot. Dropping it deletes the local files.
+pub struct FetchedNamespace {
+    /// `None` only during `drop`.
+    incoming: Option<Box<dyn IncomingCheckpoint>>,
+    space: Space,
+    copy: SpaceCopy,
+    /// The runtime on which the files are deleted. `None` in a single-threaded simulation.
+    blocking_handle: Option<Handle>,
+}
+
+/// The desired state of a service in a snapshot.
+pub struct DesiredService {
+    /// The specification of its current version.
+    pub spec: Spec,
+    /// The manual override of the instance count, if any.
+    pub scaled: Option<u32>,
+}
+
+impl Drop for FetchedNamespace {
+    fn drop(&mut self) {
+        // Closing and deleting the files is slow, and this may be a thread that serves clients.
+        if let (Some(incoming), Some(runtime)) = (self.incoming.take(), &self.blocking_handle) {
+            drop(runtime.spawn_blocking(move || drop(incoming)));
+        }
+    }
+}
+
+/// Downloads a namespace's snapshot into a staging area of the open `store`, and verifies it against the
+/// manifest. `fetched` counts the bytes downloaded. Each request takes one of `permits`, which concurrent
+/// restores on this node share.
+pub async fn fetch(
+    source: &RestoreSource,
+    location: &NamespaceLocation,
+    store: Arc<dyn PartitionStore>,
+    env: &Env,
+    permits: &Permits,
+    fetched: Arc<AtomicU64>,
+) -> Result<FetchedNamespace, RestoreError> {
+    let open_error = |error| source.classify_open_error(location.snapshot, error);
+    let incoming = env.blocking.run(move || store.receive()).await.flatten();
+    let sink = CountingSink {
+        incoming: incoming.map_err(open_error)?,
+        fetched,
+        failed: Arc::default(),
+    };
+    let (incoming, manifest) = sink.download(source, location.snapshot, permits).await?;
+    let (location, token) = (*location, env.rng.nonzero());
+    let runtime = match env.blocking {
+        Blocking::Pool => Some(Handle::current()),
+        Blocking::Inline => None,
+    };
+    let copied = env
+        .blocking
+        .run(move || open(incoming, &manifest, &location, token, runtime));
+    copied.await.flatten().map_err(open_error)?.ok_or_else(|| {
+        let text = "the namespace is incomplete: it was being restored when the snapshot was taken";
+        source.set_error(Cause::Invalid(text.to_owned()))
+    })
+}
+
+/// Verifies and opens the download. Returns `None` if the namespace was itself being restored. Blocks.
+fn open(
+    mut incoming: Box<dyn IncomingCheckpoint>,
+    manifest: &Manifest,
+    location: &NamespaceLocation,
+    token: u64,
+    runtime: Option<Handle>,
+) -> io::Result<Option<FetchedNamespace>> {
+    verify_download(&mut *incoming, manifest)?;
+    let copy = SpaceCopy::new(&*incoming.view()?, location.space, token).map_err(io::Error::other)?;
+    Ok(copy.map(|copy| FetchedNamespace {
+        incoming: Some(incoming),
+        space: location.space,
+        copy,
+        blocking_handle: runtime,
+    }))
+}
+
+impl FetchedNamespace {
+    /// Returns the namespace's metadata at the time of the snapshot.
+    pub fn metadata(&self) -> &kv::Namespace {
+        self.copy.metadata()
+    }
+
+    /// Returns the command that aborts this restore.
+    pub fn abort_command(&self) -> Restore {
+        self.copy.abort()
+    }
+
+    /// Returns the next command, or `None` after the last.
+    pub async fn next_command(
+        mut self,
+        blocking: Blocking,
+    ) -> io::Result<(FetchedNamespace, Option<Restore>)> {
+        let read = move || {
+            let step = self.copy.step(&*view(&self.incoming)?);
+            let step = step.map_err(io::Error::other)?;
+            Ok((self, step))
+        };
+        blocking.run(read).await.flatten()
+    }
+
+    /// Reads the desired state of the service that owns the key space. Returns `None` if the service was
+    /// still being created.
+    pub async fn desired_service(self, blocking: Blocking) -> io::Result<Option<DesiredService>> {
+        let read = move || {
+            let view = view(&self.incoming)?;
+            let Some(service) = read::service(&*view, self.space).map_err(io::Error::other)? else {
+                return Ok(None);
+            };
+            let version = read::version(&*view, self.space, service.version).map_err(io::Error::other)?;
+            Ok(version.map(|version| DesiredService {
+                spec: version.spec,
+                scaled: service.scaled,
+            }))
+        };
+        blocking.run(read).await.flatten()
+    }
+}
+
+fn view(incoming: &Option<Box<dyn IncomingCheckpoint>>) -> io::Result<Box<dyn View + Send + '_>> {
+    let incoming = incoming.as_ref().expect("the download is only taken in drop");
+    incoming.view()
+}

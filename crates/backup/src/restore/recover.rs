@@ -1,0 +1,308 @@
+//! Rebuilds a cluster from the data directories that survived the permanent loss of a majority.
+//!
+//! [`Recovery::plan`] replays and verifies every surviving replica, and selects one source per partition: the
+//! replica or snapshot with the highest log id. By Raft's election rule, that one contains every committed
+//! entry that any of the others has. [`Recovery::run`] then writes a new cluster, as a restore does.
+//!
+//! Invariants:
+//!
+//! - The survivors' directories are only read.
+//! - A partition without a source is never replaced by an empty one unless the caller names it.
+//!
+//! See `docs/design/restore.md`.
+
+mod replay;
+mod report;
+mod survivor;
+
+use std::io;
+use std::ops::ControlFlow;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+use env::Env;
+use futures::future::BoxFuture;
+use machine::record::meta::{self, ClusterMap};
+use machine::{Change, View};
+use node::Host;
+use node::identity::{Identity, IdentityError};
+use proto::peer;
+use snapshot::{Manifest, SnapshotId};
+use storage::{AppliedPosition, PartitionStore};
+use types::epoch::CLUSTER_VERSION;
+use types::{ClusterId, PartitionId};
+
+pub use report::{NamespaceReport, PartitionReport, Report, SourceKind};
+
+use super::cluster::{self, FIRST_LOG_ID, NewCluster};
+use super::partition::ClusterRestore;
+use super::{RestoreError, RestoreSource, SetSelector};
+use replay::rank;
+use survivor::{Candidate, Survivor};
+
+/// Size of the batches in which a replica's records are copied.
+const COPY_BATCH_BYTES: usize = 1 << 20;
+
+/// Why a recovery failed.
+#[derive(Debug, thiserror::Error)]
+pub enum RecoverError {
+    /// A survivor is in use, or its identity is unreadable.
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    /// A path has no identity file.
+    #[error("{} is not a controller's data directory: it has no identity file", .0.display())]
+    NotDataDir(PathBuf),
+    /// The survivors are not all from one cluster.
+    #[error("{} belongs to cluster {found}, but the first directory belongs to {expected}", path.display())]
+    OtherCluster {
+        /// The directory that differs.
+        path: PathBuf,
+        /// Its cluster.
+        found: ClusterId,
+        /// The first directory's cluster.
+        expected: ClusterId,
+    },
+    /// A survivor could not be read, for a reason other than corruption.
+    #[error("cannot read {}", path.display())]
+    Unreadable {
+        /// The survivor's directory.
+        path: PathBuf,
+        /// The underlying error.
+        source: io::Error,
+    },
+    /// The meta partition has no source, so the partitions and namespaces are unknown.
+    #[error("no directory has a usable replica of partition 0, which holds the cluster map{}", .0.iter().map(|text| format!("; {text}")).collect::<String>())]
+    NoMap(Vec<String>),
+    /// A newer build has run the cluster.
+    #[error("the cluster is at version {0}, but this build supports at most {CLUSTER_VERSION}")]
+    TooNew(u32),
+    /// These partitions have no source, and the caller did not accept their loss.
+    #[error("no replica survives of partitions {0:?}")]
+    Lost(Vec<u32>),
+    /// The repository or the new data directory failed.
+    #[error(transparent)]
+    Restore(#[from] RestoreError),
+}
+
+/// Where a partition's records come from.
+enum Source {
+    Survivor(Candidate),
+    Snapshot(SnapshotId, Manifest),
+    Lost,
+}
+
+/// A planned recovery. It keeps controllers from starting on the survivors until it is dropped.
+pub struct Recovery {
+    set: Option<RestoreSource>,
+    map: ClusterMap,
+    sources: Vec<(PartitionId, Source)>,
+    report: Report,
+    _survivors: Vec<Arc<Survivor>>,
+}
+
+impl Recovery {
+    /// Reads the data directories in `paths` and, if given, the manifests of a set in a repository.
+    pub fn plan<'a>(
+        paths: Vec<PathBuf>,
+        set: Option<(&'a str, SetSelector)>,
+        env: &'a Env,
+    ) -> BoxFuture<'a, Result<Recovery, RecoverError>> {
+        Box::pin(async move {
+            node::fd_limit::raise_limit();
+            let survivors = survivor::open_all(&paths)?;
+            let cluster = survivors.first().map(|survivor| survivor.node.identity.cluster);
+            let set = match set {
+                Some((url, selector)) => Some(RestoreSource::find(url, cluster, selector, env).await?),
+                None => None,
+            };
+            let planned = env.blocking.run(move || Recovery::select(survivors, set)).await;
+            planned.map_err(|source| RestoreError::Disk {
+                partition: PartitionId::META,
+                source,
+            })?
+        })
+    }
+
+    /// Selects the source of each partition. Blocks.
+    fn select(survivors: Vec<Arc<Survivor>>, set: Option<RestoreSource>) -> Result<Recovery, RecoverError> {
+        let mut warnings: Vec<String> = survivors
+            .iter()
+            .filter_map(|survivor| survivor.warning())
+            .collect();
+        let empty = ClusterMap::default();
+        let meta = survivor::candidates(&survivors, PartitionId::META, &empty, &mut warnings)?;
+        let mut map = match newest_map(&newest(PartitionId::META, &meta, set.as_ref()), set.as_ref())? {
+            Some(map) if map.version() > CLUSTER_VERSION => {
+                return Err(RecoverError::TooNew(map.version().0));
+            }
+            Some(map) => map,
+            None => return Err(RecoverError::NoMap(warnings)),
+        };
+        let (mut sources, mut complete, mut spaces) = (Vec::new(), Vec::new(), Vec::new());
+        for partition in map.partitions.iter().map(|partition| PartitionId(partition.id)) {
+            let candidates = match partition {
+                PartitionId::META => meta.clone(),
+                _ => survivor::candidates(&survivors, partition, &map, &mut warnings)?,
+            };
+            let source = newest(partition, &candidates, set.as_ref());
+            complete.push(match &source {
+                Source::Survivor(chosen) => {
+                    spaces.extend(chosen.spaces.iter().cloned());
+                    chosen.is_complete(&candidates)
+                }
+                Source::Snapshot(..) | Source::Lost => false,
+            });
+            sources.push((partition, source));
+        }
+        for name in machine::restore::reconcile_map(&mut map, &spaces) {
+            warnings.push(format!("the surviving cluster map lacks the name of a newer namespace or service; it is recovered as {name}"));
+        }
+        let describe = |((partition, source), complete): (&(PartitionId, Source), bool)| {
+            PartitionReport::new(*partition, source, complete, &map)
+        };
+        let contents = set.as_ref().map(RestoreSource::contents);
+        warnings.extend(
+            contents
+                .iter()
+                .flat_map(|set| &set.passed_over)
+                .map(|reason| format!("skipped: {reason}")),
+        );
+        let report = Report {
+            cluster_id: map.cluster.as_ref().map_or(0, |cluster| cluster.id),
+            restore_epoch: map.cluster.as_ref().map_or(0, |cluster| cluster.restore_epoch),
+            set: contents.map(|set| set.set),
+            partitions: sources.iter().zip(complete).map(describe).collect(),
+            warnings,
+        };
+        Ok(Recovery {
+            set,
+            map,
+            sources,
+            report,
+            _survivors: survivors,
+        })
+    }
+
+    /// What is recovered and what may be lost.
+    pub fn report(&self) -> &Report {
+        &self.report
+    }
+
+    /// Creates the first node of the new cluster, like [`super::restore`]. Partitions without a source start
+    /// empty, and must all be in `accept_lost`. `copied` counts up to [`Report::bytes`].
+    pub fn run<'a>(
+        &'a self,
+        accept_lost: &'a [u32],
+        host: &'a Host,
+        copied: &'a Arc<AtomicU64>,
+    ) -> BoxFuture<'a, Result<Identity, RecoverError>> {
+        Box::pin(async move {
+            let lost = self.report.lost();
+            if !lost.iter().all(|partition| accept_lost.contains(partition)) {
+                return Err(RecoverError::Lost(lost));
+            }
+            let fill = move |cluster| self.fill(cluster, copied);
+            Ok(cluster::create(host, self.map.clone(), self.report.bytes(), fill).await?)
+        })
+    }
+
+    async fn fill(&self, cluster: NewCluster, copied: &Arc<AtomicU64>) -> Result<(), RestoreError> {
+        let mut snapshots = Vec::new();
+        for (partition, source) in &self.sources {
+            let partition = *partition;
+            let written = match source {
+                Source::Survivor(candidate) => {
+                    let (candidate, copied) = (candidate.clone(), copied.clone());
+                    let last = candidate.replay.last.unwrap_or(FIRST_LOG_ID);
+                    let written = cluster.build(partition, last, move |cluster, store, applied| {
+                        candidate.read(|view| copy(view, store, applied))?;
+                        copied.fetch_add(candidate.size_bytes, Ordering::Relaxed);
+                        store.commit(&cluster.fence(partition, &*store.latest())?, applied)
+                    });
+                    written.await
+                }
+                Source::Snapshot(id, _) => {
+                    snapshots.push(*id);
+                    Ok(())
+                }
+                Source::Lost => {
+                    let written = cluster.build(partition, FIRST_LOG_ID, move |cluster, store, applied| {
+                        store.commit(&cluster.lost(partition)?, applied)
+                    });
+                    written.await
+                }
+            };
+            written.map_err(|source| RestoreError::Disk { partition, source })?;
+        }
+        match &self.set {
+            Some(set) => {
+                ClusterRestore::new(set, &cluster, copied.clone())
+                    .restore_all(snapshots)
+                    .await
+            }
+            None => Ok(()),
+        }
+    }
+}
+
+/// Returns the source with the highest log id. A survivor wins a tie with a snapshot.
+fn newest(partition: PartitionId, candidates: &[Candidate], set: Option<&RestoreSource>) -> Source {
+    let position = |candidate: &Candidate| candidate.replay.last.as_ref().map(rank);
+    let best = candidates
+        .iter()
+        .filter(|candidate| position(candidate).is_some())
+        .max_by_key(|candidate| position(candidate));
+    let snapshot = set
+        .and_then(|set| set.snapshot(partition))
+        .filter(|(_, manifest)| {
+            let id = raft::convert::decode::<peer::LogId>("log id", manifest.log_id.clone());
+            id.ok().as_ref().map(rank) > best.and_then(position)
+        });
+    match (snapshot, best) {
+        (Some((id, manifest)), _) => Source::Snapshot(*id, manifest.clone()),
+        (None, Some(best)) => Source::Survivor(best.clone()),
+        (None, None) => Source::Lost,
+    }
+}
+
+/// Returns the newer of the surviving map and the set's, which is newer than all of the set's snapshots.
+fn newest_map(meta: &Source, set: Option<&RestoreSource>) -> Result<Option<ClusterMap>, RecoverError> {
+    let surviving = match meta {
+        Source::Survivor(candidate) => {
+            let read = candidate.read(|view| meta::read(view).map_err(io::Error::other));
+            Some(read.map_err(|error| candidate.survivor.unreadable(error))?)
+        }
+        Source::Snapshot(..) | Source::Lost => None,
+    };
+    let revision = |map: &ClusterMap| map.cluster.as_ref().map(|cluster| cluster.map_revision);
+    let maps = set.map(|set| set.map().clone()).into_iter().chain(surviving);
+    Ok(maps.filter(|map| map.cluster.is_some()).max_by_key(revision))
+}
+
+/// Commits all records of `view` to `store`.
+fn copy(view: &dyn View, store: &dyn PartitionStore, applied: &AppliedPosition) -> io::Result<()> {
+    let (mut batch, mut batch_bytes, mut committed) = (Vec::new(), 0, Ok(()));
+    let scanned = view.scan(&[], &[0xff; 8], false, &mut |key, value| {
+        batch.push(Change {
+            key: Bytes::copy_from_slice(key),
+            value: Some(Bytes::copy_from_slice(value)),
+        });
+        batch_bytes += key.len() + value.len();
+        if batch_bytes >= COPY_BATCH_BYTES {
+            committed = store.commit(&std::mem::take(&mut batch), applied);
+            batch_bytes = 0;
+        }
+        if committed.is_ok() {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
+        }
+    });
+    committed.and(scanned.map_err(io::Error::other))?;
+    store.commit(&batch, applied)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,329 @@
+//! `Snapshots.RestoreNamespace`: restores a namespace or a service into the running cluster under a new name.
+//!
+//! ```text
+//! find the set --> download the partition's snapshot --> write its records through the target's Raft log
+//! ```
+//!
+//! Polling the response stream drives the restore, so it stops when the client disconnects. For a service,
+//! only the desired state is restored, by applying it as a new service.
+//!
+//! Every command carries the restore's token and a sequence number, which makes retries safe. The leftovers
+//! of an interrupted restore are removed by the next restore to the same name, or by the partition's leader
+//! after a timeout. See `docs/design/restore.md`.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use machine::Reply;
+use machine::command::{Body, CompactStep, NamespaceSettings, Restore, RestoreStep};
+use machine::outcome::{CommandResult, Empty, RefusalKind};
+use machine::record::meta::{self, Change, Namespace, service_of};
+use node::command;
+use node::rpc::RpcStream;
+use node::{Core, KeySpace, ServerError};
+use proto::v1;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+use tonic::Status;
+use types::{ClusterId, PartitionId, SnapshotSetId};
+
+use super::{Service, refusal};
+use crate::restore::{FetchedNamespace, NamespaceLocation, RestoreError, RestoreSource, SetSelector, fetch};
+use crate::snapshotter::Snapshotter;
+use crate::status::restore_status;
+
+/// Interval between progress messages during the download.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+/// How long the target partition may be leaderless or overloaded before the restore fails.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Delay before a command is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// State shared by all stages of one call.
+struct RestoreCall {
+    service: Service,
+    snapshotter: Arc<Snapshotter>,
+    request: v1::RestoreNamespaceRequest,
+    progress: v1::NamespaceRestore,
+}
+
+/// The next stage of the restore.
+enum Stage {
+    Find,
+    Fetch(Box<RestoreSource>, NamespaceLocation),
+    Wait(Fetching, NamespaceLocation),
+    Fill(Box<FetchedNamespace>, KeySpace),
+    Done,
+}
+
+struct Fetching {
+    task: AbortOnDropHandle<Result<FetchedNamespace, RestoreError>>,
+    bytes: Arc<AtomicU64>,
+}
+
+/// See `Snapshots.RestoreNamespace`.
+pub(super) fn restore(
+    service: &Service,
+    request: v1::RestoreNamespaceRequest,
+) -> Result<RpcStream<v1::NamespaceRestore>, ServerError> {
+    if let Some(text) = validate_names(&request.namespace, &request.new_name) {
+        return Err(ServerError::Invalid { text });
+    }
+    let call = RestoreCall {
+        service: service.clone(),
+        snapshotter: service.require_snapshotter()?.clone(),
+        request,
+        progress: v1::NamespaceRestore::default(),
+    };
+    let stages = futures::stream::try_unfold((call, Stage::Find), |(call, stage)| next(call, stage));
+    Ok(Box::pin(stages))
+}
+
+/// Returns an error message if the new name is invalid or not of the same kind as the old one.
+fn validate_names(old: &str, new: &str) -> Option<String> {
+    match (service_of(old), service_of(new)) {
+        (None, None) => meta::name_error(new),
+        (Some(_), Some((namespace, name))) => meta::name_error(namespace).or_else(|| meta::name_error(name)),
+        _ => {
+            Some("source and target must both be namespaces or both be services (NAMESPACE/NAME)".to_owned())
+        }
+    }
+}
+
+async fn next(
+    mut call: RestoreCall,
+    stage: Stage,
+) -> Result<Option<(v1::NamespaceRestore, (RestoreCall, Stage))>, Status> {
+    let next = match stage {
+        Stage::Find => call.find().await?,
+        Stage::Fetch(source, location) => call.fetch(*source, location)?,
+        Stage::Wait(fetching, location) => call.wait(fetching, location).await?,
+        Stage::Fill(fetched, space) => call.fill(*fetched, space).await?,
+        Stage::Done => return Ok(None),
+    };
+    Ok(Some((call.progress.clone(), (call, next))))
+}
+
+fn stopping_status(_: tokio::task::JoinError) -> Status {
+    Status::unavailable("this node is stopping")
+}
+
+fn read_error(error: io::Error) -> Status {
+    Status::internal(format!("cannot read the downloaded snapshot: {error}"))
+}
+
+impl RestoreCall {
+    async fn find(&mut self) -> Result<Stage, Status> {
+        self.check_target_empty().await?;
+        let (snapshotter, request) = (self.snapshotter.clone(), self.request.clone());
+        let env = self.service.core().env().clone();
+        let finding = self.snapshotter.spawn(async move {
+            let selector = match (request.set, request.until_ms) {
+                (0, 0) => SetSelector::Latest,
+                (0, until_ms) => SetSelector::Until(until_ms),
+                (set, _) => SetSelector::Number(SnapshotSetId(set)),
+            };
+            let cluster = Some(ClusterId(request.cluster_id)).filter(|id| id.0 != 0);
+            let source = if request.from.is_empty() {
+                let own = snapshotter.repository().await?;
+                let repository = cluster.map_or(own.clone(), |cluster| own.for_cluster(cluster));
+                RestoreSource::from_repository(repository, &snapshotter.settings().url, selector).await?
+            } else {
+                RestoreSource::find(&request.from, cluster, selector, &env).await?
+            };
+            let location = source.locate(&request.namespace)?;
+            Ok::<_, RestoreError>((source, location))
+        });
+        let (source, location) = finding.await.map_err(stopping_status)?.map_err(restore_status)?;
+        let from = source.contents();
+        self.progress = v1::NamespaceRestore {
+            state: "found".to_owned(),
+            cluster_id: from.cluster_id,
+            set: from.set,
+            taken_ms: from.taken_ms,
+            passed_over: from.passed_over,
+            revision: location.revision,
+            bytes: location.size_bytes,
+            ..v1::NamespaceRestore::default()
+        };
+        Ok(match self.request.dry_run {
+            true => Stage::Done,
+            false => Stage::Fetch(Box::new(source), location),
+        })
+    }
+
+    /// Rejects a non-empty target before anything is downloaded. The state machine makes the authoritative
+    /// check when the restore begins.
+    async fn check_target_empty(&self) -> Result<(), ServerError> {
+        let core = self.service.core();
+        let space = match core.find_key_space(&self.request.new_name).await {
+            Err(ServerError::UnknownNamespace { .. }) => return Ok(()),
+            known => known?,
+        };
+        match cluster::namespace_stats(core, &space).await {
+            Ok(usage) if usage.total_bytes > 0 || usage.leases > 0 => {
+                let text = match service_of(&space.name) {
+                    Some(_) => format!("service '{}' already exists", space.name),
+                    None => format!("namespace '{}' already exists and is not empty", space.name),
+                };
+                Err(refusal(RefusalKind::AlreadyExists, text))
+            }
+            // Another restore was interrupted or is still running. This one will supersede it.
+            Err(ServerError::Refused(refusal)) if refusal.kind() == RefusalKind::Restoring => Ok(()),
+            result => result.map(drop),
+        }
+    }
+
+    fn fetch(&mut self, source: RestoreSource, location: NamespaceLocation) -> Result<Stage, Status> {
+        let core = self.service.core();
+        let free_bytes = core.disk_guard().free_bytes();
+        if core.disk_guard().is_full() || free_bytes / 2 < location.size_bytes {
+            let needed_bytes = location.size_bytes.saturating_mul(2);
+            return Err(restore_status(RestoreError::InsufficientSpace {
+                needed_bytes,
+                free_bytes,
+            }));
+        }
+        let replica = core.replica(PartitionId::META);
+        let store = replica
+            .ok_or_else(|| Status::unavailable("this node has not opened its meta replica yet"))?
+            .store();
+        let (env, bytes) = (core.env().clone(), Arc::<AtomicU64>::default());
+        let (permits, fetched) = (self.snapshotter.scheduler().upload.clone(), bytes.clone());
+        let task = self
+            .snapshotter
+            .spawn(async move { fetch(&source, &location, store, &env, &permits, fetched).await });
+        "fetching".clone_into(&mut self.progress.state);
+        Ok(Stage::Wait(Fetching { task, bytes }, location))
+    }
+
+    async fn wait(&mut self, mut fetching: Fetching, location: NamespaceLocation) -> Result<Stage, Status> {
+        let ended = timeout(PROGRESS_INTERVAL, &mut fetching.task).await;
+        self.progress.bytes_fetched = fetching.bytes.load(Ordering::Relaxed);
+        let Ok(fetched) = ended else {
+            return Ok(Stage::Wait(fetching, location));
+        };
+        let fetched = fetched.map_err(stopping_status)?.map_err(restore_status)?;
+        if let Some(name) = service_of(&self.request.new_name) {
+            self.create(fetched, name).await?;
+            "done".clone_into(&mut self.progress.state);
+            return Ok(Stage::Done);
+        }
+        self.progress.keys = fetched.metadata().keys;
+        "filling".clone_into(&mut self.progress.state);
+        let space = create_target(&self.service, &self.request.new_name, location.settings).await?;
+        Ok(Stage::Fill(Box::new(fetched), space))
+    }
+
+    /// Creates a service from the desired state in the snapshot.
+    async fn create(&self, fetched: FetchedNamespace, name: (&str, &str)) -> Result<(), Status> {
+        let reading = self
+            .snapshotter
+            .spawn(fetched.desired_service(self.service.core().env().blocking));
+        let desired = reading.await.map_err(stopping_status)?.map_err(read_error)?;
+        let desired = desired.ok_or_else(|| {
+            let text = format!(
+                "service {} was still being created when the snapshot was taken",
+                self.request.namespace
+            );
+            Status::not_found(text)
+        })?;
+        Ok((self.service.create_service)(name.0.to_owned(), name.1.to_owned(), desired).await?)
+    }
+
+    /// Writes the next command. On failure, aborts the restore.
+    async fn fill(&mut self, fetched: FetchedNamespace, space: KeySpace) -> Result<Stage, Status> {
+        let abort = fetched.abort_command();
+        let filled = self.step(fetched, &space).await;
+        if filled.is_err() {
+            let aborted = self
+                .service
+                .core()
+                .propose(space.partition, command(&space, Body::Restore(abort)));
+            if let Err(error) = aborted.await {
+                tracing::warn!(namespace = %space.name, %error, "failed to abort restore; it will time out");
+            }
+        }
+        Ok(match filled? {
+            Some(fetched) => Stage::Fill(Box::new(fetched), space),
+            None => {
+                "done".clone_into(&mut self.progress.state);
+                Stage::Done
+            }
+        })
+    }
+
+    async fn step(
+        &mut self,
+        fetched: FetchedNamespace,
+        space: &KeySpace,
+    ) -> Result<Option<FetchedNamespace>, Status> {
+        let blocking = self.service.core().env().blocking;
+        let reading = self.snapshotter.spawn(fetched.next_command(blocking));
+        let (fetched, step) = reading.await.map_err(stopping_status)?.map_err(read_error)?;
+        let Some(step) = step else { return Ok(None) };
+        let restored = match &step.step {
+            Some(RestoreStep::Fill(fill)) => fill.records.len() as u64,
+            _ => 0,
+        };
+        propose_step(self.service.core(), space, step).await?;
+        self.progress.keys_restored += restored;
+        Ok(Some(fetched))
+    }
+}
+
+/// Creates the target of a restore unless a user or an earlier restore already has, and returns its key space.
+pub(super) async fn create_target(
+    service: &Service,
+    name: &str,
+    settings: Option<NamespaceSettings>,
+) -> Result<KeySpace, ServerError> {
+    let namespace = Namespace {
+        name: name.to_owned(),
+        settings,
+        ..Namespace::default()
+    };
+    match service.meta.change(Change::PutNamespace(namespace), None).await {
+        Err(ServerError::Refused(refusal)) if refusal.kind() == RefusalKind::AlreadyExists => {}
+        created => drop(created?),
+    }
+    service.core().find_key_space(name).await
+}
+
+/// Proposes a step. If another restore holds the key space, aborts that one and deletes its records first.
+pub(super) async fn propose_step(core: &Core, space: &KeySpace, step: Restore) -> Result<(), ServerError> {
+    let token = match propose_with_retry(core, space, Body::Restore(step.clone())).await {
+        Err(ServerError::Refused(refusal)) if refusal.kind() == RefusalKind::Restoring => {
+            refusal.detail as u64
+        }
+        sent => return sent.map(drop),
+    };
+    let abort = Restore {
+        token,
+        number: 0,
+        step: Some(RestoreStep::Abort(Empty {})),
+    };
+    propose_with_retry(core, space, Body::Restore(abort)).await?;
+    loop {
+        let cleared = propose_with_retry(core, space, Body::CompactStep(CompactStep::default())).await?;
+        if !matches!(cleared.result, Some(CommandResult::Step(step)) if step.remaining) {
+            return propose_with_retry(core, space, Body::Restore(step))
+                .await
+                .map(drop);
+        }
+    }
+}
+
+/// Proposes an idempotent command, and retries transient errors until the request's deadline, or for
+/// [`PROPOSE_TIMEOUT`] if it has none.
+async fn propose_with_retry(core: &Core, space: &KeySpace, body: Body) -> Result<Reply, ServerError> {
+    let deadline = node::request::deadline().unwrap_or_else(|| Instant::now() + PROPOSE_TIMEOUT);
+    loop {
+        match core.propose(space.partition, command(space, body.clone())).await {
+            Err(error) if error.is_transient() && Instant::now() < deadline => sleep(RETRY_DELAY).await,
+            sent => return Ok(sent?.reply),
+        }
+    }
+}

@@ -1,0 +1,248 @@
+//! A node's resources for snapshots: the repository, the permits and a dedicated runtime. They exist only if
+//! a repository is configured.
+//!
+//! - `runner` finds this node's assignments in the meta partition. `crate::coordinator` makes them.
+//! - `attempt` snapshots one partition, and `progress` and `trace` report on it.
+//! - `load` feeds client load to the permits, and `health` probes the repository.
+//! - `map`, `integrity` and `sets` read and check published snapshots, for the API and for restores.
+//! - `replicas` downloads snapshots for lagging replicas.
+//!
+//! The repository may be unavailable for days. Repository work must therefore never run on the threads that
+//! serve clients, or hold anything that client requests wait for.
+
+mod attempt;
+mod health;
+mod integrity;
+mod load;
+mod map;
+mod progress;
+mod replicas;
+mod runner;
+mod sets;
+mod threads;
+mod trace;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+
+use env::Env;
+use node::Config;
+use parking_lot::Mutex;
+use proto::peer::SnapshotReport;
+use snapshot::{Cause, Error, HashCache, Repository, Scheduler, Store};
+use tokio::sync::OnceCell;
+use tokio_util::task::AbortOnDropHandle;
+use tracing::Instrument;
+use types::{ClusterId, PartitionId, ReplicaId};
+
+pub(crate) use health::monitor_health;
+pub use health::{RepositoryFailure, check_repository};
+pub(crate) use integrity::{verify_download, verify_for_restore};
+pub(crate) use load::sample_load;
+pub(crate) use map::{decode_map, encode_map};
+pub(crate) use replicas::{fetch, offer};
+pub(crate) use runner::run_attempts;
+pub(crate) use sets::sets;
+pub(crate) use trace::job_span;
+
+use crate::Shared;
+use crate::config::{SnapshotsConfig, repository_config};
+use progress::AttemptProgress;
+use threads::SnapshotRuntime;
+
+/// Retry budget of a query, in milliseconds. It is well within a client's default deadline.
+const QUERY_RETRY_BUDGET_MS: u64 = 1000;
+
+/// Takes this node's snapshots and provides access to the repository.
+pub struct Snapshotter {
+    settings: snapshot::Config,
+    pub(crate) shared: Arc<Shared>,
+    cluster: ClusterId,
+    env: Env,
+    /// Overrides the store that the repository URL names.
+    store: Option<Store>,
+    /// Opened on first use. If that fails, the next use tries again.
+    repository: OnceCell<Repository>,
+    scheduler: Scheduler,
+    threads: SnapshotRuntime,
+    /// Minimum snapshot size for a replica to download it from the repository.
+    fetch_bytes_min: u64,
+    /// The failure found by the latest health probe.
+    last_failure: Mutex<Option<RepositoryFailure>>,
+    /// The transient error of the latest query. A client's last retry often has too little time left to get
+    /// its own.
+    last_query_error: Mutex<Option<String>>,
+    /// Distinguishes the object that this process's probes write from those of other nodes.
+    prober: OnceLock<u64>,
+    /// The attempts running on this node, by attempt number.
+    attempts: Mutex<BTreeMap<u64, Arc<AttemptProgress>>>,
+    /// Cached file hashes of each partition, for the replica that was last snapshotted on this node.
+    hashes: Mutex<BTreeMap<PartitionId, (ReplicaId, Arc<HashCache>)>>,
+}
+
+impl Snapshotter {
+    /// Returns `None` if no repository is configured or the runtime cannot be started.
+    pub(crate) fn start(
+        config: &Config,
+        snapshots: &SnapshotsConfig,
+        cluster: ClusterId,
+        env: &Env,
+        store: Option<Store>,
+        shared: Arc<Shared>,
+    ) -> Option<Arc<Snapshotter>> {
+        let settings = repository_config(config, snapshots)?;
+        let threads = SnapshotRuntime::start(env.blocking)
+            .inspect_err(|error| tracing::error!(%error, "cannot start snapshot runtime; snapshots disabled"))
+            .ok()?;
+        let reserve_bytes = config.limits.disk_reserve_bytes;
+        let min_free_bytes = settings.min_free_bytes(&config.node.data_dir, reserve_bytes);
+        Some(Arc::new(Snapshotter {
+            scheduler: Scheduler::new(&settings, min_free_bytes),
+            settings,
+            cluster,
+            env: env.clone(),
+            store,
+            shared,
+            repository: OnceCell::new(),
+            threads,
+            fetch_bytes_min: snapshots.fetch_bytes_min,
+            last_failure: Mutex::default(),
+            last_query_error: Mutex::default(),
+            prober: OnceLock::new(),
+            attempts: Mutex::default(),
+            hashes: Mutex::default(),
+        }))
+    }
+
+    /// Returns the repository configuration.
+    pub fn settings(&self) -> &snapshot::Config {
+        &self.settings
+    }
+
+    /// Returns this node's permits and duty cycle.
+    pub fn scheduler(&self) -> &Scheduler {
+        &self.scheduler
+    }
+
+    /// Returns the repository's request counters, which are zero until it has been opened.
+    pub fn counts(&self) -> snapshot::RequestCounts {
+        self.repository.get().map(Repository::counts).unwrap_or_default()
+    }
+
+    /// Runs `work` with the repository on the snapshot runtime. Dropping the future cancels the work.
+    pub async fn with_repository<T, F>(
+        self: &Arc<Self>,
+        work: impl FnOnce(Repository) -> F + Send + 'static,
+    ) -> Result<T, Error>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, Error>> + Send + 'static,
+    {
+        self.with_retry_budget(self.settings.retry_budget_ms, work).await
+    }
+
+    /// Like [`Snapshotter::with_repository`], for a short request that a client waits for. It retries only
+    /// briefly, so that during an outage the client receives the store's error instead of a timeout.
+    pub(crate) async fn query_repository<T, F>(
+        self: &Arc<Self>,
+        work: impl FnOnce(Repository) -> F + Send + 'static,
+    ) -> Result<T, Error>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, Error>> + Send + 'static,
+    {
+        let query = self.with_retry_budget(QUERY_RETRY_BUDGET_MS, work);
+        let finished = match node::request::deadline() {
+            Some(deadline) => tokio::time::timeout_at(deadline, query).await.ok(),
+            None => Some(query.await),
+        };
+        let mut last_error = self.last_query_error.lock();
+        let Some(result) = finished else {
+            return Err(Error {
+                source: last_error
+                    .as_ref()
+                    .map(|text| format!("previous error: {text}").into()),
+                ..Error::new("query", &self.settings.url, Cause::Timeout)
+            });
+        };
+        let transient = result.as_ref().err().filter(|error| error.cause.is_transient());
+        *last_error = transient.map(Error::reason);
+        result
+    }
+
+    async fn with_retry_budget<T, F>(
+        self: &Arc<Self>,
+        budget_ms: u64,
+        work: impl FnOnce(Repository) -> F + Send + 'static,
+    ) -> Result<T, Error>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, Error>> + Send + 'static,
+    {
+        let snapshotter = self.clone();
+        let done = self.spawn(async move { work(snapshotter.open(budget_ms).await?).await });
+        let unavailable = |_| Error::new("use", &self.settings.url, Cause::Unavailable);
+        done.await.map_err(unavailable).flatten()
+    }
+
+    /// Spawns `work` on the snapshot runtime. Dropping the handle cancels it.
+    pub(crate) fn spawn<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> AbortOnDropHandle<T> {
+        AbortOnDropHandle::new(self.threads.handle().spawn(work.in_current_span()))
+    }
+
+    /// Returns the repository, opening it if necessary. Must be called on the snapshot runtime.
+    pub(crate) async fn repository(&self) -> Result<Repository, Error> {
+        self.open(self.settings.retry_budget_ms).await
+    }
+
+    async fn open(&self, retry_budget_ms: u64) -> Result<Repository, Error> {
+        if let Some(opened) = self.repository.get() {
+            return Ok(opened.with_retry_budget(retry_budget_ms));
+        }
+        // Concurrent callers open it independently. If they queued, then during an outage each would start
+        // its own retry budget only after the previous caller had failed.
+        let settings = snapshot::Config {
+            retry_budget_ms,
+            ..self.settings.clone()
+        };
+        let opened = self.prepare(&settings).await?;
+        let shared = self.repository.get_or_init(|| async { opened }).await;
+        Ok(shared.with_retry_budget(retry_budget_ms))
+    }
+
+    async fn prepare(&self, settings: &snapshot::Config) -> Result<Repository, Error> {
+        match &self.store {
+            Some(store) => {
+                Repository::prepare_with_store(store.clone(), settings, self.cluster, &self.env).await
+            }
+            None => Repository::prepare(settings, self.cluster, &self.env).await,
+        }
+    }
+
+    fn hash_cache(&self, partition: PartitionId, replica: ReplicaId) -> Arc<HashCache> {
+        let mut hashes = self.hashes.lock();
+        let cached = hashes.entry(partition).or_default();
+        if cached.0 != replica {
+            *cached = (replica, Arc::default());
+        }
+        cached.1.clone()
+    }
+
+    /// Returns the partition of each local attempt, and whether it is still waiting for its first permit.
+    pub(crate) fn active_attempts(&self) -> Vec<(PartitionId, bool)> {
+        let trackers = self.attempts.lock();
+        let attempts = trackers.values();
+        let attempts = attempts.map(|tracker| (tracker.partition(), !tracker.has_started()));
+        attempts.collect()
+    }
+
+    /// Returns the progress of this node's attempts.
+    pub fn report(&self) -> Vec<SnapshotReport> {
+        let trackers = self.attempts.lock();
+        let report = trackers.iter().map(|(attempt, tracker)| tracker.report(*attempt));
+        report.collect()
+    }
+}

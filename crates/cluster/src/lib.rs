@@ -1,0 +1,36 @@
+//! Cluster management: the `holdfast.v1.Cluster` service, and the reconcilers behind it. The leader of each
+//! partition changes its Raft membership and compares its replicas. The leader of the meta partition plans
+//! the placement of replicas and leaders and raises the cluster version. Every node scrubs its own stores.
+//!
+//! Each reconcile pass starts from the cluster map and the observed state, so nothing here must survive a
+//! restart.
+
+mod consistency;
+mod membership;
+mod observe;
+mod placement;
+mod scrub;
+mod service;
+mod version;
+
+use std::time::Duration;
+
+use node::Registry;
+
+use consistency::compare;
+pub use observe::observed;
+use placement::{LeaderMove, balance_once};
+pub use service::namespace::namespace_stats;
+
+/// Registers the service and the reconcilers.
+pub fn register(registry: &mut Registry<'_>) {
+    let (core, limits) = (registry.core, &registry.config.limits);
+    registry.grpc(service::server(core.clone()));
+    registry.task(membership::run(core.clone()));
+    registry.task(placement::run(core.clone()));
+    registry.task(consistency::run(
+        core.clone(),
+        Duration::from_millis(limits.compare_replicas_ms),
+    ));
+    registry.task(scrub::run(core.clone(), Duration::from_millis(limits.scrub_ms)));
+}

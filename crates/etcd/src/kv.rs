@@ -1,0 +1,258 @@
+//! etcd's `KV` service.
+
+use std::pin::Pin;
+
+use etcd_client::proto::{
+    PbCompactionRequest, PbCompactionResponse, PbDeleteRequest, PbDeleteResponse, PbKvService, PbPutRequest,
+    PbPutResponse, PbRangeRequest, PbRangeResponse, PbRangeStreamResponse, PbResponseHeader, PbTxnRequest,
+    PbTxnResponse,
+};
+use futures::Stream;
+use machine::command::{Body, Compact, CompactStep};
+use machine::outcome::{CommandResult, TxnResult};
+use machine::query::{QueryKind, QueryResult};
+use node::{KeySpace, Queried, status};
+use tonic::{Request, Response, Status, async_trait};
+use types::limits;
+
+use crate::{Etcd, check, convert, query_result, unexpected_result};
+
+/// Maximum number of key-values in one message of a range stream. A message also ends once it reaches
+/// [`limits::WATCH_RESPONSE_BYTES`].
+const MAX_KVS_PER_MESSAGE: usize = 1000;
+
+#[async_trait]
+impl PbKvService for Etcd {
+    async fn range(&self, request: Request<PbRangeRequest>) -> Result<Response<PbRangeResponse>, Status> {
+        let space = self.key_space().await?;
+        let req = request.into_inner();
+        check::size(&req)?;
+        check::range(&req)?;
+        self.range_response(&space, req).await
+    }
+
+    type RangeStreamStream = Pin<Box<dyn Stream<Item = Result<PbRangeStreamResponse, Status>> + Send>>;
+
+    async fn range_stream(
+        &self,
+        request: Request<PbRangeRequest>,
+    ) -> Result<Response<Self::RangeStreamStream>, Status> {
+        let (metadata, response, extensions) = self.range(request).await?.into_parts();
+        let parts = split_range_response(response).into_iter().map(|part| {
+            Ok(PbRangeStreamResponse {
+                range_response: Some(part),
+            })
+        });
+        Ok(Response::from_parts(
+            metadata,
+            Box::pin(futures::stream::iter(parts)),
+            extensions,
+        ))
+    }
+
+    async fn put(&self, request: Request<PbPutRequest>) -> Result<Response<PbPutResponse>, Status> {
+        let space = self.key_space().await?;
+        let req = request.into_inner();
+        check::size(&req)?;
+        check::put(&req)?;
+        let written = self.write(&space, Body::Put(convert::put(req))).await?;
+        match written.result {
+            Some(CommandResult::Put(put)) => Ok(Response::new(convert::put_response(written.header, put))),
+            _ => Err(unexpected_result("a put")),
+        }
+    }
+
+    async fn delete_range(
+        &self,
+        request: Request<PbDeleteRequest>,
+    ) -> Result<Response<PbDeleteResponse>, Status> {
+        let space = self.key_space().await?;
+        let req = request.into_inner();
+        check::size(&req)?;
+        check::delete(&req)?;
+        let written = self
+            .write(&space, Body::DeleteRange(convert::delete(req)))
+            .await?;
+        match written.result {
+            Some(CommandResult::Deleted(deleted)) => {
+                Ok(Response::new(convert::delete_response(written.header, deleted)))
+            }
+            _ => Err(unexpected_result("a delete")),
+        }
+    }
+
+    async fn txn(&self, request: Request<PbTxnRequest>) -> Result<Response<PbTxnResponse>, Status> {
+        let space = self.key_space().await?;
+        let req = request.into_inner();
+        check::size(&req)?;
+        check::txn(&req)?;
+        if check::is_read_only(&req) {
+            return self.read_txn(&space, req).await;
+        }
+        let written = self.write(&space, Body::Txn(convert::txn(req))).await?;
+        match written.result {
+            Some(CommandResult::Txn(result)) => {
+                Ok(Response::new(convert::txn_response(written.header, result)))
+            }
+            _ => Err(unexpected_result("a transaction")),
+        }
+    }
+
+    async fn compact(
+        &self,
+        request: Request<PbCompactionRequest>,
+    ) -> Result<Response<PbCompactionResponse>, Status> {
+        let space = self.key_space().await?;
+        let req = request.into_inner();
+        let written = self
+            .write(
+                &space,
+                Body::Compact(Compact {
+                    revision: req.revision,
+                }),
+            )
+            .await?;
+        if req.physical {
+            self.remove_compacted(&space).await.map_err(status::after_write)?;
+        }
+        Ok(Response::new(PbCompactionResponse {
+            header: Some(written.header),
+        }))
+    }
+}
+
+impl Etcd {
+    pub(crate) async fn read_range(
+        &self,
+        space: &KeySpace,
+        req: PbRangeRequest,
+    ) -> Result<PbRangeResponse, Status> {
+        self.range_response(space, req).await.map(Response::into_inner)
+    }
+
+    async fn range_response(
+        &self,
+        space: &KeySpace,
+        req: PbRangeRequest,
+    ) -> Result<Response<PbRangeResponse>, Status> {
+        let serializable = req.serializable;
+        let queried = self
+            .query(space, QueryKind::Range(convert::range(req)), serializable)
+            .await?;
+        self.respond(queried, |header, result| match result {
+            QueryResult::Range(range) => Ok(convert::range_response(header, range)),
+            _ => Err(unexpected_result("a range")),
+        })
+        .await
+    }
+
+    /// Runs a read-only transaction as a query, which needs no log entry.
+    async fn read_txn(&self, space: &KeySpace, req: PbTxnRequest) -> Result<Response<PbTxnResponse>, Status> {
+        let serializable = check::is_serializable(&req);
+        let queried = self
+            .query(space, QueryKind::Txn(convert::txn(req)), serializable)
+            .await?;
+        self.respond(queried, |header, result| match result {
+            QueryResult::Txn(result) => Ok(convert::txn_response(header, result)),
+            _ => Err(unexpected_result("a transaction")),
+        })
+        .await
+    }
+
+    /// Converts the result of a read, on a blocking thread if it is large. The response carries the result's
+    /// memory reservation to [`node::reads::EncodeOffRuntime`].
+    async fn respond<T: Send + 'static>(
+        &self,
+        mut queried: Queried,
+        convert: fn(PbResponseHeader, QueryResult) -> Result<T, Status>,
+    ) -> Result<Response<T>, Status> {
+        let (header, memory) = (self.header_of(&queried), queried.memory.take());
+        let is_large = node::reads::is_large(memory.as_ref());
+        let build = move || {
+            let mut response = Response::new(convert(header, query_result(queried)?)?);
+            if let Some(memory) = memory {
+                response.extensions_mut().insert(memory);
+            }
+            Ok(response)
+        };
+        match is_large {
+            true => self.core.env().blocking.run(build).await?,
+            false => build(),
+        }
+    }
+
+    /// Deletes all compacted records. It works in bounded steps, so that other writes can run in between.
+    async fn remove_compacted(&self, space: &KeySpace) -> Result<(), Status> {
+        loop {
+            let step = CompactStep {
+                records: limits::COMPACT_STEP_RECORDS as u32,
+            };
+            match self.write(space, Body::CompactStep(step)).await?.result {
+                Some(CommandResult::Step(step)) if step.remaining => tokio::task::yield_now().await,
+                Some(CommandResult::Step(_)) => return Ok(()),
+                _ => return Err(unexpected_result("a compaction step")),
+            }
+        }
+    }
+
+    pub(crate) async fn write_txn(
+        &self,
+        space: &KeySpace,
+        req: PbTxnRequest,
+    ) -> Result<(PbResponseHeader, TxnResult), Status> {
+        let written = self.write(space, Body::Txn(convert::txn(req))).await?;
+        match written.result {
+            Some(CommandResult::Txn(result)) => Ok((written.header, result)),
+            _ => Err(unexpected_result("a transaction")),
+        }
+    }
+}
+
+/// Splits a range response into stream messages. The last one carries the header, `more` and `count`.
+fn split_range_response(mut response: PbRangeResponse) -> Vec<PbRangeResponse> {
+    let mut parts = Vec::new();
+    let mut part = PbRangeResponse::default();
+    let mut size_bytes = 0;
+    for kv in std::mem::take(&mut response.kvs) {
+        size_bytes += kv.key.len() + kv.value.len();
+        part.kvs.push(kv);
+        if part.kvs.len() >= MAX_KVS_PER_MESSAGE || size_bytes >= limits::WATCH_RESPONSE_BYTES {
+            parts.push(std::mem::take(&mut part));
+            size_bytes = 0;
+        }
+    }
+    parts.push(PbRangeResponse {
+        kvs: part.kvs,
+        ..response
+    });
+    parts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use etcd_client::proto::PbKeyValue;
+
+    #[test]
+    fn range_stream_carries_each_key_value_once() {
+        let kvs: Vec<_> = (0..2500u32)
+            .map(|n| PbKeyValue {
+                key: n.to_be_bytes().to_vec(),
+                ..PbKeyValue::default()
+            })
+            .collect();
+        let response = PbRangeResponse {
+            kvs: kvs.clone(),
+            count: 2500,
+            more: true,
+            header: None,
+        };
+        let parts = split_range_response(response);
+        assert_eq!(
+            parts.iter().map(|p| p.kvs.len()).collect::<Vec<_>>(),
+            [1000, 1000, 500]
+        );
+        assert_eq!(parts.iter().map(|p| p.count).collect::<Vec<_>>(), [0, 0, 2500]);
+        assert_eq!(parts.into_iter().flat_map(|p| p.kvs).collect::<Vec<_>>(), kvs);
+    }
+}

@@ -1,0 +1,159 @@
+//! etcd's v3 API on the client port: the gRPC services, the JSON gateway, the health checks and the `etcd_*`
+//! metrics. Requests are validated in the same order and with the same error messages as in etcd, then passed
+//! to [`Core`]. The services do not depend on Raft or on how key-values are stored.
+
+mod alarm;
+mod auth;
+pub mod check;
+mod cluster;
+pub mod convert;
+mod election;
+mod gateway;
+mod health;
+mod kv;
+mod lease;
+mod lock;
+mod maintenance;
+mod metrics;
+mod session;
+mod snapshot;
+mod watch_server;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use etcd_client::proto::{PbClusterServer, PbKvServer, PbLeaseServer, PbMaintenanceServer, PbResponseHeader};
+use machine::Query;
+use machine::command::Body;
+use machine::outcome::CommandResult;
+use machine::query::{QueryKind, QueryResult};
+use node::Core;
+use node::{KeySpace, Queried};
+use node::{Registry, command, request};
+use proto::election::election_server::ElectionServer;
+use proto::lock::lock_server::LockServer;
+use tonic::Status;
+use tonic::codec::CompressionEncoding;
+use watch::Hub;
+
+/// The etcd version whose behaviour this API matches. Clients check it before they use newer RPCs.
+pub const ETCD_VERSION: &str = "3.5.21";
+/// The cluster version of an etcd of that version.
+const ETCD_CLUSTER_VERSION: &str = "3.5.0";
+
+/// Implements the etcd services and holds their shared state.
+#[derive(Clone)]
+pub struct Etcd {
+    core: Arc<Core>,
+    hub: Arc<Hub>,
+    snapshots: snapshot::Permits,
+    counters: Arc<metrics::Counters>,
+    /// Interval between progress notifications on idle watches.
+    progress_interval: Duration,
+}
+
+/// Registers all etcd services.
+pub fn register(registry: &mut Registry<'_>, hub: &Arc<Hub>) {
+    let etcd = Etcd {
+        core: registry.core.clone(),
+        hub: hub.clone(),
+        snapshots: snapshot::Permits::default(),
+        counters: metrics::register(registry, hub),
+        progress_interval: Duration::from_millis(registry.config.limits.watch_progress_ms),
+    };
+    // The generated servers have these methods without a common trait.
+    macro_rules! serve {
+        ($($server:ident),*) => {$(
+            let server = $server::new(etcd.clone()).accept_compressed(CompressionEncoding::Gzip);
+            registry.grpc(server.max_decoding_message_size(types::limits::MESSAGE_BYTES));
+        )*};
+    }
+    serve!(
+        PbLeaseServer,
+        PbClusterServer,
+        PbMaintenanceServer,
+        LockServer,
+        ElectionServer
+    );
+    let kv = PbKvServer::new(etcd.clone()).accept_compressed(CompressionEncoding::Gzip);
+    registry.grpc(node::reads::EncodeOffRuntime {
+        service: kv.max_decoding_message_size(types::limits::MESSAGE_BYTES),
+        blocking: registry.core.env().blocking,
+    });
+    registry.grpc(watch_server::WatchServer::new(etcd.clone()));
+    registry.grpc(auth::AuthServer(etcd.clone()));
+    registry.client_http(gateway::router(registry.core.env().blocking));
+    registry.client_http(health::router(etcd));
+    registry.hooks(Arc::new(alarm::AlarmProblems(Arc::downgrade(registry.core))));
+    registry.descriptors(tonic::include_file_descriptor_set!("etcd"));
+    registry.descriptors(proto::CONCURRENCY_DESCRIPTORS);
+}
+
+/// The result of an applied command, with its response header.
+struct WriteResult {
+    header: PbResponseHeader,
+    result: Option<CommandResult>,
+}
+
+impl Etcd {
+    /// Resolves the namespace of the current request to its key space.
+    async fn key_space(&self) -> Result<KeySpace, Status> {
+        Ok(self.core.find_key_space(&request::namespace()?).await?)
+    }
+
+    fn header(&self, revision: i64, raft_term: u64) -> PbResponseHeader {
+        PbResponseHeader {
+            cluster_id: self.core.cluster_id().0,
+            member_id: self.core.node_id().0,
+            revision,
+            raft_term,
+        }
+    }
+
+    async fn write(&self, space: &KeySpace, body: Body) -> Result<WriteResult, Status> {
+        self.check_alarms(space, &body)?;
+        let proposed = self.core.propose(space.partition, command(space, body)).await;
+        if proposed.as_ref().is_err_and(|error| error.is_transient()) {
+            self.counters.failed_proposals.fetch_add(1, Ordering::Relaxed);
+        }
+        let proposed = proposed?;
+        let header = self.header(proposed.reply.revision, proposed.term);
+        Ok(WriteResult {
+            header,
+            result: proposed.reply.result,
+        })
+    }
+
+    async fn query(&self, space: &KeySpace, kind: QueryKind, serializable: bool) -> Result<Queried, Status> {
+        let query = query_of(space, kind);
+        Ok(self.core.query(space.partition, query, serializable).await?)
+    }
+
+    fn header_of(&self, queried: &Queried) -> PbResponseHeader {
+        self.header(queried.response.revision, queried.term)
+    }
+}
+
+fn query_of(space: &KeySpace, kind: QueryKind) -> Query {
+    Query {
+        slot: u32::from(space.slot.0),
+        namespace: space.id.0,
+        kind: Some(kind),
+        ..Query::default()
+    }
+}
+
+/// Returns the error for a result whose type does not match the request. This is always a server bug.
+fn unexpected_result(operation: &str) -> Status {
+    Status::internal(format!(
+        "the state machine returned an unexpected result for {operation}"
+    ))
+}
+
+fn query_result(queried: Queried) -> Result<QueryResult, Status> {
+    queried
+        .response
+        .result
+        .ok_or_else(|| unexpected_result("a query"))
+}

@@ -1,0 +1,158 @@
+//! `Maintenance.Snapshot`: streams the request's namespace as an etcd snapshot file.
+//!
+//! The file is a linearizable read of one point-in-time view. It is generated in small steps on the blocking
+//! pool as the client reads it. A node without a replica relays the call to one that has it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use etcd_client::proto::{PbSnapshotRequest, PbSnapshotResponse};
+use etcd_snapshot::Export;
+use futures::stream::{BoxStream, try_unfold};
+use futures::{StreamExt, TryStreamExt, future};
+use machine::Query;
+use machine::outcome::Empty;
+use machine::query::{QueryKind, QueryResult};
+use machine::record::Space;
+use node::{Core, KeySpace, ServerError};
+use proto::metadata;
+use tokio::sync::Semaphore;
+use tonic::codegen::http::uri::PathAndQuery;
+use tonic::metadata::MetadataMap;
+use tonic::transport::Endpoint;
+use tonic::{Request, Status};
+use tonic_prost::ProstCodec;
+use types::limits::ETCD_SNAPSHOT_STREAMS;
+use watch::stream::NO_LEADER_TIMEOUT;
+
+use crate::Etcd;
+
+/// Request metadata that marks a relayed call, which is never relayed again.
+const RELAYED: &str = "holdfast-relayed";
+/// Time limit for connecting to another node, and for its response to a keep-alive ping.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(10);
+
+type Responses = BoxStream<'static, Result<PbSnapshotResponse, Status>>;
+
+/// Limits a node's concurrent snapshot streams. Each holds buffers and keeps old tables from being deleted.
+#[derive(Clone)]
+pub(crate) struct Permits(Arc<Semaphore>);
+
+impl Default for Permits {
+    fn default() -> Permits {
+        Permits(Arc::new(Semaphore::new(ETCD_SNAPSHOT_STREAMS)))
+    }
+}
+
+pub(crate) async fn stream(etcd: &Etcd, request: &MetadataMap) -> Result<Responses, Status> {
+    let permit = etcd.snapshots.0.clone().try_acquire_owned().map_err(|_| {
+        Status::resource_exhausted(format!(
+            "this node is already sending {ETCD_SNAPSHOT_STREAMS} snapshots; retry later"
+        ))
+    })?;
+    let space = etcd.key_space().await?;
+    let responses = match etcd.core.is_local(space.partition) || request.contains_key(RELAYED) {
+        true => export(etcd, &space).await?,
+        false => relay(&etcd.core, &space).await?,
+    };
+    let hold_permit = move |_: &_| {
+        let _ = &permit;
+    };
+    Ok(responses.inspect(hold_permit).boxed())
+}
+
+async fn export(etcd: &Etcd, space: &KeySpace) -> Result<Responses, Status> {
+    let (core, partition) = (&etcd.core, space.partition);
+    let point = core.read_index(partition).await?;
+    let replica = core
+        .replica(partition)
+        .filter(|replica| core.is_local(partition) && replica.status().applied >= point.index);
+    let Some(view) = replica.map(|replica| replica.view()) else {
+        let text = format!(
+            "node {} has no current replica of partition {partition}",
+            core.node_id()
+        );
+        return Err(ServerError::Unavailable { text }.into());
+    };
+    let corrupt = move |error: machine::ViewError| ServerError::Corrupt {
+        partition,
+        text: error.to_string(),
+    };
+    let query = Query {
+        slot: u32::from(space.slot.0),
+        namespace: space.id.0,
+        kind: Some(QueryKind::Namespace(Empty {})),
+        ..Query::default()
+    };
+    let found = machine::execute_query(&*view, &query).map_err(corrupt)?;
+    if let Some(QueryResult::Refused(refusal)) = found.result {
+        return Err(ServerError::Refused(refusal).into());
+    }
+    let (header, blocking) = (etcd.header(found.revision, point.term), core.env().blocking);
+    let chunks = try_unfold(
+        Export::new(Space::new(space.slot, space.id)),
+        move |mut export| {
+            let view = view.clone();
+            async move {
+                let stepped = blocking.run(move || (export.step(&*view), export)).await;
+                let (chunk, export) = stepped.map_err(|error| Status::internal(error.to_string()))?;
+                Ok::<_, Status>(chunk.map_err(corrupt)?.map(|chunk| (chunk, export)))
+            }
+        },
+    );
+    let chunks = chunks.try_filter(|chunk| future::ready(!chunk.data.is_empty()));
+    let responses = chunks.map_ok(move |chunk| PbSnapshotResponse {
+        header: Some(header),
+        remaining_bytes: chunk.remaining_bytes,
+        blob: chunk.data,
+        version: String::new(),
+    });
+    Ok(responses.boxed())
+}
+
+/// Makes the same call to the client address of the partition's leader.
+async fn relay(core: &Core, space: &KeySpace) -> Result<Responses, Status> {
+    let partition = space.partition;
+    // The read index finds the current leader, or fails with the usual error.
+    core.read_index(partition).await?;
+    let (leader, map) = (core.find_leader(partition, NO_LEADER_TIMEOUT).await, core.map());
+    let node = map
+        .nodes
+        .iter()
+        .find(|node| leader.is_some_and(|(id, _)| id.0 == node.id));
+    let Some(address) = node.map(|node| &node.client_address) else {
+        let text = "its address is unknown".to_owned();
+        return Err(ServerError::NoLeader { partition, text }.into());
+    };
+    let failed = |error: &dyn std::error::Error| {
+        let cause = std::iter::successors(Some(error), |error| error.source())
+            .last()
+            .unwrap_or(error);
+        Status::unavailable(format!(
+            "this node has no replica of namespace '{}', and cannot reach its leader at {address}: {cause}",
+            space.name
+        ))
+    };
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| failed(&error))?;
+    let endpoint = endpoint
+        .http2_keep_alive_interval(RELAY_TIMEOUT)
+        .keep_alive_timeout(RELAY_TIMEOUT);
+    let connector = env::net::Connector::new(core.env().net.clone(), RELAY_TIMEOUT);
+    let channel = endpoint.connect_with_connector(connector).await;
+    let mut client = tonic::client::Grpc::new(channel.map_err(|error| failed(&error))?);
+    client.ready().await.map_err(|error| failed(&error))?;
+    let mut request = Request::new(PbSnapshotRequest {});
+    for (key, value) in [
+        (metadata::NAMESPACE, space.name.to_string()),
+        (metadata::CLUSTER, core.cluster_id().to_string()),
+        (RELAYED, core.node_id().to_string()),
+    ] {
+        let value = value.parse().expect("names and ids are printable ASCII");
+        request.metadata_mut().insert(key, value);
+    }
+    let path = PathAndQuery::from_static("/etcdserverpb.Maintenance/Snapshot");
+    let response = client
+        .server_streaming(request, path, ProstCodec::default())
+        .await?;
+    Ok(response.into_inner().boxed())
+}

@@ -1,0 +1,7 @@
+//! Tests of the client against scripted fake servers.
+
+#[macro_use]
+mod cluster;
+mod retry;
+mod services;
+mod snapshots;

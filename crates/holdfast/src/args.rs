@@ -1,0 +1,147 @@
+//! Global options and the list of subcommands. Each subcommand defines its arguments in its own file.
+
+use crate::command;
+use chrono::NaiveDate;
+use clap::{Parser, Subcommand, ValueEnum};
+use std::time::Duration;
+
+pub use spec::units::{bytes, duration};
+
+/// The package version and the commit, which `build.rs` provides.
+const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("HOLDFAST_COMMIT"), ")");
+/// The help heading of the options that every subcommand accepts.
+const GLOBAL_HEADING: &str = "Global options";
+
+/// Multi-Raft control plane: an etcd-compatible store with snapshots and service orchestration
+#[derive(Parser, Debug)]
+#[command(
+    name = "holdfast",
+    version = VERSION,
+    propagate_version = true,
+    disable_help_subcommand = true
+)]
+#[command(after_help = "\
+Examples:
+  holdfast dev                                  run a local cluster of three controllers
+  holdfast status                               show cluster health
+  holdfast --endpoints 10.0.0.1:2379 nodes list -o json
+  ETCDCTL_API=3 etcdctl put greeting hello      read and write keys with an etcd client
+
+Exit status: 0 success; 1 failure; 2 invalid arguments or configuration; 3 the cluster is unreachable, or the
+outcome is unknown.")]
+pub struct Args {
+    #[command(flatten)]
+    pub global: Global,
+    #[command(subcommand)]
+    pub command: Command,
+}
+
+/// Options that every subcommand accepts.
+#[derive(clap::Args, Debug, Clone)]
+pub struct Global {
+    /// Client addresses of controllers; the first one that responds is used
+    #[arg(
+        long,
+        visible_alias = "controllers",
+        global = true,
+        help_heading = GLOBAL_HEADING,
+        env = "HOLDFAST_ENDPOINTS",
+        value_delimiter = ',',
+        default_value = crate::dev::plan::DEFAULT_ENDPOINTS,
+        value_name = "HOST:PORT,..."
+    )]
+    pub endpoints: Vec<String>,
+    /// Output format; JSON has stable snake_case keys
+    #[arg(short, long, global = true, help_heading = GLOBAL_HEADING, value_enum, default_value_t = Format::Table)]
+    pub output: Format,
+    /// Request timeout, such as 500ms, 10s or 2m
+    #[arg(long, global = true, help_heading = GLOBAL_HEADING, default_value = "10s", value_parser = duration)]
+    pub timeout: Duration,
+}
+
+/// The output format: tables, or JSON with stable snake_case keys.
+// Doc comments on the variants would switch every `--help` to clap's long layout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Format {
+    Table,
+    Json,
+}
+
+#[derive(Subcommand, Debug)]
+pub enum Command {
+    /// Run a controller
+    Serve(Box<command::serve::Args>),
+    /// Initialize the data directory of a new cluster's first controller
+    Init(command::init::Args),
+    /// Run a local development cluster
+    Dev(command::dev::Args),
+    /// Validate a controller configuration, or print the defaults
+    Config(command::config::Args),
+    /// Show cluster health
+    Status(command::status::Args),
+    /// List, add, drain or remove controllers
+    Nodes(command::nodes::Args),
+    /// Inspect partitions and move their leaders and replicas
+    Partitions(command::partitions::Args),
+    /// List, create, configure or delete namespaces
+    Namespaces(command::namespaces::Args),
+    /// Deploy, inspect and manage services
+    Service(Box<command::service::Args>),
+    /// Inspect, stop, replace or remove a service's instances
+    Instance(command::instance::Args),
+    /// List, attach or delete the data directories of instances
+    Volume(command::volume::Args),
+    /// List or cancel a service's operations
+    Operation(command::operation::Args),
+    /// Submit, inspect and process a service's jobs
+    Job(command::job::Args),
+    /// List, drain or remove the hosts that run instances
+    Host(command::host::Args),
+    /// Run the agent, which starts and monitors instances on this host
+    Agent(command::agent::Args),
+    /// Run a load balancer for a service
+    Lb(command::lb::Args),
+    /// Create, verify, schedule and prune snapshots
+    Snapshot(Box<command::snapshot::Args>),
+    /// Restore a cluster, a namespace or a service from a snapshot set, or import an etcd snapshot
+    Restore(command::restore::Args),
+    /// Rebuild a cluster from the surviving data directories after losing a majority
+    Recover(command::recover::Args),
+    /// Print a shell completion script
+    Completions(command::completions::Args),
+    /// Write the manual pages to a directory
+    #[command(hide = true)]
+    Man(command::man::Args),
+}
+
+/// Parses a UTC time such as `2026-03-01`, `2026-03-01T12:30` or `2026-03-01 12:30:15` into Unix milliseconds.
+/// Returns the last millisecond of that second, because snapshot times are displayed in whole seconds.
+pub fn timestamp(text: &str) -> Result<u64, String> {
+    let parse = || {
+        let (date, time) = text.split_once(['T', ' ']).unwrap_or((text, "0:0"));
+        let date = NaiveDate::parse_from_str(date, "%Y-%m-%d").ok()?;
+        let fields = time
+            .trim_end_matches('Z')
+            .split(':')
+            .map(|field| field.parse().ok());
+        let (hour, minute, second) = match fields.collect::<Option<Vec<u32>>>()?[..] {
+            [hour, minute] => (hour, minute, 0),
+            [hour, minute, second] => (hour, minute, second),
+            _ => return None,
+        };
+        let time = date.and_hms_milli_opt(hour, minute, second, 999)?;
+        u64::try_from(time.and_utc().timestamp_millis()).ok()
+    };
+    parse().ok_or_else(|| format!("{text:?} is not a UTC time such as 2026-03-01T12:30"))
+}
+
+/// Parses `NAME=VALUE`.
+pub fn label(text: &str) -> Result<(String, String), String> {
+    match text.split_once('=') {
+        Some((name, value)) if !name.trim().is_empty() => Ok((name.trim().to_owned(), value.to_owned())),
+        Some(_) | None => Err("expected NAME=VALUE, such as zone=a".to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,129 @@
+//! Dispatches subcommands, each of which has its own module, and selects their runtime.
+
+pub mod agent;
+pub mod completions;
+pub mod config;
+mod confirm;
+mod daemon;
+pub mod dev;
+pub mod host;
+pub mod init;
+pub mod instance;
+pub mod job;
+pub mod lb;
+pub mod man;
+mod monitoring;
+pub mod namespaces;
+pub mod nodes;
+pub mod operation;
+pub mod partitions;
+pub mod recover;
+pub mod restore;
+pub mod serve;
+pub mod service;
+mod signals;
+pub mod snapshot;
+pub mod status;
+pub mod volume;
+
+use crate::args::{Args, Command, Global};
+use crate::failure::{Failure, Result};
+use crate::output::Output;
+use crate::progress::WaitNotice;
+use holdfast_client::{Client, Options};
+use std::future::Future;
+
+/// The context of a command that talks to the cluster.
+pub struct Session {
+    /// The cluster client.
+    pub cluster: Client,
+    /// Standard output, in the selected format.
+    pub output: Output,
+}
+
+impl Session {
+    /// With `force`, makes requests proceed even if they put data at risk.
+    pub fn forced(mut self, force: bool) -> Session {
+        if force {
+            self.cluster = self.cluster.forced();
+        }
+        self
+    }
+
+    /// Awaits a request, and reports on stderr if it is slow.
+    pub async fn call<T>(
+        &self,
+        call: impl Future<Output = std::result::Result<T, holdfast_client::Error>>,
+    ) -> std::result::Result<T, holdfast_client::Error> {
+        let what = format!("a response from {}", self.cluster.endpoints().join(" or "));
+        WaitNotice::new().on(&what, call).await
+    }
+}
+
+/// Runs a subcommand to completion.
+pub fn run(args: Args) -> Result {
+    let global = args.global;
+    let output = Output::new(global.output);
+    match args.command {
+        Command::Serve(args) => serve::run(&args),
+        Command::Init(args) => init::run(&args, &output),
+        Command::Dev(args) => on_one_thread(dev::run(args))?,
+        Command::Config(args) => config::run(args, &output),
+        Command::Recover(args) => on_one_thread(recover::run(&args, &output))?,
+        Command::Restore(args) if args.file().is_some() => {
+            on_one_thread(restore::import::run(session(&global, output)?, args))?
+        }
+        Command::Restore(args) if args.namespace.is_some() => {
+            on_one_thread(restore::namespace::run(session(&global, output)?, args))?
+        }
+        Command::Restore(args) => on_one_thread(restore::run(&args, &output))?,
+        Command::Agent(args) => on_one_thread(agent::run(args, global))?,
+        Command::Lb(args) => on_all_threads(lb::run(args, global))?,
+        Command::Completions(args) => completions::run(&args),
+        Command::Man(args) => man::run(&args),
+        Command::Status(args) => on_one_thread(status::run(session(&global, output)?, args))?,
+        Command::Nodes(args) => on_one_thread(nodes::run(session(&global, output)?, args))?,
+        Command::Partitions(args) => on_one_thread(partitions::run(session(&global, output)?, args))?,
+        Command::Namespaces(args) => on_one_thread(namespaces::run(session(&global, output)?, args))?,
+        Command::Snapshot(args) => on_one_thread(snapshot::run(session(&global, output)?, *args))?,
+        Command::Service(args) => on_one_thread(service::run(session(&global, output)?, *args))?,
+        Command::Instance(args) => on_one_thread(instance::run(session(&global, output)?, args))?,
+        Command::Operation(args) => on_one_thread(operation::run(session(&global, output)?, args))?,
+        Command::Job(args) => on_one_thread(job::run(session(&global, output)?, args))?,
+        Command::Volume(args) => on_one_thread(volume::run(session(&global, output)?, args))?,
+        Command::Host(args) => on_one_thread(host::run(session(&global, output)?, args))?,
+    }
+}
+
+fn session(global: &Global, output: Output) -> Result<Session> {
+    let options = Options {
+        timeout: global.timeout,
+        ..Options::default()
+    };
+    let cluster = Client::new(&global.endpoints, options).map_err(|error| {
+        Failure::usage(error.to_string()).with_hint("see --endpoints in `holdfast --help`")
+    })?;
+    Ok(Session { cluster, output })
+}
+
+fn on_one_thread<T>(work: impl Future<Output = T>) -> Result<T> {
+    on(tokio::runtime::Builder::new_current_thread(), work)
+}
+
+/// For the load balancer, which carries all of a service's traffic.
+fn on_all_threads<T>(work: impl Future<Output = T>) -> Result<T> {
+    on(tokio::runtime::Builder::new_multi_thread(), work)
+}
+
+fn on<T>(mut runtime: tokio::runtime::Builder, work: impl Future<Output = T>) -> Result<T> {
+    let runtime = runtime
+        .enable_all()
+        .build()
+        .map_err(|error| Failure::failed(format!("cannot start the async runtime: {error}")))?;
+    Ok(runtime.block_on(work))
+}
+
+/// The current Unix time in milliseconds, for displaying ages.
+pub fn now_ms() -> u64 {
+    env::Clock::wall_ms(&env::SystemClock::default())
+}

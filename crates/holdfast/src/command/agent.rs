@@ -1,0 +1,162 @@
+//! `holdfast agent`: runs instances on this host until a signal stops it. Instances outlive the agent.
+
+use super::daemon::{Logs, host_name, until_signal};
+use super::monitoring::serve_during;
+use crate::args::{Global, bytes, label};
+use crate::failure::{Failure, Result};
+use env::Env;
+use spec::units::cpus;
+use std::path::PathBuf;
+
+/// The label by which the controllers recognize a preemptible host.
+const PREEMPTIBLE_LABEL: &str = "holdfast.io/preemptible";
+const DOCKER_SOCKET: &str = "/var/run/docker.sock";
+/// Maximum number of devices of one kind.
+const MAX_DEVICES: u32 = 1024;
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = "\
+Examples:
+  holdfast agent --name host-1 --label zone=a --data-dir /var/lib/holdfast-agent
+  holdfast agent --name host-2 --label zone=b --capacity cpu=8,mem=16GiB --address 10.0.0.5 \\
+      --controllers 10.0.0.1:2379,10.0.0.2:2379
+  holdfast agent --name spot-1 --device gpu=4 --preemptible --docker
+
+Instances keep running when the agent stops, and it adopts them when it restarts. Under systemd, its unit needs
+KillMode=process. To move the instances away first, run `holdfast host drain NAME`.")]
+pub struct Args {
+    /// Host name, unique in the cluster [default: the machine's host name]
+    #[arg(long, env = "HOLDFAST_AGENT_NAME")]
+    pub name: Option<String>,
+    /// Host label for placement constraints and spreading, such as zone=a; may be repeated
+    #[arg(long = "label", value_parser = label, value_name = "NAME=VALUE")]
+    pub labels: Vec<(String, String)>,
+    /// Total resources for instances, such as cpu=8,mem=16GiB [default: all of the machine's]
+    #[arg(long, value_parser = capacity, value_name = "cpu=N,mem=SIZE", default_value = "", hide_default_value = true)]
+    pub capacity: Capacity,
+    /// Devices that instances can request, such as gpu=4; may be repeated
+    #[arg(long = "device", value_parser = device, value_name = "KIND=COUNT")]
+    pub devices: Vec<(String, u32)>,
+    /// Mark the host as one that may disappear at any time; only services that opt in run on it
+    #[arg(long)]
+    pub preemptible: bool,
+    /// Directory for the host's identity and instance state; a new directory registers a new host
+    #[arg(
+        long,
+        env = "HOLDFAST_AGENT_DATA_DIR",
+        default_value = "agent-data",
+        value_name = "DIR"
+    )]
+    pub data_dir: PathBuf,
+    /// Address at which load balancers reach this host, without a port
+    #[arg(long, default_value = "127.0.0.1", value_name = "HOST")]
+    pub address: String,
+    /// External driver in addition to `exec`, as NAME=HOST:PORT or NAME=unix:SOCKET; may be repeated
+    #[arg(long = "driver", value_parser = label, value_name = "NAME=ADDRESS")]
+    pub drivers: Vec<(String, String)>,
+    /// Enable the `docker` driver, which gives every service root access to this host [default socket:
+    /// /var/run/docker.sock]
+    #[arg(long, value_name = "SOCKET", num_args = 0..=1, default_missing_value = DOCKER_SOCKET)]
+    pub docker: Option<String>,
+    /// Address for /metrics, /livez and /readyz [default: none]
+    #[arg(long, env = "HOLDFAST_AGENT_LISTEN_HTTP", value_name = "HOST:PORT")]
+    pub listen_http: Option<String>,
+    /// Do not create a cgroup for each instance, even if the host allows it
+    #[arg(long)]
+    pub no_cgroups: bool,
+    #[command(flatten)]
+    logs: Logs,
+}
+
+/// Resources for instances. 0 means all of the machine's.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Capacity {
+    cpu_milli: u64,
+    memory_bytes: u64,
+}
+
+fn capacity(text: &str) -> std::result::Result<Capacity, String> {
+    let mut capacity = Capacity::default();
+    for part in text.split(',').filter(|part| !part.trim().is_empty()) {
+        match label(part) {
+            Ok((name, value)) if name == "cpu" => capacity.cpu_milli = cpus(&value)?,
+            Ok((name, value)) if name == "mem" => capacity.memory_bytes = bytes(&value)?,
+            _ => return Err(format!("expected cpu=N or mem=SIZE, got {part:?}")),
+        }
+    }
+    Ok(capacity)
+}
+
+fn device(text: &str) -> std::result::Result<(String, u32), String> {
+    let is_kind = |kind: &str| {
+        kind.starts_with(|c: char| c.is_ascii_lowercase())
+            && kind.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '-'))
+    };
+    match label(text).map(|(kind, count)| (kind, count.parse())) {
+        Ok((kind, Ok(count @ 0..=MAX_DEVICES))) if is_kind(&kind) => Ok((kind, count)),
+        _ => Err(format!(
+            "expected a lower-case kind and a count up to {MAX_DEVICES}, such as gpu=4"
+        )),
+    }
+}
+
+/// Runs the command.
+pub async fn run(args: Args, global: Global) -> Result {
+    let preemptible = args
+        .preemptible
+        .then(|| (PREEMPTIBLE_LABEL.to_owned(), "true".to_owned()));
+    let config = agent::Config {
+        name: args.name.map_or_else(host_name, Ok)?,
+        labels: args.labels.into_iter().chain(preemptible).collect(),
+        devices: args.devices.into_iter().collect(),
+        docker: args.docker,
+        cpu_milli: args.capacity.cpu_milli,
+        memory_bytes: args.capacity.memory_bytes,
+        data_dir: args.data_dir,
+        controllers: global.endpoints,
+        address: args.address,
+        drivers: args.drivers.into_iter().collect(),
+        cgroups: !args.no_cgroups,
+        ..agent::Config::default()
+    };
+    let monitor = agent::Monitor::default();
+    let work = |stop| {
+        serve_during(
+            args.listen_http.as_deref(),
+            || monitor.metrics(),
+            || monitor.not_ready_reasons(),
+            agent::run_monitored(config, Env::production(), monitor.clone(), stop),
+        )
+    };
+    let ended = until_signal(args.logs, work).await??;
+    ended.map_err(|error| Failure::failed(holdfast_client::chain(&error)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_devices() {
+        assert_eq!(device("gpu=4"), Ok(("gpu".to_owned(), 4)));
+        for invalid in ["gpu", "gpu=-1", "gpu=1.5", "GPU=1", "=1", "gpu=99999"] {
+            assert!(device(invalid).is_err(), "{invalid}");
+        }
+    }
+
+    #[test]
+    fn parses_capacity() {
+        let expected = |cpu_milli, memory_bytes| {
+            Ok(Capacity {
+                cpu_milli,
+                memory_bytes,
+            })
+        };
+        assert_eq!(capacity(""), expected(0, 0));
+        assert_eq!(capacity("cpu=8,mem=16Gi"), expected(8000, 16 << 30));
+        assert_eq!(capacity("mem=1MiB, cpu=0.5"), expected(500, 1 << 20));
+        for invalid in ["8", "cpu=x", "gpu=1", "mem=16Q"] {
+            assert!(capacity(invalid).is_err(), "{invalid}");
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! `holdfast lb`: runs the load balancer of one service until a signal stops it.
+
+use super::daemon::{Logs, host_name, until_signal};
+use super::monitoring::serve_during;
+use crate::args::Global;
+use crate::failure::{Failure, Result};
+use env::Env;
+use holdfast_client::ServiceName;
+use std::path::{Path, PathBuf};
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = "\
+Examples:
+  holdfast lb --service web
+  holdfast lb --service shop/web --listen 0.0.0.0:8080 --zone a --data-dir /var/lib/holdfast-lb
+  holdfast lb --service cache --dns 127.0.0.1:5353
+
+The HTTP addresses, TCP listeners, balancing algorithm and queue limits come from the service file, so changes
+reach all of its load balancers. SIGTERM and Ctrl-C let in-flight requests finish.")]
+pub struct Args {
+    /// The service, as NAME or NAMESPACE/NAME
+    #[arg(long, value_name = "SERVICE")]
+    pub service: ServiceName,
+    /// HTTP listen address [default: the service's traffic.listen]
+    #[arg(long, value_name = "HOST:PORT")]
+    pub listen: Option<String>,
+    /// Address on which to serve DNS for SERVICE.NAMESPACE.holdfast, over UDP and TCP [default: none]
+    #[arg(long, value_name = "HOST:PORT")]
+    pub dns: Option<String>,
+    /// Address for /metrics, /livez and /readyz [default: none]
+    #[arg(long, env = "HOLDFAST_LB_LISTEN_HTTP", value_name = "HOST:PORT")]
+    pub listen_http: Option<String>,
+    /// Directory for the cached endpoints, which are used while the controllers are unreachable
+    #[arg(
+        long,
+        env = "HOLDFAST_LB_DATA_DIR",
+        default_value = "lb-data",
+        value_name = "DIR"
+    )]
+    pub data_dir: PathBuf,
+    /// Zone of this load balancer; instances in it are preferred unless they are much busier
+    #[arg(long, default_value = "", hide_default_value = true)]
+    pub zone: String,
+    /// Name, unique among the service's load balancers [default: the host name and data directory]
+    #[arg(long)]
+    pub name: Option<String>,
+    #[command(flatten)]
+    logs: Logs,
+}
+
+/// The default name. It includes the data directory, because load balancers with the same name would
+/// overwrite each other's load reports.
+fn name_of(data_dir: &Path) -> Result<String> {
+    let directory = std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.to_owned());
+    Ok(format!("{}:{}", host_name()?, directory.display()))
+}
+
+/// Runs the command.
+pub async fn run(args: Args, global: Global) -> Result {
+    let name = args.name.map_or_else(|| name_of(&args.data_dir), Ok)?;
+    let config = lb::Config {
+        namespace: args.service.namespace,
+        service: args.service.name,
+        listen: args.listen,
+        dns: args.dns,
+        controllers: global.endpoints,
+        data_dir: args.data_dir,
+        zone: args.zone,
+        name,
+    };
+    let monitor = lb::Monitor::default();
+    let work = |stop| {
+        node::fd_limit::raise_limit();
+        serve_during(
+            args.listen_http.as_deref(),
+            || monitor.metrics(),
+            || monitor.not_ready_reasons(),
+            lb::run_monitored(config, Env::production(), monitor.clone(), stop),
+        )
+    };
+    let ended = until_signal(args.logs, work).await??;
+    ended.map_err(|error| match error {
+        lb::Error::Setting { .. } => Failure::usage(holdfast_client::chain(&error)),
+        _ => Failure::failed(holdfast_client::chain(&error)),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn default_names_differ_by_data_directory() {
+        let [one, other] = ["a", "b"].map(|directory| name_of(Path::new(directory)).expect("named"));
+        assert_ne!(one, other);
+        assert_eq!(
+            name_of(Path::new("a")).expect("named"),
+            one,
+            "the same after a restart"
+        );
+    }
+}

@@ -1,0 +1,214 @@
+//! `holdfast namespaces`: list, create, set, delete.
+
+mod delete;
+
+use super::Session;
+use crate::args::{bytes, duration};
+use crate::failure::{Failure, Result};
+use crate::output::{Output, cell, size, time};
+use clap::Subcommand;
+use holdfast_client::{NewNamespace, v1};
+use serde::Serialize;
+use std::time::Duration;
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = "\
+Examples:
+  holdfast namespaces                                    list namespaces
+  holdfast namespaces create team-a --quota 1GiB
+  holdfast namespaces set team-a --retain-revisions 10000 --retain 30m
+  holdfast namespaces delete team-a                      delete it with all its keys
+
+etcd clients select a namespace with the request metadata `holdfast-namespace`. The default is `default`.")]
+pub struct Args {
+    #[command(subcommand)]
+    pub command: Option<Namespaces>,
+}
+
+#[derive(Subcommand, Debug)]
+pub enum Namespaces {
+    /// List namespaces with their revisions and sizes
+    #[command(after_help = "\
+Examples:
+  holdfast namespaces list
+  holdfast namespaces list -o json")]
+    List,
+    /// Create a namespace; fails if it exists
+    #[command(after_help = "\
+Examples:
+  holdfast namespaces create team-a
+  holdfast namespaces create team-a --quota 1GiB --retain 30m")]
+    Create {
+        /// Namespace name
+        name: String,
+        #[command(flatten)]
+        settings: Settings,
+    },
+    /// Change a namespace's settings; omitted settings are unchanged
+    #[command(after_help = "\
+Examples:
+  holdfast namespaces set team-a --quota 2GiB
+  holdfast namespaces set team-a --retain-revisions 10000 --retain 30m")]
+    Set {
+        /// Namespace name
+        name: String,
+        #[command(flatten)]
+        settings: Settings,
+    },
+    /// Delete a namespace with its keys, history, leases and sessions
+    #[command(after_help = "\
+Examples:
+  holdfast namespaces delete team-a          prompts for confirmation
+  holdfast namespaces delete team-a --yes    for scripts
+
+Its watches end, requests to it are rejected immediately, and its name can be reused. To recover it from an earlier
+snapshot set: holdfast restore --namespace team-a --as team-b")]
+    Delete {
+        /// Namespace name
+        name: String,
+        /// Do not prompt for confirmation
+        #[arg(long)]
+        yes: bool,
+    },
+}
+
+/// Settings of a namespace.
+#[derive(clap::Args, Debug, Clone)]
+pub struct Settings {
+    /// Maximum size of its keys and values, such as 512MiB; 0 selects the default, 8GiB
+    #[arg(long, value_parser = bytes)]
+    quota: Option<u64>,
+    /// Number of revisions that automatic compaction keeps; 0 selects the default, 1000000
+    #[arg(long)]
+    retain_revisions: Option<i64>,
+    /// Age of the history that automatic compaction keeps, such as 30m; 0 selects the default, 1h
+    #[arg(long, value_parser = duration)]
+    retain: Option<Duration>,
+}
+
+#[derive(Serialize)]
+struct List {
+    namespaces: Vec<v1::Namespace>,
+}
+
+/// Runs the command.
+pub async fn run(session: Session, args: Args) -> Result {
+    match args.command.unwrap_or(Namespaces::List) {
+        Namespaces::List => {
+            let list = List {
+                namespaces: session.call(session.cluster.namespaces()).await?,
+            };
+            session
+                .output
+                .show(&list, |output| table(output, &list.namespaces))
+        }
+        Namespaces::Create { name, settings } => {
+            let mut new = settings.apply_to(NewNamespace::named(name));
+            new.create_only = true;
+            put(&session, new, "created").await
+        }
+        Namespaces::Set { name, settings } => {
+            let all = session.call(session.cluster.namespaces()).await?;
+            let Some(old) = all.into_iter().find(|old| old.name == name) else {
+                return Err(Failure::failed(format!("namespace {name:?} does not exist"))
+                    .with_hint(format!("create it: holdfast namespaces create {name}")));
+            };
+            let now = NewNamespace {
+                name: old.name,
+                quota_bytes: old.quota_bytes,
+                retain_revisions: old.retain_revisions,
+                retain_ms: old.retain_ms,
+                create_only: false,
+            };
+            put(&session, settings.apply_to(now), "updated").await
+        }
+        Namespaces::Delete { name, yes } => delete::run(&session, &name, yes).await,
+    }
+}
+
+impl Settings {
+    fn apply_to(&self, base: NewNamespace) -> NewNamespace {
+        NewNamespace {
+            quota_bytes: self.quota.unwrap_or(base.quota_bytes),
+            retain_revisions: self.retain_revisions.unwrap_or(base.retain_revisions),
+            retain_ms: self
+                .retain
+                .map_or(base.retain_ms, |retain| retain.as_millis() as u64),
+            ..base
+        }
+    }
+}
+
+async fn put(session: &Session, new: NewNamespace, what: &str) -> Result {
+    let done = session.call(session.cluster.put_namespace(new)).await?;
+    let text = format!("namespace {} {what} in partition {}", done.name, done.partition);
+    session.output.done(&done, text)
+}
+
+fn table(output: &Output, namespaces: &[v1::Namespace]) -> String {
+    let rows = namespaces.iter().map(|namespace| {
+        vec![
+            cell(namespace.id),
+            cell(&namespace.name),
+            cell(namespace.partition),
+            cell(namespace.keys),
+            match namespace.restoring {
+                true => cell("restoring"),
+                false => cell(namespace.revision),
+            },
+            cell(namespace.compact_revision),
+            cell(size(namespace.live_bytes)),
+            cell(size(namespace.total_bytes)),
+            cell(if namespace.quota_bytes == 0 {
+                "default".to_owned()
+            } else {
+                size(namespace.quota_bytes)
+            }),
+            cell(if namespace.retain_ms == 0 {
+                "default".to_owned()
+            } else {
+                time(namespace.retain_ms)
+            }),
+        ]
+    });
+    let header = [
+        "ID",
+        "NAME",
+        "PARTITION",
+        "KEYS",
+        "REVISION",
+        "COMPACTED",
+        "LIVE",
+        "WITH HISTORY",
+        "QUOTA",
+        "RETAIN",
+    ];
+    output.table(&header, rows.collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn omitted_settings_are_unchanged() {
+        let base = NewNamespace {
+            quota_bytes: 5,
+            retain_revisions: 6,
+            retain_ms: 7,
+            ..NewNamespace::named("a")
+        };
+        let settings = Settings {
+            quota: None,
+            retain_revisions: Some(9),
+            retain: None,
+        };
+        assert_eq!(
+            settings.apply_to(base.clone()),
+            NewNamespace {
+                retain_revisions: 9,
+                ..base
+            }
+        );
+    }
+}

@@ -1,0 +1,41 @@
+//! `holdfast namespaces delete`. Asks for confirmation, because only a snapshot can undo it.
+
+use super::Session;
+use crate::command::confirm::confirm;
+use crate::failure::{Failure, Result};
+use crate::output::size;
+use serde::Serialize;
+
+#[derive(Serialize)]
+struct Deleted<'a> {
+    name: &'a str,
+    id: u32,
+    partition: u32,
+    /// The number of keys just before the deletion.
+    keys: u64,
+    deleted: bool,
+}
+
+/// Deletes the namespace after confirmation.
+pub async fn run(session: &Session, name: &str, yes: bool) -> Result {
+    let all = session.call(session.cluster.namespaces()).await?;
+    let Some(old) = all.into_iter().find(|old| old.name == name) else {
+        return Err(Failure::failed(format!("namespace {name:?} does not exist"))
+            .with_hint("list them with: holdfast namespaces"));
+    };
+    if !yes {
+        let (keys, bytes) = (old.keys, size(old.live_bytes));
+        let what = format!("namespace {name} has {keys} keys ({bytes}), which will be deleted");
+        confirm(&what, name)?;
+    }
+    let removed = session.call(session.cluster.delete_namespace(name)).await?;
+    let deleted = Deleted {
+        name,
+        id: removed.id,
+        partition: removed.partition,
+        keys: old.keys,
+        deleted: true,
+    };
+    let text = format!("namespace {name} deleted with its {} keys", old.keys);
+    session.output.done(&deleted, text)
+}

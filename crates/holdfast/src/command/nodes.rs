@@ -1,0 +1,270 @@
+//! `holdfast nodes`: list, add, drain, undrain, remove.
+
+use super::Session;
+use crate::failure::{Failure, Result};
+use crate::output::{Output, Severity, Text, cell, time};
+use crate::progress;
+use clap::Subcommand;
+use holdfast_client::NodeId;
+use holdfast_client::v1;
+use serde::Serialize;
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = "\
+Examples:
+  holdfast nodes                    list controllers
+  holdfast nodes add                print the command that adds a controller
+  holdfast nodes drain 3            move all leaders and replicas off node 3
+  holdfast nodes remove 3           remove node 3 permanently, after draining it")]
+pub struct Args {
+    #[command(subcommand)]
+    pub command: Option<Nodes>,
+}
+
+#[derive(Subcommand, Debug)]
+pub enum Nodes {
+    /// List controllers, with their liveness as seen by the one that responds
+    #[command(after_help = "\
+Examples:
+  holdfast nodes list
+  holdfast nodes list -o json --endpoints 10.0.0.2:2379")]
+    List,
+    /// Print the command that adds a controller
+    #[command(after_help = "\
+Examples:
+  holdfast nodes add --endpoints 10.0.0.1:2379")]
+    Add,
+    /// Move all leaders and replicas off a controller without downtime
+    #[command(after_help = "\
+Examples:
+  holdfast nodes drain 3                wait for it; Ctrl-C does not cancel the drain
+  holdfast nodes drain 3 --detach       return once it has started")]
+    Drain {
+        /// Node ID
+        node: NodeId,
+        /// Return once the drain has started
+        #[arg(long)]
+        detach: bool,
+    },
+    /// Let a drained controller accept replicas and leaders again
+    #[command(after_help = "\
+Examples:
+  holdfast nodes undrain 3")]
+    Undrain {
+        /// Node ID
+        node: NodeId,
+    },
+    /// Remove a drained controller from the cluster; its ID is never reused
+    #[command(after_help = "\
+Examples:
+  holdfast nodes drain 3
+  holdfast nodes remove 3               then stop its process and wipe its data")]
+    Remove {
+        /// Node ID
+        node: NodeId,
+    },
+}
+
+#[derive(Serialize)]
+struct List {
+    nodes: Vec<v1::Node>,
+}
+
+#[derive(Serialize)]
+struct Done {
+    node: u64,
+    state: &'static str,
+    map_revision: u64,
+}
+
+#[derive(Serialize)]
+struct JoinCommand {
+    join: Vec<String>,
+    command: String,
+}
+
+/// Runs the command.
+pub async fn run(session: Session, args: Args) -> Result {
+    match args.command.unwrap_or(Nodes::List) {
+        Nodes::List => list(&session).await,
+        Nodes::Add => add(&session).await,
+        Nodes::Drain { node, detach } => drain(&session, node, detach).await,
+        Nodes::Undrain { node } => {
+            let map_revision = session.call(session.cluster.undrain_node(node)).await?;
+            let done = Done {
+                node: node.0,
+                state: "active",
+                map_revision,
+            };
+            session
+                .output
+                .done(&done, format!("node {node} accepts replicas and leaders again"))
+        }
+        Nodes::Remove { node } => {
+            let removed = session.call(session.cluster.remove_node(node)).await;
+            let map_revision = removed.map_err(|error| {
+                let refused = error.kind == holdfast_client::ErrorKind::Refused;
+                let failure = Failure::from(error);
+                if refused {
+                    failure.with_hint(format!("drain it first: holdfast nodes drain {node}"))
+                } else {
+                    failure
+                }
+            })?;
+            let done = Done {
+                node: node.0,
+                state: "removed",
+                map_revision,
+            };
+            session.output.done(
+                &done,
+                format!("node {node} removed; stop its process and wipe its data"),
+            )
+        }
+    }
+}
+
+async fn list(session: &Session) -> Result {
+    let list = List {
+        nodes: session.call(session.cluster.nodes()).await?,
+    };
+    session.output.show(&list, |output| table(output, &list.nodes))
+}
+
+fn table(output: &Output, nodes: &[v1::Node]) -> String {
+    let rows = nodes.iter().map(row).collect();
+    let header = [
+        "ID",
+        "NAME",
+        "STATE",
+        "LIVENESS",
+        "LAST SEEN",
+        "LEADERS",
+        "REPLICAS",
+        "CLIENT",
+        "PEER",
+        "HTTP",
+        "NOTE",
+    ];
+    output.table(&header, rows)
+}
+
+fn row(node: &v1::Node) -> Vec<Text> {
+    let state = match node.state.as_str() {
+        "active" => Severity::Good,
+        "draining" => Severity::Warn,
+        _ => Severity::Plain,
+    };
+    let detector = match node.detector.as_str() {
+        "alive" => Severity::Good,
+        "silent" => Severity::Warn,
+        "dead" => Severity::Bad,
+        _ => Severity::Plain,
+    };
+    let mut notes = Vec::new();
+    if node.starting {
+        notes.push("starting".to_owned());
+    }
+    if !node.suspicion.is_empty() {
+        notes.push(node.suspicion.clone());
+    }
+    if node.quick_elections > 0 {
+        notes.push(format!("{} quick elections", node.quick_elections));
+    }
+    vec![
+        cell(node.id),
+        cell(&node.name),
+        Text::styled(&node.state, state),
+        Text::styled(
+            if node.detector == "silent" {
+                "unreachable"
+            } else {
+                &node.detector
+            },
+            detector,
+        ),
+        cell(if node.last_heard_ms == 0 {
+            "now".to_owned()
+        } else {
+            format!("{} ago", time(node.last_heard_ms))
+        }),
+        cell(node.leaders),
+        cell(node.replicas),
+        cell(&node.client_address),
+        cell(&node.peer_address),
+        cell(&node.http_address),
+        cell(notes.join("; ")),
+    ]
+}
+
+async fn add(session: &Session) -> Result {
+    let nodes = session.call(session.cluster.nodes()).await?;
+    let join: Vec<String> = nodes
+        .iter()
+        .filter(|node| node.state == "active")
+        .map(|node| node.peer_address.clone())
+        .collect();
+    let command = format!(
+        "holdfast serve --data-dir /var/lib/holdfast --listen-client HOST:2379 --listen-peer HOST:2380 \
+         --listen-http HOST:2381 --join {}",
+        join.join(",")
+    );
+    let join_command = JoinCommand { join, command };
+    session.output.show(&join_command, |_| {
+        format!(
+            "Run this on the new host. Replace HOST with an address that the other controllers can reach:\n\n  {}\n\n\
+             The controller joins and gets an ID at its first start, and then appears in `holdfast nodes`. Replicas and \
+             leaders move to it automatically unless the balancer is frozen.",
+            join_command.command
+        )
+    })
+}
+
+async fn drain(session: &Session, node: NodeId, detach: bool) -> Result {
+    let stream = session.call(session.cluster.drain_node(node)).await?;
+    let message = if detach {
+        format!("node {node} is being drained")
+    } else {
+        progress::follow(&format!("drain node {node}"), stream).await?;
+        format!("node {node} is drained; stop it, or remove it with: holdfast nodes remove {node}")
+    };
+    let map_revision = session.call(session.cluster.status()).await?.map_revision;
+    session.output.done(
+        &Done {
+            node: node.0,
+            state: "draining",
+            map_revision,
+        },
+        message,
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::args::Format;
+
+    #[test]
+    fn table_shows_failure_detector_state() {
+        let node = v1::Node {
+            id: 2,
+            name: "node-2".to_owned(),
+            state: "active".to_owned(),
+            detector: "dead".to_owned(),
+            last_heard_ms: 1500,
+            starting: true,
+            suspicion: "reset, then refused".to_owned(),
+            quick_elections: 1,
+            ..Default::default()
+        };
+        let text = table(&Output::new(Format::Table), &[node]);
+        for part in [
+            "node-2",
+            "dead",
+            "1.5 s ago",
+            "starting; reset, then refused; 1 quick elections",
+        ] {
+            assert!(text.contains(part), "{part} is missing in\n{text}");
+        }
+    }
+}

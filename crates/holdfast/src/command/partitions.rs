@@ -1,0 +1,383 @@
+//! `holdfast partitions`: list, show, transfer, balance, freeze, thaw, replicas, move, check.
+
+mod table;
+
+use super::Session;
+use crate::failure::{Failure, Result};
+use crate::progress::{self, WaitNotice};
+use clap::Subcommand;
+use holdfast_client::v1;
+use holdfast_client::{NodeId, PartitionId, ReplicaId};
+use serde::Serialize;
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = "\
+Examples:
+  holdfast partitions                          list partitions with their leaders and replicas
+  holdfast partitions transfer 5 --to 2        make node 2 the leader of partition 5
+  holdfast partitions balance --dry-run        show what the balancer would do
+  holdfast partitions freeze                   pause the balancer during maintenance
+  holdfast partitions move 5 --from 1 --to 4   move a replica with its data
+  holdfast partitions check                    compare the replicas' state hashes")]
+pub struct Args {
+    #[command(subcommand)]
+    pub command: Option<Partitions>,
+}
+
+#[derive(Subcommand, Debug)]
+pub enum Partitions {
+    /// List partitions with their leaders, terms and replicas
+    #[command(after_help = "\
+Examples:
+  holdfast partitions list
+  holdfast partitions list 1 2 -o json")]
+    List {
+        /// Partition IDs [default: all]
+        partitions: Vec<PartitionId>,
+    },
+    /// Show a partition and its replicas
+    #[command(after_help = "\
+Examples:
+  holdfast partitions show 5")]
+    Show {
+        /// Partition ID
+        partition: PartitionId,
+    },
+    /// Transfer a partition's leadership to a node
+    #[command(after_help = "\
+Examples:
+  holdfast partitions transfer 5 --to 2")]
+    Transfer {
+        /// Partition ID
+        partition: PartitionId,
+        /// ID of the node that becomes the leader
+        #[arg(long)]
+        to: NodeId,
+    },
+    /// Spread leaders evenly over the nodes
+    #[command(after_help = "\
+Examples:
+  holdfast partitions balance --dry-run
+  holdfast partitions balance")]
+    Balance {
+        /// Show the planned transfers without performing them
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// Pause automatic balancing of leaders and replicas
+    #[command(after_help = "\
+Examples:
+  holdfast partitions freeze            until `holdfast partitions thaw`")]
+    Freeze,
+    /// Resume automatic balancing
+    #[command(after_help = "\
+Examples:
+  holdfast partitions thaw")]
+    Thaw,
+    /// Add a replica on a node
+    #[command(after_help = "\
+Examples:
+  holdfast partitions add-replica 5 --node 4
+  holdfast partitions add-replica 5 --node 4 --learner")]
+    AddReplica {
+        /// Partition ID
+        partition: PartitionId,
+        /// ID of the node that gets the replica
+        #[arg(long)]
+        node: NodeId,
+        /// Add it as a non-voting learner
+        #[arg(long)]
+        learner: bool,
+    },
+    /// Promote a learner to a voter
+    #[command(after_help = "\
+Examples:
+  holdfast partitions show 5            list replica IDs
+  holdfast partitions promote 5 --replica 107")]
+    Promote {
+        /// Partition ID
+        partition: PartitionId,
+        /// Replica ID, from `holdfast partitions show`
+        #[arg(long)]
+        replica: ReplicaId,
+    },
+    /// Remove a replica
+    #[command(after_help = "\
+Examples:
+  holdfast partitions show 5            list replica IDs
+  holdfast partitions remove-replica 5 --replica 107")]
+    RemoveReplica {
+        /// Partition ID
+        partition: PartitionId,
+        /// Replica ID, from `holdfast partitions show`
+        #[arg(long)]
+        replica: ReplicaId,
+    },
+    /// Move a replica to another node without downtime
+    #[command(after_help = "\
+Examples:
+  holdfast partitions move 5 --from 1 --to 4")]
+    Move {
+        /// Partition ID
+        partition: PartitionId,
+        /// ID of the source node
+        #[arg(long)]
+        from: NodeId,
+        /// ID of the destination node
+        #[arg(long)]
+        to: NodeId,
+    },
+    /// Compare the state hashes of a partition's replicas
+    #[command(after_help = "\
+Examples:
+  holdfast partitions check 5
+  holdfast partitions check -o json     check all partitions")]
+    Check {
+        /// Partition ID [default: all]
+        partition: Option<PartitionId>,
+    },
+}
+
+#[derive(Serialize)]
+struct List {
+    partitions: Vec<v1::Partition>,
+}
+
+#[derive(Serialize)]
+struct Transferred {
+    partition: u32,
+    leader_node: u64,
+}
+
+#[derive(Serialize)]
+struct Frozen {
+    frozen: bool,
+    map_revision: u64,
+}
+
+#[derive(Serialize)]
+struct Changed {
+    partition: u32,
+    generation: u64,
+}
+
+#[derive(Serialize)]
+struct Moved {
+    partition: u32,
+    from_node: u64,
+    to_node: u64,
+}
+
+#[derive(Serialize)]
+struct Checked {
+    partition: u32,
+    #[serde(flatten)]
+    response: v1::CheckConsistencyResponse,
+}
+
+#[derive(Serialize)]
+struct AllChecked {
+    equal: bool,
+    partitions: Vec<Checked>,
+}
+
+/// Runs the command.
+pub async fn run(session: Session, args: Args) -> Result {
+    let command = args.command.unwrap_or(Partitions::List {
+        partitions: Vec::new(),
+    });
+    match command {
+        Partitions::List { partitions } => list(&session, &partitions).await,
+        Partitions::Show { partition } => show(&session, partition).await,
+        Partitions::Transfer { partition, to } => transfer(&session, partition, to).await,
+        Partitions::Balance { dry_run } => balance(&session, dry_run).await,
+        Partitions::Freeze => freeze(&session, true).await,
+        Partitions::Thaw => freeze(&session, false).await,
+        Partitions::AddReplica {
+            partition,
+            node,
+            learner,
+        } => {
+            let added = session
+                .call(session.cluster.add_replica(partition, node, !learner))
+                .await?;
+            let role = if learner { "learner" } else { "voter" };
+            let text = format!(
+                "partition {partition}: adding replica {} on node {node} as a {role}",
+                added.replica
+            );
+            session.output.done(&added, text)
+        }
+        Partitions::Promote { partition, replica } => {
+            let generation = session
+                .call(session.cluster.promote_replica(partition, replica))
+                .await?;
+            let text =
+                format!("partition {partition}: replica {replica} becomes a voter once it has caught up");
+            session.output.done(
+                &Changed {
+                    partition: partition.0,
+                    generation,
+                },
+                text,
+            )
+        }
+        Partitions::RemoveReplica { partition, replica } => {
+            let generation = session
+                .call(session.cluster.remove_replica(partition, replica))
+                .await?;
+            let text = format!("partition {partition}: removing replica {replica}");
+            session.output.done(
+                &Changed {
+                    partition: partition.0,
+                    generation,
+                },
+                text,
+            )
+        }
+        Partitions::Move { partition, from, to } => move_replica(&session, partition, from, to).await,
+        Partitions::Check {
+            partition: Some(partition),
+        } => check(&session, partition).await,
+        Partitions::Check { partition: None } => check_all(&session).await,
+    }
+}
+
+async fn list(session: &Session, selected: &[PartitionId]) -> Result {
+    let list = List {
+        partitions: session.call(session.cluster.partitions(selected)).await?,
+    };
+    session
+        .output
+        .show(&list, |output| table::partitions(output, &list.partitions))
+}
+
+async fn show(session: &Session, partition: PartitionId) -> Result {
+    let found = session.call(session.cluster.partitions(&[partition])).await?;
+    let Some(found) = found.into_iter().next() else {
+        return Err(Failure::failed(format!("partition {partition} does not exist"))
+            .with_hint("list them with: holdfast partitions"));
+    };
+    session
+        .output
+        .show(&found, |output| table::partition(output, &found))
+}
+
+async fn transfer(session: &Session, partition: PartitionId, to: NodeId) -> Result {
+    let leader = session
+        .call(session.cluster.transfer_leader(partition, to))
+        .await?;
+    let done = Transferred {
+        partition: partition.0,
+        leader_node: leader.0,
+    };
+    session
+        .output
+        .done(&done, format!("partition {partition} is led by node {leader}"))?;
+    if leader == to {
+        return Ok(());
+    }
+    Err(Failure::failed(format!(
+        "partition {partition} is led by node {leader}, not by node {to}"
+    ))
+    .with_hint(format!(
+        "check whether node {to} is lagging: holdfast partitions show {partition}"
+    )))
+}
+
+async fn balance(session: &Session, dry_run: bool) -> Result {
+    let response = session.call(session.cluster.balance(dry_run)).await?;
+    session
+        .output
+        .show(&response, |output| table::moves(output, &response, dry_run))?;
+    let failed = response
+        .moves
+        .iter()
+        .filter(|step| !step.error.is_empty())
+        .count();
+    if failed > 0 {
+        return Err(
+            Failure::failed(format!("{failed} of {} moves failed", response.moves.len()))
+                .with_hint("the balancer retries automatically unless it is frozen"),
+        );
+    }
+    Ok(())
+}
+
+async fn freeze(session: &Session, frozen: bool) -> Result {
+    let map_revision = session.call(session.cluster.set_frozen(frozen)).await?;
+    let text = if frozen {
+        "the balancer is frozen; resume it with: holdfast partitions thaw"
+    } else {
+        "the balancer is running"
+    };
+    session.output.done(&Frozen { frozen, map_revision }, text)
+}
+
+async fn move_replica(session: &Session, partition: PartitionId, from: NodeId, to: NodeId) -> Result {
+    let stream = session
+        .call(session.cluster.move_replica(partition, from, to))
+        .await?;
+    progress::follow(&format!("move partition {partition}"), stream).await?;
+    let done = Moved {
+        partition: partition.0,
+        from_node: from.0,
+        to_node: to.0,
+    };
+    session.output.done(
+        &done,
+        format!("partition {partition} moved from node {from} to node {to}"),
+    )
+}
+
+async fn check(session: &Session, partition: PartitionId) -> Result {
+    let response = session.call(session.cluster.check_consistency(partition)).await?;
+    let equal = response.equal;
+    let checked = Checked {
+        partition: partition.0,
+        response,
+    };
+    session.output.show(&checked, |output| {
+        table::hashes(output, [(partition.0, &checked.response)])
+    })?;
+    require_equal(equal)
+}
+
+async fn check_all(session: &Session) -> Result {
+    let all = session.call(session.cluster.partitions(&[])).await?;
+    let mut partitions = Vec::new();
+    let mut waiting = WaitNotice::new();
+    for partition in &all {
+        let what = format!(
+            "the state hashes of partition {}; {} of {} compared",
+            partition.id,
+            partitions.len(),
+            all.len()
+        );
+        let request = session.cluster.check_consistency(PartitionId(partition.id));
+        partitions.push(Checked {
+            partition: partition.id,
+            response: waiting.on(&what, request).await?,
+        });
+    }
+    let equal = partitions.iter().all(|checked| checked.response.equal);
+    let all = AllChecked { equal, partitions };
+    session.output.show(&all, |output| {
+        table::hashes(
+            output,
+            all.partitions
+                .iter()
+                .map(|checked| (checked.partition, &checked.response)),
+        )
+    })?;
+    require_equal(equal)
+}
+
+fn require_equal(equal: bool) -> Result {
+    if equal {
+        return Ok(());
+    }
+    Err(Failure::failed("consistency check failed: state hashes differ or are missing").with_hint(
+        "unreachable replicas are listed above; different hashes mean corruption, so preserve the data directories",
+    ))
+}

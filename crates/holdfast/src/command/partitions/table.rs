@@ -1,0 +1,211 @@
+//! Partitions, replicas, moves and hashes as tables.
+
+use crate::output::{Output, Severity, Text, cell, size};
+use holdfast_client::v1;
+
+fn leader(partition: &v1::Partition) -> Text {
+    match partition.leader_node {
+        0 => Text::styled("none", Severity::Bad),
+        node => cell(node),
+    }
+}
+
+fn brief(replica: &v1::Replica) -> String {
+    let role = match replica.role.as_str() {
+        "leader" => "L",
+        "follower" => "F",
+        "learner" => "l",
+        _ => "-",
+    };
+    // The lag of an absent replica is unknown.
+    let known = role != "-" && replica.lag > 0;
+    let lag = if known {
+        format!("(-{})", replica.lag)
+    } else {
+        String::new()
+    };
+    format!("{}:{role}{lag}", replica.node)
+}
+
+fn by_node(partition: &v1::Partition) -> Vec<&v1::Replica> {
+    let mut replicas: Vec<&v1::Replica> = partition.replicas.iter().collect();
+    replicas.sort_by_key(|replica| (replica.node, replica.id));
+    replicas
+}
+
+/// Renders a list of partitions.
+pub fn partitions(output: &Output, all: &[v1::Partition]) -> String {
+    let rows = all.iter().map(|partition| {
+        let replicas: Vec<String> = by_node(partition).into_iter().map(brief).collect();
+        vec![
+            cell(if partition.id == 0 {
+                "0 (meta)".to_owned()
+            } else {
+                partition.id.to_string()
+            }),
+            leader(partition),
+            cell(partition.term),
+            cell(partition.committed),
+            cell(size(partition.size_bytes)),
+            cell(replicas.join(" ")),
+            cell(partition.namespaces.join(",")),
+        ]
+    });
+    let header = [
+        "ID",
+        "LEADER",
+        "TERM",
+        "COMMITTED",
+        "SIZE",
+        "REPLICAS",
+        "NAMESPACES",
+    ];
+    let table = output.table(&header, rows.collect());
+    format!(
+        "{table}\n\nREPLICAS: node:role (L leader, F follower, l learner, - absent), then (-n) if n entries behind."
+    )
+}
+
+/// Renders a partition, one row per replica.
+pub fn partition(output: &Output, partition: &v1::Partition) -> String {
+    let head = output.table(
+        &[
+            "PARTITION",
+            "LEADER",
+            "TERM",
+            "COMMITTED",
+            "GENERATION",
+            "SIZE",
+            "NAMESPACES",
+        ],
+        vec![vec![
+            cell(partition.id),
+            leader(partition),
+            cell(partition.term),
+            cell(partition.committed),
+            cell(partition.generation),
+            cell(size(partition.size_bytes)),
+            cell(partition.namespaces.join(",")),
+        ]],
+    );
+    let rows = by_node(partition).into_iter().map(|replica| {
+        let role = match replica.role.as_str() {
+            "leader" | "follower" => Severity::Good,
+            "learner" => Severity::Warn,
+            _ => Severity::Bad,
+        };
+        vec![
+            cell(replica.id),
+            cell(replica.node),
+            Text::styled(&replica.role, role),
+            cell(replica.applied),
+            cell(replica.lag),
+            cell(if replica.wanted { "keep" } else { "remove" }),
+        ]
+    });
+    let replicas = output.table(
+        &["REPLICA", "NODE", "ROLE", "APPLIED", "LAG", "PLAN"],
+        rows.collect(),
+    );
+    format!("{head}\n\n{replicas}")
+}
+
+/// Renders the balancer's planned or completed transfers.
+pub fn moves(output: &Output, response: &v1::BalanceResponse, dry_run: bool) -> String {
+    let frozen = if response.frozen {
+        "\nThe balancer is frozen. Resume it with: holdfast partitions thaw"
+    } else {
+        ""
+    };
+    if response.moves.is_empty() {
+        return format!("Leaders are spread evenly; nothing to move.{frozen}");
+    }
+    let rows = response.moves.iter().map(|step| {
+        let outcome = match (step.done, step.error.is_empty()) {
+            (true, _) => Text::styled("done", Severity::Good),
+            (false, false) => Text::styled(&step.error, Severity::Bad),
+            (false, true) => cell(if dry_run { "planned" } else { "not done" }),
+        };
+        vec![
+            cell(step.partition),
+            cell(step.from_node),
+            cell(step.to_node),
+            cell(&step.reason),
+            outcome,
+        ]
+    });
+    let table = output.table(&["PARTITION", "FROM", "TO", "REASON", "OUTCOME"], rows.collect());
+    format!("{table}{frozen}")
+}
+
+/// Renders state hashes, one row per replica.
+pub fn hashes<'a>(
+    output: &Output,
+    responses: impl IntoIterator<Item = (u32, &'a v1::CheckConsistencyResponse)>,
+) -> String {
+    let mut rows = Vec::new();
+    for (partition, response) in responses {
+        for replica in &response.replicas {
+            let verdict = match (response.equal, replica.error.is_empty()) {
+                (true, _) => Text::styled("equal", Severity::Good),
+                (false, true) => Text::styled("differs or unknown", Severity::Warn),
+                (false, false) => Text::styled(&replica.error, Severity::Bad),
+            };
+            rows.push(vec![
+                cell(partition),
+                cell(response.index),
+                cell(replica.node),
+                cell(replica.replica),
+                cell(&replica.hash),
+                verdict,
+            ]);
+        }
+    }
+    output.table(&["PARTITION", "INDEX", "NODE", "REPLICA", "HASH", "RESULT"], rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::args::Format;
+
+    fn sample() -> v1::Partition {
+        let replica = |id, node, role: &str, lag| v1::Replica {
+            id,
+            node,
+            role: role.to_owned(),
+            applied: 10 - lag,
+            lag,
+            wanted: true,
+        };
+        v1::Partition {
+            id: 1,
+            term: 4,
+            replicas: vec![replica(2, 1, "leader", 0), replica(9, 3, "learner", 7)],
+            namespaces: vec!["default".to_owned()],
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn shows_missing_leader_and_lag() {
+        let output = Output::new(Format::Table);
+        let text = partitions(&output, &[sample()]);
+        assert!(text.contains("none") && text.contains("1:L 3:l(-7)"), "{text}");
+        let text = partition(&output, &sample());
+        assert!(text.contains("learner") && text.contains("keep"), "{text}");
+    }
+
+    #[test]
+    fn reports_an_empty_plan() {
+        let response = v1::BalanceResponse {
+            frozen: true,
+            ..Default::default()
+        };
+        let text = moves(&Output::new(Format::Table), &response, true);
+        assert!(
+            text.contains("nothing to move") && text.contains("thaw"),
+            "{text}"
+        );
+    }
+}

@@ -1,0 +1,367 @@
+//! `holdfast restore`: creates a new cluster from a snapshot set without contacting any controller, or
+//! restores one namespace or service into a running cluster. Either can also come from an etcd snapshot.
+
+pub mod import;
+pub mod namespace;
+
+use super::snapshot::Set;
+use crate::args::timestamp;
+use crate::failure::{Failure, Result};
+use crate::output::{Output, cell, date, size, time};
+use crate::progress;
+use backup::restore::{RestoreError, RestoreSource, SetContents, SetSelector, restore};
+use env::Env;
+use node::identity::{DataDir, Identity};
+use node::{Host, StartError};
+use serde::Serialize;
+use server::Config;
+use server::config::directory_url;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use types::ClusterId;
+
+#[derive(clap::Args, Debug)]
+#[command(group(clap::ArgGroup::new("from_or_as").args(["from", "new_name"]).multiple(true)))]
+#[command(after_help = "\
+Examples:
+  holdfast restore --from file:///backup/holdfast --dry-run            show what would be restored
+  holdfast restore --from file:///backup/holdfast --data-dir /var/lib/holdfast
+  holdfast restore --from s3://bucket/prefix --at 2026-03-01T12:30 --data-dir /var/lib/holdfast
+  holdfast restore --from holdfast-dev/snapshots --data-dir again/node-1/data
+  holdfast dev --nodes 3 --data-dir again                              start a local cluster from that directory
+  holdfast restore --namespace team-a --as team-a-before               restore a namespace into the running cluster
+  holdfast restore --namespace team-a/web --as team-a/web-before       restore a service (always NAMESPACE/NAME)
+  holdfast restore --from etcd.db --data-dir /var/lib/holdfast         import an etcd snapshot as a new cluster
+  holdfast restore --from etcd.db --as team-a                          import it into the running cluster
+
+A restored cluster starts with one controller that holds all data. Other controllers join it with empty data
+directories and receive replicas. It has a new cluster ID, so the old cluster may keep running. Keys and leases are
+preserved, revisions jump forward, resumed watches fail as compacted, and writes from old sessions are rejected.
+
+With --namespace, a controller in --endpoints restores one namespace under an unused name: its keys, and its leases
+with their remaining TTL, but not its sessions. Requests to it are rejected until the restore completes. A restored
+service keeps its desired state and gets new instances. --from defaults to the cluster's own repository; any other
+must be reachable from the controller. Ctrl-C aborts the restore.
+
+A file in --from is a snapshot that `etcdctl snapshot save` took of etcd 3.4, etcd 3.5 or Holdfast. Its keys, history,
+revisions and leases are preserved, but not its users and roles. It becomes the namespace `default` of a new cluster, or
+with --as an empty or new namespace of the running one. The file is read by this command, not by a controller.
+
+S3 is configured by AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT. After an interruption, the
+same command starts again from scratch.")]
+pub struct Args {
+    /// Snapshot repository (a file://, s3://, gs:// or az:// URL, or a local directory), or an etcd snapshot file
+    #[arg(long, value_name = "URL", value_parser = source, required_unless_present = "namespace")]
+    from: Option<Source>,
+    /// ID of the source cluster, if the repository holds snapshots of several
+    #[arg(long, value_name = "ID")]
+    cluster: Option<ClusterId>,
+    /// Set ID, or `latest`
+    #[arg(long, value_name = "SET", default_value = "latest", conflicts_with = "at")]
+    set: Set,
+    /// Use the latest set that existed at this UTC time, such as 2026-03-01T12:30
+    #[arg(long, value_name = "TIME", value_parser = timestamp)]
+    at: Option<u64>,
+    /// Data directory of the first controller; must be empty or not exist
+    #[arg(
+        long,
+        env = "HOLDFAST_DATA_DIR",
+        value_name = "DIR",
+        required_unless_present_any = ["dry_run", "namespace", "new_name"]
+    )]
+    data_dir: Option<PathBuf>,
+    /// Restore only this namespace, or the service NAMESPACE/NAME, into the running cluster
+    #[arg(long, value_name = "NAME", requires = "from_or_as")]
+    pub namespace: Option<String>,
+    /// Name of the restored namespace or service
+    #[arg(long = "as", value_name = "NAME")]
+    new_name: Option<String>,
+    /// Show what would be restored without restoring it
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    import: import::Options,
+}
+
+/// The value of `--from`.
+#[derive(Clone, Debug)]
+enum Source {
+    Repository(String),
+    EtcdSnapshot(PathBuf),
+}
+
+impl Args {
+    /// The etcd snapshot in `--from`, if that names a file.
+    pub fn file(&self) -> Option<&Path> {
+        match &self.from {
+            Some(Source::EtcdSnapshot(path)) => Some(path),
+            Some(Source::Repository(_)) | None => None,
+        }
+    }
+
+    /// The repository in `--from`, or an empty string. Rejects the options that need a file.
+    fn repository(&self) -> Result<&str> {
+        let url = match &self.from {
+            Some(Source::Repository(url)) => url,
+            Some(Source::EtcdSnapshot(_)) | None => "",
+        };
+        if self.import != import::Options::default() {
+            let text = "--partitions, --bump-revision and --skip-hash-check need an existing etcd snapshot file in --from";
+            return Err(Failure::usage(text));
+        }
+        if self.namespace.is_some() != self.new_name.is_some() {
+            return Err(
+                Failure::usage(format!("{url} is not an existing etcd snapshot file"))
+                    .with_hint("to restore from a repository, give both --namespace and --as"),
+            );
+        }
+        Ok(url)
+    }
+}
+
+/// The JSON output of a restore.
+#[derive(Serialize)]
+struct Done {
+    from: SetContents,
+    #[serde(flatten)]
+    created: Created,
+}
+
+/// The new cluster in the JSON output. All fields are `None` after a dry run.
+#[derive(Serialize, Default)]
+pub(super) struct Created {
+    cluster_id: Option<u64>,
+    node_id: Option<u64>,
+    data_dir: Option<String>,
+}
+
+/// The data directory of a new cluster's first controller.
+pub(super) struct Target {
+    pub(super) host: Host,
+    /// The directories that did not exist at first, innermost first.
+    missing: Vec<PathBuf>,
+}
+
+impl Target {
+    /// Checks that the directory is unused, so that a wrong path fails fast. A dry run has no target.
+    pub(super) fn new(data_dir: Option<&Path>, dry_run: bool) -> Result<Option<Target>> {
+        let Some(data_dir) = data_dir.filter(|_| !dry_run) else {
+            return Ok(None);
+        };
+        let mut config = Config::default();
+        config.node.data_dir = data_dir.to_owned();
+        let host = Host::production(&config.kernel(), Env::production());
+        DataDir::check_empty(&*host.disk).map_err(|error| failure(StartError::from(error).into()))?;
+        let is_missing = |path: &&Path| !path.as_os_str().is_empty() && !path.exists();
+        let missing = data_dir.ancestors().take_while(is_missing).map(Path::to_owned);
+        Ok(Some(Target {
+            host,
+            missing: missing.collect(),
+        }))
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        self.host.disk.path()
+    }
+
+    /// Removes the directories that a failed command created, if they are empty.
+    pub(super) fn abandon(&self, failure: Failure) -> Failure {
+        let _ = self.missing.iter().try_for_each(std::fs::remove_dir);
+        failure
+    }
+
+    pub(super) fn created(&self, identity: &Identity) -> Created {
+        Created {
+            cluster_id: Some(identity.cluster.0),
+            node_id: Some(identity.node.0),
+            data_dir: Some(self.path().display().to_string()),
+        }
+    }
+}
+
+fn source(text: &str) -> std::result::Result<Source, String> {
+    let path = Path::new(text.strip_prefix("file://").unwrap_or(text));
+    match path.exists() && !path.is_dir() {
+        true => Ok(Source::EtcdSnapshot(path.to_owned())),
+        false => repository(text).map(Source::Repository),
+    }
+}
+
+/// Accepts a URL, or converts a path to a `file://` URL.
+pub(super) fn repository(text: &str) -> std::result::Result<String, String> {
+    if text.contains("://") {
+        return Ok(text.to_owned());
+    }
+    let directory = std::path::absolute(text).map_err(|error| error.to_string())?;
+    directory_url(&directory).ok_or_else(|| "the path is not valid UTF-8".to_owned())
+}
+
+/// Runs the command.
+pub async fn run(args: &Args, output: &Output) -> Result {
+    let (env, from) = (Env::production(), args.repository()?);
+    let target = Target::new(args.data_dir.as_deref(), args.dry_run)?;
+    let selector = match (args.at, args.set) {
+        (Some(wall_ms), _) => SetSelector::Until(wall_ms),
+        (None, Set::Latest) => SetSelector::Latest,
+        (None, Set::Number(set)) => SetSelector::Number(types::SnapshotSetId(set.0)),
+    };
+    let source = RestoreSource::find(from, args.cluster, selector, &env)
+        .await
+        .map_err(failure)?;
+    let from = source.contents();
+    for reason in &from.passed_over {
+        eprintln!("skipped: {reason}");
+    }
+    let mut done = Done {
+        from,
+        created: Created::default(),
+    };
+    let Some(target) = target else {
+        return output.show(&done, |output| table(output, &done.from, env.clock.wall_ms()));
+    };
+    output.table_only(|output| table(output, &done.from, env.clock.wall_ms()))?;
+    let fetched = Arc::default();
+    let work = restore(&source, &target.host, &fetched);
+    let restored = progress::bytes("restoring", &fetched, done.from.bytes, work).await;
+    let identity = restored.map_err(|error| target.abandon(failure(error)))?;
+    let next = next(identity.cluster, target.path(), done.from.partitions);
+    done.created = target.created(&identity);
+    output.done(&done, next)
+}
+
+fn table(output: &Output, from: &SetContents, now_ms: u64) -> String {
+    let age = time(now_ms.saturating_sub(from.taken_ms));
+    let mut rows = vec![
+        vec![cell("source cluster"), cell(ClusterId(from.cluster_id))],
+        vec![
+            cell("taken"),
+            cell(format!("{} UTC, {age} ago", date(from.taken_ms))),
+        ],
+        vec![cell("partitions"), cell(from.partitions)],
+        vec![cell("size"), cell(size(from.bytes))],
+    ];
+    for (name, value) in &from.labels {
+        rows.push(vec![cell("label"), cell(format!("{name}={value}"))]);
+    }
+    for keys in &from.namespaces {
+        let text = format!("{} at revision {}", keys.namespace, keys.revision);
+        rows.push(vec![cell("namespace"), cell(text)]);
+    }
+    output.table(&[&format!("SET {}", from.set), ""], rows)
+}
+
+/// Describes how to start the restored cluster. `partitions` includes the meta partition.
+pub(super) fn next(cluster: ClusterId, data_dir: &Path, partitions: usize) -> String {
+    let shown = data_dir.display();
+    let mut text = format!(
+        "\ncluster {cluster} restored to {shown}; start it with: holdfast serve --config FILE --data-dir {shown}\n\
+         other controllers join it with empty data directories, using cluster.join or --join HOST:PORT"
+    );
+    // Recognize the directory layout of `holdfast dev`.
+    let dev = data_dir
+        .ends_with("node-1/data")
+        .then(|| data_dir.ancestors().nth(2));
+    if let Some(dir) = dev.flatten() {
+        let dir = match dir.as_os_str().is_empty() {
+            true => Path::new("."),
+            false => dir,
+        };
+        text.push_str(&format!(
+            "\nor run it locally: holdfast dev --nodes 3 --partitions {} --data-dir {}",
+            partitions.saturating_sub(1),
+            dir.display()
+        ));
+    }
+    text
+}
+
+pub(super) fn failure(error: RestoreError) -> Failure {
+    let text = holdfast_client::chain(&error);
+    match error {
+        RestoreError::Repository(error) if error.cause.is_transient() => {
+            Failure::unavailable(text).with_hint("nothing was restored; try again")
+        }
+        RestoreError::Repository(_) => Failure::failed(text)
+            .with_hint("check --from; a running cluster prints its repository with: holdfast snapshot list"),
+        RestoreError::AmbiguousCluster { .. } => {
+            Failure::usage(text).with_hint("select one with --cluster ID")
+        }
+        RestoreError::NotFound { .. } => Failure::failed(text)
+            .with_hint("run with --dry-run and without --set, --at and --cluster to see the latest set"),
+        RestoreError::UnusableSet {
+            before: Some(before), ..
+        } => Failure::failed(text).with_hint(format!("the previous set may be intact: --set {before}")),
+        RestoreError::UnusableSet { before: None, .. } => {
+            Failure::failed(text).with_hint("there is no earlier set")
+        }
+        RestoreError::InsufficientSpace { .. } => {
+            Failure::failed(text).with_hint("choose a --data-dir on a larger disk")
+        }
+        RestoreError::Directory(_) => Failure::failed(text).with_hint("choose an empty --data-dir"),
+        RestoreError::Disk { .. } => Failure::failed(text)
+            .with_hint("check the disk of --data-dir, or choose another; nothing was restored"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::args::Format;
+    use backup::restore::NamespaceRevision;
+
+    #[test]
+    fn paths_become_file_urls() {
+        assert_eq!(repository("s3://b/f").as_deref(), Ok("s3://b/f"));
+        assert_eq!(repository("/a b").as_deref(), Ok("file:///a%20b"));
+        let relative = repository("snapshots").expect("a folder");
+        assert!(
+            relative.starts_with("file:///") && relative.ends_with("/snapshots"),
+            "{relative}"
+        );
+    }
+
+    #[test]
+    fn table_describes_the_set() {
+        let from = SetContents {
+            cluster_id: 0xab,
+            set: 7,
+            taken_ms: 951_782_400_000,
+            labels: [("why".to_owned(), "upgrade".to_owned())].into(),
+            partitions: 17,
+            bytes: 1536,
+            namespaces: vec![NamespaceRevision {
+                namespace: "default".to_owned(),
+                revision: 40,
+            }],
+            passed_over: Vec::new(),
+        };
+        let text = table(&Output::new(Format::Table), &from, 951_782_460_000);
+        for part in [
+            "SET 7",
+            "00000000000000ab",
+            "2000-02-29 00:00:00 UTC, 60.0 s ago",
+            "1.5 KiB",
+            "why=upgrade",
+            "default at revision 40",
+        ] {
+            assert!(text.contains(part), "{part}: {text}");
+        }
+    }
+
+    #[test]
+    fn next_step_depends_on_the_directory() {
+        let next = |dir: &str| next(ClusterId(1), Path::new(dir), 17);
+        let text = next("/new/node-1/data");
+        assert!(
+            text.ends_with("holdfast dev --nodes 3 --partitions 16 --data-dir /new"),
+            "{text}"
+        );
+        assert!(next("node-1/data").ends_with("--data-dir ."));
+        let text = next("/var/lib/holdfast");
+        assert!(
+            text.contains("serve --config FILE --data-dir /var/lib/holdfast"),
+            "{text}"
+        );
+        assert!(!text.contains("holdfast dev"), "{text}");
+    }
+}

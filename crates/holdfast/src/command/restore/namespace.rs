@@ -1,0 +1,177 @@
+//! `holdfast restore --namespace`: restores one namespace or service into a running cluster. A controller
+//! does the work, and aborts it if this command disconnects.
+
+use super::super::Session;
+use super::super::snapshot::Set;
+use super::Args;
+use crate::failure::{Failure, Result};
+use crate::output::{Output, cell, date, size, time};
+use crate::progress::View;
+use env::Clock;
+use holdfast_client::v1;
+use serde::Serialize;
+use types::ClusterId;
+
+/// The JSON output of a restore.
+#[derive(Serialize)]
+struct Done {
+    namespace: String,
+    new_name: String,
+    #[serde(flatten)]
+    status: v1::NamespaceRestore,
+}
+
+/// Runs the command.
+pub async fn run(session: Session, args: Args) -> Result {
+    let request = request(args)?;
+    let (namespace, new_name) = (request.namespace.clone(), request.new_name.clone());
+    let view = View::new(&format!("restore {namespace} as {new_name}"));
+    let followed = follow(&session, request, &view).await;
+    view.end();
+    let status = followed?;
+    for reason in &status.passed_over {
+        eprintln!("skipped: {reason}");
+    }
+    let done = Done {
+        namespace,
+        new_name,
+        status,
+    };
+    session.output.show(&done, |output| table(output, &done))
+}
+
+fn request(args: Args) -> Result<v1::RestoreNamespaceRequest> {
+    Ok(v1::RestoreNamespaceRequest {
+        from: args.repository()?.to_owned(),
+        cluster_id: args.cluster.unwrap_or_default().0,
+        set: match args.set {
+            Set::Latest => 0,
+            Set::Number(set) => set.0,
+        },
+        until_ms: args.at.unwrap_or(0),
+        namespace: args.namespace.unwrap_or_default(),
+        new_name: args.new_name.unwrap_or_default(),
+        dry_run: args.dry_run,
+    })
+}
+
+/// Shows progress and returns the final status.
+async fn follow(
+    session: &Session,
+    request: v1::RestoreNamespaceRequest,
+    view: &View,
+) -> Result<v1::NamespaceRestore> {
+    let started = session.call(session.cluster.restore_namespace(request)).await;
+    let mut stream = started?;
+    let mut last = v1::NamespaceRestore::default();
+    while let Some(status) = stream.next().await.map_err(stream_failure)? {
+        // Without a terminal, print only state changes: there can be thousands of steps.
+        if matches!(view, View::Bar(_)) || status.state != last.state {
+            view.step(&progress(&status));
+        }
+        last = status;
+    }
+    Ok(last)
+}
+
+fn stream_failure(error: holdfast_client::Error) -> Failure {
+    let unclear = error.kind == holdfast_client::ErrorKind::Unknown;
+    let failure = Failure::from(error);
+    match unclear {
+        true => failure.with_hint(
+            "check the result with `holdfast namespaces` or `holdfast service list`; a retry starts from scratch",
+        ),
+        false => failure,
+    }
+}
+
+/// The progress of the current phase, in percent.
+fn progress(status: &v1::NamespaceRestore) -> v1::Progress {
+    let (done, all) = match status.state.as_str() {
+        "fetching" => (status.bytes_fetched, status.bytes),
+        _ => (status.keys_restored, status.keys),
+    };
+    let text = match status.state.as_str() {
+        "fetching" => format!("% fetching {}", size(status.bytes)),
+        "filling" => format!("% writing {} keys", status.keys),
+        state => state.to_owned(),
+    };
+    v1::Progress {
+        done: (done.min(all) * 100).checked_div(all).unwrap_or(0) as u32,
+        total: 100,
+        text,
+    }
+}
+
+fn table(output: &Output, done: &Done) -> String {
+    let status = &done.status;
+    let now_ms = env::SystemClock::default().wall_ms();
+    let age = time(now_ms.saturating_sub(status.taken_ms));
+    let is_service = done.namespace.contains('/');
+    let mut rows = vec![
+        vec![cell("source cluster"), cell(ClusterId(status.cluster_id))],
+        vec![
+            cell("taken"),
+            cell(format!("{} UTC, {age} ago", date(status.taken_ms))),
+        ],
+        vec![
+            cell(if is_service { "service" } else { "namespace" }),
+            cell(format!("{} at revision {}", done.namespace, status.revision)),
+        ],
+    ];
+    let with = if is_service {
+        ", with new instances".to_owned()
+    } else {
+        format!(", with {} keys", status.keys_restored)
+    };
+    rows.push(match status.state.as_str() {
+        "done" => vec![cell("restored as"), cell(format!("{}{with}", done.new_name))],
+        _ => vec![
+            cell("to download"),
+            cell(format!("{} (the entire partition)", size(status.bytes))),
+        ],
+    });
+    output.table(&[&format!("SET {}", status.set), ""], rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::args::Format;
+
+    #[test]
+    fn table_describes_the_result() {
+        let status = v1::NamespaceRestore {
+            state: "done".to_owned(),
+            set: 7,
+            revision: 40,
+            keys: 9,
+            keys_restored: 9,
+            ..Default::default()
+        };
+        let done = Done {
+            namespace: "a".to_owned(),
+            new_name: "b".to_owned(),
+            status,
+        };
+        let text = table(&Output::new(Format::Table), &done);
+        for part in ["SET 7", "a at revision 40", "b, with 9 keys"] {
+            assert!(text.contains(part), "{part}: {text}");
+        }
+    }
+
+    #[test]
+    fn progress_follows_the_current_phase() {
+        let status = |state: &str| v1::NamespaceRestore {
+            state: state.to_owned(),
+            bytes: 400,
+            bytes_fetched: 100,
+            keys: 10,
+            keys_restored: 5,
+            ..Default::default()
+        };
+        assert_eq!(progress(&status("fetching")).done, 25);
+        assert_eq!(progress(&status("filling")).done, 50);
+        assert_eq!(progress(&v1::NamespaceRestore::default()).done, 0);
+    }
+}

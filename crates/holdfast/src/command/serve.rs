@@ -1,0 +1,119 @@
+//! `holdfast serve`: runs a controller until a signal stops it.
+
+use super::signals::Signals;
+use crate::config::{Overrides, load};
+use crate::failure::{Failure, Result};
+use crate::{logging, process};
+use env::Env;
+use server::config::Config;
+use std::io::IsTerminal;
+use std::path::PathBuf;
+use std::time::Duration;
+use tokio::runtime::{Builder, Runtime};
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = "\
+Examples:
+  holdfast serve --config /etc/holdfast.toml
+  holdfast serve --data-dir /var/lib/holdfast --listen-client 10.0.0.2:2379 \\
+      --listen-peer 10.0.0.2:2380 --listen-http 10.0.0.2:2381 --join 10.0.0.1:2380
+
+Every configuration key has an environment variable: raft.heartbeat_ms is HOLDFAST_RAFT_HEARTBEAT_MS.
+Empty and unknown HOLDFAST_* variables are ignored with a warning.
+The first controller of a cluster needs `holdfast init`; the others use --join. SIGTERM and Ctrl-C transfer leadership
+to other controllers and then stop. A second signal stops immediately.")]
+pub struct Args {
+    /// Configuration file in TOML; see `holdfast config default`
+    #[arg(long, env = "HOLDFAST_CONFIG", value_name = "FILE")]
+    pub config: Option<PathBuf>,
+    /// Write the process ID to this file, and delete it on exit
+    #[arg(long, env = "HOLDFAST_PID_FILE", value_name = "FILE")]
+    pub pid_file: Option<PathBuf>,
+    #[command(flatten)]
+    overrides: Overrides,
+}
+
+/// Number of task polls between checks of sockets and timers. Under load one poll of a client task can take a
+/// millisecond. With tokio's default of 61, a heartbeat would wait about 100 ms at each of its four hops.
+const EVENT_INTERVAL: u32 = 8;
+/// Extra time that a shutdown may take beyond the drain timeouts.
+const STOP_GRACE: Duration = Duration::from_secs(5);
+
+/// Runs the controller.
+pub fn run(args: &Args) -> Result {
+    let config = load(args.config.as_deref(), &args.overrides)?;
+    logging::start(&config.log)?;
+    logging::abort_on_panic();
+    let pid = std::process::id();
+    if let Some(path) = &args.pid_file {
+        process::write_pid(path, pid)
+            .map_err(|error| Failure::failed(format!("cannot write {}: {error}", path.display())))?;
+    }
+    let result = serve(config);
+    if let Some(path) = &args.pid_file {
+        process::remove_pid(path, pid);
+    }
+    if let Err(failure) = &result
+        && !std::io::stderr().is_terminal()
+    {
+        // `main` prints the error as plain text. Log collectors also need it as a structured record.
+        tracing::error!("{failure}");
+    }
+    result
+}
+
+fn serve(config: Config) -> Result {
+    let runtime = runtime(config.node.worker_threads)
+        .map_err(|error| Failure::failed(format!("cannot start the async runtime: {error}")))?;
+    // Spawn, so that with several threads the controller runs on a worker and the main thread only waits.
+    let outcome = runtime.block_on(async { tokio::spawn(until_stopped(config)).await });
+    runtime.shutdown_timeout(Duration::from_secs(1));
+    outcome.map_err(|error| Failure::failed(format!("the controller's main task failed: {error}")))?
+}
+
+/// A single thread runs tasks in FIFO order, which batches requests from many connections and coalesces their
+/// responses. The multi-threaded scheduler runs the most recently woken task first, which spreads work sooner
+/// but writes each response separately.
+fn runtime(workers: usize) -> std::io::Result<Runtime> {
+    let mut builder = match workers {
+        1 => Builder::new_current_thread(),
+        _ => Builder::new_multi_thread(),
+    };
+    builder
+        .worker_threads(workers)
+        .event_interval(EVENT_INTERVAL)
+        .thread_name("holdfast")
+        .enable_all()
+        .build()
+}
+
+async fn until_stopped(config: Config) -> Result {
+    let mut signals = Signals::new()?;
+    // The drain timeout applies separately to leader transfers, in-flight requests and stopping Raft groups.
+    let limit = 3 * Duration::from_millis(config.limits.drain_timeout_ms) + STOP_GRACE;
+    // Handle signals during startup too: a joining node may wait a long time for admission.
+    let node = tokio::select! {
+        started = server::Controller::start(config, Env::production()) => {
+            started.map_err(|error| Failure::failed(holdfast_client::chain(&error)))?
+        }
+        name = signals.next() => {
+            tracing::info!(signal = name, "stopped during startup");
+            return Ok(());
+        }
+    };
+    let name = signals.next().await;
+    tracing::info!(signal = name, "stopping; transferring leadership");
+    tokio::select! {
+        () = node.shutdown() => {
+            tracing::info!("stopped");
+            Ok(())
+        }
+        name = signals.next() => {
+            tracing::warn!(signal = name, "shutdown aborted by a second signal");
+            Err(Failure::failed("shutdown aborted by a second signal"))
+        }
+        () = tokio::time::sleep(limit) => {
+            Err(Failure::failed(format!("shutdown did not finish within {limit:?}")).with_hint("check the log"))
+        }
+    }
+}

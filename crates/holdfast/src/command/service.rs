@@ -1,0 +1,255 @@
+//! `holdfast service`: the subcommands that deploy, inspect and change services.
+
+mod apply;
+mod backup;
+pub mod change;
+mod convert;
+pub mod display;
+mod groups;
+mod logs;
+pub mod names;
+mod scale;
+pub mod show;
+pub mod table;
+mod watch;
+
+use super::Session;
+use crate::failure::Result;
+use crate::output::print;
+use change::{Action, Force, Wait};
+use clap::Subcommand;
+use holdfast_client::ServiceName;
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = "\
+Examples:
+  holdfast service                           list services
+  holdfast service example > web.toml        write a service file with every field documented
+  holdfast service apply web.toml --wait     show the changes, apply them, and wait for the rollout
+  holdfast service describe web              show status, instances and events
+
+A service is named NAMESPACE/NAME, or NAME in the namespace `default`. Without a subcommand, lists services.")]
+pub struct Args {
+    #[command(subcommand)]
+    pub command: Option<Service>,
+}
+
+#[derive(Subcommand, Debug)]
+pub enum Service {
+    /// Create or update a service from a file, and show the changes
+    #[command(after_help = "\
+Examples:
+  holdfast service apply web.toml --dry-run  show the changes without applying them
+  holdfast service apply web.toml --wait
+  holdfast service apply web.yaml --if-version 4
+
+Applying an unchanged file has no effect. `holdfast service example` prints a file with every field.
+Exit status with --wait: 0 the rollout completed; 1 it failed; 3 the outcome is unknown.")]
+    Apply(apply::Apply),
+    /// Convert a SkyServe YAML file into a service file
+    Convert(convert::Convert),
+    /// Print a service file with every field documented
+    #[command(after_help = "\
+Examples:
+  holdfast service example > web.toml
+  holdfast service example --components > db.toml")]
+    Example {
+        /// Print the example of components, shards, roles and hooks instead
+        #[arg(long)]
+        components: bool,
+    },
+    /// Print a service's specification as a file that can be applied
+    #[command(after_help = "\
+Examples:
+  holdfast service get web > web.toml
+  holdfast service get team-a/web --version 3")]
+    #[command(disable_version_flag = true)]
+    Get {
+        /// The service, as NAME or NAMESPACE/NAME
+        service: ServiceName,
+        /// Version to print [default: the desired version]
+        #[arg(long)]
+        version: Option<u64>,
+    },
+    /// List services with their status
+    #[command(after_help = "\
+Examples:
+  holdfast service list
+  holdfast service list --namespace team-a -o json")]
+    List {
+        /// List only this namespace [default: all]
+        #[arg(long)]
+        namespace: Option<String>,
+    },
+    /// Show a service's status, instances, operations, scaling decisions and events
+    #[command(after_help = "\
+Examples:
+  holdfast service describe web
+  holdfast service describe team-a/web -o json | jq .service.status")]
+    Describe {
+        /// The service, as NAME or NAMESPACE/NAME
+        service: ServiceName,
+    },
+    /// Show a service's components, shards, roles, replication lag, pending hooks and recent failovers
+    #[command(after_help = "\
+Examples:
+  holdfast service topology cache
+  holdfast service topology cache --component redis --shard 2 -o json
+
+Positions and lag are in the unit of the role probe, usually bytes of the replication log.")]
+    Topology(groups::Selection),
+    /// List a service's retained versions and the fields that each one changed
+    #[command(after_help = "\
+Examples:
+  holdfast service history web
+  holdfast service rollback web --to 3       return to one of them")]
+    History {
+        /// The service, as NAME or NAMESPACE/NAME
+        service: ServiceName,
+    },
+    /// Show the differences between two versions
+    #[command(after_help = "\
+Examples:
+  holdfast service diff web                  show the last change
+  holdfast service diff web 2                compare version 2 with the desired version
+  holdfast service diff web 2 3
+
+To compare with a file: holdfast service apply FILE --dry-run")]
+    Diff {
+        /// The service, as NAME or NAMESPACE/NAME
+        service: ServiceName,
+        /// The older version [default: the version before TO]
+        from: Option<u64>,
+        /// The newer version [default: the desired version]
+        to: Option<u64>,
+    },
+    /// Stream a service's events and status changes until it is deleted
+    #[command(after_help = "\
+Examples:
+  holdfast service watch web
+  holdfast service watch web -o json | jq .service.status.health")]
+    Watch {
+        /// The service, as NAME or NAMESPACE/NAME
+        service: ServiceName,
+    },
+    /// Print the logs of a service's instances
+    #[command(after_help = "\
+Examples:
+  holdfast service logs web --lines 20
+  holdfast service logs web --instance 7 --follow
+  holdfast service logs cache --component redis
+
+Logs are stored on each host, in the agent's data directory. Rotated files are named log.1, log.2 and so on.")]
+    Logs(logs::Logs),
+    /// Stop all instances, keeping their IDs, ordinals, ports and data
+    #[command(after_help = "\
+Examples:
+  holdfast service pause web --wait
+  holdfast service resume web")]
+    Pause(Target),
+    /// Restart the instances of a paused service
+    #[command(after_help = "\
+Examples:
+  holdfast service resume web --wait")]
+    Resume(Target),
+    /// Override the number of instances, or resize a component
+    Scale(scale::Scale),
+    /// Let a canary update continue with the remaining instances
+    #[command(after_help = "\
+Examples:
+  holdfast service promote web --wait
+  holdfast service rollback web              abandon the update instead")]
+    Promote(Target),
+    /// Make a replica the primary of its group, and wait for the outcome
+    Switchover(groups::Switchover),
+    /// Treat a group's pending lifecycle hook as successful
+    #[command(after_help = "\
+Examples:
+  holdfast service skip-hook cache
+  holdfast service skip-hook cache --component redis --shard 2
+
+Do the hook's work by other means first: after `shard_remove`, for example, the shard's instances are removed.
+--component and --shard are needed only if several groups have a pending hook.")]
+    SkipHook(groups::Selection),
+    /// Roll back to an earlier version
+    #[command(after_help = "\
+Examples:
+  holdfast service rollback web              return to the last good version
+  holdfast service rollback web --to 3 --wait")]
+    Rollback {
+        #[command(flatten)]
+        target: Target,
+        /// Version to return to; see `holdfast service history` [default: the last good version]
+        #[arg(long, value_name = "VERSION")]
+        to: Option<u64>,
+        #[command(flatten)]
+        force: Force,
+    },
+    /// Restart all instances, following the service's update policy
+    #[command(after_help = "\
+Examples:
+  holdfast service restart web --wait")]
+    Restart {
+        #[command(flatten)]
+        target: Target,
+        #[command(flatten)]
+        force: Force,
+    },
+    /// Stop a service, delete it and erase all of its volumes
+    #[command(after_help = "\
+Examples:
+  holdfast service delete web                prompts for confirmation
+  holdfast service delete web --yes --wait   for scripts")]
+    Delete {
+        #[command(flatten)]
+        target: Target,
+        /// Do not prompt for confirmation
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Back up the data of a service, and restore it into a new one
+    Backup(backup::Args),
+}
+
+/// The arguments shared by commands that change a service.
+#[derive(clap::Args, Debug)]
+pub struct Target {
+    /// The service, as NAME or NAMESPACE/NAME
+    service: ServiceName,
+    #[command(flatten)]
+    wait: Wait,
+}
+
+/// Runs the command.
+pub async fn run(session: Session, args: Args) -> Result {
+    let command = args.command.unwrap_or(Service::List { namespace: None });
+    let session = match &command {
+        Service::Rollback { force, .. } | Service::Restart { force, .. } => force.apply(session),
+        _ => session,
+    };
+    let (target, action) = match command {
+        Service::Apply(args) => return apply::run(session, args).await,
+        Service::Convert(args) => return convert::run(&session.output, args),
+        Service::Example { components: false } => return print(spec::EXAMPLE.trim_end()),
+        Service::Example { components: true } => return print(spec::COMPONENTS_EXAMPLE.trim_end()),
+        Service::Get { service, version } => return show::get(&session, &service, version).await,
+        Service::List { namespace } => return show::list(&session, namespace.as_deref()).await,
+        Service::Describe { service } => return show::describe(&session, &service).await,
+        Service::History { service } => return show::history(&session, &service).await,
+        Service::Diff { service, from, to } => return show::diff(&session, &service, from, to).await,
+        Service::Watch { service } => return watch::run(&session, &service).await,
+        Service::Logs(args) => return logs::run(&session, args).await,
+        Service::Topology(args) => return groups::topology(&session, args).await,
+        Service::Switchover(args) => return groups::switchover(session, args).await,
+        Service::SkipHook(args) => return groups::skip_hook(&session, args).await,
+        Service::Backup(args) => return backup::run(&session, args).await,
+        Service::Scale(args) => return scale::run(session, args).await,
+        Service::Pause(target) => (target, Action::Pause),
+        Service::Resume(target) => (target, Action::Resume),
+        Service::Promote(target) => (target, Action::Promote),
+        Service::Rollback { target, to, .. } => (target, Action::Rollback(to)),
+        Service::Restart { target, .. } => (target, Action::Restart),
+        Service::Delete { target, yes } => (target, Action::Delete { yes }),
+    };
+    change::run(&session, &target.service, action, target.wait).await
+}

@@ -1,0 +1,349 @@
+//! `holdfast service apply`: shows the changes, applies them, and optionally waits for the rollout.
+
+use super::super::Session;
+use super::change::Wait;
+use crate::failure::{Failure, Result};
+use crate::output::{Output, Severity, Text, cell, count};
+use crate::progress::service::Goal;
+use holdfast_client::{ErrorKind, ServiceName, v1};
+use serde::Serialize;
+use serde_json::Value;
+use spec::Change;
+use std::path::PathBuf;
+
+/// Maximum number of characters of a value in the table of changes. Scripts and templates are longer.
+const VALUE_CHARS: usize = 120;
+/// Number of characters shown before the first difference between two long values.
+const CONTEXT_CHARS: usize = 20;
+
+#[derive(clap::Args, Debug)]
+pub struct Apply {
+    /// Service file in TOML, YAML or JSON, or - for standard input; YAML may define several services
+    file: PathBuf,
+    /// Show the changes without applying them
+    #[arg(long, conflicts_with = "wait")]
+    dry_run: bool,
+    /// Fail if the service already exists
+    #[arg(long, conflicts_with = "if_version")]
+    create: bool,
+    /// Fail unless this is the current desired version
+    #[arg(long, value_name = "VERSION")]
+    if_version: Option<u64>,
+    /// Proceed even if the only copy of some data is left behind, or the hosts cannot satisfy an anti-affinity
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    wait: Wait,
+}
+
+/// The effect of applying a file.
+#[derive(Debug, Serialize)]
+struct Plan {
+    namespace: String,
+    name: String,
+    /// Whether the service is new.
+    created: bool,
+    changes: Vec<Change>,
+    /// Whether running instances are replaced.
+    replaces: bool,
+    #[serde(skip)]
+    strategy: &'static str,
+    dry_run: bool,
+    /// The resulting desired version. In a dry run, the version that would be created.
+    version: u64,
+    /// The instance count from `service scale`, which takes precedence over the file.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    scale_override: Option<u32>,
+}
+
+impl Plan {
+    fn new(service: &ServiceName, response: v1::ApplyServiceResponse) -> Plan {
+        let after = response.spec.unwrap_or_default();
+        let before = response.before.clone().unwrap_or_else(|| defaults_for(&after));
+        let changes = spec::changes(&before, &after);
+        Plan {
+            namespace: service.namespace.clone(),
+            name: service.name.clone(),
+            created: response.before.is_none(),
+            changes,
+            replaces: response.replaces,
+            strategy: strategy(&after),
+            dry_run: true,
+            version: response.version,
+            scale_override: None,
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        !self.created && self.changes.is_empty()
+    }
+
+    fn service(&self) -> ServiceName {
+        ServiceName::new(&self.namespace, &self.name)
+    }
+
+    /// Renders the changes, and the override that keeps the file's instance count from applying.
+    fn table(&self, output: &Output) -> String {
+        let changes = self.changes_table(output);
+        let Some(instances) = self.scale_override else {
+            return changes;
+        };
+        format!(
+            "{changes}\n\nan override of {} is in force; to follow the file: holdfast service scale {} auto",
+            count(instances as usize, "instance"),
+            self.service()
+        )
+    }
+
+    /// Renders a summary line and the changed fields.
+    fn changes_table(&self, output: &Output) -> String {
+        let service = self.service();
+        if self.is_empty() {
+            return format!("service {service} is unchanged at version {}", self.version);
+        }
+        let fields = count(self.changes.len(), "field");
+        let head = match (self.created, self.replaces) {
+            (true, _) => format!("service {service} is new"),
+            (false, false) => format!("service {service} changes in {fields}; running instances are kept"),
+            (false, true) => format!("service {service} changes in {fields}; {}", self.strategy),
+        };
+        format!("{head}\n\n{}", table(output, &self.changes, self.created))
+    }
+}
+
+/// The specification with which a new service's is compared: its components, with nothing but defaults.
+fn defaults_for(spec: &v1::Spec) -> v1::Spec {
+    let components = spec.components.iter().map(|component| v1::Component {
+        name: component.name.clone(),
+        ..Default::default()
+    });
+    spec::with_defaults(&v1::Spec {
+        components: components.collect(),
+        ..Default::default()
+    })
+}
+
+/// Describes how instances are replaced.
+fn strategy(spec: &v1::Spec) -> &'static str {
+    let update = spec.update.unwrap_or_default();
+    match update.mode() {
+        _ if !spec.components.is_empty() => "the affected components are updated in order",
+        _ if update.canary.is_some() => "its instances are replaced by a rolling update, after a canary",
+        v1::Mode::Rolling => "its instances are replaced by a rolling update",
+        v1::Mode::BlueGreen => "its instances are replaced by a blue-green update",
+    }
+}
+
+/// Shortens a long value to the part in which it starts to differ from `other`.
+fn excerpt(text: &str, other: &str) -> String {
+    let length = text.chars().count();
+    if length <= VALUE_CHARS {
+        return text.to_owned();
+    }
+    let common = text
+        .chars()
+        .zip(other.chars())
+        .take_while(|(a, b)| a == b)
+        .count();
+    let start = common.saturating_sub(CONTEXT_CHARS);
+    let part: String = text.chars().skip(start).take(VALUE_CHARS / 2).collect();
+    let dots = |is_cut| if is_cut { "..." } else { "" };
+    format!(
+        "{}{part}{}",
+        dots(start > 0),
+        dots(start + VALUE_CHARS / 2 < length)
+    )
+}
+
+/// Renders changed fields with their old and new values.
+pub fn table(output: &Output, changes: &[Change], is_new: bool) -> String {
+    let text = |value: &Value| match value {
+        Value::Null => "-".to_owned(),
+        value => value.to_string(),
+    };
+    let rows = changes.iter().map(|change| {
+        let (old, new) = (text(&change.before), text(&change.after));
+        let after = Text::styled(
+            excerpt(&new, &old),
+            if is_new { Severity::Plain } else { Severity::Good },
+        );
+        match is_new {
+            true => vec![cell(&change.field), after],
+            false => vec![cell(&change.field), cell(excerpt(&old, &new)), after],
+        }
+    });
+    let header: &[&str] = if is_new {
+        &["FIELD", "VALUE"]
+    } else {
+        &["FIELD", "BEFORE", "AFTER"]
+    };
+    output.table(header, rows.collect())
+}
+
+/// Plans every service in the file with a dry run, then applies them all, and then waits for each.
+pub async fn run(session: Session, args: Apply) -> Result {
+    let session = &session.forced(args.force);
+    let file = spec::load(&args.file)?;
+    if args.if_version.is_some() && file.definitions.len() > 1 {
+        return Err(Failure::usage("--if-version needs a file with only one service"));
+    }
+    if !args.force {
+        check_placement(session, &file).await?;
+    }
+    let mut plans = Vec::new();
+    for definition in file.definitions {
+        let request = v1::ApplyServiceRequest {
+            namespace: definition.namespace,
+            name: definition.name,
+            spec: Some(definition.spec),
+            version: args.if_version.unwrap_or(0),
+            create_only: args.create,
+            dry_run: true,
+            session: None,
+        };
+        plans.push((dry_run(session, &request).await?, request));
+    }
+    let has_several = plans.len() > 1;
+    for (index, (plan, _)) in plans.iter().enumerate() {
+        let table = |output: &Output| format!("{}{}", if index > 0 { "\n" } else { "" }, plan.table(output));
+        match args.dry_run {
+            true => session.output.show(plan, table)?,
+            false => session.output.table_only(table)?,
+        }
+    }
+    if args.dry_run {
+        return Ok(());
+    }
+    // Apply even an empty plan: another client may have changed the service since the dry run.
+    for (plan, request) in &mut plans {
+        (plan.dry_run, request.dry_run) = (false, false);
+        let response = session.call(session.cluster.apply_service(request.clone())).await;
+        plan.version = response
+            .map_err(|error| apply_failure(error, &plan.service()))?
+            .version;
+    }
+    for (plan, _) in &plans {
+        finish(session, plan, args.wait, has_several).await?;
+    }
+    Ok(())
+}
+
+/// Rejects an anti-affinity that the registered hosts cannot satisfy.
+async fn check_placement(session: &Session, file: &spec::Loaded) -> Result {
+    let parts = file.definitions.iter().flat_map(|one| spec::parts(&one.spec));
+    let mut placements = parts.filter_map(|(_, spec)| spec.placement.as_ref());
+    if placements.all(|placement| placement.anti_affinity.is_empty()) {
+        return Ok(());
+    }
+    let hosts = session.call(session.cluster.hosts()).await?;
+    file.check_placement(&hosts).map_err(|error| {
+        Failure::from(error).with_hint("add hosts, or add --force to let the surplus instances wait for them")
+    })
+}
+
+async fn dry_run(session: &Session, request: &v1::ApplyServiceRequest) -> Result<Plan> {
+    let service = &ServiceName::new(&request.namespace, &request.name);
+    let response = session.call(session.cluster.apply_service(request.clone())).await;
+    let mut plan = Plan::new(service, response.map_err(|error| apply_failure(error, service))?);
+    if !plan.created {
+        // The override is only a remark, so failing to read it does not stop the change.
+        let view = session.call(session.cluster.service(service)).await;
+        plan.scale_override = view.ok().and_then(|view| view.service?.scaled);
+    }
+    Ok(plan)
+}
+
+/// Waits for the rollout if requested, and prints the outcome.
+async fn finish(session: &Session, plan: &Plan, wait: Wait, has_several: bool) -> Result {
+    let service = &plan.service();
+    let prefix = if has_several {
+        format!("{service}: ")
+    } else {
+        String::new()
+    };
+    let version = plan.version;
+    let goal = Goal { revision: 0, version };
+    let text = match (wait.end(session, service, goal).await?, plan.is_empty()) {
+        (Some(end), _) => format!("\n{prefix}version {version} {end}"),
+        (None, false) => {
+            format!(
+                "\n{prefix}version {version} applied; follow the rollout with: holdfast service watch {service}"
+            )
+        }
+        // The table output is already complete.
+        (None, true) => return session.output.json_only(plan),
+    };
+    session.output.done(plan, text)
+}
+
+fn apply_failure(error: holdfast_client::Error, service: &ServiceName) -> Failure {
+    let kind = error.kind;
+    let failure = Failure::from(error);
+    match kind {
+        ErrorKind::NotFound => failure.with_hint(format!(
+            "create it: holdfast namespaces create {}",
+            service.namespace
+        )),
+        ErrorKind::Refused => failure.with_hint(format!("for details: holdfast service describe {service}")),
+        _ => failure,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::args::Format;
+
+    fn spec(change: impl FnOnce(&mut v1::Spec)) -> v1::Spec {
+        let mut spec = spec::with_defaults(&v1::Spec::default());
+        change(&mut spec);
+        spec
+    }
+
+    fn check(before: Option<v1::Spec>, replaces: bool, expected: &str) {
+        let command =
+            |spec: &mut v1::Spec| spec.launch.as_mut().expect("set").command.push("true".to_owned());
+        let service: ServiceName = "team-a/web".parse().expect("a name");
+        let response = v1::ApplyServiceResponse {
+            version: 3,
+            spec: Some(spec(command)),
+            before,
+            replaces,
+        };
+        assert_eq!(
+            Plan::new(&service, response).table(&Output::new(Format::Table)),
+            expected
+        );
+    }
+
+    #[test]
+    fn long_values_show_their_difference() {
+        let text = |middle: &str| format!("{}{middle}{}", "ä".repeat(100), "z".repeat(100));
+        let expected = format!("...{}new{}...", "ä".repeat(20), "z".repeat(37));
+        assert_eq!(excerpt(&text("new"), &text("old")), expected);
+    }
+
+    #[test]
+    fn plan_describes_the_effect() {
+        check(
+            None,
+            false,
+            "service team-a/web is new\n\nFIELD     VALUE\ncommand   [\"true\"]",
+        );
+        let other = spec(|spec| {
+            spec.launch
+                .as_mut()
+                .expect("set")
+                .command
+                .push("false".to_owned())
+        });
+        check(
+            Some(other),
+            true,
+            "service team-a/web changes in 1 field; its instances are replaced by a rolling update\n\n\
+             FIELD     BEFORE      AFTER\ncommand   [\"false\"]   [\"true\"]",
+        );
+        let same = spec(|spec| spec.launch.as_mut().expect("set").command.push("true".to_owned()));
+        check(Some(same), false, "service team-a/web is unchanged at version 3");
+    }
+}

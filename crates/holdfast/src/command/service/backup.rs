@@ -1,0 +1,194 @@
+//! `holdfast service backup`: create, list, delete, restore.
+
+mod restore;
+
+use super::super::Session;
+use super::super::confirm::confirm;
+use super::display::missing;
+use crate::failure::{Failure, Result};
+use crate::output::{Output, Severity, Text, cell, count, date, size, time};
+use clap::Subcommand;
+use holdfast_client::{ServiceName, v1};
+use serde::Serialize;
+use std::time::Duration;
+
+/// Interval between reads of a backup's progress.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const LIST_HINT: &str = "list them with: holdfast service backup list";
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = "\
+Examples:
+  holdfast service backup create cache --wait
+  holdfast service backup list cache
+
+A backup holds what the `dump` hooks of a service write, in the snapshot repository. It is named
+NAMESPACE/SERVICE/ID and outlives its service.")]
+pub struct Args {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand, Debug)]
+enum Command {
+    /// Back up all shards of a service
+    #[command(after_help = "\
+Examples:
+  holdfast service backup create cache --wait
+  holdfast service backup create cache --wait -o json | jq -r .name
+
+If a backup of the service is in progress, no other is started.
+Exit status with --wait: 0 the backup is complete; 1 it failed; 3 the outcome is unknown.")]
+    Create {
+        /// The service, as NAME or NAMESPACE/NAME
+        service: ServiceName,
+        /// Wait until the backup is complete; Ctrl-C stops waiting but does not cancel it
+        #[arg(long)]
+        wait: bool,
+    },
+    /// List complete backups, including those of deleted services
+    #[command(after_help = "\
+Examples:
+  holdfast service backup list
+  holdfast service backup list cache -o json | jq -r '.backups[-1].name'")]
+    List {
+        /// The service, as NAME or NAMESPACE/NAME [default: all in the namespace]
+        service: Option<ServiceName>,
+        /// The namespace to list [default: default]
+        #[arg(long, conflicts_with = "service")]
+        namespace: Option<String>,
+    },
+    /// Permanently delete a backup
+    #[command(after_help = "\
+Examples:
+  holdfast service backup delete default/cache/20260301T120000Z-7 --yes")]
+    Delete {
+        /// The backup, as NAMESPACE/SERVICE/ID
+        backup: String,
+        /// Do not prompt for confirmation
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Create a new service from a backup
+    #[command(after_help = "\
+Examples:
+  holdfast service backup restore default/cache/20260301T120000Z-7 --name copy --port-offset 100 --wait
+  holdfast service backup restore default/cache/20260301T120000Z-7 --name copy --file cache.toml
+
+An existing service is never changed. Each shard runs its `load` hook instead of `bootstrap`.")]
+    Restore(restore::Args),
+}
+
+#[derive(Serialize)]
+struct List {
+    backups: Vec<v1::Backup>,
+}
+
+/// The JSON output of `create` without `--wait`.
+#[derive(Serialize)]
+struct Started<'a> {
+    name: &'a str,
+    complete: bool,
+    operation: &'a v1::Operation,
+}
+
+/// Runs the command.
+pub async fn run(session: &Session, args: Args) -> Result {
+    let (cluster, output) = (&session.cluster, &session.output);
+    match args.command {
+        Command::Create { service, wait } => create(session, &service, wait).await,
+        Command::List { service, namespace } => {
+            let service = service.unwrap_or_else(|| ServiceName::new(&namespace.unwrap_or_default(), ""));
+            let backups = session.call(cluster.backups(&service)).await?;
+            let list = List { backups };
+            output.show(&list, |output| table(output, &list.backups))
+        }
+        Command::Delete { backup, yes } => {
+            if !yes {
+                confirm(&format!("this permanently deletes backup {backup}"), &backup)?;
+            }
+            let deleted = session.call(cluster.delete_backup(&backup)).await;
+            let deleted = deleted.map_err(|error| missing(error, LIST_HINT))?;
+            output.done(
+                &deleted,
+                format!("deleted backup {backup} ({})", size(deleted.bytes)),
+            )
+        }
+        Command::Restore(args) => restore::run(session, args).await,
+    }
+}
+
+async fn create(session: &Session, service: &ServiceName, wait: bool) -> Result {
+    let operation = session.call(session.cluster.create_backup(service)).await;
+    let operation = operation.map_err(|error| missing(error, "list them with: holdfast service list"))?;
+    let name = &format!("{}/{}/{}", service.namespace, service.name, operation.target);
+    let show = format!("holdfast operation show {service} {}", operation.id);
+    if !wait {
+        let started = Started {
+            name,
+            complete: false,
+            operation: &operation,
+        };
+        let text = format!("backup {name} is in progress; follow it with: {show}");
+        return session.output.done(&started, text);
+    }
+    let ended = tokio::select! {
+        ended = follow(session, service, operation, name) => ended,
+        _ = tokio::signal::ctrl_c() => Err(Failure::unavailable(format!("backup {name}: stopped watching"))),
+    };
+    let ended = ended.map_err(|failure| failure.with_hint(format!("for its state: {show}")))?;
+    if ended.state() != v1::OperationState::OperationDone {
+        return Err(
+            Failure::failed(format!("backup {name} failed: {}", ended.text)).with_hint(format!(
+                "for the output of its hooks: holdfast service logs {service}"
+            )),
+        );
+    }
+    let backup = session.call(session.cluster.backup(name)).await?;
+    let (parts, bytes) = (count(backup.parts.len(), "part"), size(backup.bytes));
+    session
+        .output
+        .done(&backup, format!("backup {name} is complete: {parts}, {bytes}"))
+}
+
+/// Reports the progress of a backup on stderr, and returns its operation once that has ended.
+async fn follow(
+    session: &Session,
+    service: &ServiceName,
+    mut operation: v1::Operation,
+    name: &str,
+) -> Result<v1::Operation> {
+    use v1::OperationState::{OperationCancelling, OperationRunning};
+    let mut shown = String::new();
+    while matches!(operation.state(), OperationRunning | OperationCancelling) {
+        if operation.text != shown {
+            eprintln!("backup {name}: {}", operation.text);
+            shown = operation.text;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+        operation = session
+            .call(session.cluster.operation(service, operation.id))
+            .await?;
+    }
+    Ok(operation)
+}
+
+fn table(output: &Output, backups: &[v1::Backup]) -> String {
+    if backups.is_empty() {
+        return "no backups; take one with: holdfast service backup create SERVICE".to_owned();
+    }
+    let row = |backup: &v1::Backup| match backup.error.as_str() {
+        "" => vec![
+            cell(&backup.name),
+            cell(date(backup.started_wall_ms)),
+            cell(time(
+                backup.finished_wall_ms.saturating_sub(backup.started_wall_ms),
+            )),
+            cell(backup.parts.len()),
+            cell(size(backup.bytes)),
+        ],
+        error => vec![cell(&backup.name), Text::styled(error, Severity::Bad)],
+    };
+    let header = ["BACKUP", "STARTED (UTC)", "DURATION", "PARTS", "SIZE"];
+    output.table(&header, backups.iter().map(row).collect())
+}

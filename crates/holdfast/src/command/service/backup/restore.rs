@@ -1,0 +1,203 @@
+//! `holdfast service backup restore`: checks that a specification fits a backup, and creates a service from it.
+
+use super::super::change::Wait;
+use super::super::display::missing;
+use super::{LIST_HINT, Session};
+use crate::failure::{Failure, Result};
+use crate::output::count;
+use crate::progress::service::Goal;
+use holdfast_client::{ServiceName, ignore_not_found, v1};
+use serde::Serialize;
+use std::ops::Range;
+use std::path::PathBuf;
+
+#[derive(clap::Args, Debug)]
+pub struct Args {
+    /// The backup, as NAMESPACE/SERVICE/ID
+    backup: String,
+    /// The service to create, as NAME or NAMESPACE/NAME
+    #[arg(long, value_name = "NEW")]
+    name: ServiceName,
+    /// Service file to use; its name is ignored [default: the specification in the backup]
+    #[arg(long)]
+    file: Option<PathBuf>,
+    /// Add this to the port of each listen address, so that the new service can run next to the original
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    port_offset: u16,
+    /// Give the new service no listen addresses
+    #[arg(long, conflicts_with = "port_offset")]
+    no_listeners: bool,
+    #[command(flatten)]
+    wait: Wait,
+}
+
+/// The JSON output.
+#[derive(Serialize)]
+struct Restored<'a> {
+    namespace: &'a str,
+    name: &'a str,
+    backup: &'a str,
+    version: u64,
+}
+
+/// Runs the command.
+pub async fn run(session: &Session, args: Args) -> Result {
+    let (cluster, service) = (&session.cluster, &args.name);
+    let backup = session.call(cluster.backup(&args.backup)).await;
+    let mut backup = backup.map_err(|error| missing(error, LIST_HINT))?;
+    if !backup.complete {
+        return Err(Failure::failed(format!("backup {} is not complete", backup.name)).with_hint(LIST_HINT));
+    }
+    if ignore_not_found(session.call(cluster.service(service)).await)?.is_some() {
+        return Err(Failure::failed(format!("service {service} already exists"))
+            .with_hint("a restore creates a new service; choose another --name"));
+    }
+    let mut spec = match &args.file {
+        None => backup.spec.take().unwrap_or_default(),
+        Some(file) => match <[_; 1]>::try_from(spec::read_all(file)?) {
+            Ok([definition]) => definition.spec,
+            Err(_) => return Err(Failure::usage("--file needs a file with only one service")),
+        },
+    };
+    check_parts(&spec, &backup.parts).map_err(|text| {
+        Failure::failed(format!("cannot restore backup {}: {text}", backup.name)).with_hint(
+            "give a service file that fits the backup with --file; change shards after the restore",
+        )
+    })?;
+    spec.restore_from.clone_from(&backup.name);
+    for component in spec
+        .components
+        .iter_mut()
+        .filter_map(|component| component.spec.as_mut())
+    {
+        if let Some(traffic) = &mut component.traffic {
+            move_listeners(traffic, (!args.no_listeners).then_some(args.port_offset))?;
+        }
+    }
+    check_addresses(&spec, &session.call(cluster.services("")).await?)?;
+    let request = v1::ApplyServiceRequest {
+        namespace: service.namespace.clone(),
+        name: service.name.clone(),
+        spec: Some(spec),
+        create_only: true,
+        ..v1::ApplyServiceRequest::default()
+    };
+    let created = session.call(cluster.apply_service(request)).await;
+    let hint = format!("create it: holdfast namespaces create {}", service.namespace);
+    let version = created.map_err(|error| missing(error, hint))?.version;
+    let text = match args
+        .wait
+        .end(session, service, Goal { revision: 0, version })
+        .await?
+    {
+        Some(end) => format!("service {service} was restored from {} and {end}", backup.name),
+        None => format!("restoring service {service}; follow it with: holdfast service topology {service}"),
+    };
+    let restored = Restored {
+        namespace: &service.namespace,
+        name: &service.name,
+        backup: &backup.name,
+        version,
+    };
+    session.output.done(&restored, text)
+}
+
+/// Checks that each part is loaded by exactly one group, and that each group with a `load` hook has a part.
+fn check_parts(spec: &v1::Spec, parts: &[v1::BackupPart]) -> std::result::Result<(), String> {
+    let is_known = |part: &&v1::BackupPart| spec.components.iter().any(|known| known.name == part.component);
+    if let Some(part) = parts.iter().find(|part| !is_known(part)) {
+        return Err(format!("the service has no component {}", part.component));
+    }
+    for component in &spec.components {
+        let (name, shards) = (&component.name, component.shards.max(1) as usize);
+        let stored = parts.iter().filter(|part| part.component == *name).count();
+        let loads = component
+            .spec
+            .as_ref()
+            .is_some_and(|spec| spec.hooks.contains_key("load"));
+        if stored > 0 && !loads {
+            return Err(format!("component {name} has no `load` hook"));
+        }
+        if loads && stored != shards {
+            let shards = count(shards, "shard");
+            return Err(format!(
+                "component {name} has {shards}, but the backup has {stored}"
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn split_address(address: &str) -> Option<(&str, u16)> {
+    let (host, port) = address.rsplit_once(':')?;
+    Some((host, port.parse().ok()?))
+}
+
+/// Adds `offset` to the port of each listen address, or removes them all if there is none.
+fn move_listeners(traffic: &mut v1::Traffic, offset: Option<u16>) -> Result {
+    let Some(offset) = offset else {
+        traffic.listen.clear();
+        traffic.listeners.clear();
+        return Ok(());
+    };
+    let tcp = traffic.listeners.iter_mut().map(|listener| &mut listener.address);
+    for address in tcp.chain(&mut traffic.listen) {
+        let moved = split_address(address).and_then(|(host, port)| Some((host, port.checked_add(offset)?)));
+        let too_high = || Failure::usage(format!("cannot add {offset} to the port of {address}"));
+        *address = moved
+            .map(|(host, port)| format!("{host}:{port}"))
+            .ok_or_else(too_high)?;
+    }
+    Ok(())
+}
+
+/// Returns the host and the ports of each listen address of a service and its components.
+fn addresses(spec: &v1::Spec, shards: u32) -> Vec<(&str, Range<u32>)> {
+    let mut all = Vec::new();
+    if let Some(traffic) = &spec.traffic {
+        let tcp = traffic
+            .listeners
+            .iter()
+            .map(|listener| (&listener.address, shards));
+        for (address, ports) in tcp.chain(traffic.listen.iter().map(|address| (address, 1))) {
+            all.extend(
+                split_address(address).map(|(host, port)| (host, port.into()..u32::from(port) + ports)),
+            );
+        }
+    }
+    for component in &spec.components {
+        all.extend(
+            component
+                .spec
+                .iter()
+                .flat_map(|spec| addresses(spec, component.shards.max(1))),
+        );
+    }
+    all
+}
+
+/// Fails if another service has one of the listen addresses. Its clients could otherwise reach the copy.
+fn check_addresses(spec: &v1::Spec, others: &[v1::ServiceView]) -> Result {
+    let is_wildcard = |host: &str| matches!(host, "0.0.0.0" | "[::]");
+    let own = addresses(spec, 1);
+    for other in others {
+        for (other_host, taken) in other.spec.iter().flat_map(|spec| addresses(spec, 1)) {
+            let shared = own.iter().find(|(host, ports)| {
+                (*host == other_host || is_wildcard(host) || is_wildcard(other_host))
+                    && ports.start.max(taken.start) < ports.end.min(taken.end)
+            });
+            if let Some((host, ports)) = shared {
+                let (other, port) = (
+                    ServiceName::new(&other.namespace, &other.name),
+                    ports.start.max(taken.start),
+                );
+                return Err(
+                    Failure::failed(format!("service {other} already listens on {host}:{port}")).with_hint(
+                        "move the new service's addresses with --port-offset N, or use --no-listeners",
+                    ),
+                );
+            }
+        }
+    }
+    Ok(())
+}

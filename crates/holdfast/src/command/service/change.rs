@@ -1,0 +1,200 @@
+//! Commands that change a service's desired state: pause, resume, scale, promote, rollback, restart and delete.
+
+use super::super::{Session, now_ms};
+use super::show::{find, with_service_hint};
+use crate::command::confirm::confirm;
+use crate::failure::Result;
+use crate::output::count;
+use crate::progress::service::{Goal, awaits_promotion, follow};
+use holdfast_client::{ServiceName, ignore_not_found, v1};
+use serde::Serialize;
+use std::str::FromStr;
+use types::limits::SERVICE_INSTANCES;
+
+/// The `--force` flag.
+#[derive(clap::Args, Clone, Copy, Debug)]
+pub struct Force {
+    /// Proceed even if the only copy of a stateful instance's data is left behind in a retained volume
+    #[arg(long)]
+    force: bool,
+}
+
+impl Force {
+    /// Returns the session in which to make the change.
+    pub fn apply(self, session: Session) -> Session {
+        session.forced(self.force)
+    }
+}
+
+/// The `--wait` flag.
+#[derive(clap::Args, Clone, Copy, Debug, Default)]
+pub struct Wait {
+    /// Wait until the change is complete; Ctrl-C stops waiting but does not cancel it
+    #[arg(long)]
+    wait: bool,
+}
+
+impl Wait {
+    /// With `--wait`, waits for the service to converge and describes its final state.
+    pub async fn end(self, session: &Session, service: &ServiceName, goal: Goal) -> Result<Option<String>> {
+        if !self.wait {
+            return Ok(None);
+        }
+        let end = match ignore_not_found(session.cluster.watch_service(service).await)? {
+            None => None,
+            Some(stream) => follow(service, stream, goal, now_ms).await?,
+        };
+        if end.as_ref().is_some_and(awaits_promotion) {
+            return Ok(Some(format!(
+                "has a canary that is ready; continue with `holdfast service promote {service}`, \
+                 or abandon it with `holdfast service rollback {service}`"
+            )));
+        }
+        let text = match end
+            .and_then(|view| view.service)
+            .and_then(|service| service.status)
+        {
+            None => "was deleted".to_owned(),
+            Some(status) if status.phase() == v1::Phase::Stopped => "has stopped".to_owned(),
+            Some(status) => format!("is running with {}", count(status.instances as usize, "instance")),
+        };
+        Ok(Some(text))
+    }
+}
+
+/// An instance count, or `None` for `auto`, which follows the specification.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Instances(pub Option<u32>);
+
+impl FromStr for Instances {
+    type Err = String;
+
+    fn from_str(text: &str) -> std::result::Result<Instances, String> {
+        match (text, text.parse::<u32>()) {
+            ("auto", _) => Ok(Instances(None)),
+            (_, Ok(number)) if number > SERVICE_INSTANCES => {
+                Err(format!("the maximum is {SERVICE_INSTANCES}"))
+            }
+            (_, Ok(number)) => Ok(Instances(Some(number))),
+            (_, Err(_)) => Err("expected a number or `auto`".to_owned()),
+        }
+    }
+}
+
+/// The JSON output of a change.
+#[derive(Serialize)]
+pub struct Done<'a> {
+    pub namespace: &'a str,
+    pub name: &'a str,
+    /// `paused`, `scaled`, …
+    pub done: &'a str,
+    /// The desired version after a rollback, or after resizing a component.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub version: Option<u64>,
+    /// Absent after resizing a component.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub revision: Option<i64>,
+}
+
+/// A requested change.
+#[derive(Clone, Copy, Debug)]
+pub enum Action {
+    Pause,
+    Resume,
+    Delete {
+        yes: bool,
+    },
+    Scale(Instances),
+    Promote,
+    /// The target version, or `None` for the last good version.
+    Rollback(Option<u64>),
+    Restart,
+}
+
+/// Submits the change and, with `--wait`, waits for it.
+pub async fn run(session: &Session, service: &ServiceName, action: Action, wait: Wait) -> Result {
+    if let Action::Delete { yes: false } = action {
+        let view = find(session, service).await?;
+        let instances = count(view.instances.len(), "instance");
+        confirm(
+            &format!(
+                "service {service} has {instances}, which will be deleted with their data; retained volumes are erased too"
+            ),
+            &service.name,
+        )?;
+    }
+    let cluster = &session.cluster;
+    let response = session.call(async {
+        match action {
+            Action::Pause => cluster.set_service_state(service, v1::Desired::Paused).await,
+            Action::Resume => cluster.set_service_state(service, v1::Desired::Running).await,
+            Action::Delete { .. } => cluster.set_service_state(service, v1::Desired::Deleted).await,
+            Action::Scale(Instances(instances)) => cluster.scale_service(service, instances).await,
+            Action::Rollback(version) => cluster.rollback_service(service, version).await,
+            Action::Promote => cluster.promote_service(service).await,
+            Action::Restart => cluster.restart_service(service).await,
+        }
+    });
+    // If the service exists, a NotFound error refers to the version.
+    let hint = format!("list versions with: holdfast service history {service}");
+    let response = with_service_hint(session, service, response.await, hint).await?;
+    let version = matches!(action, Action::Rollback(_)).then_some(response.id);
+    let (done, message) = action.describe(response.id);
+    let goal = Goal {
+        revision: response.revision,
+        version: version.unwrap_or(0),
+    };
+    let text = match wait.end(session, service, goal).await? {
+        Some(end) => format!("service {service} {end}"),
+        None => format!("service {service} {message}"),
+    };
+    let (namespace, name) = (service.namespace.as_str(), service.name.as_str());
+    let done = Done {
+        namespace,
+        name,
+        done,
+        version,
+        revision: Some(response.revision),
+    };
+    session.output.done(&done, text)
+}
+
+impl Action {
+    /// Returns the value of the JSON key `done`, and the rest of a sentence that starts with the service's name.
+    fn describe(self, version: u64) -> (&'static str, String) {
+        let (word, message) = match self {
+            Action::Pause => ("paused", "is stopping; its instances and data are kept"),
+            Action::Resume => ("resumed", "is starting"),
+            Action::Delete { .. } => ("deleted", "is being deleted, and its volumes are being erased"),
+            Action::Promote => ("promoted", "is updating its remaining instances"),
+            Action::Restart => ("restarted", "is restarting all instances"),
+            Action::Scale(Instances(None)) => ("scaled", "scales according to its specification again"),
+            Action::Scale(Instances(Some(number))) => {
+                return (
+                    "scaled",
+                    format!(
+                        "is scaling to {}, overriding its specification",
+                        count(number as usize, "instance")
+                    ),
+                );
+            }
+            Action::Rollback(_) => return ("rolled_back", format!("is rolling back to version {version}")),
+        };
+        (word, message.to_owned())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_count_or_auto() {
+        assert_eq!("3".parse(), Ok(Instances(Some(3))));
+        assert_eq!("auto".parse(), Ok(Instances(None)));
+        assert_eq!("4096".parse(), Ok(Instances(Some(SERVICE_INSTANCES))));
+        for invalid in ["-1", "many", "4097"] {
+            assert!(invalid.parse::<Instances>().is_err(), "{invalid}");
+        }
+    }
+}

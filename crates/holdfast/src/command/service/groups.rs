@@ -1,0 +1,224 @@
+//! Commands on the groups of a service with components: topology, switchover and skip-hook.
+
+mod table;
+#[cfg(test)]
+mod tests;
+
+use super::super::Session;
+use super::display::missing;
+use super::names::InstanceRef;
+use crate::failure::{Failure, Result};
+use crate::progress::WaitNotice;
+use holdfast_client::{ServiceName, v1};
+use serde::Serialize;
+use std::time::Duration;
+
+/// Time between checks for the outcome of a switchover.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long `switchover` waits for the outcome.
+const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Selects groups of a service.
+#[derive(clap::Args, Debug)]
+pub struct Selection {
+    /// The service, as NAME or NAMESPACE/NAME
+    service: ServiceName,
+    /// Select only this component
+    #[arg(long, value_name = "NAME")]
+    component: Option<String>,
+    /// Select only this shard
+    #[arg(long, value_name = "NUMBER")]
+    shard: Option<u32>,
+}
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = "\
+Examples:
+  holdfast service switchover cache                          promote the most advanced replica
+  holdfast service switchover cache --component redis --shard 2
+  holdfast service switchover cache --to redis-0-1
+  holdfast service switchover cache --to redis-0-1 --force   resolve a blocked failover
+
+--component and --shard are needed only if several groups have roles.
+Exit status: 0 the primary has changed; 1 it has not; 3 the outcome is unknown.")]
+pub struct Switchover {
+    #[command(flatten)]
+    selection: Selection,
+    /// ID or name of the instance to promote [default: the most advanced replica]
+    #[arg(long, value_name = "INSTANCE")]
+    to: Option<InstanceRef>,
+    /// Promote it although a failover is blocked; acknowledged writes may be lost
+    #[arg(long, requires = "to")]
+    force: bool,
+}
+
+#[derive(Serialize)]
+struct Topology {
+    groups: Vec<v1::GroupInfo>,
+}
+
+/// The JSON output of a change to a group.
+#[derive(Serialize)]
+struct Done<'a> {
+    component: &'a str,
+    shard: u32,
+    done: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    change: Option<&'a v1::PrimaryChange>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    hook: Option<&'a str>,
+}
+
+impl Selection {
+    /// Fetches the selected groups. Fails if the flags match none.
+    async fn groups(&self, session: &Session) -> Result<Vec<v1::GroupInfo>> {
+        let groups = session.call(session.cluster.topology(&self.service)).await;
+        let mut groups = groups.map_err(|error| missing(error, "list them with: holdfast service list"))?;
+        groups.retain(|group| {
+            self.component
+                .as_ref()
+                .is_none_or(|name| *name == group.component)
+                && self.shard.is_none_or(|shard| shard == group.shard)
+        });
+        match groups.is_empty() && (self.component.is_some() || self.shard.is_some()) {
+            true => Err(self.failure("has no such component or shard")),
+            false => Ok(groups),
+        }
+    }
+
+    /// Returns the only one of `groups`, which are described as `what`.
+    fn only(&self, mut groups: Vec<v1::GroupInfo>, what: &str) -> Result<v1::GroupInfo> {
+        match (groups.pop(), groups.len()) {
+            (Some(group), 0) => Ok(group),
+            (None, _) => Err(self.failure(&format!("has no matching group {what}"))),
+            (Some(_), others) => {
+                let text = format!("service {} has {} groups {what}", self.service, others + 1);
+                Err(Failure::usage(text).with_hint("select one with --component and --shard"))
+            }
+        }
+    }
+
+    fn failure(&self, predicate: &str) -> Failure {
+        Failure::failed(format!("service {} {predicate}", self.service)).with_hint(self.hint())
+    }
+
+    fn hint(&self) -> String {
+        format!("for details: holdfast service topology {}", self.service)
+    }
+}
+
+/// `holdfast service topology`.
+pub async fn topology(session: &Session, selection: Selection) -> Result {
+    let topology = Topology {
+        groups: selection.groups(session).await?,
+    };
+    let service = &selection.service;
+    session
+        .output
+        .show(&topology, |output| match topology.groups.is_empty() {
+            true => format!("service {service} has no groups; see: holdfast service describe {service}"),
+            false => table::topology(output, &topology.groups),
+        })
+}
+
+/// `holdfast service skip-hook`.
+pub async fn skip_hook(session: &Session, selection: Selection) -> Result {
+    let mut groups = selection.groups(session).await?;
+    groups.retain(|group| group.hook.is_some());
+    let group = selection.only(groups, "with a pending hook")?;
+    let (component, shard) = (group.component.as_str(), group.shard);
+    session
+        .call(session.cluster.skip_hook(&selection.service, component, shard))
+        .await?;
+    let hook = group.hook.as_ref().map_or("", |hook| hook.name.as_str());
+    let done = Done {
+        component,
+        shard,
+        done: "skipped",
+        change: None,
+        hook: Some(hook),
+    };
+    let text = format!("hook {hook} of {component} shard {shard} counts as successful");
+    session.output.done(&done, text)
+}
+
+/// `holdfast service switchover`.
+pub async fn switchover(session: Session, args: Switchover) -> Result {
+    let (session, selection) = (&session.forced(args.force), &args.selection);
+    let service = &selection.service;
+    let mut groups = selection.groups(session).await?;
+    let to = args
+        .to
+        .map(|to| Ok::<_, Failure>(to.select(service, groups.iter().flat_map(instances))?.id));
+    let to = to.transpose()?;
+    groups.retain(|group| match to {
+        Some(id) => instances(group).any(|instance| instance.id == id),
+        None => group.term != 0,
+    });
+    let group = selection.only(groups, "with roles")?;
+    let (component, shard) = (group.component.as_str(), group.shard);
+    let response = session
+        .call(session.cluster.switchover(service, component, shard, to))
+        .await;
+    let term = response
+        .map_err(|error| Failure::from(error).with_hint(selection.hint()))?
+        .id;
+    // Forcing completes a blocked failover, whose term has already begun.
+    let term = match args.force {
+        true => group.changes.last().map_or(0, |change| change.term),
+        false => term,
+    };
+    let waiting = tokio::time::timeout(SWITCHOVER_TIMEOUT, await_change(session, service, &group, term));
+    let Ok(result) = WaitNotice::new().on("the new primary", waiting).await else {
+        return Err(Failure::unavailable("the switchover is still in progress").with_hint(selection.hint()));
+    };
+    let (group, change) = result?;
+    let primary = table::member_name(&group, change.to);
+    if to.map_or(change.to == change.from, |to| to != change.to) {
+        let text = format!(
+            "the switchover failed, and {primary} is the primary: {}",
+            change.reason
+        );
+        return Err(Failure::failed(text).with_hint(selection.hint()));
+    }
+    let done = Done {
+        component,
+        shard,
+        done: "switched",
+        change: Some(&change),
+        hook: None,
+    };
+    session.output.done(
+        &done,
+        format!("{primary} is the primary, in term {}", change.term),
+    )
+}
+
+fn instances(group: &v1::GroupInfo) -> impl Iterator<Item = &v1::Instance> {
+    group.members.iter().filter_map(|member| member.instance.as_ref())
+}
+
+/// Polls the group until it has a working primary from a term after `term`.
+async fn await_change(
+    session: &Session,
+    service: &ServiceName,
+    before: &v1::GroupInfo,
+    term: u64,
+) -> Result<(v1::GroupInfo, v1::PrimaryChange)> {
+    loop {
+        let mut groups = session.cluster.topology(service).await?.into_iter();
+        let group = groups.find(|group| group.component == before.component && group.shard == before.shard);
+        let group = group.ok_or_else(|| Failure::failed("the shard was removed during the switchover"))?;
+        if let Some(change) = completed_change(&group, term).cloned() {
+            return Ok((group, change));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// The latest change after `term`, once its primary has taken the role.
+fn completed_change(group: &v1::GroupInfo, term: u64) -> Option<&v1::PrimaryChange> {
+    let change = group.changes.last().filter(|change| change.term > term)?;
+    let has_role = instances(group).any(|instance| instance.id == change.to && instance.role == "primary");
+    has_role.then_some(change)
+}

@@ -1,0 +1,256 @@
+//! Read-only service commands: list, get, describe, history and diff.
+
+use super::super::{Session, now_ms};
+use super::display::missing;
+use super::{apply, table};
+use crate::failure::{Failure, Result};
+use crate::output::{Output, Text, cell, date};
+use crate::progress::service::ready_count;
+use futures::{StreamExt, TryStreamExt};
+use holdfast_client::{ErrorKind, ServiceName, ignore_not_found, v1};
+use serde::Serialize;
+use spec::{Change, File};
+
+/// Maximum number of concurrent requests that `service list` makes to count ready instances.
+const LIST_CONCURRENCY: usize = 16;
+#[derive(Serialize)]
+struct List {
+    services: Vec<v1::ServiceView>,
+}
+
+#[derive(Serialize)]
+struct VersionSpec<'a> {
+    namespace: &'a str,
+    name: &'a str,
+    version: u64,
+    spec: &'a v1::Spec,
+}
+
+#[derive(Serialize)]
+struct History {
+    versions: Vec<v1::Version>,
+}
+
+#[derive(Serialize)]
+struct Difference {
+    from: u64,
+    to: u64,
+    changes: Vec<Change>,
+}
+
+/// Fetches the full state of a service.
+pub async fn find(session: &Session, service: &ServiceName) -> Result<v1::ServiceView> {
+    let found = session.call(session.cluster.service(service)).await;
+    found.map_err(|error| missing(error, "list them with: holdfast service list"))
+}
+
+/// Converts the response to a request for a part of a service. A NotFound error gets `advice` as its hint,
+/// unless the service itself does not exist.
+pub async fn with_service_hint<T>(
+    session: &Session,
+    service: &ServiceName,
+    response: std::result::Result<T, holdfast_client::Error>,
+    hint: String,
+) -> Result<T> {
+    match response {
+        Err(error) if error.kind == ErrorKind::NotFound => {
+            find(session, service).await?;
+            Err(missing(error, hint))
+        }
+        response => response.map_err(Failure::from),
+    }
+}
+
+/// `holdfast service list`.
+pub async fn list(session: &Session, namespace: Option<&str>) -> Result {
+    let services = session.cluster.services(namespace.unwrap_or_default());
+    let list = List {
+        services: session.call(services).await?,
+    };
+    if let Some(name) = namespace.filter(|_| list.services.is_empty()) {
+        let known = session.call(session.cluster.namespaces()).await?;
+        if !known.iter().any(|known| known.name == name) {
+            return Err(Failure::failed(format!("namespace {name} not found"))
+                .with_hint("list them with: holdfast namespaces"));
+        }
+    }
+    // The list has no instances, so the READY column costs one request per service. JSON output omits it.
+    let ready = match session.output.is_json() {
+        true => Vec::new(),
+        false => session.call(ready_counts(session, &list.services)).await?,
+    };
+    session
+        .output
+        .show(&list, |output| table::services(output, &list.services, &ready))
+}
+
+/// The number of ready instances of each service. A service that was deleted meanwhile has none.
+async fn ready_counts(
+    session: &Session,
+    services: &[v1::ServiceView],
+) -> std::result::Result<Vec<usize>, holdfast_client::Error> {
+    let counts = futures::stream::iter(services).map(|listed| async move {
+        let name = ServiceName::new(&listed.namespace, &listed.name);
+        let view = ignore_not_found(session.cluster.service(&name).await)?;
+        Ok(view.as_ref().map_or(0, ready_count))
+    });
+    counts.buffered(LIST_CONCURRENCY).try_collect().await
+}
+
+/// `holdfast service get`: prints a file that can be applied.
+pub async fn get(session: &Session, service: &ServiceName, version: Option<u64>) -> Result {
+    let view = find(session, service).await?;
+    let desired = view.service.as_ref().map_or(0, |service| service.version);
+    let found = version_of(&view, version.unwrap_or(desired))?;
+    let empty_spec = v1::Spec::default();
+    let spec = found.spec.as_ref().unwrap_or(&empty_spec);
+    let shown = VersionSpec {
+        namespace: &view.namespace,
+        name: &view.name,
+        version: found.number,
+        spec,
+    };
+    let file = File {
+        name: Some(view.name.clone()),
+        namespace: Some(view.namespace.clone()),
+        ..File::from_spec(spec)
+    };
+    let text = toml::to_string(&file)
+        .map_err(|error| Failure::failed(format!("cannot format service {service} as TOML: {error}")))?;
+    session.output.show(&shown, |_| text.trim_end().to_owned())
+}
+
+/// `holdfast service describe`.
+pub async fn describe(session: &Session, service: &ServiceName) -> Result {
+    let view = find(session, service).await?;
+    session
+        .output
+        .show(&view, |output| table::service(output, &view, now_ms()))
+}
+
+/// `holdfast service history`.
+pub async fn history(session: &Session, service: &ServiceName) -> Result {
+    let view = find(session, service).await?;
+    let text = versions(&session.output, &view);
+    let history = History {
+        versions: view.versions,
+    };
+    session.output.show(&history, |_| text)
+}
+
+fn versions(output: &Output, view: &v1::ServiceView) -> String {
+    let service = view.service.clone().unwrap_or_default();
+    let good = service.status.as_ref().map_or(0, |status| status.good);
+    let mut rows: Vec<Vec<Text>> = Vec::new();
+    let mut before: Option<&v1::Version> = None;
+    for version in &view.versions {
+        let marks = [
+            (version.number == service.version, "desired"),
+            (version.number == good, "last good"),
+        ];
+        let marks: Vec<&str> = marks
+            .iter()
+            .filter(|(holds, _)| *holds)
+            .map(|(_, mark)| *mark)
+            .collect();
+        let fields = before.map(|before| {
+            let fields = between(before, version).into_iter().map(|change| change.field);
+            fields.collect::<Vec<_>>().join(", ")
+        });
+        rows.push(vec![
+            cell(version.number),
+            cell(date(version.created_wall_ms)),
+            cell(marks.join(", ")),
+            cell(fields.unwrap_or_else(|| "-".to_owned())),
+        ]);
+        before = Some(version);
+    }
+    output.table(&["VERSION", "APPLIED", "STATE", "CHANGED"], rows)
+}
+
+fn between(before: &v1::Version, after: &v1::Version) -> Vec<Change> {
+    let spec = |version: &v1::Version| version.spec.clone().unwrap_or_default();
+    spec::changes(&spec(before), &spec(after))
+}
+
+fn version_of(view: &v1::ServiceView, number: u64) -> Result<&v1::Version> {
+    let found = view.versions.iter().find(|version| version.number == number);
+    let service = ServiceName::new(&view.namespace, &view.name);
+    found.ok_or_else(|| {
+        Failure::failed(format!("service {service} has no version {number}"))
+            .with_hint(format!("list them with: holdfast service history {service}"))
+    })
+}
+
+/// `holdfast service diff`. By default, compares the desired version with the one before it.
+pub async fn diff(session: &Session, service: &ServiceName, from: Option<u64>, to: Option<u64>) -> Result {
+    let view = find(session, service).await?;
+    let desired = view.service.as_ref().map_or(0, |service| service.version);
+    let to = version_of(&view, to.unwrap_or(desired))?;
+    let older = view
+        .versions
+        .iter()
+        .map(|version| version.number)
+        .filter(|number| *number < to.number);
+    let Some(from) = from.or(older.max()) else {
+        return Err(
+            Failure::failed(format!("version {} is the oldest retained version", to.number))
+                .with_hint(format!("print it with: holdfast service get {service}")),
+        );
+    };
+    let difference = Difference {
+        from,
+        to: to.number,
+        changes: between(version_of(&view, from)?, to),
+    };
+    session
+        .output
+        .show(&difference, |output| match difference.changes.is_empty() {
+            true => format!("versions {from} and {} are identical", to.number),
+            false => apply::table(output, &difference.changes, false),
+        })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::args::Format;
+
+    #[test]
+    fn history_lists_changed_fields() {
+        let version = |number, command: &str| {
+            let launch = v1::Launch {
+                command: vec![command.to_owned()],
+                ..Default::default()
+            };
+            v1::Version {
+                number,
+                spec: Some(v1::Spec {
+                    launch: Some(launch),
+                    ..Default::default()
+                }),
+                ..Default::default()
+            }
+        };
+        let status = v1::ServiceStatus {
+            good: 1,
+            ..Default::default()
+        };
+        let view = v1::ServiceView {
+            service: Some(v1::Service {
+                version: 2,
+                status: Some(status),
+                ..Default::default()
+            }),
+            versions: vec![version(1, "a"), version(2, "b")],
+            ..Default::default()
+        };
+        assert_eq!(
+            versions(&Output::new(Format::Table), &view),
+            "VERSION   APPLIED               STATE       CHANGED\n\
+             1         1970-01-01 00:00:00   last good   -\n\
+             2         1970-01-01 00:00:00   desired     command"
+        );
+        assert!(version_of(&view, 3).is_err());
+    }
+}

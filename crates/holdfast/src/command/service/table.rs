@@ -1,0 +1,306 @@
+//! Tables of services, instances, operations and events.
+
+use super::display::{component_size, desired, health, or_dash, state};
+use super::names::name;
+use crate::output::{Output, Severity, Text, cell, count, date, time, word};
+use crate::progress::service::awaits_promotion;
+use holdfast_client::{ServiceName, v1};
+use spec::week;
+use std::collections::BTreeMap;
+use types::limits::HOST_FAILURE_TTL_MS;
+
+/// Number of recent events that `describe` shows.
+const EVENTS: usize = 10;
+
+/// Renders a list of services. `ready` holds the number of ready instances of each.
+pub fn services(output: &Output, services: &[v1::ServiceView], ready: &[usize]) -> String {
+    let rows = services.iter().zip(ready).map(|(view, ready)| {
+        let service = view.service.clone().unwrap_or_default();
+        let status = service.status.clone().unwrap_or_default();
+        vec![
+            cell(ServiceName::new(&view.namespace, &view.name)),
+            cell(desired(&service)),
+            cell(word(status.phase().as_str_name())),
+            health(&status),
+            cell(format!("{ready}/{}", status.instances)),
+            cell(service.version),
+            cell(&status.reason),
+        ]
+    });
+    let header = ["NAME", "DESIRED", "PHASE", "HEALTH", "READY", "VERSION", "REASON"];
+    output.table(&header, rows.collect())
+}
+
+/// Renders `service describe`. `wall_ms` selects the active schedule window.
+pub fn service(output: &Output, view: &v1::ServiceView, wall_ms: u64) -> String {
+    let mut parts = vec![output.table(&["SERVICE", ""], summary(view, wall_ms))];
+    if !view.instances.is_empty() {
+        parts.push(instances(output, view));
+    }
+    if !view.operations.is_empty() {
+        parts.push(operations(output, &view.operations));
+    }
+    let decisions = view
+        .load
+        .as_ref()
+        .map_or(&[][..], |load| load.decisions.as_slice());
+    if !decisions.is_empty() {
+        let rows = decisions.iter().map(|decision| {
+            let change = format!("{} to {}", decision.from, decision.to);
+            vec![cell(date(decision.wall_ms)), cell(change), cell(&decision.text)]
+        });
+        parts.push(output.table(&["SCALED", "INSTANCES", "REASON"], rows.collect()));
+    }
+    let newest = view.events.len().saturating_sub(EVENTS);
+    if !view.events.is_empty() {
+        let rows = view.events[newest..]
+            .iter()
+            .map(|event| vec![cell(date(event.wall_ms)), cell(describe_event(event))]);
+        parts.push(output.table(&["TIME", "EVENT"], rows.collect()));
+    }
+    parts.join("\n\n")
+}
+
+fn summary(view: &v1::ServiceView, wall_ms: u64) -> Vec<Vec<Text>> {
+    let service = view.service.clone().unwrap_or_default();
+    let status = service.status.clone().unwrap_or_default();
+    let number = match service.scaled {
+        Some(_) => format!("{} (manual)", status.instances),
+        None => status.instances.to_string(),
+    };
+    let mut rows = vec![
+        vec![cell("name"), cell(ServiceName::new(&view.namespace, &view.name))],
+        vec![cell("desired"), cell(desired(&service))],
+        vec![cell("phase"), cell(word(status.phase().as_str_name()))],
+        vec![cell("health"), health(&status)],
+        vec![cell("instances"), cell(number)],
+        vec![cell("version"), cell(service.version)],
+        vec![
+            cell("last good version"),
+            cell(number_or(status.good, "none yet")),
+        ],
+    ];
+    for component in view.spec.iter().flat_map(|spec| &spec.components) {
+        rows.push(vec![
+            cell(format!("component {}", component.name)),
+            cell(component_size(component)),
+        ]);
+    }
+    if let Some(window) = view
+        .spec
+        .as_ref()
+        .and_then(|spec| week::describe_active(spec, wall_ms))
+    {
+        rows.push(vec![cell("schedule"), cell(window)]);
+    }
+    if !status.reason.is_empty() {
+        rows.push(vec![cell("reason"), Text::styled(&status.reason, Severity::Warn)]);
+    }
+    if let Some(rollout) = &status.rollout {
+        rows.push(vec![cell("rollout"), cell(describe_rollout(rollout))]);
+    }
+    rows.extend(describe_canary(view).map(|text| vec![cell("canary"), cell(text)]));
+    if status.serving != 0 {
+        rows.push(vec![cell("serving"), cell(format!("version {}", status.serving))]);
+    }
+    if let Some(owner) = &service.owner {
+        rows.push(vec![
+            cell("managed by"),
+            cell(format!("{}, epoch {}", owner.name, owner.epoch)),
+        ]);
+    }
+    let avoided = avoided(&status.troubles, view.now_ms);
+    if !avoided.is_empty() {
+        rows.push(vec![cell("hosts avoided"), cell(avoided)]);
+    }
+    rows.push(vec![cell("created"), cell(date(service.created_wall_ms))]);
+    rows.push(vec![cell("partition"), cell(view.partition)]);
+    rows
+}
+
+/// Lists hosts that were recently lost or failed to start an instance.
+fn avoided(failures: &[v1::Trouble], now_ms: u64) -> String {
+    let mut locations: BTreeMap<String, usize> = BTreeMap::new();
+    for failure in failures {
+        if failure.at_ms.saturating_add(HOST_FAILURE_TTL_MS) > now_ms {
+            let zone = match failure.zone.as_str() {
+                "" => String::new(),
+                zone => format!(" in {zone}"),
+            };
+            *locations
+                .entry(format!("host {}{zone}", failure.host))
+                .or_default() += 1;
+        }
+    }
+    let locations = locations
+        .iter()
+        .map(|(location, times)| format!("{location}: {}", count(*times, "failure")));
+    locations.collect::<Vec<_>>().join(", ")
+}
+
+fn describe_rollout(rollout: &v1::Rollout) -> String {
+    let from = match rollout.from {
+        0 => String::new(),
+        from => format!("from version {from} "),
+    };
+    let back = if rollout.back { "back " } else { "" };
+    let (to, mode) = (rollout.to, word(rollout.mode().as_str_name()));
+    let failures = count(rollout.failures as usize, "failure");
+    format!("{back}{from}to version {to}, {mode}, {failures}")
+}
+
+/// Describes the canary at which an update is held, if there is one.
+fn describe_canary(view: &v1::ServiceView) -> Option<String> {
+    let rollout = view
+        .service
+        .as_ref()?
+        .status
+        .as_ref()?
+        .rollout
+        .filter(|rollout| rollout.canary)?;
+    let canary = view.spec.as_ref()?.update?.canary?;
+    let share = match canary.traffic_percent {
+        0 => String::new(),
+        percent => format!(" with {percent}% of the traffic"),
+    };
+    let service = ServiceName::new(&view.namespace, &view.name);
+    let progress = match rollout.ready_ms {
+        0 => "not ready yet".to_owned(),
+        _ if awaits_promotion(view) => format!("ready; continue with: holdfast service promote {service}"),
+        ready_ms => {
+            let due_ms = ready_ms.saturating_add(canary.promote_after_ms);
+            format!("ready; promoted in {}", time(due_ms.saturating_sub(view.now_ms)))
+        }
+    };
+    Some(format!(
+        "{}{share}, {progress}",
+        count(canary.instances as usize, "instance")
+    ))
+}
+
+/// Formats a number, or `none` if it is 0.
+pub fn number_or(number: u64, none: &str) -> String {
+    match number {
+        0 => none.to_owned(),
+        number => number.to_string(),
+    }
+}
+
+/// Instances of a service. Those of components have a name and a role in place of their ordinal.
+pub fn instances(output: &Output, view: &v1::ServiceView) -> String {
+    let mut instances: Vec<&v1::Instance> = view.instances.iter().collect();
+    let has_names = instances.iter().any(|instance| !instance.component.is_empty());
+    if has_names {
+        instances.sort_by_key(|instance| (&instance.component, instance.shard, instance.ordinal));
+    }
+    let rows = instances.into_iter().map(|instance| {
+        let mut row = vec![cell(instance.id)];
+        match has_names {
+            true => row.extend([
+                or_dash(&name(instance).unwrap_or_default()),
+                or_dash(&instance.role),
+            ]),
+            false => row.push(cell(instance.ordinal)),
+        }
+        row.extend([
+            state(instance),
+            cell(time(view.now_ms.saturating_sub(instance.since_ms))),
+            cell(instance.version),
+            cell(number_or(instance.host, "-")),
+            cell(addresses(instance)),
+            cell(note(instance)),
+        ]);
+        row
+    });
+    let identity: &[&str] = if has_names {
+        &["NAME", "ROLE"]
+    } else {
+        &["ORDINAL"]
+    };
+    let details = ["STATE", "SINCE", "VERSION", "HOST", "ADDRESSES", "NOTE"];
+    output.table(&[&["INSTANCE"], identity, &details].concat(), rows.collect())
+}
+
+/// The ADDRESSES column of an instance.
+pub fn addresses(instance: &v1::Instance) -> String {
+    let addresses = instance.addresses.iter().map(|(name, at)| format!("{name}={at}"));
+    addresses.collect::<Vec<_>>().join(" ")
+}
+
+/// The NOTE column of an instance.
+pub fn note(instance: &v1::Instance) -> String {
+    let intent = match instance.wish() {
+        v1::Wish::Same => None,
+        v1::Wish::Offline => Some("put offline".to_owned()),
+        v1::Wish::Gone => Some("being removed".to_owned()),
+    };
+    let failures = instance.failures_ms.len();
+    let failures = (failures > 0).then(|| count(failures, "failure"));
+    // The planner's text may repeat the desired state ("put offline").
+    let text = Some(instance.text.clone()).filter(|text| !text.is_empty() && intent.as_ref() != Some(text));
+    let parts: Vec<String> = intent.into_iter().chain(failures).chain(text).collect();
+    parts.join("; ")
+}
+
+/// Operations of a service.
+pub fn operations(output: &Output, operations: &[v1::Operation]) -> String {
+    let rows = operations.iter().map(|operation| {
+        let severity = match operation.state() {
+            v1::OperationState::OperationDone => Severity::Good,
+            v1::OperationState::OperationFailed => Severity::Bad,
+            v1::OperationState::OperationCancelling | v1::OperationState::OperationCancelled => {
+                Severity::Warn
+            }
+            v1::OperationState::OperationRunning => Severity::Plain,
+        };
+        let ended = match operation.ended_wall_ms {
+            0 => "-".to_owned(),
+            ended => date(ended),
+        };
+        vec![
+            cell(operation.id),
+            cell(&operation.kind),
+            cell(&operation.target),
+            Text::styled(word(operation.state().as_str_name()), severity),
+            cell(date(operation.begun_wall_ms)),
+            cell(ended),
+            cell(&operation.text),
+        ]
+    });
+    let header = ["OPERATION", "KIND", "TARGET", "STATE", "STARTED", "ENDED", "NOTE"];
+    output.table(&header, rows.collect())
+}
+
+/// An event as a sentence.
+pub fn describe_event(event: &v1::Event) -> String {
+    let subject = match event.instance {
+        0 => "service".to_owned(),
+        id => format!("instance {id}"),
+    };
+    let (from, to) = (display_state(&event.from), display_state(&event.to));
+    let change = match (from.as_str(), to.as_str()) {
+        ("", "") => String::new(),
+        ("", to) => format!(" {to}"),
+        (from, to) => format!(" {from} -> {to}"),
+    };
+    let text = match event.text.as_str() {
+        "" => String::new(),
+        text => format!(": {text}"),
+    };
+    format!("{subject}{change}{text}")
+}
+
+/// Converts a state name from the event log, such as `NotReady`, to its display form, `not ready`.
+fn display_state(state: &str) -> String {
+    let mut words = String::new();
+    for letter in state.chars() {
+        if letter.is_uppercase() && !words.is_empty() {
+            words.push(' ');
+        }
+        words.extend(letter.to_lowercase());
+    }
+    words
+}
+
+#[cfg(test)]
+mod tests;

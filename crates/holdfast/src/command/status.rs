@@ -1,0 +1,129 @@
+//! `holdfast status`: a summary of cluster health.
+
+use super::Session;
+use crate::failure::{Failure, Result};
+use crate::output::{Output, Severity, Text, cell};
+use holdfast_client::v1;
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = "\
+Examples:
+  holdfast status
+  holdfast status -o json | jq .partitions_with_leader
+  holdfast status --check || echo unhealthy")]
+pub struct Args {
+    /// Exit with status 1 if the cluster is not healthy
+    #[arg(long)]
+    pub check: bool,
+}
+
+/// Runs the command.
+pub async fn run(session: Session, args: Args) -> Result {
+    let status = session.call(session.cluster.status()).await?;
+    session.output.show(&status, |output| table(output, &status))?;
+    if args.check && !healthy(&status) {
+        return Err(Failure::failed("the cluster is not healthy")
+            .with_hint("see the problems above, and `holdfast nodes` and `holdfast partitions`"));
+    }
+    Ok(())
+}
+
+fn healthy(status: &v1::StatusResponse) -> bool {
+    status.problems.is_empty()
+        && status.nodes_reachable == status.nodes
+        && status.partitions_with_leader == status.partitions
+        && status.partitions_under_replicated == 0
+}
+
+fn share(part: u32, total: u32) -> Text {
+    let severity = if part == total {
+        Severity::Good
+    } else {
+        Severity::Bad
+    };
+    Text::styled(format!("{part} of {total}"), severity)
+}
+
+fn table(output: &Output, status: &v1::StatusResponse) -> String {
+    let under = status.partitions_under_replicated;
+    let mut rows = vec![
+        vec![cell("cluster"), cell(format!("{:016x}", status.cluster_id))],
+        vec![cell("reported by"), cell(format!("node {}", status.node_id))],
+        vec![
+            cell("version"),
+            cell(format!(
+                "{} (cluster format {})",
+                status.version, status.cluster_version
+            )),
+        ],
+        vec![
+            cell("nodes reachable"),
+            share(status.nodes_reachable, status.nodes),
+        ],
+        vec![
+            cell("partitions with leader"),
+            share(status.partitions_with_leader, status.partitions),
+        ],
+        vec![
+            cell("under-replicated partitions"),
+            Text::styled(
+                under,
+                if under == 0 {
+                    Severity::Good
+                } else {
+                    Severity::Warn
+                },
+            ),
+        ],
+        vec![
+            cell("balancer"),
+            cell(if status.frozen { "frozen" } else { "on" }),
+        ],
+        vec![cell("map revision"), cell(status.map_revision)],
+    ];
+    for problem in &status.problems {
+        rows.push(vec![Text::styled("problem", Severity::Bad), cell(problem)]);
+    }
+    let verdict = match healthy(status) {
+        true => Text::styled("healthy", Severity::Good),
+        false => Text::styled("unhealthy", Severity::Bad),
+    };
+    rows.insert(0, vec![cell("state"), verdict]);
+    output.table(&["CLUSTER", ""], rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::args::Format;
+
+    #[test]
+    fn shows_version_and_cluster_format() {
+        let status = v1::StatusResponse {
+            version: "0.1.0".to_owned(),
+            cluster_version: 7,
+            ..Default::default()
+        };
+        let text = table(&Output::new(Format::Table), &status);
+        assert!(text.contains("0.1.0 (cluster format 7)"), "{text}");
+    }
+
+    #[test]
+    fn problems_are_shown_and_make_the_cluster_unhealthy() {
+        let mut status = v1::StatusResponse {
+            nodes: 3,
+            nodes_reachable: 3,
+            partitions: 17,
+            partitions_with_leader: 17,
+            ..Default::default()
+        };
+        assert!(healthy(&status));
+        status.problems.push("node 2 is dead".to_owned());
+        assert!(!healthy(&status));
+        let text = table(&Output::new(Format::Table), &status);
+        assert!(
+            text.contains("17 of 17") && text.contains("node 2 is dead"),
+            "{text}"
+        );
+    }
+}

@@ -1,0 +1,138 @@
+//! Command failures: a message, a hint, and an exit status.
+
+use holdfast_client::ErrorKind;
+use std::fmt;
+use std::process::ExitCode;
+
+/// The class of a failure, which determines the exit status.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// 1: the operation failed.
+    Failed,
+    /// 2: invalid arguments or configuration. clap uses the same status.
+    Usage,
+    /// 3: the cluster is unreachable, or the outcome is unknown.
+    Unavailable,
+}
+
+impl Outcome {
+    /// The exit status.
+    pub fn code(self) -> u8 {
+        match self {
+            Outcome::Failed => 1,
+            Outcome::Usage => 2,
+            Outcome::Unavailable => 3,
+        }
+    }
+}
+
+/// The error of a command.
+#[derive(Debug)]
+pub struct Failure {
+    outcome: Outcome,
+    message: String,
+    hint: String,
+}
+
+/// The result of a command.
+pub type Result<T = ()> = std::result::Result<T, Failure>;
+
+impl Failure {
+    /// The operation failed.
+    pub fn failed(message: impl Into<String>) -> Failure {
+        Failure {
+            outcome: Outcome::Failed,
+            message: message.into(),
+            hint: String::new(),
+        }
+    }
+
+    /// The arguments or the configuration are invalid.
+    pub fn usage(message: impl Into<String>) -> Failure {
+        Failure {
+            outcome: Outcome::Usage,
+            message: message.into(),
+            hint: String::new(),
+        }
+    }
+
+    /// The cluster is unreachable, or the outcome is unknown.
+    pub fn unavailable(message: impl Into<String>) -> Failure {
+        Failure {
+            outcome: Outcome::Unavailable,
+            message: message.into(),
+            hint: String::new(),
+        }
+    }
+
+    /// Adds a hint that names the next step.
+    pub fn with_hint(mut self, hint: impl Into<String>) -> Failure {
+        self.hint = hint.into();
+        self
+    }
+
+    /// The class of the failure.
+    #[cfg(test)]
+    pub fn outcome(&self) -> Outcome {
+        self.outcome
+    }
+
+    /// Prints the failure to stderr and returns the exit status.
+    pub fn report(&self) -> ExitCode {
+        eprintln!("error: {self}");
+        if !self.hint.is_empty() {
+            eprintln!("hint: {}", self.hint);
+        }
+        ExitCode::from(self.outcome.code())
+    }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.message.fmt(f)
+    }
+}
+
+impl From<spec::Error> for Failure {
+    fn from(error: spec::Error) -> Failure {
+        Failure::usage(error.to_string())
+            .with_hint("`holdfast service example` prints a file with every field")
+    }
+}
+impl From<holdfast_client::Error> for Failure {
+    fn from(error: holdfast_client::Error) -> Failure {
+        let outcome = match error.kind {
+            ErrorKind::Unavailable | ErrorKind::Unknown | ErrorKind::Retry | ErrorKind::SessionExpired => {
+                Outcome::Unavailable
+            }
+            ErrorKind::Invalid
+            | ErrorKind::NotFound
+            | ErrorKind::Refused
+            | ErrorKind::Denied
+            | ErrorKind::Unsupported
+            | ErrorKind::Corrupt
+            | ErrorKind::Internal => Outcome::Failed,
+        };
+        Failure {
+            outcome,
+            message: error.to_string(),
+            hint: error.kind.advice().to_owned(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn outcomes_map_to_exit_codes() {
+        for (failure, code) in [
+            (Failure::failed("x"), 1),
+            (Failure::usage("x"), 2),
+            (Failure::unavailable("x"), 3),
+        ] {
+            assert_eq!(failure.outcome().code(), code);
+        }
+    }
+}

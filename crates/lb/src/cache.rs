@@ -1,0 +1,207 @@
+//! The endpoint cache and its file, which lets a restarted load balancer serve before any controller
+//! responds.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+use holdfast_client::v1;
+use prost::Message;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// Everything that a restarted load balancer needs in order to serve.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct EndpointCache {
+    /// The service, as `NAMESPACE/NAME`.
+    #[prost(string, tag = "1")]
+    pub service: String,
+    /// All endpoints, sorted by instance id, and the traffic settings.
+    #[prost(message, required, tag = "2")]
+    pub latest: v1::EndpointsChange,
+    /// The address bound for each listen address with port 0, to be reused after a restart.
+    #[prost(btree_map = "string, string", tag = "3")]
+    pub bound: BTreeMap<String, String>,
+}
+
+impl EndpointCache {
+    /// Applies a change from a controller. Returns false, and ignores the change, if it is older than the
+    /// cache.
+    pub fn apply(&mut self, change: &v1::EndpointsChange) -> bool {
+        let cache = &mut self.latest;
+        let same = cache.space == change.space;
+        if same && change.revision < cache.revision {
+            return false;
+        }
+        (cache.space, cache.revision, cache.whole) = (change.space, change.revision, true);
+        if change.traffic.is_some() {
+            cache.traffic.clone_from(&change.traffic);
+        }
+        let endpoints = &mut cache.endpoints;
+        if change.whole || !same {
+            endpoints.clear();
+        }
+        for endpoint in &change.endpoints {
+            match endpoints.binary_search_by_key(&endpoint.instance, |other| other.instance) {
+                Ok(index) => endpoints[index] = endpoint.clone(),
+                Err(index) => endpoints.insert(index, endpoint.clone()),
+            }
+        }
+        if !change.gone.is_empty() {
+            let gone = BTreeSet::from_iter(&change.gone);
+            endpoints.retain(|endpoint| !gone.contains(&endpoint.instance));
+        }
+        true
+    }
+}
+
+/// The file that persists the endpoint cache.
+#[derive(Clone, Debug)]
+pub struct CacheFile {
+    path: PathBuf,
+}
+
+impl CacheFile {
+    /// Locates the file in `dir`, creating the directory if needed.
+    pub fn in_dir(dir: &Path) -> io::Result<CacheFile> {
+        fs::create_dir_all(dir)?;
+        Ok(CacheFile {
+            path: dir.join("endpoints"),
+        })
+    }
+
+    /// Reads the cache for `service`. Returns an empty cache if the file is missing, corrupt or for another
+    /// service. Controllers will resend everything.
+    pub fn read(&self, service: &str) -> EndpointCache {
+        let empty = EndpointCache {
+            service: service.to_owned(),
+            ..EndpointCache::default()
+        };
+        let cache = match fs::read(&self.path) {
+            Ok(bytes) => unseal(&bytes),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return empty,
+            Err(error) => Err(error.to_string()),
+        };
+        match cache {
+            Ok(cache) if cache.service == service => cache,
+            Ok(cache) => {
+                tracing::warn!(
+                    path = %self.path.display(), of = cache.service,
+                    "ignoring another service's endpoint cache"
+                );
+                empty
+            }
+            Err(error) => {
+                tracing::warn!(path = %self.path.display(), error, "failed to read the endpoint cache");
+                empty
+            }
+        }
+    }
+
+    /// Atomically and durably replaces the file with an encoded [`EndpointCache`].
+    pub fn write(&self, content: &[u8]) -> io::Result<()> {
+        let temporary = self.path.with_extension("new");
+        let mut file = File::create(&temporary)?;
+        file.write_all(&xxh3_64(content).to_le_bytes())?;
+        file.write_all(content)?;
+        file.sync_all()?;
+        fs::rename(&temporary, &self.path)?;
+        self.path
+            .parent()
+            .map_or(Ok(()), |dir| File::open(dir)?.sync_all())
+    }
+}
+
+fn unseal(bytes: &[u8]) -> Result<EndpointCache, String> {
+    match bytes.split_first_chunk() {
+        Some((checksum, content)) if u64::from_le_bytes(*checksum) == xxh3_64(content) => {
+            EndpointCache::decode(content).map_err(|error| error.to_string())
+        }
+        _ => Err("checksum mismatch".to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn change(
+        space: u32,
+        revision: i64,
+        is_full: bool,
+        instances: &[u64],
+        removed: &[u64],
+    ) -> v1::EndpointsChange {
+        let endpoint = |instance: &u64| v1::Endpoint {
+            instance: *instance,
+            address: format!("at revision {revision}"),
+            ..Default::default()
+        };
+        v1::EndpointsChange {
+            space,
+            revision,
+            whole: is_full,
+            endpoints: instances.iter().map(endpoint).collect(),
+            gone: removed.to_vec(),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn changes_accumulate_and_stale_ones_are_ignored() {
+        let mut cache = EndpointCache::default();
+        for (update, applied, instances) in [
+            (change(7, 5, true, &[3, 1], &[]), true, vec![(1, 5), (3, 5)]),
+            (change(7, 6, false, &[2, 3], &[1]), true, vec![(2, 6), (3, 6)]),
+            // From a lagging controller.
+            (change(7, 4, true, &[1], &[]), false, vec![(2, 6), (3, 6)]),
+            (change(7, 8, false, &[], &[9]), true, vec![(2, 6), (3, 6)]),
+            (change(7, 9, true, &[3], &[]), true, vec![(3, 9)]),
+            // The service was recreated under the same name, so its revisions start over.
+            (change(8, 1, false, &[1], &[]), true, vec![(1, 1)]),
+        ] {
+            assert_eq!(cache.apply(&update), applied);
+            let expected = instances
+                .iter()
+                .map(|(id, revision)| (*id, format!("at revision {revision}")));
+            let endpoints = cache.latest.endpoints.iter();
+            let found = endpoints.map(|endpoint| (endpoint.instance, endpoint.address.clone()));
+            assert!(found.eq(expected), "{:?}", cache.latest);
+        }
+    }
+
+    #[test]
+    fn traffic_settings_persist_until_replaced() {
+        let mut cache = EndpointCache::default();
+        for (traffic, held) in [(Some(5), 5), (None, 5), (Some(6), 6)] {
+            let traffic = traffic.map(|held| v1::Traffic {
+                held,
+                ..Default::default()
+            });
+            assert!(cache.apply(&v1::EndpointsChange {
+                traffic,
+                ..Default::default()
+            }));
+            assert_eq!(
+                cache.latest.traffic.as_ref().map(|traffic| traffic.held),
+                Some(held)
+            );
+        }
+    }
+
+    #[test]
+    fn cache_round_trips_and_corruption_reads_as_empty() {
+        let dir = tempfile::tempdir().expect("temp dir");
+        let file = CacheFile::in_dir(&dir.path().join("new")).expect("created");
+        let mut cache = file.read("default/web");
+        assert_eq!(cache.latest, v1::EndpointsChange::default());
+        cache.apply(&change(7, 5, true, &[3, 1], &[]));
+        file.write(&cache.encode_to_vec()).expect("written");
+        assert_eq!(file.read("default/web"), cache);
+        assert_eq!(file.read("default/other").latest.revision, 0);
+        let mut bytes = fs::read(&file.path).expect("exists");
+        *bytes.last_mut().expect("not empty") ^= 1;
+        fs::write(&file.path, bytes).expect("overwritten");
+        assert_eq!(file.read("default/web").latest.revision, 0);
+    }
+}

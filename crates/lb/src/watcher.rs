@@ -1,0 +1,94 @@
+//! Follows the service's endpoints on any controller, and applies changes to the cache, the groups and the
+//! routing table.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_client::{Client, ServiceName, v1};
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use crate::cache::EndpointCache;
+use crate::proxy::Proxy;
+use crate::table::RoutingTable;
+
+/// Delay before a failed watch is opened again, and the delay while it keeps failing.
+const FIRST_RETRY_DELAY: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Keeps the load balancer's endpoints up to date.
+pub struct EndpointWatcher {
+    /// The endpoints that are persisted.
+    pub cache: watch::Sender<EndpointCache>,
+    /// See [`crate::Config::zone`].
+    pub zone: String,
+    /// Holds the groups and the routing table.
+    pub proxy: Arc<Proxy>,
+}
+
+impl EndpointWatcher {
+    /// Watches the service until the future is dropped.
+    pub async fn follow(&self, client: &Client, service: &ServiceName) {
+        let mut last_error = String::new();
+        loop {
+            let watched = self.watch(client, service, &mut last_error).await;
+            self.proxy.metrics.controller_connected.set(0);
+            let error = watched.map_or_else(|error| error.to_string(), |()| "the stream ended".to_owned());
+            let is_first = last_error.is_empty();
+            if last_error != error {
+                tracing::warn!(error, "endpoint watch failed; using the last known endpoints");
+                last_error = error;
+            }
+            sleep(if is_first { FIRST_RETRY_DELAY } else { RETRY_DELAY }).await;
+        }
+    }
+
+    /// Applies the changes of one watch, which survives short outages, until it fails.
+    async fn watch(
+        &self,
+        client: &Client,
+        service: &ServiceName,
+        last_error: &mut String,
+    ) -> Result<(), holdfast_client::Error> {
+        let mut stream = client.watch_endpoints(service).await?;
+        // A delta is relative to the previous message of this stream, which may be older than the cache. Such
+        // a stream's state is accumulated here until it has caught up.
+        let mut lagging = Some(EndpointCache::default());
+        while let Some(change) = stream.next().await? {
+            if !std::mem::take(last_error).is_empty() {
+                tracing::info!("endpoint watch resumed");
+            }
+            self.proxy.metrics.controller_connected.set(1);
+            match &mut lagging {
+                None => drop(self.apply(&change)),
+                Some(streamed) => {
+                    streamed.apply(&change);
+                    if self.apply(&streamed.latest) {
+                        lagging = None;
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns false, and ignores the change, if it is older than the cache.
+    fn apply(&self, change: &v1::EndpointsChange) -> bool {
+        if !self.cache.send_if_modified(|cache| cache.apply(change)) {
+            return false;
+        }
+        self.proxy.groups.apply(change);
+        let cache = self.cache.borrow();
+        // New traffic settings can select other endpoints for HTTP.
+        let change = if change.whole || change.traffic.is_some() {
+            &cache.latest
+        } else {
+            change
+        };
+        let now_ms = self.proxy.env.clock.now_ms();
+        self.proxy.table.send_modify(|table| {
+            *table = Arc::new(RoutingTable::new(change, Some(table), &self.zone, now_ms));
+        });
+        true
+    }
+}

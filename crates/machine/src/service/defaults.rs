@@ -1,0 +1,127 @@
+//! The defaults of a spec's fields.
+//!
+//! A default for a newer field is filled in only inside a message that the user has set. A spec that uses no
+//! newer feature therefore keeps its encoding, and older controllers can store it.
+
+use types::limits;
+
+use super::spec::{Launch, Scaling, Spec, Traffic};
+use super::workload::hook;
+
+/// The default for the longest drain, which is enough for a streamed response.
+pub const DRAIN_MS: u64 = 5 * 60 * 1000;
+/// The default drain for instances that are never idle, or whose agent cannot tell.
+pub const SHORT_DRAIN_MS: u64 = 10 * 1000;
+
+fn fill<T: Default + PartialEq>(value: &mut T, default: T) {
+    if *value == T::default() {
+        *value = default;
+    }
+}
+
+impl Spec {
+    /// Fills in the default for every omitted field.
+    pub fn with_defaults(mut self) -> Spec {
+        self.fill();
+        for component in &mut self.components {
+            fill(&mut component.shards, 1);
+            component.spec.fill_component();
+        }
+        self
+    }
+
+    fn fill_component(&mut self) {
+        if let Some(roles) = &mut self.roles {
+            fill(&mut roles.period_ms, 1000);
+            fill(&mut roles.timeout_ms, 2000);
+            fill(&mut roles.failover_after_ms, 3000);
+            fill(&mut self.traffic.drain_ms, Some(0));
+        }
+        if self.traffic.listen.is_empty() {
+            fill(&mut self.traffic.drain_ms, Some(SHORT_DRAIN_MS));
+        }
+        for (name, hook) in &mut self.hooks {
+            let moves_data = hook::MOVING_DATA.contains(&name.as_str());
+            fill(
+                &mut hook.timeout_ms,
+                if moves_data { 60 * 60 * 1000 } else { 30 * 1000 },
+            );
+        }
+        fill(&mut self.update.max_shards, 1);
+        self.fill();
+    }
+
+    fn fill(&mut self) {
+        self.launch.fill();
+        self.scaling.fill();
+        fill(&mut self.placement.host_grace_ms, limits::HOST_GRACE_MS);
+        fill(&mut self.restarts.max, Some(5));
+        fill(&mut self.restarts.window_ms, 10 * 60 * 1000);
+        fill(&mut self.restarts.backoff_min_ms, 1000);
+        fill(&mut self.restarts.backoff_max_ms, 60 * 1000);
+        fill(&mut self.restarts.jitter_percent, Some(20));
+        fill(&mut self.restarts.reset_ms, self.restarts.window_ms);
+        if self.update.max_unavailable == 0 && self.update.max_surge == 0 {
+            self.update.max_unavailable = 1;
+        }
+        fill(&mut self.update.max_failures, Some(3));
+        fill(&mut self.update.bake_ms, Some(10 * 1000));
+        if let Some(canary) = &mut self.update.canary {
+            fill(&mut canary.instances, 1);
+        }
+        if self.volume.is_some() && self.traffic.listen.is_empty() {
+            fill(&mut self.traffic.drain_ms, Some(SHORT_DRAIN_MS));
+        }
+        self.traffic.fill();
+    }
+
+    /// Whether autoscaling is enabled.
+    pub fn scales(&self) -> bool {
+        self.scaling.min < self.scaling.max
+    }
+}
+
+impl Launch {
+    fn fill(&mut self) {
+        fill(&mut self.driver, "exec".to_owned());
+        fill(&mut self.stop_grace_ms, 10 * 1000);
+        if let Some(setup) = &mut self.setup {
+            fill(&mut setup.timeout_ms, 30 * 60 * 1000);
+        }
+        if let Some(probe) = &mut self.probe {
+            fill(&mut probe.period_ms, 2000);
+            fill(&mut probe.timeout_ms, 1000);
+            fill(&mut probe.successes, 1);
+            fill(&mut probe.failures, 3);
+            fill(&mut probe.deadline_ms, 20 * 60 * 1000);
+            fill(&mut probe.unready_timeout_ms, 3 * 60 * 1000);
+        }
+    }
+}
+
+impl Scaling {
+    fn fill(&mut self) {
+        if self.min == 0 && self.max == 0 {
+            (self.min, self.max) = (1, 1);
+        }
+        fill(&mut self.max, self.min);
+        fill(&mut self.up_delay_ms, 30 * 1000);
+        fill(&mut self.down_delay_ms, 5 * 60 * 1000);
+        fill(&mut self.window_ms, 60 * 1000);
+    }
+}
+
+impl Traffic {
+    fn fill(&mut self) {
+        fill(&mut self.drain_ms, Some(DRAIN_MS));
+        fill(&mut self.queue_size, 1000);
+        fill(&mut self.queue_timeout_ms, 60 * 1000);
+        fill(&mut self.weight, 100);
+        if let Some(journal) = &mut self.journal {
+            fill(&mut journal.header, "idempotency-key".to_owned());
+            fill(&mut journal.requests, 1000);
+            fill(&mut journal.bytes, 64 * 1024);
+            fill(&mut journal.keep_ms, 10 * 60 * 1000);
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! Values that follow from a spec.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+
+use super::spec::{Launch, Spec, Traffic};
+use super::workload::{Component, InstanceOverride, Listener, hook};
+
+impl Spec {
+    /// Looks up a component by name.
+    pub fn component(&self, name: &str) -> Option<&Component> {
+        self.components.iter().find(|component| component.name == name)
+    }
+
+    /// The spec of the instances of a component. An empty name selects the service itself.
+    pub fn part(&self, component: &str) -> Option<&Spec> {
+        match component {
+            "" => Some(self),
+            name => self.component(name).map(|component| &component.spec),
+        }
+    }
+
+    /// The components that `name` comes after, directly or not. Includes `name` only if there is a cycle.
+    pub fn predecessors(&self, name: &str) -> BTreeSet<&str> {
+        let (mut found, mut open) = (BTreeSet::new(), vec![name]);
+        while let Some(next) = open.pop() {
+            let after = self.component(next).into_iter().flat_map(|next| &next.after);
+            for earlier in after.map(String::as_str) {
+                if found.insert(earlier) {
+                    open.push(earlier);
+                }
+            }
+        }
+        found
+    }
+
+    /// Whether the instances keep copies of each other's data.
+    pub fn is_replicated(&self) -> bool {
+        let policy = self.volume.as_ref();
+        self.roles.is_some() || policy.is_some_and(|policy| policy.replace_after_ms > 0)
+    }
+
+    /// The overrides that apply to an ordinal, in increasing order of precedence.
+    pub fn overrides_for(&self, ordinal: u32) -> impl Iterator<Item = &InstanceOverride> {
+        let overrides = self.overrides.iter();
+        overrides.filter(move |entry| entry.ordinals.contains(&ordinal))
+    }
+
+    /// How the instance with this ordinal is started.
+    pub fn launch_for(&self, ordinal: u32) -> Cow<'_, Launch> {
+        let mut launch = Cow::Borrowed(&self.launch);
+        for entry in self.overrides_for(ordinal) {
+            let launch = launch.to_mut();
+            launch.environment.extend(entry.environment.clone());
+            if !entry.command.is_empty() {
+                launch.command.clone_from(&entry.command);
+            }
+            if entry.cpu_milli != 0 {
+                launch.cpu_milli = entry.cpu_milli;
+            }
+            if entry.memory_bytes != 0 {
+                launch.memory_bytes = entry.memory_bytes;
+            }
+        }
+        launch
+    }
+
+    /// Whether a running instance of `old` has to restart to become one of this spec.
+    pub fn restarts_instance(&self, old: &Spec, ordinal: u32) -> bool {
+        let reloads = self.hooks.contains_key(hook::RECONFIGURE);
+        self.launch_for(ordinal) != old.launch_for(ordinal) || (self.files != old.files && !reloads)
+    }
+
+    /// Whether the change from `old` to this spec restarts any instance, also in a component.
+    pub fn restarts_any(&self, old: &Spec) -> bool {
+        let overrides = self.overrides.iter().chain(&old.overrides);
+        let mut ordinals = overrides
+            .flat_map(|entry| entry.ordinals.iter().copied())
+            .chain([u32::MAX]);
+        let restarts_component =
+            |new: &Component| old.part(&new.name).is_some_and(|old| new.spec.restarts_any(old));
+        ordinals.any(|ordinal| self.restarts_instance(old, ordinal))
+            || self.components.iter().any(restarts_component)
+    }
+
+    /// The traffic settings for load balancers: those of the component that serves HTTP, with the listeners of
+    /// all components and shards.
+    pub fn published_traffic(&self) -> Traffic {
+        // Without a listen address, a component with listeners or ports is the likeliest to face clients.
+        let http = self.components.iter().max_by_key(|component| {
+            let spec = &component.spec;
+            (
+                !spec.traffic.listen.is_empty(),
+                !spec.traffic.listeners.is_empty(),
+                !spec.launch.ports.is_empty(),
+            )
+        });
+        let mut traffic = http.map_or(&self.traffic, |http| &http.spec.traffic).clone();
+        traffic.component = http.map(|http| http.name.clone()).unwrap_or_default();
+        traffic.listeners.clone_from(&self.traffic.listeners);
+        for component in &self.components {
+            for listener in &component.spec.traffic.listeners {
+                traffic
+                    .listeners
+                    .extend((0..component.shards).filter_map(|shard| {
+                        Some(Listener {
+                            address: listener.address_for(shard)?,
+                            component: component.name.clone(),
+                            shard,
+                            ..listener.clone()
+                        })
+                    }));
+            }
+        }
+        traffic
+    }
+
+    /// Whether the spec has a field that controllers before [`types::epoch::VOLUMES_SINCE`] would drop.
+    pub fn has_newer_fields(&self) -> bool {
+        let (placement, update, traffic) = (&self.placement, &self.update, &self.traffic);
+        self.launch.has_newer_fields()
+            || (self.volume.is_some() || self.retain_data_ms.is_some() || self.ordered_start)
+            || (!self.overrides.is_empty() || !self.components.is_empty())
+            || (!placement.anti_affinity.is_empty() || placement.preemptible.is_some())
+            || (update.canary.is_some() || update.rollback_data || update.max_shards != 0)
+            || (!traffic.listeners.is_empty() || !traffic.component.is_empty())
+    }
+}
+
+impl Launch {
+    /// Whether an agent of protocol 0 would ignore one of the settings.
+    pub fn has_newer_fields(&self) -> bool {
+        let probe = self.probe.as_ref();
+        (self.setup.is_some() || self.limits.is_some() || !self.devices.is_empty())
+            || (!self.stop_signal.is_empty() || !self.user.is_empty())
+            || probe.is_some_and(|probe| probe.http_options.is_some())
+    }
+}
+
+impl Listener {
+    /// The listen address for a shard, or `None` if that is not a valid `host:port`.
+    pub fn address_for(&self, shard: u32) -> Option<String> {
+        let (host, port) = self.address.rsplit_once(':')?;
+        let port = port
+            .parse::<u16>()
+            .ok()
+            .filter(|port| *port != 0 && !host.is_empty())?;
+        Some(format!("{host}:{}", port.checked_add(shard.try_into().ok()?)?))
+    }
+}

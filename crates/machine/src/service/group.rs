@@ -1,0 +1,305 @@
+//! Groups. A group is one shard of one component, and the unit in which a service with components is read,
+//! planned and changed.
+//!
+//! [`Replication`] is the state of the failover protocol, which docs/design/failover.md explains. The rule that
+//! makes a promotion safe is here, so that the planner follows the same rule that `apply` enforces.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use types::injected_bug::{self, InjectedBug};
+
+use super::record::Status;
+
+/// The key range of all [`Group`] records: inclusive start, exclusive end.
+pub const GROUPS: (&[u8], &[u8]) = (b"group/", b"group0");
+/// The [`super::Operation::kind`] of a backup.
+pub const BACKUP_OPERATION: &str = "backup";
+
+/// Identifies a group within its service.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, prost::Message)]
+pub struct GroupId {
+    #[prost(string, tag = "1")]
+    pub component: String,
+    #[prost(uint32, tag = "2")]
+    pub shard: u32,
+}
+
+impl GroupId {
+    /// The key of the group's record.
+    pub fn key(&self) -> Bytes {
+        format!("group/{}/{:08x}", self.component, self.shard).into()
+    }
+}
+
+impl std::fmt::Display for GroupId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}-{}", self.component, self.shard)
+    }
+}
+
+/// One shard of one component.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Group {
+    #[prost(message, required, tag = "1")]
+    pub id: GroupId,
+    /// Ids of its instances in ascending order. `apply` maintains this field.
+    #[prost(uint64, repeated, tag = "2")]
+    pub instances: Vec<u64>,
+    #[prost(message, required, tag = "3")]
+    pub status: Status,
+    /// The version that it runs or is updating to. It lags behind the service's until it is this group's turn.
+    #[prost(uint64, tag = "4")]
+    pub version: u64,
+    /// The [`super::Service::restarts`] that goes with `version`.
+    #[prost(uint64, tag = "5")]
+    pub restarts: u64,
+    #[prost(enumeration = "Stage", tag = "6")]
+    pub stage: i32,
+    /// The number of shards with which its component was created; 0 if it was added later.
+    #[prost(uint32, tag = "7")]
+    pub initial_shards: u32,
+    /// Whether all of its instances have been ready since it was created or last stopped.
+    #[prost(bool, tag = "8")]
+    pub started: bool,
+    #[prost(message, required, tag = "9")]
+    pub replication: Replication,
+    /// The lifecycle hook in progress.
+    #[prost(message, optional, tag = "10")]
+    pub task: Option<Task>,
+    /// Recently finished tasks, oldest first.
+    #[prost(message, repeated, tag = "11")]
+    pub finished_tasks: Vec<Task>,
+    /// The last task id allocated.
+    #[prost(uint64, tag = "12")]
+    pub last_task: u64,
+    /// An operator's request that the planner has not taken up yet.
+    #[prost(message, optional, tag = "13")]
+    pub switchover: Option<SwitchoverRequest>,
+    /// Id of the last backup operation for which it has uploaded its part.
+    #[prost(uint64, tag = "14")]
+    pub backup: u64,
+    /// The [`super::Service::restore_epoch`] of this record. While it is lower than the service's, the record
+    /// may be outdated and no hooks run.
+    #[prost(uint64, tag = "15")]
+    pub restore_epoch: u64,
+}
+
+/// How far a group is in joining or leaving its component.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
+#[repr(i32)]
+pub enum Stage {
+    /// Its data has not been initialized.
+    Bootstrapping = 0,
+    /// Its `shard_add` hook has not succeeded yet.
+    Adding = 1,
+    /// In service.
+    Active = 2,
+    /// Its `shard_remove` hook has not succeeded yet.
+    Removing = 3,
+    /// Its instances are being deleted.
+    Removed = 4,
+}
+
+/// One execution of a lifecycle hook, with all of its attempts.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Task {
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    #[prost(string, tag = "2")]
+    pub hook: String,
+    /// The instance that runs the hook.
+    #[prost(uint64, tag = "3")]
+    pub instance: u64,
+    /// The instance that the hook is about; 0 for none.
+    #[prost(uint64, tag = "4")]
+    pub member: u64,
+    #[prost(uint32, tag = "5")]
+    pub failures: u32,
+    #[prost(string, tag = "6")]
+    pub output: String,
+    #[prost(uint64, tag = "7")]
+    pub started_wall_ms: u64,
+    /// Whether an operator has declared it successful.
+    #[prost(bool, tag = "8")]
+    pub skipped: bool,
+    /// For `dump`, the id of the backup operation.
+    #[prost(uint64, tag = "9")]
+    pub backup: u64,
+}
+
+/// An operator's request for another primary.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub struct SwitchoverRequest {
+    /// The instance to promote; 0 lets the planner choose.
+    #[prost(uint64, tag = "1")]
+    pub to: u64,
+    /// Promotes it without a quorum.
+    #[prost(bool, tag = "2")]
+    pub force: bool,
+}
+
+/// Who is primary, and what is known about the other members.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Replication {
+    /// Incremented before every change of primary. Role hooks of an earlier term are ended.
+    #[prost(uint64, tag = "1")]
+    pub term: u64,
+    #[prost(enumeration = "RolePhase", tag = "2")]
+    pub phase: i32,
+    /// The most recently chosen primary, even while it is being replaced; 0 if there is none.
+    #[prost(uint64, tag = "3")]
+    pub primary: u64,
+    /// Its incarnation when it was chosen.
+    #[prost(uint64, tag = "4")]
+    pub incarnation: u64,
+    /// The target of the switchover in progress; 0 if there is none.
+    #[prost(uint64, tag = "5")]
+    pub candidate: u64,
+    /// Partition clock at which `phase` began.
+    #[prost(uint64, tag = "6")]
+    pub since_ms: u64,
+    /// Partition clock since which no replica has been linked to a serving primary, or since which a demoted
+    /// primary has been fenced. Otherwise 0.
+    #[prost(uint64, tag = "7")]
+    pub waiting_since_ms: u64,
+    /// Partition clock before which the planner starts no switchover of its own, because one has failed.
+    #[prost(uint64, tag = "8")]
+    pub retry_ms: u64,
+    /// Incremented to obtain a position of the primary that is newer than this record.
+    #[prost(uint64, tag = "9")]
+    pub round: u64,
+    /// Why the change of primary in progress began.
+    #[prost(string, tag = "10")]
+    pub reason: String,
+    /// The primary and every instance that may have acknowledged one of its writes.
+    #[prost(message, repeated, tag = "11")]
+    pub members: Vec<Member>,
+    /// Recent changes of primary, oldest first.
+    #[prost(message, repeated, tag = "12")]
+    pub changes: Vec<PrimaryChange>,
+    /// The primary's last reported position when the change in progress began.
+    #[prost(uint64, tag = "13")]
+    pub position: u64,
+    /// In a group that elects its own primary, the highest epoch believed so far.
+    #[prost(uint64, tag = "14")]
+    pub epoch: u64,
+}
+
+/// The steps of a change of primary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
+#[repr(i32)]
+pub enum RolePhase {
+    /// No instance has been chosen, or none claims the role.
+    Vacant = 0,
+    /// A failover is fencing all members.
+    Fencing = 1,
+    /// A switchover is fencing the primary and waiting for the candidate to catch up.
+    Demoting = 2,
+    /// The chosen primary has not confirmed its role yet.
+    Promoting = 3,
+    /// The primary accepts writes.
+    Serving = 4,
+}
+
+/// An instance that takes part in replication.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub struct Member {
+    #[prost(uint64, tag = "1")]
+    pub instance: u64,
+    /// The incarnation whose log is a prefix of the primary's and contains every write that the member has
+    /// acknowledged; 0 if that is not known. A restart therefore ends the trust.
+    #[prost(uint64, tag = "2")]
+    pub trusted: u64,
+    /// Whether the trusted incarnation has a full copy, because it has reached `target`.
+    #[prost(bool, tag = "3")]
+    pub in_sync: bool,
+    /// The incarnation that has been assigned to follow the current primary; 0 for none.
+    #[prost(uint64, tag = "4")]
+    pub follows: u64,
+    /// Whether it has been assigned to follow a primary, and has not been seen fenced or stopped since.
+    #[prost(bool, tag = "5")]
+    pub may_acknowledge: bool,
+    /// The [`Replication::round`] from which `target` is taken; 0 if none has been requested.
+    #[prost(uint64, tag = "6")]
+    pub round: u64,
+    /// A position of the primary that the member has to reach, or that the others have to reach if it is leaving.
+    #[prost(uint64, optional, tag = "7")]
+    pub target: Option<u64>,
+    /// Whether it is being fenced and removed from the membership.
+    #[prost(bool, tag = "8")]
+    pub leaving: bool,
+}
+
+/// A failover or switchover. Matches `holdfast.v1.PrimaryChange`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct PrimaryChange {
+    #[prost(uint64, tag = "1")]
+    pub term: u64,
+    #[prost(uint64, tag = "2")]
+    pub wall_ms: u64,
+    #[prost(uint64, tag = "3")]
+    pub from: u64,
+    #[prost(uint64, tag = "4")]
+    pub to: u64,
+    #[prost(string, tag = "5")]
+    pub reason: String,
+    /// The positions that were compared, by instance id.
+    #[prost(btree_map = "uint64, uint64", tag = "6")]
+    pub positions: BTreeMap<u64, u64>,
+    /// How far `to` was behind the last reported position of `from`.
+    #[prost(uint64, tag = "7")]
+    pub lag: u64,
+}
+
+impl Replication {
+    /// Looks up a member by instance id.
+    pub fn member(&self, instance: u64) -> Option<&Member> {
+        self.members.iter().find(|member| member.instance == instance)
+    }
+
+    /// The members other than the primary.
+    pub fn replicas(&self) -> impl Iterator<Item = &Member> + Clone {
+        self.members
+            .iter()
+            .filter(|member| member.instance != self.primary)
+    }
+
+    /// The number of replicas to fence before a promotion. With N replicas and W acknowledgements per write, any
+    /// N - W + 1 of them include a copy of each write, and leave too few to acknowledge another.
+    pub fn quorum(&self, acks: u32) -> usize {
+        match acks == 0 || injected_bug::is_enabled(InjectedBug::PromotedUnfenced) {
+            true => 1,
+            false => (self.replicas().count() + 1).saturating_sub(acks as usize).max(1),
+        }
+    }
+
+    /// The replica to promote, given the positions of the trusted, fenced members. `None` if they are not a
+    /// quorum, or if the most advanced of them has no full copy.
+    pub fn successor(&self, acks: u32, positions: &BTreeMap<u64, u64>) -> Option<u64> {
+        let is_trusted = |member: &&Member| member.trusted != 0;
+        let fenced = self.replicas().filter(is_trusted);
+        let mut fenced: Vec<(u64, bool, u64)> = fenced
+            .filter_map(|member| Some((*positions.get(&member.instance)?, member.in_sync, member.instance)))
+            .collect();
+        fenced.sort_unstable();
+        if injected_bug::is_enabled(InjectedBug::LaggardPromoted) {
+            fenced.reverse();
+        }
+        let (_, in_sync, instance) = *fenced.last()?;
+        (in_sync && fenced.len() >= self.quorum(acks)).then_some(instance)
+    }
+
+    /// Whether `positions` justify the promotion of `instance` in the current phase.
+    pub fn may_promote(&self, instance: u64, acks: u32, positions: &BTreeMap<u64, u64>) -> bool {
+        match self.phase() {
+            RolePhase::Vacant => true,
+            RolePhase::Demoting => {
+                let both = positions.get(&instance).zip(positions.get(&self.primary));
+                instance == self.candidate && both.is_some_and(|(candidate, primary)| candidate >= primary)
+            }
+            RolePhase::Fencing => self.successor(acks, positions) == Some(instance),
+            RolePhase::Promoting | RolePhase::Serving => false,
+        }
+    }
+}

@@ -1,0 +1,380 @@
+//! The data directory's identity, lock and bookkeeping files.
+//!
+//! Raft is safe only if a node remembers its votes and acknowledged entries. A directory that was wiped,
+//! copied or partly deleted breaks that assumption. These files let the node, or its peers during the
+//! handshake, detect such a directory. Each is checksummed and replaced atomically. See
+//! `docs/design/membership.md`.
+//!
+//! ```text
+//! DATA/identity   cluster id, node id and incarnation; written once, by init, join or restore
+//! DATA/joining    the incarnation of a pending join, so that a retry gets the same node id
+//! DATA/boots      number of process starts; incremented and synced before any Raft message is sent
+//! DATA/first      pending work of the first start: bootstrap the cluster, or open the assigned meta replica
+//! DATA/peers      last known peer addresses, for a start at which the map is unreadable
+//! DATA/log-made   exists once the Raft log has been created
+//! DATA/gone       tombstones of the replicas removed from this node
+//! DATA/restoring  exists while a restore fills the directory; all other files are invalid until then
+//! DATA/LOCK       locked by the running process
+//! ```
+//!
+//! Invariants:
+//!
+//! - An identity never changes, and is never created in a directory that already holds a node's state.
+//! - `first` is written before `identity`, so a crash cannot leave an identity without its pending work.
+//! - A node whose log has disappeared does not start.
+
+mod file;
+mod restoring;
+mod stopped;
+#[cfg(test)]
+mod tests;
+
+use std::any::Any;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use storage::Disk;
+use storage::rocks::{DirDisk, Options};
+use types::{ClusterId, Incarnation, NodeId, ReplicaId};
+
+use file::Record;
+pub use stopped::StoppedNode;
+
+/// Format version of these files.
+const FORMAT: u64 = 1;
+/// Maximum number of replica tombstones retained.
+const MAX_TOMBSTONES: usize = 4096;
+
+/// The reason that a data directory cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum IdentityError {
+    /// Another process holds the lock.
+    #[error("data directory {} is in use by another process", .0.display())]
+    InUse(PathBuf),
+    /// A file is malformed or fails its checksum.
+    #[error("{} is corrupt: {text}", path.display())]
+    Corrupt {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong with it.
+        text: String,
+    },
+    /// A file has an unsupported format version.
+    #[error("{} has format {found}, this build reads {FORMAT}", path.display())]
+    Version {
+        /// The file.
+        path: PathBuf,
+        /// The file's format version.
+        found: u64,
+    },
+    /// The directory already has an identity.
+    #[error("{} already belongs to node {node} of cluster {cluster}", path.display())]
+    Exists {
+        /// The directory.
+        path: PathBuf,
+        /// The existing cluster id.
+        cluster: ClusterId,
+        /// The existing node id.
+        node: NodeId,
+    },
+    /// The directory has state but no identity. The file was deleted, or directories were mixed up.
+    #[error("{} holds a node's state but no identity file; restore the file, or start from an empty directory", .0.display())]
+    MissingIdentity(PathBuf),
+    /// A restore into the directory did not finish.
+    #[error("{} holds an incomplete restore; run the restore again, or delete the directory", .0.display())]
+    IncompleteRestore(PathBuf),
+    /// A restore requires an empty directory.
+    #[error("{} is not empty: it contains {name}", path.display())]
+    NotEmpty {
+        /// The directory.
+        path: PathBuf,
+        /// One of its entries.
+        name: String,
+    },
+    /// The Raft log was created earlier and is now missing.
+    #[error(
+        "the Raft log in {} is missing, so this node has lost its votes; start it with an empty data \
+         directory to join as a new node, and remove the old node from the cluster",
+        .0.display()
+    )]
+    LogMissing(PathBuf),
+    /// An I/O operation failed.
+    #[error("cannot {operation} {}", path.display())]
+    Io {
+        /// The operation, as a verb.
+        operation: &'static str,
+        /// The file or directory.
+        path: PathBuf,
+        /// The underlying error.
+        source: io::Error,
+    },
+}
+
+/// The identity of a data directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Identity {
+    /// The cluster's id.
+    pub cluster: ClusterId,
+    /// The node's id.
+    pub node: NodeId,
+    /// The random id chosen when the directory was created.
+    pub incarnation: Incarnation,
+}
+
+/// The pending work of a node's first start.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum FirstStart {
+    /// Bootstrap a new cluster.
+    Bootstrap {
+        /// Number of partitions, excluding the meta partition.
+        partitions: u32,
+    },
+    /// Open the assigned meta replica and wait for the cluster map.
+    Join {
+        /// The meta replica assigned at the join.
+        replica: ReplicaId,
+        /// The peers to contact until the map arrives.
+        peers: Vec<(NodeId, String)>,
+    },
+}
+
+/// A data directory, locked until dropped.
+pub struct DataDir {
+    disk: Arc<dyn Disk>,
+    tombstone_lock: parking_lot::Mutex<()>,
+    _lock: Box<dyn Any + Send + Sync>,
+}
+
+impl std::fmt::Debug for DataDir {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "DataDir({})", self.path().display())
+    }
+}
+
+impl DataDir {
+    /// Creates the directory if needed and locks it.
+    pub fn lock(path: &Path) -> Result<DataDir, IdentityError> {
+        DataDir::lock_disk(Arc::new(DirDisk::new(path, Options::default())))
+    }
+
+    /// Locks the data directory on `disk`.
+    pub fn lock_disk(disk: Arc<dyn Disk>) -> Result<DataDir, IdentityError> {
+        match disk.lock() {
+            Ok(lock) => Ok(DataDir {
+                disk,
+                tombstone_lock: parking_lot::Mutex::default(),
+                _lock: lock,
+            }),
+            Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
+                Err(IdentityError::InUse(disk.path().to_owned()))
+            }
+            Err(source) => Err(IdentityError::Io {
+                operation: "lock",
+                path: disk.path().to_owned(),
+                source,
+            }),
+        }
+    }
+
+    /// The directory's path.
+    pub fn path(&self) -> &Path {
+        self.disk.path()
+    }
+
+    fn read(&self, name: &str) -> Result<Option<Record>, IdentityError> {
+        Record::read(&*self.disk, name)
+    }
+
+    fn write(&self, name: &str, record: &Record) -> Result<(), IdentityError> {
+        record.write(&*self.disk, name)
+    }
+
+    /// Reads the identity, if there is one. Fails if the directory holds state without an identity, or an
+    /// incomplete restore.
+    pub fn identity(&self) -> Result<Option<Identity>, IdentityError> {
+        if self.is_restoring()? {
+            return Err(IdentityError::IncompleteRestore(self.path().to_owned()));
+        }
+        let Some(record) = self.read("identity")? else {
+            if self.disk.is_used() {
+                return Err(IdentityError::MissingIdentity(self.path().to_owned()));
+            }
+            return Ok(None);
+        };
+        Ok(Some(Identity {
+            cluster: ClusterId(record.number("cluster", 16)?),
+            node: NodeId(record.number("node", 10)?),
+            incarnation: Incarnation(record.number("incarnation", 16)?),
+        }))
+    }
+
+    /// Writes the identity and the pending work of the first start. Fails if an identity already exists.
+    pub fn create(&self, identity: &Identity, first: &FirstStart) -> Result<(), IdentityError> {
+        if let Some(old) = self.identity()? {
+            return Err(IdentityError::Exists {
+                path: self.path().to_owned(),
+                cluster: old.cluster,
+                node: old.node,
+            });
+        }
+        let mut record = Record::new("first");
+        match first {
+            FirstStart::Bootstrap { partitions } => record.set("found", partitions),
+            FirstStart::Join { replica, peers } => {
+                record.set("open", replica);
+                for (node, address) in peers {
+                    record.set("peer", format!("{node} {address}"));
+                }
+            }
+        }
+        self.write("first", &record)?;
+        self.write_identity(identity)
+    }
+
+    fn write_identity(&self, identity: &Identity) -> Result<(), IdentityError> {
+        let mut record = Record::new("identity");
+        record.set("cluster", identity.cluster);
+        record.set("node", identity.node);
+        record.set("incarnation", format!("{:016x}", identity.incarnation.0));
+        self.write("identity", &record)
+    }
+
+    /// Returns the incarnation to send in a join request, storing `fresh` on the first call. It survives
+    /// restarts, so that a repeated request gets the same node id.
+    pub fn join_incarnation(&self, fresh: Incarnation) -> Result<Incarnation, IdentityError> {
+        if let Some(record) = self.read("joining")? {
+            return Ok(Incarnation(record.number("incarnation", 16)?));
+        }
+        let mut record = Record::new("joining");
+        record.set("incarnation", format!("{:016x}", fresh.0));
+        self.write("joining", &record)?;
+        Ok(fresh)
+    }
+
+    /// Returns the pending work of the first start, if any.
+    pub fn first_start(&self) -> Result<Option<FirstStart>, IdentityError> {
+        let Some(record) = self.read("first")? else {
+            return Ok(None);
+        };
+        if record.has("found") {
+            return Ok(Some(FirstStart::Bootstrap {
+                partitions: record.number_as("found", 10)?,
+            }));
+        }
+        Ok(Some(FirstStart::Join {
+            replica: ReplicaId(record.number("open", 10)?),
+            peers: parse_peers(&record),
+        }))
+    }
+
+    /// Records that the first start has completed.
+    pub fn finish_first_start(&self) -> Result<(), IdentityError> {
+        for name in ["first", "joining"] {
+            self.disk.remove(name).map_err(|source| IdentityError::Io {
+                operation: "remove",
+                path: self.path().join(name),
+                source,
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Durably records that a replica was removed, so that it is never reopened, even if a stale map lists
+    /// it.
+    pub fn add_tombstone(&self, replica: ReplicaId) -> Result<(), IdentityError> {
+        let _one = self.tombstone_lock.lock();
+        let mut tombstones = self.tombstones()?;
+        if tombstones.contains(&replica) {
+            return Ok(());
+        }
+        tombstones.push(replica);
+        let mut record = Record::new("gone");
+        // Old tombstones can be dropped, because a stale map lags by at most a few hundred moves.
+        for replica in tombstones.iter().rev().take(MAX_TOMBSTONES).rev() {
+            record.set("replica", replica);
+        }
+        self.write("gone", &record)
+    }
+
+    /// Returns the replicas that were removed from this node.
+    pub fn tombstones(&self) -> Result<Vec<ReplicaId>, IdentityError> {
+        let record = self.read("gone")?;
+        let Some(record) = record else {
+            return Ok(Vec::new());
+        };
+        // Skipping an unparsable id could allow exactly that replica to be reopened.
+        let ids = record.all("replica").map(|id| match id.parse() {
+            Ok(id) => Ok(id),
+            Err(_) => Err(record.corrupt(&format!("{id:?} is not a replica id"))),
+        });
+        ids.collect()
+    }
+
+    /// Fails if the Raft log was created and is now missing. It held the votes, so this node must never vote
+    /// again.
+    pub fn check_log(&self) -> Result<(), IdentityError> {
+        let created = self.read("log-made")?.is_some();
+        match created && !self.disk.has_log() {
+            true => Err(IdentityError::LogMissing(self.path().to_owned())),
+            false => Ok(()),
+        }
+    }
+
+    /// Records that the Raft log has been created.
+    pub fn mark_log_created(&self) -> Result<(), IdentityError> {
+        match self.read("log-made")? {
+            Some(_) => Ok(()),
+            None => self.write("log-made", &Record::new("log-made")),
+        }
+    }
+
+    /// Stores the peers' addresses, for a start at which the map is unreadable.
+    pub fn store_peers(&self, peers: &[(NodeId, String)]) -> Result<(), IdentityError> {
+        let mut record = Record::new("peers");
+        for (node, address) in peers {
+            record.set("peer", format!("{node} {address}"));
+        }
+        self.write("peers", &record)
+    }
+
+    /// Returns the stored peer addresses.
+    pub fn stored_peers(&self) -> Result<Vec<(NodeId, String)>, IdentityError> {
+        Ok(self
+            .read("peers")?
+            .map(|record| parse_peers(&record))
+            .unwrap_or_default())
+    }
+
+    /// Returns the stored peer addresses and, during the first start, those received at the join.
+    pub fn initial_peers(&self) -> Result<Vec<(NodeId, String)>, IdentityError> {
+        let mut peers = self.stored_peers()?;
+        if let Some(FirstStart::Join { peers: received, .. }) = self.first_start()? {
+            peers.extend(received);
+        }
+        Ok(peers)
+    }
+
+    /// Durably increments the boot counter and returns its new value.
+    pub fn increment_boots(&self) -> Result<u64, IdentityError> {
+        let boots = match self.read("boots")? {
+            Some(record) => {
+                let boots = record.number("boots", 10)?.checked_add(1);
+                boots.ok_or_else(|| record.corrupt("the boot counter overflows"))?
+            }
+            None => 1,
+        };
+        let mut record = Record::new("boots");
+        record.set("boots", boots);
+        self.write("boots", &record)?;
+        Ok(boots)
+    }
+}
+
+fn parse_peers(record: &Record) -> Vec<(NodeId, String)> {
+    record
+        .all("peer")
+        .filter_map(|text| text.split_once(' '))
+        .filter_map(|(node, address)| Some((node.parse().ok()?, address.to_owned())))
+        .collect()
+}

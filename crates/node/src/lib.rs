@@ -1,0 +1,68 @@
+//! The kernel of a controller: the cluster map, request routing, proposals, reads, admission control and the
+//! process lifecycle. It names no feature. A feature crate adds its gRPC services, HTTP routes, metrics,
+//! tasks and [`Hooks`] to a [`Registry`], and crate `server` decides which features a controller has.
+//!
+//! Start reading at [`lifecycle`] for startup and shutdown, and at [`route`] for the path of a request. The
+//! top-level modules import each other without cycles, which `xtask tidy` checks.
+
+mod admin;
+mod admission;
+mod attempt;
+mod bootstrap;
+mod client_port;
+pub mod config;
+mod connections;
+mod core;
+pub mod disk_guard;
+mod error;
+mod exporter;
+pub mod fd_limit;
+mod handover;
+pub mod hashes;
+mod hooks;
+pub mod host;
+mod http;
+pub mod identity;
+mod join;
+mod key_space;
+pub mod leaders;
+pub mod lifecycle;
+mod listener;
+mod locate;
+pub mod meta;
+pub mod metrics;
+mod peer_handler;
+mod peers;
+mod ports;
+mod read_batch;
+pub mod reads;
+mod registry;
+mod replica_health;
+mod replicas;
+mod report;
+pub mod request;
+pub mod require_leader;
+pub mod route;
+mod router;
+pub mod rpc;
+mod start_error;
+pub mod status;
+mod transfers;
+mod window;
+
+pub use self::core::Core;
+pub use client_port::LocalGrpc;
+pub use config::Config;
+pub use connections::Connections;
+pub use error::ServerError;
+pub use exporter::MetricsPage;
+pub use hooks::{Hooks, PeerStream, StateSource};
+pub use host::Host;
+pub use key_space::{KeySpace, command, meta_command};
+pub use lifecycle::Node;
+pub use meta::MetaWriter;
+pub use registry::Registry;
+pub use report::Alarm;
+pub use route::{Proposed, Queried};
+pub use start_error::StartError;
+pub use transfers::TransferThrottle;

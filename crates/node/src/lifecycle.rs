@@ -1,0 +1,343 @@
+//! Starts and stops a node: its identity, stores, Raft groups, background tasks and ports. All dependencies
+//! are wired together here, and nothing is global.
+//!
+//! ```text
+//! lock directory -> bind ports -> HTTP port -> identity (or join) -> stores -> features register -> Raft
+//!   -> peer port -> replicas on disk -> bootstrap or report the start -> tasks -> client port
+//! ```
+//! Shutdown runs in reverse: leaderships are transferred while everything still responds, then the ports
+//! close, then Raft stops.
+//!
+//! Public async functions return boxed futures. Otherwise every crate that awaits them would compile them
+//! again.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use storage::{CallbackDispatcher, LogOwner, OpenError, Stores};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use types::{BootId, ClusterId, Incarnation, NodeId};
+
+use crate::config::{Config, InvalidSetting, validate};
+use crate::core::{Core, CoreParts};
+use crate::disk_guard::DiskGuard;
+use crate::exporter::Exporter;
+use crate::host::Host;
+use crate::http::{RunningState, Startup, StartupPhase};
+use crate::identity::{DataDir, FirstStart, Identity};
+use crate::listener::RaftListener;
+use crate::metrics::Metrics;
+use crate::peer_handler::PeerHandler;
+use crate::ports::{Listeners, Ports};
+use crate::registry::{FeatureParts, Registry};
+use crate::start_error::StartError;
+use crate::{bootstrap, disk_guard, fd_limit, handover, locate, peers, replicas};
+
+/// Registers a node's features.
+pub type Features<'a> = Box<dyn FnOnce(&mut Registry<'_>) + Send + 'a>;
+
+/// Writes the identity of a new cluster's first node. The node bootstraps the cluster when it first starts.
+pub fn init(config: &Config, partitions: u32, host: &Host) -> Result<Identity, StartError> {
+    let errors = validate(config);
+    if !errors.is_empty() {
+        return Err(StartError::Config(errors));
+    }
+    if partitions == 0 || partitions > types::limits::PARTITIONS {
+        let text = format!(
+            "must be between 1 and {}, got {partitions}",
+            types::limits::PARTITIONS
+        );
+        return Err(StartError::Config(vec![InvalidSetting {
+            key: "partitions".into(),
+            text,
+        }]));
+    }
+    let data = DataDir::lock_disk(host.disk.clone())?;
+    let env = &host.env;
+    let identity = Identity {
+        cluster: ClusterId(env.rng.nonzero()),
+        node: NodeId(1),
+        incarnation: Incarnation(env.rng.nonzero()),
+    };
+    data.create(&identity, &FirstStart::Bootstrap { partitions })?;
+    Ok(identity)
+}
+
+/// A running controller.
+pub struct Node {
+    core: Arc<Core>,
+    config: Arc<Config>,
+    ports: Ports,
+    tasks: TaskTracker,
+    stop: CancellationToken,
+    data: Arc<DataDir>,
+}
+
+impl Node {
+    /// Starts a node with the given features. Returns once it accepts requests, which may still wait for
+    /// leaders.
+    pub fn start(
+        config: Config,
+        host: Host,
+        features: Features<'_>,
+    ) -> BoxFuture<'_, Result<Node, StartError>> {
+        Box::pin(Node::start_inner(config, host, features))
+    }
+
+    async fn start_inner(config: Config, host: Host, features: Features<'_>) -> Result<Node, StartError> {
+        let errors = validate(&config);
+        if !errors.is_empty() {
+            return Err(StartError::Config(errors));
+        }
+        fd_limit::raise_limit();
+        let config = Arc::new(config);
+        let data = Arc::new(DataDir::lock_disk(host.disk.clone())?);
+        let listeners = Listeners::bind(&config, &host.env).await?;
+        let addresses = listeners.advertised(&config);
+        let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
+        let (mut ports, start) = (Ports::default(), Arc::new(Startup::default()));
+        ports.serve_http(listeners.http, &start, &stop);
+        let identity = bootstrap::load_or_join(&config, &host.env, &data, addresses.clone(), &start).await?;
+        start.set_phase(StartupPhase::Stores);
+        let boots = data.increment_boots()?;
+        data.check_log()?;
+        let stores = open_stores(&host, &identity).await?;
+        data.mark_log_created()?;
+        let core = make_core(&config, &host, &identity, &stores);
+        let mut parts = register(features, &core, &config, &host, &stop);
+        let rate = config.limits.transfer_bytes_per_second;
+        let handler = Arc::new(PeerHandler::new(
+            &core,
+            rate,
+            std::mem::take(&mut parts.peer_streams),
+            parts.state_source.take(),
+        ));
+        let listener = Arc::new(RaftListener::new(&core, host.fatal.clone()));
+        let settings = raft_config(&config, &host, &identity, boots, &listeners.peer.local_address());
+        let (log, partitions) = (stores.log.clone(), stores.partitions.clone());
+        let raft = raft::Node::start(settings, host.env.clone(), log, partitions, handler, listener).await?;
+        core.attach(raft.clone());
+        tracing::info!(cluster = %identity.cluster, node = %identity.node, boots, "starting");
+
+        ports.serve_peers(listeners.peer, raft.peer_service());
+        let meta = bootstrap::open_replicas(&core, &data, &stores, &start).await?;
+        core.update_serving();
+        tasks.spawn(disk_guard::watch(
+            core.disk_guard().clone(),
+            stores.partitions.clone(),
+            raft.disk_monitor().clone(),
+            stop.clone(),
+        ));
+        let local = bootstrap::LocalNode {
+            identity,
+            boots,
+            name: config.node.name.clone(),
+            addresses,
+            meta,
+        };
+        spawn_kernel_tasks(&core, &config, &data, local, &tasks, &stop);
+        parts.tasks.drain(..).for_each(|task| drop(tasks.spawn(task)));
+        let client = listeners.client.listen().await?;
+        ports.serve_clients(client, &mut parts, &core, &config, &stop);
+        core.set_started();
+        start.finish(RunningState {
+            exporter: Exporter::new(&core, parts.metrics, parts.collectors),
+            core: core.clone(),
+            routes: parts.http,
+        });
+        Ok(Node {
+            core,
+            config,
+            ports,
+            tasks,
+            stop,
+            data,
+        })
+    }
+
+    /// The state that the node's services share.
+    pub fn core(&self) -> &Arc<Core> {
+        &self.core
+    }
+
+    /// The bound address of the client port.
+    pub fn client_address(&self) -> &str {
+        &self.ports.client
+    }
+
+    /// The bound address of the HTTP port.
+    pub fn http_address(&self) -> &str {
+        &self.ports.http
+    }
+
+    /// Shuts down gracefully: transfers leaderships, drains requests, closes the ports and stops Raft.
+    pub fn shutdown(self) -> BoxFuture<'static, ()> {
+        Box::pin(self.shutdown_inner())
+    }
+
+    async fn shutdown_inner(self) {
+        let limit = Duration::from_millis(self.config.limits.drain_timeout_ms);
+        tracing::info!("stopping");
+        self.core.set_stopping();
+        handover::transfer_leaderships(&self.core, limit).await;
+        self.core.hooks().for_each(|hooks| hooks.draining());
+        self.ports.drain(limit.min(Duration::from_secs(2))).await;
+        self.stop.cancel();
+        self.tasks.close();
+        let _ = tokio::time::timeout(limit, self.tasks.wait()).await;
+        if tokio::time::timeout(limit, self.core.raft().shutdown())
+            .await
+            .is_err()
+        {
+            tracing::warn!("timed out waiting for Raft groups to stop");
+        }
+        drop(self.ports);
+        drop(self.data);
+        tracing::info!("stopped");
+    }
+}
+
+fn register(
+    features: Features<'_>,
+    core: &Arc<Core>,
+    config: &Config,
+    host: &Host,
+    shutdown: &CancellationToken,
+) -> FeatureParts {
+    let parts = FeatureParts {
+        metrics: prometheus_client::registry::Registry::with_prefix("holdfast"),
+        ..FeatureParts::default()
+    };
+    let mut registry = Registry {
+        core,
+        config,
+        host,
+        shutdown,
+        parts,
+    };
+    features(&mut registry);
+    core.set_hooks(std::mem::take(&mut registry.parts.hooks));
+    registry.parts
+}
+
+fn spawn_kernel_tasks(
+    core: &Arc<Core>,
+    config: &Config,
+    data: &Arc<DataDir>,
+    local: bootstrap::LocalNode,
+    tasks: &TaskTracker,
+    stop: &CancellationToken,
+) {
+    let own = bootstrap::node_record(&local);
+    tasks.spawn(bootstrap::run(core.clone(), data.clone(), local, stop.clone()));
+    let (peers, replicas) = (
+        peers::run(core.clone(), data.clone(), own),
+        replicas::run(core.clone(), data.clone()),
+    );
+    tasks.spawn(stop.clone().run_until_cancelled_owned(peers));
+    tasks.spawn(stop.clone().run_until_cancelled_owned(replicas));
+    let locate = locate::run(core.clone(), config.cluster.join.clone());
+    tasks.spawn(stop.clone().run_until_cancelled_owned(locate));
+    tasks.spawn(
+        stop.clone()
+            .run_until_cancelled_owned(core.reads.clone().evict_idle()),
+    );
+    tasks.spawn(exit_on_identity_rejection(core.clone(), stop.clone()));
+}
+
+/// Terminates the process if its peers reject its identity.
+async fn exit_on_identity_rejection(core: Arc<Core>, stop: CancellationToken) {
+    let mut refusal = core.raft().fatal_refusal();
+    tokio::select! {
+        () = stop.cancelled() => {}
+        Ok(text) = refusal.wait_for(Option::is_some) => core.fatal(text.as_deref().unwrap_or_default()),
+    }
+}
+
+/// Returns a dispatcher that runs the log's completion callbacks on a tokio task. Each callback wakes a task,
+/// and doing that from the log writer's thread would cost one cross-thread wake-up per callback instead of
+/// one per batch. The log's own queue limit bounds the channel.
+fn runtime_dispatcher() -> CallbackDispatcher {
+    let (sender, mut finished) = tokio::sync::mpsc::unbounded_channel::<Vec<_>>();
+    tokio::spawn(async move {
+        while let Some(batch) = finished.recv().await {
+            run_callbacks(batch);
+        }
+    });
+    Arc::new(move |batch| {
+        // The task is dropped with the runtime, which can happen before the log is closed.
+        if let Err(unsent) = sender.send(batch) {
+            run_callbacks(unsent.0);
+        }
+    })
+}
+
+fn run_callbacks(batch: Vec<(storage::WriteCallback, std::io::Result<()>)>) {
+    for (done, result) in batch {
+        done(result);
+    }
+}
+
+/// Opens a node's Raft log and state stores.
+pub async fn open_stores(host: &Host, identity: &Identity) -> Result<Stores, StartError> {
+    let owner = LogOwner {
+        cluster: identity.cluster,
+        node: identity.node,
+    };
+    let (disk, fatal, finish) = (host.disk.clone(), host.fatal.clone(), runtime_dispatcher());
+    let opening = host.env.blocking.run(move || disk.open(owner, finish, fatal));
+    Ok(opening.await.map_err(|source| OpenError {
+        what: "the stores",
+        source,
+    })??)
+}
+
+fn make_core(config: &Config, host: &Host, identity: &Identity, stores: &Stores) -> Arc<Core> {
+    Core::new(CoreParts {
+        cluster: identity.cluster,
+        node: identity.node,
+        timeout: Duration::from_millis(config.limits.request_timeout_ms),
+        partition_queue: config.limits.partition_queue,
+        read_memory_bytes: config.limits.read_memory_bytes,
+        disk_guard: Arc::new(DiskGuard::new(config.limits.disk_reserve_bytes)),
+        metrics: Arc::new(Metrics::default()),
+        env: host.env.clone(),
+        fatal: host.fatal.clone(),
+        log: stores.log.clone(),
+    })
+}
+
+fn raft_config(
+    config: &Config,
+    host: &Host,
+    identity: &Identity,
+    boots: u64,
+    peer_address: &str,
+) -> raft::NodeConfig {
+    raft::NodeConfig {
+        node: identity.node,
+        cluster: identity.cluster,
+        incarnation: identity.incarnation,
+        boot: BootId(host.env.rng.nonzero()),
+        boots,
+        peer_address: config
+            .advertise
+            .peer
+            .clone()
+            .unwrap_or_else(|| peer_address.to_owned()),
+        timing: raft::Timing {
+            heartbeat_ms: config.raft.heartbeat_ms,
+            election_min_ms: config.raft.election_min_ms,
+            election_max_ms: config.raft.election_max_ms,
+        },
+        retention: raft::Retention {
+            entries: config.raft.log_entries,
+            bytes: config.raft.log_bytes,
+            kept: config.raft.log_entries_kept,
+        },
+        disk_reserve_bytes: config.limits.disk_reserve_bytes,
+        transfer_bytes_per_second: config.limits.transfer_bytes_per_second,
+    }
+}

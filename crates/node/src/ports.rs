@@ -1,0 +1,344 @@
+//! Binds and serves a node's three ports: peer, client and HTTP.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use env::{BoundSocket, Env, Incoming, NetListener};
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+use tonic::transport::Server;
+use tower::ServiceBuilder;
+
+use crate::client_port;
+use crate::config::Config;
+use crate::connections::{self, Connections};
+use crate::core::Core;
+use crate::exporter::{GrpcMetrics, MetricsPage};
+use crate::fd_limit;
+use crate::http;
+use crate::registry::FeatureParts;
+use crate::request::RequestLayer;
+use crate::require_leader::RequireLeader;
+use crate::router::Router;
+use crate::start_error::StartError;
+
+/// Interval between the HTTP/2 pings that detect dead peers.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+/// Time that a peer has to acknowledge a ping.
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum number of concurrent HTTP/2 requests per connection to the HTTP port.
+const HTTP_STREAMS: u32 = 100;
+/// The configuration key of the client port, for error messages.
+const CLIENT_CONFIG_KEY: &str = "listen.client";
+
+/// The bound ports, before they are served. Peers can already connect and wait. Clients are refused, so that
+/// they fail over until this node is ready.
+pub(crate) struct Listeners {
+    pub(crate) client: BoundClientPort,
+    pub(crate) peer: Box<dyn NetListener>,
+    pub(crate) http: Box<dyn NetListener>,
+}
+
+/// The client port while it is bound but still refuses connections.
+pub(crate) struct BoundClientPort {
+    bound: Box<dyn BoundSocket>,
+    address: String,
+}
+
+impl BoundClientPort {
+    async fn bind(env: &Env, address: &str) -> Result<BoundClientPort, StartError> {
+        let bound = env.net.bind(address).await;
+        Ok(BoundClientPort {
+            bound: bound.map_err(|source| bind_error(CLIENT_CONFIG_KEY, address, source))?,
+            address: address.to_owned(),
+        })
+    }
+
+    /// Starts accepting connections.
+    pub(crate) async fn listen(self) -> Result<Box<dyn NetListener>, StartError> {
+        let listening = self.bound.listen().await;
+        listening.map_err(|source| bind_error(CLIENT_CONFIG_KEY, &self.address, source))
+    }
+}
+
+async fn listen(
+    env: &Env,
+    config_key: &'static str,
+    address: &str,
+) -> Result<Box<dyn NetListener>, StartError> {
+    let listening = env.net.listen(address).await;
+    listening.map_err(|source| bind_error(config_key, address, source))
+}
+
+fn bind_error(what: &'static str, address: &str, source: std::io::Error) -> StartError {
+    StartError::Listen {
+        config_key: what,
+        address: address.to_owned(),
+        source,
+    }
+}
+
+/// The advertised addresses.
+#[derive(Debug, Clone)]
+pub(crate) struct Addresses {
+    pub(crate) client: String,
+    pub(crate) peer: String,
+    pub(crate) http: String,
+}
+
+impl Listeners {
+    /// Binds all ports. The error names the address that failed.
+    pub(crate) async fn bind(config: &Config, env: &Env) -> Result<Listeners, StartError> {
+        Ok(Listeners {
+            peer: listen(env, "listen.peer", &config.listen.peer).await?,
+            client: BoundClientPort::bind(env, &config.listen.client).await?,
+            http: listen(env, "listen.http", &config.listen.http).await?,
+        })
+    }
+
+    /// Returns the addresses to advertise. A listen address with port 0 is replaced by the bound address.
+    pub(crate) fn advertised(&self, config: &Config) -> Addresses {
+        let resolve = |set: &Option<String>, listen: &str, bound: String| match set {
+            Some(address) => address.clone(),
+            None if listen.ends_with(":0") => bound,
+            None => listen.to_owned(),
+        };
+        Addresses {
+            client: resolve(
+                &config.advertise.client,
+                &config.listen.client,
+                self.client.bound.local_address(),
+            ),
+            peer: resolve(
+                &config.advertise.peer,
+                &config.listen.peer,
+                self.peer.local_address(),
+            ),
+            http: resolve(
+                &config.advertise.http,
+                &config.listen.http,
+                self.http.local_address(),
+            ),
+        }
+    }
+}
+
+/// The tasks that serve the ports. Dropping this aborts them, so a failed start leaves no port open.
+#[derive(Default)]
+pub(crate) struct Ports {
+    pub(crate) client: String,
+    pub(crate) http: String,
+    peers: Option<JoinHandle<()>>,
+    clients: Option<JoinHandle<()>>,
+    http_task: Option<JoinHandle<()>>,
+    startup: Arc<http::Startup>,
+    peer_connections: Arc<Connections>,
+    http_connections: Arc<Connections>,
+    shutdown_clients: CancellationToken,
+    shutdown_peers: CancellationToken,
+}
+
+impl Ports {
+    /// Serves peers.
+    pub(crate) fn serve_peers<S>(&mut self, listen: Box<dyn NetListener>, service: S)
+    where
+        S: tower::Service<
+                tonic::codegen::http::Request<tonic::body::Body>,
+                Response = tonic::codegen::http::Response<tonic::body::Body>,
+                Error = std::convert::Infallible,
+            > + tonic::server::NamedService
+            + Clone
+            + Send
+            + Sync
+            + 'static,
+        S::Future: Send + 'static,
+    {
+        let share = || fd_limit::peer_share(fd_limit::current());
+        let listen = connections::limit(listen, "peer", &self.peer_connections, share);
+        let server = Server::builder()
+            .tcp_nodelay(true)
+            .initial_stream_window_size(raft::peer::LANE_WINDOW_BYTES)
+            .initial_connection_window_size(raft::peer::LANE_WINDOW_BYTES)
+            .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
+            .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
+            .add_service(service);
+        let shutdown = self.shutdown_peers.clone();
+        self.peers = Some(tokio::spawn(async move {
+            let served = server
+                .serve_with_incoming_shutdown(Incoming::new(listen), shutdown.cancelled_owned())
+                .await;
+            log_server_exit("peers", served);
+        }));
+    }
+
+    /// Serves the registered gRPC services, health, reflection and the HTTP routes of the client port, and adds
+    /// the ports' metrics to `parts`. Every gRPC request passes the same middleware.
+    pub(crate) fn serve_clients(
+        &mut self,
+        listen: Box<dyn NetListener>,
+        parts: &mut FeatureParts,
+        core: &Arc<Core>,
+        config: &Config,
+        stop: &CancellationToken,
+    ) {
+        self.client = listen.local_address();
+        let map_source = core.clone();
+        let share = move || fd_limit::client_share(fd_limit::current(), map_source.map().partitions.len());
+        let listen = connections::limit(listen, "client", &parts.client_connections, share);
+        let mut router = std::mem::take(&mut parts.grpc);
+        let builtin = [
+            proto::v1::FILE_DESCRIPTOR_SET,
+            tonic_health::pb::FILE_DESCRIPTOR_SET,
+        ];
+        let descriptors = [&builtin, &parts.descriptors[..]].concat();
+        let (reporter, health) = tonic_health::server::health_reporter();
+        tokio::spawn(report_health(
+            core.clone(),
+            reporter,
+            router.service_names(),
+            stop.clone(),
+        ));
+        router.add(health);
+        add_reflection(&mut router, &descriptors);
+        let requests = RequestLayer::new(core.random_id(), core.cluster_id(), core.metrics().clone());
+        let service = ServiceBuilder::new().layer(requests).service(RequireLeader {
+            router,
+            core: core.clone(),
+        });
+        let calls = Arc::new(GrpcMetrics::new(&descriptors));
+        let routes = http::metrics_router(self.startup.clone()).merge(std::mem::take(&mut parts.client_http));
+        self.clients = Some(tokio::spawn(client_port::serve(
+            listen,
+            client_port::dispatch(service, calls.clone(), routes),
+            config.limits.streams_per_connection,
+            config.node.worker_threads,
+            self.shutdown_clients.clone(),
+        )));
+        let ports = [
+            ("client", parts.client_connections.clone()),
+            ("peer", self.peer_connections.clone()),
+            ("http", self.http_connections.clone()),
+        ];
+        parts.collectors.push(Box::new(move |_, page| {
+            collect_connections(&ports, page);
+            calls.collect(page);
+        }));
+    }
+
+    /// Serves metrics and health, including during startup.
+    pub(crate) fn serve_http(
+        &mut self,
+        listen: Box<dyn NetListener>,
+        start: &Arc<http::Startup>,
+        stop: &CancellationToken,
+    ) {
+        self.http = listen.local_address();
+        self.startup = start.clone();
+        let share = || fd_limit::http_share(fd_limit::current());
+        let listen = connections::limit(listen, "http", &self.http_connections, share);
+        let routes = http::router(start.clone());
+        let service = tower::service_fn(move |request| client_port::call_routes(routes.clone(), request));
+        let served = client_port::serve(listen, service, HTTP_STREAMS, 1, stop.clone());
+        self.http_task = Some(tokio::spawn(served));
+    }
+
+    /// Stops accepting clients and waits up to `limit` for in-flight requests. Remaining streams are then
+    /// aborted.
+    pub(crate) async fn drain(&self, limit: Duration) {
+        self.shutdown_clients.cancel();
+        let Some(clients) = &self.clients else { return };
+        let started = tokio::time::Instant::now();
+        while !clients.is_finished() && started.elapsed() < limit {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        clients.abort();
+    }
+}
+
+impl Drop for Ports {
+    fn drop(&mut self) {
+        self.shutdown_peers.cancel();
+        for task in [&self.peers, &self.clients, &self.http_task]
+            .into_iter()
+            .flatten()
+        {
+            task.abort();
+        }
+    }
+}
+
+fn collect_connections(ports: &[(&str, Arc<Connections>)], page: &mut MetricsPage) {
+    page.describe(
+        "holdfast_connections",
+        "gauge",
+        "Number of open inbound connections",
+    );
+    for (port, connections) in ports {
+        let open = connections.open.load(Ordering::Relaxed);
+        page.sample("holdfast_connections", &[("port", port)], open as f64);
+    }
+    let help = "Number of connections closed because the port had used up its share of file descriptors";
+    page.describe("holdfast_connections_rejected", "counter", help);
+    for (port, connections) in ports {
+        let rejected = connections.rejected.load(Ordering::Relaxed);
+        page.sample(
+            "holdfast_connections_rejected_total",
+            &[("port", port)],
+            rejected as f64,
+        );
+    }
+}
+
+fn log_server_exit(what: &str, served: Result<(), tonic::transport::Error>) {
+    if let Err(error) = served {
+        tracing::error!(%error, "gRPC server for {what} failed");
+    }
+}
+
+/// Adds both versions of gRPC reflection, so that tools can call the services without the `proto/` files.
+fn add_reflection(router: &mut Router, descriptors: &[&'static [u8]]) {
+    let builder = || {
+        descriptors
+            .iter()
+            .fold(tonic_reflection::server::Builder::configure(), |builder, set| {
+                builder.register_encoded_file_descriptor_set(set)
+            })
+    };
+    match (builder().build_v1(), builder().build_v1alpha()) {
+        (Ok(v1), Ok(v1alpha)) => {
+            router.add(v1);
+            router.add(v1alpha);
+        }
+        (Err(error), _) | (_, Err(error)) => tracing::error!(%error, "failed to set up gRPC reflection"),
+    }
+}
+
+/// Keeps the gRPC health service in sync with readiness.
+async fn report_health(
+    core: Arc<Core>,
+    reporter: tonic_health::server::HealthReporter,
+    services: Vec<&'static str>,
+    stop: CancellationToken,
+) {
+    let mut was_ready = None;
+    loop {
+        let ready = http::not_ready_reasons(&core).is_empty();
+        if was_ready != Some(ready) {
+            let status = if ready {
+                tonic_health::ServingStatus::Serving
+            } else {
+                tonic_health::ServingStatus::NotServing
+            };
+            // The empty name stands for the whole server.
+            for name in std::iter::once(&"").chain(&services) {
+                reporter.set_service_status(name, status).await;
+            }
+            was_ready = Some(ready);
+        }
+        tokio::select! {
+            () = stop.cancelled() => return,
+            () = tokio::time::sleep(Duration::from_millis(250)) => {}
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! Builds this node's status report and collects the reports of all nodes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use machine::record::state;
+use prost::Message;
+use proto::peer::{Kind, MemberReport, NodeReport, ReplicaReport, StatusAsk};
+use types::{NodeId, PartitionId};
+
+use crate::core::Core;
+use crate::request;
+
+/// How long a node may take to report before it counts as unreachable.
+const REPORT_TIMEOUT: Duration = Duration::from_millis(800);
+
+/// A condition that needs an operator's attention.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Alarm {
+    /// The node's data disk is nearly full, so the partitions that it leads reject writes.
+    NoSpace,
+    /// The node has reported a corrupt or divergent replica that has not been replaced yet.
+    Corrupt,
+}
+
+/// Returns the alarms that a report implies.
+fn alarms(report: &NodeReport) -> Vec<Alarm> {
+    let corrupt = !report.differing.is_empty() || !report.broken.is_empty();
+    let raised = [(report.disk_full, Alarm::NoSpace), (corrupt, Alarm::Corrupt)];
+    raised
+        .into_iter()
+        .filter_map(|(raised, alarm)| raised.then_some(alarm))
+        .collect()
+}
+
+impl Core {
+    /// Builds this node's report for `partitions`, or for all local replicas if the list is empty. `sizes`
+    /// includes each replica's size on disk.
+    pub fn report(&self, partitions: &[u32], sizes: bool) -> NodeReport {
+        let replicas = match partitions {
+            [] => self.raft().replicas(),
+            some => some
+                .iter()
+                .filter_map(|id| self.replica(PartitionId(*id)))
+                .collect(),
+        };
+        let mut report = NodeReport {
+            node: self.node.0,
+            replicas: replicas
+                .iter()
+                .map(|replica| replica_report(replica, sizes))
+                .collect(),
+            disk_free_bytes: self.disk_guard.free_bytes(),
+            disk_full: self.disk_guard.is_full(),
+            disk_slow: self.disk_guard.is_slow(),
+            stopping: self.is_stopping(),
+            starting: !self.is_started(),
+            map_revision: self.map_index.read().revision(),
+            ..NodeReport::default()
+        };
+        self.replica_health().report(&mut report);
+        self.hooks().for_each(|hooks| hooks.report(&mut report));
+        report
+    }
+
+    /// Returns this node's active alarms.
+    pub fn alarms(&self) -> Vec<Alarm> {
+        alarms(&self.report(&[PartitionId::META.0], false))
+    }
+
+    /// Returns the alarms of all nodes that respond in time.
+    pub async fn cluster_alarms(&self) -> Vec<(NodeId, Alarm)> {
+        let reports = self.collect_reports(&[PartitionId::META.0], false).await;
+        let of = |(node, report)| alarms(&report).into_iter().map(move |alarm| (node, alarm));
+        reports.into_iter().flat_map(of).collect()
+    }
+
+    /// Collects the reports of all nodes that respond in time, including this one.
+    pub async fn collect_reports(&self, partitions: &[u32], sizes: bool) -> BTreeMap<NodeId, NodeReport> {
+        let body = StatusAsk {
+            partitions: partitions.to_vec(),
+            sizes,
+        }
+        .encode_to_vec();
+        // Use the transport's peer list, which exists even if this node has no map.
+        let peers = self.raft().peers().into_iter();
+        let others = peers.map(|peer| {
+            let (node, body) = (peer.node, body.clone().into());
+            async move {
+                let response = self
+                    .raft()
+                    .request(
+                        node,
+                        Kind::Status,
+                        PartitionId::META,
+                        body,
+                        request::id(),
+                        REPORT_TIMEOUT,
+                    )
+                    .await;
+                Some((node, NodeReport::decode(response.ok()?).ok()?))
+            }
+        });
+        let response = futures::future::join_all(others).await;
+        let mut reports: BTreeMap<NodeId, NodeReport> = response.into_iter().flatten().collect();
+        reports.insert(self.node, self.report(partitions, sizes));
+        reports
+    }
+}
+
+fn replica_report(replica: &raft::Replica, sizes: bool) -> ReplicaReport {
+    let status = replica.status();
+    let (mut members, mut written_bytes) = (Vec::new(), 0);
+    if status.is_leader {
+        // A read error is ignored here, because the apply loop detects it.
+        written_bytes = state::read(&*replica.view()).map_or(0, |state| state.written_bytes);
+        let both = [(true, &status.voters), (false, &status.learners)];
+        for (voter, list) in both {
+            members.extend(list.iter().map(|(id, node)| MemberReport {
+                replica: id.0,
+                node: node.0,
+                voter,
+                matched: status.matched.get(id).copied().unwrap_or(0),
+            }));
+        }
+    }
+    ReplicaReport {
+        partition: replica.partition().0,
+        replica: replica.replica_id().0,
+        leader_node: status.leader.map_or(0, |(_, node)| node.0),
+        leads: status.is_leader,
+        term: status.term,
+        last_log: status.last_log,
+        committed: status.committed,
+        applied: status.applied,
+        size_bytes: if sizes { replica.store().size_bytes() } else { 0 },
+        members,
+        written_bytes,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn alarms_are_derived_from_the_report() {
+        let mut report = NodeReport::default();
+        assert!(alarms(&report).is_empty());
+        report.broken = vec![7];
+        assert_eq!(alarms(&report), [Alarm::Corrupt]);
+        report.disk_full = true;
+        assert_eq!(alarms(&report), [Alarm::NoSpace, Alarm::Corrupt]);
+        report.broken.clear();
+        report.differing = vec![8];
+        assert_eq!(alarms(&report), [Alarm::NoSpace, Alarm::Corrupt]);
+    }
+}

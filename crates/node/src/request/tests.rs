@@ -1,0 +1,179 @@
+//! Tests of request ids, deadlines and failure accounting.
+
+use super::*;
+
+fn headers(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
+    let pair = |(name, value): &(&'static str, &'static str)| {
+        (HeaderName::from_static(name), HeaderValue::from_static(value))
+    };
+    pairs.iter().map(pair).collect()
+}
+
+/// Serves one request. Returns the id and deadline that the handler saw, and the response headers.
+async fn serve(
+    requests: &RequestLayer,
+    request_headers: HeaderMap,
+    response_headers: HeaderMap,
+) -> (Bytes, Option<Instant>, HeaderMap) {
+    let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
+    let inner = FakeService(response_headers, sender);
+    let mut request = http::Request::new(());
+    *request.headers_mut() = request_headers;
+    let response = requests.layer(inner).call(request).await.expect("responds");
+    let (id, deadline) = receiver.recv().await.expect("served");
+    (id, deadline, response.headers().clone())
+}
+
+/// A service that responds with fixed headers and reports the request's id and deadline on a channel.
+struct FakeService(
+    HeaderMap,
+    tokio::sync::mpsc::UnboundedSender<(Bytes, Option<Instant>)>,
+);
+
+impl Service<http::Request<()>> for FakeService {
+    type Response = http::Response<()>;
+    type Error = std::convert::Infallible;
+    type Future = Pin<Box<dyn Future<Output = Result<http::Response<()>, Self::Error>> + Send>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, _: http::Request<()>) -> Self::Future {
+        let (headers, sender) = (self.0.clone(), self.1.clone());
+        Box::pin(async move {
+            let _ = sender.send((id(), deadline()));
+            let mut response = http::Response::new(());
+            *response.headers_mut() = headers;
+            Ok(response)
+        })
+    }
+}
+
+fn requests() -> RequestLayer {
+    RequestLayer::new(0xabc, ClusterId(0xc1), Arc::default())
+}
+
+#[tokio::test]
+async fn valid_client_id_is_kept_and_invalid_one_replaced() {
+    let requests = requests();
+    for (name, value, kept) in [
+        ("holdfast-request-id", "order-17", true),
+        ("x-request-id", "0af7651916cd43dd8448eb211c80319c", true),
+        ("x-request-id", "two words", false),
+        ("x-request-id", "", false),
+        (
+            "x-request-id",
+            "0123456789012345678901234567890123456789012345678901234567890123x",
+            false,
+        ),
+    ] {
+        let (id, _, response) = serve(&requests, headers(&[(name, value)]), HeaderMap::new()).await;
+        assert_eq!(id == value, kept, "{value:?} became {id:?}");
+        assert_eq!(response.get(&ID).map(HeaderValue::as_bytes), Some(&id[..]));
+    }
+    let both = headers(&[("x-request-id", "second"), ("holdfast-request-id", "first")]);
+    assert_eq!(serve(&requests, both, HeaderMap::new()).await.0, "first");
+}
+
+#[tokio::test]
+async fn request_for_another_cluster_is_rejected() {
+    let here = "00000000000000c1";
+    for (requested, code, expected_text) in [
+        (None, Code::Ok, ""),
+        (Some(here), Code::Ok, ""),
+        (
+            Some("00000000000000c2"),
+            Code::FailedPrecondition,
+            "00000000000000c2",
+        ),
+    ] {
+        let mut request = http::Request::new(());
+        let requested = requested.map(|requested| ("holdfast-cluster", requested));
+        *request.headers_mut() = headers(requested.as_slice());
+        let (sender, mut served) = tokio::sync::mpsc::unbounded_channel();
+        let mut service = requests().layer(FakeService(HeaderMap::new(), sender));
+        let response = service.call(request).await.expect("responds");
+        assert_eq!(served.try_recv().is_ok(), code == Code::Ok, "{requested:?}");
+        let status = Status::from_header_map(response.headers());
+        let (found, text) = status.map_or((Code::Ok, String::new()), |status| {
+            (status.code(), status.message().to_owned())
+        });
+        assert!(
+            found == code && text.contains(expected_text),
+            "{requested:?}: {found:?} {text}"
+        );
+        let named = response.headers().get("holdfast-cluster");
+        assert_eq!(named.map(HeaderValue::as_bytes), Some(here.as_bytes()));
+    }
+}
+
+#[tokio::test]
+async fn handler_sees_the_deadline() {
+    let started = Instant::now();
+    let request_headers = headers(&[("grpc-timeout", "10S")]);
+    let (_, deadline, _) = serve(&requests(), request_headers, HeaderMap::new()).await;
+    let time = deadline.expect("a deadline is set") - started;
+    assert!(
+        (Duration::from_millis(9_750)..Duration::from_secs(10)).contains(&time),
+        "{time:?}"
+    );
+    let (_, deadline, _) = serve(&requests(), HeaderMap::new(), HeaderMap::new()).await;
+    assert_eq!(deadline, None);
+}
+
+#[tokio::test]
+async fn generated_ids_are_unique_and_have_the_process_prefix() {
+    let requests = requests();
+    let mut ids = Vec::new();
+    for _ in 0..20 {
+        ids.push(serve(&requests, HeaderMap::new(), HeaderMap::new()).await.0);
+    }
+    assert_eq!(
+        (&ids[0][..], &ids[16][..]),
+        (&b"000000000abc-1"[..], &b"000000000abc-11"[..])
+    );
+    assert_eq!(id(), "", "the id is empty outside a request");
+}
+
+#[test]
+fn server_deadline_precedes_the_client_timeout() {
+    for (text, expected_ms) in [
+        ("10S", Some(9_750)),
+        ("1000m", Some(750)),
+        ("1M", Some(59_750)),
+        ("20000000u", Some(19_750)),
+        ("soon", None),
+        ("S", None),
+        ("", None),
+    ] {
+        let time = server_timeout(&headers(&[("grpc-timeout", text)]));
+        assert_eq!(time.map(|time| time.as_millis() as u64), expected_ms, "{text}");
+    }
+}
+
+#[tokio::test]
+async fn failures_are_counted_by_code() {
+    let metrics = Arc::new(Metrics::default());
+    let requests = RequestLayer::new(1, ClusterId(0xc1), metrics.clone());
+    for status in ["0", "14", "14", "3"] {
+        serve(&requests, HeaderMap::new(), headers(&[("grpc-status", status)])).await;
+    }
+    assert_eq!(metrics.requests.get(), 4);
+    let text = metrics.text();
+    for line in [
+        "holdfast_requests_failed_total{code=\"Unavailable\"} 2",
+        "holdfast_requests_failed_total{code=\"InvalidArgument\"} 1",
+    ] {
+        assert!(text.contains(line), "{line} is not in\n{text}");
+    }
+}
+
+#[test]
+fn failure_logs_are_rate_limited_and_suppressed_ones_counted() {
+    let (limiter, now) = (LogRateLimiter::new(), Instant::now());
+    let logged = (0..FAILURE_LOGS_PER_SECOND + 7).filter(|_| limiter.admit(now).is_some());
+    assert_eq!(logged.count(), FAILURE_LOGS_PER_SECOND);
+    let later = now + LOG_WINDOW;
+    assert_eq!((limiter.admit(later), limiter.admit(later)), (Some(7), Some(0)));
+}

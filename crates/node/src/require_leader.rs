@@ -1,0 +1,140 @@
+//! Ends calls that cannot make progress because their partition has no leader.
+//!
+//! A node that is cut off from its peers stays reachable for its clients. A stream on it would remain open and
+//! silent, which a client cannot tell from "nothing has changed". Streams of current state therefore end, so
+//! that the client moves to another node. Any other call opts in with etcd's `hasleader: true` metadata.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures::{Stream, StreamExt};
+use http_body_util::{BodyStream, StreamBody};
+use hyper::body::Frame;
+use tokio::time::timeout;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::BoxFuture;
+use tonic::codegen::http::{HeaderMap, HeaderName, Request, Response};
+use tower::Service;
+use types::PartitionId;
+
+use crate::core::Core;
+use crate::error::ServerError;
+use crate::request;
+use crate::router::Router;
+use crate::rpc::RpcStream;
+use crate::status::{TIMEOUT, after_write};
+
+/// The metadata with which a client requires a leader.
+static HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
+/// How long a running call survives once [`Core::has_leader`] is false. In total this is about three election
+/// timeouts, as in etcd, so that an ordinary election ends no call.
+const GRACE: Duration = Duration::from_millis(1500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+fn no_leader(partition: PartitionId) -> Status {
+    let text = "this node has no contact with a leader that has a quorum; use another node".to_owned();
+    ServerError::NoLeader { partition, text }.into()
+}
+
+/// Completes once the partition has had no leader for [`GRACE`].
+async fn leader_lost(core: Arc<Core>, partition: PartitionId) -> Status {
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        // A leader that has lost its quorum still sends heartbeats at times, so only a read proves a recovery.
+        if !core.has_leader(partition)
+            && !matches!(timeout(GRACE, core.read_index(partition)).await, Ok(Ok(_)))
+        {
+            break;
+        }
+    }
+    // The call has been running, so it may have had an effect.
+    after_write(no_leader(partition))
+}
+
+/// Yields the items of `stream` until it ends, or until `interrupt` completes with a last item.
+fn until<T: Send + 'static>(
+    stream: impl Stream<Item = T> + Send + 'static,
+    interrupt: impl Future<Output = T> + Send + 'static,
+) -> impl Stream<Item = T> + Send {
+    futures::stream::unfold(
+        Some((Box::pin(stream), Box::pin(interrupt))),
+        |state| async move {
+            let (mut stream, mut interrupt) = state?;
+            tokio::select! {
+                biased;
+                item = stream.next() => Some((item?, Some((stream, interrupt)))),
+                last = &mut interrupt => Some((last, None)),
+            }
+        },
+    )
+}
+
+/// Makes a stream fail with etcd's "no leader" error once the partition has lost its leader.
+pub fn end_without_leader<T: Send + 'static>(
+    core: &Arc<Core>,
+    partition: PartitionId,
+    stream: RpcStream<T>,
+) -> RpcStream<T> {
+    let lost = leader_lost(core.clone(), partition);
+    Box::pin(until(stream, async move { Err(lost.await) }))
+}
+
+/// Enforces the `hasleader` metadata for all services. It must run inside the request middleware.
+#[derive(Clone)]
+pub(crate) struct RequireLeader {
+    pub(crate) router: Router,
+    pub(crate) core: Arc<Core>,
+}
+
+impl Service<Request<Body>> for RequireLeader {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<Response<Body>, Infallible>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        if request
+            .headers()
+            .get(&HAS_LEADER)
+            .is_none_or(|value| value != "true")
+        {
+            return self.router.call(request);
+        }
+        let (core, mut router) = (self.core.clone(), self.router.clone());
+        Box::pin(async move {
+            // The native API starts from the cluster map. All other calls address a namespace.
+            let is_native = request.uri().path().starts_with("/holdfast.");
+            let space = request::namespace()
+                .ok()
+                .and_then(|name| core.key_space(&name).ok());
+            let partition = space
+                .filter(|_| !is_native)
+                .map_or(PartitionId::META, |space| space.partition);
+            if !core.has_leader(partition) {
+                return Ok(no_leader(partition).into_http());
+            }
+            let mut lost = Box::pin(leader_lost(core, partition));
+            let response = tokio::select! {
+                biased;
+                response = router.call(request) => response?,
+                // "No leader" promises etcd clients that nothing was done, which is unknown by now.
+                _ = &mut lost => return Ok(TIMEOUT.status("the partition lost its leader").into_http()),
+            };
+            if hyper::body::Body::is_end_stream(response.body()) {
+                return Ok(response);
+            }
+            let trailers = async move {
+                let mut trailers = HeaderMap::new();
+                lost.await.add_header(&mut trailers)?;
+                Ok(Frame::trailers(trailers))
+            };
+            Ok(response.map(|body| Body::new(StreamBody::new(until(BodyStream::new(body), trailers)))))
+        })
+    }
+}

@@ -1,0 +1,47 @@
+//! Errors that prevent a node from starting.
+
+use storage::OpenError;
+
+use crate::config::InvalidSetting;
+use crate::identity::IdentityError;
+use crate::join::JoinError;
+
+/// The reason that a controller failed to start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// The configuration is invalid.
+    #[error("invalid configuration: {}", join_errors(.0))]
+    Config(Vec<InvalidSetting>),
+    /// The data directory cannot be used.
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    /// A port cannot be bound.
+    #[error("cannot bind {address}: {source}; check {config_key}")]
+    Listen {
+        /// The configuration key that sets the address.
+        config_key: &'static str,
+        /// The address.
+        address: String,
+        /// The underlying error.
+        source: std::io::Error,
+    },
+    /// The data directory has no identity, and there is no cluster to join.
+    #[error(
+        "{0} has no node identity; run 'holdfast init' to create a cluster, or set cluster.join to join one"
+    )]
+    NoIdentity(String),
+    /// Joining the cluster failed.
+    #[error(transparent)]
+    Join(#[from] JoinError),
+    /// The stores cannot be opened.
+    #[error(transparent)]
+    Storage(#[from] OpenError),
+    /// Raft cannot be started.
+    #[error("cannot start Raft: {0}")]
+    Raft(#[from] raft::RaftError),
+}
+
+fn join_errors(faults: &[InvalidSetting]) -> String {
+    let lines: Vec<String> = faults.iter().map(InvalidSetting::to_string).collect();
+    lines.join("; ")
+}

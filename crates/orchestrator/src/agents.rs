@@ -1,0 +1,274 @@
+//! The `holdfast.v1.Agents` gRPC service, through which hosts register, send status reports and receive
+//! assignments.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{Stream, StreamExt};
+use machine::outcome::{CommandResult, RefusalKind};
+use machine::record::meta::{Change, Host, PutHost, RemoveHost, SetHostLeaving};
+use node::MetaWriter;
+use node::rpc::{RpcResult, RpcStream, into_rpc_result};
+use node::{Core, ServerError, meta_command};
+use proto::v1;
+use proto::v1::agents_server::{Agents, AgentsServer};
+use proto::v1::from_host::What;
+use tonic::{Request, Response, Status, Streaming};
+use types::PartitionId;
+
+use crate::reconciler::ReconcilerState;
+use crate::reconciler::hosts::{HostConnection, RECONNECT_GRACE};
+
+/// How long a host may take to send its `HostHello`.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long after the previous message a host counts as silent.
+const HEARTBEAT_OVERDUE: Duration = Duration::from_millis(types::limits::HOST_HEARTBEAT_MS * 3 / 2);
+/// Maximum size of a message from a host. The largest is the status report for one service.
+const MAX_REQUEST_BYTES: usize = 4 * 1024 * 1024;
+
+/// Implements `holdfast.v1.Agents`.
+#[derive(Clone)]
+pub struct Service {
+    meta: MetaWriter,
+    services: Arc<ReconcilerState>,
+    api: crate::Service,
+}
+
+/// Creates the gRPC service for the client port.
+pub fn server(core: Arc<Core>, services: Arc<ReconcilerState>, api: crate::Service) -> AgentsServer<Service> {
+    let meta = MetaWriter { core };
+    AgentsServer::new(Service { meta, services, api }).max_decoding_message_size(MAX_REQUEST_BYTES)
+}
+
+/// Registers a host, unless it is already registered with the same attributes. Returns its id.
+async fn register(core: &Core, services: &ReconcilerState, hello: v1::HostHello) -> Result<u64, ServerError> {
+    let desired = Host {
+        name: hello.name,
+        uid: hello.uid,
+        labels: hello.labels,
+        cpu_milli: hello.cpu_milli,
+        memory_bytes: hello.memory_bytes,
+        ..Host::default()
+    };
+    let is_same = |known: &&Host| {
+        let (id, leaving) = (known.id, known.leaving);
+        **known
+            == Host {
+                id,
+                leaving,
+                ..desired.clone()
+            }
+    };
+    if let Some(known) = core.map().hosts.iter().find(is_same) {
+        return Ok(known.id);
+    }
+    let put = |replace| {
+        let host = desired.clone();
+        let command = meta_command(Change::PutHost(PutHost { host, replace }));
+        core.propose(PartitionId::META, command)
+    };
+    let done = match put(false).await {
+        // A host that lost its data directory may take over its name once the old host is unreachable.
+        Err(ServerError::Refused(refusal))
+            if refusal.kind() == RefusalKind::AlreadyExists
+                && services.hosts.is_unreachable(refusal.detail as u64) =>
+        {
+            put(true).await?
+        }
+        other => other?,
+    };
+    core.refresh_map()?;
+    match done.reply.result {
+        Some(CommandResult::Allocated(allocated)) => Ok(allocated.id),
+        other => Err(ServerError::Internal {
+            text: format!("unexpected reply to host registration: {other:?}"),
+        }),
+    }
+}
+
+/// Processes a host's messages until its stream ends.
+async fn receive_messages(
+    core: Arc<Core>,
+    services: Arc<ReconcilerState>,
+    host: u64,
+    connection: Arc<HostConnection>,
+    mut inbound: Streaming<v1::FromHost>,
+) {
+    let has_heartbeats = services.hosts.hello(host).is_some_and(|hello| hello.protocol > 0);
+    let mut is_silent = false;
+    let set_silent = |overdue| {
+        let affected = services.hosts.set_silent(host, &connection, overdue);
+        affected
+            .into_iter()
+            .for_each(|service| services.requests.add_service(service));
+    };
+    loop {
+        let limit = if is_silent {
+            RECONNECT_GRACE - HEARTBEAT_OVERDUE
+        } else {
+            HEARTBEAT_OVERDUE
+        };
+        // A report that is still queued on a replaced connection must not overwrite a newer one.
+        let next = tokio::select! {
+            biased;
+            () = connection.closed() => break,
+            next = inbound.next() => next,
+            () = tokio::time::sleep(limit), if has_heartbeats => {
+                if std::mem::replace(&mut is_silent, true) {
+                    tracing::warn!(host, "host stopped sending heartbeats; closing its stream");
+                    break;
+                }
+                set_silent(Some(HEARTBEAT_OVERDUE));
+                continue;
+            }
+        };
+        let Some(Ok(v1::FromHost { what })) = next else {
+            break;
+        };
+        if std::mem::take(&mut is_silent) {
+            set_silent(None);
+        }
+        let report = match what {
+            Some(What::Facts(report)) => report,
+            Some(What::Log(chunk)) => {
+                connection.complete_log_read(chunk);
+                continue;
+            }
+            // Ignore a heartbeat or a repeated hello. An agent opens a new stream to change its labels or capacity.
+            Some(What::Hello(_)) | None => continue,
+        };
+        receive_report(&core, &services, host, &connection, report);
+    }
+    services.hosts.disconnect(host, &connection);
+    services.requests.add_all();
+}
+
+fn receive_report(
+    core: &Core,
+    services: &ReconcilerState,
+    host: u64,
+    connection: &HostConnection,
+    report: v1::HostFacts,
+) {
+    let service = report.space;
+    if core.is_key_space_deleted(service) {
+        connection.send_deleted(service);
+        // An empty report releases the resources counted for the deleted service.
+        services.hosts.record_report(
+            host,
+            v1::HostFacts {
+                space: service,
+                ..v1::HostFacts::default()
+            },
+        );
+        return;
+    }
+    match services.hosts.record_report(host, report) {
+        true => services.requests.add_routine(service),
+        false => services.requests.add_service(service),
+    }
+}
+
+fn outbound_stream(
+    host: u64,
+    core: &Core,
+    connection: Arc<HostConnection>,
+) -> impl Stream<Item = Result<v1::ToHost, Status>> + use<> {
+    let welcome = v1::HostWelcome {
+        host,
+        cluster_id: core.cluster_id().0,
+    };
+    let welcome = v1::ToHost {
+        what: Some(v1::to_host::What::Welcome(welcome)),
+    };
+    let orders = futures::stream::unfold(connection, |connection| async move {
+        Some((Ok(connection.next().await?), connection))
+    });
+    futures::stream::once(std::future::ready(Ok(welcome))).chain(orders)
+}
+
+async fn describe(core: &Core, services: &ReconcilerState, hosts: &[Host]) -> Vec<v1::Host> {
+    let reports = core.collect_reports(&[PartitionId::META.0], false).await;
+    let controllers = |host: &Host| {
+        reports
+            .values()
+            .filter(|report| report.hosts.contains(&host.id))
+            .count()
+    };
+    let hosts = hosts.iter().map(|host| v1::Host {
+        id: host.id,
+        name: host.name.clone(),
+        labels: host.labels.clone(),
+        cpu_milli: host.cpu_milli,
+        memory_bytes: host.memory_bytes,
+        leaving: host.leaving,
+        controllers: controllers(host) as u32,
+        instances: services.hosts.instances_on(host.id) as u32,
+        devices: services.hosts.hello(host.id).unwrap_or_default().devices,
+    });
+    hosts.collect()
+}
+
+#[tonic::async_trait]
+impl Agents for Service {
+    type AttachStream = RpcStream<v1::ToHost>;
+
+    async fn attach(&self, request: Request<Streaming<v1::FromHost>>) -> RpcResult<Self::AttachStream> {
+        let core = self.meta.core.clone();
+        let mut inbound = request.into_inner();
+        let first = tokio::time::timeout(HELLO_TIMEOUT, inbound.message()).await;
+        let first = first.map_err(|_| Status::deadline_exceeded("timed out waiting for HostHello"))??;
+        let Some(What::Hello(hello)) = first.and_then(|first| first.what) else {
+            return Err(Status::invalid_argument("the first message must be HostHello"));
+        };
+        let host = register(&core, &self.services, hello.clone()).await?;
+        tracing::info!(host, name = hello.name, "host connected");
+        let connection = self.services.hosts.connect(host, hello);
+        self.services.requests.add_all();
+        tokio::spawn(receive_messages(
+            core.clone(),
+            self.services.clone(),
+            host,
+            connection.clone(),
+            inbound,
+        ));
+        Ok(Response::new(Box::pin(outbound_stream(host, &core, connection))))
+    }
+
+    async fn list(&self, _: Request<v1::ListHostsRequest>) -> RpcResult<v1::ListHostsResponse> {
+        let core = &self.meta.core;
+        core.read_map().await.map_err(Status::from)?;
+        let hosts = describe(core, &self.services, &core.map().hosts).await;
+        Ok(Response::new(v1::ListHostsResponse { hosts }))
+    }
+
+    async fn set_leaving(&self, request: Request<v1::SetHostLeavingRequest>) -> RpcResult<v1::Host> {
+        let (api, request) = (self.api.for_request(&request), request.into_inner());
+        let abandoned = match request.leaving {
+            true => api.abandoned_by_drain(request.host).await?,
+            false => Vec::new(),
+        };
+        let change = Change::SetHostLeaving(SetHostLeaving {
+            host: request.host,
+            leaving: request.leaving,
+        });
+        let changed = self.meta.change(change, request.session).await;
+        changed.map_err(Status::from)?;
+        api.replace_instances(abandoned).await?;
+        let core = &self.meta.core;
+        let map = core.map();
+        let host = map.hosts.iter().filter(|host| host.id == request.host);
+        let host = host.cloned().collect::<Vec<Host>>();
+        let described = describe(core, &self.services, &host).await.pop();
+        into_rpc_result(described.ok_or_else(|| ServerError::Unavailable {
+            text: format!("host {} was removed concurrently", request.host),
+        }))
+    }
+
+    async fn remove(&self, request: Request<v1::HostRequest>) -> RpcResult<v1::HostResponse> {
+        let request = request.into_inner();
+        let change = Change::RemoveHost(RemoveHost { host: request.host });
+        let removed = self.meta.change(change, request.session).await;
+        into_rpc_result(removed.map(|_| v1::HostResponse {}))
+    }
+}

@@ -1,0 +1,76 @@
+//! Service orchestration. Module `service` is the API through which users declare services, `agents` is the
+//! API for hosts, and `reconciler` drives each service towards its desired state on the leader of its
+//! partition.
+
+mod agents;
+mod reconciler;
+mod service;
+
+use std::sync::Arc;
+
+use machine::record::meta::service_of;
+use machine::{Effect, Outcome};
+use node::leaders::Leaders;
+use node::{Hooks, KeySpace, Registry};
+use proto::peer::NodeReport;
+use types::PartitionId;
+use watch::Hub;
+
+use reconciler::ReconcilerState;
+pub use reconciler::backup::{BackupHook, FinishedBackup};
+pub use service::Service;
+
+/// Registers the gRPC services and the reconciler. Returns a handle through which a restore creates services.
+pub fn register(registry: &mut Registry<'_>, hub: &Arc<Hub>) -> Service {
+    let (core, services) = (registry.core, Arc::new(ReconcilerState::default()));
+    registry.hooks(Arc::new(OrchestratorHooks {
+        services: services.clone(),
+        leaders: core.leaders().clone(),
+    }));
+    let api = service::register(registry, hub.clone(), services.clone());
+    registry.grpc(agents::server(core.clone(), services.clone(), api.clone()));
+    services.metrics.register(registry.metrics());
+    registry.task(reconciler::run(core.clone(), services));
+    api
+}
+
+struct OrchestratorHooks {
+    services: Arc<ReconcilerState>,
+    leaders: Arc<Leaders>,
+}
+
+impl Hooks for OrchestratorHooks {
+    fn applied(&self, partition: PartitionId, outcome: &Arc<Outcome>) {
+        for effect in &outcome.effects {
+            if let Effect::ServiceChanged { namespace } = effect
+                && self.leaders.get(partition).is_local
+            {
+                self.services.requests.add_service(*namespace);
+            }
+        }
+    }
+
+    fn leadership_changed(&self, partition: PartitionId, leading: bool) {
+        if leading {
+            self.services.requests.add_partition(partition);
+        }
+    }
+
+    fn report(&self, report: &mut NodeReport) {
+        report.hosts = self.services.hosts.connected();
+    }
+
+    fn draining(&self) {
+        self.services.hosts.close_all();
+    }
+}
+
+/// Whether a key space belongs to a service.
+fn is_service(space: &KeySpace) -> bool {
+    service_of(&space.name).is_some()
+}
+
+/// The namespace and the name of the service that owns a key space.
+fn service_name(space: &KeySpace) -> (&str, &str) {
+    service_of(&space.name).unwrap_or((&space.name, ""))
+}

@@ -1,0 +1,190 @@
+//! The service reconciler. The leader of each partition drives that partition's services towards their
+//! desired state.
+//!
+//! Leadership can change at any step, so the reconciler is level-triggered, like a Kubernetes controller. An
+//! event only marks a service for reconciliation. Each pass then starts from the replicated records and the
+//! hosts' latest status reports.
+//!
+//! ```text
+//! record change   --.                                    .--> Raft log (next step)
+//! new leadership  --+--> requests --> queue --> pass ----+--> hosts (assignments)
+//! host report     --'                   ^                |
+//!                                       `--- requeue ----'
+//! ```
+//!
+//! - `requests`: collects reconcile requests without blocking the sender.
+//! - `queue`: orders services by deadline.
+//! - `pass`: reconciles one service, and fences off earlier leaders.
+//! - `assignments`, `cache`: what a pass sends to hosts, and what it keeps for the next one.
+//! - `hosts`: the agents' connections and status reports.
+//!
+//! Invariants:
+//!
+//! - A step is committed before it has any external effect. Hosts are sent only committed state.
+//! - A node runs at most one pass per service at a time.
+//! - No state here is durable. The next leader resumes from the same records.
+//!
+//! See `docs/design/services.md`.
+
+mod assignments;
+pub mod backup;
+mod cache;
+pub mod hosts;
+mod metrics;
+mod pass;
+mod queue;
+mod requests;
+pub mod wire;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use machine::record::meta::Host;
+use node::Core;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use cache::ServiceCache;
+use hosts::Hosts;
+use queue::ReconcileQueue;
+use requests::ReconcileRequests;
+
+use crate::is_service;
+
+/// Maximum number of services reconciled concurrently.
+const MAX_CONCURRENT_PASSES: usize = 64;
+/// Maximum interval between passes over a managed service, even if nothing triggers one.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
+/// Delay before retrying a service that is not in the local cluster map yet.
+const MAP_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Delay of the pass after a report in which only replication positions have advanced.
+const ROUTINE_DELAY: Duration = Duration::from_millis(250);
+
+/// State shared by the reconciler, the gRPC services and the kernel hooks.
+#[derive(Default)]
+pub struct ReconcilerState {
+    /// Pending requests to reconcile services.
+    pub requests: ReconcileRequests,
+    /// The hosts that run instances.
+    pub hosts: Hosts,
+    /// Writes the manifests of backups.
+    pub backup_hook: OnceLock<backup::BackupHook>,
+    /// Counters for `/metrics`.
+    pub metrics: metrics::ServiceMetrics,
+}
+
+/// Reconciles the services whose partitions this node leads. Never returns.
+pub async fn run(core: Arc<Core>, services: Arc<ReconcilerState>) {
+    let mut scheduler = Scheduler {
+        services: services.clone(),
+        ..Scheduler::default()
+    };
+    let mut map = core.map_changed();
+    loop {
+        let next = scheduler.next_wakeup();
+        tokio::select! {
+            () = services.requests.wait() => {}
+            Ok(()) = map.changed() => scheduler.sync_hosts(&core),
+            () = tokio::time::sleep_until(next) => {}
+            // A task that panicked has aborted the process.
+            Some(Ok((service, wait, cache))) = scheduler.running.join_next() => scheduler.finish_pass(service, wait, cache),
+        }
+        scheduler.enqueue_requests(&core);
+        scheduler.start_passes(&core);
+    }
+}
+
+/// Decides when each service is reconciled, and runs the passes.
+#[derive(Default)]
+struct Scheduler {
+    services: Arc<ReconcilerState>,
+    /// The hosts in the cluster map when it was last read.
+    hosts: Vec<Host>,
+    /// The services whose partitions this node leads.
+    queue: ReconcileQueue,
+    /// Each pass returns its service and the delay until the next pass, or `None` if none is needed.
+    running: JoinSet<(u32, Option<Duration>, ServiceCache)>,
+    /// The caches of the services with components that are not in a pass.
+    caches: BTreeMap<u32, ServiceCache>,
+}
+
+impl Scheduler {
+    /// Evicts removed hosts. If any host was added, removed or changed, requests a pass over every service.
+    fn sync_hosts(&mut self, core: &Core) {
+        let services = &self.services;
+        // Read this before the map. A host is registered before it connects, so one that is known here but
+        // missing from the later map must have been removed.
+        let known = services.hosts.known();
+        let hosts = &core.map().hosts;
+        for host in known {
+            if !hosts.iter().any(|entry| entry.id == host) {
+                services.hosts.remove(host);
+            }
+        }
+        if self.hosts != *hosts {
+            self.hosts = hosts.clone();
+            services.requests.add_all();
+        }
+    }
+
+    fn next_wakeup(&self) -> Instant {
+        let idle = Instant::now() + RESYNC_INTERVAL;
+        if self.running.len() >= MAX_CONCURRENT_PASSES {
+            return idle;
+        }
+        self.queue.next_deadline().unwrap_or(idle)
+    }
+
+    /// Moves the pending requests into the queue.
+    fn enqueue_requests(&mut self, core: &Core) {
+        let pending = self.services.requests.take();
+        let now = Instant::now();
+        for service in pending.services {
+            self.queue.enqueue(service, now);
+        }
+        for service in pending.routine {
+            self.queue.enqueue(service, now + ROUTINE_DELAY);
+        }
+        if pending.all || !pending.partitions.is_empty() {
+            let is_requested = |partition| match pending.all {
+                true => core.leads(partition),
+                false => pending.partitions.contains(&partition),
+            };
+            for space in core.key_spaces(|space| is_service(space) && is_requested(space.partition)) {
+                self.queue.enqueue(space.id.0, now);
+            }
+        }
+    }
+
+    fn start_passes(&mut self, core: &Arc<Core>) {
+        let now = Instant::now();
+        while self.running.len() < MAX_CONCURRENT_PASSES
+            && let Some(service) = self.queue.start_next(now)
+        {
+            match core.key_space_by_id(service).filter(is_service) {
+                Some(space) => {
+                    let (core, services) = (core.clone(), self.services.clone());
+                    let mut cache = self.caches.remove(&service).unwrap_or_default();
+                    self.running.spawn(async move {
+                        let wait = pass::reconcile(&core, &services, &space, &mut cache).await;
+                        (service, wait, cache)
+                    });
+                }
+                None if core.is_key_space_deleted(service) => {
+                    self.finish_pass(service, None, ServiceCache::default())
+                }
+                None => self.queue.finish(service, Some(now + MAP_RETRY_DELAY)),
+            }
+        }
+    }
+
+    fn finish_pass(&mut self, service: u32, wait: Option<Duration>, cache: ServiceCache) {
+        match wait.is_some() && cache.has_components() {
+            true => self.caches.insert(service, cache),
+            false => self.caches.remove(&service),
+        };
+        let next = wait.map(|wait| Instant::now() + wait.min(RESYNC_INTERVAL));
+        self.queue.finish(service, next);
+    }
+}

@@ -1,0 +1,249 @@
+//! Builds the hosts' assignments from a service's committed records, and sends them.
+
+use std::collections::BTreeSet;
+
+use machine::service::group::{BACKUP_OPERATION, RolePhase, Stage, Task};
+use machine::service::workload::{Election, hook};
+use machine::service::{Group, GroupId, InstanceState, Reconcile, ServiceRecords, Spec};
+use node::KeySpace;
+use planner::services::{Assignment, GroupAssignment, assignments, erased_directories};
+use proto::v1;
+
+use super::hosts::{Hosts, wire_action};
+use super::wire::transcode;
+use crate::service_name;
+
+/// Sends assignments to the hosts in the records, and to any other host that reports on the service. With
+/// `changed`, hosts that are not in it and already have an assignment are skipped.
+pub(super) fn send(
+    hosts: &Hosts,
+    space: &KeySpace,
+    records: &ServiceRecords,
+    changed: Option<&BTreeSet<u64>>,
+) {
+    let mut targets = hosts.hosts_with(space.id.0);
+    targets.extend(records.instances.iter().map(|instance| instance.host));
+    targets.extend(records.volumes.iter().map(|volume| volume.id.host));
+    for host in targets {
+        let Some(connection) = hosts.connection(host) else {
+            continue;
+        };
+        if changed.is_none_or(|changed| changed.contains(&host)) || !connection.has_assignment(space.id.0) {
+            let is_legacy = hosts.hello(host).is_some_and(|hello| hello.protocol == 0);
+            connection.send_assignment(for_host(space, records, host, is_legacy));
+        }
+    }
+}
+
+/// The hosts whose assignments a step can affect. Call it with the records from before and from after the step.
+pub(super) fn affected_hosts(records: &ServiceRecords, step: &Reconcile) -> BTreeSet<u64> {
+    let changed = step.groups.iter().map(|changed| &changed.group.id);
+    let components: BTreeSet<&String> = changed.clone().map(|id| &id.component).collect();
+    let all = records
+        .versions
+        .iter()
+        .flat_map(|version| &version.spec.components);
+    let discovering = all.filter(|other| {
+        other
+            .after
+            .iter()
+            .chain(&other.discover)
+            .any(|name| components.contains(name))
+    });
+    let discovering: BTreeSet<&String> = discovering.map(|component| &component.name).collect();
+    let observers = records
+        .groups
+        .values()
+        .filter(|group| discovering.contains(&group.id.component));
+    let groups = changed.filter_map(|id| records.groups.get(id)).chain(observers);
+    let instances = groups
+        .flat_map(|group| &group.instances)
+        .filter_map(|id| records.instance(*id));
+    let volumes = step
+        .volumes
+        .iter()
+        .map(|volume| &volume.id)
+        .chain(&step.removed_volumes);
+    instances
+        .map(|instance| instance.host)
+        .chain(volumes.map(|id| id.host))
+        .collect()
+}
+
+fn for_host(space: &KeySpace, records: &ServiceRecords, host: u64, is_legacy: bool) -> v1::HostOrders {
+    let (namespace, name) = service_name(space);
+    let assigned = assignments(records, host);
+    let mut orders: Vec<v1::Order> = assigned
+        .iter()
+        .map(|assignment| order(space, records, assignment))
+        .collect();
+    if is_legacy {
+        orders.extend(retaining_orders(records, host));
+    }
+    let groups = || orders.iter().filter_map(|order| order.group.as_ref());
+    let discovered: BTreeSet<&String> = groups().flat_map(|group| &group.discover).collect();
+    let all = records
+        .groups
+        .keys()
+        .filter(|id| discovered.contains(&id.component));
+    let own = assigned
+        .iter()
+        .filter_map(|assignment| Some(&assignment.group?.group.id));
+    let visible: BTreeSet<&GroupId> = own.clone().chain(all).collect();
+    let is_own = |id: &GroupId| own.clone().any(|own| own == id);
+    let visible = visible.into_iter().filter_map(|id| records.groups.get(id));
+    v1::HostOrders {
+        space: space.id.0,
+        namespace: namespace.to_owned(),
+        name: name.to_owned(),
+        fence: Some(v1::Fence {
+            restore_epoch: records.service.restore_epoch,
+            owner_epoch: records.service.owner.as_ref().map_or(0, |owner| owner.epoch),
+            generation: records.service.generation,
+        }),
+        erase: erased_directories(records, host),
+        groups: visible
+            .filter(|group| group.stage() != Stage::Removed || is_own(&group.id))
+            .map(|group| view(records, group))
+            .collect(),
+        orders,
+    }
+}
+
+/// An agent of protocol 0 erases whatever is not assigned, so its retained volumes are assigned as stopped instances.
+fn retaining_orders(records: &ServiceRecords, host: u64) -> impl Iterator<Item = v1::Order> {
+    let is_unused = move |directory: u64| {
+        records
+            .instance(directory)
+            .is_none_or(|instance| instance.host != host)
+    };
+    let retained = records
+        .volumes
+        .iter()
+        .filter(move |volume| volume.id.host == host && !volume.released && is_unused(volume.id.directory));
+    retained.map(|volume| v1::Order {
+        instance: volume.id.directory,
+        incarnation: 1,
+        ordinal: volume.ordinal,
+        launch: records.spec().map(|spec| transcode(&spec.launch)),
+        ..v1::Order::default()
+    })
+}
+
+fn order(space: &KeySpace, records: &ServiceRecords, assignment: &Assignment<'_>) -> v1::Order {
+    let (instance, spec) = (assignment.instance, assignment.spec);
+    v1::Order {
+        instance: instance.id,
+        incarnation: instance.incarnation,
+        ordinal: instance.ordinal,
+        version: assignment.version.number,
+        launch: Some(transcode(&*spec.launch_for(instance.ordinal))),
+        runs: assignment.should_run,
+        volume: instance.volume,
+        drain_port: match instance.state() {
+            InstanceState::Draining if spec.traffic.port.is_empty() => first_port(spec),
+            InstanceState::Draining => spec.traffic.port.clone(),
+            _ => String::new(),
+        },
+        group: assignment
+            .group
+            .map(|group| group_assignment(space, records, assignment, group)),
+    }
+}
+
+fn first_port(spec: &Spec) -> String {
+    spec.launch
+        .ports
+        .first()
+        .map(|port| port.name.clone())
+        .unwrap_or_default()
+}
+
+fn group_assignment(
+    space: &KeySpace,
+    records: &ServiceRecords,
+    assignment: &Assignment<'_>,
+    role: GroupAssignment<'_>,
+) -> v1::GroupAssignment {
+    let (spec, group) = (assignment.spec, role.group);
+    let own = assignment.version.spec.component(&group.id.component);
+    let desired = records
+        .spec()
+        .and_then(|spec| spec.component(&group.id.component));
+    let discover: BTreeSet<&String> = own
+        .iter()
+        .flat_map(|own| own.after.iter().chain(&own.discover))
+        .collect();
+    v1::GroupAssignment {
+        component: group.id.component.clone(),
+        shard: group.id.shard,
+        shards: desired.or(own).map_or(0, |component| component.shards),
+        discover: discover.into_iter().cloned().collect(),
+        roles: spec.roles.as_ref().map(transcode),
+        hooks: spec
+            .hooks
+            .iter()
+            .map(|(name, hook)| (name.clone(), transcode(hook)))
+            .collect(),
+        files: spec
+            .files
+            .iter()
+            .map(|(name, file)| (name.clone(), transcode(file)))
+            .collect(),
+        action: wire_action(role.action).into(),
+        term: group.replication.term,
+        round: group.replication.round,
+        candidate: group.replication.candidate,
+        task: role.task.map(|task| hook_task(space, records, group, task)),
+    }
+}
+
+fn hook_task(space: &KeySpace, records: &ServiceRecords, group: &Group, task: &Task) -> v1::HookTask {
+    let backup = match task.hook.as_str() {
+        hook::LOAD => records.spec().map(|spec| spec.restore_from.clone()),
+        _ => {
+            let mut operations = records.operations.iter();
+            let backup = operations
+                .find(|operation| operation.id == task.backup && operation.kind == BACKUP_OPERATION);
+            backup.map(|backup| format!("{}/{}", space.name, backup.target))
+        }
+    };
+    v1::HookTask {
+        id: task.id,
+        hook: task.hook.clone(),
+        member: task.member,
+        backup: backup.unwrap_or_default(),
+        initial_shards: group.initial_shards,
+    }
+}
+
+fn view(records: &ServiceRecords, group: &Group) -> v1::GroupView {
+    let (replication, spec) = (
+        &group.replication,
+        records.part(group.version, &group.id.component),
+    );
+    let instances = group.instances.iter().filter_map(|id| records.instance(*id));
+    let started = instances.filter(|instance| !instance.addresses.is_empty());
+    let mut peers: Vec<v1::Peer> = started
+        .map(|instance| v1::Peer {
+            instance: instance.id,
+            ordinal: instance.ordinal,
+            addresses: instance.addresses.clone(),
+        })
+        .collect();
+    peers.sort_by_key(|peer| (peer.ordinal, peer.instance));
+    let elects_itself = spec
+        .and_then(|spec| spec.roles.as_ref())
+        .is_some_and(|roles| roles.election() == Election::Instances);
+    v1::GroupView {
+        component: group.id.component.clone(),
+        shard: group.id.shard,
+        // A group that elects its own primary may need the last one to find it again after a restart.
+        primary: match replication.phase() {
+            RolePhase::Vacant | RolePhase::Fencing if !elects_itself => 0,
+            _ => replication.primary,
+        },
+        peers,
+        default_port: spec.map(first_port).unwrap_or_default(),
+    }
+}

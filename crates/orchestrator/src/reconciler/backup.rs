@@ -1,0 +1,88 @@
+//! Completes a backup whose parts have all been uploaded. The repository belongs to another feature, which
+//! registers a hook that writes the manifest.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use machine::command::Body;
+use machine::service::command::Advance;
+use machine::service::{Change, OperationState, ServiceRecords};
+use node::{Core, KeySpace, command};
+use proto::v1;
+
+use super::ReconcilerState;
+use super::wire::transcode;
+use crate::service_name;
+
+/// Delay before the manifest is written again after a failure.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// A backup of a service that lacks only its manifest.
+#[derive(Debug, Clone)]
+pub struct FinishedBackup {
+    /// Namespace of the service.
+    pub namespace: String,
+    /// Name of the service.
+    pub name: String,
+    /// Id of the backup.
+    pub id: String,
+    /// The service's desired specification.
+    pub spec: v1::Spec,
+    /// The component and shard of each part.
+    pub parts: Vec<(String, u32)>,
+    /// When the backup started, in milliseconds since the Unix epoch.
+    pub started_wall_ms: u64,
+}
+
+/// Writes a backup's manifest. It may be called more than once for the same backup.
+pub type BackupHook = Arc<dyn Fn(FinishedBackup) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+
+/// Returns a task that makes one attempt to write the manifest and end the operation, and then requests a pass.
+pub(super) fn finish(
+    core: &Arc<Core>,
+    state: &Arc<ReconcilerState>,
+    space: &KeySpace,
+    records: &ServiceRecords,
+    id: u64,
+) -> Option<BoxFuture<'static, ()>> {
+    let operation = records.operations.iter().find(|operation| operation.id == id)?;
+    let (namespace, name) = service_name(space);
+    let parts = records.groups.values().filter(|group| group.backup == id);
+    let written = state.backup_hook.get()?(FinishedBackup {
+        namespace: namespace.to_owned(),
+        name: name.to_owned(),
+        id: operation.target.clone(),
+        spec: transcode(records.spec()?),
+        parts: parts
+            .map(|group| (group.id.component.clone(), group.id.shard))
+            .collect(),
+        started_wall_ms: operation.started_wall_ms,
+    });
+    let done = Change::Advance(Advance {
+        epoch: records.service.owner.as_ref()?.epoch,
+        operation: id,
+        step: operation.step,
+        state: OperationState::Done.into(),
+        text: "all shards uploaded".to_owned(),
+        ..Advance::default()
+    });
+    let (core, state, space) = (core.clone(), state.clone(), space.clone());
+    Some(Box::pin(async move {
+        let ended = async {
+            written.await?;
+            let proposed = core
+                .propose(
+                    space.partition,
+                    command(&space, Body::Service(Box::new(done.into()))),
+                )
+                .await;
+            proposed.map_err(|error| error.to_string())
+        };
+        if let Err(error) = ended.await {
+            tracing::warn!(service = %space.name, error, "failed to complete a backup; retrying");
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        state.requests.add_service(space.id.0);
+    }))
+}

@@ -1,0 +1,321 @@
+//! The hosts connected to this controller, and their latest status reports.
+//!
+//! A new leader needs to know what is running before it can plan. Every agent therefore keeps a stream to
+//! every controller, and each controller tracks all hosts in memory, whichever partitions it leads.
+//!
+//! Invariants:
+//!
+//! - Reports and assignments carry the full state of one service on one host, never a delta, so the next
+//!   message makes up for a lost one.
+//! - A host has at most one connection. A new one closes the old one and clears the host's reports, which the
+//!   agent then sends again.
+//! - A disconnected host keeps its last reports. It counts as unreachable only after [`RECONNECT_GRACE`],
+//!   which for a host that never connected is measured from this controller's start.
+//! - A host whose heartbeats stop is silent at once, and disconnected after [`RECONNECT_GRACE`].
+//! - An instance's status is taken only from the host that the records assign it to.
+
+mod connection;
+mod report;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use machine::record::meta::Host;
+use machine::service::Instance;
+use parking_lot::Mutex;
+use planner::services::{HostReport, ObservedHost, ObservedInstance};
+use proto::v1;
+use tokio::time::Instant;
+
+pub use connection::HostConnection;
+pub use report::wire_action;
+use report::{ServiceReport, Usage};
+
+/// How long a host may be disconnected before it counts as unreachable. Broken streams reconnect sooner.
+pub const RECONNECT_GRACE: Duration = Duration::from_secs(5);
+
+/// This controller's view of the hosts.
+pub struct Hosts {
+    started_at: Instant,
+    known: Mutex<BTreeMap<u64, HostState>>,
+    /// Shared by all hosts that report nothing about a service.
+    empty_report: Arc<HostReport>,
+}
+
+/// The connection and reports of one host.
+struct HostState {
+    /// The open connection, or the time when the host disconnected.
+    connection: Result<Arc<HostConnection>, Instant>,
+    hello: v1::HostHello,
+    /// Since when nothing has arrived, if a heartbeat is overdue or the stream has ended.
+    silent_since: Option<Instant>,
+    /// Whether the stream ended while heartbeats were arriving.
+    has_exited: bool,
+    /// The latest report for each service, by key space id.
+    reports: BTreeMap<u32, ServiceReport>,
+    /// The sum over all reports. It is cached because every pass reads it for every host.
+    total: Usage,
+}
+
+impl Default for Hosts {
+    fn default() -> Hosts {
+        Hosts {
+            started_at: Instant::now(),
+            known: Mutex::default(),
+            empty_report: Arc::default(),
+        }
+    }
+}
+
+impl Hosts {
+    /// Registers a new connection from a host, and closes its previous one.
+    pub fn connect(&self, host: u64, hello: v1::HostHello) -> Arc<HostConnection> {
+        let connection = Arc::new(HostConnection::default());
+        let state = HostState {
+            connection: Ok(connection.clone()),
+            hello,
+            silent_since: None,
+            has_exited: false,
+            // The agent sends all its reports again.
+            reports: BTreeMap::new(),
+            total: Usage::default(),
+        };
+        if let Some(old) = self.known.lock().insert(host, state) {
+            old.close();
+        }
+        connection
+    }
+
+    /// Closes a connection. Marks the host as disconnected unless it has already reconnected.
+    pub fn disconnect(&self, host: u64, connection: &Arc<HostConnection>) {
+        connection.close();
+        let mut hosts = self.known.lock();
+        if let Some(state) = hosts.get_mut(&host).filter(|state| state.is_on(connection)) {
+            state.has_exited = state.silent_since.is_none();
+            state.connection = Err(*state.silent_since.get_or_insert_with(Instant::now));
+        }
+    }
+
+    /// Closes all connections, when this controller is shutting down.
+    pub fn close_all(&self) {
+        self.known.lock().values().for_each(HostState::close);
+    }
+
+    /// Returns the hosts that are or were connected to this controller.
+    pub fn known(&self) -> Vec<u64> {
+        self.known.lock().keys().copied().collect()
+    }
+
+    /// Evicts a host that was removed from the cluster. If its agent still runs, it registers as a new host.
+    pub fn remove(&self, host: u64) {
+        if let Some(state) = self.known.lock().remove(&host) {
+            state.close();
+        }
+    }
+
+    /// Returns the hosts that are connected to this controller.
+    pub fn connected(&self) -> Vec<u64> {
+        let hosts = self.known.lock();
+        let connected = hosts.iter().filter(|(_, state)| state.connection.is_ok());
+        connected.map(|(host, _)| *host).collect()
+    }
+
+    /// Whether a host is connected to this controller.
+    pub fn is_connected(&self, host: u64) -> bool {
+        self.known
+            .lock()
+            .get(&host)
+            .is_some_and(|state| state.connection.is_ok())
+    }
+
+    /// Whether a host has had no connection for at least [`RECONNECT_GRACE`].
+    pub fn is_unreachable(&self, host: u64) -> bool {
+        let since = match self.known.lock().get(&host) {
+            Some(HostState {
+                connection: Ok(_), ..
+            }) => return false,
+            Some(HostState {
+                connection: Err(since),
+                ..
+            }) => *since,
+            None => self.started_at,
+        };
+        since.elapsed() >= RECONNECT_GRACE
+    }
+
+    /// Stores a host's status report for one service. Returns whether it is routine: only positions have advanced.
+    pub fn record_report(&self, host: u64, report: v1::HostFacts) -> bool {
+        let mut hosts = self.known.lock();
+        let Some(state) = hosts.get_mut(&host) else {
+            return false;
+        };
+        let space = report.space;
+        let content = |state: &HostState| Some(state.reports.get(&space)?.content.clone());
+        let before = content(state);
+        state.record(report);
+        let both = content(state).zip(before);
+        both.is_some_and(|(after, before)| after != before && after.has_only_advanced(&before))
+    }
+
+    /// Returns the number of instances that a host reports, across all services.
+    pub fn instances_on(&self, host: u64) -> usize {
+        let hosts = self.known.lock();
+        let reported = hosts
+            .get(&host)
+            .into_iter()
+            .flat_map(|state| state.reports.values());
+        reported.map(|reported| reported.content.instances.len()).sum()
+    }
+
+    /// Returns the planner's observed state of each host in the cluster map, with its report on one service.
+    pub fn observe(&self, map: &[Host], service: u32) -> BTreeMap<u64, ObservedHost> {
+        let hosts = map.iter().map(|host| (host.id, self.observe_host(host, service)));
+        hosts.collect()
+    }
+
+    fn observe_host(&self, host: &Host, service: u32) -> ObservedHost {
+        let unreachable = self.is_unreachable(host.id);
+        let registered = ObservedHost {
+            labels: host.labels.clone(),
+            free_cpu_milli: host.cpu_milli,
+            free_memory_bytes: host.memory_bytes,
+            unreachable,
+            draining: host.leaving,
+            ..ObservedHost::default()
+        };
+        let hosts = self.known.lock();
+        let Some(state) = hosts.get(&host.id) else {
+            return ObservedHost {
+                reachability_unknown: !unreachable,
+                ..registered
+            };
+        };
+        let (used, report) = (&state.total, state.reports.get(&service));
+        let free = |(kind, count): (&String, &u32)| {
+            (
+                kind.clone(),
+                count.saturating_sub(used.devices.get(kind).copied().unwrap_or(0)),
+            )
+        };
+        ObservedHost {
+            free_cpu_milli: host.cpu_milli.saturating_sub(used.cpu_milli),
+            free_memory_bytes: host.memory_bytes.saturating_sub(used.memory_bytes),
+            starting: used.starting,
+            stopping: used.stopping,
+            silent_ms: state
+                .silent_since
+                .map_or(0, |since| (since.elapsed().as_millis() as u64).max(1)),
+            agent_exited: state.has_exited,
+            legacy: state.hello.protocol == 0,
+            drivers: state.hello.drivers.clone(),
+            ports: used.ports.keys().copied().collect(),
+            free_devices: state.hello.devices.iter().map(free).collect(),
+            report: report
+                .map_or(&self.empty_report, |report| &report.content)
+                .clone(),
+            ..registered
+        }
+    }
+
+    /// Returns the hello of a host that is or was connected to this controller.
+    pub fn hello(&self, host: u64) -> Option<v1::HostHello> {
+        Some(self.known.lock().get(&host)?.hello.clone())
+    }
+
+    /// Returns a host's latest report on a service.
+    pub fn report(&self, host: u64, service: u32) -> Option<Arc<HostReport>> {
+        Some(
+            self.known
+                .lock()
+                .get(&host)?
+                .reports
+                .get(&service)?
+                .content
+                .clone(),
+        )
+    }
+
+    /// Records that a connection's heartbeats have been missing for `overdue`, or with `None` that they have
+    /// resumed. Returns the services that the host reports.
+    pub fn set_silent(
+        &self,
+        host: u64,
+        connection: &Arc<HostConnection>,
+        overdue: Option<Duration>,
+    ) -> Vec<u32> {
+        let mut hosts = self.known.lock();
+        let Some(state) = hosts.get_mut(&host).filter(|state| state.is_on(connection)) else {
+            return Vec::new();
+        };
+        // Counted back from now, so that a pause of this process does not count against the host.
+        let now = Instant::now();
+        state.silent_since = overdue.map(|overdue| now.checked_sub(overdue).unwrap_or(now));
+        state.reports.keys().copied().collect()
+    }
+
+    /// Returns the observed state of a service's instances, each as reported by its assigned host.
+    pub fn instances(&self, service: u32, instances: &[Instance]) -> BTreeMap<u64, ObservedInstance> {
+        let hosts = self.known.lock();
+        let lookup = |instance: &Instance| {
+            let reported = hosts.get(&instance.host)?.reports.get(&service)?;
+            Some((instance.id, reported.content.instances.get(&instance.id)?.clone()))
+        };
+        instances.iter().filter_map(lookup).collect()
+    }
+
+    /// Returns the hosts that report instances or directories of a service.
+    pub fn hosts_with(&self, service: u32) -> BTreeSet<u64> {
+        let hosts = self.known.lock();
+        let matching = hosts
+            .iter()
+            .filter(|(_, state)| state.reports.contains_key(&service));
+        matching.map(|(host, _)| *host).collect()
+    }
+
+    /// Returns the connection of a host that reports this instance.
+    pub fn connection_for_instance(&self, service: u32, instance: u64) -> Option<Arc<HostConnection>> {
+        let hosts = self.known.lock();
+        let has = |state: &&HostState| {
+            let reported = state.reports.get(&service);
+            reported.is_some_and(|reported| reported.content.instances.contains_key(&instance))
+        };
+        hosts
+            .values()
+            .filter(has)
+            .find_map(|state| state.connection.as_ref().ok().cloned())
+    }
+
+    /// Returns a host's connection, if it is connected.
+    pub fn connection(&self, host: u64) -> Option<Arc<HostConnection>> {
+        self.known.lock().get(&host)?.connection.as_ref().ok().cloned()
+    }
+}
+
+impl HostState {
+    fn record(&mut self, report: v1::HostFacts) {
+        if let Some(before) = self.reports.remove(&report.space) {
+            self.total.subtract(&before.usage);
+        }
+        if !report.instances.is_empty() || !report.directories.is_empty() || !report.erased.is_empty() {
+            let (space, reported) = (report.space, ServiceReport::new(report));
+            self.total.add(&reported.usage);
+            self.reports.insert(space, reported);
+        }
+    }
+
+    fn is_on(&self, connection: &Arc<HostConnection>) -> bool {
+        self.connection
+            .as_ref()
+            .is_ok_and(|current| Arc::ptr_eq(current, connection))
+    }
+
+    fn close(&self) {
+        if let Ok(connection) = &self.connection {
+            connection.close();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,162 @@
+//! The outgoing side of a host's connection.
+//!
+//! Sending must neither block the reconciler nor buffer without bound for a slow host. The outbox therefore
+//! keeps only the newest assignment per service, and the stream pulls from it as fast as the host reads.
+//! Deletions are sent first, then assignments, then log reads.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use proto::v1;
+use proto::v1::to_host::What;
+use tokio::sync::{Notify, oneshot};
+use tokio_util::sync::CancellationToken;
+
+/// Maximum number of log reads in flight per host.
+const MAX_LOG_READS: usize = 64;
+/// How long a host may take to respond to a log read.
+const LOG_READ_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The stream to one host.
+#[derive(Default)]
+pub struct HostConnection {
+    outbox: Mutex<Outbox>,
+    notify: Notify,
+    closed: CancellationToken,
+}
+
+#[derive(Default)]
+struct Outbox {
+    /// The newest assignment of each service, whether or not it has been sent.
+    assignments: BTreeMap<u32, v1::HostOrders>,
+    /// Services whose newest assignment has not been sent.
+    unsent: BTreeSet<u32>,
+    /// Deleted services that the host has not been notified of.
+    deleted: BTreeSet<u32>,
+    logs: LogReads,
+}
+
+/// Log reads that clients are waiting for.
+#[derive(Default)]
+struct LogReads {
+    last_id: u64,
+    unsent: VecDeque<v1::ReadLog>,
+    waiting: BTreeMap<u64, oneshot::Sender<v1::LogPiece>>,
+}
+
+impl HostConnection {
+    /// Queues a service's assignment, unless it is equivalent to the previous one.
+    pub fn send_assignment(&self, orders: v1::HostOrders) {
+        let mut outbox = self.outbox.lock();
+        if outbox
+            .assignments
+            .get(&orders.space)
+            .is_some_and(|previous| is_equivalent(previous, &orders))
+        {
+            return;
+        }
+        outbox.unsent.insert(orders.space);
+        outbox.assignments.insert(orders.space, orders);
+        drop(outbox);
+        self.notify.notify_one();
+    }
+
+    /// Whether an assignment for the service has been queued on this connection.
+    pub fn has_assignment(&self, service: u32) -> bool {
+        self.outbox.lock().assignments.contains_key(&service)
+    }
+
+    /// Queues a notification that a service was permanently deleted.
+    pub fn send_deleted(&self, service: u32) {
+        let mut outbox = self.outbox.lock();
+        outbox.assignments.remove(&service);
+        outbox.unsent.remove(&service);
+        outbox.deleted.insert(service);
+        drop(outbox);
+        self.notify.notify_one();
+    }
+
+    /// Reads a chunk of an instance's log from the host. Returns `None` if the host does not respond in time
+    /// or too many reads are in flight.
+    pub async fn read_log(&self, space: u32, instance: u64, from: Option<u64>) -> Option<v1::LogPiece> {
+        let (sender, chunk) = oneshot::channel();
+        {
+            let logs = &mut self.outbox.lock().logs;
+            logs.waiting.retain(|_, waiting| !waiting.is_closed());
+            if logs.waiting.len() >= MAX_LOG_READS {
+                return None;
+            }
+            // Drop abandoned requests, so that the queue stays bounded if the host stops reading.
+            logs.unsent.retain(|read| logs.waiting.contains_key(&read.ask));
+            logs.last_id += 1;
+            let ask = logs.last_id;
+            logs.waiting.insert(ask, sender);
+            logs.unsent.push_back(v1::ReadLog {
+                ask,
+                space,
+                instance,
+                from,
+            });
+        }
+        self.notify.notify_one();
+        tokio::select! {
+            () = self.closed() => None,
+            chunk = tokio::time::timeout(LOG_READ_TIMEOUT, chunk) => chunk.ok()?.ok(),
+        }
+    }
+
+    /// Delivers the host's response to a log read.
+    pub fn complete_log_read(&self, chunk: v1::LogPiece) {
+        let waiting = self.outbox.lock().logs.waiting.remove(&chunk.ask);
+        if let Some(waiting) = waiting {
+            // The client may have disconnected.
+            let _ = waiting.send(chunk);
+        }
+    }
+
+    /// Closes the connection.
+    pub fn close(&self) {
+        self.closed.cancel();
+    }
+
+    /// Waits until the connection is closed.
+    pub async fn closed(&self) {
+        self.closed.cancelled().await;
+    }
+
+    /// Waits for the next message to send. Returns `None` once the connection is closed.
+    pub async fn next(&self) -> Option<v1::ToHost> {
+        loop {
+            let next = self.outbox.lock().pop();
+            if let Some(what) = next {
+                return Some(v1::ToHost { what: Some(what) });
+            }
+            tokio::select! {
+                () = self.closed() => return None,
+                () = self.notify.notified() => {}
+            }
+        }
+    }
+}
+
+impl Outbox {
+    fn pop(&mut self) -> Option<What> {
+        if !self.deleted.is_empty() {
+            let spaces = std::mem::take(&mut self.deleted).into_iter().collect();
+            return Some(What::Forget(v1::HostForget { spaces }));
+        }
+        if let Some(service) = self.unsent.pop_first() {
+            return self.assignments.get(&service).cloned().map(What::Orders);
+        }
+        self.logs.unsent.pop_front().map(What::Log)
+    }
+}
+
+/// Whether `new` would change nothing for the host. A newer generation alone need not be sent: within one
+/// owner epoch there is only one sender, so there is no one to fence off.
+fn is_equivalent(previous: &v1::HostOrders, new: &v1::HostOrders) -> bool {
+    let owner = |orders: &v1::HostOrders| orders.fence.map(|fence| (fence.restore_epoch, fence.owner_epoch));
+    owner(previous) == owner(new)
+        && (&previous.orders, &previous.erase, &previous.groups) == (&new.orders, &new.erase, &new.groups)
+}

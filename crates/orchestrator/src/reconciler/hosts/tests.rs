@@ -1,0 +1,166 @@
+//! Tests of host connections, status reports and assignment delivery.
+
+use planner::services::ProcessStatus;
+
+use super::*;
+
+fn host(id: u64) -> Host {
+    Host {
+        id,
+        cpu_milli: 4000,
+        memory_bytes: 100,
+        ..Host::default()
+    }
+}
+
+fn status_report(service: u32, instances: &[(u64, bool)]) -> v1::HostFacts {
+    let status = |(instance, ready): &(u64, bool)| v1::InstanceFact {
+        instance: *instance,
+        incarnation: 1,
+        state: v1::ProcessState::ProcessRunning as i32,
+        ready: *ready,
+        ..v1::InstanceFact::default()
+    };
+    v1::HostFacts {
+        space: service,
+        instances: instances.iter().map(status).collect(),
+        cpu_milli: 1000 * instances.len() as u64,
+        memory_bytes: 10,
+        ..v1::HostFacts::default()
+    }
+}
+
+fn assignment(service: u32, owner_epoch: u64, generation: u64, instances: &[u64]) -> v1::HostOrders {
+    let order = |instance: &u64| v1::Order {
+        instance: *instance,
+        ..v1::Order::default()
+    };
+    v1::HostOrders {
+        space: service,
+        fence: Some(v1::Fence {
+            restore_epoch: 1,
+            owner_epoch,
+            generation,
+        }),
+        orders: instances.iter().map(order).collect(),
+        ..v1::HostOrders::default()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn removing_a_host_closes_its_connection() {
+    let hosts = Hosts::default();
+    let (removed, stays) = (
+        hosts.connect(1, v1::HostHello::default()),
+        hosts.connect(2, v1::HostHello::default()),
+    );
+    hosts.remove(1);
+    removed.closed().await;
+    assert_eq!(hosts.known(), [2]);
+    hosts.disconnect(1, &removed);
+    assert_eq!(hosts.connected(), [2]);
+    assert!(
+        tokio::time::timeout(RECONNECT_GRACE, stays.closed())
+            .await
+            .is_err()
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn host_is_unreachable_only_after_grace_period() {
+    let hosts = Hosts::default();
+    assert!(!hosts.is_unreachable(1), "this controller has just started");
+    let connection = hosts.connect(1, v1::HostHello::default());
+    tokio::time::advance(RECONNECT_GRACE).await;
+    assert!(!hosts.is_unreachable(1) && hosts.is_unreachable(2));
+    hosts.disconnect(1, &connection);
+    assert!(!hosts.is_unreachable(1) && !hosts.is_connected(1));
+    tokio::time::advance(RECONNECT_GRACE).await;
+    assert!(hosts.is_unreachable(1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn reconnect_closes_old_connection_and_ignores_its_disconnect() {
+    let hosts = Hosts::default();
+    let old = hosts.connect(1, v1::HostHello::default());
+    let new = hosts.connect(1, v1::HostHello::default());
+    assert_eq!(old.next().await, None);
+    hosts.disconnect(1, &old);
+    assert!(hosts.is_connected(1));
+    hosts.close_all();
+    assert_eq!(new.next().await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn reported_usage_reduces_free_capacity() {
+    let hosts = Hosts::default();
+    let _connection = hosts.connect(1, v1::HostHello::default());
+    hosts.record_report(1, status_report(5, &[(1, true), (2, false)]));
+    hosts.record_report(1, status_report(6, &[(1, true)]));
+    let observed = hosts.observe(&[host(1), host(2)], 0);
+    assert_eq!(
+        (observed[&1].free_cpu_milli, observed[&1].free_memory_bytes),
+        (1000, 80)
+    );
+    assert_eq!((observed[&1].starting, observed[&2].free_cpu_milli), (1, 4000));
+    assert_eq!(hosts.hosts_with(5), BTreeSet::from([1]));
+    hosts.record_report(1, status_report(5, &[]));
+    assert!(hosts.hosts_with(5).is_empty());
+    assert_eq!(hosts.instances_on(1), 1);
+    hosts.record_report(1, status_report(6, &[(1, false), (2, false)]));
+    let observed = &hosts.observe(&[host(1)], 0)[&1];
+    assert_eq!((observed.free_cpu_milli, observed.free_memory_bytes), (2000, 90));
+    assert_eq!((observed.starting, observed.stopping), (2, 0));
+    let mut report = status_report(7, &[(1, false), (2, false), (3, true)]);
+    report.instances[0].stopping = true;
+    hosts.record_report(1, report);
+    let observed = &hosts.observe(&[host(1)], 0)[&1];
+    assert_eq!((observed.starting, observed.stopping), (3, 1));
+    hosts.record_report(1, status_report(7, &[]));
+    assert_eq!(hosts.observe(&[host(1)], 0)[&1].stopping, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn instance_status_comes_only_from_assigned_host() {
+    let hosts = Hosts::default();
+    let _connections = (
+        hosts.connect(1, v1::HostHello::default()),
+        hosts.connect(2, v1::HostHello::default()),
+    );
+    hosts.record_report(1, status_report(5, &[(1, true), (2, true)]));
+    hosts.record_report(2, status_report(5, &[(1, false)]));
+    let on = |id, host| Instance {
+        id,
+        host,
+        ..Instance::default()
+    };
+    let observed = hosts.instances(5, &[on(1, 2), on(2, 2), on(3, 1)]);
+    assert_eq!(observed.keys().copied().collect::<Vec<u64>>(), [1]);
+    assert_eq!(observed[&1].process, ProcessStatus::Running { ready: false });
+}
+
+#[tokio::test(start_paused = true)]
+async fn assignments_are_coalesced_and_deduplicated() {
+    let connection = HostConnection::default();
+    connection.send_assignment(assignment(5, 1, 1, &[1]));
+    connection.send_assignment(assignment(5, 1, 2, &[1, 2]));
+    connection.send_assignment(assignment(6, 1, 1, &[]));
+    let summary = |what: Option<v1::ToHost>| match what.and_then(|message| message.what) {
+        Some(v1::to_host::What::Orders(orders)) => (orders.space, orders.orders.len()),
+        other => panic!("{other:?}"),
+    };
+    assert_eq!(summary(connection.next().await), (5, 2));
+    assert_eq!(summary(connection.next().await), (6, 0));
+    // An unchanged assignment is skipped for the same owner, but sent for a new one.
+    connection.send_assignment(assignment(5, 1, 9, &[1, 2]));
+    connection.send_assignment(assignment(6, 2, 1, &[]));
+    assert_eq!(summary(connection.next().await), (6, 0));
+    connection.send_deleted(5);
+    let forget = v1::to_host::What::Forget(v1::HostForget { spaces: vec![5] });
+    assert_eq!(
+        connection.next().await.and_then(|message| message.what),
+        Some(forget)
+    );
+    connection.close();
+    assert_eq!(connection.next().await, None);
+}

@@ -1,0 +1,335 @@
+//! One reconcile pass over one service.
+//!
+//! A pass reads the service's records from the local replica. If the service has terminated, it deletes the
+//! key space, and if an operation has timed out, it records that. Otherwise, for a managed service, it:
+//!
+//! 1. Claims the service, unless this leader has done so in the current term. The pass ends there.
+//! 2. Sends each host its assignment, built from the committed records.
+//! 3. Plans one step and proposes it. Applying the step triggers the next pass.
+//!
+//! # Fencing
+//!
+//! A deposed leader may keep running passes, and its messages may arrive late. Each claim therefore raises
+//! the service's *owner epoch*:
+//!
+//! - The state machine rejects a step with an old owner epoch or generation.
+//! - Every assignment carries a fencing token (restore epoch, owner epoch, generation), and an agent rejects
+//!   tokens older than the newest it has seen.
+//! - A leader acts only after it has read its own claim, which proves that its replica has applied every
+//!   write of earlier owners. The local read therefore needs no ReadIndex.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use machine::command::Body;
+use machine::outcome::{CommandResult, Empty, Refusal, RefusalKind};
+use machine::record::Space;
+use machine::record::meta::{Change as MetaChange, DeleteNamespace};
+use machine::service::command::{Change, Claim, Expire};
+use machine::service::{Phase, ServiceRecords, Step, Version};
+use machine::{Command, ViewError};
+use node::{Core, KeySpace, ServerError, meta_command};
+use planner::components::ComponentInput;
+use planner::services::{ServiceInput, ServiceLimits, is_managed, plan_service};
+use tokio::task::JoinHandle;
+use types::PartitionId;
+use types::epoch::VOLUMES_SINCE;
+use types::id::journal_namespace;
+use types::injected_bug::{self, InjectedBug};
+
+use super::cache::ServiceCache;
+use super::hosts::RECONNECT_GRACE;
+use super::{RESYNC_INTERVAL, ReconcilerState, assignments, backup};
+use crate::service_name;
+
+/// Timeout for committing a change. After it, the next pass plans again.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Delay before checking leadership again after a proposal was rejected for lack of it.
+const LEADER_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Delay before a failed pass is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// Why a pass failed.
+#[derive(Debug, thiserror::Error)]
+enum ReconcileError {
+    #[error(transparent)]
+    Read(#[from] ViewError),
+    #[error("the task that reads and plans the service failed: {0}")]
+    Task(String),
+    #[error(transparent)]
+    Write(#[from] raft::ProposeError),
+    #[error("the state machine rejected the change: {}", .0.text)]
+    Refused(Refusal),
+    #[error(transparent)]
+    Meta(#[from] ServerError),
+}
+
+/// Runs one pass. Returns the delay until the next one, unless an event triggers it earlier, or `None` if
+/// this node need not schedule one.
+pub(super) async fn reconcile(
+    core: &Arc<Core>,
+    state: &Arc<ReconcilerState>,
+    space: &KeySpace,
+    cache: &mut ServiceCache,
+) -> Option<Duration> {
+    let replica = core.replica(space.partition).filter(raft::Replica::is_leader)?;
+    let pass = ReconcilePass {
+        core,
+        state,
+        space,
+        replica,
+    };
+    let taken = pass.run(cache).await;
+    tracing::debug!(service = %space.name, ?taken, "reconciled service");
+    match taken {
+        Ok(next) => next,
+        // A newly elected leader can get this error too, and nothing else would trigger its next pass. A
+        // deposed leader stops at the start of that pass.
+        Err(ReconcileError::Write(raft::ProposeError::NotLeader { .. } | raft::ProposeError::Stopped)) => {
+            Some(LEADER_RETRY_DELAY)
+        }
+        // The service was changed concurrently.
+        Err(ReconcileError::Refused(refusal))
+            if matches!(refusal.kind(), RefusalKind::Stale | RefusalKind::StaleEpoch) =>
+        {
+            Some(RETRY_DELAY)
+        }
+        Err(fault) => {
+            tracing::warn!(service = %space.name, %fault, "failed to reconcile service; retrying");
+            Some(RETRY_DELAY)
+        }
+    }
+}
+
+struct ReconcilePass<'a> {
+    core: &'a Arc<Core>,
+    state: &'a Arc<ReconcilerState>,
+    space: &'a KeySpace,
+    replica: raft::Replica,
+}
+
+impl ReconcilePass<'_> {
+    async fn run(&self, cache: &mut ServiceCache) -> Result<Option<Duration>, ReconcileError> {
+        let Some(current) = self.read(std::mem::take(cache)).await? else {
+            return Ok(None);
+        };
+        *cache = current;
+        let records = &cache.records;
+        if records.service.status.phase() == Phase::Terminated {
+            return self.remove(records).await;
+        }
+        let remaining = records.first_to_expire().map(|operation| {
+            let left_ms = operation.deadline_ms.saturating_sub(self.replica.clock_ms());
+            (operation.id, Duration::from_millis(left_ms))
+        });
+        if let Some((operation, Duration::ZERO)) = remaining {
+            self.write(Change::Expire(Expire { operation })).await?;
+            return Ok(Some(RETRY_DELAY));
+        }
+        let next = self.manage(cache).await?;
+        Ok(next
+            .into_iter()
+            .chain(remaining.map(|(_, remaining)| remaining))
+            .min())
+    }
+
+    async fn manage(&self, cache: &mut ServiceCache) -> Result<Option<Duration>, ReconcileError> {
+        if !is_managed(&cache.records) {
+            return Ok(None);
+        }
+        if !self.is_claimed(&cache.records) {
+            self.write(Change::Claim(self.claim())).await?;
+            return Ok(Some(RESYNC_INTERVAL));
+        }
+        // Send only after reading our own claim, which proves that all earlier writes have been applied.
+        match cache.has_components() {
+            true => self.step_groups(cache).await.map(Some),
+            false => self.step(&cache.records).await.map(Some),
+        }
+    }
+
+    async fn read(&self, cache: ServiceCache) -> Result<Option<ServiceCache>, ReconcileError> {
+        let view = self.replica.view();
+        let space = Space {
+            slot: self.space.slot,
+            namespace: self.space.id,
+        };
+        let reading = self.core.env().blocking.run(move || cache.refresh(&*view, space));
+        Ok(reading
+            .await
+            .map_err(|error| ReconcileError::Task(error.to_string()))??)
+    }
+
+    /// Returns this leader's claim. It is unique per term, which fences off the steps and assignments of
+    /// earlier leaders.
+    fn claim(&self) -> Claim {
+        let map = self.core.map();
+        Claim {
+            owner: format!(
+                "controller {} of term {}",
+                self.core.node_id(),
+                self.replica.status().term
+            ),
+            ttl_ms: 0,
+            restore_epoch: map.cluster.as_ref().map_or(0, |cluster| cluster.restore_epoch),
+        }
+    }
+
+    fn is_claimed(&self, records: &ServiceRecords) -> bool {
+        let claim = self.claim();
+        let owner = records.service.owner.as_ref().map(|owner| owner.name.as_str());
+        owner == Some(&claim.owner) && records.service.restore_epoch >= claim.restore_epoch
+    }
+
+    /// Sends the assignments and proposes one step of a service without components.
+    async fn step(&self, records: &ServiceRecords) -> Result<Duration, ReconcileError> {
+        let (hosts, service) = (&self.state.hosts, self.space.id.0);
+        assignments::send(hosts, self.space, records, None);
+        let now_ms = self.replica.clock_ms();
+        let input = ServiceInput {
+            records,
+            hosts: &hosts.observe(&self.core.map().hosts, service),
+            reports: &hosts.instances(service, &records.instances),
+            now_ms,
+            wall_ms: self.core.env().clock.wall_ms(),
+        };
+        let mut plan = plan_service(input, &self.limits());
+        if let Some(step) = plan
+            .step
+            .as_ref()
+            .filter(|_| injected_bug::is_enabled(InjectedBug::OrdersBeforeStep))
+        {
+            assignments::send(hosts, self.space, &with_step_applied(records, step), None);
+        }
+        if let Some(change) = plan.take_change() {
+            // Applying the step triggers the next pass.
+            self.write(change).await?;
+            return Ok(RESYNC_INTERVAL);
+        }
+        Ok(self.next_pass(records, plan.wake_ms, now_ms))
+    }
+
+    /// Like [`ReconcilePass::step`], for a service with components, which can be too large for the runtime's thread.
+    async fn step_groups(&self, slot: &mut ServiceCache) -> Result<Duration, ReconcileError> {
+        let (mut cache, state, space) = (std::mem::take(slot), self.state.clone(), self.space.clone());
+        let (now_ms, wall_ms, limits) = (
+            self.replica.clock_ms(),
+            self.core.env().clock.wall_ms(),
+            self.limits(),
+        );
+        let hosts = state.hosts.observe(&self.core.map().hosts, space.id.0);
+        let planning = self.core.env().blocking.run(move || {
+            let changed = cache.changed_hosts.replace(BTreeSet::new());
+            assignments::send(&state.hosts, &space, &cache.records, changed.as_ref());
+            let input = ComponentInput {
+                records: &cache.records,
+                hosts,
+                now_ms,
+                wall_ms,
+            };
+            (cache.planner.plan(input, &limits), cache)
+        });
+        let (mut plan, cache) = planning
+            .await
+            .map_err(|error| ReconcileError::Task(error.to_string()))?;
+        *slot = cache;
+        if let Some(id) = plan
+            .finished_backup
+            .filter(|_| slot.manifest.as_ref().is_none_or(JoinHandle::is_finished))
+        {
+            slot.manifest =
+                backup::finish(self.core, self.state, self.space, &slot.records, id).map(tokio::spawn);
+        }
+        if let Some(step) = plan.take_reconcile() {
+            self.write(Change::Reconcile(Box::new(step.clone()))).await?;
+            self.state.metrics.record(&slot.records, &step);
+            slot.committed = Some(step);
+        } else if plan.starts_backup {
+            self.write(Change::StartBackup(Empty {})).await?;
+        }
+        let delay = self.next_pass(&slot.records, plan.wake_ms, now_ms);
+        Ok(plan.finished_backup.map_or(delay, |_| delay.min(RETRY_DELAY)))
+    }
+
+    fn limits(&self) -> ServiceLimits {
+        ServiceLimits {
+            volumes: self.core.map().version() >= VOLUMES_SINCE,
+            ..ServiceLimits::default()
+        }
+    }
+
+    /// The delay until the planner's wake-up time, or until a disconnected host becomes unreachable.
+    fn next_pass(&self, records: &ServiceRecords, wake_ms: Option<u64>, now_ms: u64) -> Duration {
+        let hosts = &self.state.hosts;
+        let volumes = records.volumes.iter().map(|volume| volume.id.host);
+        let used: BTreeSet<u64> = records
+            .instances
+            .iter()
+            .map(|instance| instance.host)
+            .chain(volumes)
+            .collect();
+        let is_waited_for = |host: u64| host != 0 && !hosts.is_connected(host) && !hosts.is_unreachable(host);
+        let max_delay = if used.into_iter().any(is_waited_for) {
+            RECONNECT_GRACE
+        } else {
+            RESYNC_INTERVAL
+        };
+        let planned = wake_ms.map(|at_ms| Duration::from_millis(at_ms.saturating_sub(now_ms).max(1)));
+        planned.map_or(max_delay, |planned| planned.min(max_delay))
+    }
+
+    async fn write(&self, change: Change) -> Result<(), ReconcileError> {
+        let command = Command {
+            principal: "root".to_owned(),
+            slot: u32::from(self.space.slot.0),
+            namespace: self.space.id.0,
+            body: Some(Body::Service(Box::new(change.into()))),
+            ..Command::default()
+        };
+        match self.replica.propose(command, PROPOSE_TIMEOUT).await?.reply.result {
+            Some(CommandResult::Refused(refusal)) => Err(ReconcileError::Refused(refusal)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Deletes a terminated service's request journal namespace and then its key space. Hosts discard their
+    /// remaining state when they are notified of the deletion.
+    async fn remove(&self, records: &ServiceRecords) -> Result<Option<Duration>, ReconcileError> {
+        let (namespace, service) = service_name(self.space);
+        // Check every version: an earlier one may have had a journal even if the latest has none.
+        let has_journal = |version: &Version| version.spec.traffic.journal.is_some();
+        let writes = records.versions.iter().any(has_journal);
+        let requests = writes.then(|| journal_namespace(namespace, service));
+        for name in requests.into_iter().chain([self.space.name.to_string()]) {
+            let command = meta_command(MetaChange::DeleteNamespace(DeleteNamespace { name }));
+            match self.core.propose(PartitionId::META, command).await {
+                Ok(_) => {}
+                Err(ServerError::Refused(refusal)) if refusal.kind() == RefusalKind::NotFound => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        self.core.refresh_map()?;
+        let hosts = &self.state.hosts;
+        for connection in hosts
+            .hosts_with(self.space.id.0)
+            .into_iter()
+            .filter_map(|host| hosts.connection(host))
+        {
+            connection.send_deleted(self.space.id.0);
+        }
+        self.core.cleanup_requested().notify_one();
+        Ok(None)
+    }
+}
+
+/// Returns the records as they would be after `step`. Only for the injected bug that sends uncommitted state.
+fn with_step_applied(records: &ServiceRecords, step: &Step) -> ServiceRecords {
+    let mut records = records.clone();
+    for instance in &mut records.instances {
+        if let Some(next) = step.instances.iter().find(|next| next.id == instance.id) {
+            *instance = next.clone();
+        }
+    }
+    records
+}

@@ -1,0 +1,155 @@
+//! `Services.Apply`: creates a service or a new version of one.
+
+use machine::outcome::RefusalKind;
+use machine::record::meta::{Change as MetaChange, Namespace, service_space};
+use machine::service::command::Apply;
+use machine::service::volume::DesiredChange;
+use machine::service::{Change, Spec};
+use node::{KeySpace, ServerError, meta_command};
+use proto::v1;
+use types::PartitionId;
+
+use super::write::{FirstAttempt, deleted_since};
+use super::{Service, allocated, namespace_or_default, view};
+use crate::reconciler::wire::transcode;
+
+/// See `Services.Apply`.
+pub(super) async fn apply(
+    service: &Service,
+    request: v1::ApplyServiceRequest,
+    session: Option<v1::Session>,
+) -> Result<v1::ApplyServiceResponse, ServerError> {
+    let spec = validated_spec(request.spec.unwrap_or_default())?;
+    let name = service_space(namespace_or_default(&request.namespace), &request.name);
+    let space = match service.core.find_key_space(&name).await {
+        Ok(space) => Some(space),
+        Err(ServerError::UnknownNamespace { .. }) => None,
+        Err(error) => return Err(error),
+    };
+    let current = match &space {
+        Some(space) => view::read_desired(&service.core, space).await?,
+        None => None,
+    };
+    let before = current.as_ref().map(|(_, before)| before.clone());
+    let api_spec: v1::Spec = transcode(&spec);
+    let apply = Apply {
+        spec,
+        version: request.version,
+        create_only: request.create_only,
+    };
+    let mut response = v1::ApplyServiceResponse {
+        replaces: replaces(before.as_ref(), Some(&api_spec)),
+        version: match &current {
+            Some((now, before)) if *before == api_spec => now.version,
+            Some((now, _)) => now.last.map_or(0, |last| last.version) + 1,
+            None => 1,
+        },
+        spec: Some(api_spec),
+        before,
+    };
+    if request.dry_run {
+        // Reapplying the current specification always succeeds, whatever the preconditions.
+        if response.before != response.spec {
+            let desired = current.map(|(now, _)| now.version);
+            check_dry_run(service, space.as_ref(), &apply, desired).await?;
+        }
+        return Ok(response);
+    }
+    let space = match (space, session) {
+        (Some(space), _) => space,
+        (None, Some(session)) if service.meta().has_reply(session)? => {
+            return Err(deleted_since(&request.name));
+        }
+        (None, _) => create_key_space(service, &name).await?,
+    };
+    let found = FirstAttempt {
+        space: space.id.0,
+        version: current.map_or(0, |(now, _)| now.version as u32),
+    };
+    let first = service.first_attempt(session, found).await?;
+    if first.space != found.space {
+        return Err(deleted_since(&request.name));
+    }
+    if first.version != found.version {
+        // A retry reports the change relative to the version that its first attempt replaced.
+        response.before = view::read_spec(&service.core, &space, first.version.into()).await?;
+        response.replaces = replaces(response.before.as_ref(), response.spec.as_ref());
+    }
+    let applied = service
+        .write_in(&space, Change::Apply(Box::new(apply)), session)
+        .await?;
+    response.version = allocated(&applied);
+    Ok(response)
+}
+
+/// Fails if the state machine would reject the change for its preconditions or for abandoning data.
+async fn check_dry_run(
+    service: &Service,
+    space: Option<&KeySpace>,
+    apply: &Apply,
+    desired: Option<u64>,
+) -> Result<(), ServerError> {
+    if let Some(refusal) = apply.check_preconditions(desired) {
+        return Err(ServerError::Refused(refusal));
+    }
+    let (Some(space), new) = (space.filter(|_| !service.force), &apply.spec) else {
+        return Ok(());
+    };
+    let records = view::read_records(&service.core, space).await?;
+    let abandonment = records.spec().and_then(|old| {
+        let (scaled, restarts) = (records.service.scaled, false);
+        DesiredChange {
+            old,
+            new,
+            scaled,
+            restarts,
+        }
+        .abandonment(&records.instances)
+    });
+    abandonment.map_or(Ok(()), |text| {
+        Err(super::refused(
+            RefusalKind::Stale,
+            format!("{text}; pass --force to proceed"),
+        ))
+    })
+}
+
+/// Whether the change from `before` to `after` replaces the instances.
+fn replaces(before: Option<&v1::Spec>, after: Option<&v1::Spec>) -> bool {
+    before
+        .zip(after)
+        .is_some_and(|(before, after)| transcode::<_, Spec>(after).restarts_any(&transcode(before)))
+}
+
+/// Fills in the defaults and validates the specification.
+fn validated_spec(api_spec: v1::Spec) -> Result<Spec, ServerError> {
+    let spec = transcode::<v1::Spec, Spec>(&api_spec).with_defaults();
+    let errors = spec.validate();
+    if errors.is_empty() {
+        return Ok(spec);
+    }
+    let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
+    Err(ServerError::Invalid {
+        text: errors.join("; "),
+    })
+}
+
+/// Creates the key space of a new service. It is not an error if a concurrent request created it first.
+async fn create_key_space(service: &Service, name: &str) -> Result<KeySpace, ServerError> {
+    let core = &service.core;
+    let namespace = Namespace {
+        name: name.to_owned(),
+        ..Namespace::default()
+    };
+    let created = core.propose(
+        PartitionId::META,
+        meta_command(MetaChange::PutNamespace(namespace)),
+    );
+    match created.await {
+        Ok(_) => {}
+        Err(ServerError::Refused(refusal)) if refusal.kind() == RefusalKind::AlreadyExists => {}
+        Err(error) => return Err(error),
+    }
+    core.refresh_map()?;
+    core.find_key_space(name).await
+}

@@ -1,0 +1,189 @@
+//! The `Volumes` gRPC service, and the check that a host drain abandons no data.
+
+use futures::{StreamExt, TryStreamExt};
+use machine::outcome::RefusalKind;
+use machine::service::command::{AttachVolume, SetInstanceIntent};
+use machine::service::{Change, Instance, InstanceIntent, ServiceRecords, VolumeId, instance_name};
+use node::rpc::{RpcResult, into_rpc_result};
+use node::{KeySpace, ServerError};
+use proto::v1;
+use proto::v1::volumes_server::Volumes;
+use tonic::Request;
+
+use super::{Service, refused, view};
+use crate::service_name;
+
+#[tonic::async_trait]
+impl Volumes for Service {
+    async fn list(&self, request: Request<v1::ServiceRequest>) -> RpcResult<v1::ListVolumesResponse> {
+        let request = request.into_inner();
+        let spaces = match request.name.as_str() {
+            "" => view::service_spaces(&self.core, &request.namespace).await?,
+            name => vec![self.space(&request.namespace, name).await?],
+        };
+        let volumes = self
+            .collect(spaces, |space, records| self.volumes(space, records))
+            .await;
+        into_rpc_result(volumes.map(|volumes| v1::ListVolumesResponse { volumes }))
+    }
+
+    async fn attach(&self, request: Request<v1::VolumeRequest>) -> RpcResult<v1::ServiceResponse> {
+        let request = request.into_inner();
+        let (volume, mut instance) = (parse_id(&request.volume)?, request.instance);
+        if self
+            .services
+            .hosts
+            .hello(volume.host)
+            .is_some_and(|hello| hello.protocol == 0)
+        {
+            let text = format!(
+                "cannot attach volume {volume}: upgrade the agent of host {} first",
+                volume.host
+            );
+            return Err(refused(RefusalKind::Stale, text).into());
+        }
+        if instance == 0 {
+            // A drain or a surge changes the ordinal of a single instance, which is still the obvious target.
+            let space = self.space(&request.namespace, &request.name).await?;
+            let mut instances = view::read_records(&self.core, &space).await?.instances;
+            instances.retain(Instance::holds_ordinal);
+            if let [only] = &instances[..] {
+                instance = only.id;
+            }
+        }
+        let change = Change::AttachVolume(AttachVolume { volume, instance });
+        self.change(&request.namespace, &request.name, change).await
+    }
+
+    async fn delete(&self, request: Request<v1::VolumeRequest>) -> RpcResult<v1::ServiceResponse> {
+        let request = request.into_inner();
+        let change = Change::DeleteVolume(parse_id(&request.volume)?);
+        self.change(&request.namespace, &request.name, change).await
+    }
+}
+
+fn parse_id(text: &str) -> Result<VolumeId, ServerError> {
+    VolumeId::parse(text).ok_or_else(|| ServerError::Invalid {
+        text: format!(
+            "invalid volume id {text:?}: expected HOST-INSTANCE, as `holdfast volume list` shows it"
+        ),
+    })
+}
+
+impl Service {
+    /// Reads each service and concatenates what `select` finds in it.
+    async fn collect<T: Send>(
+        &self,
+        spaces: Vec<KeySpace>,
+        select: impl Fn(&KeySpace, &ServiceRecords) -> Vec<T> + Sync,
+    ) -> Result<Vec<T>, ServerError> {
+        let select = &select;
+        let found = futures::stream::iter(spaces).map(|space| async move {
+            match view::read_records(&self.core, &space).await {
+                Ok(records) => Ok(select(&space, &records)),
+                Err(_) if self.core.is_key_space_deleted(space.id.0) => Ok(Vec::new()),
+                Err(error) => Err(error),
+            }
+        });
+        found.buffered(view::LIST_CONCURRENCY).try_concat().await
+    }
+
+    fn volumes(&self, space: &KeySpace, records: &ServiceRecords) -> Vec<v1::Volume> {
+        let (map, (namespace, service)) = (self.core.map(), service_name(space));
+        let volume = |id: VolumeId, state: &str| {
+            let report = self.services.hosts.report(id.host, space.id.0);
+            let host = map.hosts.iter().find(|host| host.id == id.host);
+            v1::Volume {
+                id: id.to_string(),
+                namespace: namespace.to_owned(),
+                service: service.to_owned(),
+                host: id.host,
+                host_name: host.map(|host| host.name.clone()).unwrap_or_default(),
+                bytes: report
+                    .and_then(|report| Some(report.directories.get(&id.directory)?.bytes))
+                    .unwrap_or(0),
+                state: state.to_owned(),
+                ..v1::Volume::default()
+            }
+        };
+        let attached = records.instances.iter().filter_map(|instance| {
+            Some(v1::Volume {
+                component: instance.component.clone(),
+                shard: instance.shard,
+                ordinal: instance.ordinal,
+                instance: instance.id,
+                ..volume(instance.volume_id()?, "attached")
+            })
+        });
+        let (now_ms, wall_ms) = (view::now_ms(&self.core, space), self.core.env().clock.wall_ms());
+        let unattached = records.volumes.iter().map(|record| {
+            let expires_ms = records
+                .spec()
+                .and_then(|spec| record.expires_ms(spec))
+                .filter(|_| !record.released);
+            v1::Volume {
+                component: record.component.clone(),
+                shard: record.shard,
+                ordinal: record.ordinal,
+                expires_wall_ms: expires_ms.map_or(0, |at_ms| {
+                    wall_ms.saturating_add(at_ms.saturating_sub(now_ms.max(record.written_ms)))
+                }),
+                ..volume(record.id, if record.released { "released" } else { "retained" })
+            }
+        });
+        attached.chain(unattached).collect()
+    }
+
+    /// Returns the instances on a host that have the only copy of their data. Fails if there are any, unless the
+    /// request is forced.
+    pub(crate) async fn abandoned_by_drain(
+        &self,
+        host: u64,
+    ) -> Result<Vec<(KeySpace, Instance)>, ServerError> {
+        let select = |space: &KeySpace, records: &ServiceRecords| {
+            let is_abandoned = |instance: &&Instance| {
+                let spec = records.part(records.service.version, &instance.component);
+                instance.host == host
+                    && instance.holds_ordinal()
+                    && spec.is_some_and(|spec| instance.has_only_copy(spec, &records.instances))
+            };
+            records
+                .instances
+                .iter()
+                .filter(is_abandoned)
+                .map(|instance| (space.clone(), instance.clone()))
+                .collect()
+        };
+        let found = self
+            .collect(view::service_spaces(&self.core, "").await?, select)
+            .await?;
+        match found.first().filter(|_| !self.force) {
+            Some((space, instance)) => {
+                let text = format!(
+                    "{} of service {} has the only copy of its data on this host; pass --force to replace it with \
+                     an empty instance and leave the data behind as a retained volume (instances affected: {})",
+                    instance_name(instance),
+                    space.name,
+                    found.len()
+                );
+                Err(refused(RefusalKind::Stale, text))
+            }
+            None => Ok(found),
+        }
+    }
+
+    /// Marks instances for replacement.
+    pub(crate) async fn replace_instances(
+        &self,
+        instances: Vec<(KeySpace, Instance)>,
+    ) -> Result<(), ServerError> {
+        for (space, instance) in instances {
+            let change = Change::Instance(SetInstanceIntent {
+                instance: instance.id,
+                intent: InstanceIntent::Gone.into(),
+            });
+            self.write_in(&space, change, None).await?;
+        }
+        Ok(())
+    }
+}

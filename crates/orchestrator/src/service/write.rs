@@ -1,0 +1,148 @@
+//! Commits changes to services, at most once per session and sequence number.
+//!
+//! The service's key space caches the reply, like the meta partition does for its own commands. That cache is
+//! deleted with the service, so a late retry could reach a new service of the same name. The first attempt
+//! therefore also records in the meta partition which key space it addressed.
+
+use machine::Command;
+use machine::command::Body;
+use machine::outcome::RefusalKind;
+use machine::service::{Change, Desired, ServiceCommand};
+use node::rpc::{RpcResult, into_rpc_result};
+use node::{KeySpace, MetaWriter, Proposed, ServerError, command, request};
+use proto::v1;
+use types::epoch::SERVICE_SESSIONS_SINCE;
+
+use super::{Service, allocated, refused};
+
+/// What the first attempt of a request found.
+#[derive(Clone, Copy)]
+pub(super) struct FirstAttempt {
+    /// The id of the service's key space.
+    pub(super) space: u32,
+    /// The service's desired version, if the request needs it.
+    pub(super) version: u32,
+}
+
+/// The error for a retry whose service was deleted after the first attempt.
+pub(super) fn deleted_since(name: &str) -> ServerError {
+    let text = format!("service {name} was deleted after the first attempt of this request");
+    refused(RefusalKind::NotFound, text)
+}
+
+impl Service {
+    /// Returns the session of a request: its field, or else its metadata. Returns `None` until all nodes can
+    /// apply service commands in a session.
+    pub(super) fn session(&self, field: Option<v1::Session>) -> Result<Option<v1::Session>, ServerError> {
+        let is_set = |session: &v1::Session| session.client_id != 0 && session.seq != 0;
+        let session = field.filter(is_set).or(request::session()?).filter(is_set);
+        Ok(session.filter(|_| self.core.map().version() >= SERVICE_SESSIONS_SINCE))
+    }
+
+    pub(super) fn meta(&self) -> MetaWriter {
+        let core = self.core.clone();
+        MetaWriter { core }
+    }
+
+    /// Records what this attempt found, unless an earlier one has. Returns the first attempt's findings.
+    pub(super) async fn first_attempt(
+        &self,
+        session: Option<v1::Session>,
+        found: FirstAttempt,
+    ) -> Result<FirstAttempt, ServerError> {
+        let Some(session) = session else { return Ok(found) };
+        let packed = u64::from(found.space) << 32 | u64::from(found.version);
+        let first = self.meta().remember(session, packed).await?;
+        Ok(FirstAttempt {
+            space: (first >> 32) as u32,
+            version: first as u32,
+        })
+    }
+
+    /// Commits a change in the session that the request's metadata names, if any.
+    pub(super) async fn write(&self, space: &KeySpace, change: Change) -> Result<Proposed, ServerError> {
+        self.write_in(space, change, self.session(None)?).await
+    }
+
+    pub(super) async fn write_in(
+        &self,
+        space: &KeySpace,
+        change: Change,
+        session: Option<v1::Session>,
+    ) -> Result<Proposed, ServerError> {
+        let v1::Session { client_id, seq } = session.unwrap_or_default();
+        let body = Body::Service(Box::new(ServiceCommand {
+            change: Some(change),
+            force: self.force,
+        }));
+        let command = Command {
+            client_id,
+            seq,
+            ..command(space, body)
+        };
+        self.core.propose(space.partition, command).await
+    }
+
+    /// Like [`Service::change_in`], for a request without a session field.
+    pub(super) async fn change(
+        &self,
+        namespace: &str,
+        name: &str,
+        change: Change,
+    ) -> RpcResult<v1::ServiceResponse> {
+        self.change_in(namespace, name, change, None).await
+    }
+
+    /// Looks up a service, commits a change to it and builds the response.
+    pub(super) async fn change_in(
+        &self,
+        namespace: &str,
+        name: &str,
+        change: Change,
+        session: Option<v1::Session>,
+    ) -> RpcResult<v1::ServiceResponse> {
+        let session = self.session(session)?;
+        let deletes = matches!(&change, Change::SetDesired(set) if set.desired() == Desired::Deleted);
+        let written = match self.original_space(namespace, name, session).await? {
+            Some(space) => self.write_in(&space, change, session).await,
+            None => Err(deleted_since(name)),
+        };
+        into_rpc_result(match written {
+            Ok(proposed) => Ok(v1::ServiceResponse {
+                id: allocated(&proposed),
+                revision: proposed.reply.revision,
+            }),
+            // The service existed at the first attempt, and is gone as requested.
+            Err(error) if deletes && session.is_some() && is_not_found(&error) => {
+                Ok(v1::ServiceResponse::default())
+            }
+            Err(error) => Err(error),
+        })
+    }
+
+    /// Returns the key space that the request's first attempt addressed, or `None` if it has been deleted.
+    async fn original_space(
+        &self,
+        namespace: &str,
+        name: &str,
+        session: Option<v1::Session>,
+    ) -> Result<Option<KeySpace>, ServerError> {
+        match (self.space(namespace, name).await, session) {
+            (Ok(space), _) => {
+                let (id, version) = (space.id.0, 0);
+                let first = self
+                    .first_attempt(session, FirstAttempt { space: id, version })
+                    .await?;
+                Ok((first.space == id).then_some(space))
+            }
+            (Err(error), Some(session)) if is_not_found(&error) && self.meta().has_reply(session)? => {
+                Ok(None)
+            }
+            (Err(error), _) => Err(error),
+        }
+    }
+}
+
+fn is_not_found(error: &ServerError) -> bool {
+    matches!(error, ServerError::Refused(refusal) if refusal.kind() == RefusalKind::NotFound)
+}

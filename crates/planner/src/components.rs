@@ -1,0 +1,305 @@
+//! Plans a service with components.
+//!
+//! Each group is planned like a small service of its own, by the stages of [`crate::services`]. What ties the
+//! groups together is reduced to one `Directive` per group, which `order` derives from the records: start, update
+//! and stop order, and whose turn it is to reshard or to back up. `summary` maintains the service's own status.
+//!
+//! A service can have thousands of groups, and a failover must not wait for all of them. [`ComponentPlanner`]
+//! therefore remembers what each group was last planned from, and skips those for which nothing has changed. That
+//! memory is only a cache: a new planner reaches the same decisions.
+
+mod order;
+mod summary;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use machine::service::group::RolePhase;
+use machine::service::{
+    Desired, Group, GroupId, Instance, InstanceState, Service, ServiceRecords, Spec, Version, Volume,
+};
+
+use crate::services::volumes::plan_volumes;
+use crate::services::{ObservedHost, ServiceInput, ServiceLimits, ServicePlan, plan_group};
+
+/// Maximum number of groups planned in one pass.
+const GROUPS_PER_PASS: usize = 128;
+/// Maximum number of instance records in one step, apart from those of the last group.
+const INSTANCES_PER_STEP: usize = 256;
+/// Interval at which a group with a problem is planned even if nothing about it has changed.
+const RESYNC_INTERVAL_MS: u64 = 30_000;
+
+/// What the rest of the service allows one group to do.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Directive {
+    /// The version to run.
+    pub(crate) version: u64,
+    /// The restart count to run it with.
+    pub(crate) restarts: u64,
+    /// Whether to run, stop or delete the instances.
+    pub(crate) desired: Desired,
+    /// A component that has to be available before the instances start.
+    pub(crate) waits_for: Option<String>,
+    /// The spec no longer has this shard.
+    pub(crate) retires: bool,
+    /// The spec no longer has the component either, so no shard could take the data.
+    pub(crate) abandons: bool,
+    /// The service is being deleted, with its data.
+    pub(crate) erases: bool,
+    /// It is this shard's turn to be added or removed.
+    pub(crate) may_reshard: bool,
+    /// The service was created from a backup.
+    pub(crate) restores: bool,
+    /// The backup operation for which the group may upload its part.
+    pub(crate) backup: Option<u64>,
+}
+
+/// Inputs to [`ComponentPlanner::plan`].
+#[derive(Debug, Clone)]
+pub struct ComponentInput<'a> {
+    /// All records of the service.
+    pub records: &'a ServiceRecords,
+    /// The registered hosts by id, each with its report on this service.
+    pub hosts: BTreeMap<u64, ObservedHost>,
+    /// The partition clock.
+    pub now_ms: u64,
+    /// The wall clock.
+    pub wall_ms: u64,
+}
+
+/// Plans successive steps of one service. Replace it with a new one whenever the records change in any other way
+/// than by the step that it planned last.
+#[derive(Debug, Default)]
+pub struct ComponentPlanner {
+    /// The hosts in the previous pass.
+    hosts: BTreeMap<u64, ObservedHost>,
+    /// The directive with which each group was last planned, and when it has to be planned again.
+    planned: BTreeMap<GroupId, (Directive, u64)>,
+    /// Groups whose records, reports or hosts have changed since they were planned. They go first.
+    changed: BTreeSet<GroupId>,
+}
+
+impl ComponentPlanner {
+    /// Plans the next step. Commit it with [`ServicePlan::take_reconcile`].
+    pub fn plan(&mut self, input: ComponentInput<'_>, limits: &ServiceLimits) -> ServicePlan {
+        let (all, now_ms) = (input.records, input.now_ms);
+        let mut plan = ServicePlan::default();
+        let Some(spec) = all.spec() else {
+            return plan;
+        };
+        let mut hosts = input.hosts;
+        self.detect_changes(all, &hosts);
+        self.hosts.clone_from(&hosts);
+        count_instances(all, &mut hosts);
+        let created = order::missing_groups(all, spec, input.wall_ms);
+        let directives = order::directives(all, spec, &created, input.wall_ms);
+        if self.planned.len() > directives.len() {
+            self.planned.retain(|id, _| all.groups.contains_key(id));
+        }
+        let mut due = Vec::new();
+        for (group, directive) in &directives {
+            match self.planned.get(&group.id) {
+                // A failover in a running group must not wait for groups that are still starting.
+                _ if self.changed.contains(&group.id) => {
+                    due.push((u64::from(!group.started), *group, directive))
+                }
+                Some((previous, at_ms)) if previous == directive && *at_ms > now_ms => plan.wake(*at_ms),
+                Some((_, at_ms)) => due.push((2 + now_ms.min(*at_ms), *group, directive)),
+                None => due.push((2 + now_ms, *group, directive)),
+            }
+        }
+        due.sort_by_key(|(priority, ..)| *priority);
+        let mut size = 0;
+        for (n, (_, group, directive)) in due.into_iter().enumerate() {
+            if n >= GROUPS_PER_PASS || size >= INSTANCES_PER_STEP {
+                plan.wake(now_ms);
+                break;
+            }
+            let result = plan_one(all, group, directive, &mut hosts, (now_ms, input.wall_ms), limits);
+            let resync_ms =
+                (!group.status.reason.is_empty()).then(|| now_ms.saturating_add(RESYNC_INTERVAL_MS));
+            let at_ms = result
+                .wake_ms
+                .into_iter()
+                .chain(resync_ms)
+                .min()
+                .unwrap_or(u64::MAX);
+            self.planned.insert(group.id.clone(), (directive.clone(), at_ms));
+            plan.wake(at_ms);
+            match result.groups.first() {
+                Some(step) => {
+                    size += step.instances.len().max(1);
+                    self.changed.insert(group.id.clone());
+                }
+                None => drop(self.changed.remove(&group.id)),
+            }
+            plan.groups.extend(result.groups);
+            plan.volumes.extend(result.volumes);
+            plan.removed_volumes.extend(result.removed_volumes);
+        }
+        self.changed
+            .retain(|id| all.groups.contains_key(id) || created.iter().any(|group| group.id == *id));
+        plan_volumes(all, &hosts, now_ms, &mut plan);
+        let step = summary::plan_service(all, spec, (now_ms, input.wall_ms), &mut plan);
+        plan.with_step(all, step)
+    }
+
+    /// Marks the groups whose hosts or reports differ from those of the previous pass.
+    fn detect_changes(&mut self, all: &ServiceRecords, hosts: &BTreeMap<u64, ObservedHost>) {
+        let liveness = |host: &ObservedHost| {
+            (
+                host.unreachable,
+                host.reachability_unknown,
+                host.silent_ms > 0,
+                host.agent_exited,
+                host.draining,
+            )
+        };
+        let mut changed_hosts: BTreeSet<u64> = self
+            .hosts
+            .keys()
+            .filter(|id| !hosts.contains_key(id))
+            .copied()
+            .collect();
+        let mut has_new_capacity = false;
+        for (id, host) in hosts {
+            let previous = self.hosts.get(id);
+            if previous
+                .is_none_or(|previous| liveness(previous) != liveness(host) || previous.labels != host.labels)
+            {
+                changed_hosts.insert(*id);
+                has_new_capacity |= host.is_reachable() && !host.draining && host.silent_ms == 0;
+            }
+            let Some(previous) = previous.filter(|previous| !Arc::ptr_eq(&previous.report, &host.report))
+            else {
+                continue;
+            };
+            let (old, new) = (&previous.report.instances, &host.report.instances);
+            let ids = new.keys().chain(old.keys().filter(|id| !new.contains_key(id)));
+            for instance in ids
+                .filter(|id| old.get(id) != new.get(id))
+                .filter_map(|id| all.instance(*id))
+            {
+                let (group, reports) = (
+                    instance.group_id(),
+                    new.get(&instance.id).zip(old.get(&instance.id)),
+                );
+                let is_routine = reports.is_some_and(|(new, old)| new.has_only_advanced(old));
+                if !is_routine || all.groups.get(&group).is_some_and(awaits_positions) {
+                    self.changed.insert(group);
+                }
+            }
+        }
+        if !changed_hosts.is_empty() {
+            let affected = all
+                .instances
+                .iter()
+                .filter(|instance| changed_hosts.contains(&instance.host));
+            self.changed.extend(affected.map(Instance::group_id));
+        }
+        if has_new_capacity {
+            self.planned.clear();
+        }
+    }
+}
+
+/// Whether a member's progress in the log can change the group's plan.
+fn awaits_positions(group: &Group) -> bool {
+    let mut members = group.replication.members.iter();
+    group.replication.phase() != RolePhase::Serving || members.any(|member| !member.in_sync || member.leaving)
+}
+
+/// Adds the service's instances to each host's load, and those that it has not launched yet to its starts.
+fn count_instances(all: &ServiceRecords, hosts: &mut BTreeMap<u64, ObservedHost>) {
+    for instance in &all.instances {
+        if let Some(host) = hosts.get_mut(&instance.host) {
+            host.load += 1;
+            host.starting += usize::from(instance.state() == InstanceState::Provisioning);
+        }
+    }
+}
+
+/// Plans one group, and deducts the instances that it starts from their hosts, for the groups that follow.
+fn plan_one(
+    all: &ServiceRecords,
+    group: &Group,
+    directive: &Directive,
+    hosts: &mut BTreeMap<u64, ObservedHost>,
+    (now_ms, wall_ms): (u64, u64),
+    limits: &ServiceLimits,
+) -> ServicePlan {
+    let records = group_records(all, group, directive);
+    let report = |instance: &Instance| {
+        let report = hosts.get(&instance.host)?.report.instances.get(&instance.id)?;
+        Some((instance.id, report.clone()))
+    };
+    let input = ServiceInput {
+        records: &records,
+        hosts,
+        reports: &records.instances.iter().filter_map(report).collect(),
+        now_ms,
+        wall_ms,
+    };
+    let plan = plan_group(input, limits, group, directive);
+    let starts = |next: &&Instance| {
+        records
+            .instance(next.id)
+            .is_some_and(|old| old.incarnation != next.incarnation)
+    };
+    for started in plan.groups.iter().flat_map(|step| &step.instances).filter(starts) {
+        if let Some((host, spec)) = hosts.get_mut(&started.host).zip(records.spec()) {
+            let launch = spec.launch_for(started.ordinal);
+            (host.load, host.starting) = (host.load + 1, host.starting + 1);
+            host.free_cpu_milli = host.free_cpu_milli.saturating_sub(launch.cpu_milli);
+            host.free_memory_bytes = host.free_memory_bytes.saturating_sub(launch.memory_bytes);
+            host.ports.extend(launch.ports.iter().map(|port| port.port));
+            for (kind, free) in &mut host.free_devices {
+                *free = free.saturating_sub(launch.devices.get(kind).copied().unwrap_or(0));
+            }
+        }
+    }
+    plan
+}
+
+/// Presents a group as a service of its own.
+fn group_records(all: &ServiceRecords, group: &Group, directive: &Directive) -> ServiceRecords {
+    let instances: Vec<Instance> = group
+        .instances
+        .iter()
+        .filter_map(|id| all.instance(*id))
+        .cloned()
+        .collect();
+    let numbers: BTreeSet<u64> = instances
+        .iter()
+        .map(|instance| instance.version)
+        .chain([directive.version])
+        .collect();
+    let version = |number: u64| {
+        let spec: &Spec = all.part(number, &group.id.component)?;
+        Some(Version {
+            number,
+            spec: spec.clone(),
+            ..Version::default()
+        })
+    };
+    // A shard that is created again starts from scratch.
+    let is_own = |volume: &&Volume| {
+        group.started && volume.shard == group.id.shard && volume.component == group.id.component
+    };
+    ServiceRecords {
+        service: Service {
+            desired: directive.desired.into(),
+            version: directive.version,
+            restarts: directive.restarts,
+            status: group.status.clone(),
+            restore_epoch: all.service.restore_epoch,
+            ..Service::default()
+        },
+        versions: numbers.into_iter().filter_map(version).collect(),
+        volumes: all.volumes.iter().filter(is_own).cloned().collect(),
+        instances,
+        ..ServiceRecords::default()
+    }
+}

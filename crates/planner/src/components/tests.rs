@@ -1,0 +1,72 @@
+//! Tests of services with components, against the real state machine, model agents and a model database.
+
+mod agent;
+mod failover;
+mod lifecycle;
+mod random;
+mod world;
+
+use machine::service::spec::Port;
+use machine::service::workload::{BY_HOST, Component, Hook, Roles, VolumePolicy, hook};
+use machine::service::{GroupId, Spec};
+
+/// The name of the component that [`database`] returns.
+const DB: &str = "db";
+
+/// Returns a stateless component with the given hooks.
+fn component(name: &str, instances: u32, hooks: &[&str]) -> Component {
+    let mut spec = Spec::default();
+    spec.launch.command = vec!["first".to_owned()];
+    spec.launch.ports.push(Port {
+        name: "main".into(),
+        port: 0,
+    });
+    (spec.scaling.min, spec.scaling.max) = (instances, instances);
+    spec.update.bake_ms = Some(500);
+    spec.traffic.drain_ms = Some(0);
+    spec.placement.host_grace_ms = 8000;
+    (spec.restarts.backoff_min_ms, spec.restarts.backoff_max_ms) = (100, 1000);
+    spec.restarts.window_ms = 1000;
+    for name in hooks {
+        let command = vec![(*name).to_owned()];
+        spec.hooks.insert(
+            (*name).to_owned(),
+            Hook {
+                command,
+                timeout_ms: 5000,
+            },
+        );
+    }
+    Component {
+        name: name.to_owned(),
+        shards: 1,
+        spec,
+        ..Component::default()
+    }
+}
+
+/// Returns a component with roles and the given further hooks, whose instances share no host.
+fn database(instances: u32, acks: u32, hooks: &[&str]) -> Component {
+    let hooks = [
+        &[hook::BOOTSTRAP, hook::FENCE, hook::PROMOTE, hook::FOLLOW],
+        hooks,
+    ]
+    .concat();
+    let mut component = component(DB, instances, &hooks);
+    component.spec.volume = Some(VolumePolicy::default());
+    component.spec.placement.anti_affinity = BY_HOST.to_owned();
+    component.spec.roles = Some(Roles {
+        acks,
+        probe: vec!["role".to_owned()],
+        ..Roles::default()
+    });
+    component
+}
+
+/// Identifies a shard of [`DB`].
+fn shard(shard: u32) -> GroupId {
+    GroupId {
+        component: DB.to_owned(),
+        shard,
+    }
+}

@@ -1,0 +1,331 @@
+//! A model of an agent and of what it runs. It follows the contract of `workloads.proto`: a new goal cancels the
+//! pending hook, and an action is confirmed only by a probe that runs after its hook.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use checker::database::{Database, Loss, Role};
+use machine::service::workload::{Election, PRIMARY, REPLICA, hook};
+use machine::service::{GroupId, ServiceRecords, instance_name};
+
+use crate::services::{
+    Assignment, GroupAssignment, HostReport, ObservedDirectory, ObservedInstance, ObservedRole, ObservedTask,
+    ProcessStatus, RoleAction, assignments, erased_directories,
+};
+
+/// Stands for the role probe in [`Programs::hanging`].
+pub const PROBE: &str = "probe";
+
+/// A deterministic source of random numbers (SplitMix64).
+#[derive(Default)]
+pub struct Random(pub u64);
+
+impl Random {
+    /// Returns a number in `0..bound`.
+    pub fn below(&mut self, bound: u64) -> u64 {
+        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
+        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+        (mixed ^ (mixed >> 31)) % bound
+    }
+
+    pub fn once_in(&mut self, times: u64) -> bool {
+        self.below(times) == 0
+    }
+
+    pub fn pick<T: Clone>(&mut self, items: &[T]) -> T {
+        items[self.below(items.len() as u64) as usize].clone()
+    }
+}
+
+/// What runs on all hosts together.
+#[derive(Default)]
+pub struct Programs {
+    pub now_ms: u64,
+    pub random: Random,
+    /// Whether hooks, probes and replication take a random time.
+    pub is_noisy: bool,
+    pub databases: BTreeMap<GroupId, Database>,
+    /// The hooks that never end, by the name of the instance that runs them.
+    pub hanging: BTreeSet<(String, &'static str)>,
+    /// The lifecycle hooks that always fail.
+    pub failing: BTreeSet<(String, &'static str)>,
+    /// Every start, stop and successful hook, as the time, the action and the name of the instance.
+    pub journal: Vec<(u64, String, String)>,
+}
+
+impl Programs {
+    /// Whether a pending command ends in this tick.
+    fn finishes(&mut self, instance: &str, command: &str) -> bool {
+        !contains(&self.hanging, instance, command) && (!self.is_noisy || self.random.once_in(2))
+    }
+
+    fn record(&mut self, action: &str, instance: &str) {
+        self.journal
+            .push((self.now_ms, action.to_owned(), instance.to_owned()));
+    }
+}
+
+fn contains(set: &BTreeSet<(String, &str)>, instance: &str, command: &str) -> bool {
+    set.iter()
+        .any(|(name, hook)| name == instance && *hook == command)
+}
+
+/// The agent of one host.
+#[derive(Default)]
+pub struct Agent {
+    processes: BTreeMap<u64, Process>,
+    directories: BTreeMap<u64, ObservedDirectory>,
+    erased: BTreeSet<u64>,
+}
+
+/// The latest start of an instance.
+#[derive(Default)]
+struct Process {
+    id: u64,
+    name: String,
+    group: GroupId,
+    /// The term, the action and the primary to follow.
+    goal: (u64, RoleAction, u64),
+    /// Whether the goal's hook has succeeded.
+    is_established: bool,
+    probed_ms: u64,
+    report: ObservedInstance,
+}
+
+impl Agent {
+    /// Advances every instance towards its assignment in `all`.
+    pub fn tick(&mut self, host: u64, all: &ServiceRecords, programs: &mut Programs) {
+        let assigned = assignments(all, host);
+        let is_assigned = |id: u64| assigned.iter().any(|assignment| assignment.instance.id == id);
+        for (_, mut process) in self.processes.extract_if(.., |id, _| !is_assigned(*id)) {
+            process.stop(ProcessStatus::Stopped, Loss::Nothing, programs);
+        }
+        for (id, directory) in &mut self.directories {
+            directory.retained = !is_assigned(*id);
+        }
+        self.erased = erased_directories(all, host).into_iter().collect();
+        self.directories.retain(|id, _| !self.erased.contains(id));
+        for assignment in &assigned {
+            let instance = assignment.instance;
+            let process = self.processes.entry(instance.id).or_default();
+            if !assignment.should_run || process.report.incarnation < instance.incarnation {
+                process.stop(ProcessStatus::Stopped, Loss::Nothing, programs);
+            }
+            if !assignment.should_run {
+                process.report.incarnation = instance.incarnation;
+            } else if process.report.incarnation < instance.incarnation {
+                *process = Process::start(host, assignment, programs);
+                let directory = self.directories.entry(instance.id).or_default();
+                (directory.component, directory.shard) = (instance.component.clone(), instance.shard);
+            } else if let Some(group) = assignment.group.filter(|_| process.is_running()) {
+                process.supervise(assignment, group, programs);
+            }
+        }
+    }
+
+    /// Kills the selected instances.
+    pub fn kill(&mut self, is_selected: impl Fn(u64) -> bool, loss: Loss, programs: &mut Programs) {
+        for process in self.processes.values_mut() {
+            if process.is_running() && is_selected(process.id) {
+                process.stop(ProcessStatus::Exited("killed".to_owned()), loss, programs);
+            }
+        }
+    }
+
+    /// Returns the running instances.
+    pub fn running(&self) -> impl Iterator<Item = (u64, &GroupId)> {
+        let running = self.processes.values().filter(|process| process.is_running());
+        running.map(|process| (process.id, &process.group))
+    }
+
+    pub fn report(&self) -> HostReport {
+        let instances = self
+            .processes
+            .iter()
+            .map(|(id, process)| (*id, process.report.clone()));
+        HostReport {
+            instances: instances.collect(),
+            directories: self.directories.clone(),
+            erased: self.erased.clone(),
+        }
+    }
+}
+
+impl Process {
+    /// Starts a process. The command `crash` exits immediately.
+    fn start(host: u64, assignment: &Assignment<'_>, programs: &mut Programs) -> Process {
+        let (instance, spec) = (assignment.instance, assignment.spec);
+        let mut process = Process {
+            id: instance.id,
+            name: instance_name(instance),
+            group: instance.group_id(),
+            probed_ms: programs.now_ms,
+            report: ObservedInstance {
+                incarnation: instance.incarnation,
+                process: ProcessStatus::Running { ready: true },
+                addresses: BTreeMap::from([("main".into(), format!("host-{host}:{}", instance.id))]),
+                ..ObservedInstance::default()
+            },
+            ..Process::default()
+        };
+        programs.record("start", &process.name);
+        let acks = spec.roles.as_ref().map_or(0, |roles| roles.acks);
+        let database = programs.databases.entry(instance.group_id());
+        database.or_insert_with(|| Database::new(acks)).start(instance.id);
+        if spec.launch.command == ["crash"] {
+            process.stop(
+                ProcessStatus::Exited("status 1".to_owned()),
+                Loss::Nothing,
+                programs,
+            );
+        }
+        process
+    }
+
+    fn is_running(&self) -> bool {
+        matches!(self.report.process, ProcessStatus::Running { .. })
+    }
+
+    fn database<'p>(&self, programs: &'p mut Programs) -> &'p mut Database {
+        programs.databases.entry(self.group.clone()).or_default()
+    }
+
+    fn stop(&mut self, status: ProcessStatus, loss: Loss, programs: &mut Programs) {
+        if self.is_running() {
+            programs.record(
+                if status == ProcessStatus::Stopped {
+                    "stop"
+                } else {
+                    "exit"
+                },
+                &self.name,
+            );
+            self.database(programs).crash(self.id, loss);
+        }
+        (self.report.process, self.report.role, self.report.task) = (status, None, None);
+    }
+
+    fn supervise(
+        &mut self,
+        assignment: &Assignment<'_>,
+        group: GroupAssignment<'_>,
+        programs: &mut Programs,
+    ) {
+        let (replication, roles) = (&group.group.replication, assignment.spec.roles.as_ref());
+        let upstream = if group.action == RoleAction::Follow {
+            replication.primary
+        } else {
+            0
+        };
+        let goal = (replication.term, group.action, upstream);
+        if std::mem::replace(&mut self.goal, goal) != goal {
+            self.is_established = false;
+        }
+        self.is_established = self.is_established || self.run_role_hook(programs);
+        if let Some(roles) = roles {
+            self.probe(replication.round, roles.failover_after_ms, programs);
+        }
+        let mut progress = self.report.task.take().unwrap_or_default();
+        let Some(task) = group.task else { return };
+        if progress.id != task.id {
+            progress = ObservedTask {
+                id: task.id,
+                ..ObservedTask::default()
+            };
+        }
+        if contains(&programs.failing, &self.name, &task.hook) {
+            (progress.failures, progress.output) = (3, "disk full".to_owned());
+        } else if !progress.done && self.is_established && programs.finishes(&self.name, &task.hook) {
+            progress.done = true;
+            programs.record(&task.hook, &self.name);
+            let elects_itself = roles.is_some_and(|roles| roles.election() == Election::Instances);
+            let database = self.database(programs);
+            match task.hook.as_str() {
+                hook::BOOTSTRAP | hook::LOAD => {
+                    assert!(
+                        database.acknowledged().is_empty(),
+                        "{} was bootstrapped again",
+                        self.group
+                    );
+                    database.bootstrap(self.id);
+                }
+                hook::MEMBER_LEAVE => database.exclude(self.id, task.member),
+                _ => {}
+            }
+            match task.hook.as_str() {
+                hook::BOOTSTRAP if elects_itself => database.promote(self.id, 1),
+                hook::MEMBER_JOIN if elects_itself => database.follow(self.id, replication.primary),
+                hook::SWITCHOVER => elect(database, task.member, replication.epoch + 1),
+                _ => {}
+            }
+        }
+        self.report.task = Some(progress);
+    }
+
+    /// Returns whether the goal's hook, if it has one, has succeeded.
+    fn run_role_hook(&mut self, programs: &mut Programs) -> bool {
+        let (term, action, upstream) = self.goal;
+        let name = match action {
+            RoleAction::Observe | RoleAction::Watch => return true,
+            RoleAction::Fence | RoleAction::Demote => hook::FENCE,
+            RoleAction::Promote => hook::PROMOTE,
+            RoleAction::Follow => hook::FOLLOW,
+        };
+        if !programs.finishes(&self.name, name) {
+            return false;
+        }
+        programs.record(name, &self.name);
+        match action {
+            RoleAction::Promote => self.database(programs).promote(self.id, term),
+            RoleAction::Follow => self.database(programs).follow(self.id, upstream),
+            _ => self.database(programs).fence(self.id),
+        }
+        true
+    }
+
+    fn probe(&mut self, round: u64, failover_after_ms: u64, programs: &mut Programs) {
+        let (term, action, _) = self.goal;
+        let status = self.database(programs).status(self.id);
+        let Some(status) = status.filter(|_| programs.finishes(&self.name, PROBE)) else {
+            if self.probed_ms + failover_after_ms <= programs.now_ms {
+                self.report.role = Some(ObservedRole {
+                    term,
+                    round,
+                    unresponsive: true,
+                    ..ObservedRole::default()
+                });
+            }
+            return;
+        };
+        let (role, epoch) = match status.role {
+            Role::Fenced => ("none", 0),
+            Role::Primary(epoch) => (PRIMARY, epoch),
+            Role::Replica(_) => (REPLICA, 0),
+        };
+        self.probed_ms = programs.now_ms;
+        self.report.role = Some(ObservedRole {
+            role: role.to_owned(),
+            action: if self.is_established {
+                action
+            } else {
+                RoleAction::Observe
+            },
+            term,
+            round,
+            position: status.position,
+            linked: status.linked,
+            empty: status.empty,
+            epoch,
+            unresponsive: false,
+        });
+    }
+}
+
+/// Does what a database that elects its own primary does: promotes `winner`, and makes the others follow it.
+pub fn elect(database: &mut Database, winner: u64, epoch: u64) {
+    database.replicate(winner, usize::MAX);
+    database.promote(winner, epoch);
+    for id in database.running().into_iter().filter(|id| *id != winner) {
+        database.follow(id, winner);
+    }
+}

@@ -1,0 +1,438 @@
+//! Decides which instance of a group is its primary.
+//!
+//! ```text
+//! Vacant --bootstrap--> Promoting --confirmed--> Serving --primary failed--> Fencing --quorum--> Promoting
+//!                                                   `--switchover--> Demoting --candidate caught up--^
+//! ```
+//!
+//! A failover fences the replicas instead of waiting for a lease. Once N - W + 1 of N replicas have stopped
+//! replicating, the old primary cannot collect W acknowledgements, and the most advanced of them has every
+//! acknowledged write. No step depends on a clock or on reaching the old primary.
+//!
+//! Invariants:
+//!
+//! - The term is incremented and committed before any instance is assigned another role.
+//! - A report counts only if it is about the recorded incarnation and the current term.
+//! - A primary that is still running is deposed only if enough replicas are reachable to replace it.
+//!
+//! `members` maintains who counts as a replica, `switchover` makes planned changes, and `observed` handles groups
+//! that elect their own primary. See docs/design/failover.md.
+
+mod members;
+mod observed;
+mod switchover;
+
+use std::collections::BTreeMap;
+
+use machine::service::group::{Member, PrimaryChange, RolePhase};
+use machine::service::workload::{Election, PRIMARY, REPLICA, Roles, hook};
+use machine::service::{Instance, InstanceState, truncate_text};
+
+use super::{Goal, ObservedInstance, ObservedRole, ProcessStatus, RoleAction, ServicePlanner};
+
+/// Number of changes of primary that a group keeps for inspection.
+const PRIMARY_CHANGES: usize = 8;
+
+impl<'a> ServicePlanner<'a> {
+    pub(super) fn elect(&mut self) {
+        let roles = self.spec.roles.as_ref();
+        if self.directive.is_none() || (!self.is_record_current() && !self.recover_from_restore(roles)) {
+            return;
+        }
+        let Some(roles) = roles else {
+            self.group.replication.set_phase(RolePhase::Vacant);
+            (self.group.replication.primary, self.group.replication.members) = (0, Vec::new());
+            return;
+        };
+        for id in self.ids(|_| true) {
+            let silent_ms = self
+                .input
+                .hosts
+                .get(&self.instances[&id].host)
+                .map_or(0, |host| host.silent_ms);
+            if (1..roles.failover_after_ms).contains(&silent_ms) {
+                self.wake(self.input.now_ms + roles.failover_after_ms - silent_ms);
+            }
+        }
+        self.expire_trust();
+        if !matches!(self.goal(), Goal::Run(_)) {
+            self.group.switchover = None;
+            return;
+        }
+        match roles.election() {
+            Election::Holdfast => self.advance_election(roles),
+            Election::Instances => self.observe_election(),
+        }
+        if self.group.replication.phase() == RolePhase::Serving {
+            self.take_switchover_request();
+        }
+    }
+
+    /// Whether the group's record is known to be the latest, which it is not after a cluster restore.
+    pub(super) fn is_record_current(&self) -> bool {
+        self.group.restore_epoch == self.input.records.service.restore_epoch
+    }
+
+    /// The report of an instance that is running, on a host that is responding.
+    pub(super) fn live(&self, id: u64) -> Option<&'a ObservedInstance> {
+        let instance = self
+            .instances
+            .get(&id)
+            .filter(|instance| instance.state().should_run())?;
+        let limit_ms = self
+            .spec
+            .roles
+            .as_ref()
+            .map_or(u64::MAX, |roles| roles.failover_after_ms);
+        let host = self.input.hosts.get(&instance.host)?;
+        let report = self
+            .input
+            .reports
+            .get(&id)
+            .filter(|report| report.incarnation == instance.incarnation)?;
+        let is_running = matches!(report.process, ProcessStatus::Running { .. });
+        (is_running && host.is_reachable() && host.silent_ms < limit_ms).then_some(report)
+    }
+
+    /// The result of a live instance's role probe, if that works.
+    fn probed(&self, id: u64) -> Option<&'a ObservedRole> {
+        self.live(id)?.role.as_ref().filter(|role| !role.role.is_empty())
+    }
+
+    /// The probe that confirms that `action` has taken effect in the current term.
+    fn confirmed(&self, id: u64, action: RoleAction) -> Option<&'a ObservedRole> {
+        self.probed(id)
+            .filter(|role| role.action == action && role.term == self.group.replication.term)
+    }
+
+    /// Whether an instance is ready and, with roles, is the primary or is replicating it right now.
+    pub(super) fn is_healthy(&self, instance: &Instance) -> bool {
+        let replication = &self.group.replication;
+        let has_role = match self.spec.roles.as_ref().map(Roles::election) {
+            None => true,
+            Some(_) if replication.phase() != RolePhase::Serving => false,
+            Some(_) if replication.primary == instance.id => true,
+            Some(Election::Instances) => self
+                .probed(instance.id)
+                .is_some_and(|role| role.role == REPLICA && role.linked),
+            Some(Election::Holdfast) => {
+                let in_sync = replication
+                    .member(instance.id)
+                    .is_some_and(|member| member.in_sync && !member.leaving);
+                in_sync
+                    && self
+                        .confirmed(instance.id, RoleAction::Follow)
+                        .is_some_and(|role| role.linked)
+            }
+        };
+        has_role && instance.state() == InstanceState::Ready && self.live(instance.id).is_some()
+    }
+
+    /// Why an instance must not count as ready because of its role, although its readiness probe succeeds.
+    pub(super) fn role_gate(&self, instance: &Instance) -> Option<&'static str> {
+        let (roles, replication) = (self.spec.roles.as_ref()?, &self.group.replication);
+        let is_serving = replication.phase() == RolePhase::Serving;
+        let is_unresponsive = self
+            .live(instance.id)
+            .is_none_or(|report| report.role.as_ref().is_some_and(|role| role.unresponsive));
+        if is_serving && replication.primary == instance.id {
+            // Nothing could replace it, or it would have been deposed. Clients may still be able to reach it.
+            None
+        } else if is_unresponsive {
+            Some("its host or its role probe is not responding")
+        } else if roles.election() == Election::Instances {
+            self.observed_role_gate(instance)
+        } else if replication.primary == instance.id {
+            Some("waiting for the change of primary")
+        } else if replication
+            .member(instance.id)
+            .is_some_and(|member| member.leaving)
+        {
+            Some("leaving the group")
+        } else if !replication
+            .member(instance.id)
+            .is_some_and(|member| member.in_sync && !member.leaving)
+        {
+            Some(if is_serving {
+                "catching up with the primary"
+            } else {
+                "waiting for a primary"
+            })
+        } else {
+            let role = self.confirmed(instance.id, RoleAction::Follow);
+            role.filter(|role| !role.linked)
+                .map(|_| "not connected to the primary")
+        }
+    }
+
+    /// Sets the role that endpoints and operators see.
+    pub(super) fn label_roles(&mut self) {
+        let (replication, has_roles) = (&self.group.replication, self.spec.roles.is_some());
+        let elects_itself = self
+            .spec
+            .roles
+            .as_ref()
+            .is_some_and(|roles| roles.election() == Election::Instances);
+        let is_serving = replication.phase() == RolePhase::Serving
+            || (elects_itself && replication.phase() == RolePhase::Demoting);
+        for instance in self.instances.values_mut().filter(|_| self.directive.is_some()) {
+            let is_up = matches!(instance.state(), InstanceState::Ready | InstanceState::Draining);
+            let role = match replication.primary == instance.id {
+                true if is_serving && instance.state().should_run() => PRIMARY,
+                false if is_up && has_roles => REPLICA,
+                _ => "",
+            };
+            role.clone_into(&mut instance.role);
+        }
+    }
+
+    fn advance_election(&mut self, roles: &Roles) {
+        let primary = self.group.replication.primary;
+        if self.group.replication.phase() == RolePhase::Promoting
+            && self.confirmed(primary, RoleAction::Promote).is_some()
+        {
+            self.enter(RolePhase::Serving);
+        }
+        let is_forced = self.group.switchover.is_some_and(|request| request.force);
+        match self.group.replication.phase() {
+            RolePhase::Vacant => self.adopt_existing_data(),
+            RolePhase::Fencing => self.finish_failover(roles),
+            RolePhase::Promoting if is_forced => {
+                self.begin_failover("an operator is forcing another primary")
+            }
+            phase => match self.primary_failure(roles) {
+                Some(reason) => self.begin_failover(&reason),
+                None if phase == RolePhase::Demoting => self.finish_switchover(),
+                None if phase == RolePhase::Serving => self.update_members(roles),
+                None => {}
+            },
+        }
+    }
+
+    fn enter(&mut self, phase: RolePhase) {
+        let replication = &mut self.group.replication;
+        replication.set_phase(phase);
+        (replication.since_ms, replication.waiting_since_ms) = (self.input.now_ms, 0);
+        if matches!(phase, RolePhase::Serving | RolePhase::Fencing | RolePhase::Vacant) {
+            replication.candidate = 0;
+        }
+    }
+
+    /// Starts a new term, which ends the role hooks of the previous one.
+    fn begin_term(&mut self, phase: RolePhase, reason: &str) {
+        let reported = self.input.reports.get(&self.group.replication.primary);
+        let position = reported
+            .and_then(|report| report.role.as_ref())
+            .map_or(0, |role| role.position);
+        self.enter(phase);
+        let replication = &mut self.group.replication;
+        replication.term += 1;
+        (replication.reason, replication.position) =
+            (truncate_text(reason), position.max(replication.position));
+        replication
+            .members
+            .iter_mut()
+            .for_each(|member| member.follows = 0);
+    }
+
+    fn begin_failover(&mut self, reason: &str) {
+        self.begin_term(RolePhase::Fencing, reason);
+    }
+
+    /// Describes why the primary has to be replaced, if it has.
+    fn primary_failure(&mut self, roles: &Roles) -> Option<String> {
+        let replication = &self.group.replication;
+        let instance = self.instances.get(&replication.primary);
+        let Some(instance) = instance.filter(|instance| {
+            instance.incarnation == replication.incarnation && !self.has_stopped(instance)
+        }) else {
+            return Some("the primary's process ended".to_owned());
+        };
+        let is_available = |member: &&Member| member.trusted != 0 && self.probed(member.instance).is_some();
+        let available: Vec<Member> = replication.replicas().filter(is_available).copied().collect();
+        let is_linked = |member: &Member| {
+            self.probed(member.instance)
+                .is_some_and(|role| role.role == REPLICA && role.linked)
+        };
+        let can_replace = available.len() >= replication.quorum(roles.acks)
+            && available.iter().any(|member| member.in_sync);
+        let is_isolated = !replication.replicas().any(is_linked);
+        let host = self.input.hosts.get(&instance.host);
+        let is_silent = host.is_none_or(|host| host.unreachable || host.silent_ms >= roles.failover_after_ms);
+        // An agent that is being upgraded leaves its instances running, as the replicas can testify.
+        let is_agent_restart = host.is_some_and(|host| host.agent_exited)
+            && !is_isolated
+            && instance.state() != InstanceState::Lost;
+        let role = self.live(instance.id).and_then(|report| report.role.as_ref());
+        let is_serving = replication.phase() == RolePhase::Serving;
+        if can_replace && is_silent && !is_agent_restart {
+            return Some("the primary's host stopped responding".to_owned());
+        }
+        if can_replace
+            && role.is_some_and(|role| role.unresponsive)
+            && replication.phase() != RolePhase::Demoting
+        {
+            return Some("the primary stopped responding to its role probe".to_owned());
+        }
+        // Waiting any longer would keep an operator from forcing a failover.
+        let has_witness = replication
+            .replicas()
+            .any(|member| self.probed(member.instance).is_some());
+        if host.is_none()
+            || (instance.state() == InstanceState::Lost && is_silent && is_isolated && has_witness)
+        {
+            return Some("the primary's host is lost".to_owned());
+        }
+        if !is_serving {
+            return None;
+        }
+        let follows = available
+            .iter()
+            .all(|member| self.confirmed(member.instance, RoleAction::Follow).is_some());
+        let since_ms = match (
+            can_replace && is_isolated && follows,
+            replication.waiting_since_ms,
+        ) {
+            (false, _) => 0,
+            (true, 0) => self.input.now_ms.max(1),
+            (true, since_ms) => since_ms,
+        };
+        self.group.replication.waiting_since_ms = since_ms;
+        let is_overdue = since_ms != 0 && self.has_elapsed(since_ms, 3 * roles.failover_after_ms);
+        is_overdue.then(|| "no replica could reach the primary".to_owned())
+    }
+
+    /// The positions of the trusted members that have confirmed their fence.
+    fn fenced_positions(&self) -> BTreeMap<u64, u64> {
+        let trusted = self
+            .group
+            .replication
+            .members
+            .iter()
+            .filter(|member| member.trusted != 0);
+        let position = |member: &Member| {
+            Some((
+                member.instance,
+                self.confirmed(member.instance, RoleAction::Fence)?.position,
+            ))
+        };
+        trusted.filter_map(position).collect()
+    }
+
+    fn finish_failover(&mut self, roles: &Roles) {
+        self.admit_successors();
+        let mut positions = self.fenced_positions();
+        let forced = self
+            .group
+            .switchover
+            .filter(|request| request.force)
+            .map(|request| request.to);
+        if let Some((to, role)) = forced.and_then(|to| Some((to, self.confirmed(to, RoleAction::Fence)?))) {
+            positions.insert(to, role.position);
+            self.choose(to, positions, "; forced by an operator");
+            self.complete_hook(to, hook::MEMBER_JOIN);
+            self.group.switchover = None;
+            return;
+        }
+        let replication = self.group.replication.clone();
+        let is_outstanding = |member: &Member| {
+            member.trusted != 0
+                && self.live(member.instance).is_some()
+                && !positions.contains_key(&member.instance)
+        };
+        let awaits_replica = replication.replicas().any(is_outstanding);
+        // Without acknowledgements there is no quorum, so the best that can be done is to hear from everyone.
+        let awaits_any = replication.members.iter().any(is_outstanding);
+        if roles.acks == 0 && awaits_any && !self.has_elapsed(replication.since_ms, roles.failover_after_ms) {
+            return;
+        }
+        let successor = replication.successor(roles.acks, &positions);
+        let primary_is_ahead = |successor: &u64| {
+            roles.acks == 0 && positions.get(&replication.primary) > positions.get(successor)
+        };
+        if let Some(successor) = successor.filter(|successor| !primary_is_ahead(successor)) {
+            return self.choose(successor, positions, "");
+        }
+        // Even an intact primary gives the replicas time, because whatever deposed it may still apply.
+        let may_resume = !awaits_replica
+            || (positions.contains_key(&replication.primary)
+                && self.has_elapsed(replication.since_ms, roles.failover_after_ms));
+        if let Some(position) = self.resumable_position(&positions).filter(|_| may_resume) {
+            positions.insert(replication.primary, position);
+            return self.choose(replication.primary, positions, "; the last primary resumed");
+        }
+        let fenced = replication
+            .replicas()
+            .filter(|member| positions.contains_key(&member.instance));
+        self.blocked = Some(format!(
+            "no primary: {}, and {} of the {} required replicas are fenced and up to date; if the others cannot return, \
+             choose one with `holdfast service switchover --to INSTANCE --force`",
+            replication.reason,
+            fenced.count(),
+            replication.quorum(roles.acks),
+        ));
+    }
+
+    /// The position of the last primary if it is fenced, and nothing suggests that it has lost data.
+    fn resumable_position(&self, positions: &BTreeMap<u64, u64>) -> Option<u64> {
+        let replication = &self.group.replication;
+        let role = self.confirmed(replication.primary, RoleAction::Fence)?;
+        let is_empty = |member: &Member| {
+            self.confirmed(member.instance, RoleAction::Fence)
+                .is_some_and(|role| role.empty)
+        };
+        let has_lost_data = role.empty
+            && !positions.contains_key(&replication.primary)
+            && !replication.replicas().all(is_empty);
+        (!has_lost_data && positions.values().all(|other| *other <= role.position)).then_some(role.position)
+    }
+
+    /// Makes `to` the primary. A member stays trusted if its log is known to be a prefix of that of `to`.
+    fn choose(&mut self, to: u64, positions: BTreeMap<u64, u64>, remark: &str) {
+        let incarnation = self.instances.get(&to).map_or(0, |instance| instance.incarnation);
+        let replication = &mut self.group.replication;
+        let is_trusted = replication.member(to).is_some_and(|member| member.trusted != 0);
+        let has_whole_log = replication.phase() == RolePhase::Demoting || replication.primary == to;
+        for member in &mut replication.members {
+            let is_behind = positions
+                .get(&member.instance)
+                .is_some_and(|position| Some(position) <= positions.get(&to));
+            if member.instance == to {
+                *member = Member {
+                    instance: to,
+                    trusted: incarnation,
+                    in_sync: true,
+                    ..Member::default()
+                };
+            } else if !is_trusted || !(has_whole_log || is_behind) {
+                (member.trusted, member.in_sync) = (0, false);
+            }
+            if !member.in_sync || member.leaving {
+                (member.round, member.target) = (0, None);
+            }
+        }
+        let reason = format!("{}{remark}", replication.reason);
+        self.record_change(to, positions, &reason);
+        (self.group.replication.primary, self.group.replication.incarnation) = (to, incarnation);
+        self.enter(RolePhase::Promoting);
+    }
+
+    fn record_change(&mut self, to: u64, positions: BTreeMap<u64, u64>, reason: &str) {
+        let replication = &mut self.group.replication;
+        replication.changes.push(PrimaryChange {
+            term: replication.term,
+            wall_ms: self.input.wall_ms,
+            from: replication.primary,
+            to,
+            reason: truncate_text(reason),
+            lag: positions
+                .get(&to)
+                .map_or(0, |position| replication.position.saturating_sub(*position)),
+            positions,
+        });
+        replication
+            .changes
+            .drain(..replication.changes.len().saturating_sub(PRIMARY_CHANGES));
+        (replication.reason, replication.position) = (String::new(), 0);
+    }
+}

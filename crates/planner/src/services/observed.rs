@@ -1,0 +1,205 @@
+//! The observed state of hosts and instances, as the planner receives it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use machine::service::workload::PREEMPTIBLE_LABEL;
+
+/// A host's latest status.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct ObservedHost {
+    /// The labels that the host's agent was started with.
+    pub labels: BTreeMap<String, String>,
+    /// Unreserved CPU, in millicores.
+    pub free_cpu_milli: u64,
+    /// Unreserved memory, in bytes.
+    pub free_memory_bytes: u64,
+    /// Instances that the host is starting, across all services.
+    pub starting: usize,
+    /// Instances that the host is stopping, across all services.
+    pub stopping: usize,
+    /// The host's status report is overdue.
+    pub unreachable: bool,
+    /// The controller has only just started and does not know yet whether the host is reachable.
+    pub reachability_unknown: bool,
+    /// The host is being drained: it takes no new instances, and its instances move elsewhere.
+    pub draining: bool,
+    /// Time since the last heartbeat, if one is overdue. Otherwise 0.
+    pub silent_ms: u64,
+    /// The agent has closed its stream, as it does when it restarts. Its instances may well be healthy.
+    pub agent_exited: bool,
+    /// The agent is of protocol 0: it ignores newer settings, and erases what is missing from its assignments.
+    pub legacy: bool,
+    /// Names of its drivers; empty if unknown.
+    pub drivers: Vec<String>,
+    /// Fixed ports in use, across all services.
+    pub ports: BTreeSet<u32>,
+    /// Unused devices by kind.
+    pub free_devices: BTreeMap<String, u32>,
+    /// Instances of the service on this host, over all of its groups. The planner fills this in.
+    pub load: usize,
+    /// The host's report on the service that is being planned.
+    pub report: Arc<HostReport>,
+}
+
+/// A host's report on one instance, made after the host received its latest assignments.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct ObservedInstance {
+    /// The start of the instance that the report refers to.
+    pub incarnation: u64,
+    /// State of the process.
+    pub process: ProcessStatus,
+    /// Listening addresses by port name.
+    pub addresses: BTreeMap<String, String>,
+    /// Why the readiness probe fails; empty if that is unknown.
+    pub probe_error: String,
+    /// Whether a draining instance has no connections.
+    pub idle: bool,
+    /// The latest role probe.
+    pub role: Option<ObservedRole>,
+    /// Progress of the assigned lifecycle hook.
+    pub task: Option<ObservedTask>,
+    /// Whether a file that requires a restart has changed since the process started.
+    pub needs_restart: bool,
+    /// Why the role probe, a role hook or a template is failing; empty if none is.
+    pub hook_error: String,
+}
+
+/// State of an instance's process on its host.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum ProcessStatus {
+    /// The process is running.
+    Running {
+        /// Whether the readiness probe succeeds. Always true without a probe.
+        ready: bool,
+    },
+    /// The process failed to start, with the error.
+    LaunchFailed(String),
+    /// The host rejected the start without attempting it, with the reason. Another host may accept it.
+    Rejected(String),
+    /// The process exited on its own, with a description of the exit.
+    Exited(String),
+    /// The process is not running, as assigned.
+    #[default]
+    Stopped,
+}
+
+/// What a host reports about one service.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct HostReport {
+    /// By instance id.
+    pub instances: BTreeMap<u64, ObservedInstance>,
+    /// The service's data directories, by the id of the instance that created them.
+    pub directories: BTreeMap<u64, ObservedDirectory>,
+    /// The directories that the host was instructed to erase and that no longer exist.
+    pub erased: BTreeSet<u64>,
+}
+
+/// A data directory on a host.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct ObservedDirectory {
+    /// Disk usage.
+    pub bytes: u64,
+    /// Whether no instance uses it.
+    pub retained: bool,
+    /// Component of its last instance.
+    pub component: String,
+    /// Shard of its last instance.
+    pub shard: u32,
+    /// Ordinal of its last instance.
+    pub ordinal: u32,
+}
+
+/// The result of an instance's role probe. See `holdfast.v1.RoleStatus`.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct ObservedRole {
+    /// `primary`, `replica` or `none`; empty if unknown.
+    pub role: String,
+    /// The assigned action, once it has taken effect.
+    pub action: RoleAction,
+    /// The assignment's term when the probe started.
+    pub term: u64,
+    /// The assignment's round when the probe started.
+    pub round: u64,
+    /// Position in the replication log.
+    pub position: u64,
+    /// Whether a replica is streaming from its primary.
+    pub linked: bool,
+    /// Whether the instance has no data.
+    pub empty: bool,
+    /// Epoch of the instance's claim, if the instances elect their primary.
+    pub epoch: u64,
+    /// Whether the probe has been failing for the failover timeout.
+    pub unresponsive: bool,
+}
+
+/// What an agent does about an instance's role. See `holdfast.v1.RoleAction`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum RoleAction {
+    /// Only probe.
+    #[default]
+    Observe,
+    /// Only probe, but frequently.
+    Watch,
+    /// Stop writes and replication.
+    Fence,
+    /// Prepare a switchover, then fence.
+    Demote,
+    /// Be the primary.
+    Promote,
+    /// Replicate the primary.
+    Follow,
+}
+
+/// Progress of a lifecycle hook.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct ObservedTask {
+    /// The task's id.
+    pub id: u64,
+    /// Whether the hook has succeeded.
+    pub done: bool,
+    /// Number of failed attempts.
+    pub failures: u32,
+    /// The end of its output.
+    pub output: String,
+}
+
+impl ObservedInstance {
+    /// Whether this report equals `previous`, except that a primary or a follower may have advanced in the log.
+    /// Under load nearly all reports are like that.
+    pub fn has_only_advanced(&self, previous: &ObservedInstance) -> bool {
+        let mut expected = previous.clone();
+        if let Some((old, new)) = expected.role.as_mut().zip(self.role.as_ref())
+            && matches!(
+                old.action,
+                RoleAction::Observe | RoleAction::Promote | RoleAction::Follow
+            )
+        {
+            old.position = old.position.max(new.position);
+        }
+        expected == *self
+    }
+}
+
+impl HostReport {
+    /// Like [`ObservedInstance::has_only_advanced`], for a whole report.
+    pub fn has_only_advanced(&self, previous: &HostReport) -> bool {
+        let mut instances = self.instances.iter().zip(&previous.instances);
+        (self.instances.len(), &self.directories, &self.erased)
+            == (previous.instances.len(), &previous.directories, &previous.erased)
+            && instances.all(|((id, new), (old_id, old))| id == old_id && new.has_only_advanced(old))
+    }
+}
+
+impl ObservedHost {
+    /// Whether the host is known to be reachable.
+    pub fn is_reachable(&self) -> bool {
+        !self.unreachable && !self.reachability_unknown
+    }
+
+    pub(super) fn is_preemptible(&self) -> bool {
+        self.labels
+            .get(PREEMPTIBLE_LABEL)
+            .is_some_and(|value| value == "true")
+    }
+}

@@ -1,0 +1,172 @@
+//! Tracks the data directories that instances leave behind, from retention to erasure.
+//!
+//! ```text
+//! attached --instance removed or moved--> retained --expired or deleted--> released --host confirms--> no record
+//! ```
+//!
+//! Hosts report the directories that they retain, so one is found even if the records never knew of it, as after
+//! a cluster restore. Its retention period starts then, however long the host was away.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use machine::service::{Desired, Instance, ServiceRecords, Volume, VolumeId};
+use types::limits::RETAINED_VOLUMES;
+
+use super::{ObservedHost, ServicePlan, ServicePlanner};
+
+/// The partition clock survives a change of leader only up to the last log entry. Rewriting an expiring record
+/// at this interval bounds the time that an idle partition loses.
+const CLOCK_CHECKPOINT_MS: u64 = 60 * 60 * 1000;
+/// Maximum number of volume records that one step changes.
+const CHANGES_PER_STEP: usize = 256;
+
+impl ServicePlanner<'_> {
+    /// Records the volume of an instance that is leaving it. Most stateless instances leave nothing behind, so
+    /// theirs are recorded only if their host reports them, or cannot be relied on to.
+    pub(super) fn leave_volume(&mut self, instance: &Instance) {
+        let (Some(id), Some(host)) = (instance.volume_id(), self.input.hosts.get(&instance.host)) else {
+            return;
+        };
+        let service = &self.input.records.service;
+        let erases = self
+            .directive
+            .map_or(service.desired() == Desired::Deleted, |directive| {
+                directive.erases
+            });
+        let may_have_data = instance.has_run || instance.volume != 0;
+        let is_recorded = match erases {
+            true => host.is_reachable() && !host.legacy,
+            false => may_have_data && (instance.pinned || host.legacy || !host.is_reachable()),
+        };
+        if is_recorded && self.limits.volumes {
+            self.plan.volumes.push(Volume {
+                id,
+                component: instance.component.clone(),
+                shard: instance.shard,
+                ordinal: instance.ordinal,
+                released: erases,
+                since_ms: self.input.now_ms,
+                written_ms: self.input.now_ms,
+                stateful: instance.pinned,
+                reusable: instance.pinned && instance.removed_permanently && !self.spec.is_replicated(),
+                restore_epoch: service.restore_epoch,
+            });
+        }
+    }
+
+    /// Gives a new instance the volume that its ordinal had before the service was scaled down. Returns false if
+    /// the instance must wait, because its predecessor has not stopped yet.
+    pub(super) fn reuse_volume(&mut self, new: &mut Instance) -> bool {
+        if !new.pinned || self.spec.is_replicated() {
+            return true;
+        }
+        if self
+            .instances
+            .values()
+            .any(|old| old.removed_permanently && old.ordinal == new.ordinal)
+        {
+            return false;
+        }
+        let is_own = |volume: &&Volume| {
+            let is_available =
+                volume.reusable && !volume.released && self.input.hosts.contains_key(&volume.id.host);
+            is_available && volume.ordinal == new.ordinal
+        };
+        let volumes = self.input.records.volumes.iter().filter(is_own);
+        if let Some(volume) = volumes.max_by_key(|volume| volume.since_ms) {
+            (new.host, new.volume) = (volume.id.host, volume.id.directory);
+            self.plan.removed_volumes.push(volume.id);
+        }
+        true
+    }
+}
+
+/// Adds the changes that follow from the hosts' reports and from the retention periods to `plan`.
+pub(crate) fn plan_volumes(
+    all: &ServiceRecords,
+    hosts: &BTreeMap<u64, ObservedHost>,
+    now_ms: u64,
+    plan: &mut ServicePlan,
+) {
+    let reported = reported_volumes(all, hosts, now_ms);
+    let Some(spec) = all
+        .spec()
+        .filter(|_| !reported.is_empty() || !all.volumes.is_empty())
+    else {
+        return;
+    };
+    let attached: BTreeSet<VolumeId> = all.instances.iter().filter_map(Instance::volume_id).collect();
+    let (is_deleted, restore_epoch) = (
+        all.service.desired() == Desired::Deleted,
+        all.service.restore_epoch,
+    );
+    let mut changed = Vec::new();
+    for volume in &all.volumes {
+        let is_settled = hosts.get(&volume.id.host).is_none_or(|host| {
+            // A legacy host erases a released volume because the assignments that precede this plan omit it.
+            let is_erased =
+                host.report.erased.contains(&volume.id.directory) || (host.legacy && host.is_reachable());
+            // An unreachable host erases a deleted service's data when it returns.
+            (volume.released && is_erased) || (is_deleted && host.unreachable)
+        });
+        if is_settled || attached.contains(&volume.id) {
+            plan.removed_volumes.push(volume.id);
+            continue;
+        }
+        let mut next = volume.clone();
+        if next.restore_epoch != restore_epoch {
+            (next.released, next.since_ms, next.restore_epoch) = (false, now_ms, restore_epoch);
+        }
+        let expires_ms = next.expires_ms(spec);
+        next.released |= is_deleted || expires_ms.is_some_and(|at_ms| at_ms <= now_ms);
+        if let Some(at_ms) = expires_ms.filter(|_| !next.released) {
+            if next.written_ms.saturating_add(CLOCK_CHECKPOINT_MS) <= now_ms {
+                next.written_ms = now_ms;
+            }
+            plan.wake(at_ms.min(next.written_ms.saturating_add(CLOCK_CHECKPOINT_MS)));
+        }
+        if next != *volume {
+            changed.push(next);
+        }
+    }
+    let unattached = reported
+        .into_iter()
+        .filter(|volume| !attached.contains(&volume.id));
+    changed.extend(unattached.take(RETAINED_VOLUMES.saturating_sub(all.volumes.len())));
+    plan.volumes.extend(changed.into_iter().take(CHANGES_PER_STEP));
+}
+
+/// The retained directories that have no record.
+fn reported_volumes(all: &ServiceRecords, hosts: &BTreeMap<u64, ObservedHost>, now_ms: u64) -> Vec<Volume> {
+    let mut found = Vec::new();
+    for (host, observed) in hosts.iter().filter(|(_, host)| host.is_reachable()) {
+        for (directory, reported) in observed
+            .report
+            .directories
+            .iter()
+            .filter(|(_, reported)| reported.retained)
+        {
+            let id = VolumeId {
+                host: *host,
+                directory: *directory,
+            };
+            if all.volumes.binary_search_by_key(&id, |volume| volume.id).is_ok() {
+                continue;
+            }
+            let part = all.spec().and_then(|spec| spec.part(&reported.component));
+            found.push(Volume {
+                id,
+                component: reported.component.clone(),
+                shard: reported.shard,
+                ordinal: reported.ordinal,
+                since_ms: now_ms,
+                written_ms: now_ms,
+                // Data of unknown origin never expires.
+                stateful: part.is_none_or(|part| part.volume.is_some() || !part.components.is_empty()),
+                restore_epoch: all.service.restore_epoch,
+                ..Volume::default()
+            });
+        }
+    }
+    found
+}

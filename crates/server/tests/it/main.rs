@@ -1,0 +1,5 @@
+//! Integration tests that run complete controllers in this process, with real ports and disks.
+
+mod controller;
+mod etcd;
+mod registry;

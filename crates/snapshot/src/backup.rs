@@ -1,0 +1,251 @@
+//! Backups of the data of services: their layout, manifests and deletion.
+//!
+//! ```text
+//! backups/CLUSTER/ns-NAMESPACE/service-NAME/
+//!     manifests/ID                               a complete backup, or the tombstone of a deleted one
+//!     data/ID/parts/COMPONENT.SHARD              names the attempt whose chunks are the part
+//!     data/ID/chunks/COMPONENT.SHARD.ATTEMPT.N   the data
+//! backups/CLUSTER/clock                          written to read the repository's time
+//! ```
+//!
+//! `backups` is not a cluster id, so listings, sweeps and restores of snapshots ignore it.
+//!
+//! Invariants:
+//!
+//! - An attempt writes only chunks that carry its random id, and then creates the part's record if that is
+//!   absent. The first finished attempt wins, and no other can change the part.
+//! - The manifest is created last, and only if its name is free.
+//! - Data is deleted only under a tombstone. It takes the manifest's name, so a delayed request cannot publish
+//!   a backup whose data is being deleted.
+
+mod name;
+mod part;
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
+use object_store::ObjectStoreExt;
+use object_store::path::Path;
+use types::ClusterId;
+use types::limits::{SNAPSHOT_CONCURRENT_REQUESTS, SNAPSHOT_SWEEP_OBJECTS};
+
+pub use name::{BackupName, BackupSource, PartId};
+pub use part::{BackupPart, PartReader, PartWriter};
+
+use crate::envelope::{self, Kind};
+use crate::error::{Cause, Error};
+use crate::export::local_error;
+use crate::repository::{ListedObject, Repository};
+use name::{NAMESPACE_PREFIX, ROOT, SERVICE_PREFIX};
+
+/// Describes a complete backup.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct BackupManifest {
+    /// The id of the service's key space. It distinguishes services that had the same name.
+    #[prost(uint32, tag = "1")]
+    pub space: u32,
+    /// When the backup started, in Unix milliseconds. Informational.
+    #[prost(uint64, tag = "2")]
+    pub started_wall_ms: u64,
+    /// When the backup was completed, in Unix milliseconds. Informational.
+    #[prost(uint64, tag = "3")]
+    pub finished_wall_ms: u64,
+    /// The service's specification, as an encoded `holdfast.v1.Spec`.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub spec: Bytes,
+    /// The parts, by component and shard.
+    #[prost(message, repeated, tag = "5")]
+    pub parts: Vec<BackupPart>,
+}
+
+impl Repository {
+    /// Returns a handle for each cluster that may have backups, starting with this one.
+    pub async fn backup_clusters(&self) -> Result<Vec<Repository>, Error> {
+        let listed: Vec<ClusterId> = self.list_prefixes(Some(Path::from(ROOT))).await?;
+        let others = listed.into_iter().filter(|cluster| *cluster != self.cluster());
+        let clusters = std::iter::once(self.cluster()).chain(others);
+        Ok(clusters.map(|cluster| self.for_cluster(cluster)).collect())
+    }
+
+    /// Lists the services that have had backups, in one namespace or in all.
+    pub async fn backup_sources(&self, namespace: Option<&str>) -> Result<Vec<BackupSource>, Error> {
+        let root = format!("{ROOT}/{}", self.cluster());
+        let mut sources = Vec::new();
+        for child in self.list_prefixes::<String>(Some(root.as_str().into())).await? {
+            let found = child.strip_prefix(NAMESPACE_PREFIX);
+            let Some(found) = found.filter(|found| namespace.is_none_or(|wanted| wanted == *found)) else {
+                continue;
+            };
+            let services: Vec<String> = self.list_prefixes(Some(format!("{root}/{child}").into())).await?;
+            let services = services
+                .iter()
+                .filter_map(|name| name.strip_prefix(SERVICE_PREFIX));
+            sources.extend(services.filter_map(|service| BackupSource::new(found, service).ok()));
+        }
+        Ok(sources)
+    }
+
+    /// Lists a service's complete backups. An unreadable manifest is reported in its own entry.
+    pub async fn backups(
+        &self,
+        source: &BackupSource,
+    ) -> Result<Vec<(BackupName, Result<BackupManifest, Error>)>, Error> {
+        let listed = self.list_manifests(source).await?.into_iter();
+        let reads = listed.filter(|(_, object)| !object.is_tombstone);
+        let reads = reads.map(|(name, _)| async move {
+            match self.backup(&name).await {
+                Err(error) if error.cause.is_transient() => Err(error),
+                read => Ok(read.transpose().map(|manifest| (name, manifest))),
+            }
+        });
+        let reads = stream::iter(reads.collect::<Vec<_>>()).buffered(SNAPSHOT_CONCURRENT_REQUESTS);
+        let found: Vec<_> = reads.try_collect().await?;
+        Ok(found.into_iter().flatten().collect())
+    }
+
+    async fn list_manifests(&self, source: &BackupSource) -> Result<Vec<(BackupName, ListedObject)>, Error> {
+        let listed = self
+            .list_published(&source.path(self.cluster(), "manifests"))
+            .await?;
+        let named = |object: ListedObject| Some((source.backup(object.path.filename()?).ok()?, object));
+        Ok(listed.into_iter().filter_map(named).collect())
+    }
+
+    /// Reads the manifest of a backup. Returns `None` if the backup is not complete or has been deleted.
+    pub async fn backup(&self, name: &BackupName) -> Result<Option<BackupManifest>, Error> {
+        self.read_record("read backup", Kind::Backup, &name.manifest(self.cluster()))
+            .await
+    }
+
+    /// Reads a metadata object. Returns `None` if it is missing or a tombstone.
+    async fn read_record<T: prost::Message + Default>(
+        &self,
+        operation: &'static str,
+        kind: Kind,
+        path: &Path,
+    ) -> Result<Option<T>, Error> {
+        let read = async || match self.store.get(path).await {
+            Err(object_store::Error::NotFound { .. }) => Ok(None),
+            found => found?.bytes().await.map(Some),
+        };
+        let object = self.request_with_retry(operation, path, read).await?;
+        let object = object.filter(|object| !envelope::is_tombstone(object));
+        let decoded = object.map(|object| envelope::decode(kind, &object).map(|(record, _)| record));
+        decoded
+            .transpose()
+            .map_err(|cause| Error::new(operation, path, cause))
+    }
+
+    /// Completes a backup with the given parts, which replace those in `manifest`. Returns `false` if it was
+    /// already complete. Fails if a part is missing or the backup has been deleted.
+    pub async fn publish_backup(
+        &self,
+        name: &BackupName,
+        mut manifest: BackupManifest,
+        parts: &BTreeSet<PartId>,
+    ) -> Result<bool, Error> {
+        if self.backup(name).await?.is_some() {
+            return Ok(false);
+        }
+        manifest.parts = self.backup_parts(name).await?;
+        manifest.parts.retain(|part| parts.contains(&part.id()));
+        let stored: BTreeSet<PartId> = manifest.parts.iter().map(BackupPart::id).collect();
+        if let Some(missing) = parts.difference(&stored).next() {
+            let object = format!("{missing} of backup {name}");
+            return Err(Error::new("find part", object, Cause::Missing));
+        }
+        let object = envelope::encode(Kind::Backup, &manifest, &[]);
+        let path = name.manifest(self.cluster());
+        match self.create("publish backup", &path, object).await? {
+            Some(existing) if envelope::is_tombstone(&existing) => {
+                Err(Error::new("publish backup", name, Cause::PendingDeletion))
+            }
+            existing => Ok(existing.is_none()),
+        }
+    }
+
+    /// Deletes the chunks of the failed and the redundant attempts of a complete backup.
+    pub async fn trim_backup(&self, name: &BackupName) -> Result<(), Error> {
+        let Some(manifest) = self.backup(name).await? else {
+            return Ok(());
+        };
+        let chunks = |part| BackupPart::chunk_paths(part, self.cluster(), name);
+        let used: BTreeSet<Path> = manifest.parts.iter().flat_map(chunks).collect();
+        let listed = self.list(&name.data(self.cluster(), "chunks")).await?;
+        let unused = listed.into_iter().map(|object| object.path);
+        self.remove_all(unused.filter(|path| !used.contains(path)).collect())
+            .await
+    }
+
+    /// Makes a backup unavailable, atomically and permanently. [`Repository::purge_backup`] deletes its data.
+    pub async fn retire_backup(&self, name: &BackupName) -> Result<(), Error> {
+        self.replace_with_tombstone(&name.manifest(self.cluster())).await
+    }
+
+    /// Lists the backups of a service that have data but no manifest: running, failed and retired ones.
+    pub async fn incomplete_backups(&self, source: &BackupSource) -> Result<Vec<BackupName>, Error> {
+        let ids: Vec<String> = self
+            .list_prefixes(Some(source.path(self.cluster(), "data")))
+            .await?;
+        let mut names: BTreeSet<_> = ids.iter().filter_map(|id| source.backup(id).ok()).collect();
+        for (name, object) in self.list_manifests(source).await? {
+            if !object.is_tombstone {
+                names.remove(&name);
+            }
+        }
+        Ok(names.into_iter().collect())
+    }
+
+    /// Deletes the data of a backup unless it is complete. It can never be completed afterwards.
+    pub async fn purge_backup(&self, name: &BackupName) -> Result<(), Error> {
+        let (path, data) = (name.manifest(self.cluster()), name.data(self.cluster(), ""));
+        let tombstone = envelope::encode(Kind::Tombstone, &(), &[]);
+        if self.create("create tombstone", &path, tombstone).await?.is_some() {
+            return Ok(());
+        }
+        loop {
+            let listed = self.list_up_to(&data, SNAPSHOT_SWEEP_OBJECTS).await?;
+            let is_last = listed.len() < SNAPSHOT_SWEEP_OBJECTS;
+            self.remove_all(listed.into_iter().map(|object| object.path).collect())
+                .await?;
+            if is_last {
+                break;
+            }
+        }
+        // A filesystem also has directories and temporary files, which listings do not show.
+        let Some(directory) = self.directory.as_ref().map(|root| root.join(data.as_ref())) else {
+            return Ok(());
+        };
+        let removing = self.env.blocking.run(move || std::fs::remove_dir_all(directory));
+        match removing.await.flatten() {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                Err(local_error("delete", data.as_ref(), error))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Deletes a service's tombstones that are older than the grace period.
+    pub async fn expire_backup_tombstones(&self, source: &BackupSource) -> Result<(), Error> {
+        let mut tombstones = self.list_manifests(source).await?;
+        tombstones.retain(|(_, object)| object.is_tombstone);
+        if tombstones.is_empty() {
+            return Ok(());
+        }
+        let clock = format!("{ROOT}/{}/clock", self.cluster()).into();
+        let before_ms = self.read_clock(clock).await?.saturating_sub(self.config.grace_ms);
+        tombstones.retain(|(_, object)| object.modified_ms < before_ms);
+        self.remove_all(tombstones.into_iter().map(|(_, object)| object.path).collect())
+            .await
+    }
+
+    async fn remove_all(&self, paths: Vec<Path>) -> Result<(), Error> {
+        let removals: Vec<_> = paths.iter().map(|path| self.remove(path)).collect();
+        let removals = stream::iter(removals).buffer_unordered(SNAPSHOT_CONCURRENT_REQUESTS);
+        removals.try_collect().await
+    }
+}
+
+#[cfg(test)]
+mod tests;

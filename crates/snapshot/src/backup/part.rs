@@ -1,0 +1,261 @@
+//! Writes and reads the parts of backups. A part is a sequence of chunks, each an object of its own. Its size
+//! need not be known in advance, a failed request is retried for one chunk, and only one chunk is in memory.
+//! Each chunk is transferred under an upload permit and hashed in the duty cycle.
+
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
+use object_store::path::Path;
+use types::{ClusterId, limits};
+
+use super::{BackupName, PartId};
+use crate::envelope::{self, Kind};
+use crate::error::{Cause, Error};
+use crate::export::local_error;
+use crate::hash::{Hash, Hasher};
+use crate::permit::QueuePosition;
+use crate::repository::Repository;
+use crate::scheduler::Scheduler;
+
+/// Size of a chunk. It is below the limit of [`Repository::get`].
+const CHUNK_BYTES: usize = 8 * 1024 * 1024;
+
+/// Describes the output of one group's `dump` hook.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct BackupPart {
+    /// The name of the component.
+    #[prost(string, tag = "1")]
+    pub component: String,
+    /// The number of the shard.
+    #[prost(uint32, tag = "2")]
+    pub shard: u32,
+    /// Random id of the attempt that uploaded it.
+    #[prost(fixed64, tag = "3")]
+    pub attempt: u64,
+    /// The number of chunks.
+    #[prost(uint64, tag = "4")]
+    pub chunks: u64,
+    /// The size of the data.
+    #[prost(uint64, tag = "5")]
+    pub size_bytes: u64,
+    /// The BLAKE3 hash of the data.
+    #[prost(bytes = "vec", tag = "6")]
+    pub hash: Vec<u8>,
+}
+
+impl BackupPart {
+    /// Returns the component and the shard.
+    pub fn id(&self) -> PartId {
+        PartId {
+            component: self.component.clone(),
+            shard: self.shard,
+        }
+    }
+
+    fn chunk_path(&self, cluster: ClusterId, name: &BackupName, number: u64) -> Path {
+        let chunk = format!("chunks/{}.{:016x}.{number:08}", self.id(), self.attempt);
+        name.data(cluster, &chunk)
+    }
+
+    pub(super) fn chunk_paths(&self, cluster: ClusterId, name: &BackupName) -> Vec<Path> {
+        let path = |number| self.chunk_path(cluster, name, number);
+        (0..self.chunks).map(path).collect()
+    }
+}
+
+impl Repository {
+    /// Reads the record of a part, if it has been uploaded.
+    pub async fn backup_part(&self, name: &BackupName, part: &PartId) -> Result<Option<BackupPart>, Error> {
+        let path = name.data(self.cluster(), &format!("parts/{part}"));
+        self.read_record("read backup part", Kind::BackupPart, &path)
+            .await
+    }
+
+    /// Reads the records of all parts that have been uploaded, by component and shard.
+    pub async fn backup_parts(&self, name: &BackupName) -> Result<Vec<BackupPart>, Error> {
+        let paths = self.list_flat(&name.data(self.cluster(), "parts")).await?;
+        let read = |path| self.read_record("read backup part", Kind::BackupPart, path);
+        let reads = stream::iter(paths.iter().map(read).collect::<Vec<_>>());
+        let reads = reads.buffer_unordered(limits::SNAPSHOT_CONCURRENT_REQUESTS);
+        let found: Vec<Option<BackupPart>> = reads.try_collect().await?;
+        let mut parts: Vec<BackupPart> = found.into_iter().flatten().collect();
+        parts.sort_by_key(BackupPart::id);
+        Ok(parts)
+    }
+}
+
+/// What reading and writing a part have in common.
+struct PartTransfer<'a> {
+    repository: &'a Repository,
+    scheduler: &'a Scheduler,
+    position: QueuePosition,
+    name: &'a BackupName,
+    part: BackupPart,
+    hasher: Hasher,
+}
+
+impl PartTransfer<'_> {
+    fn chunk_path(&self, number: u64) -> Path {
+        self.part.chunk_path(self.repository.cluster(), self.name, number)
+    }
+
+    async fn hash(&mut self, chunk: &Bytes) -> Result<(), Error> {
+        for start in (0..chunk.len()).step_by(limits::SNAPSHOT_STEP_BYTES) {
+            let step = chunk.slice(start..chunk.len().min(start + limits::SNAPSHOT_STEP_BYTES));
+            let mut hasher = std::mem::take(&mut self.hasher);
+            let hashing = self
+                .scheduler
+                .duty_cycle
+                .run(self.repository.env.blocking, move || {
+                    hasher.update(&step);
+                    hasher
+                });
+            let hashed = hashing.await;
+            self.hasher = hashed.map_err(|error| local_error("hash backup", self.name.id(), error))?;
+        }
+        Ok(())
+    }
+}
+
+/// One attempt to upload a part. Nothing references its chunks before [`PartWriter::commit`].
+pub struct PartWriter<'a> {
+    transfer: PartTransfer<'a>,
+    buffer: Vec<u8>,
+}
+
+impl<'a> PartWriter<'a> {
+    /// Starts an attempt.
+    pub fn new(
+        repository: &'a Repository,
+        scheduler: &'a Scheduler,
+        position: QueuePosition,
+        name: &'a BackupName,
+        part: PartId,
+    ) -> PartWriter<'a> {
+        let part = BackupPart {
+            component: part.component,
+            shard: part.shard,
+            attempt: repository.env.rng.next_u64(),
+            ..BackupPart::default()
+        };
+        let transfer = PartTransfer {
+            repository,
+            scheduler,
+            position,
+            name,
+            part,
+            hasher: Hasher::default(),
+        };
+        let buffer = Vec::new();
+        PartWriter { transfer, buffer }
+    }
+
+    /// Appends to the part.
+    pub async fn write(&mut self, mut data: &[u8]) -> Result<(), Error> {
+        // A directory may share its disk with the Raft log, whose fsyncs wait for all earlier writes.
+        let is_shared = self.transfer.repository.directory.is_some();
+        let chunk_bytes = match is_shared && self.transfer.scheduler.duty_cycle.is_throttled() {
+            true => limits::SNAPSHOT_STEP_BYTES,
+            false => CHUNK_BYTES,
+        };
+        while !data.is_empty() {
+            let (head, rest) = data.split_at(data.len().min(chunk_bytes.saturating_sub(self.buffer.len())));
+            self.buffer.extend_from_slice(head);
+            data = rest;
+            if self.buffer.len() >= chunk_bytes {
+                self.flush().await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn flush(&mut self) -> Result<(), Error> {
+        let (chunk, transfer) = (Bytes::from(std::mem::take(&mut self.buffer)), &mut self.transfer);
+        transfer.hash(&chunk).await?;
+        let path = transfer.chunk_path(transfer.part.chunks);
+        transfer.part.chunks += 1;
+        transfer.part.size_bytes += chunk.len() as u64;
+        let _permit = transfer.scheduler.upload.acquire(transfer.position).await;
+        let request = transfer.repository.put("upload", &path, chunk);
+        match transfer.repository.directory {
+            Some(_) => transfer.scheduler.duty_cycle.run_async(request).await,
+            None => request.await,
+        }
+    }
+
+    /// Makes the data the content of the part, unless another attempt has finished first.
+    pub async fn commit(mut self) -> Result<(), Error> {
+        if !self.buffer.is_empty() {
+            self.flush().await?;
+        }
+        let PartTransfer {
+            repository,
+            name,
+            mut part,
+            hasher,
+            ..
+        } = self.transfer;
+        part.hash = hasher.finish().0.to_vec();
+        let path = name.data(repository.cluster(), &format!("parts/{}", part.id()));
+        let record = envelope::encode(Kind::BackupPart, &part, &[]);
+        match repository.create("publish backup part", &path, record).await? {
+            Some(_) => {
+                repository
+                    .remove_all(part.chunk_paths(repository.cluster(), name))
+                    .await
+            }
+            None => Ok(()),
+        }
+    }
+}
+
+/// Downloads a part.
+pub struct PartReader<'a> {
+    transfer: PartTransfer<'a>,
+    next_chunk: u64,
+}
+
+impl<'a> PartReader<'a> {
+    /// Starts at the first chunk.
+    pub fn new(
+        repository: &'a Repository,
+        scheduler: &'a Scheduler,
+        position: QueuePosition,
+        name: &'a BackupName,
+        part: BackupPart,
+    ) -> PartReader<'a> {
+        PartReader {
+            transfer: PartTransfer {
+                repository,
+                scheduler,
+                position,
+                name,
+                part,
+                hasher: Hasher::default(),
+            },
+            next_chunk: 0,
+        }
+    }
+
+    /// Returns the next chunk. The data is verified only once this returns `None`.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
+        let transfer = &mut self.transfer;
+        let object = format!("{} of backup {}", transfer.part.id(), transfer.name);
+        let corrupt = |reason: String| Error::new("download part", &object, Cause::Corrupt(reason));
+        if self.next_chunk == transfer.part.chunks {
+            return match Hash::from_slice(&transfer.part.hash) == Some(transfer.hasher.finish()) {
+                true => Ok(None),
+                false => Err(corrupt("checksum mismatch".to_owned())),
+            };
+        }
+        let path = transfer.chunk_path(self.next_chunk);
+        let permit = transfer.scheduler.upload.acquire(transfer.position).await;
+        let chunk = match transfer.repository.get("download", &path).await {
+            Err(error) if error.cause == Cause::Missing => return Err(corrupt(format!("{path} is missing"))),
+            chunk => chunk?,
+        };
+        drop(permit);
+        transfer.hash(&chunk).await?;
+        self.next_chunk += 1;
+        Ok(Some(chunk))
+    }
+}

@@ -1,0 +1,126 @@
+//! Tests of the invariants of backups, on an in-memory store.
+
+use std::sync::Arc;
+
+use object_store::memory::InMemory;
+
+use super::*;
+use crate::testing::{CLUSTER, env};
+use crate::{Config, QueuePosition, Scheduler};
+
+struct Fixture {
+    repository: Repository,
+    scheduler: Scheduler,
+    name: BackupName,
+    part: PartId,
+}
+
+impl Fixture {
+    fn new() -> Fixture {
+        let config = Config::default();
+        Fixture {
+            repository: Repository::with_store(Arc::new(InMemory::new()), &config, CLUSTER, &env(1)),
+            scheduler: Scheduler::new(&config, 0),
+            name: "../../20260301T120000Z-7".parse().unwrap(),
+            part: PartId::new("db", 0).unwrap(),
+        }
+    }
+
+    async fn write(&self, data: &[u8]) -> PartWriter<'_> {
+        let (position, part) = (QueuePosition::FIRST, self.part.clone());
+        let mut writer = PartWriter::new(&self.repository, &self.scheduler, position, &self.name, part);
+        writer.write(data).await.unwrap();
+        writer
+    }
+
+    async fn publish(&self) -> Result<bool, Cause> {
+        let (manifest, parts) = (BackupManifest::default(), BTreeSet::from([self.part.clone()]));
+        let published = self.repository.publish_backup(&self.name, manifest, &parts).await;
+        published.map_err(|error| error.cause)
+    }
+
+    async fn read(&self) -> Result<Vec<u8>, Error> {
+        let part = self.repository.backup(&self.name).await?.unwrap().parts.remove(0);
+        let position = QueuePosition::FIRST;
+        let mut reader = PartReader::new(&self.repository, &self.scheduler, position, &self.name, part);
+        let mut data = Vec::new();
+        while let Some(chunk) = reader.next().await? {
+            data.extend_from_slice(&chunk);
+        }
+        Ok(data)
+    }
+
+    async fn chunks(&self) -> Vec<ListedObject> {
+        let prefix = self.name.data(CLUSTER, "chunks");
+        self.repository.list(&prefix).await.unwrap()
+    }
+}
+
+#[tokio::test]
+async fn late_and_abandoned_attempts_do_not_change_a_backup() {
+    let (fixture, data) = (Fixture::new(), vec![1; 9 << 20]);
+    drop(fixture.write(&data).await);
+    let late = fixture.write(b"late").await;
+    assert_eq!(fixture.publish().await, Err(Cause::Missing));
+    fixture.write(&data).await.commit().await.unwrap();
+    assert_eq!(fixture.publish().await, Ok(true));
+    assert_eq!(fixture.publish().await, Ok(false));
+    late.commit().await.unwrap();
+    fixture.repository.trim_backup(&fixture.name).await.unwrap();
+    fixture.repository.purge_backup(&fixture.name).await.unwrap();
+    assert_eq!(fixture.chunks().await.len(), 2);
+    assert!(fixture.read().await.unwrap() == data);
+    assert_eq!(fixture.repository.clusters().await.unwrap(), []);
+    let sources = fixture.repository.backup_sources(None).await.unwrap();
+    assert_eq!(sources, [fixture.name.source().clone()]);
+}
+
+#[tokio::test]
+async fn a_purged_backup_cannot_be_published() {
+    let fixture = Fixture::new();
+    fixture.write(b"data").await.commit().await.unwrap();
+    fixture.repository.purge_backup(&fixture.name).await.unwrap();
+    assert_eq!(fixture.chunks().await, []);
+    fixture.write(b"late").await.commit().await.unwrap();
+    assert_eq!(fixture.publish().await, Err(Cause::PendingDeletion));
+    let incomplete = fixture.repository.incomplete_backups(fixture.name.source()).await;
+    assert_eq!(incomplete.unwrap(), [fixture.name]);
+}
+
+#[tokio::test]
+async fn changed_and_missing_chunks_are_corruption() {
+    let fixture = Fixture::new();
+    fixture.write(b"data").await.commit().await.unwrap();
+    fixture.publish().await.unwrap();
+    let path = fixture.chunks().await.remove(0).path;
+    fixture
+        .repository
+        .put("write", &path, "date".into())
+        .await
+        .unwrap();
+    assert!(matches!(
+        fixture.read().await.unwrap_err().cause,
+        Cause::Corrupt(_)
+    ));
+    fixture.repository.remove(&path).await.unwrap();
+    assert!(matches!(
+        fixture.read().await.unwrap_err().cause,
+        Cause::Corrupt(_)
+    ));
+}
+
+#[test]
+fn malformed_names_are_rejected() {
+    let ids = [
+        "",
+        "..",
+        "20260301T120000Z-",
+        "20260301T120000Z-+7",
+        "20260301T120000Z-7/x",
+    ];
+    for id in ids {
+        assert!(format!("a/b/{id}").parse::<BackupName>().is_err(), "{id}");
+    }
+    assert!("/b/20260301T120000Z-7".parse::<BackupName>().is_err());
+    assert!(PartId::new("a/b", 0).is_err());
+}

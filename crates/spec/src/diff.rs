@@ -1,0 +1,87 @@
+//! Field-by-field differences between two specifications, by the field names of a service file.
+
+use crate::file::{File, Ordered, RENAMED_FIELDS};
+use crate::parse::child;
+use holdfast_api::v1;
+use serde::{Serialize, Serializer};
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A field that differs. An omitted value is null.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct Change {
+    /// The field's path in a service file.
+    #[serde(serialize_with = "stable_name")]
+    pub field: String,
+    pub before: Value,
+    pub after: Value,
+}
+
+/// Serializes a renamed field by its original path, because scripts depend on JSON output.
+fn stable_name<S: Serializer>(field: &str, serializer: S) -> Result<S::Ok, S::Error> {
+    let original = RENAMED_FIELDS
+        .iter()
+        .find_map(|(new, old)| Some(format!("{old}{}", field.strip_prefix(new)?)));
+    serializer.serialize_str(original.as_deref().unwrap_or(field))
+}
+
+/// Returns the fields that differ, sorted by path.
+pub fn changes(before: &v1::Spec, after: &v1::Spec) -> Vec<Change> {
+    let (old, new) = (File::from_spec(before), File::from_spec(after));
+    let (mut before, mut after) = (fields(&old), fields(&new));
+    // Added and removed entries appear under their own names. Compare the order only if the count is the same.
+    let mut new_orders = orders("", &new);
+    for (table, old) in orders("", &old) {
+        if let Some(new) = new_orders.remove(&table).filter(|new| new.len() == old.len()) {
+            before.insert(table.clone(), old.into());
+            after.insert(table, new.into());
+        }
+    }
+    let names: BTreeSet<String> = before.keys().chain(after.keys()).cloned().collect();
+    let change = |field: String| Change {
+        before: before.get(&field).cloned().unwrap_or_default(),
+        after: after.get(&field).cloned().unwrap_or_default(),
+        field,
+    };
+    names
+        .into_iter()
+        .map(change)
+        .filter(|change| change.before != change.after)
+        .collect()
+}
+
+/// Returns the keys of each table whose order matters, by its path.
+fn orders<'a>(path: &str, file: &'a File) -> BTreeMap<String, Vec<&'a str>> {
+    fn keys<T>(table: Option<&Ordered<T>>) -> Vec<&str> {
+        let entries = table.into_iter().flat_map(|table| &table.0);
+        entries.map(|(name, _)| name.as_str()).collect()
+    }
+    let mut all = BTreeMap::from([
+        (child(path, "ports"), keys(file.ports.as_ref())),
+        (child(path, "components"), keys(file.components.as_ref())),
+    ]);
+    for (name, component) in file.components.iter().flat_map(|table| &table.0) {
+        all.extend(orders(&child("components", name), component));
+    }
+    all
+}
+
+fn fields(file: &File) -> BTreeMap<String, Value> {
+    let mut fields = BTreeMap::new();
+    flatten("", serde_json::to_value(file).unwrap_or_default(), &mut fields);
+    fields
+}
+
+fn flatten(path: &str, value: Value, fields: &mut BTreeMap<String, Value>) {
+    match value {
+        Value::Null => {}
+        Value::Object(inner) => {
+            for (name, value) in inner {
+                flatten(&child(path, &name), value, fields);
+            }
+        }
+        Value::Bool(_) | Value::Number(_) | Value::String(_) | Value::Array(_) => {
+            fields.insert(path.to_owned(), value);
+        }
+    }
+}

@@ -1,0 +1,210 @@
+//! Service files: the desired state of a service, written in TOML, YAML or JSON.
+//!
+//! [`load`] parses a file and validates it with the same rules as the cluster. Every error names the file,
+//! the line and the field. [`File::from_spec`] converts a specification back for printing, and [`changes`]
+//! compares two specifications field by field.
+
+mod check;
+mod convert;
+mod diff;
+mod error;
+mod file;
+mod node;
+mod parse;
+pub mod skyserve;
+mod source;
+#[cfg(test)]
+mod tests;
+pub mod units;
+pub mod week;
+
+pub use diff::{Change, changes};
+pub use error::{Error, FieldError};
+pub use file::File;
+
+use holdfast_api::v1;
+use parse::Document;
+use prost::Message;
+use source::Source;
+use std::path::{Path, PathBuf};
+
+/// An example service file that documents every field of a service without components.
+pub const EXAMPLE: &str = include_str!("../../../examples/services/every-field.toml");
+
+/// An example service file that documents components and their fields.
+pub const COMPONENTS_EXAMPLE: &str = include_str!("../../../examples/services/components.toml");
+
+/// The syntax of a service file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Syntax {
+    Toml,
+    /// YAML, which includes JSON.
+    Yaml,
+}
+
+/// A validated service file.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Definition {
+    /// `default` if the file names no namespace.
+    pub namespace: String,
+    pub name: String,
+    /// Omitted fields are zero or empty. See [`with_defaults`].
+    pub spec: v1::Spec,
+}
+
+/// The validated services of one file.
+#[derive(Debug)]
+pub struct Loaded {
+    pub definitions: Vec<Definition>,
+    path: PathBuf,
+    /// The document of each definition.
+    documents: Vec<Document>,
+}
+
+impl Loaded {
+    /// Fails if `hosts` are too few for a `placement.anti_affinity`. Succeeds if there are none yet.
+    pub fn check_placement(&self, hosts: &[v1::Host]) -> Result<(), Error> {
+        let mut errors = Vec::new();
+        for (definition, document) in self.definitions.iter().zip(&self.documents) {
+            let found = check::anti_affinity(&definition.spec, hosts).into_iter();
+            errors.extend(found.map(|error| document.locate(error)));
+        }
+        let path = self.path.clone();
+        match errors.is_empty() {
+            true => Ok(()),
+            false => Err(Error::Invalid { path, errors }),
+        }
+    }
+}
+
+/// Like [`load`], but returns only the definitions.
+pub fn read_all(path: &Path) -> Result<Vec<Definition>, Error> {
+    Ok(load(path)?.definitions)
+}
+
+/// Reads and validates all services in a file, or in standard input if `path` is `-`.
+pub fn load(path: &Path) -> Result<Loaded, Error> {
+    let source = Source::read(path)?;
+    let documents = Document::parse(&source.text, source.syntax());
+    if documents
+        .iter()
+        .flatten()
+        .any(|document| skyserve::is_skyserve(&document.root))
+    {
+        return Err(Error::SkyServe {
+            path: source.path,
+            argument: path.to_owned(),
+        });
+    }
+    let invalid = |errors| Error::Invalid {
+        path: source.path.clone(),
+        errors,
+    };
+    let documents = documents.map_err(|error| invalid(vec![error]))?;
+    Ok(Loaded {
+        definitions: validate_all(&documents).map_err(invalid)?,
+        path: source.path,
+        documents,
+    })
+}
+
+/// Parses and validates a file that defines one service. Returns the first syntax or type error, or all
+/// validation errors.
+pub fn parse(text: &str, syntax: Syntax) -> Result<Definition, Vec<FieldError>> {
+    let documents = Document::parse(text, syntax).map_err(|error| vec![error])?;
+    match documents.get(1) {
+        Some(second) => Err(vec![
+            second.locate(FieldError::new("", "expected only one service")),
+        ]),
+        None => validate(&documents[0]),
+    }
+}
+
+fn validate_all(documents: &[Document]) -> Result<Vec<Definition>, Vec<FieldError>> {
+    let (mut definitions, mut errors) = (Vec::<Definition>::new(), Vec::new());
+    for document in documents {
+        match validate(document) {
+            Ok(new)
+                if definitions
+                    .iter()
+                    .any(|old| old.namespace == new.namespace && old.name == new.name) =>
+            {
+                let text = format!("service {} is defined twice", new.name);
+                errors.push(document.locate(FieldError::new("name", text)));
+            }
+            Ok(definition) => definitions.push(definition),
+            Err(found) => errors.extend(found),
+        }
+    }
+    match errors.is_empty() {
+        true => Ok(definitions),
+        false => Err(errors),
+    }
+}
+
+fn validate(document: &Document) -> Result<Definition, Vec<FieldError>> {
+    let definition = document.file().and_then(definition);
+    let definition = definition.map_err(|error| vec![document.locate(error)])?;
+    let errors = to_machine(&definition.spec).validate().into_iter();
+    let errors: Vec<FieldError> = errors
+        .map(|error| document.locate(FieldError::new(&error.field, error.text)))
+        .chain(check::templates(&definition.spec, document))
+        .collect();
+    match errors.is_empty() {
+        true => Ok(definition),
+        false => Err(errors),
+    }
+}
+
+fn definition(mut file: File) -> Result<Definition, FieldError> {
+    let name = file.name.take().unwrap_or_default();
+    let namespace = file.namespace.take().filter(|namespace| !namespace.is_empty());
+    let namespace = namespace.unwrap_or_else(|| "default".to_owned());
+    for (field, text) in [("name", &name), ("namespace", &namespace)] {
+        if text.contains('/') {
+            return Err(FieldError::new(
+                field,
+                format!("must not contain `/`, got {text:?}"),
+            ));
+        }
+    }
+    if name.is_empty() {
+        return Err(FieldError::new("name", "is required"));
+    }
+    let only_in_components = [
+        ("shards", file.shards.is_some()),
+        ("after", file.after.is_some()),
+        ("discover", file.discover.is_some()),
+    ];
+    if let Some((field, _)) = only_in_components.iter().find(|(_, is_set)| *is_set) {
+        return Err(FieldError::new(field, "applies only under [components.NAME]"));
+    }
+    let spec = file.into_spec()?;
+    Ok(Definition {
+        namespace,
+        name,
+        spec,
+    })
+}
+
+/// Fills in omitted fields with this build's defaults, as the cluster does when it stores a specification.
+pub fn with_defaults(spec: &v1::Spec) -> v1::Spec {
+    transcode(&to_machine(spec))
+}
+
+/// Returns each component's name and specification, or else the service's own under an empty name.
+pub fn parts(spec: &v1::Spec) -> impl Iterator<Item = (&str, &v1::Spec)> {
+    let components = spec.components.iter();
+    let components = components.filter_map(|one| Some((one.name.as_str(), one.spec.as_ref()?)));
+    components.chain(spec.components.is_empty().then_some(("", spec)))
+}
+
+/// Converts to the state machine's type and fills in the defaults.
+pub fn to_machine(spec: &v1::Spec) -> machine::service::Spec {
+    transcode::<_, machine::service::Spec>(spec).with_defaults()
+}
+
+/// Converts between two protobuf messages that have the same wire format.
+fn transcode<A: Message, B: Message + Default>(message: &A) -> B {
+    B::decode(message.encode_to_vec().as_slice()).expect("both messages have the same fields")
+}

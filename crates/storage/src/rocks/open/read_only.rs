@@ -1,0 +1,148 @@
+//! Read-only access to the stores of a stopped node, for recovery.
+//!
+//! Nothing here creates, changes or removes a file, so the directory may be on a read-only mount. The caller
+//! must make sure that no controller runs on it.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use machine::view::Visit;
+use machine::{View, ViewError};
+use rocksdb::{DB, DBRecoveryMode, Env};
+use types::{PartitionId, ReplicaId};
+
+use super::ReplicaPaths;
+use crate::rocks::generation::{ReadOnlyView, read_applied};
+use crate::rocks::options::{Options, STATE_FILES, rocks_error};
+use crate::rocks::{codec, files, load, tail};
+use crate::{AppliedPosition, LogOwner, partitions_path};
+
+/// The Raft log of a stopped node.
+pub struct ReadOnlyLog {
+    db: DB,
+    dir: PathBuf,
+    corruption: Option<io::Error>,
+}
+
+impl ReadOnlyLog {
+    /// Opens the log in `data_dir`. Fails with `InvalidData` if it is missing, unreadable or has another owner.
+    pub fn open(data_dir: &Path, owner: LogOwner) -> io::Result<ReadOnlyLog> {
+        let dir = data_dir.join("log");
+        let failed = |error| rocks_error(&dir, "cannot open the log", &error);
+        let mut settings = Options::default().log(&Env::new().map_err(io::Error::other)?)?;
+        let (db, corruption) = match DB::open_for_read_only(&settings, &dir, false) {
+            Err(error) if error.kind() == rocksdb::ErrorKind::Corruption => {
+                settings.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
+                let db = DB::open_for_read_only(&settings, &dir, false).map_err(failed)?;
+                // A torn write was never acknowledged, so dropping it loses nothing.
+                let is_torn = tail::find(&dir)?.is_some();
+                (
+                    db,
+                    (!is_torn).then(|| rocks_error(&dir, "cannot read the end of the log", &error)),
+                )
+            }
+            opened => (opened.map_err(failed)?, None),
+        };
+        load::check_owner(&db, &dir, Some(owner))?;
+        Ok(ReadOnlyLog { db, dir, corruption })
+    }
+
+    /// The corruption at which the log ends early, if any. The writes before it are readable.
+    pub fn corruption(&self) -> Option<&io::Error> {
+        self.corruption.as_ref()
+    }
+
+    /// Returns the index of a replica's last entry.
+    pub fn last_index(&self, replica: ReplicaId) -> io::Result<Option<u64>> {
+        let mut keys = self.db.raw_iterator();
+        keys.seek_for_prev(codec::key(replica, codec::ENTRY, u64::MAX));
+        keys.status().map_err(|error| self.read_error(&error))?;
+        Ok(match keys.key().and_then(codec::parse_key) {
+            Some((found, codec::ENTRY, index)) if found == replica => Some(index),
+            Some(_) | None => None,
+        })
+    }
+
+    /// Reads an encoded entry.
+    pub fn entry(&self, replica: ReplicaId, index: u64) -> io::Result<Option<Bytes>> {
+        let key = codec::key(replica, codec::ENTRY, index);
+        let value = self.db.get_pinned(key).map_err(|error| self.read_error(&error))?;
+        let entry = value.map(|value| codec::parse_entry(&key, &value).map(|(data, _)| data));
+        let what = || format!("log {}: entry {index} of replica {replica}", self.dir.display());
+        entry.transpose().map_err(|error| error.error(&what()))
+    }
+
+    /// Reads a replica's encoded committed log id, which may lag. Returns `None` if it is missing or corrupt.
+    pub fn committed(&self, replica: ReplicaId) -> Option<Bytes> {
+        let key = codec::key(replica, codec::MARK, codec::COMMITTED);
+        codec::parse_mark(&key, &self.db.get_pinned(key).ok()??).ok()
+    }
+
+    fn read_error(&self, error: &rocksdb::Error) -> io::Error {
+        rocks_error(&self.dir, "cannot read the log", error)
+    }
+}
+
+/// The flushed state of one replica of a stopped node.
+pub struct ReadOnlyState {
+    db: DB,
+    dir: PathBuf,
+}
+
+impl ReadOnlyState {
+    /// Lists the replicas of a partition that have a state in `data_dir`.
+    pub fn list(data_dir: &Path, partition: PartitionId) -> io::Result<Vec<ReplicaId>> {
+        let names = files::names(&partitions_path(data_dir).join(partition.to_string()))?;
+        let replica = |name: &String| name.strip_suffix(".current")?.parse().ok();
+        Ok(names.iter().filter_map(replica).collect())
+    }
+
+    /// Opens a replica's current generation, or returns `None` if it has none. Fails with `InvalidData` if it
+    /// is corrupt.
+    pub fn open(
+        data_dir: &Path,
+        partition: PartitionId,
+        replica: ReplicaId,
+    ) -> io::Result<Option<ReadOnlyState>> {
+        let dir = partitions_path(data_dir).join(partition.to_string());
+        let paths = ReplicaPaths { dir, replica };
+        let Some(number) = paths.read_marker()? else {
+            return Ok(None);
+        };
+        let dir = paths.generation(number);
+        let mut settings = rocksdb::Options::default();
+        settings.set_max_open_files(STATE_FILES as i32);
+        let db = DB::open_for_read_only(&settings, &dir, false)
+            .map_err(|error| rocks_error(&dir, "cannot open the state in", &error))?;
+        Ok(Some(ReadOnlyState { db, dir }))
+    }
+
+    /// Returns the applied position, or `None` if nothing was flushed.
+    pub fn applied(&self) -> io::Result<Option<AppliedPosition>> {
+        read_applied(&self.db, &self.dir)
+    }
+
+    /// Returns the size of the state's tables.
+    pub fn size_bytes(&self) -> u64 {
+        let tables = self.db.live_files().unwrap_or_default();
+        tables.iter().map(|table| table.size as u64).sum()
+    }
+
+    fn view(&self) -> ReadOnlyView<'_> {
+        ReadOnlyView {
+            db: &self.db,
+            dir: &self.dir,
+        }
+    }
+}
+
+impl View for ReadOnlyState {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
+        self.view().get(key)
+    }
+
+    fn scan(&self, from: &[u8], to: &[u8], reverse: bool, visit: Visit<'_>) -> Result<(), ViewError> {
+        self.view().scan(from, to, reverse, visit)
+    }
+}

@@ -1,0 +1,117 @@
+//! Convergence and consistency checks. A cluster has converged when every controller reports that each
+//! partition has a leader and enough voters that are caught up. It is consistent when replicas at the same
+//! log index hold the same state.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use env::Clock;
+use serde_json::Value;
+
+use crate::cluster::Cluster;
+
+/// Maximum lag, in log entries, of a replica that counts as caught up while clients keep writing.
+const MAX_LAG_ENTRIES: u64 = 50;
+/// Interval between checks.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval between progress lines.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Waits for convergence. On timeout, returns the unmet condition.
+pub async fn wait(cluster: &mut Cluster, clock: &dyn Clock, limit: Duration) -> Result<(), String> {
+    let end = clock.now() + limit;
+    let mut last_report = clock.now();
+    loop {
+        cluster.undrain();
+        let Some(missing) = missing(cluster) else {
+            return Ok(());
+        };
+        if clock.now() >= last_report + PROGRESS_INTERVAL {
+            last_report = clock.now();
+            eprintln!("jepsen: waiting for convergence: {missing}");
+        }
+        if clock.now() >= end {
+            return Err(missing);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Describes the first unmet condition, or returns `None` if the cluster has converged.
+fn missing(cluster: &Cluster) -> Option<String> {
+    check(cluster).err().map(|error| format!("{error:#}"))
+}
+
+/// Fails with the first unmet condition unless the cluster has converged.
+pub fn check(cluster: &Cluster) -> Result<()> {
+    ensure!(
+        cluster.drained.is_empty(),
+        "cannot undrain nodes {:?}",
+        cluster.drained
+    );
+    for (node, removal) in &cluster.removals {
+        ensure!(
+            removal.is_finished(),
+            "wiped node {node} has not been removed yet"
+        );
+    }
+    for (at, controller) in cluster.controllers.iter().enumerate() {
+        ensure!(controller.is_active(), "node {} is not running", controller.id);
+        let listed = cluster.run_cli(at, &["partitions", "list"])?;
+        check_partitions(cluster, &listed).with_context(|| format!("according to node {}", controller.id))?;
+    }
+    Ok(())
+}
+
+fn check_partitions(cluster: &Cluster, listed: &Value) -> Result<()> {
+    let partitions = listed["partitions"]
+        .as_array()
+        .context("no partitions in the response")?;
+    let required = cluster.controllers.len().min(3);
+    ensure!(
+        partitions.len() > cluster.partitions as usize,
+        "only {} partitions are listed",
+        partitions.len()
+    );
+    for partition in partitions {
+        let id = &partition["id"];
+        ensure!(
+            partition["leader_node"].as_u64() > Some(0),
+            "partition {id} has no leader"
+        );
+        let replicas = partition["replicas"]
+            .as_array()
+            .context("no replicas in the response")?;
+        let voting = replicas.iter().filter(|replica| {
+            let behind = replica["lag"].as_u64().unwrap_or(0) > MAX_LAG_ENTRIES;
+            !behind && (replica["role"] == "leader" || replica["role"] == "follower")
+        });
+        let voting = voting.count();
+        ensure!(
+            voting >= required,
+            "partition {id} has {voting} of {required} caught-up voters"
+        );
+    }
+    Ok(())
+}
+
+/// Fails if the replicas of any partition differ, or if a replica was quarantined for differing earlier.
+pub fn check_consistency(cluster: &Cluster) -> Result<()> {
+    for controller in &cluster.controllers {
+        let quarantine = controller.disk.data().join("quarantine");
+        let quarantined = std::fs::read_dir(&quarantine).map_or(0, |quarantined| quarantined.count());
+        ensure!(
+            quarantined == 0,
+            "a replica diverged and was quarantined: {}",
+            quarantine.display()
+        );
+    }
+    for partition in 0..=cluster.partitions {
+        let response = cluster.run_cli(0, &["partitions", "check", &partition.to_string()])?;
+        ensure!(
+            response["equal"] == true,
+            "replicas of partition {partition} differ: {response}"
+        );
+    }
+    Ok(())
+}

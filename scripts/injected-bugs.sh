@@ -1,0 +1,63 @@
+#!/usr/bin/env bash
+# Enables each injected bug in turn, in a dedicated build, and measures how quickly the simulator finds it: first with
+# full clusters, then with Raft alone. A failover bug must be found by the planner's model tests instead, which run
+# far more failovers per second. Prints a table, and exits with status 1 if a bug is not found.
+# Usage: scripts/injected-bugs.sh [NAME ...]      (default: all)
+#   SEEDS=0..500 JOBS=2   the seeds, and how many run in parallel
+#   WITHIN=600            the time limit in seconds, per bug and tier
+set -euo pipefail
+
+cd "$(dirname "$0")/.."
+export PATH="$HOME/.cargo/bin:$PATH"
+common=${CARGO_TARGET_DIR:-$HOME/.cache/holdfast/target}
+seeds=${SEEDS:-0..500} jobs=${JOBS:-2} within=${WITHIN:-600}
+
+export CARGO_TARGET_DIR=$common/planted HOLDFAST_PLANTED=1
+scripts/cargo.sh build --quiet --release --locked --workspace --bin sim
+sim=$CARGO_TARGET_DIR/release/sim
+
+if [ $# -gt 0 ]; then
+    names=("$@")
+else
+    # The error for an unknown name ends with a colon and the list of valid names.
+    known=$({ "$sim" --seed 0 --plant '?' 2>&1 || true; } | sed -n 's/.*: \([a-z0-9, -]*\)$/\1/p')
+    IFS=', ' read -r -a names <<<"$known"
+fi
+[ ${#names[@]} -gt 0 ] || { echo "injected-bugs: failed to get the list of bugs from $sim" >&2; exit 2; }
+
+# Prints the first failing seed and its violation from the simulator's output, as a table cell.
+found_by() { sed -n 's/^seed [0-9]*: /&/p' <<<"$1" | head -n 1 | tr '|' '/' | cut -c1-160; }
+
+# Prints the first of the planner's model tests that fail with a bug. A build error prints none.
+model_failures() {
+    local output
+    output=$(HOLDFAST_PLANT=$1 scripts/cargo.sh test --release --locked -p planner --lib components::tests 2>&1) || true
+    sed -n 's/^test components::tests::\(.*\) \.\.\. FAILED$/\1/p' <<<"$output" | sed -n 1,3p | paste -s -d ' '
+}
+
+status=0
+echo "| bug | found by | after |"
+echo "|---|---|---|"
+for name in "${names[@]}"; do
+    row="| \`$name\` | **not found** | |"
+    tiers=("" --messages) workloads=()
+    case $name in
+        erased-by-omission) workloads=(--workloads services) ;;
+        promoted-unfenced | restart-trusted | laggard-promoted)
+            tiers=() started=$SECONDS
+            failed=$(model_failures "$name")
+            [ -z "$failed" ] || row="| \`$name\` | Planner model: $failed | $((SECONDS - started)) s |"
+            ;;
+    esac
+    for tier in "${tiers[@]}"; do
+        started=$SECONDS
+        # shellcheck disable=SC2086  # an empty $tier must expand to no argument
+        if output=$("$sim" $tier "${workloads[@]}" --plant "$name" --seeds "$seeds" --jobs "$jobs" --until-found --within "$within" 2>&1); then
+            row="| \`$name\` | ${tier:+Raft-only tier, }$(found_by "$output") | $((SECONDS - started)) s |"
+            break
+        fi
+    done
+    echo "$row"
+    [[ $row != *"**not found**"* ]] || status=1
+done
+exit $status

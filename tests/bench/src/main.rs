@@ -1,0 +1,227 @@
+//! Benchmarks of Holdfast against etcd. Both run as real processes on this machine and are measured through
+//! their client ports. Results are written as Markdown tables and as JSON.
+//!
+//! A missed target is reported but is not an error. The exit status is non-zero only if a measurement fails.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "a load generator measures real time and real processes"
+)]
+
+mod bucket;
+mod ceiling;
+mod disk;
+mod events;
+mod kv;
+mod load;
+mod measure;
+mod plot;
+mod ports;
+mod process;
+mod profile;
+mod report;
+mod scrape;
+mod socket;
+mod system;
+
+/// A fast allocator keeps the load generator's own CPU use from masking that of the systems under test.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::{Parser, ValueEnum};
+
+/// Measure Holdfast against etcd on this machine.
+#[derive(Parser, Debug)]
+#[command(after_help = "\
+Examples:
+  bench --holdfast ~/.cache/holdfast/target/dist/holdfast --out docs/benchmarks.md
+  bench --holdfast ./holdfast --only throughput --rounds 1 --seconds 2")]
+pub struct Options {
+    /// The Holdfast binary to measure.
+    #[arg(long)]
+    holdfast: PathBuf,
+    /// An etcd binary to compare with; repeatable. `throughput` and `lasting` report the best one, other
+    /// parts use the first.
+    #[arg(long, value_name = "PROGRAM", default_value = "etcd")]
+    etcd: Vec<PathBuf>,
+    /// Another Holdfast binary to run in alternation in `throughput`; repeatable. Its results are only
+    /// logged.
+    #[arg(long, value_name = "PROGRAM")]
+    beside: Vec<PathBuf>,
+    /// The s3s-fs binary, used as the S3 server for snapshots.
+    #[arg(long, default_value = "s3s-fs", value_name = "PROGRAM")]
+    s3: PathBuf,
+    /// Markdown page to update. Each table replaces the section with the same title. Tables are always
+    /// printed too.
+    #[arg(long)]
+    out: Option<PathBuf>,
+    /// JSON file to update (default: the --out path with the extension .json).
+    #[arg(long)]
+    json: Option<PathBuf>,
+    /// Directory for the clusters' data. The fsync latency of its disk affects the results.
+    #[arg(long, default_value_os_t = std::env::temp_dir())]
+    data_dir: PathBuf,
+    /// Rounds per load. The median is reported.
+    #[arg(long, default_value_t = 3)]
+    rounds: usize,
+    /// Duration of each round in seconds.
+    #[arg(long, default_value_t = 3)]
+    seconds: u64,
+    /// Number of keys in the restart, restore and sustained-write benchmarks.
+    #[arg(long, default_value_t = 1_000_000)]
+    keys: u64,
+    /// Duration of the sustained-write benchmark (`lasting`).
+    #[arg(long, default_value_t = 60)]
+    minutes: u64,
+    /// Puts per second in the sustained-write benchmark.
+    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
+    rate: u32,
+    /// Number of shards of the large service in `shards`.
+    #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u32).range(1..))]
+    shards: u32,
+    /// Run only these parts, in this order.
+    #[arg(long, value_enum, value_delimiter = ',')]
+    only: Vec<Part>,
+    /// In `throughput`, run only the loads with this operation; repeatable.
+    #[arg(long, value_enum)]
+    load: Vec<load::Operation>,
+    /// In `failover`, measure only this event; repeatable.
+    #[arg(long, value_enum)]
+    event: Vec<measure::failover::Event>,
+    /// In `throughput`, run only the loads with this number of clients; repeatable.
+    #[arg(long)]
+    clients: Vec<usize>,
+    /// Profile Holdfast's nodes with `perf record` and write the profiles here. This distorts the results.
+    #[arg(long, value_name = "DIR")]
+    profile: Option<PathBuf>,
+}
+
+/// A benchmark that can be selected with `--only`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Part {
+    /// Throughput and latency of common loads, compared with etcd.
+    Throughput,
+    /// Scaling of puts and gets with clients, value size, watchers, partitions and nodes.
+    Curves,
+    /// Scaling of puts, gets and restart time with the number of keys, up to ten times --keys.
+    Keys,
+    /// CPU and memory use of an idle cluster.
+    Idle,
+    /// Write amplification and memory use under sustained writes.
+    Lasting,
+    /// Time to serve again after kill -9, with many keys.
+    Restart,
+    /// Write outage when a leader's node is killed, frozen or stopped gracefully.
+    Failover,
+    /// A thousand watchers of one range.
+    Watchers,
+    /// Goodput at three times the peak put rate.
+    Overload,
+    /// Snapshot and restore speed, snapshot size, and impact on clients.
+    Snapshots,
+    /// Snapshots of 256 small partitions to a high-latency repository, by concurrency limit.
+    SnapshotsFar,
+    /// Snapshots of 16 large partitions to a local directory, by concurrency limit, and their memory use.
+    SnapshotsLarge,
+    /// Impact on clients of building a 1 GB replica.
+    Replica,
+    /// Adaptive snapshot concurrency under varying client load.
+    Permits,
+    /// Reconciliation of a thousand services when a controller dies, and time from `apply` to ready.
+    Services,
+    /// Latency of endpoint updates with up to 100,000 subscribers.
+    Endpoints,
+    /// Requests through the load balancer, and through nginx.
+    Balancer,
+    /// Memory and disk use of controllers over 300,000 service changes.
+    Changes,
+    /// Failover and throughput of Redis and PostgreSQL, compared with Sentinel, Patroni and HAProxy. Needs root.
+    Stateful,
+    /// Failover in a service of --shards shards, compared with one shard.
+    Shards,
+}
+
+impl Options {
+    /// One system for each `--etcd` binary.
+    fn etcds(&self) -> impl Iterator<Item = system::Kind> + use<> {
+        (0..self.etcd.len()).map(|which| system::Kind::Etcd { which })
+    }
+
+    fn load_length(&self) -> Duration {
+        Duration::from_secs(self.seconds)
+    }
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> ExitCode {
+    let arguments: Vec<String> = std::env::args().collect();
+    let result = match &arguments[..] {
+        [_, mode, address] if mode == ceiling::SUBCOMMAND => ceiling::serve(address).await,
+        _ => run(&Options::parse()).await,
+    };
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            progress(format!("benchmark failed: {error:#}"));
+            ExitCode::FAILURE
+        }
+    }
+}
+
+async fn run(options: &Options) -> anyhow::Result<()> {
+    let report = report::Report::new(options)?;
+    let parts = match options.only.is_empty() {
+        true => Part::value_variants(),
+        false => &options.only,
+    };
+    let mut failed = Vec::new();
+    for part in parts {
+        match part.measure(options).await {
+            Ok(sections) => sections
+                .iter()
+                .try_for_each(|section| report.write(section, options))?,
+            Err(error) => {
+                progress(format!("{part:?}: {error:#}"));
+                failed.push(part);
+            }
+        }
+    }
+    anyhow::ensure!(failed.is_empty(), "failed parts: {failed:?}");
+    Ok(())
+}
+
+impl Part {
+    async fn measure(self, options: &Options) -> anyhow::Result<Vec<report::Section>> {
+        let section = match self {
+            Part::Throughput => measure::throughput::run(options).await,
+            Part::Curves => return measure::curves::run(options).await,
+            Part::Keys => measure::curves::key_curve(options).await,
+            Part::Idle => measure::idle::run(options).await,
+            Part::Lasting => measure::sustained::run(options).await,
+            Part::Restart => measure::restart::run(options).await,
+            Part::Failover => measure::failover::run(options).await,
+            Part::Watchers => measure::watchers::run(options).await,
+            Part::Overload => measure::overload::run(options).await,
+            Part::Snapshots => measure::snapshots::typical::run(options).await,
+            Part::SnapshotsFar => measure::snapshots::permits::small(options).await,
+            Part::SnapshotsLarge => measure::snapshots::permits::large(options).await,
+            Part::Replica => measure::snapshots::replica::run(options).await,
+            Part::Permits => measure::snapshots::adaptive::run(options).await,
+            Part::Services => measure::services::run(options).await,
+            Part::Endpoints => measure::services::endpoints::run(options).await,
+            Part::Balancer => measure::services::balancer::run(options).await,
+            Part::Changes => measure::services::changes::run(options).await,
+            Part::Stateful => measure::stateful::run(options).await,
+            Part::Shards => measure::services::shards::run(options).await,
+        };
+        Ok(vec![section?])
+    }
+}
+
+/// Prints a progress message to stderr.
+fn progress(text: impl AsRef<str>) {
+    eprintln!("bench: {}", text.as_ref());
+}

@@ -1,0 +1,268 @@
+//! Scaling curves: the rate of puts and linearizable gets as one parameter varies. The parameters are
+//! clients, value size, watchers, partitions, nodes and keys.
+
+use super::snapshots::namespace_per_partition;
+use super::{Keys, Namespace, median, restart, write_keys};
+use crate::load::{self, Load, Operation, VALUE_BYTES};
+use crate::plot::{Line, Plot, Scale};
+use crate::report::{Section, Target, medians};
+use crate::system::{Kind, NODES, Setup, System};
+use crate::{Options, progress};
+
+const PARTITIONS: u32 = 16;
+const OPERATIONS: [(Operation, &str); 2] = [(Operation::Put, "put"), (Operation::Get, "get")];
+/// Number of clients in the partition, node and key curves.
+const CLIENTS: usize = 256;
+/// Number of keys in the value-size curve. It is small so that the puts soon give every key the new size.
+const SIZED_KEYS: u64 = 250;
+
+/// The rate in each round, indexed by operation and then by system (Holdfast, etcd).
+type Rates = [[Vec<f64>; 2]; 2];
+
+/// The labels, plot file and method text of one curve.
+struct Curve {
+    title: &'static str,
+    x_label: &'static str,
+    file: &'static str,
+    note: &'static str,
+}
+
+/// Measures all curves except the key curve, which alone takes as long as the rest.
+pub async fn run(options: &Options) -> anyhow::Result<Vec<Section>> {
+    let mut sections = load_curves(options).await?;
+    sections.push(partition_curve(options).await?);
+    sections.push(node_curve(options).await?);
+    Ok(sections)
+}
+
+/// Runs the load on each system in alternation: Holdfast first, then etcd if it is given.
+async fn rates(options: &Options, systems: &[&System], load: &Load) -> anyhow::Result<Rates> {
+    let (mut rates, length) = (Rates::default(), options.load_length() / 2);
+    for (rates, (operation, name)) in rates.iter_mut().zip(OPERATIONS) {
+        let load = Load {
+            operation,
+            ..load.clone()
+        };
+        // Gets produce no watch events.
+        if operation == Operation::Get && load.watchers > 0 {
+            continue;
+        }
+        for _ in 0..options.rounds {
+            for (system, rates) in systems.iter().zip(rates.iter_mut()) {
+                let measured = load::run(&system.endpoints, &load, length).await?;
+                rates.push(match load.watchers {
+                    0 => measured.rate,
+                    // Count only delivered puts, so that a system gains nothing by letting watchers fall
+                    // behind.
+                    watchers => {
+                        measured.events as f64 / watchers as f64 / (load::WARM_UP + length).as_secs_f64()
+                    }
+                });
+            }
+        }
+        progress(format!("    {name}: {rates:.0?}/s"));
+    }
+    Ok(rates)
+}
+
+impl Curve {
+    fn section(self, points: &[(f64, Rates)]) -> Section {
+        let (mut lines, mut rows) = (Vec::new(), Vec::new());
+        for (operation, (_, name)) in OPERATIONS.iter().enumerate() {
+            for (system, system_name) in ["Holdfast", "etcd"].iter().enumerate() {
+                let all = points
+                    .iter()
+                    .map(|(at, rates)| (*at, median(rates[operation][system].clone())));
+                lines.push(Line {
+                    name: format!("{name}, {system_name}"),
+                    points: all.filter(|(_, rate)| *rate > 0.0).collect(),
+                });
+            }
+            for (at, rates) in points {
+                let [ours, etcd] = &rates[operation];
+                let measure = format!("{name}, {at} {}", self.x_label);
+                rows.extend((!ours.is_empty()).then(|| medians(&measure, "/s", ours, etcd, Target::None)));
+            }
+        }
+        lines.retain(|line| !line.points.is_empty());
+        Section {
+            title: self.title.to_owned(),
+            note: self.note.to_owned(),
+            rows,
+            plot: Some(Plot {
+                file: self.file,
+                title: self.title.to_owned(),
+                x_label: self.x_label,
+                scale: Scale::Log2,
+                y_label: "requests per second",
+                lines,
+            }),
+        }
+    }
+}
+
+/// Measures the curves that vary only the load and can therefore share one cluster.
+async fn load_curves(options: &Options) -> anyhow::Result<Vec<Section>> {
+    let system = System::start_holdfast(options, &Setup::new(NODES, PARTITIONS)).await?;
+    let etcd = System::start(options, Kind::Etcd { which: 0 }).await?;
+    load::fill(&system.endpoints, load::KEYS).await?;
+    load::fill(&etcd.endpoints, load::KEYS).await?;
+    let puts = |clients| Load::closed_loop(Operation::Put, clients);
+    let clients = [1, 4, 16, 64, 256, 1024].map(|clients| (clients as f64, puts(clients)));
+    let sizes = [16, 256, 4 << 10, 64 << 10].map(|value_bytes| {
+        let load = Load {
+            value_bytes,
+            keys: SIZED_KEYS,
+            ..puts(64)
+        };
+        (value_bytes as f64, load)
+    });
+    let watchers = [1, 100, 1000, 10_000].map(|watchers| {
+        let load = Load { watchers, ..puts(64) };
+        (watchers as f64, load)
+    });
+    let curves = [
+        (
+            Curve {
+                title: "Scaling with clients",
+                x_label: "clients",
+                file: "benchmarks.clients.svg",
+                note: "16 partitions, one namespace, 16 connections. Command: `make bench ONLY=curves`.",
+            },
+            clients.to_vec(),
+        ),
+        (
+            Curve {
+                title: "Scaling with value size",
+                x_label: "bytes per value",
+                file: "benchmarks.values.svg",
+                note: "64 clients, 250 keys. The gets read the values that the puts wrote. Command: `make \
+                    bench ONLY=curves`.",
+            },
+            sizes.to_vec(),
+        ),
+        (
+            Curve {
+                title: "Scaling with watchers",
+                x_label: "watchers",
+                file: "benchmarks.watchers.svg",
+                note: "64 clients. Each watcher receives every put from the node that it is connected to. \
+                    The rate counts the puts delivered per watcher. Command: `make bench ONLY=curves`.",
+            },
+            watchers.to_vec(),
+        ),
+    ];
+    let mut sections = Vec::new();
+    for (curve, loads) in curves {
+        progress(curve.title);
+        let mut points = Vec::new();
+        for (at, load) in loads {
+            progress(format!("  {at} {}", curve.x_label));
+            points.push((at, rates(options, &[&system, &etcd], &load).await?));
+        }
+        sections.push(curve.section(&points));
+    }
+    system.stop().await?;
+    Ok(sections)
+}
+
+/// Writes `keys` keys, divided among the namespaces, and measures a load over all of them.
+async fn measure_spread(
+    options: &Options,
+    system: &System,
+    namespaces: &[Namespace],
+    keys: u64,
+) -> anyhow::Result<Rates> {
+    let load = Load {
+        keys,
+        ..Load::closed_loop(Operation::Put, CLIENTS)
+    };
+    let load = load.over(namespaces.iter().map(|one| one.name.clone()).collect());
+    let keys = Keys {
+        count: load.keys,
+        every: 1,
+        value_bytes: VALUE_BYTES,
+    };
+    write_keys(system, namespaces, keys).await?;
+    rates(options, &[system], &load).await
+}
+
+/// Starts a cluster and measures a load that is spread over one namespace per partition.
+async fn measure_setup(options: &Options, setup: &Setup) -> anyhow::Result<Rates> {
+    let system = System::start_holdfast(options, setup).await?;
+    let rates = measure_spread(
+        options,
+        &system,
+        &namespace_per_partition(&system).await?,
+        load::KEYS,
+    )
+    .await?;
+    system.stop().await?;
+    Ok(rates)
+}
+
+async fn partition_curve(options: &Options) -> anyhow::Result<Section> {
+    let curve = Curve {
+        title: "Scaling with partitions",
+        x_label: "partitions",
+        file: "benchmarks.partitions.svg",
+        note: "256 clients, spread over one namespace per partition. Command: `make bench ONLY=curves`.",
+    };
+    let mut points = Vec::new();
+    for partitions in [1, 4, 16, 64, 256] {
+        progress(format!("{partitions} partitions"));
+        let setup = Setup::new(NODES, partitions);
+        points.push((f64::from(partitions), measure_setup(options, &setup).await?));
+    }
+    Ok(curve.section(&points))
+}
+
+async fn node_curve(options: &Options) -> anyhow::Result<Section> {
+    let curve = Curve {
+        title: "Scaling with nodes",
+        x_label: "nodes",
+        file: "benchmarks.nodes.svg",
+        note: "256 clients over 16 partitions with three replicas each. All nodes share one machine, so \
+            each additional node leaves less CPU for the others. Command: `make bench ONLY=curves`.",
+    };
+    let mut points = Vec::new();
+    for nodes in [3, 5, 7] {
+        progress(format!("{nodes} nodes"));
+        let setup = Setup::new(nodes, PARTITIONS);
+        points.push((nodes as f64, measure_setup(options, &setup).await?));
+    }
+    Ok(curve.section(&points))
+}
+
+/// Measures the key curve, and the restart time at each number of keys.
+pub async fn key_curve(options: &Options) -> anyhow::Result<Section> {
+    let curve = Curve {
+        title: "Scaling with keys",
+        x_label: "keys",
+        file: "benchmarks.keys.svg",
+        note: "256 clients access all keys, which are spread over 16 partitions. Then each node in turn is \
+            killed with kill -9 and restarted. Command: `make bench ONLY=keys`.",
+    };
+    let (mut points, mut restarts) = (Vec::new(), Vec::new());
+    for keys in [
+        options.keys / 100,
+        options.keys / 10,
+        options.keys,
+        options.keys * 10,
+    ] {
+        let name = format!("{keys} keys");
+        progress(&name);
+        let system = System::start_holdfast(options, &Setup::new(NODES, PARTITIONS)).await?;
+        let namespaces = namespace_per_partition(&system).await?;
+        points.push((
+            keys as f64,
+            measure_spread(options, &system, &namespaces, keys).await?,
+        ));
+        let [linearizable, _] = restart::measure(options, &system, &namespaces, &name, Target::None).await?;
+        restarts.push(linearizable);
+        system.stop().await?;
+    }
+    let mut section = curve.section(&points);
+    section.rows.extend(restarts);
+    Ok(section)
+}

@@ -1,0 +1,312 @@
+//! Simulated hosts. They speak the agent protocol to every controller and report each assigned instance as
+//! running and ready, without running anything. An instance with a role takes it immediately.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use anyhow::Context;
+use futures::channel::mpsc::{UnboundedSender, unbounded};
+use holdfast_client::Client;
+use holdfast_client::v1::from_host::What as Outbound;
+use holdfast_client::v1::to_host::What as Inbound;
+use holdfast_client::v1::{FromHost, GroupAssignment, HostFacts, HostHello, HostOrders, InstanceFact};
+use holdfast_client::v1::{ProcessState, RoleAction, RoleStatus};
+use parking_lot::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use crate::measure::wait_until;
+
+const HEARTBEAT_PERIOD: Duration = Duration::from_millis(types::limits::HOST_HEARTBEAT_MS);
+
+/// Identifies an instance by service number and ordinal.
+type InstanceKey = (u32, u64);
+
+/// A set of simulated hosts. Dropping it disconnects them.
+pub struct Hosts {
+    hosts: Vec<Arc<Host>>,
+    streams: JoinSet<()>,
+}
+
+#[derive(Default)]
+struct Host {
+    number: u64,
+    table: Mutex<HostState>,
+}
+
+#[derive(Default)]
+struct HostState {
+    /// Status reports by service number.
+    statuses: BTreeMap<u32, HostFacts>,
+    /// Newest fencing token of each service: owner epoch and generation.
+    fences: BTreeMap<u32, (u64, u64)>,
+    /// Instances that have exited: the incarnation, and when a restart was assigned.
+    exited: BTreeMap<InstanceKey, (u64, Option<Instant>)>,
+    controllers: Vec<UnboundedSender<FromHost>>,
+    /// Whether running instances are reported as not ready.
+    unready: bool,
+}
+
+impl Hosts {
+    /// Starts `count` hosts, each with a stream to every controller.
+    pub async fn start(endpoints: &[String], count: u64) -> anyhow::Result<Hosts> {
+        let mut all = Hosts {
+            hosts: Vec::new(),
+            streams: JoinSet::new(),
+        };
+        for number in 1..=count {
+            let host = Arc::new(Host {
+                number,
+                table: Mutex::default(),
+            });
+            for endpoint in endpoints {
+                let client = Client::new([endpoint], holdfast_client::Options::default())?;
+                let (sender, receiver) = unbounded();
+                host.attach(sender)?;
+                let stream = client.attach_host(receiver).await?;
+                all.streams.spawn(host.clone().listen(stream));
+            }
+            let phase = HEARTBEAT_PERIOD.mul_f64(number as f64 / count as f64);
+            all.streams.spawn(host.clone().send_heartbeats(phase));
+            all.hosts.push(host);
+        }
+        Ok(all)
+    }
+
+    /// Number of ready instances.
+    pub fn ready(&self) -> usize {
+        let per_host = |host: &Arc<Host>| {
+            let table = host.table.lock();
+            let facts = table.statuses.values().flat_map(|facts| &facts.instances);
+            facts.filter(|fact| fact.ready).count()
+        };
+        self.hosts.iter().map(per_host).sum()
+    }
+
+    /// Waits until at least `count` instances are ready.
+    pub async fn wait_ready(&self, count: usize) -> anyhow::Result<()> {
+        wait_until(&format!("{count} instances are ready"), || self.ready() >= count).await
+    }
+
+    /// Sets the readiness of all current and future running instances.
+    pub fn set_ready(&self, ready: bool) {
+        for host in &self.hosts {
+            let mut table = host.table.lock();
+            table.unready = !ready;
+            let running = |fact: &&mut InstanceFact| fact.state() == ProcessState::ProcessRunning;
+            for facts in table.statuses.values_mut() {
+                let facts = facts.instances.iter_mut().filter(running);
+                facts.for_each(|fact| fact.ready = ready);
+            }
+            let spaces: Vec<u32> = table.statuses.keys().copied().collect();
+            spaces.into_iter().for_each(|space| table.report(space));
+        }
+    }
+
+    /// Reports one instance of each service as exited.
+    pub fn fail_one_per_service(&self) {
+        let mut covered = BTreeSet::new();
+        for host in &self.hosts {
+            let mut table = host.table.lock();
+            table.exited.clear();
+            let spaces: Vec<u32> = table.statuses.keys().copied().collect();
+            for space in spaces {
+                if !covered.contains(&space) && table.fail(space, |fact| fact.ready) {
+                    covered.insert(space);
+                }
+            }
+        }
+    }
+
+    /// Reports an instance as exited. Returns false if no host has it.
+    pub fn fail_instance(&self, space: u32, instance: u64) -> bool {
+        let fail = |host: &Arc<Host>| host.table.lock().fail(space, |fact| fact.instance == instance);
+        self.hosts.iter().any(fail)
+    }
+
+    /// When each exited instance was assigned a restart, or `None` while any is still waiting.
+    pub fn restart_times(&self) -> Option<Vec<Instant>> {
+        let per_host = |host: &Arc<Host>| {
+            let table = host.table.lock();
+            let restarted_at: Vec<Option<Instant>> = table
+                .exited
+                .values()
+                .map(|(_, restarted_at)| *restarted_at)
+                .collect();
+            restarted_at
+        };
+        self.hosts.iter().flat_map(per_host).collect()
+    }
+}
+
+impl Host {
+    /// Sends the hello message and the current status to a controller, and registers it for updates.
+    fn attach(&self, sender: UnboundedSender<FromHost>) -> anyhow::Result<()> {
+        let hello = HostHello {
+            name: format!("bench-{}", self.number),
+            uid: self.number,
+            cpu_milli: 1_000_000,
+            memory_bytes: 1 << 40,
+            protocol: 1,
+            ..HostHello::default()
+        };
+        let mut table = self.table.lock();
+        let facts = table.statuses.values().cloned().map(Outbound::Facts);
+        for outbound in std::iter::once(Outbound::Hello(hello)).chain(facts) {
+            sender
+                .unbounded_send(FromHost { what: Some(outbound) })
+                .context("send to a controller")?;
+        }
+        table.controllers.push(sender);
+        Ok(())
+    }
+
+    /// Sends heartbeats, and reports the advancing positions of instances with roles.
+    async fn send_heartbeats(self: Arc<Host>, phase: Duration) {
+        let mut ticks = tokio::time::interval_at(Instant::now() + phase, HEARTBEAT_PERIOD);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
+        loop {
+            ticks.tick().await;
+            let mut table = self.table.lock();
+            let mut changed = BTreeSet::new();
+            for (space, facts) in &mut table.statuses {
+                for role in facts.instances.iter_mut().filter_map(|fact| fact.role.as_mut()) {
+                    role.position = position();
+                    changed.insert(*space);
+                }
+            }
+            changed.into_iter().for_each(|space| table.report(space));
+            (table.controllers).retain(|sender| sender.unbounded_send(FromHost::default()).is_ok());
+        }
+    }
+
+    /// Handles a controller's messages until its stream ends.
+    async fn listen(self: Arc<Host>, mut stream: holdfast_client::HostStream) {
+        while let Ok(Some(message)) = stream.next().await {
+            match message.what {
+                Some(Inbound::Orders(orders)) => self.table.lock().apply_assignments(orders),
+                Some(Inbound::Forget(forget)) => {
+                    let mut table = self.table.lock();
+                    forget
+                        .spaces
+                        .iter()
+                        .for_each(|space| table.remove_service(*space));
+                }
+                Some(Inbound::Welcome(_) | Inbound::Log(_)) | None => {}
+            }
+        }
+    }
+}
+
+impl HostState {
+    fn apply_assignments(&mut self, orders: HostOrders) {
+        let space = orders.space;
+        let fence = orders.fence.unwrap_or_default();
+        let fence = (fence.owner_epoch, fence.generation);
+        let newest = self.fences.entry(space).or_default();
+        if *newest > fence {
+            return;
+        }
+        *newest = fence;
+        let mut facts = HostFacts {
+            space,
+            ..HostFacts::default()
+        };
+        for order in orders.orders {
+            let instance_key = (space, order.instance);
+            if let Some((incarnation, restarted_at)) = self.exited.get_mut(&instance_key)
+                && *incarnation < order.incarnation
+            {
+                restarted_at.get_or_insert_with(Instant::now);
+            }
+            let has_ended = self
+                .exited
+                .get(&instance_key)
+                .is_some_and(|(ended, _)| *ended == order.incarnation);
+            let launch = order.launch.unwrap_or_default();
+            if order.runs {
+                facts.cpu_milli += launch.cpu_milli;
+                facts.memory_bytes += launch.memory_bytes;
+            }
+            let state = match order.runs {
+                true if has_ended => ProcessState::ProcessEnded,
+                true => ProcessState::ProcessRunning,
+                false => ProcessState::ProcessStopped,
+            };
+            let port = |port: holdfast_client::v1::Port| (port.name, format!("127.0.0.1:{}", port.port));
+            facts.instances.push(InstanceFact {
+                instance: order.instance,
+                incarnation: order.incarnation,
+                state: state as i32,
+                ready: state == ProcessState::ProcessRunning && !self.unready,
+                addresses: launch.ports.into_iter().map(port).collect(),
+                role: (order.group.as_ref())
+                    .filter(|_| state == ProcessState::ProcessRunning)
+                    .map(role_status),
+                ..InstanceFact::default()
+            });
+        }
+        if self.statuses.get(&space) != Some(&facts) {
+            self.statuses.insert(space, facts);
+            self.report(space);
+        }
+    }
+
+    fn remove_service(&mut self, space: u32) {
+        self.statuses.remove(&space);
+        self.report(space);
+    }
+
+    /// Reports the status of a service's instances on this host to every controller.
+    fn report(&mut self, space: u32) {
+        let none = || HostFacts {
+            space,
+            ..HostFacts::default()
+        };
+        let facts = self.statuses.get(&space).cloned().unwrap_or_else(none);
+        self.controllers.retain(|sender| {
+            let outbound = Some(Outbound::Facts(facts.clone()));
+            sender.unbounded_send(FromHost { what: outbound }).is_ok()
+        });
+    }
+
+    /// Reports the service's first matching instance as exited. Returns false if this host has none.
+    fn fail(&mut self, space: u32, matches: impl Fn(&InstanceFact) -> bool) -> bool {
+        let facts = self.statuses.get_mut(&space);
+        let Some(fact) = facts.and_then(|facts| facts.instances.iter_mut().find(|fact| matches(fact))) else {
+            return false;
+        };
+        fact.state = ProcessState::ProcessEnded as i32;
+        fact.ready = false;
+        fact.role = None;
+        self.exited
+            .insert((space, fact.instance), (fact.incarnation, None));
+        self.report(space);
+        true
+    }
+}
+
+/// The replication position of every instance, which advances once a second.
+fn position() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
+}
+
+/// The probe result of an instance that has carried out its assignment.
+fn role_status(group: &GroupAssignment) -> RoleStatus {
+    let (role, action) = match group.action() {
+        RoleAction::RolePromote => ("primary", group.action()),
+        RoleAction::RoleFollow => ("replica", group.action()),
+        RoleAction::RoleFence | RoleAction::RoleDemote => ("none", group.action()),
+        RoleAction::RoleObserve | RoleAction::RoleWatch => ("none", RoleAction::RoleObserve),
+    };
+    RoleStatus {
+        role: role.to_owned(),
+        action: action as i32,
+        term: group.term,
+        round: group.round,
+        position: position(),
+        linked: true,
+        ..RoleStatus::default()
+    }
+}

@@ -1,0 +1,104 @@
+//! The Redis and PostgreSQL recipes, compared with Sentinel, Patroni, an unmanaged Redis and HAProxy.
+//!
+//! These measurements need hosts that can be cut off, so `jepsen/failover/bench.py` takes them in the chaos
+//! test's network namespaces. This module compares its samples with the targets.
+
+use std::collections::BTreeMap;
+use std::process::Stdio;
+
+use anyhow::{Context, ensure};
+use tokio::process::Command;
+
+use super::median;
+use crate::Options;
+use crate::report::{Section, Target, medians, row};
+
+const PROGRAM: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../jepsen/run-failover");
+
+const NOTE: &str = "\
+The unchanged recipes of `examples/recipes`, apart from their restart budget, run on three hosts with three \
+controllers, each in its own network namespace. One client writes through the listener of `holdfast lb` every \
+10 ms: a commit in PostgreSQL, or `SADD` and `WAIT 1` in Redis. A failover lasts from the fault until the first \
+acknowledgement of a write that started after it. A switchover's pause is the longest gap between \
+acknowledgements. A host is cut off by dropping all of its packets. Three Sentinels with \
+`down-after-milliseconds 1000` watch the same Redis configuration, and their client asks one of them for the \
+primary. Patroni runs on three etcd members with its shortest TTL (20 s, `loop_wait` 2 s) and asynchronous \
+replication; its rounds are separate clusters that are cut off together, and their clients try both replicas \
+directly. `redis-benchmark` uses its default 50 connections. The bare Redis has the same persistence settings and \
+two replicas, and all of Holdfast's processes are suspended while it is measured. HAProxy runs in TCP mode in \
+front of the managed primary. Command: `make bench ONLY=stateful`, as root.";
+
+/// How a row is derived from the named series of samples.
+enum Figure {
+    /// The median and range of a series, in this unit.
+    Median(&'static str, &'static str),
+    /// The ratio of the medians of two series.
+    Ratio(&'static str, &'static str),
+}
+
+#[rustfmt::skip]
+const ROWS: [(&str, Figure, Target); 23] = {
+    use Figure::{Median, Ratio};
+    use Target::{AtLeast, AtMost, None};
+    [
+        ("Redis primary's process killed", Median("redis kill", "s"), AtMost(1.0)),
+        ("the same with Sentinel", Median("sentinel kill", "s"), None),
+        ("process killed, relative to Sentinel", Ratio("redis kill", "sentinel kill"), AtMost(1.0)),
+        ("Redis primary's host cut off", Median("redis cut", "s"), AtMost(6.0)),
+        ("PostgreSQL primary's host cut off", Median("postgres cut", "s"), AtMost(6.0)),
+        ("the same with Patroni", Median("patroni cut", "s"), None),
+        ("Redis host cut off, relative to Patroni", Ratio("redis cut", "patroni cut"), AtMost(0.25)),
+        ("PostgreSQL host cut off, relative to Patroni", Ratio("postgres cut", "patroni cut"), AtMost(0.25)),
+        ("Redis switchover, pause", Median("redis switchover", "s"), AtMost(0.5)),
+        ("PostgreSQL switchover, pause", Median("postgres switchover", "s"), AtMost(0.5)),
+        ("acknowledged writes lost in all of Holdfast's rounds", Median("lost", ""), AtMost(0.0)),
+        ("`SET`, managed Redis", Median("managed SET", "/s"), None),
+        ("`GET`, managed Redis", Median("managed GET", "/s"), None),
+        ("`SET`, bare Redis", Median("bare SET", "/s"), None),
+        ("`GET`, bare Redis", Median("bare GET", "/s"), None),
+        ("`SET`, managed relative to bare", Ratio("managed SET", "bare SET"), AtLeast(0.95)),
+        ("`GET`, managed relative to bare", Ratio("managed GET", "bare GET"), AtLeast(0.95)),
+        ("`SET` through the TCP listener", Median("listener SET", "/s"), None),
+        ("`GET` through the TCP listener", Median("listener GET", "/s"), None),
+        ("`SET` through HAProxy", Median("haproxy SET", "/s"), None),
+        ("`GET` through HAProxy", Median("haproxy GET", "/s"), None),
+        ("`SET`, listener relative to HAProxy", Ratio("listener SET", "haproxy SET"), AtLeast(0.8)),
+        ("`GET`, listener relative to HAProxy", Ratio("listener GET", "haproxy GET"), AtLeast(0.8)),
+    ]
+};
+
+/// Runs the measurements and builds their table.
+pub async fn run(options: &Options) -> anyhow::Result<Section> {
+    let child = Command::new(PROGRAM)
+        .args(["bench", "--rounds", &options.rounds.to_string(), "--holdfast"])
+        .arg(&options.holdfast)
+        .arg("--etcd")
+        .arg(&options.etcd[0])
+        .env("TMPDIR", &options.data_dir)
+        .stdout(Stdio::piped())
+        .spawn()
+        .with_context(|| format!("start {PROGRAM}"))?;
+    let output = child.wait_with_output().await?;
+    ensure!(output.status.success(), "{PROGRAM} failed: {}", output.status);
+    let samples: BTreeMap<String, Vec<f64>> =
+        serde_json::from_slice(&output.stdout).context("parse the samples")?;
+    let series = |name: &str| {
+        let found = samples.get(name).cloned();
+        found.with_context(|| format!("no samples of `{name}`"))
+    };
+    let mut rows = Vec::new();
+    for (label, figure, target) in ROWS {
+        rows.push(match figure {
+            Figure::Median(name, unit) => medians(label, unit, &series(name)?, &[], target),
+            Figure::Ratio(ours, peer) => {
+                row(label, "x", median(series(ours)?) / median(series(peer)?), target)
+            }
+        });
+    }
+    Ok(Section {
+        title: "Stateful services".to_string(),
+        note: NOTE.to_string(),
+        rows,
+        plot: None,
+    })
+}

@@ -1,0 +1,404 @@
+//! Throughput and latency of common loads on Holdfast, etcd and a no-op server. The systems are measured in
+//! alternation, and the median round is reported.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context, ensure};
+
+use super::snapshots::namespace_per_partition;
+use super::{each, median, partitions};
+use crate::load::{self, Load, LoadResult, Operation, Timing};
+use crate::report::{Row, Section, Target, medians, row};
+use crate::system::{Kind, System};
+use crate::{Options, profile, progress};
+
+/// One load and its targets.
+#[derive(Debug, Clone, Copy)]
+struct Case {
+    name: &'static str,
+    operation: Operation,
+    clients: usize,
+    watchers: usize,
+    /// Whether clients are spread over one namespace per partition.
+    spread: bool,
+    timing: Timing,
+    /// Target ratio to etcd's rate or, with one client, to its median latency. 0 means no target.
+    etcd: f64,
+    /// Target fraction of the no-op server's rate. 0 means no target.
+    ceiling: f64,
+}
+
+const fn case(name: &'static str, operation: Operation, clients: usize, etcd: f64, ceiling: f64) -> Case {
+    Case {
+        name,
+        operation,
+        clients,
+        watchers: 0,
+        spread: false,
+        timing: Timing::Closed,
+        etcd,
+        ceiling,
+    }
+}
+
+const CASES: &[Case] = &[
+    case("put", Operation::Put, 1, 0.6, 0.0),
+    case("put", Operation::Put, 64, 2.2, 0.0),
+    case(PUT, Operation::Put, SATURATING_CLIENTS, 2.5, 0.6),
+    Case {
+        spread: true,
+        ..case(
+            "put over all partitions",
+            Operation::Put,
+            SATURATING_CLIENTS,
+            2.0,
+            0.0,
+        )
+    },
+    Case {
+        watchers: 100,
+        ..case(
+            "put with 100 watchers of everything",
+            Operation::Put,
+            64,
+            4.0,
+            0.0,
+        )
+    },
+    Case {
+        timing: Timing::Steady(3000.0),
+        ..case(
+            "put, open loop of 3,000 a second",
+            Operation::Put,
+            SATURATING_CLIENTS,
+            0.0,
+            0.0,
+        )
+    },
+    case("get", Operation::Get, 1, 0.6, 0.0),
+    case("get", Operation::Get, 64, 0.0, 0.0),
+    case("get", Operation::Get, SATURATING_CLIENTS, 3.0, 0.8),
+    case("get, serializable", Operation::GetSerializable, 1, 0.0, 0.0),
+    case(
+        "get, serializable",
+        Operation::GetSerializable,
+        SATURATING_CLIENTS,
+        0.0,
+        0.9,
+    ),
+    case(
+        "nine gets to a put",
+        Operation::Mixed,
+        SATURATING_CLIENTS,
+        3.0,
+        0.7,
+    ),
+    case("compare and swap", Operation::Swap, 64, 3.0, 0.0),
+    case("transaction of eight puts", Operation::PutEight, 64, 0.0, 0.0),
+    case("range of 100", Operation::Range, 64, 0.0, 0.0),
+    case("keep-alive of 10,000 leases", Operation::KeepAlive, 64, 1.0, 0.0),
+];
+const PUT: &str = "put";
+/// Number of clients in the loads that saturate the system.
+const SATURATING_CLIENTS: usize = 256;
+/// Target ratio of the put rate over all partitions to the rate on one partition.
+const SPREAD_RATE_TARGET: f64 = 0.85;
+/// Target ratio of p99 latency to etcd's.
+const P99_RATIO_TARGET: f64 = 0.5;
+/// Number of partitions, as in `make run`.
+const PARTITIONS: u32 = 16;
+const OURS: Kind = Kind::Holdfast {
+    partitions: PARTITIONS,
+};
+
+/// The result of one round of a load.
+#[derive(Clone, Copy)]
+struct Run {
+    measured: LoadResult,
+    /// CPU time of the three nodes per successful request, in microseconds.
+    cpu_us: f64,
+}
+
+/// Rounds by system and by index in `CASES`.
+type Results = BTreeMap<(Kind, usize), Vec<Run>>;
+
+/// A running system under load.
+struct Contender {
+    kind: Kind,
+    system: System,
+    /// Client endpoints, starting with the leader's.
+    endpoints: Vec<String>,
+    /// One namespace per partition. Empty for systems without partitions.
+    namespaces: Vec<String>,
+}
+
+/// Runs all loads. All systems stay up and take each load in short alternating rounds, so that noise on the
+/// machine affects them equally.
+pub async fn run(options: &Options) -> anyhow::Result<Section> {
+    let cases: Vec<(usize, &Case)> = CASES
+        .iter()
+        .enumerate()
+        .filter(|(_, case)| case.is_selected(options))
+        .collect();
+    ensure!(!cases.is_empty(), "no load matches --load and --clients");
+    let other_builds = (0..options.beside.len()).map(|which| Kind::OtherBuild {
+        which,
+        partitions: PARTITIONS,
+    });
+    let mut contenders = Vec::new();
+    for kind in options.etcds().chain([Kind::Ceiling, OURS]).chain(other_builds) {
+        if cases.iter().any(|(_, case)| case.is_for(kind)) {
+            progress(format!("throughput: start {kind:?}"));
+            let leases = cases
+                .iter()
+                .any(|(_, case)| case.operation == Operation::KeepAlive);
+            contenders.push(Contender::start(options, kind, leases).await?);
+        }
+    }
+    let mut results = Results::new();
+    for (case_index, case) in &cases {
+        progress(format!("  {}, {} clients", case.name, case.clients));
+        let taking_part = || contenders.iter().filter(|contender| case.is_for(contender.kind));
+        for _ in 0..options.rounds {
+            for contender in taking_part() {
+                let run = contender.run_round(options, case).await?;
+                results
+                    .entry((contender.kind, *case_index))
+                    .or_default()
+                    .push(run);
+            }
+        }
+        for Contender { kind, .. } in taking_part() {
+            progress(format!(
+                "    {kind:?}: {}",
+                format_medians(&results[&(*kind, *case_index)])
+            ));
+        }
+    }
+    for contender in contenders {
+        contender.system.stop().await?;
+    }
+    Ok(Section {
+        title: "Throughput and latency".to_string(),
+        note: format!(
+            "The cluster has {PARTITIONS} partitions. A load uses one namespace, and thus one partition, \
+             unless its name says otherwise. Connections go to the endpoints round-robin, starting with the \
+             leader. All systems stay up and are measured in alternating rounds; figures are medians of the \
+             rounds. The etcd column shows the fastest version measured. The no-op server is three \
+             processes that respond without doing any work, using the same gRPC library. Command: `make \
+             bench ONLY=throughput`."
+        ),
+        rows: rows(&results),
+        plot: None,
+    })
+}
+
+impl Case {
+    fn is_selected(&self, options: &Options) -> bool {
+        let clients = &options.clients;
+        (options.load.is_empty() || options.load.contains(&self.operation))
+            && (clients.is_empty() || clients.contains(&self.clients))
+    }
+
+    /// The no-op server only runs loads that have a target relative to it. It supports neither watches nor
+    /// leases.
+    fn is_for(&self, kind: Kind) -> bool {
+        kind != Kind::Ceiling || self.ceiling > 0.0
+    }
+}
+
+impl Contender {
+    async fn start(options: &Options, kind: Kind, leases: bool) -> anyhow::Result<Contender> {
+        let system = System::start(options, kind).await?;
+        let endpoints = leader_first(&system, kind).await?;
+        if kind != Kind::Ceiling {
+            load::fill(&endpoints, load::KEYS).await?;
+        }
+        if leases && kind != Kind::Ceiling {
+            load::grant(&endpoints).await?;
+        }
+        let namespaces = match kind {
+            Kind::Etcd { .. } | Kind::Ceiling => Vec::new(),
+            Kind::Holdfast { .. } | Kind::OtherBuild { .. } => namespace_per_partition(&system).await?,
+        };
+        Ok(Contender {
+            kind,
+            system,
+            endpoints,
+            namespaces: namespaces.into_iter().map(|one| one.name).collect(),
+        })
+    }
+
+    async fn run_round(&self, options: &Options, case: &Case) -> anyhow::Result<Run> {
+        let load = Load {
+            watchers: case.watchers,
+            timing: case.timing,
+            ..Load::closed_loop(case.operation, case.clients)
+        };
+        let load = match case.spread {
+            true => load.over(self.namespaces.clone()),
+            false => load,
+        };
+        let length = options.load_length();
+        let name = format!("{}, {} clients", case.name, case.clients);
+        let profile_dir = options.profile.as_deref().filter(|_| self.kind == OURS);
+        let recording = profile::record(profile_dir, &name, &self.system.pids, length)?;
+        let before = self.system.cpu_seconds()?;
+        let measured = load::run(&self.endpoints, &load, length).await?;
+        let cpu_us = (self.system.cpu_seconds()? - before) * 1e6 / measured.responses.max(1) as f64;
+        profile::finish(recording)?;
+        Ok(Run { measured, cpu_us })
+    }
+}
+
+fn median_of(runs: &[Run], pick: fn(&Run) -> f64) -> f64 {
+    median(runs.iter().map(pick).collect())
+}
+
+/// Formats the medians for the progress log.
+fn format_medians(runs: &[Run]) -> String {
+    format!(
+        "{:.0}/s, p50 {:.2} ms, p99 {:.2} ms, {:.0} errors, CPU {:.0} us per request",
+        median_of(runs, |run| run.measured.rate),
+        median_of(runs, |run| run.measured.p50_ms),
+        median_of(runs, |run| run.measured.p99_ms),
+        median_of(runs, |run| run.measured.errors as f64),
+        median_of(runs, |run| run.cpu_us),
+    )
+}
+
+/// Rotates the endpoints so that the leader of the loaded namespace comes first. Otherwise single-client
+/// results would depend on which node happens to lead.
+async fn leader_first(system: &System, kind: Kind) -> anyhow::Result<Vec<String>> {
+    let mut endpoints = system.endpoints.clone();
+    let leader = match kind {
+        Kind::Ceiling => 0,
+        Kind::Etcd { .. } => etcd_leader(&endpoints).await?,
+        Kind::Holdfast { .. } | Kind::OtherBuild { .. } => {
+            let all = partitions(&endpoints[0]).await?;
+            let owner = all
+                .iter()
+                .find(|partition| partition.namespaces.iter().any(|name| name == "default"));
+            owner
+                .context("no partition holds the default namespace")?
+                .leader_node as usize
+                - 1
+        }
+    };
+    endpoints.rotate_left(leader);
+    Ok(endpoints)
+}
+
+async fn etcd_leader(endpoints: &[String]) -> anyhow::Result<usize> {
+    for (index, endpoint) in endpoints.iter().enumerate() {
+        let mut client = etcd_client::Client::connect([endpoint], None).await?;
+        let status = client.status().await?;
+        if status
+            .header()
+            .is_some_and(|header| header.member_id() == status.leader())
+        {
+            return Ok(index);
+        }
+    }
+    anyhow::bail!("etcd has no leader")
+}
+
+fn rows(results: &Results) -> Vec<Row> {
+    let runs_for = |kind: Kind, case_index: usize| {
+        results
+            .get(&(kind, case_index))
+            .map(Vec::as_slice)
+            .unwrap_or_default()
+    };
+    let rate = |kind: Kind, case_index: usize| median_of(runs_for(kind, case_index), |run| run.measured.rate);
+    let mut rows = Vec::new();
+    for (case_index, case) in CASES.iter().enumerate() {
+        let ours = runs_for(OURS, case_index);
+        if ours.is_empty() {
+            continue;
+        }
+        let etcds = results
+            .keys()
+            .filter(|(kind, at)| *at == case_index && matches!(kind, Kind::Etcd { .. }));
+        let speed = |kind: Kind| match case.timing {
+            Timing::Closed => rate(kind, case_index),
+            Timing::Steady(_) | Timing::Bursts(_) => {
+                -median_of(runs_for(kind, case_index), |run| run.measured.p50_ms)
+            }
+        };
+        let fastest = etcds.max_by(|a, b| speed(a.0).total_cmp(&speed(b.0)));
+        let theirs = fastest.map_or(&[][..], |(kind, _)| runs_for(*kind, case_index));
+        rows.extend(compare(case, ours, theirs));
+        if case.ceiling > 0.0 {
+            let measure = format!(
+                "{}, {} clients, rate relative to no-op server",
+                case.name, case.clients
+            );
+            let part = rate(OURS, case_index) / rate(Kind::Ceiling, case_index);
+            rows.push(row(&measure, "", part, Target::AtLeast(case.ceiling)));
+        }
+        let in_one = CASES
+            .iter()
+            .position(|one| (one.name, one.clients) == (PUT, case.clients));
+        if let Some(in_one) = in_one.filter(|in_one| case.spread && !runs_for(OURS, *in_one).is_empty()) {
+            let measure = format!(
+                "{}, {} clients, rate relative to one partition",
+                case.name, case.clients
+            );
+            let part = rate(OURS, case_index) / rate(OURS, in_one);
+            rows.push(row(&measure, "", part, Target::AtLeast(SPREAD_RATE_TARGET)));
+        }
+    }
+    rows
+}
+
+fn compare(case: &Case, ours: &[Run], theirs: &[Run]) -> Vec<Row> {
+    let single_client = case.clients == 1;
+    let target_if = |holds: bool, target: Target| {
+        if holds && case.etcd > 0.0 {
+            target
+        } else {
+            Target::None
+        }
+    };
+    let row = |label: &str, unit: &'static str, pick: fn(&Run) -> f64, target: Target| {
+        let measure = format!("{}, {} clients, {label}", case.name, case.clients);
+        medians(&measure, unit, &each(ours, pick), &each(theirs, pick), target)
+    };
+    let has_p99_target = case.name == PUT && case.clients == SATURATING_CLIENTS;
+    let mut rows = vec![
+        row(
+            "rate",
+            "/s",
+            |run| run.measured.rate,
+            target_if(!single_client, Target::RatioAtLeast(case.etcd)),
+        ),
+        row(
+            "p50",
+            "ms",
+            |run| run.measured.p50_ms,
+            target_if(single_client, Target::RatioAtMost(case.etcd)),
+        ),
+        row(
+            "p99",
+            "ms",
+            |run| run.measured.p99_ms,
+            target_if(has_p99_target, Target::RatioAtMost(P99_RATIO_TARGET)),
+        ),
+        row("node CPU time per request", "us", |run| run.cpu_us, Target::None),
+    ];
+    if !matches!(case.timing, Timing::Closed) {
+        // In an open loop the rate is an input.
+        rows.remove(0);
+    }
+    let errors: u64 = ours.iter().map(|run| run.measured.errors).sum();
+    if errors > 0 {
+        rows.push(row(
+            "errors",
+            "",
+            |run| run.measured.errors as f64,
+            Target::AtMost(0.0),
+        ));
+    }
+    rows
+}

@@ -1,0 +1,11 @@
+name: web
+command: [python3, -m, http.server, $PORT]
+instances: 3
+ports:
+  http: 0
+readiness:
+  http: /
+placement:
+  spread_by: zone
+traffic:
+  listen: ["127.0.0.1:8080"]

@@ -1,0 +1,23 @@
+name: resize
+namespace: pictures
+command: [/opt/pictures/bin/resize, --queue, $QUEUE]
+environment:
+  QUEUE: incoming
+resources:
+  cpu: 1
+  memory: 512MiB
+instances:
+  min: 0
+  max: 20
+  target:
+    own:
+      queue: 100
+restart:
+  max: 10
+  window: 1h
+update:
+  mode: rolling
+  max_unavailable: 5
+downtime:
+  - from: "23:00"
+    until: "05:00"

@@ -1,0 +1,174 @@
+"""Describes the static interfaces: protobuf definitions, command line, configuration and service files."""
+
+import json
+import re
+import subprocess
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from harness import GOLDEN, free_address
+from wire import Message
+
+SCALARS = (
+    "- double float int64 uint64 int32 fixed64 fixed32 bool string group message bytes uint32 enum "
+    "sfixed32 sfixed64 sint32 sint64"
+)
+REPEATED = 3
+
+# Sample values by flag, or else by the placeholder in the released help. The default is a number.
+DURATIONS = "500ms 10s 2m 1h 30d"
+SIZES = "4096 512KiB 512MiB 1GiB"
+VALUES = {
+    "--interval": f"0 {DURATIONS}",
+    "--keep-for": f"0 {DURATIONS}",
+    "--retain": DURATIONS,
+    "--timeout": DURATIONS,
+    "--ttl": DURATIONS,
+    "--quota": SIZES,
+    "--cluster": "00000000000000ab",
+    "A": "3 latest",
+    "B": "3 latest",
+    "BYTES": SIZES,
+    "cpu=N,mem=SIZE": "cpu=8,mem=16GiB cpu=0.5 mem=512MiB",
+    "FORMAT": "auto pretty json",
+    "FROM-UNTIL": "22:30-6 any",
+    "HEX": "00000000000000ab",
+    "HOST:PORT": "127.0.0.1:1",
+    "HOST:PORT,...": "127.0.0.1:1 127.0.0.1:1,127.0.0.1:2",
+    "INDEX,...": "1200 5=1200 5=1200,6=7",
+    "INSTANCES": "3 auto",
+    "KEY=VALUE": "raft.heartbeat_ms=200",
+    "LEVEL": "error warn info debug trace",
+    "NAME=ADDRESS": "a=127.0.0.1:1 a=unix:driver.sock",
+    "NAME=VALUE": "zone=a",
+    "OUTPUT": "table json",
+    "PERCENT": "10%",
+    "RANGE,...": "5 0-63,70",
+    "SERVICE": "web team-a/web",
+    "SET": "3 latest",
+    "SHELL": "bash elvish fish powershell zsh",
+    "TIME": "2026-03-01T12:30",
+    "URL": "backup file:///backup s3://bucket/prefix",
+}
+GLOBAL_FLAGS = ["--endpoints", "--output", "--timeout"]
+
+# Keys without a default, which `config default` does not print.
+OPTIONAL_CONFIG = {
+    "node.id": 7,
+    "cluster.expect_id": "00000000000000ab",
+    "advertise.client": "127.0.0.1:1",
+    "advertise.peer": "127.0.0.1:2",
+    "advertise.http": "127.0.0.1:3",
+}
+
+
+def parallel(function, items):
+    with ThreadPoolExecutor(4) as pool:
+        return list(pool.map(function, items))
+
+
+def protobuf(root):
+    """Returns a line for each RPC, message, field and enum value under `root`."""
+    with tempfile.TemporaryDirectory() as scratch:
+        output = Path(scratch, "descriptors")
+        files = sorted(path.relative_to(root) for path in root.rglob("*.proto"))
+        subprocess.run(["protoc", "-I.", f"-o{output}", *files], cwd=root, check=True)
+        descriptors = Message(output.read_bytes())
+    lines = []
+    for file in descriptors.messages(1):
+        package = file.text(2)
+        lines += _types(package, file.messages(4), file.messages(5))
+        for service in file.messages(6):
+            for rpc in service.messages(2):
+                request, response = ("stream " * rpc.number(n + 3) + rpc.text(n)[1:] for n in (2, 3))
+                lines.append(f"rpc {package}.{service.text(1)}/{rpc.text(1)} ({request}) -> ({response})")
+    return sorted(lines)
+
+
+def _types(scope, messages, enums):
+    for enum in enums:
+        for value in enum.messages(2):
+            yield f"enum {scope}.{enum.text(1)}.{value.text(1)} = {value.number(2)}"
+    for message in messages:
+        name = f"{scope}.{message.text(1)}"
+        yield f"message {name}"
+        yield from _types(name, message.messages(3), message.messages(4))
+        for field in message.messages(2):
+            kind = field.text(6)[1:] or SCALARS.split()[field.number(5)]
+            if field.number(4) == REPEATED:
+                kind = f"repeated {kind}"
+            elif field.number(17):
+                kind = f"optional {kind}"
+            elif field.fields[9]:
+                kind += f" in oneof {message.messages(8)[field.number(9)].text(1)}"
+            yield f"field {name}.{field.text(1)} = {field.number(3)}: {kind}"
+
+
+def parses(sandbox, line):
+    """Arguments are validated from left to right, so a final --help checks them and runs nothing."""
+    result = subprocess.run(
+        [sandbox.binary, *line.split(), "--help"],
+        cwd=sandbox.dir,
+        env={"HOLDFAST_ENDPOINTS": sandbox.endpoints},
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+    )
+    return result.returncode == 0
+
+
+def variables(help_text):
+    return re.findall(r"\[env: (\w+)", help_text)
+
+
+def command_line(sandbox, command=""):
+    """Returns {command: its variables and the sample values of its arguments}, from the released help."""
+    text = sandbox.output(*command.split(), "-h").split("\nExamples:")[0]
+
+    def samples(*names):
+        return next((VALUES[name] for name in names if name in VALUES), "3").split()
+
+    # PROGRAM follows `--`, after which --help has no effect.
+    positional = [name for name in re.findall(r"^  [<\[]([A-Z_]+)[>\]]", text, re.M) if name != "PROGRAM"]
+    arguments = [samples(name) for name in positional]
+    for short, long, value in re.findall(r"^  (?:(-\w), |    )(--[\w-]+)(?: <(.*?)>)?", text, re.M):
+        is_inherited = command and long in GLOBAL_FLAGS
+        if long != "--help" and (value or long != "--version") and not is_inherited:
+            flags = filter(None, [long, short, long == "--endpoints" and "--controllers"])
+            values = samples(long, value) if value else [""]
+            arguments.append([f"{flag} {each}".strip() for flag in flags for each in values])
+    found = {command: {"variables": variables(text), "arguments": arguments}}
+    listed = re.search(r"^Commands:\n(.*?)\n\n", text, re.M | re.S)
+    for name in re.findall(r"^  (\S+)", listed[1], re.M) if listed else []:
+        found.update(command_line(sandbox, f"{command} {name}".strip()))
+    return found
+
+
+def invocations(command, arguments):
+    """Covers every sample of every argument with few invocations. Conflicts are checked after --help."""
+    for row in range(max(map(len, arguments), default=1)):
+        line = [command, *(samples[row % len(samples)] for samples in arguments)]
+        yield " ".join([*line, "--endpoints 127.0.0.1:1 -o json --timeout 1s" if command else ""]).strip()
+
+
+def config(sandbox):
+    """Returns {key: a valid value}."""
+    sections = sandbox.json("config", "default")
+    defaults = {f"{name}.{key}": value for name in sections for key, value in sections[name].items()}
+    return {**defaults, **OPTIONAL_CONFIG}
+
+
+def config_file(settings):
+    settings = {key: free_address() if key.startswith("listen.") else settings[key] for key in settings}
+    return "".join(f"{key} = {json.dumps(value)}\n" for key, value in settings.items())
+
+
+def service_files(sandbox):
+    """Returns {file name: the stored service}. The cluster has no agents, so nothing is started."""
+    sandbox.cluster(1, 1)
+    sandbox.output("namespaces", "create", "pictures")
+    services = {}
+    for path in sorted((GOLDEN / "services").iterdir()):
+        applied = sandbox.json("service", "apply", path)
+        services[path.name] = sandbox.json("service", "get", f"{applied['namespace']}/{applied['name']}")
+    return services

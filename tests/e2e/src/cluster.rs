@@ -1,0 +1,509 @@
+//! A cluster of real `holdfast` processes on loopback, each of which can be killed, paused and restarted.
+//!
+//! Methods address a node by its `position` in [`Cluster::nodes`], which counts from 0. Nodes join one at a
+//! time, so the node at position N has id N + 1. Safety checks panic instead of returning an error, because a
+//! test that returns a timeout is retried.
+
+mod resources;
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use serde_json::Value;
+
+use crate::load::{Load, NAMESPACES, assert_present};
+use crate::net::Network;
+use crate::until;
+use resources::log_dir;
+pub use resources::{binary, free_base_port};
+
+/// One controller: its addresses, its configuration and, while it runs, its process.
+pub struct Controller {
+    /// One more than its position.
+    pub index: u16,
+    /// `127.0.0.1:port` for clients.
+    pub client: String,
+    /// `127.0.0.1:port` for peers.
+    pub peer: String,
+    /// `127.0.0.1:port` for metrics and health checks.
+    pub http: String,
+    /// Its data directory.
+    pub data: PathBuf,
+    /// Additional arguments to `holdfast serve`.
+    pub extra_args: Vec<String>,
+    /// Additional environment variables.
+    pub env_vars: Vec<(&'static str, String)>,
+    child: Option<Child>,
+}
+
+/// Controllers that share one temporary directory. Dropping the cluster kills them all.
+pub struct Cluster {
+    /// Holds the data directories; kept if the test panics.
+    pub dir: tempfile::TempDir,
+    logs: PathBuf,
+    /// The controllers, in the order in which they joined.
+    pub nodes: Vec<Controller>,
+    /// One network namespace per controller, if the cluster was started with [`Cluster::start_on_hosts`].
+    pub network: Option<Network>,
+    /// `KEY=VALUE` settings for controllers that are allocated from now on.
+    settings: Vec<String>,
+    /// Environment variables for controllers that are allocated from now on.
+    env_vars: Vec<(&'static str, String)>,
+    /// The binary to run instead of the current build. Set only during bootstrap.
+    old_binary: Option<PathBuf>,
+    base_port: u16,
+}
+
+impl Cluster {
+    /// Starts `nodes` controllers with `partitions` partitions and waits until the cluster is ready.
+    pub async fn start(nodes: u16, partitions: u32) -> Result<Cluster> {
+        Cluster::start_on(None, nodes, partitions).await
+    }
+
+    /// Like [`Cluster::start`], with each controller in its own network namespace. Reports the test as
+    /// skipped and returns `None` if this process may not create namespaces.
+    pub async fn start_on_hosts(nodes: u16, partitions: u32) -> Result<Option<Cluster>> {
+        let Some(network) = Network::new(nodes)? else {
+            return Ok(None);
+        };
+        Ok(Some(Cluster::start_on(Some(network), nodes, partitions).await?))
+    }
+
+    async fn start_on(network: Option<Network>, nodes: u16, partitions: u32) -> Result<Cluster> {
+        Cluster::empty(network)?.bootstrap(nodes, partitions).await
+    }
+
+    /// Starts three controllers with the given `KEY=VALUE` settings and environment variables.
+    pub async fn start_with(
+        settings: &[&str],
+        env_vars: Vec<(&'static str, String)>,
+        partitions: u32,
+    ) -> Result<Cluster> {
+        let mut cluster = Cluster::empty(None)?;
+        let settings = settings.iter().copied().map(str::to_owned);
+        cluster.settings.extend(settings);
+        cluster.env_vars = env_vars;
+        cluster.bootstrap(3, partitions).await
+    }
+
+    /// Like [`Cluster::start`], but runs the binary named by `HOLDFAST_OLDER` if that is set. Restarted nodes
+    /// run the current build.
+    pub async fn start_old_version(nodes: u16, partitions: u32) -> Result<Cluster> {
+        let mut cluster = Cluster::empty(None)?;
+        cluster.old_binary = std::env::var_os("HOLDFAST_OLDER").map(PathBuf::from);
+        let mut cluster = cluster.bootstrap(nodes, partitions).await?;
+        cluster.old_binary = None;
+        Ok(cluster)
+    }
+
+    async fn bootstrap(mut self, nodes: u16, partitions: u32) -> Result<Cluster> {
+        self.init(partitions)?;
+        for _ in 0..nodes {
+            let position = self.add_node()?;
+            self.wait_admitted(position + 1).await?;
+        }
+        self.wait_ready(nodes as usize).await?;
+        Ok(self)
+    }
+
+    /// Creates a cluster without controllers. The caller must prepare the first controller's data directory.
+    pub fn empty(network: Option<Network>) -> Result<Cluster> {
+        let base = if network.is_some() {
+            2379
+        } else {
+            free_base_port()?
+        };
+        let dir = tempfile::tempdir()?;
+        Ok(Cluster {
+            settings: vec![format!("snapshots.repository={}", repository_url(&dir))],
+            env_vars: Vec::new(),
+            old_binary: None,
+            dir,
+            logs: log_dir()?,
+            nodes: Vec::new(),
+            network,
+            base_port: base,
+        })
+    }
+
+    /// Waits until `nodes` nodes are members. Ids are assigned in order of admission and tests derive a
+    /// node's id from its position, so call this before starting the next node.
+    pub async fn wait_admitted(&self, nodes: usize) -> Result<()> {
+        let report = until("the node is admitted", Duration::from_secs(60), || async move {
+            let list = self.json(0, &["nodes", "list"])?;
+            let listed = list["nodes"].as_array().map_or(0, Vec::len);
+            Ok((listed >= nodes).then_some(()))
+        });
+        report
+            .await
+            .with_context(|| format!("logs: {}", self.logs.display()))
+    }
+
+    fn new_controller(&self, index: u16) -> Controller {
+        let set = |setting: &String| ["--set".to_owned(), setting.clone()];
+        let (host, port) = match &self.network {
+            Some(network) => (network.address(index), self.base_port),
+            None => (String::from("127.0.0.1"), self.base_port + 10 * (index - 1)),
+        };
+        Controller {
+            index,
+            client: format!("{host}:{port}"),
+            peer: format!("{host}:{}", port + 1),
+            http: format!("{host}:{}", port + 2),
+            data: self.dir.path().join(format!("node-{index}")),
+            extra_args: self.settings.iter().flat_map(set).collect(),
+            env_vars: self.env_vars.clone(),
+            child: None,
+        }
+    }
+
+    /// The URL of the snapshot repository that controllers use by default.
+    pub fn repository(&self) -> String {
+        repository_url(&self.dir)
+    }
+
+    fn program(&self) -> Result<PathBuf> {
+        self.old_binary.clone().map_or_else(binary, Ok)
+    }
+
+    fn init(&self, partitions: u32) -> Result<()> {
+        let first = self.new_controller(1);
+        let out = Command::new(self.program()?)
+            .args(["init", "--data-dir"])
+            .arg(&first.data)
+            .args(["--partitions", &partitions.to_string()])
+            .output()?;
+        ensure!(
+            out.status.success(),
+            "init failed: {}",
+            String::from_utf8_lossy(&out.stderr)
+        );
+        Ok(())
+    }
+
+    /// Allocates addresses and a data directory path for a controller without starting it. Returns its
+    /// position.
+    pub fn allocate_node(&mut self) -> usize {
+        let node = self.new_controller(self.nodes.len() as u16 + 1);
+        self.nodes.push(node);
+        self.nodes.len() - 1
+    }
+
+    /// Starts a new controller and returns its position. The first uses the initialised directory; the others
+    /// join.
+    pub fn add_node(&mut self) -> Result<usize> {
+        let position = self.allocate_node();
+        self.start_node(position)?;
+        Ok(position)
+    }
+
+    /// The `holdfast serve` command for node `position`.
+    pub fn serve_command(&self, position: usize) -> Result<Command> {
+        let node = &self.nodes[position];
+        let mut command = match &self.network {
+            Some(network) => {
+                let mut ip = Command::new("ip");
+                ip.args(["netns", "exec", &network.namespace(node.index)])
+                    .arg(self.program()?);
+                ip
+            }
+            None => Command::new(self.program()?),
+        };
+        command.arg("serve").arg("--data-dir").arg(&node.data);
+        command.args([
+            "--listen-client",
+            &node.client,
+            "--listen-peer",
+            &node.peer,
+            "--listen-http",
+            &node.http,
+        ]);
+        command.args(&node.extra_args).envs(node.env_vars.iter().cloned());
+        if position > 0 {
+            let join: Vec<&str> = self.nodes[..position].iter().map(|n| n.peer.as_str()).collect();
+            command.args(["--join", &join.join(",")]);
+        }
+        Ok(command)
+    }
+
+    /// Starts node `position` and appends its output to `node-N.log`.
+    pub fn start_node(&mut self, position: usize) -> Result<()> {
+        let mut command = self.serve_command(position)?;
+        let log = self.log_path(position);
+        let file = File::options().create(true).append(true).open(&log)?;
+        let child = command
+            .stdin(Stdio::null())
+            .stdout(file.try_clone()?)
+            .stderr(file)
+            .spawn()?;
+        self.nodes[position].child = Some(child);
+        Ok(())
+    }
+
+    /// The log file of node `position`.
+    pub fn log_path(&self, position: usize) -> PathBuf {
+        self.logs.join(format!("node-{}.log", position + 1))
+    }
+
+    /// The log of node `position`, across restarts.
+    pub fn log(&self, position: usize) -> Result<String> {
+        let path = self.log_path(position);
+        match std::fs::read_to_string(&path) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(String::new()),
+            read => read.with_context(|| format!("failed to read {}", path.display())),
+        }
+    }
+
+    /// The part of the node's log after the first `length` bytes.
+    pub fn log_since(&self, position: usize, length: usize) -> Result<String> {
+        Ok(self.log(position)?.split_off(length))
+    }
+
+    /// Process id of a running node.
+    pub fn pid(&self, position: usize) -> Result<u32> {
+        Ok(self.nodes[position]
+            .child
+            .as_ref()
+            .context("the node is not running")?
+            .id())
+    }
+
+    /// Sends a signal to a running node.
+    pub fn signal(&self, position: usize, signal: i32) -> Result<()> {
+        let pid = self.pid(position)?;
+        let status = Command::new("kill")
+            .arg(format!("-{signal}"))
+            .arg(pid.to_string())
+            .status()?;
+        ensure!(status.success(), "kill -{signal} failed");
+        Ok(())
+    }
+
+    /// Sends SIGKILL and waits for the process to exit.
+    pub fn kill(&mut self, position: usize) -> Result<()> {
+        let mut child = self.nodes[position]
+            .child
+            .take()
+            .context("the node is not running")?;
+        child.kill()?;
+        child.wait()?;
+        Ok(())
+    }
+
+    /// Sends SIGTERM and waits for a clean exit.
+    pub async fn stop(&mut self, position: usize) -> Result<()> {
+        self.signal(position, libc::SIGTERM)?;
+        let status = self.wait_exit(position, Duration::from_secs(20)).await?;
+        ensure!(status == Some(0), "exit status {status:?} after SIGTERM");
+        Ok(())
+    }
+
+    /// Waits for a node's process to exit and returns its exit code.
+    pub async fn wait_exit(&mut self, position: usize, timeout: Duration) -> Result<Option<i32>> {
+        let mut child = self.nodes[position]
+            .child
+            .take()
+            .context("the node is not running")?;
+        let end = tokio::time::Instant::now() + timeout;
+        let mut ticker = tokio::time::interval(Duration::from_millis(20));
+        while tokio::time::Instant::now() < end {
+            if let Some(status) = child.try_wait()? {
+                return Ok(status.code());
+            }
+            ticker.tick().await;
+        }
+        child.kill()?;
+        bail!("node {} did not exit within {timeout:?}", position + 1)
+    }
+
+    /// Client endpoints of all nodes.
+    pub fn endpoints(&self) -> Vec<String> {
+        self.nodes.iter().map(|n| n.client.clone()).collect()
+    }
+
+    /// An etcd client that is connected to this node only.
+    pub async fn client(&self, position: usize) -> Result<etcd_client::Client> {
+        crate::etcd::connect(&self.nodes[position].client).await
+    }
+
+    /// Runs the CLI against one node and returns its standard output.
+    pub fn holdfast(&self, position: usize, args: &[&str]) -> Result<String> {
+        let out = self.command(position, args)?.output()?;
+        ensure!(
+            out.status.success(),
+            "holdfast {}: {}\n{}",
+            args.join(" "),
+            String::from_utf8_lossy(&out.stdout),
+            String::from_utf8_lossy(&out.stderr)
+        );
+        Ok(String::from_utf8(out.stdout)?)
+    }
+
+    /// Builds a CLI command against one node without running it.
+    pub fn command(&self, position: usize, args: &[&str]) -> Result<Command> {
+        let mut command = Command::new(binary()?);
+        command
+            .args(["--endpoints", &self.nodes[position].client])
+            .args(args);
+        Ok(command)
+    }
+
+    /// Runs the CLI with `-o json` and parses its output.
+    pub fn json(&self, position: usize, args: &[&str]) -> Result<Value> {
+        let mut all = vec!["-o", "json"];
+        all.extend_from_slice(args);
+        let text = self.holdfast(position, &all)?;
+        serde_json::from_str(&text).with_context(|| format!("not JSON: {text}"))
+    }
+
+    /// Waits until every running node reports a leader and `min(active, 3)` voters for every partition.
+    pub async fn wait_ready(&self, active: usize) -> Result<()> {
+        let report = until("the cluster is ready", Duration::from_secs(90), || async move {
+            for position in 0..self.nodes.len() {
+                if self.nodes[position].child.is_some() {
+                    self.check_ready(position, active.min(3))?;
+                }
+            }
+            Ok(Some(()))
+        });
+        report
+            .await
+            .with_context(|| format!("logs: {}", self.logs.display()))
+    }
+
+    fn check_ready(&self, position: usize, min_voters: usize) -> Result<()> {
+        let list = self.json(position, &["partitions", "list"])?;
+        let partitions = list["partitions"].as_array().context("no partitions")?;
+        let voters = |partition: &Value| {
+            partition["replicas"].as_array().map_or(0, |replicas| {
+                let votes = |r: &&Value| r["role"] == "leader" || r["role"] == "follower";
+                replicas.iter().filter(votes).count()
+            })
+        };
+        let ready = |p: &Value| p["leader_node"].as_u64() > Some(0) && voters(p) >= min_voters;
+        ensure!(!partitions.is_empty() && partitions.iter().all(ready), "{list}");
+        Ok(())
+    }
+
+    /// Stops the load, checks that every running node has every acknowledged write, and compares the
+    /// replicas.
+    pub async fn assert_nothing_lost(&self, load: Load) -> Result<()> {
+        let acknowledged = load.finish().await?;
+        ensure!(
+            !acknowledged.is_empty(),
+            "the load wrote nothing, so nothing was tested"
+        );
+        for node in self.nodes.iter().filter(|node| node.child.is_some()) {
+            assert_present(&node.client, &acknowledged)
+                .await
+                .with_context(|| format!("node {}", node.index))?;
+        }
+        self.assert_all_partitions_written(&NAMESPACES)?;
+        self.assert_replicas_equal().await
+    }
+
+    /// Checks that the load covers every partition. Equal hashes prove nothing for a partition without
+    /// writes.
+    fn assert_all_partitions_written(&self, spaces: &[&str]) -> Result<()> {
+        let list = self.json(self.first_running()?, &["partitions", "list"])?;
+        for partition in list["partitions"].as_array().context("no partitions")? {
+            let namespaces = partition["namespaces"].as_array().context("no namespaces")?;
+            let written = namespaces
+                .iter()
+                .any(|name| spaces.iter().any(|space| name == space));
+            ensure!(
+                partition["id"] == 0 || written,
+                "the load does not write to this partition: {partition}"
+            );
+        }
+        Ok(())
+    }
+
+    /// Position of the first running node.
+    fn first_running(&self) -> Result<usize> {
+        let found = self.nodes.iter().position(|node| node.child.is_some());
+        found.context("no node is running")
+    }
+
+    /// Compares the state hashes of the replicas of every partition, waiting for those that lag.
+    pub async fn assert_replicas_equal(&self) -> Result<()> {
+        for node in &self.nodes {
+            let quarantine = node.data.join("quarantine");
+            let text = format_args!("a replica diverged and was quarantined: {}", quarantine.display());
+            assert!(!quarantine.exists(), "{text}");
+        }
+        let position = self.first_running()?;
+        let list = self.json(position, &["partitions", "list"])?;
+        for partition in list["partitions"].as_array().context("no partitions")? {
+            let id = partition["id"].to_string();
+            let what = format!("the replicas of partition {id} are equal");
+            until(&what, Duration::from_secs(30), || async {
+                let mut check = self.command(position, &["-o", "json", "partitions", "check", &id])?;
+                let text = String::from_utf8(check.output()?.stdout)?;
+                let report: Value =
+                    serde_json::from_str(&text).with_context(|| format!("not JSON: {text}"))?;
+                // A replica that has not responded yet has no hash.
+                let replicas = report["replicas"].as_array().into_iter().flatten();
+                let hashes = replicas.filter_map(|replica| replica["hash"].as_str());
+                let hashes: BTreeSet<&str> = hashes.filter(|hash| !hash.is_empty()).collect();
+                assert!(hashes.len() < 2, "replicas differ: {report}");
+                if report["equal"] == true {
+                    Ok(Some(()))
+                } else {
+                    bail!("{report}")
+                }
+            })
+            .await?;
+        }
+        Ok(())
+    }
+}
+
+fn repository_url(dir: &tempfile::TempDir) -> String {
+    format!("file://{}/snapshots", dir.path().display())
+}
+
+/// Maximum number of warnings and errors per node that are shown for a failed test.
+const MAX_WARNING_LINES: usize = 12;
+
+/// The most recent warnings and errors in a node's log, followed by its last three lines.
+fn log_summary(log: &str) -> String {
+    let lines: Vec<&str> = log.lines().collect();
+    let end = lines.len().saturating_sub(3);
+    let is_warning = |line: &&&str| line.contains("\"WARN\"") || line.contains("\"ERROR\"");
+    let mut summary: Vec<&str> = lines[..end]
+        .iter()
+        .rev()
+        .filter(is_warning)
+        .take(MAX_WARNING_LINES)
+        .copied()
+        .collect();
+    summary.reverse();
+    summary.extend(&lines[end..]);
+    summary.join("\n")
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        for position in 0..self.nodes.len() {
+            let Some(mut child) = self.nodes[position].child.take() else {
+                continue;
+            };
+            match child.try_wait() {
+                Ok(None) => eprintln!("node {} was still running; log:", position + 1),
+                ended => eprintln!("node {} EXITED UNEXPECTEDLY: {ended:?}; log:", position + 1),
+            }
+            eprintln!("{}", log_summary(&self.log(position).unwrap_or_default()));
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+        if std::thread::panicking() {
+            self.dir.disable_cleanup(true);
+            eprintln!("data: {}", self.dir.path().display());
+        }
+    }
+}

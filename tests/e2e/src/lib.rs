@@ -1,0 +1,22 @@
+//! Shared harness for black-box tests of the `holdfast` binary.
+//!
+//! Nothing here links the server. A cluster consists of real processes, which are killed with real signals.
+
+pub mod cli;
+pub mod cluster;
+pub mod daemon;
+pub mod demo;
+pub mod etcd;
+pub mod http;
+pub mod load;
+pub mod native;
+pub mod net;
+pub mod raw;
+pub mod s3;
+pub mod skip;
+pub mod tool;
+pub mod until;
+pub mod volume;
+
+pub use cluster::Cluster;
+pub use until::until;

@@ -1,0 +1,272 @@
+//! Background clients that write and read while a test injects faults. They record acknowledged writes, so
+//! that the test can check for lost ones, and failed requests, for tests in which none may fail.
+//!
+//! Each key has a single writer and holds an increasing number. A read during the load must return exactly
+//! the last acknowledged number, and the final check must find at least that number.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use etcd_client::proto::{PbPutRequest, PbPutResponse, PbRangeRequest, PbRangeResponse};
+use futures::future::join_all;
+use holdfast_client::NewNamespace;
+use parking_lot::Mutex;
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+use tonic::Status;
+
+use crate::raw::{RawClient, never_sent};
+
+/// The namespaces that the load writes to. With 2, 4 or 6 partitions, each partition holds at least one.
+pub const NAMESPACES: [&str; 6] = ["default", "alpha", "north", "gamma", "omega", "south"];
+
+/// Timeout for one request. The outcome of a write that times out is unknown.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
+/// The number of keys that a client cycles through in one round.
+const KEYS: u64 = 50;
+/// The number of writes per read.
+const READ_EVERY: u64 = 4;
+
+/// The last acknowledged number, by namespace and key.
+pub type Acknowledged = BTreeMap<(&'static str, String), u64>;
+
+/// A running workload. Each client has its own keys and moves to the next endpoint after a failure.
+pub struct Load {
+    shared: Arc<Shared>,
+    running: JoinHandle<Result<Acknowledged>>,
+}
+
+#[derive(Default)]
+struct Shared {
+    stop: AtomicBool,
+    acknowledged: AtomicU64,
+    failed: Mutex<Vec<String>>,
+    stale_reads: Mutex<Vec<String>>,
+}
+
+impl Load {
+    /// Starts `clients` clients, spread across the endpoints.
+    pub fn start(endpoints: Vec<String>, clients: usize) -> Load {
+        let shared = Arc::new(Shared::default());
+        let (load, running) = (run(endpoints, clients, shared.clone()), shared.clone());
+        let running = tokio::spawn(async move {
+            let result = load.await;
+            if let Err(error) = &result {
+                running.failed.lock().push(format!("{error:#}"));
+            }
+            result
+        });
+        Load { shared, running }
+    }
+
+    /// The number of writes acknowledged so far.
+    pub fn acknowledged(&self) -> u64 {
+        self.shared.acknowledged.load(Ordering::SeqCst)
+    }
+
+    /// Waits until `more` further writes are acknowledged.
+    pub async fn progress(&self, more: u64, limit: Duration) -> Result<()> {
+        let goal = self.acknowledged() + more;
+        crate::until("more writes are acknowledged", limit, || async {
+            ensure!(
+                !self.running.is_finished(),
+                "the load stopped unexpectedly: {:?}",
+                self.failed().last()
+            );
+            Ok((self.acknowledged() >= goal).then_some(()))
+        })
+        .await
+    }
+
+    /// The errors of requests that were sent and did not succeed. A refused connection does not count.
+    pub fn failed(&self) -> Vec<String> {
+        self.shared.failed.lock().clone()
+    }
+
+    /// Stops the clients and returns the acknowledged writes. Panics if any read was stale.
+    pub async fn finish(self) -> Result<Acknowledged> {
+        self.shared.stop.store(true, Ordering::SeqCst);
+        let acknowledged = self.running.await??;
+        let stale = self.shared.stale_reads.lock();
+        assert!(stale.is_empty(), "stale reads: {stale:?}");
+        Ok(acknowledged)
+    }
+}
+
+async fn run(endpoints: Vec<String>, clients: usize, shared: Arc<Shared>) -> Result<Acknowledged> {
+    create_namespaces(&endpoints)
+        .await
+        .context("failed to create the namespaces")?;
+    let clients = (0..clients).map(|n| tokio::spawn(run_worker(n, endpoints.clone(), shared.clone())));
+    let mut all = Acknowledged::new();
+    for result in join_all(clients).await {
+        all.extend(result?);
+    }
+    Ok(all)
+}
+
+/// Creates the namespaces and waits until every node serves them.
+async fn create_namespaces(endpoints: &[String]) -> Result<()> {
+    let cluster = holdfast_client::Client::new(endpoints, holdfast_client::Options::default())?;
+    for name in NAMESPACES.into_iter().filter(|name| *name != "default") {
+        cluster.put_namespace(NewNamespace::named(name)).await?;
+    }
+    for endpoint in endpoints {
+        let mut raw = connect(endpoint).await?;
+        for name in NAMESPACES {
+            crate::until("the namespace is served", REQUEST_TIMEOUT, || {
+                let mut raw = raw.clone();
+                async move { Ok(Some(get(&mut raw, name, "load/").await?)) }
+            })
+            .await?;
+        }
+        get(&mut raw, "default", "load/").await?;
+    }
+    Ok(())
+}
+
+/// Connects to a node, which may still be starting.
+async fn connect(endpoint: &str) -> Result<RawClient> {
+    crate::until("the node accepts connections", REQUEST_TIMEOUT, || async {
+        Ok(Some(RawClient::connect(endpoint).await?))
+    })
+    .await
+}
+
+async fn put(raw: &mut RawClient, namespace: &'static str, key: &str, number: u64) -> Result<(), Status> {
+    let message = PbPutRequest {
+        key: key.into(),
+        value: number.to_string().into(),
+        ..PbPutRequest::default()
+    };
+    let _: PbPutResponse = raw
+        .call_in(Some(namespace), "/etcdserverpb.KV/Put", message)
+        .await?;
+    Ok(())
+}
+
+/// The number stored under `key`, or 0 if the key does not exist.
+async fn get(raw: &mut RawClient, namespace: &'static str, key: &str) -> Result<u64, Status> {
+    let message = PbRangeRequest {
+        key: key.into(),
+        ..PbRangeRequest::default()
+    };
+    let found: PbRangeResponse = raw
+        .call_in(Some(namespace), "/etcdserverpb.KV/Range", message)
+        .await?;
+    let value = found.kvs.first().map(|kv| String::from_utf8_lossy(&kv.value));
+    Ok(value.and_then(|text| text.parse().ok()).unwrap_or(0))
+}
+
+/// The state of one client: the keys that only it writes, and their last acknowledged numbers.
+struct Worker {
+    n: usize,
+    number: u64,
+    /// Part of every key, incremented after a failure. A failed write may still be applied later, so its key
+    /// is not reused.
+    round: u64,
+    last: Acknowledged,
+    shared: Arc<Shared>,
+}
+
+async fn run_worker(n: usize, endpoints: Vec<String>, shared: Arc<Shared>) -> Acknowledged {
+    let mut worker = Worker {
+        n,
+        number: 0,
+        round: 0,
+        last: Acknowledged::new(),
+        shared,
+    };
+    let mut at = n;
+    while !worker.is_stopped() {
+        let endpoint = &endpoints[at % endpoints.len()];
+        at += 1;
+        let Ok(Ok(mut raw)) = timeout(REQUEST_TIMEOUT, RawClient::connect(endpoint)).await else {
+            continue;
+        };
+        while !worker.is_stopped() {
+            match timeout(REQUEST_TIMEOUT, worker.step(&mut raw)).await {
+                Ok(Ok(())) => {}
+                Ok(Err(status)) if never_sent(&status) => break,
+                Ok(Err(status)) => {
+                    worker.fail(format!("{endpoint}: {status:?}"));
+                    break;
+                }
+                Err(_) => {
+                    worker.fail(format!("{endpoint}: no response within {REQUEST_TIMEOUT:?}"));
+                    break;
+                }
+            }
+        }
+    }
+    worker.last
+}
+
+impl Worker {
+    fn is_stopped(&self) -> bool {
+        self.shared.stop.load(Ordering::SeqCst)
+    }
+
+    fn fail(&mut self, text: String) {
+        self.round += 1;
+        self.shared.failed.lock().push(text);
+    }
+
+    /// Performs one write and, every few writes, reads it back.
+    async fn step(&mut self, raw: &mut RawClient) -> Result<(), Status> {
+        self.number += 1;
+        let number = self.number;
+        let namespace = NAMESPACES[number as usize % NAMESPACES.len()];
+        let key = format!("load/{}/{}/{}", self.n, self.round, number % KEYS);
+        put(raw, namespace, &key, number).await?;
+        self.last.insert((namespace, key.clone()), number);
+        self.shared.acknowledged.fetch_add(1, Ordering::SeqCst);
+        if number.is_multiple_of(READ_EVERY) {
+            let found = get(raw, namespace, &key).await?;
+            if found != number {
+                let text = format!("{namespace} {key}: wrote {number}, read {found}");
+                self.shared.stale_reads.lock().push(text);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Asserts that one node has every acknowledged write, or a later unacknowledged write to the same key.
+pub async fn assert_present(endpoint: &str, acknowledged: &Acknowledged) -> Result<()> {
+    let mut found = Acknowledged::new();
+    let mut raw = connect(endpoint).await?;
+    for namespace in NAMESPACES {
+        let message = PbRangeRequest {
+            key: "load/".into(),
+            range_end: "load0".into(),
+            ..PbRangeRequest::default()
+        };
+        let all: PbRangeResponse = raw
+            .call_in(Some(namespace), "/etcdserverpb.KV/Range", message)
+            .await?;
+        for kv in all.kvs {
+            let number = String::from_utf8_lossy(&kv.value).parse()?;
+            found.insert((namespace, String::from_utf8(kv.key)?), number);
+        }
+    }
+    for ((namespace, key), number) in acknowledged {
+        let actual = found.get(&(*namespace, key.clone())).copied().unwrap_or(0);
+        let text = format_args!("{namespace} {key}: acknowledged {number}, found {actual} at {endpoint}");
+        assert!(actual >= *number, "{text}");
+    }
+    Ok(())
+}
+
+/// Incompressible bytes, determined by the seed.
+pub fn random_bytes(mut seed: u64, bytes: usize) -> Vec<u8> {
+    std::iter::repeat_with(|| {
+        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        (seed >> 56) as u8
+    })
+    .take(bytes)
+    .collect()
+}

@@ -1,0 +1,136 @@
+//! A low-level gRPC client, for requests with metadata or with field values that client libraries never send.
+
+use std::io::ErrorKind;
+use std::time::Duration;
+
+use anyhow::Result;
+use tonic::codec::{Codec, Streaming};
+use tonic::codegen::http::uri::PathAndQuery;
+use tonic::metadata::MetadataValue;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Request, Status};
+use tonic_prost::ProstCodec;
+
+/// Timeout for establishing a connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Largest response that is accepted.
+const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
+
+/// One connection to one server.
+#[derive(Clone)]
+pub struct RawClient {
+    grpc: tonic::client::Grpc<Channel>,
+}
+
+impl RawClient {
+    /// Connects to `host:port`.
+    pub async fn connect(endpoint: &str) -> Result<RawClient> {
+        let endpoint = Endpoint::from_shared(format!("http://{endpoint}"))?.connect_timeout(CONNECT_TIMEOUT);
+        let grpc = tonic::client::Grpc::new(endpoint.connect().await?);
+        Ok(RawClient {
+            grpc: grpc.max_decoding_message_size(MAX_RESPONSE_BYTES),
+        })
+    }
+
+    /// Makes a unary call. `path` is `/package.Service/Method`.
+    pub async fn call<Q, A>(&mut self, path: &'static str, message: Q) -> Result<A, Status>
+    where
+        ProstCodec<Q, A>: Codec<Encode = Q, Decode = A> + Default,
+        Q: Send + Sync + 'static,
+        A: Send + Sync + 'static,
+    {
+        self.call_in(None, path, message).await
+    }
+
+    /// Makes a unary call in a namespace.
+    pub async fn call_in<Q, A>(
+        &mut self,
+        namespace: Option<&'static str>,
+        path: &'static str,
+        message: Q,
+    ) -> Result<A, Status>
+    where
+        ProstCodec<Q, A>: Codec<Encode = Q, Decode = A> + Default,
+        Q: Send + Sync + 'static,
+        A: Send + Sync + 'static,
+    {
+        self.ready().await?;
+        let path = PathAndQuery::from_static(path);
+        let request = namespaced_request(namespace, message);
+        let response = self.grpc.unary(request, path, ProstCodec::default()).await?;
+        Ok(response.into_inner())
+    }
+
+    /// Opens a bidirectional stream.
+    pub async fn stream<Q, A>(
+        &mut self,
+        path: &'static str,
+        requests: impl futures::Stream<Item = Q> + Send + 'static,
+    ) -> Result<Streaming<A>, Status>
+    where
+        ProstCodec<Q, A>: Codec<Encode = Q, Decode = A> + Default,
+        Q: Send + Sync + 'static,
+        A: Send + Sync + 'static,
+    {
+        self.stream_in(None, path, requests).await
+    }
+
+    /// Opens a bidirectional stream in a namespace.
+    pub async fn stream_in<Q, A>(
+        &mut self,
+        namespace: Option<&'static str>,
+        path: &'static str,
+        requests: impl futures::Stream<Item = Q> + Send + 'static,
+    ) -> Result<Streaming<A>, Status>
+    where
+        ProstCodec<Q, A>: Codec<Encode = Q, Decode = A> + Default,
+        Q: Send + Sync + 'static,
+        A: Send + Sync + 'static,
+    {
+        self.ready().await?;
+        let path = PathAndQuery::from_static(path);
+        let response = self
+            .grpc
+            .streaming(
+                namespaced_request(namespace, requests),
+                path,
+                ProstCodec::default(),
+            )
+            .await?;
+        Ok(response.into_inner())
+    }
+
+    async fn ready(&mut self) -> Result<(), Status> {
+        let ready = self.grpc.ready().await;
+        ready.map_err(|error| Status::from_error(Box::new(error)))
+    }
+}
+
+fn namespaced_request<T>(namespace: Option<&'static str>, message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    if let Some(name) = namespace {
+        let name = MetadataValue::from_static(name);
+        request.metadata_mut().insert("holdfast-namespace", name);
+    }
+    request
+}
+
+/// Whether the server never received the request, so that it is safe to send elsewhere: the connection was
+/// refused, or closed before the request was written.
+pub fn never_sent(status: &Status) -> bool {
+    let mut cause = std::error::Error::source(status);
+    // This is how hyper returns a queued request that it never began to send. A status from a server has no
+    // source.
+    if status.code() == Code::Cancelled && cause.is_some() {
+        return true;
+    }
+    while let Some(error) = cause {
+        if let Some(io) = error.downcast_ref::<std::io::Error>()
+            && io.kind() == ErrorKind::ConnectionRefused
+        {
+            return true;
+        }
+        cause = error.source();
+    }
+    false
+}

@@ -1,0 +1,109 @@
+//! Scheduled downtime and scheduled instance counts, with real processes and the wall clock.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use anyhow::{Context, Result, ensure};
+use e2e::daemon::Daemon;
+use e2e::{Cluster, until};
+use serde_json::Value;
+
+/// More than a minute, because windows start and end on minute boundaries.
+const TIMEOUT: Duration = Duration::from_secs(100);
+
+#[expect(clippy::disallowed_methods, reason = "schedules follow the wall clock")]
+fn wall_s() -> u64 {
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .map_or(0, |since| since.as_secs())
+}
+
+/// The UTC time of day `later` minutes from now.
+fn minute(later: u64) -> String {
+    let minute = (wall_s() / 60 + later) % (24 * 60);
+    format!("{:02}:{:02}", minute / 60, minute % 60)
+}
+
+/// Applies a service with one instance and an optional downtime window.
+fn apply(cluster: &Cluster, name: &str, window: Option<(String, String)>) -> Result<()> {
+    let downtime = window.map_or(String::new(), |(from, until)| {
+        format!("downtime = [{{ from = \"{from}\", until = \"{until}\" }}]\n")
+    });
+    let file = cluster.dir.path().join(format!("{name}.toml"));
+    let text = format!("name = \"{name}\"\ncommand = [\"sleep\", \"600\"]\ninstances = 1\n{downtime}");
+    std::fs::write(&file, text)?;
+    let file = file.display().to_string();
+    cluster.json(0, &["service", "apply", &file]).map(drop)
+}
+
+/// Waits until the only instance is ready (or stopped, if `ready` is false) and returns its id.
+async fn wait_instance(cluster: &Cluster, name: &str, ready: bool) -> Result<u64> {
+    until("the instance follows its schedule", TIMEOUT, || async {
+        let list = cluster.json(0, &["instance", "list", name])?;
+        let [instance] = &list["instances"].as_array().context("no list")?[..] else {
+            return Ok(None);
+        };
+        let state = instance["state"].as_str().context("no state")?;
+        let stopped = ["offline", "pending"].contains(&state);
+        let reached = if ready { state == "ready" } else { stopped };
+        Ok(reached.then(|| instance["id"].as_u64()).flatten())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn downtime_stops_an_instance_and_restarts_the_same_one() -> Result<()> {
+    let cluster = Cluster::start(1, 2).await?;
+    let _host = Daemon::agent(&cluster, "host-a", "a")?;
+    apply(&cluster, "early", None)?;
+    let early = wait_instance(&cluster, "early", true).await?;
+    // Leaves enough of the current minute for the checks below.
+    until("at least 20 s of the minute remain", TIMEOUT, || async {
+        Ok((wall_s() % 60 < 40).then_some(()))
+    })
+    .await?;
+    apply(&cluster, "early", Some((minute(0), minute(1))))?;
+    apply(&cluster, "late", Some((minute(1), minute(3))))?;
+    let late = wait_instance(&cluster, "late", true).await?;
+    ensure!(wait_instance(&cluster, "early", false).await? == early);
+    let description: Value = cluster.json(0, &["service", "describe", "early"])?;
+    ensure!(
+        description["service"]["desired"] == "running",
+        "downtime changed the desired state: {description}"
+    );
+
+    ensure!(wait_instance(&cluster, "early", true).await? == early);
+    ensure!(wait_instance(&cluster, "late", false).await? == late);
+    Ok(())
+}
+
+/// Waits until the service has exactly this many instances and all are ready.
+async fn wait_instance_count(cluster: &Cluster, expected: usize) -> Result<()> {
+    // The window lasts for two minutes at most.
+    until("the instance count is as scheduled", 2 * TIMEOUT, || async {
+        let list = cluster.json(0, &["instance", "list", "web"])?;
+        let instances = list["instances"].as_array().context("no list")?;
+        let reached =
+            instances.len() == expected && instances.iter().all(|instance| instance["state"] == "ready");
+        Ok(reached.then_some(()))
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn schedule_overrides_the_instance_count_during_its_window() -> Result<()> {
+    let cluster = Cluster::start(1, 2).await?;
+    let _host = Daemon::agent(&cluster, "host-a", "a")?;
+    let (from, end) = (minute(0), minute(2));
+    let file = cluster.dir.path().join("web.toml");
+    let schedule = format!("schedule = [{{ from = \"{from}\", until = \"{end}\", instances = 3 }}]");
+    let text = format!("name = \"web\"\ncommand = [\"sleep\", \"600\"]\ninstances = 1\n{schedule}\n");
+    std::fs::write(&file, text)?;
+    cluster.holdfast(0, &["service", "apply", &file.display().to_string()])?;
+    wait_instance_count(&cluster, 3).await?;
+    let description = cluster.holdfast(0, &["service", "describe", "web"])?;
+    ensure!(
+        description.contains(&format!("3 instances from {from} until {end} UTC")),
+        "{description}"
+    );
+    wait_instance_count(&cluster, 1).await
+}

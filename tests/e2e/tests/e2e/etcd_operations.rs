@@ -1,0 +1,133 @@
+//! etcd's operator commands and elections on a cluster: passwords, alarms, `move-leader` and campaigns.
+
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use e2e::raw::RawClient;
+use e2e::{Cluster, native, until};
+use etcd_client::GetOptions;
+use etcd_client::proto::{PbAlarmRequest, PbAlarmResponse, PbPutRequest, PbPutResponse};
+use holdfast_client::{NewNamespace, NodeId, PartitionId};
+use tonic::Code;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+fn etcdctl(endpoint: &str, line: &str) -> Result<String> {
+    let mut command = Command::new("etcdctl");
+    command.args([
+        "--endpoints",
+        endpoint,
+        "--dial-timeout=30s",
+        "--command-timeout=30s",
+    ]);
+    let output = command
+        .args(line.split(' '))
+        .output()
+        .context("cannot run etcdctl")?;
+    ensure!(
+        output.status.success(),
+        "etcdctl {line}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn client_with_a_password_works_while_authentication_is_off() -> Result<()> {
+    let cluster = Cluster::start(1, 1).await?;
+    let node = &cluster.nodes[0].client;
+    assert_eq!(etcdctl(node, "--user root:secret put a b")?, "OK\n");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn alarm_restricts_its_namespace_on_every_node_until_it_is_disarmed() -> Result<()> {
+    let mut cluster = Cluster::start(3, 1).await?;
+    native::client(&cluster)?
+        .put_namespace(NewNamespace::named("team"))
+        .await?;
+    let put = async |endpoint: &str, namespace| -> Result<Code> {
+        let request = PbPutRequest {
+            key: b"a".to_vec(),
+            ..PbPutRequest::default()
+        };
+        let mut raw = RawClient::connect(endpoint).await?;
+        let result: Result<PbPutResponse, _> = raw.call_in(namespace, "/etcdserverpb.KV/Put", request).await;
+        Ok(result.map_or_else(|status| status.code(), |_| Code::Ok))
+    };
+    let no_space = PbAlarmRequest {
+        action: 1,
+        member_id: 2,
+        alarm: 1,
+    };
+    let mut raw = RawClient::connect(&cluster.nodes[0].client).await?;
+    let _: PbAlarmResponse = raw.call("/etcdserverpb.Maintenance/Alarm", no_space).await?;
+    for node in &cluster.nodes {
+        assert_eq!(put(&node.client, None).await?, Code::ResourceExhausted);
+        assert_eq!(put(&node.client, Some("team")).await?, Code::Ok);
+    }
+    assert!(
+        cluster
+            .holdfast(0, &["status"])?
+            .contains("NOSPACE alarm for member 2")
+    );
+    cluster.kill(0)?;
+    cluster.start_node(0)?;
+    cluster.wait_ready(3).await?;
+    assert_eq!(
+        etcdctl(&cluster.nodes[0].client, "alarm list")?.trim(),
+        "memberID:2 alarm:NOSPACE"
+    );
+    etcdctl(&cluster.nodes[1].client, "alarm disarm")?;
+    for node in &cluster.nodes {
+        assert_eq!(put(&node.client, None).await?, Code::Ok);
+    }
+    Ok(())
+}
+
+/// With the meta partition there are three leaders, so every move unbalances the nodes.
+#[tokio::test(flavor = "multi_thread")]
+async fn balancer_moves_other_leaders_after_move_leader() -> Result<()> {
+    let cluster = Cluster::start(3, 2).await?;
+    let (api, client) = (native::client(&cluster)?, cluster.client(0).await?);
+    let partition = PartitionId(api.namespaces().await?[0].partition);
+    for target in [1, 2, 3, 1] {
+        until("the leader has moved", TIMEOUT, || async {
+            Ok(Some(client.clone().move_leader(target).await?))
+        })
+        .await?;
+        until("the leaders are balanced", TIMEOUT, || async {
+            let mut leaders: Vec<u64> = api.partitions(&[]).await?.iter().map(|p| p.leader_node).collect();
+            leaders.sort_unstable();
+            Ok((leaders == [1, 2, 3]).then_some(()))
+        })
+        .await?;
+        assert_eq!(native::leader(&api, partition).await?, NodeId(target));
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn candidate_whose_lease_ended_while_it_waited_is_not_elected() -> Result<()> {
+    let cluster = Cluster::start(1, 1).await?;
+    let mut client = cluster.client(0).await?;
+    let first = client.lease_grant(600, None).await?.id();
+    let second = client.lease_grant(600, None).await?.id();
+    client.campaign("election", "first", first).await?;
+    let mut waiter = client.clone();
+    let campaign = tokio::spawn(async move { waiter.campaign("election", "second", second).await });
+    until("the second candidate is queued", TIMEOUT, || async {
+        let queue = client
+            .clone()
+            .get("election/", Some(GetOptions::new().with_prefix()))
+            .await?;
+        Ok((queue.count() == 2).then_some(()))
+    })
+    .await?;
+    client.lease_revoke(second).await?;
+    client.lease_revoke(first).await?;
+    let error = campaign.await?.expect_err("the candidate has no key");
+    assert!(error.to_string().contains("election: not leader"), "{error}");
+    Ok(())
+}

@@ -1,0 +1,171 @@
+//! Differential tests: a real etcd and Holdfast get the same requests and must return the same responses and
+//! errors.
+//!
+//! Both start empty, so revisions are compared directly. The cluster id, member id and term in headers are
+//! ignored. Debian ships etcd 3.4 and Holdfast follows 3.5; where they are known to differ,
+//! [`Servers::expect_holdfast`] states the expected response.
+
+mod locks;
+mod members;
+mod requests;
+mod steps;
+mod watches;
+
+use std::fmt::Debug;
+
+use anyhow::{Context, Result, bail, ensure};
+use e2e::Cluster;
+use e2e::etcd::Etcd;
+use e2e::raw::RawClient;
+use tonic::codec::Codec;
+use tonic::{Code, Status};
+use tonic_prost::ProstCodec;
+
+/// An etcd server, a three-node Holdfast cluster, and the mismatches found so far.
+struct Servers {
+    cluster: Cluster,
+    etcd: Etcd,
+    request_count: usize,
+    mismatches: Vec<String>,
+}
+
+impl Servers {
+    async fn start() -> Result<Servers> {
+        Ok(Servers {
+            cluster: Cluster::start(3, 2).await?,
+            etcd: Etcd::start().await?,
+            request_count: 0,
+            mismatches: Vec::new(),
+        })
+    }
+
+    /// The next Holdfast endpoint, round robin, since any node serves any request.
+    fn next_endpoint(&mut self) -> &str {
+        self.request_count += 1;
+        &self.cluster.nodes[self.request_count % 3].client
+    }
+
+    fn compare(&mut self, what: &str, expected: &str, got: &str) {
+        if expected != got {
+            let text = format!("{what}\n  etcd:     {expected}\n  holdfast: {got}");
+            self.mismatches.push(text);
+        }
+    }
+
+    /// Sends one request to both and compares the responses.
+    async fn compare_call<Q, A>(&mut self, what: &str, path: &'static str, message: Q) -> Result<()>
+    where
+        ProstCodec<Q, A>: Codec<Encode = Q, Decode = A> + Default,
+        Q: Clone + Send + Sync + 'static,
+        A: Debug + Send + Sync + 'static,
+    {
+        let mut etcd = RawClient::connect(&self.etcd.endpoint).await?;
+        let expected = format_response(etcd.call::<Q, A>(path, message.clone()).await)
+            .with_context(|| what.to_owned())?;
+        let mut ours = RawClient::connect(self.next_endpoint()).await?;
+        let got = format_response(ours.call::<Q, A>(path, message).await).with_context(|| what.to_owned())?;
+        self.compare(what, &expected, &got);
+        Ok(())
+    }
+
+    /// Sends one request to Holdfast only, where this version of etcd is known to respond differently.
+    async fn expect_holdfast<Q, A>(&mut self, path: &'static str, message: Q, expected: &str) -> Result<()>
+    where
+        ProstCodec<Q, A>: Codec<Encode = Q, Decode = A> + Default,
+        Q: Send + Sync + 'static,
+        A: Debug + Send + Sync + 'static,
+    {
+        let mut ours = RawClient::connect(self.next_endpoint()).await?;
+        let got = format_response(ours.call::<Q, A>(path, message).await)?;
+        self.compare(path, expected, &got);
+        Ok(())
+    }
+
+    async fn finish(self) -> Result<()> {
+        ensure!(
+            self.mismatches.is_empty(),
+            "{} responses differ:\n{}",
+            self.mismatches.len(),
+            self.mismatches.join("\n")
+        );
+        self.cluster
+            .assert_replicas_equal()
+            .await
+            .context("after the comparison")
+    }
+}
+
+/// Formats a response for comparison, without the header's cluster id, member id and term.
+fn format_response<A: Debug>(response: Result<A, Status>) -> Result<String> {
+    match response {
+        Ok(response) => Ok(mask_header(format!("{response:?}"))),
+        Err(status) => format_error(&status),
+    }
+}
+
+/// Formats a server's error for comparison. Fails on a transient or client-side error, which could be equal
+/// on both sides without proving anything.
+fn format_error(status: &Status) -> Result<String> {
+    let transient = matches!(
+        status.code(),
+        Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled
+    );
+    if transient || std::error::Error::source(status).is_some() {
+        bail!("transient or client-side error: {status:?}");
+    }
+    Ok(format!("{:?}: {}", status.code(), status.message()))
+}
+
+/// Masks the header fields that are specific to each server.
+fn mask_header(mut text: String) -> String {
+    for label in ["cluster_id: ", "member_id: ", "raft_term: "] {
+        let mut from = 0;
+        while let Some(at) = text[from..].find(label) {
+            let start = from + at + label.len();
+            let digits = text[start..].bytes().take_while(u8::is_ascii_digit).count();
+            text.replace_range(start..start + digits, "_");
+            from = start;
+        }
+    }
+    text
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn responses_match_etcd() -> Result<()> {
+    let mut servers = Servers::start().await?;
+    steps::compare(&mut servers).await?;
+    servers.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn edge_case_requests_match_etcd() -> Result<()> {
+    let mut servers = Servers::start().await?;
+    requests::ranges(&mut servers).await?;
+    requests::transactions(&mut servers).await?;
+    requests::leases(&mut servers).await?;
+    requests::compactions(&mut servers).await?;
+    requests::malformed_requests(&mut servers).await?;
+    servers.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watch_streams_match_etcd() -> Result<()> {
+    let mut servers = Servers::start().await?;
+    watches::compare(&mut servers).await?;
+    servers.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn locks_and_elections_match_etcd() -> Result<()> {
+    let mut servers = Servers::start().await?;
+    locks::locks(&mut servers).await?;
+    locks::elections(&mut servers).await?;
+    servers.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_and_maintenance_match_etcd() -> Result<()> {
+    let mut servers = Servers::start().await?;
+    members::compare(&mut servers).await?;
+    servers.finish().await
+}

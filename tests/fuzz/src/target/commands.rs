@@ -1,0 +1,210 @@
+//! Fuzzes decoding and applying the batch in a log entry. Applying may fail only for a batch from a newer
+//! version, must be deterministic, and must leave the records consistent.
+
+use machine::command::{
+    Batch, Body, CompactStep, Compare, KeyValue, LeaseExpire, LeaseId, Operation, RequestOp, Restore,
+    RestoreBegin, RestoreFill, RestoreStep, RestoredLease, SessionExpire, Tick, TxnRequest,
+};
+use machine::outcome::Empty;
+use machine::record::kv::KvRecord;
+use machine::record::meta::{
+    AddReplica, Alarm, Change, DeleteNamespace, LeaderPin, MoveReplica, Namespace, NodeRef, NodeState, Noop,
+    RaiseVersion, RemoveReplica, SetAlarm, SetFrozen, SetNodeState, SetVoter,
+};
+use machine::record::state;
+use machine::{ApplyError, Command, LogPosition, MemView};
+
+use super::fixture::{self, batch, change, command, partition_command, put};
+use crate::input::{decode, seed};
+
+/// The first byte selects an empty or a populated state. The rest is the batch.
+pub fn run(bytes: &[u8]) {
+    let Some((selector, rest)) = bytes.split_first() else {
+        return;
+    };
+    let Some(batch) = decode::<Batch>(rest) else {
+        return;
+    };
+    let mut view = match selector % 8 {
+        0 => MemView::default(),
+        _ => fixture::view().clone(),
+    };
+    let stamp = LogPosition {
+        term: 2,
+        index: fixture::INDEX + 1,
+    };
+    let outcome = machine::apply(&view, stamp, &batch);
+    assert_eq!(machine::apply(&view, stamp, &batch), outcome, "not deterministic");
+    match outcome {
+        Ok(outcome) => {
+            assert_eq!(outcome.replies.len(), batch.commands.len(), "a reply per command");
+            assert!(outcome.replies.iter().all(|reply| reply.result.is_some()));
+            view.commit(&outcome.changes);
+            fixture::assert_invariants(&view);
+            let state = state::read(&view).expect("just written");
+            assert_eq!((state.term, state.index), (stamp.term, stamp.index));
+        }
+        Err(ApplyError::Unsupported(_)) => {
+            let newer = batch.format > machine::command::BATCH_FORMAT;
+            assert!(newer || batch.commands.iter().any(|command| !command.is_known()));
+        }
+        Err(ApplyError::View(error)) => panic!("cannot read the in-memory state: {error}"),
+    }
+}
+
+fn key_commands() -> Vec<Command> {
+    let op = |operation| RequestOp {
+        operation: Some(operation),
+    };
+    let Body::Put(written) = put("t", "7", 0) else {
+        unreachable!("put() returns Body::Put")
+    };
+    let txn = TxnRequest {
+        compare: vec![Compare {
+            target: 3,
+            key: "a".into(),
+            value: "4".into(),
+            ..Compare::default()
+        }],
+        success: vec![op(Operation::Put(written))],
+        failure: vec![op(Operation::Txn(TxnRequest::default()))],
+    };
+    vec![
+        command(put("a", "8", 9)),
+        command(Body::Txn(txn)),
+        command(Body::CompactStep(CompactStep { records: 1 })),
+        command(Body::LeaseRevoke(LeaseId { id: 9 })),
+        command(Body::LeaseKeepAlive(LeaseId { id: 9 })),
+        command(Body::LeaseExpire(LeaseExpire { id: 9, generation: 1 })),
+        partition_command(Body::Tick(Tick {})),
+        partition_command(Body::SessionExpire(SessionExpire {
+            idle_since_ms: 20_000,
+        })),
+        Command {
+            client_id: fixture::CLIENT,
+            seq: 2,
+            ..command(put("s", "9", 0))
+        },
+    ]
+}
+
+/// Commands that restore another namespace from a snapshot.
+fn restore_commands() -> Vec<Command> {
+    let record = KvRecord {
+        kv: KeyValue {
+            key: "r".into(),
+            mod_revision: 3,
+            version: 1,
+            lease: 5,
+            ..KeyValue::default()
+        },
+        ..KvRecord::default()
+    };
+    let lease = RestoredLease {
+        id: 5,
+        ttl_s: 10,
+        remaining_ms: 7_000,
+    };
+    let steps = [
+        RestoreStep::Begin(RestoreBegin { revision: 4 }),
+        RestoreStep::Fill(RestoreFill {
+            leases: vec![lease],
+            records: vec![record],
+        }),
+        RestoreStep::Publish(Empty {}),
+        RestoreStep::Abort(Empty {}),
+    ];
+    let step = |(number, step)| Command {
+        namespace: fixture::SPACE.namespace.0 + 1,
+        ..command(Body::Restore(Restore {
+            token: 6,
+            number,
+            step: Some(step),
+        }))
+    };
+    (0..).zip(steps).map(step).collect()
+}
+
+/// Commands that delete the namespace and garbage-collect its data.
+fn delete_commands() -> Vec<Command> {
+    let step = || command(Body::CompactStep(CompactStep { records: 3 }));
+    vec![
+        command(Body::NamespaceDelete(Empty {})),
+        step(),
+        command(put("late", "1", 0)),
+        step(),
+    ]
+}
+
+fn cluster_changes() -> Vec<Change> {
+    let (partition, generation, node, replica, voter) = (1, 0, 3, 2, true);
+    vec![
+        Change::AdmitNode(fixture::newcomer()),
+        Change::NodeStarted(machine::record::meta::Node {
+            id: 2,
+            boots: 2,
+            incarnation: 0xb,
+            ..fixture::newcomer()
+        }),
+        Change::SetNodeState(SetNodeState {
+            node,
+            state: NodeState::Draining as i32,
+        }),
+        Change::RemoveNode(NodeRef { node }),
+        Change::AddReplica(AddReplica {
+            partition,
+            generation,
+            node,
+            voter,
+        }),
+        Change::RemoveReplica(RemoveReplica {
+            partition,
+            generation,
+            replica,
+        }),
+        Change::SetVoter(SetVoter {
+            partition,
+            generation,
+            replica,
+            voter,
+        }),
+        Change::PutNamespace(Namespace {
+            name: "n".into(),
+            ..Namespace::default()
+        }),
+        Change::DeleteNamespace(DeleteNamespace { name: "n".into() }),
+        Change::SetFrozen(SetFrozen { frozen: true }),
+        Change::RaiseVersion(RaiseVersion { version: 1 }),
+        Change::MoveReplica(MoveReplica {
+            partition,
+            generation,
+            from: 1,
+            to: 3,
+        }),
+        Change::Noop(Noop { token: 4 }),
+        Change::PinLeader(LeaderPin { partition, node: 1 }),
+        Change::SetAlarm(SetAlarm {
+            alarm: Some(Alarm {
+                namespace: 1,
+                member: 1,
+                kind: 1,
+            }),
+            raised: true,
+        }),
+    ]
+}
+
+/// Seeds: each command alone, all of them in one entry, and the entries that built the fixture.
+pub fn seeds() -> Vec<Vec<u8>> {
+    let all: Vec<Command> = key_commands()
+        .into_iter()
+        .chain(cluster_changes().into_iter().map(change))
+        .collect();
+    let singles = all.iter().map(|command| seed(1, &batch(vec![command.clone()])));
+    let mut seeds: Vec<Vec<u8>> = singles.collect();
+    seeds.push(seed(1, &batch(all)));
+    seeds.push(seed(1, &batch(restore_commands())));
+    seeds.push(seed(1, &batch(delete_commands())));
+    seeds.extend(fixture::history().iter().map(|batch| seed(0, batch)));
+    seeds
+}

@@ -1,0 +1,152 @@
+//! Committed entries are durable and never change. When a replica first considers an entry committed, a
+//! majority of the voters must have synced it, and all replicas must commit the same entry at each index.
+
+use std::collections::BTreeMap;
+
+use types::{PartitionId, ReplicaId};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{ClusterView, Invariant, OpenReplica};
+
+/// The hashes of all entries committed so far.
+#[derive(Default)]
+pub struct Committed {
+    entries: BTreeMap<PartitionId, BTreeMap<u64, u64>>,
+    /// The last index checked, by replica and boot.
+    checked: BTreeMap<(ReplicaId, u64), u64>,
+}
+
+impl Invariant for Committed {
+    fn name(&self) -> &'static str {
+        "committed entries are durable"
+    }
+
+    fn check(&mut self, view: &ClusterView<'_>) -> Result<(), String> {
+        for open in view.changed {
+            let host = &view.hosts[open.host_index];
+            let checked = self.checked.entry((open.replica, host.boots)).or_default();
+            let committed = open.status.committed;
+            if committed <= *checked {
+                continue;
+            }
+            let entries = self.entries.entry(open.partition).or_default();
+            let from = (*checked).max(host.disk.purged(open.replica)) + 1;
+            for index in from..=committed {
+                // The entry was purged, or is covered by a snapshot that is still being installed.
+                let Some(data) = host.disk.entry(open.replica, index, false) else {
+                    continue;
+                };
+                let hash = xxh3_64(&data);
+                match entries.get(&index) {
+                    Some(first) if *first != hash => {
+                        return Err(format!(
+                            "replica {} of partition {} committed a conflicting entry at index {index}",
+                            open.replica, open.partition
+                        ));
+                    }
+                    Some(_) => {}
+                    None => {
+                        entries.insert(index, hash);
+                        check_quorum_synced(view, open, index, &data)?;
+                    }
+                }
+            }
+            *checked = committed;
+        }
+        Ok(())
+    }
+}
+
+/// Checks that a majority of the voters hold a newly committed entry durably.
+fn check_quorum_synced(
+    view: &ClusterView<'_>,
+    open: &OpenReplica,
+    index: u64,
+    data: &[u8],
+) -> Result<(), String> {
+    let status = &open.status;
+    // Search all disks: replica ids are unique, and a node with a wiped disk changes its node id during
+    // startup.
+    let on_a_disk = |replica: ReplicaId| {
+        view.hosts.iter().any(|host| {
+            let synced = host.disk.entry(replica, index, true);
+            synced.is_some_and(|synced| *synced == *data)
+                || host.disk.purged_synced(replica) >= index
+                || super::durable_index(host.disk, open.partition, replica) >= index
+        })
+    };
+    // A leader still counts the earlier acknowledgements of a replica that lost its data, until that replica
+    // is replaced. The replacement has a new id and gets no such exemption.
+    let holds = |replica: &&ReplicaId| view.lost.contains(*replica) || on_a_disk(**replica);
+    let majority = |set: &Vec<ReplicaId>| 2 * set.iter().filter(holds).count() > set.len();
+    // In a joint configuration, a majority of either voter set is enough: the entry may predate the change
+    // and need only the old set.
+    match status.quorums.is_empty() || status.quorums.iter().any(majority) {
+        true => Ok(()),
+        false => Err(format!(
+            "entry {index} of partition {} was committed by replica {}, but no majority of {:?} has synced it",
+            open.partition, open.replica, status.quorums
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use raft::ReplicaStatus;
+    use storage::LogRecord;
+    use storage::memory::MemoryDisk;
+
+    use super::super::Host;
+    use super::*;
+
+    /// Checks an entry that the first of three voters considers committed and that the `synced` replicas have
+    /// on disk.
+    fn check(synced: &[u64], lost: &[u64]) -> Result<(), String> {
+        let disks: Vec<_> = (1..=3).map(|_| MemoryDisk::new()).collect();
+        for id in synced {
+            let log = disks[*id as usize - 1].log(Arc::new(|text| panic!("{text}")));
+            let record = LogRecord {
+                index: 1,
+                data: "entry".into(),
+            };
+            log.append(ReplicaId(*id), vec![record], Box::new(|_| ()));
+        }
+        let hosts = disks.iter().map(|disk| Host {
+            boots: 1,
+            disk,
+            process: None,
+        });
+        let hosts: Vec<_> = hosts.collect();
+        let open = OpenReplica {
+            host_index: 0,
+            partition: PartitionId(1),
+            replica: ReplicaId(1),
+            status: ReplicaStatus {
+                committed: 1,
+                quorums: vec![[1, 2, 3].map(ReplicaId).to_vec()],
+                ..ReplicaStatus::default()
+            },
+        };
+        let lost: Vec<ReplicaId> = lost.iter().copied().map(ReplicaId).collect();
+        Committed::default().check(&ClusterView {
+            hosts: &hosts,
+            now_ms: 0,
+            lost: &lost,
+            changed: &[open],
+        })
+    }
+
+    #[test]
+    fn data_loss_exempts_only_the_affected_replica() {
+        assert_eq!(check(&[1, 2], &[]), Ok(()));
+        assert!(check(&[1], &[]).is_err(), "one of three is not a majority");
+        assert_eq!(check(&[1], &[3]), Ok(()), "acknowledged before the loss");
+        assert!(check(&[1], &[1]).is_err(), "a replica counts only once");
+        assert!(
+            check(&[1], &[4]).is_err(),
+            "the lost replica is not a voter of this group"
+        );
+    }
+}

@@ -1,0 +1,27 @@
+//! Deterministic simulation of a whole cluster on one thread.
+//!
+//! The real server code and tonic run over turmoil's simulated network, with in-memory disks that can crash.
+//! A seed determines the entire run. There are three modes:
+//!
+//! - [`run`] simulates full controllers under random faults. Start reading there.
+//! - [`messages`] simulates only Raft, which covers far more elections and membership changes.
+//! - [`steps`] crashes controllers after each log entry of each service operation.
+//!
+//! Nothing may read a real clock or real entropy once a run has started. Each process runs one seed.
+
+pub mod batch;
+pub mod clock;
+pub mod controller;
+pub mod convergence;
+pub mod fault;
+pub mod invariant;
+pub mod leaders;
+pub mod messages;
+pub mod net;
+pub mod plan;
+pub mod repository;
+pub mod restored;
+pub mod run;
+pub mod steps;
+pub mod trace;
+pub mod world;

@@ -1,0 +1,227 @@
+//! One run of the full-cluster tier. It has four phases:
+//!
+//! 1. Bootstrap the cluster and prepare the workloads.
+//! 2. Inject faults while clients run, checking the invariants after every step.
+//! 3. Heal all faults and require the cluster to converge within a bounded time.
+//! 4. Perform each workload's final reads and check its history.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use checker::page::Background;
+use machine::record::meta::SlotMap;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use types::{PartitionId, Slot};
+use workload::{Client, Workload, artifacts, space};
+
+use crate::fault::{self, FaultInjector, FaultTarget};
+use crate::plan::Plan;
+use crate::trace::Trace;
+use crate::world::{Violation, World};
+
+/// Statistics of a run that found no violation.
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Report {
+    /// Simulated time.
+    pub simulated_ms: u64,
+    /// The number of successful operations.
+    pub operations: u64,
+    /// The number of operations with an unknown outcome.
+    pub unknown: u64,
+    /// The number of injected faults, by kind.
+    pub faults: BTreeMap<String, u64>,
+}
+
+impl Report {
+    /// Encodes the report as one line of JSON.
+    pub fn line(&self) -> String {
+        serde_json::to_string(self).unwrap_or_default()
+    }
+
+    /// Parses the output of [`Report::line`].
+    pub fn parse(line: &str) -> Option<Report> {
+        serde_json::from_str(line).ok()
+    }
+}
+
+/// Returns the names of the faults that this tier supports.
+pub fn faults() -> Vec<&'static str> {
+    fault::names(&fault::all())
+}
+
+/// Derives this tier's plan from a seed.
+pub fn plan(seed: u64) -> Plan {
+    Plan::from_seed(seed, &faults())
+}
+
+/// Runs one seed.
+pub fn run(plan: Plan, trace: Trace, store: Option<&Path>) -> Result<Report, Violation> {
+    trace.note(&format!("{plan:?}"));
+    let workloads: Vec<_> = plan
+        .workloads
+        .iter()
+        .filter_map(|name| workload::named(name))
+        .collect();
+    let mut world = World::new(plan, trace).map_err(|error| Violation {
+        at_ms: 0,
+        text: format!("cannot create the cluster: {error:#}"),
+    })?;
+    world.converge("initial convergence")?;
+    for workload in &workloads {
+        prepare(&mut world, workload)?;
+        for _ in 0..world.plan.clients {
+            world.start_worker(workload.clone());
+        }
+    }
+    let mut faults = FaultInjector::new(&world, fault::all());
+    fault::run_safety_phase(&mut world, &mut faults)?;
+    heal(&mut world)?;
+    wait_for_success(&mut world, &workloads)?;
+    world.stop_clients()?;
+    world.converge("final convergence")?;
+    let mut report = Report {
+        faults: faults.count,
+        ..Report::default()
+    };
+    for workload in &workloads {
+        finish(&mut world, workload)?;
+        let background = |_: &str| Background {
+            faults: faults.healed.clone(),
+            leaders: world
+                .leaders
+                .bands(partition_of_workload(&**workload, &world.plan)),
+        };
+        check_history(&world, &**workload, store, &background)?;
+        let tally = workload.recorder().tally();
+        report.operations += tally.ok;
+        report.unknown += tally.unknown;
+    }
+    report.simulated_ms = world.now_ms();
+    Ok(report)
+}
+
+/// Returns the partition that serves a workload's requests.
+fn partition_of_workload(workload: &dyn Workload, plan: &Plan) -> PartitionId {
+    match workload.uses_meta_partition() {
+        true => PartitionId::META,
+        false => {
+            let slot = Slot::of_namespace(workload.namespace());
+            let held_by = SlotMap::spread(plan.partitions).partition_of(slot);
+            held_by.expect("every slot belongs to a partition")
+        }
+    }
+}
+
+/// Restarts all nodes and waits for convergence, which shows that writes are possible again within a bounded
+/// time.
+fn heal(world: &mut World) -> Result<(), Violation> {
+    for at in 0..world.controllers.len() {
+        world.bring_up(at);
+    }
+    world.stop_reconfiguring();
+    world.converge("convergence after the faults")
+}
+
+/// Keeps the clients running until each workload has a successful operation. A workload without one proves
+/// nothing, and all faults are healed by now.
+fn wait_for_success(world: &mut World, workloads: &[Arc<dyn Workload>]) -> Result<(), Violation> {
+    for workload in workloads
+        .iter()
+        .filter(|workload| !workload.reconfigures_cluster())
+    {
+        let has_succeeded = || workload.recorder().tally().ok > 0;
+        if !has_succeeded() {
+            let description = format!("a successful {} operation", workload.name());
+            world.until(&description, |_| match has_succeeded() {
+                true => Ok(()),
+                false => Err("no operation has succeeded".into()),
+            })?;
+        }
+    }
+    Ok(())
+}
+
+/// Runs a task on the clients' host, retrying until it succeeds.
+fn retry_until_ok<F>(
+    world: &mut World,
+    description: &str,
+    run: impl Fn(Client) -> F + 'static,
+) -> Result<(), Violation>
+where
+    F: Future<Output = Result<(), String>> + 'static,
+{
+    let last = Arc::new(Mutex::new(String::new()));
+    let last_error = last.clone();
+    let done: Arc<AtomicBool> = world.start_client(move |client| async move {
+        let mut attempt = client.clone();
+        while let Err(text) = run(attempt.clone()).await {
+            *last_error.lock() = text;
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            // Use a new client id, because the failed attempt may have left an unknown outcome.
+            attempt.id += 10_000;
+        }
+    });
+    world.until(description, |_| match done.load(Ordering::Relaxed) {
+        true => Ok(()),
+        false => Err(last.lock().clone()),
+    })
+}
+
+fn prepare(world: &mut World, workload: &Arc<dyn Workload>) -> Result<(), Violation> {
+    let workload = workload.clone();
+    let description = format!("setup of the {} workload", workload.name());
+    retry_until_ok(world, &description, move |client| {
+        let workload = workload.clone();
+        async move {
+            let to_text = |status: tonic::Status| status.to_string();
+            space::create(&client, client.any_node(), workload.namespace())
+                .await
+                .map_err(to_text)?;
+            workload.prepare(&client).await.map_err(to_text)
+        }
+    })
+}
+
+fn finish(world: &mut World, workload: &Arc<dyn Workload>) -> Result<(), Violation> {
+    let workload = workload.clone();
+    let description = format!("the final reads of the {} workload", workload.name());
+    retry_until_ok(world, &description, move |client| {
+        let workload = workload.clone();
+        async move { workload.finish(&client).await }
+    })
+}
+
+/// Checks a workload's history. On a violation, saves the history and its timelines in `store`. `background`
+/// supplies the faults and leaders to draw for a key.
+pub fn check_history(
+    world: &impl FaultTarget,
+    workload: &dyn Workload,
+    store: Option<&Path>,
+    background: &dyn Fn(&str) -> Background,
+) -> Result<(), Violation> {
+    let findings = workload.recorder().check();
+    let tally = workload.recorder().tally();
+    world.trace().note(&format!("{}: {tally:?}", workload.name()));
+    let Some(first) = findings.first() else {
+        return Ok(());
+    };
+    if let Some(store) = store {
+        let kept = artifacts::save(store, workload)
+            .and_then(|()| artifacts::draw(store, workload, &findings, background).map(drop));
+        if let Err(error) = kept {
+            world.trace().note(&format!("cannot save the history: {error}"));
+        }
+    }
+    let text = format!(
+        "{}: {} (first of {} findings)",
+        workload.name(),
+        first.text,
+        findings.len()
+    );
+    let at_ms = world.now_ms();
+    Err(Violation { at_ms, text })
+}

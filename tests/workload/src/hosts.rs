@@ -1,0 +1,280 @@
+//! Simulated hosts that run real agents. Until they are healed, their agents are killed, their instances
+//! exit, and they lose their connections to controllers.
+
+mod directories;
+pub(crate) mod driver;
+mod network;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use agent::{CommandRunner, Config, Drivers};
+use checker::starts::Start;
+use env::{Blocking, Env};
+use parking_lot::Mutex;
+use proto::driver::LaunchRequest;
+use tempfile::TempDir;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::client::{Client, ClientContext};
+pub use directories::Directory;
+use driver::{Effects, FakeDriver};
+use network::PartitionableNet;
+
+/// The interval at which erased data directories are detected.
+const SCAN_INTERVAL: Duration = Duration::from_millis(250);
+/// The name of the fake driver.
+pub const DRIVER: &str = "table";
+/// One in this many outages lasts long enough for instances to be rescheduled.
+const LONG_OUTAGE_ONE_IN: u64 = 4;
+
+/// Numbers the temporary directories of this process. Random names would consume entropy and make a
+/// simulation nondeterministic.
+static NEXT_DIR_ID: AtomicU64 = AtomicU64::new(0);
+
+/// Errors from agents that exited by themselves, which must never happen.
+type AgentExits = Arc<Mutex<Vec<String>>>;
+
+/// Describes the hosts of one workload.
+#[derive(Clone)]
+pub struct Pool {
+    /// The prefix of the hosts' names, and the value of their label. See [`labels`].
+    pub name: &'static str,
+    /// The number of hosts.
+    pub size: u64,
+    /// The longest interval between two faults of one kind on one host, in milliseconds.
+    pub max_fault_gap_ms: u64,
+    /// What the instances run. Without a program, they do nothing.
+    pub program: Option<Arc<dyn Program>>,
+}
+
+/// Returns the labels that select a pool's hosts. Several workloads can share a cluster.
+pub fn labels(pool: &str) -> BTreeMap<String, String> {
+    BTreeMap::from([("pool".to_owned(), pool.to_owned())])
+}
+
+/// Simulates the processes, role probes and hooks of one service.
+pub trait Program: CommandRunner {
+    /// Called when an instance starts.
+    fn started(&self, request: &LaunchRequest);
+    /// Called when the driver ends an instance, which may have exited already.
+    fn exited(&self, instance: u64, cause: Exit);
+}
+
+/// Why an instance exited.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Exit {
+    /// Its agent stopped it.
+    Stopped,
+    /// Its process was killed.
+    Killed,
+    /// Its host lost power.
+    PowerLoss,
+}
+
+/// All hosts of a workload. Dropping this stops them.
+pub struct Hosts {
+    instances: Vec<Arc<FakeDriver>>,
+    effects: Arc<Effects>,
+    env: Env,
+    healed: Arc<AtomicBool>,
+    agent_exits: AgentExits,
+    _tasks: Vec<AbortOnDropHandle<()>>,
+    _dir: TempDir,
+}
+
+impl Hosts {
+    /// Starts the hosts. Each agent is configured with all controllers.
+    pub fn start(client: &Client, pool: &Pool) -> std::io::Result<Hosts> {
+        let dir = create_temp_dir()?;
+        let (effects, ended) = (Arc::<Effects>::default(), AgentExits::default());
+        let healed = Arc::new(AtomicBool::new(client.context.fault_free));
+        let (mut instances, mut tasks) = (Vec::new(), Vec::new());
+        for number in 1..=pool.size {
+            let host = Host {
+                healed: healed.clone(),
+                agent_exits: ended.clone(),
+                ..Host::new(number, pool, &client.context, dir.path(), &effects)
+            };
+            instances.push(host.instances.clone());
+            tasks.push(AbortOnDropHandle::new(tokio::spawn(
+                host.clone().inject_partitions(),
+            )));
+            tasks.push(AbortOnDropHandle::new(tokio::spawn(host.run_agents())));
+        }
+        let env = client.context.env.clone();
+        let scans = scan_directories(effects.clone(), env.clone());
+        tasks.push(AbortOnDropHandle::new(tokio::spawn(scans)));
+        Ok(Hosts {
+            instances,
+            effects,
+            env,
+            healed,
+            agent_exits: ended,
+            _tasks: tasks,
+            _dir: dir,
+        })
+    }
+
+    /// Stops injecting host faults.
+    pub fn heal(&self) {
+        self.healed.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the service, instance and start number of each running instance. Fails if any agent exited by
+    /// itself.
+    pub fn running(&self) -> Result<Vec<(u32, u64, u64)>, String> {
+        let ended = self.agent_exits.lock();
+        if !ended.is_empty() {
+            return Err(ended.join("; "));
+        }
+        let running = self.instances.iter().flat_map(|instances| instances.running());
+        Ok(running.collect())
+    }
+
+    /// Returns all starts so far.
+    pub fn starts(&self) -> Vec<Start> {
+        self.effects.starts.lock().clone()
+    }
+
+    /// Returns all data directories so far, including the erased ones.
+    pub fn directories(&self) -> Vec<Directory> {
+        let mut directories = self.effects.directories.lock();
+        directories.scan(self.env.clock.now().as_nanos() as u64);
+        directories.all()
+    }
+
+    /// Kills the processes with this instance id.
+    pub fn kill(&self, instance: u64) {
+        for driver in &self.instances {
+            driver.kill(Exit::Killed, |id| id == instance);
+        }
+    }
+}
+
+async fn scan_directories(effects: Arc<Effects>, env: Env) {
+    loop {
+        tokio::time::sleep(SCAN_INTERVAL).await;
+        effects.directories.lock().scan(env.clock.now().as_nanos() as u64);
+    }
+}
+
+fn create_temp_dir() -> std::io::Result<TempDir> {
+    let number = NEXT_DIR_ID.fetch_add(1, Ordering::Relaxed);
+    let name = format!("holdfast-hosts-{}-{number}", std::process::id());
+    // Remove anything left by an earlier process with the same pid.
+    let _ = fs::remove_dir_all(std::env::temp_dir().join(&name));
+    tempfile::Builder::new().prefix(&name).rand_bytes(0).tempdir()
+}
+
+/// One host.
+#[derive(Clone)]
+struct Host {
+    config: Config,
+    pool: Pool,
+    env: Env,
+    controllers: Vec<String>,
+    net: Arc<PartitionableNet>,
+    instances: Arc<FakeDriver>,
+    healed: Arc<AtomicBool>,
+    agent_exits: AgentExits,
+}
+
+impl Host {
+    fn new(number: u64, pool: &Pool, context: &ClientContext, dir: &Path, effects: &Arc<Effects>) -> Host {
+        let reach = PartitionableNet::over(&context.env.net);
+        let env = Env {
+            net: reach.clone(),
+            // Inline I/O ensures that a killed agent leaves no write that completes later.
+            blocking: Blocking::Inline,
+            ..context.env.clone()
+        };
+        let name = format!("{}-{number}", pool.name);
+        Host {
+            config: Config {
+                address: name.clone(),
+                name,
+                labels: labels(pool.name),
+                data_dir: dir.join(number.to_string()),
+                controllers: context.endpoints.clone(),
+                cpu_milli: 1_000_000,
+                memory_bytes: 1 << 40,
+                inherit: Vec::new(),
+                orphan_grace: Duration::from_secs(10),
+                ..Config::default()
+            },
+            instances: FakeDriver::new(number, &env, effects, pool.program.clone()),
+            pool: pool.clone(),
+            env,
+            controllers: context.endpoints.clone(),
+            net: reach,
+            healed: Arc::default(),
+            agent_exits: Arc::default(),
+        }
+    }
+
+    fn is_healed(&self) -> bool {
+        self.healed.load(Ordering::Relaxed)
+    }
+
+    /// Sleeps for a random time in the given range.
+    async fn sleep_between(&self, low_ms: u64, high_ms: u64) {
+        tokio::time::sleep(Duration::from_millis(self.env.rng.between(low_ms, high_ms))).await;
+    }
+
+    /// Sleeps for the duration of one outage.
+    async fn outage(&self) {
+        match self.env.rng.between(0, LONG_OUTAGE_ONE_IN) {
+            0 => self.sleep_between(5000, 20_000).await,
+            _ => self.sleep_between(10, 2000).await,
+        }
+    }
+
+    /// Repeatedly runs and kills the agent. Some kills also take down all instances on the host.
+    async fn run_agents(self) {
+        loop {
+            let killed = async {
+                self.sleep_between(500, self.pool.max_fault_gap_ms).await;
+                while self.is_healed() {
+                    self.sleep_between(1000, 1001).await;
+                }
+            };
+            tokio::select! {
+                ended = self.run_agent() => {
+                    self.agent_exits.lock().push(format!("agent on {} exited: {ended:?}", self.config.name));
+                }
+                () = killed => {}
+            }
+            if self.env.rng.between(0, 3) == 0 {
+                self.instances.kill(Exit::PowerLoss, |_| true);
+            }
+            self.outage().await;
+        }
+    }
+
+    async fn run_agent(&self) -> Result<(), agent::Error> {
+        let drivers = Drivers::from([(DRIVER.to_owned(), self.instances.clone() as _)]);
+        let (config, env, never) = (self.config.clone(), self.env.clone(), std::future::pending());
+        match self.pool.program.clone() {
+            Some(program) => agent::run_with_runner(config, env, drivers, program, never).await,
+            None => agent::run_with(config, env, drivers, never).await,
+        }
+    }
+
+    /// Periodically partitions the host from some or all controllers.
+    async fn inject_partitions(self) {
+        while !self.is_healed() {
+            self.sleep_between(1000, self.pool.max_fault_gap_ms).await;
+            let most = self.env.rng.between(1, self.controllers.len() as u64 + 1);
+            let is_lost = |_: &&String| self.env.rng.between(0, self.controllers.len() as u64) < most;
+            let lost: Vec<&String> = self.controllers.iter().filter(is_lost).collect();
+            lost.iter().for_each(|address| self.net.disconnect(address));
+            self.outage().await;
+            lost.iter().for_each(|address| self.net.reconnect(address));
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! Restores the namespace from a set under a second name, in the live cluster, while clients keep writing to
+//! the original. The copy is checked like another snapshot and then deleted.
+
+use checker::snapshots::{Job, Snapshot};
+use machine::restore::REVISION_JUMP;
+use proto::v1;
+use proto::v1::cluster_client::ClusterClient;
+use tonic::{Code, Status};
+
+use super::requests::{self, JOB_TIMEOUT};
+use super::{NAME, restored};
+use crate::client::Client;
+
+/// The name of the copy. Only the operator client creates one.
+const COPY: &str = "snapshots-copy";
+
+/// Restores the copy from the job's set, passes its contents to `found`, and deletes it.
+pub(super) async fn restore_and_read(
+    client: &Client,
+    job: &Job,
+    space: &v1::Namespace,
+    found: impl FnOnce(Snapshot),
+) -> Result<(), String> {
+    let restoring = async {
+        // An earlier attempt may have left a copy behind.
+        remove(client).await?;
+        found(copy(client, job, space).await?);
+        remove(client).await
+    };
+    let result = tokio::time::timeout(JOB_TIMEOUT, restoring).await;
+    result.map_err(|_| "timed out restoring the namespace")?
+}
+
+async fn copy(client: &Client, job: &Job, space: &v1::Namespace) -> Result<Snapshot, String> {
+    let index = restored::index(job, space)?;
+    let taken = restore(client, job.set).await?;
+    let (revision, pairs) = restored::read_all(client, COPY).await?;
+    // An earlier restore that timed out may still be running and may have filled the empty namespace itself.
+    if revision != taken + REVISION_JUMP as i64 {
+        return Err(format!(
+            "restored revision {taken}, but the copy is at revision {revision}"
+        ));
+    }
+    Ok(Snapshot {
+        name: format!("{COPY} of set {}", job.set),
+        index,
+        space: Some((taken, pairs)),
+        ..Snapshot::default()
+    })
+}
+
+/// Runs the restore and returns the namespace's revision in the set.
+async fn restore(client: &Client, set: u64) -> Result<i64, String> {
+    let request = v1::RestoreNamespaceRequest {
+        set,
+        namespace: NAME.to_owned(),
+        new_name: COPY.to_owned(),
+        ..v1::RestoreNamespaceRequest::default()
+    };
+    let mut snapshots = requests::client_at(client, client.any_node());
+    let steps = snapshots.restore_namespace(request).await;
+    let mut steps = steps.map_err(status_text)?.into_inner();
+    let mut last = v1::NamespaceRestore::default();
+    while let Some(progress) = steps.message().await.map_err(status_text)? {
+        last = progress;
+    }
+    match last.state.as_str() {
+        "done" => Ok(last.revision),
+        state => Err(format!("the restore stream ended in state {state}")),
+    }
+}
+
+async fn remove(client: &Client) -> Result<(), String> {
+    let mut cluster = ClusterClient::new(client.channel(client.any_node()));
+    let request = v1::DeleteNamespaceRequest {
+        name: COPY.to_owned(),
+        session: None,
+    };
+    match cluster.delete_namespace(request).await {
+        Err(status) if status.code() != Code::NotFound => Err(status_text(status)),
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
+fn status_text(status: Status) -> String {
+    status.to_string()
+}
