@@ -11,7 +11,7 @@ import tempfile
 
 HERE = pathlib.Path(__file__).resolve().parent
 PROTO = HERE.parent.parent / "proto"
-SOURCE = PROTO / "holdfast" / "v1" / "cluster.proto"
+SOURCE = PROTO / "holdfast" / "v1"
 TARGET = HERE / "holdfast" / "v1"
 
 
@@ -20,7 +20,8 @@ def generate() -> None:
     from grpc_tools import protoc
 
     with tempfile.TemporaryDirectory() as out:
-        arguments = ["protoc", f"-I{PROTO}", f"--python_out={out}", f"--grpc_python_out={out}", str(SOURCE)]
+        arguments = ["protoc", f"-I{PROTO}", f"--python_out={out}", f"--grpc_python_out={out}", f"--pyi_out={out}"]
+        arguments += sorted(map(str, SOURCE.glob("*.proto")))
         if protoc.main(arguments) != 0:
             raise SystemExit(f"protoc failed on {SOURCE}")
         TARGET.mkdir(exist_ok=True)
@@ -34,8 +35,8 @@ def generate() -> None:
 
 def up_to_date() -> bool:
     """Whether the stubs are there and newer than the protocol."""
-    needed = SOURCE.stat().st_mtime
-    names = ["__init__.py", "cluster_pb2.py", "cluster_pb2_grpc.py"]
+    needed = max(path.stat().st_mtime for path in SOURCE.glob("*.proto"))
+    names = ["__init__.py", "cluster_pb2.py", "cluster_pb2_grpc.py", "snapshots_pb2_grpc.py"]
     return all((TARGET / name).exists() and (TARGET / name).stat().st_mtime > needed for name in names)
 
 

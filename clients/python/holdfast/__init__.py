@@ -1,5 +1,6 @@
 """Client of a Holdfast cluster."""
 
-from .client import NAMESPACE_KEY, Client, HoldfastError, Kind
+from .api import Client
+from .client import NAMESPACE_KEY, HoldfastError, Kind
 
 __all__ = ["NAMESPACE_KEY", "Client", "HoldfastError", "Kind"]

@@ -1,0 +1,274 @@
+"""Failover, deadlines and retries for every RPC of `holdfast.v1`.
+
+An attempt is ambiguous if the request may have reached a controller but no result came back. Whether the
+request may then be sent again is decided per RPC, by `Retry`. A request that certainly had no effect (the
+connection failed, or the controller shed load) is always retried.
+"""
+
+from __future__ import annotations
+
+import enum
+import random
+import threading
+import time
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import closing
+from typing import Any, TypeVar, cast
+
+import grpc
+from google.protobuf import descriptor_pool, message_factory
+from google.protobuf.message import Message
+
+from . import client
+from .client import HoldfastError, Kind
+from .v1 import cluster_pb2
+
+R = TypeVar("R", bound=Message)
+
+CLUSTER_KEY = "holdfast-cluster"
+FORCE_KEY = "holdfast-force"
+SESSION_KEY = "holdfast-session"
+RETRY_AFTER_KEY = "holdfast-retry-after-ms"
+
+MIN_BACKOFF_SECONDS = 0.025
+MAX_BACKOFF_SECONDS = 0.4
+# An attempt with less time than this would probably time out and turn a definite error into UNKNOWN.
+MIN_ATTEMPT_SECONDS = 0.5
+
+CHANNEL_OPTIONS = [
+    *client._OPTIONS,
+    # The default backoff grows to two minutes, which would hide a restarted controller for that long.
+    ("grpc.max_reconnect_backoff_ms", 1000),
+    # Keep probing on idle streams, so that a watch notices an unreachable controller.
+    ("grpc.http2.max_pings_without_data", 0),
+]
+
+
+class Retry(enum.Enum):
+    """What to do after an ambiguous attempt."""
+
+    #: Retry. For reads, and for writes that a session deduplicates.
+    ALWAYS = enum.auto()
+    #: Retry, but report a later rejection as UNKNOWN: the earlier attempt may be its cause.
+    IDEMPOTENT = enum.auto()
+    #: Raise UNKNOWN. For writes whose repetition has an effect.
+    NEVER = enum.auto()
+
+
+class Attempts:
+    """The deadline, backoff and outcome of the attempts of one request."""
+
+    def __init__(self, timeout: float, retry: Retry) -> None:
+        self.deadline = time.monotonic() + timeout
+        self._min_attempt = min(MIN_ATTEMPT_SECONDS, timeout / 8)
+        self._retry = retry
+        self._backoff = MIN_BACKOFF_SECONDS
+        self._ambiguous: HoldfastError | None = None
+
+    def failed(self, error: HoldfastError) -> None:
+        """Sleeps until the next attempt is due, or raises the request's final error."""
+        metadata = _metadata(error.__cause__)
+        if error.kind not in client._REPEATABLE:
+            # A different cluster rejects the request without knowing what the original one did.
+            if self._ambiguous and (self._retry is Retry.IDEMPOTENT or client._NOT_SENT_KEY in metadata):
+                raise _with_kind(Kind.UNKNOWN, error) from error
+            raise error
+        if error.kind is Kind.UNKNOWN:
+            if self._retry is Retry.NEVER:
+                raise error
+            self._ambiguous = error
+        hint = metadata.get(RETRY_AFTER_KEY, "")
+        delay = int(hint) / 1000 if hint.isdecimal() else self._backoff * random.uniform(0.5, 1)
+        if time.monotonic() + delay + self._min_attempt >= self.deadline:
+            raise self._ambiguous or error
+        time.sleep(delay)
+        self._backoff = min(self._backoff * 2, MAX_BACKOFF_SECONDS)
+
+
+def _metadata(call: Any) -> dict[str, str]:
+    """Returns the headers and trailers of a finished call."""
+    if not isinstance(call, grpc.Call):
+        return {}
+    pairs: Any = (*(call.initial_metadata() or ()), *(call.trailing_metadata() or ()))
+    return dict(pairs)
+
+
+def _with_kind(kind: Kind, error: HoldfastError) -> HoldfastError:
+    return HoldfastError(kind, error.operation, error.message, error.endpoint)
+
+
+class Transport(client.Client):
+    """Sends RPCs by name: `Service.Method`, or just `Method` for the `Cluster` service.
+
+    The inherited `Cluster` methods go through `_call` and `_follow`, so they follow the same rules.
+    """
+
+    def __init__(self, endpoints: Sequence[str], timeout: float = 10.0, attempt_timeout: float = 5.0) -> None:
+        super().__init__(endpoints, timeout, attempt_timeout)
+        self.close()  # Channels connect lazily, so replacing the inherited ones costs nothing.
+        self._channels = [grpc.insecure_channel(endpoint, CHANNEL_OPTIONS) for endpoint in self._endpoints]
+        self._client_id: int = 0
+        self._seq: int = 0
+        # The first cluster that responded. Requests name it, and any other cluster rejects them.
+        self._cluster: str | None = None
+        # The endpoint that responded last, unless it has failed since.
+        self._live_endpoint: str | None = None
+
+    def _unary(
+        self,
+        rpc: str,
+        request: Message,
+        response_type: type[R],
+        retry: Retry = Retry.ALWAYS,
+        *,
+        force: bool = False,
+        session: str = "",
+    ) -> R:
+        """Sends a request until it succeeds, fails permanently or runs out of time."""
+        attempts = Attempts(self.timeout, retry)
+        if retry is Retry.NEVER:
+            self._find_live_endpoint(rpc)
+        # Failover does not help if the time goes into the snapshot repository.
+        uses_repository = rpc in ("Snapshots.ListSets", "Snapshots.GetSet", "Snapshots.PinSet")
+        uses_repository |= rpc.startswith("Backups.")
+        extra = [(FORCE_KEY, "true")] if force else []
+        extra += [(SESSION_KEY, session)] if session else []
+        limit = max(self.attempt_timeout, self.timeout / 2) if uses_repository else self.attempt_timeout
+        while True:
+            endpoint, method = self._method(rpc)
+            timeout = min(limit, attempts.deadline - time.monotonic())
+            try:
+                response, call = method.with_call(request, timeout=timeout, metadata=self._headers() + extra)
+            except grpc.RpcError as error:
+                attempts.failed(self._failure(rpc, endpoint, error))
+            else:
+                self._responded(endpoint, call)
+                return cast(R, response)
+
+    def _deduplicated(self, rpc: str, request: Any, response_type: type[R], force: bool = False) -> R:
+        """Sends a write in the client's session, which is metadata if the request has no field for it."""
+        with self._turn:
+            if self._client_id == 0:
+                self._client_id, self._seq = self.open_session().client_id, 0
+            self._seq += 1
+            session = ""
+            if hasattr(request, "session"):
+                request.session.client_id, request.session.seq = self._client_id, self._seq
+            else:
+                session = f"{self._client_id}/{self._seq}"
+            try:
+                return self._unary(rpc, request, response_type, force=force, session=session)
+            except HoldfastError as error:
+                if error.kind is Kind.SESSION_EXPIRED:
+                    self._client_id = 0
+                raise
+
+    def _stream(
+        self,
+        rpc: str,
+        request: Message,
+        response_type: type[R],
+        retry: Retry = Retry.ALWAYS,
+        endless: bool = False,
+    ) -> Generator[R, None, None]:
+        """Yields responses across reconnects. The caller may update `request` to set the resume point.
+
+        With `endless`, the caller decides when the stream is complete, and an earlier end is a failure.
+        """
+        attempts = Attempts(self.timeout, retry)
+        if retry is Retry.NEVER:
+            self._find_live_endpoint(rpc)
+        while True:
+            opened, received = time.monotonic(), False
+            try:
+                with closing(self._open(rpc, request, attempts.deadline - opened)) as responses:
+                    for response in responses:
+                        received = True
+                        yield response
+                if not endless:
+                    return
+                failure = HoldfastError(Kind.UNKNOWN, rpc, "the stream ended unexpectedly")
+            except HoldfastError as error:
+                failure = error
+            if received and retry is Retry.NEVER and failure.kind in client._REPEATABLE:
+                raise _with_kind(Kind.UNKNOWN, failure) from failure
+            # The timeout bounds each outage, not the lifetime of the stream.
+            if received or time.monotonic() - opened > self.timeout + self.attempt_timeout:
+                attempts = Attempts(self.timeout, retry)
+            attempts.failed(failure)
+
+    def _open(self, rpc: str, request: object, timeout: float) -> Generator[Any, None, None]:
+        """Yields the responses of one streaming call. `timeout` bounds only the wait for its headers."""
+        endpoint, method = self._method(rpc)
+        call = method(request, metadata=self._headers())
+        timer = threading.Timer(min(timeout, self.attempt_timeout), call.cancel)
+        try:
+            timer.start()
+            call.initial_metadata()
+            timer.cancel()
+            for response in call:
+                self._responded(endpoint, call)
+                yield response
+        except grpc.RpcError as error:
+            raise self._failure(rpc, endpoint, error) from error
+        finally:
+            timer.cancel()
+            call.cancel()
+
+    def _find_live_endpoint(self, rpc: str) -> None:
+        """Fails over with a read first, because a timeout while connecting looks like an ambiguous write."""
+        if self._live_endpoint != self._endpoints[self._current]:
+            try:
+                self.map()
+            except HoldfastError as error:
+                kind = Kind.UNAVAILABLE if error.kind is Kind.UNKNOWN else error.kind
+                raise HoldfastError(kind, rpc, error.message, error.endpoint) from error
+
+    def _method(self, rpc: str) -> tuple[str, Any]:
+        """Returns the current endpoint, and the gRPC callable for `rpc` on it."""
+        service, _, name = rpc.rpartition(".")
+        service = f"holdfast.v1.{service or 'Cluster'}"
+        method = descriptor_pool.Default().FindServiceByName(service).methods_by_name[name]
+        current = self._current
+        shape = f"{'stream' if method.client_streaming else 'unary'}_"
+        shape += "stream" if method.server_streaming else "unary"
+        return self._endpoints[current], getattr(self._channels[current], shape)(
+            f"/{service}/{name}",
+            request_serializer=message_factory.GetMessageClass(method.input_type).SerializeToString,
+            response_deserializer=message_factory.GetMessageClass(method.output_type).FromString,
+        )
+
+    def _headers(self) -> list[tuple[str, str]]:
+        return [(CLUSTER_KEY, self._cluster)] if self._cluster else []
+
+    def _responded(self, endpoint: str, call: Any) -> None:
+        self._live_endpoint = endpoint
+        self._cluster = self._cluster or dict(call.initial_metadata() or ()).get(CLUSTER_KEY)
+
+    def _failure(self, rpc: str, endpoint: str, error: grpc.RpcError) -> HoldfastError:
+        """Classifies a gRPC error, and fails over if the endpoint cannot serve."""
+        failure, metadata = client._error(rpc, endpoint, error), _metadata(error)
+        self._cluster = self._cluster or metadata.get(CLUSTER_KEY)
+        if CLUSTER_KEY in metadata:
+            # A controller responded, so only its explicit marker proves that nothing was proposed.
+            if failure.kind is Kind.UNAVAILABLE and client._NOT_SENT_KEY not in metadata:
+                failure.kind = Kind.UNKNOWN
+        elif failure.kind is Kind.INTERNAL:
+            # gRPC reports some broken connections as INTERNAL.
+            failure.kind = Kind.UNKNOWN
+        if failure.kind in (Kind.UNAVAILABLE, Kind.UNKNOWN):
+            self._live_endpoint = None
+            self._turn_away(endpoint)
+        failure.__cause__ = error
+        return failure
+
+    def _new_session(self) -> cluster_pb2.Session:
+        """Opens a session for one long-running write, so that it does not block the client's others."""
+        return cluster_pb2.Session(client_id=self.open_session().client_id, seq=1)
+
+    def _call(self, operation: str, request: Message) -> Message:
+        return self._unary(operation, request, Message)
+
+    def _follow(self, operation: str, request: Any) -> Iterator[cluster_pb2.Progress]:
+        request.session.CopyFrom(self._new_session())
+        yield from self._stream(operation, request, cluster_pb2.Progress)
