@@ -1,0 +1,1 @@
+"""Chaos test and benchmarks of the Redis and PostgreSQL recipes. Start them with jepsen/run-failover."""

@@ -1,0 +1,136 @@
+"""Takes the samples for `make bench ONLY=stateful`. tests/bench/src/measure/stateful.rs states the method."""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import csv
+import json
+import random
+import signal
+import time
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+from . import hosts, peers
+from .cluster import Cluster, Group
+from .databases import PASSWORD, Address, Postgres, Redis
+from .history import Writer
+from .hosts import Network, log, send_signal, spawn, until
+from .peers import WRITE_PAUSE_S, WRITE_TIMEOUT_S
+
+PARTS = ("redis", "throughput", "sentinel", "postgres", "patroni")
+# Faults that are over quickly are repeated this often in each round.
+REPEATS = 3
+REQUESTS = 100_000
+PROXY = ("127.0.0.1", 16379)
+HAPROXY_CONFIG = """
+listen redis
+    mode tcp
+    bind {}:{}
+    timeout connect 5s
+    timeout client 1h
+    timeout server 1h
+    server primary {}:{}
+"""
+
+
+class Bench:
+    def __init__(self, rounds: int) -> None:
+        self.rounds = rounds
+        self.samples: dict[str, list[float]] = collections.defaultdict(list)
+
+    def add(self, name: str, *values: float) -> None:
+        self.samples[name] += values
+        log(f"  {name}: {', '.join(f'{value:.3f}' for value in values)}")
+
+    def outages(self, cluster: Cluster, fault: str, count: int) -> None:
+        history, database = cluster.history, cluster.database
+        with Writer(history, "listener", database, lambda: cluster.listener, WRITE_PAUSE_S, WRITE_TIMEOUT_S):
+            for _ in range(count):
+                host = cluster.verify().primary.host
+                # Faults strike at any phase of the heartbeats and probes.
+                time.sleep(random.uniform(0.2, 1.2))
+                start = time.monotonic()
+                history.wait_for_write(start)
+                if fault == "switchover":
+                    hosts.run(*cluster.command("service", "switchover", cluster.service))
+                    history.wait_for_write(time.monotonic())
+                    ends = [start] + [write.end for write in history.acknowledged if write.end > start]
+                    seconds = max(b - a for a, b in zip(ends, ends[1:]))
+                else:
+                    host.cut() if fault == "cut" else cluster.kill_database(host)
+                    start = time.monotonic()
+                    seconds = history.wait_for_write(start).end - start
+                self.add(f"{database.recipe} {fault}", seconds)
+                cluster.heal()
+        cluster.verify()
+        # `verify` fails the run on any loss.
+        self.samples["lost"] = [0]
+
+    def throughput(self, cluster: Cluster, bare: Address) -> None:
+        """Measures all four paths in each round, so that they share the machine's noise."""
+        for _ in range(self.rounds):
+            group = cluster.verify()
+            self.benchmark("managed", group.primary.address)
+            self.benchmark("listener", cluster.listener)
+            self.haproxy(cluster, group)
+            # The controllers stop first and resume last, so that they do not take the agents for lost.
+            for host in cluster.controllers + cluster.hosts:
+                host.suspend()
+            send_signal([cluster.balancer.pid], signal.SIGSTOP)
+            self.benchmark("bare", bare)
+            send_signal([cluster.balancer.pid], signal.SIGCONT)
+            for host in cluster.hosts + cluster.controllers:
+                host.resume()
+
+    def haproxy(self, cluster: Cluster, group: Group) -> None:
+        config = cluster.directory / "haproxy.cfg"
+        config.write_text(HAPROXY_CONFIG.format(*PROXY, *group.primary.address))
+        proxy = spawn(cluster.directory / "haproxy.log", "haproxy", "-db", "-n", 1000, "-f", config)
+        until("HAProxy serves", partial(peers.call, PROXY, "PING"))
+        self.benchmark("haproxy", PROXY)
+        proxy.kill()
+        proxy.wait()
+
+    def benchmark(self, name: str, address: Address) -> None:
+        target = ["-h", address[0], "-p", address[1], "-a", PASSWORD]
+        output = hosts.run("redis-benchmark", *target, "-t", "set,get", "-n", REQUESTS, "--csv")
+        for row in csv.DictReader(output.splitlines()):
+            self.add(f"{name} {row['test']}", float(row["rps"]))
+
+
+@contextlib.contextmanager
+def started(cluster: Cluster) -> Iterator[Cluster]:
+    cluster.start()
+    yield cluster
+    cluster.balancer.kill()
+    for host in cluster.controllers + cluster.hosts:
+        host.kill()
+
+
+def run(network: Network, binary: Path, etcd: str, rounds: int, parts: list[str]) -> None:
+    """Prints an object of sample series, by name."""
+    bench = Bench(rounds)
+    others = [network.add_host(f"peer-{number}") for number in (1, 2, 3)]
+    if {"redis", "throughput", "sentinel"} & set(parts):
+        with started(Cluster(network, binary, Redis)) as cluster:
+            settings = peers.redis_settings(cluster.verify().primary.address)
+            if "redis" in parts:
+                bench.outages(cluster, "kill", rounds * REPEATS)
+                bench.outages(cluster, "switchover", rounds * REPEATS)
+                bench.outages(cluster, "cut", rounds)
+            if "throughput" in parts:
+                bench.throughput(cluster, peers.start_redis(others, 6000, settings))
+        if "sentinel" in parts:
+            peers.reboot(others)
+            bench.add("sentinel kill", *peers.sentinel_failovers(others, settings, rounds * REPEATS))
+    peers.reboot(others)
+    if "postgres" in parts:
+        with started(Cluster(network, binary, Postgres)) as cluster:
+            bench.outages(cluster, "switchover", rounds)
+            bench.outages(cluster, "cut", rounds)
+    if "patroni" in parts:
+        bench.add("patroni cut", *peers.patroni_failovers(network, others, etcd, rounds))
+    print(json.dumps(bench.samples))

@@ -1,0 +1,268 @@
+"""Injects faults while clients write, and checks after each that no acknowledged write was lost.
+
+Each round starts from a converged group, so that the database suffers one failure at a time:
+
+1. Two more clients connect directly to the primary, and keep writing to it whatever happens.
+2. The scenario injects its fault, and waits for the reaction that the fault calls for.
+3. Everything is healed. The group must converge, and each member must have every acknowledged write.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import itertools
+import random
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+
+from .cluster import Cluster, Group
+from .databases import Database
+from .history import Violation, Writer
+from .hosts import Failure, Host, Network, log, send_signal, until
+from .hosts import run as run_command
+
+CLIENTS = 3
+WRITE_PAUSE_S = 0.05
+FAILOVER_DEADLINE_S = 60
+# Several times the recipes' `failover_after`.
+OBSERVATION_S = 10
+
+
+def kill_host(_: Cluster, host: Host) -> None:
+    # A host without power does not reset its connections either.
+    host.cut()
+    host.kill()
+
+
+# What can happen to one member.
+FAULTS: dict[str, Callable[[Cluster, Host], None]] = {
+    "kill-process": Cluster.kill_database,
+    "kill-host": kill_host,
+    "pause-process": lambda cluster, host: host.suspend("--exact", cluster.database.process),
+    "pause-agent": lambda cluster, host: send_signal(cluster.agent_pids(host), signal.SIGSTOP),
+    "pause-host": lambda _, host: host.suspend(),
+    "cut": lambda _, host: host.cut(),
+    "cut-inbound": lambda _, host: host.cut(outbound=False),
+    "cut-outbound": lambda _, host: host.cut(inbound=False),
+    "cut-controllers": lambda cluster, host: host.cut(cluster.controllers),
+    "cut-to-controllers": lambda cluster, host: host.cut(cluster.controllers, inbound=False),
+    "cut-from-controllers": lambda cluster, host: host.cut(cluster.controllers, outbound=False),
+}
+# What happens to the controllers during a failover.
+CONTROLLER_FAULTS = ["", "", "", "leader-before", "leader-during", "all-during"]
+
+
+class Run:
+    def __init__(self, cluster: Cluster, seed: int) -> None:
+        self.cluster, self.history = cluster, cluster.history
+        self.random = random.Random(seed)
+        self.controller_faults = self.shuffled(CONTROLLER_FAULTS)
+        self.counts: collections.Counter[str] = collections.Counter()
+
+    def shuffled(self, names: list[str]) -> Iterator[str]:
+        """Yields every name once in a random order, over and over."""
+        return itertools.chain.from_iterable(self.random.sample(names, len(names)) for _ in itertools.count())
+
+    def note(self, event: str) -> None:
+        self.counts[event] += 1
+        self.history.record("fault", name=event)
+        log(f"  {event}")
+
+    def failovers(self) -> int:
+        """The number of terms in which another member took over without being asked to."""
+        changes = [change for change in self.cluster.changes.values() if "switchover" not in change["reason"]]
+        return sum(change["from"] not in (0, change["to"]) for change in changes)
+
+    def round(self, scenario: str, group: Group) -> Group:
+        log(f"{scenario}: term {group.term}, primary on {group.primary.host.name}")
+        self.counts[scenario] += 1
+        self.history.record("fault", name=scenario, term=group.term, primary=group.primary.host.name)
+        direct = partial(Writer, self.history, database=self.cluster.database, pause=WRITE_PAUSE_S)
+        # One keeps sending new writes. The other waits for an acknowledgement, however late it comes.
+        with (
+            direct("direct-hasty", address=lambda: group.primary.address, timeout=1),
+            direct("direct-patient", address=lambda: group.primary.address, timeout=600),
+        ):
+            time.sleep(self.random.uniform(0.2, 1))
+            SCENARIOS[scenario](self, group)
+            self.history.record("heal")
+            self.cluster.heal()
+            until("the group is ready again", self.cluster.ready_group)
+        return self.cluster.verify()
+
+    def fail_primary(self, group: Group, fault: str) -> None:
+        controllers = next(self.controller_faults)
+        leader = until("the service has a leader", self.cluster.leader) if controllers else None
+        victims = self.cluster.controllers if controllers == "all-during" else [leader] if leader else []
+        replica = self.random.choice(group.replicas).host
+        if self.random.random() < 0.5:
+            self.note("with one replica behind")
+            group.primary.host.cut([replica])
+            time.sleep(0.5)
+        if controllers == "leader-before":
+            self.note("with the leader killed just before")
+            victims[0].kill()
+        FAULTS[fault](self.cluster, group.primary.host)
+        try:
+            if controllers.endswith("during"):
+                self.interrupt_failover(group, self.random.choice(group.replicas).host, victims)
+            until("there is a new primary", lambda: self.has_new_primary(group), FAILOVER_DEADLINE_S, 0.5)
+        except TimeoutError as error:
+            # On an overloaded machine a second member can look unresponsive, which rightly blocks a failover.
+            self.note("without a failover in time")
+            if self.counts["without a failover in time"] > 1 + self.failovers() // 20:
+                raise Violation(f"too many faults caused no failover: {error}") from error
+            return
+        self.history.wait_for_write(time.monotonic(), "listener")
+        # The old primary's clients get time to have a write acknowledged that the new primary lacks.
+        time.sleep(self.random.uniform(0.3, 1))
+
+    def interrupt_failover(self, group: Group, replica: Host, victims: list[Host]) -> None:
+        """Kills controllers in mid-failover, which one replica's agent delays until it has been observed."""
+        agent = self.cluster.agent_pids(replica)
+
+        # The agent runs briefly between the polls, so that its host never counts as lost.
+        def has_begun() -> bool:
+            send_signal(agent, signal.SIGSTOP)
+            time.sleep(0.6)
+            if (begun := self.cluster.group()).term > group.term:
+                self.counts["observed without a primary"] += not begun.primary_id
+                return True
+            send_signal(agent, signal.SIGCONT)
+            return False
+
+        until("a failover has begun", has_begun, FAILOVER_DEADLINE_S, period=0.03)
+        # Without a delay the kill precedes the last fence. With one, it can strike at any later step.
+        if self.random.random() < 0.5:
+            replica.resume()
+            time.sleep(self.random.uniform(0, 0.3))
+        for host in victims:
+            host.kill()
+        self.note(f"with {'all controllers' if len(victims) > 1 else 'the leader'} killed in mid-failover")
+        replica.resume()
+        if len(victims) > 1:
+            for host in victims:
+                host.boot()
+                self.cluster.start_controller(host)
+
+    def has_new_primary(self, old: Group) -> bool:
+        group = self.cluster.group()
+        return group.term > old.term and group.primary_id != 0
+
+    def fail_replica(self, group: Group) -> None:
+        """Writes continue without a replica."""
+        fault = self.random.choice(list(FAULTS))
+        self.note(f"replica: {fault}")
+        FAULTS[fault](self.cluster, self.random.choice(group.replicas).host)
+        self.history.wait_for_write(time.monotonic() + self.random.uniform(0, 5), "listener")
+
+    def kill_agent(self, group: Group) -> None:
+        """The primary serves without its agent, and is adopted by the next one."""
+        send_signal(self.cluster.agent_pids(group.primary.host), signal.SIGKILL)
+        self.history.wait_for_write(time.monotonic() + self.random.uniform(0, 5), "listener")
+
+    def switch_over(self, group: Group) -> None:
+        """A switchover survives the death of the leader."""
+        leader = until("the service has a leader", self.cluster.leader)
+        command = self.cluster.command("service", "switchover", self.cluster.service)
+        killer = threading.Timer(self.random.uniform(0, 0.6), leader.kill)
+        killer.start()
+        try:
+            run_command(*command)
+        except Failure as error:
+            # The old primary resumes if the candidate does not catch up in time.
+            log(f"  {error}")
+        killer.join()
+        self.history.wait_for_write(time.monotonic(), "listener")
+
+    def kill_controllers(self, _: Group) -> None:
+        """The database and the listener serve without any controller, to new connections too."""
+        for host in self.cluster.controllers:
+            host.kill()
+        time.sleep(OBSERVATION_S)
+        with self.cluster.database(self.cluster.listener) as connection:
+            self.history.write("without-controllers", connection)
+
+    def lose_two(self, group: Group, fault: str) -> None:
+        """The last replica is not promoted, because it may lack acknowledged writes."""
+        lost, survivor = self.random.sample(group.replicas, 2)
+        group.primary.host.cut([survivor.host])
+        self.history.wait_for_write(time.monotonic())
+        for member in (lost, group.primary):
+            FAULTS[fault](self.cluster, member.host)
+        end = time.monotonic() + OBSERVATION_S
+        while time.monotonic() < end:
+            promoted = False
+            # Fencing may restart the server.
+            with contextlib.suppress(Failure, OSError):
+                promoted = self.cluster.group().primary_id == survivor.id
+                with self.cluster.database(survivor.address) as connection:
+                    promoted |= connection.is_primary()
+            if promoted:
+                raise Violation(f"{survivor.host.name} was promoted although two members were lost")
+            time.sleep(1)
+
+    def remove_write(self, _: Group) -> None:
+        """Tests the test: removes an acknowledged value, which must fail the run."""
+        with self.cluster.database(self.cluster.listener) as connection:
+            connection.remove(self.history.acknowledged[-1].value)
+
+    def summary(self) -> str:
+        acknowledged = self.history.acknowledged
+        direct = sum(write.client.startswith("direct") for write in acknowledged)
+        lines = [f"{count:6} {name}" for name, count in sorted(self.counts.items())]
+        lines.append(f"{self.cluster.database.recipe}: {self.failovers()} failovers")
+        lines.append(
+            f"{len(acknowledged)} of {self.history.attempted} writes acknowledged, {direct} directly"
+        )
+        return "\n".join(lines)
+
+
+SCENARIOS: dict[str, Callable[[Run, Group], None]] = {
+    **{fault: partial(Run.fail_primary, fault=fault) for fault in FAULTS},
+    "fail-replica": Run.fail_replica,
+    "kill-agent": Run.kill_agent,
+    "switchover": Run.switch_over,
+    "kill-controllers": Run.kill_controllers,
+    "cut-two": partial(Run.lose_two, fault="cut"),
+    "kill-two": partial(Run.lose_two, fault="kill-host"),
+    "remove-write": Run.remove_write,
+}
+
+
+def run(
+    network: Network,
+    binary: Path,
+    database: type[Database],
+    failovers: int,
+    seed: int,
+    only: list[str] | None,
+) -> None:
+    """Runs until there have been `failovers` failovers, and every scenario has run at least once."""
+    log(f"{database.recipe}: seed {seed}")
+    cluster = Cluster(network, binary, database)
+    test = Run(cluster, seed)
+    # Redis promises nothing about two members that both restart.
+    excluded = {"remove-write"} | ({"kill-two"} if database.recipe == "redis" else set())
+    names = only or [name for name in SCENARIOS if name not in excluded]
+    if failovers and not FAULTS.keys() & names:
+        raise Failure("none of these faults causes a failover; pass --failovers 0")
+    scenarios = test.shuffled(names)
+    group = cluster.start()
+    try:
+        with contextlib.ExitStack() as clients:
+            for number in range(CLIENTS):
+                name = f"listener-{number}"
+                writer = Writer(cluster.history, name, database, lambda: cluster.listener, WRITE_PAUSE_S, 5)
+                clients.enter_context(writer)
+            while test.failovers() < failovers or not all(test.counts[name] for name in names):
+                group = test.round(next(scenarios), group)
+        cluster.verify()
+    finally:
+        print(test.summary(), flush=True)
+    print("0 acknowledged writes lost")

@@ -1,0 +1,213 @@
+"""Minimal Redis and PostgreSQL clients for a set of integers.
+
+Unlike the usual libraries, they never retry or reconnect, so the history shows every attempt.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import hashlib
+import hmac
+import secrets
+import socket
+import struct
+from abc import ABC, abstractmethod
+from typing import Any, ClassVar, TypeVar
+
+from .hosts import Failure
+
+Self = TypeVar("Self", bound="Database")
+Address = tuple[str, int]
+CONNECT_TIMEOUT_S = 1.0
+# As in the recipes.
+PASSWORD = "change-me"
+
+
+class Database(ABC):
+    """A connection, as a context manager. It raises `Failure` for a server's error, and `OSError` if lost."""
+
+    # The name of the file in examples/recipes, and that of the server's processes.
+    recipe: ClassVar[str]
+    process: ClassVar[str]
+
+    def __init__(self, address: Address, timeout: float = 30.0) -> None:
+        self.socket = socket.create_connection(address, CONNECT_TIMEOUT_S)
+        self.socket.settimeout(timeout)
+        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self.input = self.socket.makefile("rb")
+
+    def __enter__(self: Self) -> Self:
+        try:
+            self.log_in()
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.input.close()
+        self.socket.close()
+
+    def interrupt(self) -> None:
+        """Fails a call that another thread is blocked in."""
+        with contextlib.suppress(OSError):
+            self.socket.shutdown(socket.SHUT_RDWR)
+
+    def receive(self, size: int) -> bytes:
+        data = self.input.read(size)
+        if len(data) < size:
+            raise ConnectionError("the connection was closed")
+        return data
+
+    @abstractmethod
+    def log_in(self) -> None:
+        """Starts the session."""
+
+    @abstractmethod
+    def create(self) -> None:
+        """Creates the set, unless it exists."""
+
+    @abstractmethod
+    def add(self, value: int) -> None:
+        """Adds a value. Returns only if the write was acknowledged as the recipe's promise requires."""
+
+    @abstractmethod
+    def remove(self, value: int) -> None:
+        """Removes a value."""
+
+    @abstractmethod
+    def contains(self, value: int) -> bool:
+        """Whether this server has the value."""
+
+    @abstractmethod
+    def values(self) -> set[int]:
+        """All values on this server."""
+
+    @abstractmethod
+    def is_primary(self) -> bool:
+        """Whether the server considers itself a primary."""
+
+
+class Redis(Database):
+    recipe = "redis"
+    process = "redis-server"
+
+    def call(self, *words: object) -> Any:
+        self.socket.sendall(" ".join(map(str, words)).encode() + b"\r\n")
+        return self.reply()
+
+    def reply(self) -> Any:
+        kind, text = self.receive(1), self.input.readline().decode()
+        if not text.endswith("\r\n"):
+            raise ConnectionError("the connection was closed")
+        if kind == b"-":
+            raise Failure(text.strip())
+        if kind == b"+":
+            return text.strip()
+        number = int(text)
+        if kind == b":":
+            return number
+        if number < 0:
+            return None
+        if kind == b"$":
+            return self.receive(number + 2)[:-2].decode()
+        return [self.reply() for _ in range(number)]
+
+    def log_in(self) -> None:
+        self.call("AUTH", PASSWORD)
+
+    def create(self) -> None:
+        self.call("PING")
+
+    def add(self, value: int) -> None:
+        self.call("SADD", "chaos", value)
+        if self.call("WAIT", 1, 0) < 1:
+            raise Failure("no replica acknowledged the write")
+
+    def remove(self, value: int) -> None:
+        self.call("SREM", "chaos", value)
+
+    def contains(self, value: int) -> bool:
+        return bool(self.call("SISMEMBER", "chaos", value))
+
+    def values(self) -> set[int]:
+        return set(map(int, self.call("SMEMBERS", "chaos")))
+
+    def is_primary(self) -> bool:
+        return bool(self.call("ROLE")[0] == "master")
+
+
+class Postgres(Database):
+    recipe = "postgres"
+    process = "postgres"
+
+    def log_in(self) -> None:
+        self.send(b"", struct.pack("!HH", 3, 0) + b"user\0postgres\0database\0postgres\0\0")
+        if self.message()[1] != bytes(4):
+            self.scram()
+        self.results()
+
+    def scram(self) -> None:
+        """Authenticates with SCRAM-SHA-256 (RFC 7677), without verifying the server."""
+        first = f"n=,r={secrets.token_hex()}"
+        self.send(b"p", b"SCRAM-SHA-256\0" + struct.pack("!I", len(first) + 3) + f"n,,{first}".encode())
+        challenge = self.message()[1][4:].decode()
+        nonce, salt, rounds = (field[2:] for field in challenge.split(","))
+        salted = hashlib.pbkdf2_hmac("sha256", PASSWORD.encode(), base64.b64decode(salt), int(rounds))
+        key = hmac.digest(salted, b"Client Key", "sha256")
+        final = f"c=biws,r={nonce}"
+        signature = hmac.digest(
+            hashlib.sha256(key).digest(), f"{first},{challenge},{final}".encode(), "sha256"
+        )
+        proof = bytes(a ^ b for a, b in zip(key, signature))
+        self.send(b"p", f"{final},p=".encode() + base64.b64encode(proof))
+
+    def send(self, kind: bytes, body: bytes) -> None:
+        self.socket.sendall(kind + struct.pack("!I", len(body) + 4) + body)
+
+    def query(self, sql: str) -> list[str]:
+        """Runs a statement in its own transaction, and returns the first column of its rows."""
+        self.send(b"Q", sql.encode() + b"\0")
+        return self.results()
+
+    def message(self) -> tuple[bytes, bytes]:
+        """Reads a message's type and body."""
+        kind, size = struct.unpack("!cI", self.receive(5))
+        body = self.receive(size - 4)
+        if kind != b"E":
+            return kind, body
+        fields = {field[:1]: field[1:] for field in body.decode(errors="replace").split("\0")}
+        if fields.get("V") != "ERROR":
+            raise ConnectionError(fields.get("M", body))
+        self.results()
+        raise Failure(fields["M"])
+
+    def results(self) -> list[str]:
+        """Reads messages up to ReadyForQuery."""
+        rows = []
+        while (message := self.message())[0] != b"Z":
+            if message[0] == b"D":
+                rows.append(message[1][6:].decode())
+        return rows
+
+    def create(self) -> None:
+        self.query("CREATE TABLE IF NOT EXISTS chaos (value bigint PRIMARY KEY)")
+
+    def add(self, value: int) -> None:
+        self.query(f"INSERT INTO chaos VALUES ({value})")
+
+    def remove(self, value: int) -> None:
+        self.query(f"DELETE FROM chaos WHERE value = {value}")
+
+    def contains(self, value: int) -> bool:
+        return bool(self.query(f"SELECT value FROM chaos WHERE value = {value}"))
+
+    def values(self) -> set[int]:
+        return set(map(int, self.query("SELECT value FROM chaos")))
+
+    def is_primary(self) -> bool:
+        return self.query("SELECT pg_is_in_recovery()") == ["f"]
+
+
+DATABASES: dict[str, type[Database]] = {"redis": Redis, "postgres": Postgres}

@@ -1,0 +1,361 @@
+"""Three controllers, agents and load balancers that run the recipes of examples/recipes."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import random
+import shutil
+import signal
+import subprocess
+import time
+import unittest
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from harness import Sandbox, free_address, until
+from store import StoreTest
+
+from clients import Load
+
+RECIPES = Path(__file__).resolve().parents[3] / "examples/recipes"
+DEADLINE_S = int(os.environ.get("HOLDFAST_TEST_DEADLINE", "240"))
+
+
+def edit(text: str, old: str, new: str) -> str:
+    assert old in text, f"the recipe does not contain {old!r}"
+    return text.replace(old, new)
+
+
+def read_recipe(name: str) -> str:
+    """Returns a recipe whose failure detection tolerates an overloaded machine."""
+    text = (RECIPES / f"{name}.toml").read_text()
+    separator = ", " if "roles = {" in text else "\n"
+    return edit(text, "probe = ", separator.join(['timeout = "10s"', 'failover_after = "10s"', "probe = "]))
+
+
+def processes(directory: Path) -> list[int]:
+    """Returns the processes that work in a directory or below it."""
+    found = []
+    for entry in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            if (entry / "cwd").readlink().is_relative_to(directory):
+                found.append(int(entry.name))
+    return found
+
+
+def command_lines(directory: Path) -> dict[int, str]:
+    lines = {}
+    for pid in processes(directory):
+        with contextlib.suppress(OSError):
+            lines[pid] = Path(f"/proc/{pid}/cmdline").read_text(errors="replace")
+    return lines
+
+
+def send(directory: Path, how: signal.Signals) -> None:
+    for pid in processes(directory):
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, how)
+
+
+@dataclass
+class Member:
+    """An instance, as `service topology` showed it at one moment."""
+
+    id: int
+    host: str
+    state: str
+    role: str
+    version: int
+    incarnation: int
+    position: int | None
+    addresses: dict[str, str]
+
+
+class PatientSandbox(Sandbox):
+    def run(self, *arguments: object, **options: object) -> subprocess.CompletedProcess[str]:
+        return super().run("--timeout", "50s", *arguments, **options)
+
+
+class Deployment:
+    """Each agent has its own loopback address, as if it were on its own host."""
+
+    def __init__(self, agents: int) -> None:
+        self.network = f"127.{random.randrange(1, 255)}.{random.randrange(255)}"
+        self.agent_count, self.agents, self.services = agents, {}, []
+
+    def __enter__(self) -> Deployment:
+        self.sandbox = PatientSandbox()
+        self.dir = self.sandbox.dir.resolve()
+        # Instances may run as another user.
+        self.dir.chmod(0o755)
+        try:
+            self.sandbox.cluster(3, 1, "--set", f"snapshots.repository=file://{self.dir}/repository")
+            for number in range(1, self.agent_count + 1):
+                name, address = f"host-{number}", f"{self.network}.{number}"
+                arguments = ["--name", name, "--data-dir", self.dir / name, "--address", address]
+                self.agents[name] = self.sandbox.spawn(name, "agent", *arguments)
+            wait(
+                "the agents have attached",
+                lambda: len(self.sandbox.json("host", "list")["hosts"]) == len(self.agents),
+            )
+        except BaseException as error:
+            self.__exit__(type(error))
+            raise
+        return self
+
+    def __exit__(self, failure: object = None, *_: object) -> None:
+        if failure:
+            self.print_state()
+        # Instances outlive their agents, and only an agent removes their cgroups.
+        for agent in self.agents.values():
+            send(self.dir / agent.name / "instances", signal.SIGCONT)
+        try:
+            for service in self.services:
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    self.sandbox.run("service", "delete", service.name, "--yes", "--wait")
+        finally:
+            for agent in self.agents.values():
+                agent.stop(signal.SIGKILL)
+                self.kill(self.dir / agent.name / "instances")
+            self.sandbox.__exit__(failure)
+
+    def print_state(self) -> None:
+        for service in self.services:
+            for command in ["topology", "describe"]:
+                result = self.sandbox.run("service", command, service.name)
+                print(result.stdout, result.stderr)
+        for log in sorted(self.dir.glob("host-*/instances/*/log")):
+            print(
+                f"--- {log.relative_to(self.dir)}",
+                *log.read_text(errors="replace").splitlines()[-12:],
+                sep="\n",
+            )
+        # HOLDFAST_KEEP_LOGS names a directory for the complete logs.
+        if keep := os.environ.get("HOLDFAST_KEEP_LOGS"):
+            ignored = shutil.ignore_patterns("data", "node-?", "repository")
+            shutil.copytree(self.dir, Path(keep) / self.dir.name, ignore=ignored)
+
+    def kill(self, directory: Path) -> None:
+        wait(
+            f"no process works in {directory}",
+            lambda: send(directory, signal.SIGKILL) or not processes(directory),
+        )
+
+    def kill_controllers(self) -> None:
+        for controller in self.sandbox.controllers:
+            controller.stop(signal.SIGKILL)
+
+    def start_stopped(self) -> None:
+        """Starts the controllers and agents that were killed."""
+        for process in self.sandbox.processes:
+            if process.child.poll() is not None:
+                process.start(self.sandbox.binary)
+        for controller in self.sandbox.controllers:
+            controller.wait_ready()
+
+
+class Service:
+    """A recipe under another name, with its listeners on free ports and a load balancer."""
+
+    def __init__(self, deployment: Deployment, name: str, text: str) -> None:
+        self.deployment, self.sandbox, self.name = deployment, deployment.sandbox, name
+        self.host = f"{deployment.network}.{100 + len(deployment.services)}"
+        self.listeners, lines = [], []
+        base = int(free_address().split(":")[1])
+        for line in text.splitlines():
+            if line.startswith("name = "):
+                line = f'name = "{name}"'
+            elif 'tcp = "127.0.0.1:' in line:
+                self.listeners.append(base + 10 * len(self.listeners))
+                line = edit(line, line.split('"')[1], f"{self.host}:{self.listeners[-1]}")
+            elif line.startswith("instances = "):
+                lines.append('update = { bake = "500ms" }')
+            lines.append(line)
+        self.text = "\n".join(lines)
+        deployment.services.append(self)
+
+    def address(self, listener: int = 0, shard: int = 0) -> str:
+        return f"{self.host}:{self.listeners[listener] + shard}"
+
+    def file(self) -> str:
+        return self.sandbox.write(f"{self.name}.toml", self.text)
+
+    def start(self, backup: str | None = None) -> Service:
+        if backup:
+            self.sandbox.output(
+                "service", "backup", "restore", backup, "--name", self.name, "--file", self.file()
+            )
+        else:
+            self.apply()
+        self.sandbox.spawn(f"lb-{self.name}", "lb", "--service", self.name, "--data-dir", f"lb-{self.name}")
+        self.settle()
+        return self
+
+    def apply(self) -> None:
+        self.sandbox.output("service", "apply", self.file())
+
+    def command(self, verb: str, *arguments: object) -> str:
+        return self.sandbox.output("service", verb, self.name, *arguments)
+
+    def groups(self) -> list[dict]:
+        return self.sandbox.json("service", "topology", self.name)["groups"]
+
+    def group(self, shard: int = 0, component: str | None = None) -> dict:
+        """Without a component, selects the one with roles."""
+        for group in self.groups():
+            if group["shard"] == shard and (group["component"] == component if component else group["term"]):
+                return group
+        raise AssertionError(f"shard {shard} does not exist")
+
+    def members(self, shard: int = 0, component: str | None = None) -> list[Member]:
+        return members(self.group(shard, component))
+
+    def primary(self, shard: int = 0) -> Member:
+        found = [member for member in self.members(shard) if member.role == "primary"]
+        assert len(found) == 1, f"shard {shard} has {len(found)} primaries"
+        return found[0]
+
+    def replicas(self, shard: int = 0) -> list[Member]:
+        return [member for member in self.members(shard) if member.role == "replica"]
+
+    def home(self, member: Member) -> Path:
+        """Valid for the first service of a deployment."""
+        homes = (self.deployment.dir / member.host / "instances").glob(f"*-{member.id}")
+        return min(homes, key=lambda home: int(home.name.split("-")[0]))
+
+    def kill(self, member: Member) -> None:
+        """Kills the instance's processes. The one that replaces them is left alone."""
+        send(self.home(member), signal.SIGSTOP)
+        send(self.home(member), signal.SIGKILL)
+
+    def kill_host(self, member: Member) -> None:
+        self.deployment.agents[member.host].stop(signal.SIGKILL)
+        self.deployment.kill(self.deployment.dir / member.host / "instances")
+
+    def is_settled(self) -> bool:
+        described = self.sandbox.json("service", "describe", self.name)
+        status, groups = described["service"]["status"], self.groups()
+        assert (status["phase"], status["health"]) == ("running", "ready"), status
+        specs = {component["name"]: component for component in described["spec"]["components"]}
+        assert len(groups) == sum(component["shards"] for component in specs.values()), "shards are changing"
+        for group in groups:
+            spec, instances = specs[group["component"]]["spec"], members(group)
+            assert group["stage"] == "active" and not group["hook"], group
+            assert group["status"]["phase"] == "running", group["status"]
+            assert [member.state for member in instances] == ["ready"] * spec["scaling"]["min"], instances
+            assert not spec["roles"] or [member.role for member in instances].count("primary") == 1, instances
+        return True
+
+    def settle(self, deadline_s: int = DEADLINE_S) -> None:
+        wait(f"{self.name} has settled", self.is_settled, deadline_s)
+
+    def await_failover(self, old: Member, shard: int = 0) -> Member:
+        wait("another instance is primary", lambda: self.primary(shard).id != old.id)
+        return wait("there is a primary", lambda: self.primary(shard))
+
+    def await_replication(self, shard: int = 0) -> None:
+        """Waits until the replicas have every write. The load must have stopped."""
+
+        def has_caught_up() -> bool:
+            return len({member.position for member in self.members(shard)}) == 1
+
+        wait("the replicas have caught up", has_caught_up)
+
+    def backup(self) -> str:
+        self.sandbox.output("service", "backup", "create", self.name)
+        return self.await_backup()
+
+    def await_backup(self) -> str:
+        def complete() -> list[str]:
+            backups = self.sandbox.json("service", "backup", "list", self.name)["backups"]
+            return [backup["name"] for backup in backups if backup["complete"]]
+
+        return wait("the backup is complete", complete)[0]
+
+
+def members(group: dict) -> list[Member]:
+    fields = ["id", "state", "role", "version", "incarnation", "addresses"]
+    return [
+        Member(
+            host=member["host_name"],
+            position=member["position"],
+            **{key: member["instance"][key] for key in fields},
+        )
+        for member in group["members"]
+    ]
+
+
+def wait(what: str, condition: Callable, deadline_s: int = DEADLINE_S):
+    """Most conditions run the CLI, so this polls less often when that is slow."""
+
+    def throttled():
+        nonlocal pause_s
+        time.sleep(pause_s)
+        started = time.monotonic()
+        try:
+            return condition()
+        finally:
+            pause_s = min(2 * (time.monotonic() - started), 2)
+
+    pause_s = 0.0
+    return until(what, throttled, deadline_s)
+
+
+def await_writes(load: Load, count: int = 20) -> None:
+    """Waits until more writes have been acknowledged."""
+    target = len(load.acknowledged) + count
+
+    def has_progressed() -> bool:
+        assert len(load.acknowledged) >= target, f"last error: {load.last_error}"
+        return True
+
+    wait("writes are acknowledged", has_progressed)
+
+
+def lost_writes(connect: Callable, keys: list[int]) -> list[int]:
+    def read() -> tuple[list[int]]:
+        with contextlib.closing(connect()) as client:
+            return (client.missing(keys),)
+
+    return wait("the keys can be read", read)[0]
+
+
+class RecipeTest(StoreTest):
+    has_failed = True
+
+    def deploy(self, agents: int) -> None:
+        self.deployment = Deployment(agents).__enter__()
+        self.sandbox = self.deployment.sandbox
+        self.addCleanup(lambda: self.deployment.__exit__(self.has_failed))
+
+    def run(self, result: unittest.TestResult | None = None):
+        """Records a success. Without one, the cleanup prints the state of the deployment."""
+        method = getattr(self, self._testMethodName)
+
+        def watched() -> None:
+            method()
+            self.has_failed = False
+
+        setattr(self, self._testMethodName, watched)
+        return super().run(result)
+
+    def start_load(self, connect: Callable) -> None:
+        self.load = Load(connect)
+        self.addCleanup(self.load.stop)
+        await_writes(self.load)
+
+    def assert_nothing_lost(self) -> None:
+        """Checks that writes succeed, and reads back all that were acknowledged."""
+        await_writes(self.load)
+        self.assertEqual(lost_writes(self.load.connect, list(self.load.acknowledged)), [])
+
+    def check_without_controllers(self) -> None:
+        self.deployment.kill_controllers()
+        # Longer than `failover_after`.
+        end = time.monotonic() + 12
+        while time.monotonic() < end:
+            await_writes(self.load)
+        self.assert_nothing_lost()
+        self.deployment.start_stopped()

@@ -1,0 +1,47 @@
+"""examples/recipes/redis.toml: a primary and two replicas, elected by Holdfast."""
+
+from __future__ import annotations
+
+import contextlib
+
+from deployment import RecipeTest, Service, edit, lost_writes, read_recipe
+from elected import ElectedScenarios
+
+from clients import Redis
+
+
+class RedisTest(ElectedScenarios, RecipeTest):
+    def recipe(self) -> str:
+        self.require("redis-server")
+        # With `everysec`, a slow disk delays writes to the file, and some scenarios kill every member.
+        return edit(read_recipe("redis"), "appendfsync everysec", "appendfsync no")
+
+    def connect_to(self, address: str) -> Redis:
+        return Redis(address, replicas=1)
+
+    def prepare(self) -> None:
+        pass
+
+    def test_shards_are_independent_and_backed_up_together(self) -> None:
+        self.deploy(3)
+        service = Service(self.deployment, "first", self.recipe()).start()
+        self.start_load(lambda: self.connect_to(service.address()))
+        service.command("scale", "--shards", 2)
+        service.settle()
+        with contextlib.closing(self.connect_to(service.address(shard=1))) as second:
+            second.write(-1)
+        term, old = service.group()["term"], service.primary(shard=1)
+        service.kill(old)
+        service.await_failover(old, shard=1)
+        service.settle()
+        self.assertEqual(service.group()["term"], term)
+        self.assert_nothing_lost()
+
+        refused = self.sandbox.run("service", "scale", service.name, "--shards", 1)
+        self.assertIn("--force", refused.stderr)
+        copy = Service(self.deployment, "copy", edit(self.recipe(), "shards = 1", "shards = 2"))
+        copy.start(service.backup())
+        keys = [self.load.acknowledged[0], -1]
+        for shard, absent in enumerate(reversed(keys)):
+            address = copy.address(shard=shard)
+            self.assertEqual(lost_writes(lambda address=address: Redis(address), keys), [absent])

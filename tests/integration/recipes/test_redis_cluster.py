@@ -1,0 +1,132 @@
+"""examples/recipes/redis-cluster.toml: Redis Cluster, whose hooks move slots between shards."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+
+from deployment import (
+    Member,
+    RecipeTest,
+    Service,
+    await_writes,
+    command_lines,
+    edit,
+    lost_writes,
+    members,
+    read_recipe,
+    wait,
+)
+
+from clients import Redis, RedisCluster
+
+# Each of the thousands of slot moves waits for every primary's disk.
+RESHARDING_DEADLINE_S = 1200
+
+
+def call(member: Member, *command: object):
+    with contextlib.closing(Redis(member.addresses["redis"])) as client:
+        return client.call(*command)
+
+
+def slots(member: Member) -> int:
+    port = member.addresses["redis"].split(":")
+    owned = [entry for entry in call(member, "CLUSTER", "SLOTS") if entry[2][:2] == [port[0], int(port[1])]]
+    return sum(last - first + 1 for first, last, *_ in owned)
+
+
+class ClusterTest(RecipeTest):
+    def setUp(self) -> None:
+        self.require("redis-server")
+        self.recipe = read_recipe("redis-cluster")
+        self.deploy(3)
+        self.service = Service(self.deployment, "first", self.recipe).start()
+        self.start_load(lambda: RedisCluster(self.service.address()))
+
+    def assert_balanced(self, shards: int) -> None:
+        owned = [slots(self.service.primary(shard)) for shard in range(shards)]
+        self.assertEqual(sum(owned), 16384)
+        self.assertLess(max(owned) - min(owned), 100, owned)
+        known = f"cluster_known_nodes:{2 * shards}\r"
+        for member in [member for group in self.service.groups() for member in members(group)]:
+            wait("the node knows exactly the members", lambda m=member: known in call(m, "CLUSTER", "INFO"))
+
+    def interrupt_move(self, shard: int) -> None:
+        """Kills the shard's hook at a moment when it has a slot open."""
+        primary = wait("the shard has a primary", lambda: self.service.primary(shard))
+
+        def kill_with_open_slot() -> bool:
+            hook = command_lines(self.service.home(primary))
+            movers = [pid for pid, command in hook.items() if "--cluster-pipeline" in command]
+            for pid in movers:
+                os.kill(pid, signal.SIGSTOP)
+            is_open = bool(movers) and "[" in call(primary, "CLUSTER", "NODES")
+            for pid in [pid for pid, command in hook.items() if "; shard_" in command and is_open] + movers:
+                os.kill(pid, signal.SIGKILL if is_open else signal.SIGCONT)
+            return is_open
+
+        wait("a slot is open", kill_with_open_slot)
+
+    def test_resharding_is_interrupted_and_loses_no_key(self) -> None:
+        service = self.service
+        self.assert_balanced(3)
+        service.command("scale", "--shards", 5)
+        self.interrupt_move(3)
+        wait("slots move to the last shard", lambda: slots(service.primary(4)) > 0, RESHARDING_DEADLINE_S)
+        self.deployment.kill_controllers()
+        await_writes(self.load)
+        self.deployment.start_stopped()
+        service.settle(RESHARDING_DEADLINE_S)
+        self.assert_balanced(5)
+        self.assert_nothing_lost()
+
+        leaving = [service.primary(shard) for shard in [3, 4]]
+        service.command("scale", "--shards", 3)
+        self.interrupt_move(4)
+        service.settle(RESHARDING_DEADLINE_S)
+        self.assert_balanced(3)
+        self.assert_nothing_lost()
+        for member in leaving:
+            # Its volume is retained, and records a primary without slots.
+            lines = (service.home(member) / "data/nodes.conf").read_text().splitlines()
+            own = next(line.split() for line in lines if "myself" in line)
+            self.assertEqual((own[2], own[8:]), ("myself,master", []))
+
+    def test_failover_planned_changes_and_backup(self) -> None:
+        service = self.service
+        # Replication is asynchronous, so only writes that the replica has are certain to survive.
+        self.load.stop()
+        old = service.primary(shard=1)
+        self.assertEqual(call(old, "WAIT", 1, 20000), 1)
+        wait(
+            "the replica has every key", lambda: call(service.replicas(1)[0], "DBSIZE") == call(old, "DBSIZE")
+        )
+        service.kill_host(old)
+        service.await_failover(old, shard=1)
+        self.deployment.start_stopped()
+        service.settle()
+        self.load.start()
+        self.assert_nothing_lost()
+
+        service.command("switchover", "--to", old.id)
+        version = old.version
+        service.text = edit(service.text, "[environment]", '[environment]\nRELEASE = "2"')
+        service.apply()
+        wait(
+            "all are updated", lambda: all(m.version != version for g in service.groups() for m in members(g))
+        )
+        service.settle()
+        self.assert_nothing_lost()
+
+        host = service.primary().host
+        self.sandbox.output("host", "drain", host)
+        wait("the host is empty", lambda: all(m.host != host for g in service.groups() for m in members(g)))
+        service.settle()
+        self.assert_balanced(3)
+        self.assert_nothing_lost()
+
+        saved = list(self.load.acknowledged)
+        await_writes(self.load, 50)
+        copy = Service(self.deployment, "copy", self.recipe).start(service.backup())
+        self.assertEqual(lost_writes(lambda: RedisCluster(copy.address()), saved), [])

@@ -1,0 +1,117 @@
+"""examples/recipes/redis-sentinel.toml: shards of Redis, Sentinel and nutcracker, as three components."""
+
+from __future__ import annotations
+
+import shutil
+
+from deployment import RecipeTest, Service, await_writes, edit, lost_writes, members, read_recipe, wait
+
+from clients import Redis
+
+ORDER = ["redis", "sentinel", "proxy"]
+
+
+class SentinelTest(RecipeTest):
+    def setUp(self) -> None:
+        self.require("redis-server")
+        self.require("nutcracker")
+        self.recipe = read_recipe("redis-sentinel")
+        self.deploy(4)
+        self.service = Service(self.deployment, "first", self.recipe)
+
+    def start(self) -> None:
+        self.service.start()
+        self.start_load(lambda: Redis(self.service.address()))
+
+    def apply_in_order(self) -> None:
+        """Applies the file, and checks that a component changes only after those before it."""
+        old = {group["version"] for group in self.service.groups()} if self.has_started() else set()
+        self.service.apply()
+        violations = []
+
+        def is_finished() -> bool:
+            groups, waiting_for = self.service.groups(), None
+            for component in ORDER:
+                instances = [m for group in groups if group["component"] == component for m in members(group)]
+                changed = [member for member in instances if member.version not in old and member.addresses]
+                if changed and waiting_for:
+                    violations.append(f"{component} did not wait for {waiting_for}")
+                if not instances or len(changed) < len(instances):
+                    waiting_for = component
+            return not waiting_for
+
+        wait("all components have changed", is_finished)
+        self.assertEqual(violations, [])
+
+    def has_started(self) -> bool:
+        return hasattr(self, "load")
+
+    def pause_load(self) -> None:
+        """Replication is asynchronous, so only writes that the replicas have are certain to survive."""
+        self.load.stop()
+        for shard in range(2):
+            for member in self.service.members(shard):
+                wait(
+                    "the replica has every key",
+                    lambda m=member, s=shard: size(m) == size(self.service.primary(s)),
+                )
+
+    def test_start_failover_and_backup(self) -> None:
+        self.apply_in_order()
+        self.start()
+        service = self.service
+        await_writes(self.load, 100)
+        self.pause_load()
+        self.assertTrue(all(size(service.primary(shard)) for shard in range(2)), "both shards have keys")
+        old = service.primary()
+        service.kill(old)
+        service.await_failover(old)
+        service.settle()
+        self.load.start()
+        self.assert_nothing_lost()
+
+        self.pause_load()
+        old = service.primary(shard=1)
+        service.kill_host(old)
+        shutil.rmtree(service.home(old) / "data/appendonlydir")
+        (service.home(old) / "data/server.conf").unlink()
+        self.deployment.start_stopped()
+        service.await_failover(old, shard=1)
+        service.settle()
+        self.load.start()
+        self.assert_nothing_lost()
+        self.check_without_controllers()
+
+        self.pause_load()
+        copy = Service(self.deployment, "copy", self.recipe).start(service.backup())
+        self.assertEqual(lost_writes(lambda: Redis(copy.address()), self.load.acknowledged), [])
+
+    def test_planned_changes_lose_nothing(self) -> None:
+        self.start()
+        service = self.service
+        service.command("scale", 3, "--component", "redis")
+        service.settle()
+        chosen = service.members()[-1]
+        service.command("switchover", "--to", chosen.id)
+        self.assertEqual(service.primary().id, chosen.id)
+        self.assert_nothing_lost()
+
+        # The file has two instances per shard, so this also scales down.
+        service.text = edit(service.text, "[environment]", '[environment]\nRELEASE = "2"')
+        self.apply_in_order()
+        service.settle()
+        self.assert_nothing_lost()
+
+        host = service.primary().host
+        self.sandbox.output("host", "drain", host)
+        wait("the host is empty", lambda: all(m.host != host for g in service.groups() for m in members(g)))
+        service.settle()
+        self.assert_nothing_lost()
+
+
+def size(member) -> int:
+    client = Redis(member.addresses["redis"])
+    try:
+        return client.call("DBSIZE")
+    finally:
+        client.close()

@@ -1,0 +1,100 @@
+"""A three-node cluster that third-party programs use as their etcd."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import unittest
+import urllib.request
+from pathlib import Path
+from typing import Any
+
+from harness import Controller, Sandbox, until
+
+# Generous, because the programs start slowly on a busy machine.
+DEADLINE_S = 240
+
+
+def request(url: str, body: object = None, **options: Any) -> Any:
+    """Sends a GET, or a POST if there is a body, without a proxy. Returns the open response."""
+    handlers = [
+        urllib.request.ProxyHandler({}),
+        urllib.request.HTTPSHandler(context=options.pop("tls", None)),
+    ]
+    data = None if body is None else json.dumps(body).encode()
+    opener = urllib.request.build_opener(*handlers)
+    return opener.open(urllib.request.Request(url, data, **options), timeout=60)
+
+
+def request_json(url: str, body: object = None, **options: Any) -> Any:
+    with request(url, body, **options) as response:
+        return json.load(response)
+
+
+class StoreTest(unittest.TestCase):
+    def require(self, name: str) -> Path:
+        """Returns the path of a program on the PATH, or skips the test."""
+        if found := shutil.which(name):
+            return Path(found).resolve()
+        reason = f"{name} is not on the PATH; run scripts/install-deps.sh integration"
+        if os.environ.get("HOLDFAST_NO_SKIP") == "1":
+            self.fail(reason)
+        self.skipTest(reason)
+
+    def start_store(self) -> None:
+        self.sandbox = Sandbox()
+        self.addCleanup(self.sandbox.__exit__, None)
+        self.sandbox.cluster(3, 4)
+
+    def spawn(self, name: str, *command: object) -> subprocess.Popen[bytes]:
+        """Starts a program, which is stopped after the test. Its log is printed if the test fails."""
+        with (self.sandbox.dir / f"{name}.log").open("a") as log:
+            child = subprocess.Popen(
+                list(map(str, command)),
+                cwd=self.sandbox.dir,
+                env=self.sandbox.environment,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+            )
+        self.addCleanup(stop, child)
+        return child
+
+    def wait(self, what: str, condition: Any) -> Any:
+        try:
+            return until(what, condition, DEADLINE_S)
+        except TimeoutError:
+            for log in sorted(self.sandbox.dir.glob("*.log")):
+                print(f"--- {log.name}", *log.read_text().splitlines()[-15:], sep="\n")
+            raise
+
+    def kill_leader(self) -> Controller:
+        """Kills the node that leads the default namespace."""
+
+        def leader() -> Controller | None:
+            for node in self.sandbox.controllers:
+                status = request_json(f"http://{node.client}/v3/maintenance/status", {})
+                if status.get("leader") == status["header"]["member_id"]:
+                    return node
+            return None
+
+        node = self.wait("the default namespace has a leader", leader)
+        node.stop(signal.SIGKILL)
+        return node
+
+    def restart(self, node: Controller) -> None:
+        node.start(self.sandbox.binary)
+        node.wait_ready()
+        self.sandbox.wait_replicated(3)
+
+
+def stop(child: subprocess.Popen[bytes]) -> None:
+    child.terminate()
+    try:
+        child.wait(30)
+    except subprocess.TimeoutExpired:
+        child.kill()
+        child.wait()

@@ -1,0 +1,115 @@
+"""Kubernetes's API server keeps its objects and watches while the store's leader is killed."""
+
+from __future__ import annotations
+
+import json
+import ssl
+import subprocess
+import urllib.error
+from typing import Any
+
+from harness import free_address
+from store import StoreTest, request, request_json
+
+CONFIG_MAPS = "/api/v1/namespaces/default/configmaps"
+HEADERS = {"Authorization": "Bearer test", "Content-Type": "application/json"}
+OBJECTS_PER_ROUND = 30
+
+
+class KubernetesTest(StoreTest):
+    def setUp(self) -> None:
+        self.program, openssl = self.require("kube-apiserver"), self.require("openssl")
+        self.start_store()
+        self.address = free_address()
+        self.sandbox.write("tokens.csv", "test,admin,1,system:masters\n")
+        subprocess.run([openssl, "genrsa", "-out", self.sandbox.dir / "sa.key", "2048"], check=True)
+        # The API server generates a self-signed certificate.
+        self.tls = ssl.create_default_context()
+        self.tls.check_hostname, self.tls.verify_mode = False, ssl.CERT_NONE
+
+    def start_api_server(self) -> subprocess.Popen[bytes]:
+        child = self.spawn(
+            "kube-apiserver",
+            self.program,
+            "--etcd-servers=" + ",".join(f"http://{node.client}" for node in self.sandbox.controllers),
+            "--etcd-compaction-interval=20s",
+            "--bind-address=127.0.0.1",
+            "--advertise-address=127.0.0.1",
+            "--secure-port=" + self.address.split(":")[1],
+            "--endpoint-reconciler-type=none",
+            "--cert-dir=certs",
+            "--token-auth-file=tokens.csv",
+            "--authorization-mode=RBAC",
+            "--service-cluster-ip-range=10.96.0.0/24",
+            "--service-account-issuer=https://127.0.0.1",
+            "--service-account-key-file=sa.key",
+            "--service-account-signing-key-file=sa.key",
+        )
+        self.wait_ready()
+        return child
+
+    def wait_ready(self) -> None:
+        def ready() -> bool:
+            with request(f"https://{self.address}/readyz", headers=HEADERS, tls=self.tls):
+                return bool(self.api("/api/v1/namespaces/default"))
+
+        self.wait("the API server is ready", ready)
+
+    def api(self, path: str, body: object = None, method: str | None = None) -> Any:
+        return request_json(
+            f"https://{self.address}{path}", body, method=method, headers=HEADERS, tls=self.tls
+        )
+
+    def create(self, name: str) -> None:
+        def created() -> bool:
+            try:
+                self.api(CONFIG_MAPS, {"metadata": {"name": name}, "data": {"key": name}})
+            except urllib.error.HTTPError as error:
+                # A conflict means that an attempt with an unknown outcome succeeded.
+                if error.code != 409:
+                    raise
+            return True
+
+        self.wait(f"{name} is created", created)
+
+    def names(self) -> list[str]:
+        """Lists the objects in pages."""
+        names, token = [], ""
+        while True:
+            page = self.api(f"{CONFIG_MAPS}?limit=25&continue={token}")
+            names += [item["metadata"]["name"] for item in page["items"]]
+            if not (token := page["metadata"].get("continue")):
+                return names
+
+    def test_objects_and_watches_survive_leader_kills(self) -> None:
+        api_server = self.start_api_server()
+        version = self.api(CONFIG_MAPS)["metadata"]["resourceVersion"]
+        url = f"https://{self.address}{CONFIG_MAPS}?watch=true&resourceVersion={version}"
+        watch = request(url, headers=HEADERS, tls=self.tls)
+        self.addCleanup(watch.close)
+        created = []
+        for kill in range(3):
+            names = [f"map-{kill}-{number:02}" for number in range(OBJECTS_PER_ROUND)]
+            for name in names[:10]:
+                self.create(name)
+            killed = self.kill_leader()
+            for name in names[10:]:
+                self.create(name)
+            events = [json.loads(watch.readline()) for _ in names]
+            seen = [(event["type"], event["object"]["metadata"].get("name")) for event in events]
+            self.assertEqual(seen, [("ADDED", name) for name in names])
+            created += names
+            self.wait_ready()
+            self.restart(killed)
+
+        # A new API server has no cache, so whatever it returns comes from the store.
+        api_server.kill()
+        api_server.wait()
+        self.start_api_server()
+        self.assertEqual(self.names(), created)
+        path = f"{CONFIG_MAPS}/{created[0]}"
+        stale = self.api(path)
+        self.api(path, {**stale, "data": {"key": "new"}}, "PUT")
+        with self.assertRaises(urllib.error.HTTPError) as conflict:
+            self.api(path, {**stale, "data": {"key": "lost update"}}, "PUT")
+        self.assertEqual(conflict.exception.code, 409)
