@@ -26,6 +26,22 @@ fn replicas_of(cluster: &Cluster, id: u64) -> Result<usize> {
         .count())
 }
 
+/// Checks the result of a drain through node 1. The cluster map must be up to date immediately, but the Raft
+/// groups remove their members afterwards.
+async fn assert_drained(cluster: &Cluster, id: u64) -> Result<()> {
+    let list = cluster.json(0, &["nodes", "list"])?;
+    let node = &list["nodes"][id as usize - 1];
+    // The node keeps its replica of partition 0.
+    ensure!(
+        node["id"] == id && node["replicas"].as_u64().is_some_and(|replicas| replicas <= 1),
+        "node {id} still holds replicas: {list}"
+    );
+    until("the node has left its Raft groups", TIMEOUT, || async {
+        Ok((replicas_of(cluster, id)? == 0).then_some(()))
+    })
+    .await
+}
+
 async fn wait_node_4(cluster: &Cluster) -> Result<()> {
     until("node 4 is a member", TIMEOUT, || async {
         let list = cluster.json(0, &["nodes", "list"])?;
@@ -79,7 +95,7 @@ async fn undrained_node_receives_replicas_again() -> Result<()> {
     let load = Load::start(cluster.endpoints(), 6);
     load.progress(200, TIMEOUT).await?;
     cluster.holdfast(0, &["nodes", "drain", "3"])?;
-    ensure!(replicas_of(&cluster, 3)? == 0, "node 3 still holds replicas");
+    assert_drained(&cluster, 3).await?;
     load.progress(200, TIMEOUT).await?;
     cluster.holdfast(1, &["nodes", "undrain", "3"])?;
     until("node 3 holds its share again", TIMEOUT, || async {
@@ -99,7 +115,7 @@ async fn undrained_node_receives_replicas_again() -> Result<()> {
 async fn remove_node_3(cluster: &Cluster, load: Load, left: &[usize]) -> Result<()> {
     load.progress(200, TIMEOUT).await?;
     cluster.holdfast(0, &["nodes", "drain", "3"])?;
-    ensure!(replicas_of(cluster, 3)? == 0, "node 3 still holds replicas");
+    assert_drained(cluster, 3).await?;
     ensure!(replicas_of(cluster, 4)? > 0, "no replica moved to node 4");
     cluster.holdfast(1, &["nodes", "remove", "3"])?;
     load.progress(200, TIMEOUT).await?;
@@ -167,7 +183,7 @@ async fn drain_node_2_without_node_3(undo: impl AsyncFnOnce(&mut Cluster) -> Res
     undo(&mut cluster).await?;
     stderr.for_each(drop);
     ensure!(drain.wait()?.success(), "the drain failed");
-    ensure!(replicas_of(&cluster, 2)? == 0, "node 2 still holds replicas");
+    assert_drained(&cluster, 2).await?;
     acknowledged.extend(load.finish().await?);
     let load = Load::start(live, 6);
     load.progress(200, TIMEOUT).await?;
@@ -204,7 +220,12 @@ async fn leaders_are_spread_and_can_be_moved() -> Result<()> {
     .await?;
     cluster.holdfast(0, &["partitions", "freeze"])?;
     for node in ["1", "2", "3"] {
-        cluster.holdfast(1, &["partitions", "transfer", "1", "--to", node])?;
+        until("the target has caught up and takes over", TIMEOUT, || async {
+            cluster
+                .holdfast(1, &["partitions", "transfer", "1", "--to", node])
+                .map(Some)
+        })
+        .await?;
         until("the leader has moved", TIMEOUT, || async {
             let list = cluster.json(2, &["partitions", "show", "1"])?;
             Ok(list
@@ -262,20 +283,19 @@ async fn transfer_meta(cluster: &Cluster, node: &str) -> Result<()> {
 async fn node_rejoins_at_a_new_address() -> Result<()> {
     let mut cluster = Cluster::start(3, 2).await?;
     cluster.holdfast(0, &["partitions", "freeze"])?;
-    cluster.holdfast(0, &["partitions", "transfer", "0", "--to", "3"])?;
-    until("node 3 leads the meta partition", TIMEOUT, || async {
-        let meta = cluster.json(0, &["partitions", "show", "0"])?;
-        Ok((meta["leader_node"] == 3).then_some(()))
-    })
-    .await?;
+    transfer_meta(&cluster, "3").await?;
     cluster.kill(2)?;
     let spare = cluster.allocate_node();
     cluster.nodes[2].peer = cluster.nodes[spare].peer.clone();
     cluster.nodes.truncate(spare);
     cluster.start_node(2)?;
     cluster.wait_ready(3).await?;
-    let nodes = cluster.json(0, &["nodes"])?;
-    ensure!(nodes.to_string().contains(&cluster.nodes[2].peer), "{nodes}");
+    until("the cluster map has the new address", TIMEOUT, || async {
+        let nodes = cluster.json(0, &["nodes"])?;
+        ensure!(nodes.to_string().contains(&cluster.nodes[2].peer), "{nodes}");
+        Ok(Some(()))
+    })
+    .await?;
     cluster.client(2).await?.put("k", "v", None).await?;
     cluster.assert_replicas_equal().await
 }

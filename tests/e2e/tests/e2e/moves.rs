@@ -7,7 +7,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use e2e::cluster::binary;
 use e2e::load::{Load, assert_present};
+use e2e::native::{client, transfer_leader};
 use e2e::{Cluster, until};
+use holdfast_client::{NodeId, PartitionId};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -42,7 +44,7 @@ fn replicas(cluster: &Cluster, partition: u32) -> Result<Vec<(u64, u64, String)>
     Ok(found)
 }
 
-/// Waits until a partition has voters on exactly these nodes and no other replicas.
+/// Waits until a partition has a leader, voters on exactly these nodes and no other replicas.
 async fn wait_voters(cluster: &Cluster, partition: u32, nodes: &[u64]) -> Result<()> {
     let what = format!("partition {partition} is on nodes {nodes:?}");
     until(&what, TIMEOUT, || async {
@@ -51,7 +53,9 @@ async fn wait_voters(cluster: &Cluster, partition: u32, nodes: &[u64]) -> Result
         let vote = found
             .iter()
             .all(|(_, _, role)| role == "leader" || role == "follower");
-        ensure!(on == nodes && vote, "{found:?}");
+        // Without a leader, learners are listed as followers.
+        let has_leader = found.iter().any(|(_, _, role)| role == "leader");
+        ensure!(on == nodes && vote && has_leader, "{found:?}");
         Ok(Some(()))
     })
     .await
@@ -178,7 +182,7 @@ async fn learner_is_added_and_promoted_and_the_leader_removed() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_replica_moves_while_another_node_is_dead() -> Result<()> {
     let mut cluster = four_nodes(1).await?;
-    cluster.holdfast(0, &["partitions", "transfer", "1", "--to", "1"])?;
+    transfer_leader(&client(&cluster)?, PartitionId(1), NodeId(1)).await?;
     cluster.kill(1)?;
     cluster.holdfast(0, &["partitions", "move", "1", "--from", "1", "--to", "4"])?;
     let found = replicas(&cluster, 1)?;

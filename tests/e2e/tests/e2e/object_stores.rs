@@ -93,7 +93,13 @@ async fn outage_is_shown_while_a_job_retries() -> Result<()> {
     let mut command = tokio::process::Command::from(cluster.command(0, &["snapshot", "create", "--wait"])?);
     let command = command.stdout(Stdio::null()).stderr(Stdio::piped());
     let mut job = command.kill_on_drop(true).spawn()?;
-    Cli::new(&cluster.nodes[0].client)?.check("snapshot list --timeout 6s", 3, &["InternalError"])?;
+    let cli = Cli::new(&cluster.nodes[0].client)?;
+    // The node responds just before the deadline, so a delayed response is reported as a plain timeout.
+    until("listing reports the store's error", TIMEOUT, || async {
+        cli.check("snapshot list --timeout 6s", 3, &["InternalError"])
+            .map(Some)
+    })
+    .await?;
     let mut lines = BufReader::new(job.stderr.take().context("no stderr")?).lines();
     while !timeout(TIMEOUT, lines.next_line())
         .await??

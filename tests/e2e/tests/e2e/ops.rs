@@ -6,9 +6,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::{Cluster, http, until};
+use e2e::{Cluster, http, native, until};
 use etcd_client::proto::{PbPutRequest, PbPutResponse};
-use holdfast_client::{ErrorKind, NewNamespace, Options};
+use holdfast_client::{ErrorKind, NewNamespace, Options, PartitionId};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 use tonic_health::pb::health_check_response::ServingStatus;
@@ -175,6 +175,8 @@ async fn health(address: &str, service: &str) -> Result<ServingStatus> {
 #[tokio::test(flavor = "multi_thread")]
 async fn health_checks_report_readiness_and_the_reason() -> Result<()> {
     let mut cluster = Cluster::start(3, 2).await?;
+    // A node is briefly not ready while a leader moves.
+    cluster.holdfast(0, &["partitions", "freeze"])?;
     let node = (cluster.nodes[0].client.clone(), cluster.nodes[0].http.clone());
     until("the node is ready", TIMEOUT, || async {
         let (status, text) = http::get(&node.1, "/readyz")?;
@@ -393,11 +395,9 @@ async fn node_that_expects_another_cluster_is_not_admitted() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn error_without_a_leader_states_that_nothing_was_done() -> Result<()> {
     let mut cluster = Cluster::start(3, 1).await?;
-    let list = cluster.json(0, &["partitions", "list", "0"])?;
-    let leader = list["partitions"][0]["leader_node"]
-        .as_u64()
-        .context("no leader")?;
-    let leader = leader as usize - 1;
+    cluster.holdfast(0, &["partitions", "freeze"])?;
+    let leader = native::leader(&native::client(&cluster)?, PartitionId::META).await?;
+    let leader = leader.0 as usize - 1;
     let (left, other) = ((leader + 1) % 3, (leader + 2) % 3);
     // Kills the leader last and without delay, so that the remaining node cannot be elected in between.
     cluster.signal(other, 9)?;
@@ -410,28 +410,34 @@ async fn error_without_a_leader_states_that_nothing_was_done() -> Result<()> {
     };
     let alone = holdfast_client::Client::new([&cluster.nodes[left].client], options)?;
     until("the node notices that it has no leader", TIMEOUT, || async {
-        // Leadership may have moved since it was listed, so another partition can be the first without a leader.
+        // The other partition can be the first without a leader.
         let (_, reasons) = http::get(&cluster.nodes[left].http, "/readyz")?;
         Ok(reasons
             .contains("no leader is known for partitions 0")
             .then_some(()))
     })
     .await?;
-    let error = alone.put_namespace(NewNamespace::named("a")).await.err();
-    let error = error.context("a write succeeded without a leader")?;
-    ensure!(error.kind == ErrorKind::Unavailable, "{:?}: {error}", error.kind);
-    ensure!(error.message.contains("partition 0 has no leader"), "{error}");
-    let out = Command::new(e2e::cluster::binary()?)
-        .args(["--endpoints", &cluster.nodes[left].client, "--timeout", "3s"])
-        .args(["namespaces", "create", "a"])
-        .output()?;
-    let text = String::from_utf8_lossy(&out.stderr);
-    ensure!(
-        out.status.code() == Some(3) && text.contains("nothing was done") && text.contains("waiting for"),
-        "{}: {text}",
-        out.status
-    );
-    Ok(())
+    // The node responds just before the deadline. If that response is delayed, the outcome is rightly unknown.
+    until("the client gets the node's error", TIMEOUT, || async {
+        let put = alone.put_namespace(NewNamespace::named("a")).await;
+        let error = put.expect_err("a write succeeded without a leader");
+        ensure!(error.kind == ErrorKind::Unavailable, "{:?}: {error}", error.kind);
+        ensure!(error.message.contains("partition 0 has no leader"), "{error}");
+        Ok(Some(()))
+    })
+    .await?;
+    until("the CLI gets the node's error", TIMEOUT, || async {
+        let create = ["--timeout", "3s", "namespaces", "create", "a"];
+        let out = cluster.command(left, &create)?.output()?;
+        let text = String::from_utf8_lossy(&out.stderr);
+        assert_eq!(out.status.code(), Some(3), "{text}");
+        ensure!(
+            text.contains("nothing was done") && text.contains("waiting for"),
+            "{text}"
+        );
+        Ok(Some(()))
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -126,8 +126,13 @@ async fn dev_runs_three_nodes_and_restarts_them_with_their_data() -> Result<()> 
     for node in 1..=3 {
         let line = command_line(dev.pid(node)?);
         ensure!(line.contains(" serve "), "process of node {node}: {line}");
-        let (status, text) = http::get(&dev.address(node, 2), "/readyz")?;
-        ensure!(status == 200, "node {node}: {status} {text}");
+        // A node is briefly not ready while the balancer moves a leader.
+        until("the node is ready", TIMEOUT, || async {
+            let (status, text) = http::get(&dev.address(node, 2), "/readyz")?;
+            ensure!(status == 200, "node {node}: {status} {text}");
+            Ok(Some(()))
+        })
+        .await?;
     }
     let mut first = e2e::etcd::connect(&dev.address(1, 0)).await?;
     first.put("kept", "yes", None).await?;

@@ -165,9 +165,7 @@ async fn wrong_credentials_are_reported_immediately() -> Result<()> {
         "{:?}",
         started.elapsed()
     );
-    for node in &cluster.nodes {
-        ensure!(http::get(&node.http, "/readyz")?.0 == 200);
-    }
+    wait_all_ready(&cluster).await?;
 
     for position in 0..3 {
         cluster.stop(position).await?;
@@ -185,6 +183,18 @@ async fn problems(cluster: &Cluster, predicate: impl Fn(&str) -> bool) -> Result
     until("status lists the expected problems", TIMEOUT, || async {
         let problems = cluster.json(0, &["status"])?["problems"].to_string();
         ensure!(predicate(&problems), "{problems}");
+        Ok(Some(()))
+    })
+    .await
+}
+
+/// Waits until every node passes its readiness check, which fails briefly while a leader moves.
+async fn wait_all_ready(cluster: &Cluster) -> Result<()> {
+    until("every node is ready", TIMEOUT, || async {
+        for node in &cluster.nodes {
+            let (status, text) = http::get(&node.http, "/readyz")?;
+            ensure!(status == 200, "node {}: {text}", node.index);
+        }
         Ok(Some(()))
     })
     .await
@@ -246,18 +256,17 @@ async fn outage(
         Ok((metric(cluster, 0, FAILING_FOR)? > 0.0).then_some(()))
     })
     .await?;
-    for node in &cluster.nodes {
-        ensure!(http::get(&node.http, "/readyz")?.0 == 200);
-    }
+    wait_all_ready(cluster).await?;
     bring_up()?;
     let started = Instant::now();
     let job = job.map_or_else(|| spawn_snapshot(cluster, &["create", "--wait"]), Ok)?;
     assert_job_succeeded(&wait_output(job).await?)?;
     eprintln!("the job ended {:?} after the outage", started.elapsed());
     problems(cluster, |problems| problems == "[]").await?;
-    let unchanged = age + outage_start.elapsed().as_secs_f64();
+    // The clock is read after the metric, so that a delay between the two cannot fail the check.
+    let new_age = metric(cluster, 0, AGE)?;
     ensure!(
-        metric(cluster, 0, AGE)? < unchanged,
+        new_age < outage_start.elapsed().as_secs_f64(),
         "the snapshot age did not drop"
     );
     ensure!(load.failed().is_empty(), "requests failed: {:?}", load.failed());

@@ -133,7 +133,7 @@ async fn request_completes_after_its_instance_dies() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn request_completes_after_its_load_balancer_dies() -> Result<()> {
     let mut fixture = Fixture::start().await?;
-    let request = fixture.spawn_request(0, "one", 2000);
+    let request = fixture.spawn_request(0, "one", 3000);
     fixture.wait_started("1").await?;
     fixture.balancers[0].0.kill()?;
     ensure!(request.await?.is_err(), "a dead load balancer responded");
@@ -146,7 +146,7 @@ async fn request_completes_after_its_load_balancer_dies() -> Result<()> {
     })
     .await?;
     let before = fixture.get(1)?["answer"].clone();
-    let response = fixture.spawn_request(1, "one", 2000).await??;
+    let response = fixture.spawn_request(1, "one", 3000).await??;
     let count = |response: &Value| response.as_str().and_then(|count| count.parse::<u64>().ok());
     ensure!(
         count(&response["answer"]) < count(&before),

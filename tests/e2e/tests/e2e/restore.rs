@@ -265,18 +265,27 @@ async fn killed_restore_is_never_served_and_can_be_rerun() -> Result<()> {
     let mut new = Cluster::empty(None)?;
     let first = new.allocate_node();
     let data = new.nodes[first].data.clone();
-    let mut command = restore(&old, &data)?;
-    let mut child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
-    until("the restore has started writing", TIMEOUT, || async {
-        Ok(data.join("partitions/0").exists().then_some(()))
+    // A restore can finish before it is killed. It is then started again from scratch.
+    until("a restore is killed midway", TIMEOUT, || async {
+        if data.exists() {
+            std::fs::remove_dir_all(&data)?;
+        }
+        let mut command = restore(&old, &data)?;
+        let mut child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+        let started = until("the restore has started writing", TIMEOUT, || async {
+            Ok(data.join("partitions/0").exists().then_some(()))
+        })
+        .await;
+        child.kill()?;
+        child.wait()?;
+        started?;
+        ensure!(
+            data.join("restoring").exists(),
+            "the restore finished before the kill"
+        );
+        Ok(Some(()))
     })
     .await?;
-    child.kill()?;
-    child.wait()?;
-    ensure!(
-        data.join("restoring").exists(),
-        "the restore finished before the kill"
-    );
 
     let stderr = run_failing(new.serve_command(first)?)?;
     ensure!(stderr.contains("incomplete restore"), "{stderr}");

@@ -79,6 +79,8 @@ async fn retries_get_the_original_responses_after_failovers() -> Result<()> {
     cluster.add_node()?;
     let api = client(&cluster)?;
     cluster.wait_admitted(4).await?;
+    // Node 4 serves requests only once it has the cluster map.
+    cluster.wait_ready(4).await?;
     let two = PartitionId(2);
     for partition in [META, two] {
         wait_voter(&api, partition, 1).await?;
@@ -194,7 +196,10 @@ async fn balance_runs_once_per_sequence_number() -> Result<()> {
     }
     ensure!(!balance(session, true).await?.is_empty(), "nothing to balance");
     // From here on the background balancer moves leaders. The retry must not.
-    api.set_frozen(false).await?;
+    // The node that gets the retry must not have a stale map, or it would respond with a dry run.
+    api.for_endpoint(&cluster.nodes[1].client)?
+        .set_frozen(false)
+        .await?;
     let again = balance(session, false).await?;
     ensure!(again.is_empty(), "moved again: {again:?}");
     Ok(())

@@ -32,7 +32,13 @@ async fn service_is_applied_paused_and_deleted() -> Result<()> {
         0,
         &["version 1 is running with 1 instance"],
     )?;
-    program.check("service logs web --lines 2", 0, &["first\nsecond\n"])?;
+    // Without a probe, the instance is ready before it has printed anything.
+    until("the instance has logged", Duration::from_secs(60), || async {
+        program
+            .check("service logs web --lines 2", 0, &["first\nsecond\n"])
+            .map(Some)
+    })
+    .await?;
     program.check(
         "service apply web.toml",
         0,

@@ -48,7 +48,7 @@ async fn each_command_does_what_it_says() -> Result<()> {
         &["version 1 is running with 2 instances"],
     )?;
     let watch = Watch::start(&cluster, &program).await?;
-    assert_versions(&program)?;
+    assert_versions(&program).await?;
     assert_instances(&program).await?;
     assert_operations(&program).await?;
     assert_jobs(&program)?;
@@ -148,7 +148,18 @@ fn assert_unknown_names_are_reported(program: &Cli) -> Result<()> {
     Ok(())
 }
 
-fn assert_versions(program: &Cli) -> Result<()> {
+/// Waits until the last lines of the instances' logs include `parts`. Without a probe, an instance is ready
+/// before it has printed anything.
+async fn wait_logged(program: &Cli, parts: &[&str]) -> Result<()> {
+    until("both instances have logged", TIMEOUT, || async {
+        program.check("service logs web --lines 1", 0, parts).map(Some)
+    })
+    .await
+    .map(drop)
+}
+
+async fn assert_versions(program: &Cli) -> Result<()> {
+    wait_logged(program, &["1 | green\n", "2 | green\n"]).await?;
     program.check(
         "service diff web",
         1,
@@ -173,6 +184,7 @@ fn assert_versions(program: &Cli) -> Result<()> {
             "version 2 is running with 2 instances",
         ],
     )?;
+    wait_logged(program, &["1 | blue\n", "2 | blue\n"]).await?;
     program.check_output("service history web", &["desired, last good environment.COLOUR"])?;
     program.check_output("service diff web", &["environment.COLOUR \"green\" \"blue\""])?;
     let back = json!({ "field": "environment.COLOUR", "before": "blue", "after": "green" });
@@ -226,11 +238,7 @@ async fn assert_instances(program: &Cli) -> Result<()> {
         program.check(line, 1, &[text, hint])?;
     }
 
-    until("both instances have logged", TIMEOUT, || async {
-        let parts = ["2 | green\n", "3 | green\n"];
-        program.check("service logs web --lines 1", 0, &parts).map(Some)
-    })
-    .await?;
+    wait_logged(program, &["2 | green\n", "3 | green\n"]).await?;
     let logs = program.check("service logs web --instance 2 -o json", 0, &[])?;
     let first = logs.lines().next().context("no log output")?;
     let first: Value = serde_json::from_str(first)?;

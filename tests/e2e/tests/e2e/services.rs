@@ -146,8 +146,12 @@ async fn good_version_rolls_out_and_bad_version_rolls_back() -> Result<()> {
     let (_balancer, listen) = fixture.balancer().await?;
     let client = HttpLoad::start(&listen);
     fixture.apply("instances = 2", "[environment]\nGREETING = \"again\"")?;
-    let (_, body) = e2e::http::get(&listen, "/")?;
-    ensure!(body.contains("again"), "{body}");
+    until("the load balancer uses the new version", TIMEOUT, || async {
+        let (_, body) = e2e::http::get(&listen, "/")?;
+        ensure!(body.contains("again"), "{body}");
+        Ok(Some(()))
+    })
+    .await?;
 
     // This version fails to start, which triggers a rollback.
     let failed = fixture.apply("instances = 2", "[environment]\nBROKEN = \"1\"");
@@ -231,7 +235,11 @@ async fn resume_keeps_the_instances_and_delete_stops_them() -> Result<()> {
     fixture
         .cluster
         .holdfast(0, &["service", "delete", "hello", "--yes", "--wait"])?;
-    ensure!(fixture.service(1).is_err(), "the service still exists");
+    ensure!(fixture.service(0).is_err(), "the service still exists");
+    until("another controller has applied the deletion", TIMEOUT, || async {
+        Ok(fixture.service(1).is_err().then_some(()))
+    })
+    .await?;
     for instance in &after {
         let address = instance["addresses"]["http"].as_str().context("no address")?;
         until("the instance has stopped", TIMEOUT, || async {

@@ -74,9 +74,13 @@ fn assert_traced(cluster: &Cluster, taken: &Value) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn second_snapshot_is_incremental_and_both_verify() -> Result<()> {
     let cluster = Cluster::start(3, 8).await?;
+    // Only the same node can reuse files, and a node is passed over once it has become the leader.
+    cluster.holdfast(0, &["partitions", "freeze"])?;
     put(&cluster, 0..400).await?;
     let taken = cluster.json(0, &CREATE)?;
-    assert_traced(&cluster, &taken)?;
+    // Logs are written in the background.
+    let is_traced = || async { assert_traced(&cluster, &taken).map(Some) };
+    until("the job is in the logs", TIMEOUT, is_traced).await?;
     let (first, all) = assert_job_succeeded(&taken, 9)?;
     ensure!(all > 400 * VALUE_BYTES as u64, "{all} bytes");
     put(&cluster, 0..4).await?;

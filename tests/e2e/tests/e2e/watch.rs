@@ -72,6 +72,8 @@ async fn slow_watchers_miss_nothing_and_cost_bounded_memory() -> Result<()> {
     /// Allowed memory growth: the event ring, and a few responses per watcher.
     const BOUND_BYTES: u64 = 96 * 1024 * 1024;
     let cluster = Cluster::start(3, 1).await?;
+    // A change of leader would alter the memory use of the node that is measured.
+    cluster.holdfast(0, &["partitions", "freeze"])?;
     let mut writer = cluster.client(0).await?;
     // Fills the caches of the stores and the log first, so that they are part of the baseline.
     put_many(&mut writer, PUTS / 2, VALUE_BYTES).await?;
@@ -138,11 +140,7 @@ async fn new_watch_does_not_see_earlier_acknowledged_writes() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_survives_leader_failure() -> Result<()> {
     let mut cluster = Cluster::start(3, 1).await?;
-    let list = cluster.json(0, &["partitions", "list"])?;
-    let leader = list["partitions"][1]["leader_node"]
-        .as_u64()
-        .context("no leader")? as usize
-        - 1;
+    let leader = find_placement(&cluster, 0)?.leader;
     let (watcher, writer) = ((leader + 1) % 3, (leader + 2) % 3);
     let mut writer = cluster.client(writer).await?;
     let mut stream = watch_from_now(&mut cluster.client(watcher).await?).await?;
@@ -280,6 +278,7 @@ async fn renew(keeper: &mut LeaseKeeper, responses: &mut LeaseKeepAliveStream) -
 #[tokio::test(flavor = "multi_thread")]
 async fn node_without_a_replica_serves_streams_across_leader_failure() -> Result<()> {
     let mut cluster = Cluster::start(4, 1).await?;
+    cluster.holdfast(0, &["partitions", "freeze"])?;
     let Placement {
         leader,
         followers,
