@@ -76,8 +76,9 @@ class LiveTest(unittest.TestCase):
 
     @classmethod
     def setUpClass(cls):
+        rpcs = [line.split()[1] for line in golden_lines("tour.txt", "served")]
         with Sandbox() as sandbox:
-            cls.observed = Tour(sandbox).run([line.split()[1] for line in golden_lines("tour.txt", "served")])
+            cls.observed = Tour(sandbox, golden_lines("tour.txt")).run(rpcs)
 
     def assert_observed(self, *prefixes):
         self.assertEqual(

@@ -34,8 +34,10 @@ def shape(value, path, values):
 
 
 class Tour:
-    def __init__(self, sandbox):
+    def __init__(self, sandbox, expected=()):
+        """Output that trails the cluster's state is polled until it has shown its `expected` lines."""
         self.sandbox = sandbox
+        self.expected = set(expected)
         self.lines = set()
 
     def record(self, command, *arguments, values=False):
@@ -43,6 +45,20 @@ class Tour:
         result = self.sandbox.run("-o", "json", *command.split(), *arguments)
         assert result.returncode == 0, f"{command} {arguments}: {result.stderr}{result.stdout}"
         return self.parse(command, result.stdout, values)
+
+    def observe(self, command, *arguments):
+        """Polls a read-only command, which must show all of its expected keys and values at this point."""
+
+        def complete():
+            document = self.record(command, *arguments, values=True)
+            self.assert_recorded(f"json {command} $")
+            return document
+
+        return until(f"`{command}` prints its released keys and values", complete)
+
+    def assert_recorded(self, *prefixes):
+        missing = sorted(line for line in self.expected - self.lines if line.startswith(prefixes))
+        assert not missing, f"missing {missing}"
 
     def parse(self, command, text, values=False):
         document = None
@@ -78,7 +94,7 @@ class Tour:
         self.sandbox.wait_replicated(3)
         self.record("partitions freeze")
         for command in ["status", "nodes", "nodes list", "partitions", "partitions list"]:
-            self.record(command, values=True)
+            self.observe(command)
         self.record("nodes add")
 
     def namespaces(self):
@@ -92,11 +108,11 @@ class Tour:
         self.record("service apply", file, "--dry-run")
         self.record("service apply", file, "--wait")
         for command in ["service", "service list", "host", "host list"]:
-            self.record(command, values=True)
+            self.observe(command)
         for command in ["service get", "service describe", "service logs"]:
-            self.record(command, "web", values=True)
-        instance = self.record("instance list", "web", values=True)["instances"][0]["id"]
-        self.record("instance describe", "web", instance, values=True)
+            self.observe(command, "web")
+        instance = self.observe("instance list", "web")["instances"][0]["id"]
+        self.observe("instance describe", "web", instance)
         for start in (self.sandbox.dir / "starts").iterdir():
             names = re.findall(r"^(?:HOLDFAST_|PORT).*", start.read_text(), re.M)
             self.lines.update(f"instance variable {name}" for name in names)
@@ -111,11 +127,16 @@ class Tour:
         self.record("service scale", "queue", 3)
         self.record("service pause", "queue")
         self.record("service resume", "queue")
+        operation = until("an operation has begun", self.begin_operation)
+        self.record("operation cancel", "queue", operation, values=True)
+
+    def begin_operation(self):
+        """Both calls are idempotent, so they can be repeated if an election interrupts them."""
         with Channel(self.sandbox.controllers[0].client) as channel:
             queue = {1: "default", 2: "queue"}
             epoch = channel.call("holdfast.v1.Services/ClaimOwner", {**queue, 3: "me", 4: 60_000}).number(1)
             begun = channel.call("holdfast.v1.Operations/Begin", {**queue, 3: epoch, 4: "copy", 5: "token"})
-        self.record("operation cancel", "queue", begun.number(1), values=True)
+        return begun.number(1)
 
     def jobs(self):
         for _ in range(4):
@@ -144,12 +165,16 @@ class Tour:
         self.record("snapshot schedule", "--keep", 1, "--window", "22:30-6")
         self.record("snapshot prune", "--dry-run")
         self.record("snapshot limits", "--at-once", 1)
+        # This job waits for a log index that is never reached, so it is still running when it is cancelled.
+        self.record("snapshot cancel", self.record("snapshot create", "--min-log-id", 10**9)["job"])
 
     def teardown_services(self):
         watch = self.sandbox.spawn("watch", "-o", "json", "service", "watch", "web")
-        until("the watch prints the service", lambda: watch.log.read_text().endswith("}\n"))
+        # The log also holds stderr, where a slow request prints a notice.
+        json_line = re.compile(r"^\{.*\n", re.M)
+        view = until("the watch prints the service", lambda: json_line.search(watch.log.read_text()))
         watch.stop()
-        self.parse("service watch", watch.log.read_text().split("}\n")[0] + "}")
+        self.parse("service watch", view[0])
         instance = self.record("instance list", "web")["instances"][0]["id"]
         for command in ["instance offline", "instance online", "instance replace"]:
             self.record(command, "web", instance)
@@ -166,12 +191,17 @@ class Tour:
         until("the host is removed", lambda: self.record("host remove", "host-a", "--yes"))
 
     def partitions(self):
-        self.record("partitions show", 1, values=True)
+        self.observe("partitions show", 1)
         self.record("partitions check", 1)
         self.record("partitions check")
-        for partition in [0, 1]:
-            self.record("partitions transfer", partition, "--to", 1)
-        self.record("partitions balance", "--dry-run")
+
+        # A transfer is refused while its target lags, and an election can undo it.
+        def planned_moves():
+            for partition in [0, 1]:
+                self.record("partitions transfer", partition, "--to", 1)
+            return self.record("partitions balance", "--dry-run")["moves"]
+
+        until("the leaders are unbalanced", planned_moves)
         fourth = self.sandbox.serve("node-4", *self.settings)
         replica = self.record("partitions add-replica", 1, "--node", 4, "--learner")["replica"]
         self.record("partitions promote", 1, "--replica", replica)
@@ -197,8 +227,13 @@ class Tour:
         self.lines.update(f"served {method}" for method in methods if served(method))
 
     def routes(self):
-        for path in ["/metrics", "/livez", "/readyz"]:
-            self.lines.add(f"http GET {path} {http_get(self.sandbox.controllers[0].http, path)[0]}")
+        def responded():
+            for path in ["/metrics", "/livez", "/readyz"]:
+                self.lines.add(f"http GET {path} {http_get(self.sandbox.controllers[0].http, path)[0]}")
+            self.assert_recorded("http ")
+            return True
+
+        until("the HTTP routes respond", responded)
 
     def metrics(self):
         for controller in self.sandbox.controllers:
@@ -215,14 +250,15 @@ class Tour:
         """Some metrics have no series until a snapshot has failed."""
         self.repository.rename(self.sandbox.dir / "moved")
         self.repository.touch()
-        self.record("snapshot cancel", self.record("snapshot create")["job"])
-        self.record("snapshot create")
+        # The command fails if the job has already failed when it first reports.
+        self.sandbox.run("snapshot", "create")
         names = ["repository_failures", "snapshot_failures"]
 
         def reported():
             self.metrics()
             missing = [n for n in names if not any(f"metric holdfast_{n} " in line for line in self.lines)]
             assert not missing, missing
+            self.assert_recorded("metric ", "series ")
             return True
 
         until("the outage shows in the metrics", reported)
