@@ -337,11 +337,13 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio_stream::StreamExt;
 
+    const TIMEOUT: Duration = Duration::from_secs(20);
+
     #[tokio::test]
     async fn bound_port_refuses_connections_until_it_listens() {
         let bound = TcpNet.bind("localhost:0").await.expect("a free port");
         let address = bound.local_address();
-        let connect = || TcpNet.connect(&address, Duration::from_secs(1));
+        let connect = || TcpNet.connect(&address, TIMEOUT);
         let refused = connect().await.err().expect("refused");
         assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
         let _listen = bound.listen().await.expect("listens");
@@ -355,21 +357,14 @@ mod tests {
         let listen = TcpNet.listen("127.0.0.1:0").await.expect("listen");
         let address = listen.local_address();
         let mut incoming = Incoming::new(listen);
-        let mut out = TcpNet
-            .connect(&address, Duration::from_secs(1))
-            .await
-            .expect("connect");
+        let mut out = TcpNet.connect(&address, TIMEOUT).await.expect("connect");
         let mut other = incoming.next().await.expect("open").expect("accepted");
         out.write_all(b"hello").await.expect("write");
         let mut buf = [0; 5];
         other.read_exact(&mut buf).await.expect("read");
         assert_eq!(&buf, b"hello");
         drop(incoming);
-        let refused = TcpNet
-            .connect(&address, Duration::from_secs(1))
-            .await
-            .err()
-            .expect("refused");
+        let refused = TcpNet.connect(&address, TIMEOUT).await.err().expect("refused");
         assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
     }
 }

@@ -30,6 +30,8 @@ async fn cookie_affinity_survives_a_restart() {
         "all clients went to one instance: {sessions:?}"
     );
     world.start(Some(world.address.clone())).await;
+    // The cache may not have been written before the restart.
+    world.wait_for_endpoints().await;
     for (cookie, instance) in &sessions {
         let mut request = request(Method::GET, world.uri("/"), "");
         request

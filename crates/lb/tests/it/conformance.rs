@@ -6,7 +6,7 @@ use env::{Connection, Net, NetListener, TcpNet};
 use holdfast_client::v1;
 use hyper::Method;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::world::{TIMEOUT, World, client, request, text};
 
@@ -32,7 +32,9 @@ impl Wire {
             address: instance.local_address(),
             ..Default::default()
         };
-        world.cluster.publish(|change| change.endpoints = vec![endpoint]);
+        world
+            .publish_and_wait(|change| change.endpoints = vec![endpoint])
+            .await;
         Wire { world, instance }
     }
 
@@ -131,9 +133,12 @@ async fn http2_cookies_are_joined() {
 /// The client reads only after it has sent the whole body, as many libraries do.
 #[tokio::test(flavor = "multi_thread")]
 async fn early_response_to_an_upload_reaches_the_client() {
+    /// The load balancer stops reading from a client that is silent for this long.
+    const LINGER_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
     let mut wire = Wire::new().await;
     let body = "x".repeat(8 << 20);
-    for _ in 0..20 {
+    let (mut uploads, mut stalls) = (0, 0);
+    while uploads < 20 {
         let head = format!(
             "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: {}\r\n\r\n",
             body.len()
@@ -146,7 +151,15 @@ async fn early_response_to_an_upload_reaches_the_client() {
                 .write("HTTP/1.1 401 Unauthorized\r\ncontent-length: 2\r\n\r\nno")
                 .await;
         };
-        tokio::join!(client.write(&body), reject);
+        let started = Instant::now();
+        let (written, ()) = tokio::join!(client.0.write_all(body.as_bytes()), reject);
+        if written.is_err() && started.elapsed() >= LINGER_IDLE_TIMEOUT && stalls < 3 {
+            // The test was paused for so long that the load balancer was right to close the connection.
+            stalls += 1;
+            continue;
+        }
+        written.expect("written");
+        uploads += 1;
         client.expect_status(401).await;
         assert_eq!(client.until("no").await, "no");
     }

@@ -1,5 +1,10 @@
 //! Tests of failing instances: which requests are retried, held or rejected.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use env::{Clock, Env};
 use holdfast_client::v1;
 use hyper::Method;
 use tokio::time::Instant;
@@ -47,6 +52,20 @@ async fn only_idempotent_requests_without_a_body_are_retried() {
     }
 }
 
+/// A clock that shows the stored number of milliseconds.
+#[derive(Default)]
+struct ManualClock(AtomicU64);
+
+impl Clock for ManualClock {
+    fn now(&self) -> Duration {
+        Duration::from_millis(self.0.load(Relaxed))
+    }
+
+    fn wall_ms(&self) -> u64 {
+        self.now_ms()
+    }
+}
+
 #[tokio::test]
 async fn instance_that_returns_503_is_ejected_temporarily() {
     let traffic = v1::Traffic {
@@ -54,7 +73,13 @@ async fn instance_that_returns_503_is_ejected_temporarily() {
         affinity: "header:user-agent".to_owned(),
         ..Default::default()
     };
-    let world = World::new(2, traffic).await;
+    // An ejection lasts only a second, which must not pass before the test has observed it.
+    let clock = Arc::new(ManualClock::default());
+    let env = Env {
+        clock: clock.clone(),
+        ..Env::production()
+    };
+    let world = World::with_env(2, traffic, env).await;
     // Affinity sends all requests to one instance until it is ejected.
     let send = async |path: &str| {
         let mut request = request(Method::GET, world.uri(path), "");
@@ -74,13 +99,8 @@ async fn instance_that_returns_503_is_ejected_temporarily() {
     for _ in 0..5 {
         assert_eq!(send("/full").await, (503, second.clone()));
     }
-    let started = Instant::now();
-    while send("/").await.1 != first {
-        assert!(
-            started.elapsed() < crate::world::TIMEOUT,
-            "the ejection never ended"
-        );
-    }
+    clock.0.store(10_000, Relaxed);
+    assert_eq!(send("/").await, (200, first), "the ejection never ended");
 }
 
 #[tokio::test]

@@ -11,11 +11,11 @@ use crate::world::{World, wait_until};
 const STARTUP_LIMIT: Duration = Duration::from_millis(200);
 
 /// Restarts the load balancer until one restart is fast enough, to tolerate a briefly busy machine.
-async fn assert_fast_restart(world: &mut World, listen: Option<String>, before: impl Fn(&World)) {
+async fn assert_fast_restart(world: &mut World, listen: Option<String>, before: impl AsyncFn(&World)) {
     let mut durations = Vec::new();
     while durations.len() < 10 {
         world.kill().await;
-        before(world);
+        before(world).await;
         let started = Instant::now();
         world.start(listen.clone()).await;
         assert_eq!(world.get("/").await, (200, "1".to_owned()));
@@ -45,15 +45,19 @@ async fn restarts_without_a_controller() {
     };
     wait_until("the cache is written", is_written).await;
     world.controller = None;
-    assert_fast_restart(&mut world, None, |_| {}).await;
+    assert_fast_restart(&mut world, None, async |_| {}).await;
 }
 
 #[tokio::test]
 async fn restarts_without_a_cache() {
     let mut world = World::new(1, v1::Traffic::default()).await;
     let listen = Some(world.address.clone());
-    assert_fast_restart(&mut world, listen, |world| {
-        std::fs::remove_dir_all(world.data()).expect("wiped");
+    assert_fast_restart(&mut world, listen, async |world| {
+        // A cache write that was in flight can still add a file, which fails the removal.
+        wait_until("the cache is wiped", || {
+            std::fs::remove_dir_all(world.data()).is_ok()
+        })
+        .await;
     })
     .await;
 }

@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 
-use crate::world::TIMEOUT;
+use crate::world::{TIMEOUT, free_address};
 
 /// A running instance. Dropping it breaks its connections and refuses new ones.
 pub struct Instance {
@@ -48,7 +48,7 @@ impl Drop for Instance {
 
 impl Instance {
     pub async fn start(id: u64) -> Instance {
-        Instance::start_at(id, "127.0.0.1:0").await
+        Instance::start_at(id, &free_address().await).await
     }
 
     pub async fn start_at(id: u64, address: &str) -> Instance {

@@ -32,6 +32,7 @@ pub struct World {
     pub controller: Option<Controller>,
     pub instances: Vec<Instance>,
     pub dir: TempDir,
+    env: Env,
     /// The load balancer's listen address, whether configured directly or by the service.
     pub address: String,
     pub balancer: Option<Balancer>,
@@ -91,14 +92,21 @@ pub async fn text(response: Response<Incoming>) -> String {
 }
 
 impl World {
-    /// Starts a service with the given number of instances.
+    /// Starts a service with the given number of instances, and waits until the load balancer knows it. An
+    /// earlier request would be handled with the default traffic settings.
     pub async fn new(instances: u64, traffic: v1::Traffic) -> World {
+        World::with_env(instances, traffic, Env::production()).await
+    }
+
+    /// Like `new`, with any environment for the load balancer.
+    pub async fn with_env(instances: u64, traffic: v1::Traffic, env: Env) -> World {
         let cluster = Cluster::default();
         let mut world = World {
             controller: Some(cluster.serve().await),
             cluster,
             instances: Vec::new(),
             dir: tempfile::tempdir().expect("temp dir"),
+            env,
             address: free_address().await,
             balancer: None,
             client: client(false),
@@ -109,6 +117,7 @@ impl World {
         world.cluster.publish(|change| change.traffic = Some(traffic));
         world.publish_endpoints();
         world.start(Some(world.address.clone())).await;
+        world.wait_for_endpoints().await;
         world
     }
 
@@ -127,6 +136,11 @@ impl World {
     /// Publishes a change and waits until the load balancer has applied it.
     pub async fn publish_and_wait(&self, change: impl FnOnce(&mut v1::EndpointsChange)) {
         self.cluster.publish(change);
+        self.wait_for_endpoints().await;
+    }
+
+    /// Waits until the load balancer has applied the latest revision.
+    pub async fn wait_for_endpoints(&self) {
         let revision = self.cluster.endpoints.borrow().revision;
         self.wait_for_metric(&format!("endpoints_revision {revision}"))
             .await;
@@ -186,7 +200,7 @@ impl World {
         let (stop, monitor) = (CancellationToken::new(), lb::Monitor::default());
         let running = lb::run_monitored(
             config,
-            Env::production(),
+            self.env.clone(),
             monitor.clone(),
             stop.clone().cancelled_owned(),
         );
