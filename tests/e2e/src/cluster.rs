@@ -17,9 +17,9 @@ use serde_json::Value;
 
 use crate::load::{Load, NAMESPACES, assert_present};
 use crate::net::Network;
-use crate::until;
+use crate::{native, until};
 use resources::log_dir;
-pub use resources::{binary, free_base_port};
+pub use resources::{binary, free_base_port, free_port};
 
 /// One controller: its addresses, its configuration and, while it runs, its process.
 pub struct Controller {
@@ -59,7 +59,8 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts `nodes` controllers with `partitions` partitions and waits until the cluster is ready.
+    /// Starts `nodes` controllers with `partitions` partitions and waits until the cluster is ready, with
+    /// no membership change or leadership transfer pending.
     pub async fn start(nodes: u16, partitions: u32) -> Result<Cluster> {
         Cluster::start_on(None, nodes, partitions).await
     }
@@ -107,6 +108,7 @@ impl Cluster {
             self.wait_admitted(position + 1).await?;
         }
         self.wait_ready(nodes as usize).await?;
+        native::wait_settled(&native::client(&self)?).await?;
         Ok(self)
     }
 
@@ -297,7 +299,7 @@ impl Cluster {
     /// Sends SIGTERM and waits for a clean exit.
     pub async fn stop(&mut self, position: usize) -> Result<()> {
         self.signal(position, libc::SIGTERM)?;
-        let status = self.wait_exit(position, Duration::from_secs(20)).await?;
+        let status = self.wait_exit(position, Duration::from_secs(30)).await?;
         ensure!(status == Some(0), "exit status {status:?} after SIGTERM");
         Ok(())
     }
@@ -360,14 +362,19 @@ impl Cluster {
         serde_json::from_str(&text).with_context(|| format!("not JSON: {text}"))
     }
 
-    /// Waits until every running node reports a leader and `min(active, 3)` voters for every partition.
+    /// Waits until every running node reports a leader and `min(active, 3)` voters for every partition,
+    /// and all have the same cluster map. A node that was killed serves an old map until it has caught up.
     pub async fn wait_ready(&self, active: usize) -> Result<()> {
         let report = until("the cluster is ready", Duration::from_secs(90), || async move {
-            for position in 0..self.nodes.len() {
-                if self.nodes[position].child.is_some() {
-                    self.check_ready(position, active.min(3))?;
-                }
+            let running = || (0..self.nodes.len()).filter(|position| self.nodes[*position].child.is_some());
+            for position in running() {
+                self.check_ready(position, active.min(3))?;
             }
+            let mut revisions = BTreeSet::new();
+            for position in running() {
+                revisions.insert(native::map_revision(&self.nodes[position].client).await?);
+            }
+            ensure!(revisions.len() < 2, "the nodes have map revisions {revisions:?}");
             Ok(Some(()))
         });
         report

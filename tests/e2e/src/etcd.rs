@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use etcd_client::{Client, ConnectOptions};
 
+use crate::cluster::free_port;
 use crate::until;
 
 fn options() -> ConnectOptions {
@@ -39,13 +40,7 @@ impl Etcd {
     /// Starts etcd on free ports and waits until it serves requests.
     pub async fn start() -> Result<Etcd> {
         let dir = tempfile::tempdir()?;
-        let ports: Vec<u16> = (0..2)
-            .map(|_| {
-                std::net::TcpListener::bind("127.0.0.1:0")
-                    .and_then(|l| l.local_addr())
-                    .map(|a| a.port())
-            })
-            .collect::<Result<_, _>>()?;
+        let ports = [free_port()?, free_port()?];
         let client = format!("http://127.0.0.1:{}", ports[0]);
         let peer = format!("http://127.0.0.1:{}", ports[1]);
         let child = Command::new("etcd")
@@ -66,6 +61,8 @@ impl Etcd {
             .args(["--initial-cluster", &format!("reference={peer}")])
             // The same limit as Holdfast's.
             .args(["--max-txn-ops", "1000"])
+            // Its data is never reopened, and a slow fsync would fail its health check, which allows 1 s.
+            .env("ETCD_UNSAFE_NO_FSYNC", "true")
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()

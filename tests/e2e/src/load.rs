@@ -15,7 +15,7 @@ use futures::future::join_all;
 use holdfast_client::NewNamespace;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
-use tokio::time::timeout;
+use tokio::time::{MissedTickBehavior, interval, timeout};
 use tonic::Status;
 
 use crate::raw::{RawClient, never_sent};
@@ -25,6 +25,10 @@ pub const NAMESPACES: [&str; 6] = ["default", "alpha", "north", "gamma", "omega"
 
 /// Timeout for one request. The outcome of a write that times out is unknown.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
+/// How long a node may take to start serving, before and after the load.
+const SERVING_TIMEOUT: Duration = Duration::from_secs(30);
+/// Minimum interval between a client's connection attempts, so that it does not starve restarting nodes.
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(10);
 /// The number of keys that a client cycles through in one round.
 const KEYS: u64 = 50;
 /// The number of writes per read.
@@ -115,22 +119,21 @@ async fn create_namespaces(endpoints: &[String]) -> Result<()> {
         cluster.put_namespace(NewNamespace::named(name)).await?;
     }
     for endpoint in endpoints {
-        let mut raw = connect(endpoint).await?;
+        let raw = connect(endpoint).await?;
         for name in NAMESPACES {
-            crate::until("the namespace is served", REQUEST_TIMEOUT, || {
+            crate::until("the namespace is served", SERVING_TIMEOUT, || {
                 let mut raw = raw.clone();
                 async move { Ok(Some(get(&mut raw, name, "load/").await?)) }
             })
             .await?;
         }
-        get(&mut raw, "default", "load/").await?;
     }
     Ok(())
 }
 
 /// Connects to a node, which may still be starting.
 async fn connect(endpoint: &str) -> Result<RawClient> {
-    crate::until("the node accepts connections", REQUEST_TIMEOUT, || async {
+    crate::until("the node accepts connections", SERVING_TIMEOUT, || async {
         Ok(Some(RawClient::connect(endpoint).await?))
     })
     .await
@@ -181,7 +184,10 @@ async fn run_worker(n: usize, endpoints: Vec<String>, shared: Arc<Shared>) -> Ac
         shared,
     };
     let mut at = n;
+    let mut attempts = interval(RECONNECT_INTERVAL);
+    attempts.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while !worker.is_stopped() {
+        attempts.tick().await;
         let endpoint = &endpoints[at % endpoints.len()];
         at += 1;
         let Ok(Ok(mut raw)) = timeout(REQUEST_TIMEOUT, RawClient::connect(endpoint)).await else {
@@ -238,16 +244,25 @@ impl Worker {
 /// Asserts that one node has every acknowledged write, or a later unacknowledged write to the same key.
 pub async fn assert_present(endpoint: &str, acknowledged: &Acknowledged) -> Result<()> {
     let mut found = Acknowledged::new();
-    let mut raw = connect(endpoint).await?;
+    let raw = connect(endpoint).await?;
     for namespace in NAMESPACES {
         let message = PbRangeRequest {
             key: "load/".into(),
             range_end: "load0".into(),
             ..PbRangeRequest::default()
         };
-        let all: PbRangeResponse = raw
-            .call_in(Some(namespace), "/etcdserverpb.KV/Range", message)
-            .await?;
+        // The node may still be catching up. Only errors are retried; the first response is checked.
+        let all: PbRangeResponse = crate::until("the node serves the keys", SERVING_TIMEOUT, || {
+            let (mut raw, message) = (raw.clone(), message.clone());
+            async move {
+                let path = "/etcdserverpb.KV/Range";
+                Ok(Some(
+                    raw.call_in::<_, PbRangeResponse>(Some(namespace), path, message)
+                        .await?,
+                ))
+            }
+        })
+        .await?;
         for kv in all.kvs {
             let number = String::from_utf8_lossy(&kv.value).parse()?;
             found.insert((namespace, String::from_utf8(kv.key)?), number);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use holdfast_client::{Client, NodeId, Options, PartitionId, v1};
 
 use crate::{Cluster, until};
@@ -16,6 +16,37 @@ pub fn client(cluster: &Cluster) -> Result<Client> {
         ..Options::default()
     };
     Ok(Client::new(cluster.endpoints(), options)?)
+}
+
+/// The revision of one node's copy of the cluster map.
+pub(crate) async fn map_revision(endpoint: &str) -> Result<u64> {
+    Ok(Client::new([endpoint], Options::default())?.map().await?.revision)
+}
+
+/// Waits until an idle cluster has finished its membership changes and balanced its leaders.
+///
+/// A new replica is listed as a voter as soon as joint consensus begins, when its group cannot yet survive the
+/// loss of an old voter, and the balancer moves leaders only after that.
+pub(crate) async fn wait_settled(client: &Client) -> Result<()> {
+    until("replicas and leaders have settled", TIMEOUT, || async {
+        let before = settled_terms(client).await?;
+        let moves = client.balance(true).await?.moves;
+        ensure!(moves.is_empty(), "{moves:?}");
+        // The plan omits a partition whose leader is changing.
+        Ok((settled_terms(client).await? == before).then_some(()))
+    })
+    .await
+}
+
+/// The term of each partition. Fails if one has no leader, or a replica that lags or is being replaced.
+async fn settled_terms(client: &Client) -> Result<Vec<u64>> {
+    let partitions = client.partitions(&[]).await?;
+    for partition in &partitions {
+        let mut replicas = partition.replicas.iter();
+        let is_settled = replicas.all(|replica| replica.wanted && replica.lag == 0);
+        ensure!(partition.leader_node != 0 && is_settled, "{partition:?}");
+    }
+    Ok(partitions.iter().map(|partition| partition.term).collect())
 }
 
 /// Waits until a partition has a leader and returns it.

@@ -8,9 +8,10 @@ use std::sync::atomic::{AtomicU16, Ordering};
 
 use anyhow::{Context, Result, ensure};
 
+use crate::cluster::free_port;
 use crate::skip::skip;
 
-/// The number of networks this process has created. Each gets its own third octet.
+/// The number of networks this process has created.
 static NETWORKS: AtomicU16 = AtomicU16::new(0);
 
 /// A bridge in its own namespace, with one namespace per attached host.
@@ -58,7 +59,9 @@ impl Network {
         let process = std::process::id();
         let number = NETWORKS.fetch_add(1, Ordering::Relaxed);
         let name = format!("hf{}-{number}", process % 100_000);
-        let subnet = format!("10.{}.{}", 64 + process % 128, number + 1);
+        // No other test process holds this port, so none has this subnet.
+        let [high, low] = free_port()?.to_be_bytes();
+        let subnet = format!("10.{}.{low}", 64 + high);
         if !permitted(&name)? {
             return Ok(None);
         }

@@ -3,12 +3,13 @@
 mod mock;
 mod proxy;
 
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::Result;
 
+use crate::cluster::free_port;
 use crate::tool::tool;
 use crate::{Cluster, until};
 pub use mock::{Cloud, MockBucket};
@@ -32,7 +33,7 @@ impl Bucket {
     pub async fn start() -> Result<Bucket> {
         let dir = tempfile::tempdir()?;
         std::fs::create_dir(dir.path().join("bucket"))?;
-        let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+        let address = SocketAddr::from(([127, 0, 0, 1], free_port()?));
         let server = Command::new(tool("s3s-fs")?)
             .args(["--host", "127.0.0.1", "--port", &address.port().to_string()])
             .args(["--access-key", KEY_ID, "--secret-key", SECRET])

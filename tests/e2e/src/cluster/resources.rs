@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU16, Ordering};
 
@@ -14,6 +15,9 @@ static NEXT_PORT_RANGE: AtomicU16 = AtomicU16::new(0);
 /// One port of each allocated range, held until this process exits. A controller's ports are free while it
 /// restarts, and another test process would otherwise take them.
 static RESERVED_PORTS: Mutex<Vec<TcpListener>> = Mutex::new(Vec::new());
+
+/// The ports that [`free_port`] has reserved and not yet handed out.
+static SPARE_PORTS: Mutex<Range<u16>> = Mutex::new(0..0);
 
 /// The number of clusters that each test has started.
 static CLUSTERS_STARTED: Mutex<BTreeMap<String, u32>> = Mutex::new(BTreeMap::new());
@@ -62,7 +66,9 @@ pub fn free_base_port() -> Result<u16> {
     for _ in 0..200 {
         let step = NEXT_PORT_RANGE.fetch_add(1, Ordering::Relaxed);
         let process = (std::process::id() % 97) as u16;
-        let base = 10_000 + ((process * 3 + step) % 200) * 100;
+        // Agents give their instances ports from 20,000 up, so those ranges are tried last.
+        let first = if step % 200 < 100 { 10_000 } else { 20_000 };
+        let base = first + ((process * 3 + step) % 100) * 100;
         let Ok(reservation) = TcpListener::bind(("127.0.0.1", base + 99)) else {
             continue;
         };
@@ -74,4 +80,17 @@ pub fn free_base_port() -> Result<u16> {
         }
     }
     bail!("no free port range")
+}
+
+/// Reserves one port for a process that binds it later. A port found by binding port 0 would not do, because
+/// the kernel may give it to any other socket as soon as it is released.
+pub fn free_port() -> Result<u16> {
+    let mut spare = SPARE_PORTS.lock();
+    loop {
+        if let Some(port) = spare.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()) {
+            return Ok(port);
+        }
+        let base = free_base_port()?;
+        *spare = base..base + 99;
+    }
 }

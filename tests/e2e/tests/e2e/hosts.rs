@@ -1,6 +1,6 @@
 //! The agent and the load balancer as processes: fallback endpoints, monitoring and the open-file limit.
 
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use e2e::{Cluster, http, until};
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn free_address() -> Result<String> {
-    Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string())
+    Ok(format!("127.0.0.1:{}", e2e::cluster::free_port()?))
 }
 
 async fn wait_for_page(address: &str, path: &str, part: &str) -> Result<()> {
@@ -54,11 +54,15 @@ async fn agent_attaches_through_its_endpoint_if_the_advertised_address_is_unreac
     ];
     let _agent = Daemon::start(&cluster, "host", &arguments)?;
     wait_for_page(&monitoring, "/readyz", "ok").await?;
-    let log = std::fs::read_to_string(cluster.dir.path().join("host.log"))?;
-    ensure!(
-        log.contains("cannot reach a controller") && log.contains("127.0.0.1:1"),
-        "{log}"
-    );
+    until("the unreachable address is logged", TIMEOUT, || async {
+        let log = std::fs::read_to_string(cluster.dir.path().join("host.log"))?;
+        ensure!(
+            log.contains("cannot reach a controller") && log.contains("127.0.0.1:1"),
+            "{log}"
+        );
+        Ok(Some(()))
+    })
+    .await?;
 
     let fast = "update: {bake: 0}\ntraffic: {drain: 0}\n";
     let service = |name| format!("name: {name}\ncommand: printf 'no newline'; exec sleep 60\n{fast}");
