@@ -7,11 +7,15 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, ensure};
 use e2e::Cluster;
 
+/// The defaults of 2 s and 5 s are too short for a busy machine.
+const TIMEOUT_FLAGS: [&str; 2] = ["--dial-timeout=30s", "--command-timeout=30s"];
+
 /// Runs Debian's etcdctl against one node.
 fn etcdctl(cluster: &Cluster, position: usize, args: &[&str]) -> Result<String> {
     let out = Command::new("etcdctl")
         .env("ETCDCTL_API", "3")
         .args(["--endpoints", &cluster.nodes[position].client])
+        .args(TIMEOUT_FLAGS)
         .args(args)
         .output()
         .context("cannot run etcdctl: install Debian's etcd-client (scripts/install-deps.sh does)")?;
@@ -28,6 +32,7 @@ fn etcdctl(cluster: &Cluster, position: usize, args: &[&str]) -> Result<String> 
 fn etcdctl_lines(cluster: &Cluster, args: &[&str], input: &str, lines: usize) -> Result<Vec<String>> {
     let mut child = Command::new("timeout")
         .args(["30", "etcdctl", "--endpoints", &cluster.nodes[0].client])
+        .args(TIMEOUT_FLAGS)
         .args(args)
         .env("ETCDCTL_API", "3")
         .stdin(Stdio::piped())

@@ -18,6 +18,8 @@ async fn stopped_with_tables() -> Result<(Cluster, Client)> {
     let mut cluster = Cluster::start(3, 1).await?;
     let mut client = cluster.client(0).await?;
     put_all(&mut client).await?;
+    // The writes were acknowledged by a majority, which need not include the third node.
+    cluster.assert_replicas_equal().await?;
     cluster.stop(2).await?;
     Ok((cluster, client))
 }
@@ -104,11 +106,18 @@ async fn corruption_found_by_the_scrub_is_rebuilt() -> Result<()> {
 /// Reads every key from a node's local state. Each read must return the correct value or `DataLoss`. Returns
 /// the number of `DataLoss` errors.
 async fn read_all(cluster: &Cluster, position: usize) -> Result<usize> {
-    let mut client = cluster.client(position).await?;
+    let client = cluster.client(position).await?;
     let mut errors = 0;
     for n in 0..500 {
-        let stale = GetOptions::new().with_serializable();
-        match client.get(format!("k{n}"), Some(stale)).await {
+        // The replica is briefly unavailable while it is replaced.
+        let read = until("the replica is available", TIMEOUT, || async {
+            let stale = GetOptions::new().with_serializable();
+            match client.clone().get(format!("k{n}"), Some(stale)).await {
+                Err(Error::GRpcStatus(status)) if status.code() == Code::Unavailable => Err(status.into()),
+                read => Ok(Some(read)),
+            }
+        });
+        match read.await? {
             Ok(found) => ensure!(found.kvs()[0].value() == value(n), "k{n} has a corrupt value"),
             Err(Error::GRpcStatus(status)) if status.code() == Code::DataLoss => errors += 1,
             Err(other) => bail!("k{n}: {other:?}"),

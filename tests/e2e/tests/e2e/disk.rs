@@ -135,12 +135,17 @@ async fn node_with_full_disk_hands_over_leadership_and_raises_an_alarm() -> Resu
     until("node 1 leads no partition", TIMEOUT, || leads(&cluster, false)).await?;
     load.progress(100, TIMEOUT).await?;
     for position in [0, 1, 2] {
-        let raised = alarms(&cluster, position).await?;
-        ensure!(
-            raised == [(1, NOSPACE)],
-            "node {} reports {raised:?}",
-            position + 1
-        );
+        // The list omits the alarms of a node that is slow to report.
+        until("the alarm is listed", TIMEOUT, || async {
+            let raised = alarms(&cluster, position).await?;
+            ensure!(
+                raised == [(1, NOSPACE)],
+                "node {} reports {raised:?}",
+                position + 1
+            );
+            Ok(Some(()))
+        })
+        .await?;
     }
     disk.clear()?;
     until("the alarm is cleared", TIMEOUT, || async {
@@ -239,6 +244,10 @@ async fn node_with_full_disk_abandons_its_snapshots() -> Result<()> {
     }
     // After this snapshot, every node has the repository open.
     cluster.holdfast(1, &CREATE)?;
+    until("the first snapshot's checkpoints are deleted", TIMEOUT, || {
+        has_checkpoints(&cluster, false)
+    })
+    .await?;
     bucket.proxy.set(Fault::Hang);
     let mut job = cluster.command(1, &CREATE)?;
     let job = job.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
@@ -335,12 +344,13 @@ async fn node_with_slow_disk_hands_over_leadership_and_recovers() -> Result<()> 
         "leadership moved {:?} after the disk became slow",
         started.elapsed()
     );
-    let status = cluster.json(1, &["status"])?;
-    let problems = status["problems"].to_string();
-    ensure!(
-        problems.contains("node 1: disk slow"),
-        "status omits the slow disk: {status}"
-    );
+    until("status shows the slow disk", TIMEOUT, || async {
+        let status = cluster.json(1, &["status"])?;
+        let problems = status["problems"].to_string();
+        ensure!(problems.contains("node 1: disk slow"), "{status}");
+        Ok(Some(()))
+    })
+    .await?;
     load.progress(100, TIMEOUT).await?;
     // strace detaches from the process on SIGTERM.
     let ended = Command::new("kill").arg(strace.id().to_string()).status()?;
@@ -385,6 +395,12 @@ async fn leads(cluster: &Cluster, expected: bool) -> Result<Option<()>> {
     let nodes = nodes["nodes"].as_array().context("no nodes")?;
     let first = nodes.iter().find(|node| node["id"] == 1).context("no node 1")?;
     let led = first["leaders"].as_u64().context("no count of leaders")?;
+    // A node that is slow to report seems to lead nothing, but then its partitions have no leader at all.
+    let all_led: u64 = nodes.iter().filter_map(|node| node["leaders"].as_u64()).sum();
+    ensure!(
+        first["replicas"] == all_led,
+        "a partition has no leader: {nodes:?}"
+    );
     Ok(((led > 0) == expected).then_some(()))
 }
 

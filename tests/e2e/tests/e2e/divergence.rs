@@ -5,11 +5,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::{Cluster, http, until};
+use e2e::{Cluster, http, native, until};
 use etcd_client::{AlarmAction, AlarmType, GetOptions};
 use machine::Change;
 use storage::rocks::{Options, Partitions};
-use types::PartitionId;
+use types::{NodeId, PartitionId};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const PARTITION: PartitionId = PartitionId(1);
@@ -79,19 +79,21 @@ async fn alarms(cluster: &Cluster) -> Result<Vec<u64>> {
     Ok(raised.map(|alarm| alarm.member_id()).collect())
 }
 
+/// Restarts a node so that it compares the replicas that it leads every 3 s instead of every minute.
+async fn compare_often(cluster: &mut Cluster, position: usize) -> Result<()> {
+    cluster.stop(position).await?;
+    cluster.nodes[position]
+        .extra_args
+        .extend(["--set", "limits.compare_replicas_ms=3000"].map(String::from));
+    cluster.start_node(position)?;
+    cluster.wait_ready(cluster.nodes.len()).await
+}
+
 /// Starts a cluster whose last node had a value modified on disk while it was stopped. Also returns the id of
 /// that node's replica.
 async fn start_diverged(nodes: usize) -> Result<(Cluster, u64)> {
     let mut cluster = Cluster::start(nodes as u16, 1).await?;
     cluster.holdfast(0, &["partitions", "freeze"])?;
-    for position in 0..nodes {
-        cluster.stop(position).await?;
-        cluster.nodes[position]
-            .extra_args
-            .extend(["--set", "limits.compare_replicas_ms=3000"].map(String::from));
-        cluster.start_node(position)?;
-        cluster.wait_ready(nodes).await?;
-    }
     cluster.client(0).await?.put("k", RIGHT, None).await?;
     cluster.assert_replicas_equal().await?;
     let last = nodes - 1;
@@ -99,12 +101,17 @@ async fn start_diverged(nodes: usize) -> Result<(Cluster, u64)> {
     let replica = change_value(&cluster.nodes[last].data)?;
     cluster.start_node(last)?;
     cluster.wait_ready(nodes).await?;
-    let stale = GetOptions::new().with_serializable();
-    let found = cluster.client(last).await?.get("k", Some(stale)).await?;
-    ensure!(
-        found.kvs()[0].value() == WRONG,
-        "the value is unchanged: {found:?}"
-    );
+    // The node forwards reads to the leader until its own replica is serving.
+    until("the node serves the modified value", TIMEOUT, || async {
+        let stale = GetOptions::new().with_serializable();
+        let found = cluster.client(last).await?.get("k", Some(stale)).await?;
+        ensure!(
+            found.kvs()[0].value() == WRONG,
+            "the value is unchanged: {found:?}"
+        );
+        Ok(Some(()))
+    })
+    .await?;
     ensure!(
         alarms(&cluster).await?.is_empty(),
         "an alarm was raised too early"
@@ -135,7 +142,10 @@ async fn diverged_replica_is_not_snapshotted() -> Result<()> {
 /// reported by an alarm, its metric and `status`.
 #[tokio::test(flavor = "multi_thread")]
 async fn divergence_between_two_replicas_is_reported_and_both_are_kept() -> Result<()> {
-    let (cluster, _) = start_diverged(2).await?;
+    let (mut cluster, _) = start_diverged(2).await?;
+    for position in 0..2 {
+        compare_often(&mut cluster, position).await?;
+    }
     let before = cluster.json(0, &["partitions", "show", "1"])?["replicas"].clone();
     cluster.client(0).await?.put("k", "new", None).await?;
     let leader = until("an alarm is raised", TIMEOUT, || async {
@@ -148,7 +158,7 @@ async fn divergence_between_two_replicas_is_reported_and_both_are_kept() -> Resu
     ensure!(status.contains("differs from its leader"), "{status}");
     // Only the leader compares replicas, so a former leader clears its alarm.
     let next = 3 - leader;
-    cluster.holdfast(0, &["partitions", "transfer", "1", "--to", &next.to_string()])?;
+    native::transfer_leader(&native::client(&cluster)?, PARTITION, NodeId(next)).await?;
     until("only the new leader raises the alarm", TIMEOUT, || async {
         Ok((alarms(&cluster).await? == [next]).then_some(()))
     })
@@ -170,15 +180,17 @@ async fn divergence_between_two_replicas_is_reported_and_both_are_kept() -> Resu
 /// state.
 #[tokio::test(flavor = "multi_thread")]
 async fn replica_that_diverges_from_the_majority_is_quarantined_and_replaced() -> Result<()> {
-    let (cluster, replica) = start_diverged(3).await?;
-    let mut client = cluster.client(0).await?;
-    client.put("k", "new", None).await?;
+    let (mut cluster, replica) = start_diverged(3).await?;
+    cluster.client(0).await?.put("k", "new", None).await?;
     let (equal, hashes) = check(&cluster)?;
     ensure!(!equal && hashes.len() == 3, "{hashes:?}");
     ensure!(
         hashes[0].1 == hashes[1].1 && hashes[0].1 != hashes[2].1,
         "{hashes:?}"
     );
+    // Any earlier, the leader's own comparison could have replaced the replica before the check above.
+    compare_often(&mut cluster, 0).await?;
+    native::transfer_leader(&native::client(&cluster)?, PARTITION, NodeId(1)).await?;
     until("an alarm is raised", TIMEOUT, || async {
         Ok(alarms(&cluster).await?.first().copied())
     })

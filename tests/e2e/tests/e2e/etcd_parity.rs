@@ -17,6 +17,7 @@ use anyhow::{Context, Result, bail, ensure};
 use e2e::Cluster;
 use e2e::etcd::Etcd;
 use e2e::raw::RawClient;
+use etcd_client::GetOptions;
 use tonic::codec::Codec;
 use tonic::{Code, Status};
 use tonic_prost::ProstCodec;
@@ -43,6 +44,17 @@ impl Servers {
     fn next_endpoint(&mut self) -> &str {
         self.request_count += 1;
         &self.cluster.nodes[self.request_count % 3].client
+    }
+
+    /// Waits until every node has applied all writes so far. etcd is a single member here, so its responses
+    /// are always current, even to requests that a lagging node may serve from its own state.
+    async fn catch_up(&self) -> Result<()> {
+        for position in 0..self.cluster.nodes.len() {
+            // Unlike a read of one key, a linearizable scan never falls back to the leader.
+            let scan = GetOptions::new().with_all_keys().with_count_only();
+            self.cluster.client(position).await?.get("", Some(scan)).await?;
+        }
+        Ok(())
     }
 
     fn compare(&mut self, what: &str, expected: &str, got: &str) {

@@ -85,7 +85,9 @@ async fn large_deletions_do_not_hold_up_other_partitions() -> Result<()> {
         .extend(["--set", "limits.request_timeout_ms=60000"].map(String::from));
     cluster.start_node(0)?;
     cluster.wait_ready(1).await?;
-    let (mut kv, mut other) = (cluster.client(0).await?, other_partition(&cluster).await?);
+    // The harness's client would give up before the node's request timeout.
+    let mut kv = Client::connect([&cluster.nodes[0].client], None).await?;
+    let mut other = other_partition(&cluster).await?;
     let lease = kv.lease_grant(600, None).await?.id();
     fill(&mut kv, "leased/", 100_000, lease).await?;
     fill(&mut kv, "plain/", 170_000, 0).await?;

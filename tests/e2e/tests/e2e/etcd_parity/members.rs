@@ -120,6 +120,7 @@ async fn hashes(endpoint: &str, others: &[String]) -> Result<String> {
 async fn compare_hashes(servers: &mut Servers, what: &str) -> Result<()> {
     let etcd = servers.etcd.endpoint.clone();
     let expected = hashes(&etcd, &[]).await.context("etcd")?;
+    servers.catch_up().await?;
     let others = servers.cluster.endpoints();
     let ours = servers.next_endpoint().to_owned();
     let got = hashes(&ours, &others).await.context("holdfast")?;
@@ -163,6 +164,7 @@ pub async fn compare(servers: &mut Servers) -> Result<()> {
     let expected = member_properties(&servers.etcd.endpoint.clone())
         .await
         .context("etcd")?;
+    servers.catch_up().await?;
     for endpoint in servers.cluster.endpoints() {
         let got = member_properties(&endpoint).await.context("holdfast")?;
         servers.compare("members and status", &expected, &got);

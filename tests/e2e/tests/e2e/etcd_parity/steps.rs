@@ -16,6 +16,8 @@ use super::{Servers, format_error};
 enum Step {
     Put(&'static str, &'static str, PutOptions),
     Get(&'static str, GetOptions),
+    /// A serializable read.
+    LocalGet(&'static str, GetOptions),
     Delete(&'static str, DeleteOptions),
     Txn(Txn),
     Compact(i64, CompactionOptions),
@@ -90,7 +92,7 @@ async fn execute(client: &mut Client, step: &Step) -> Result<String, Error> {
             let r = client.put(*key, *value, Some(options.clone())).await?;
             format!("put@{} {:?}", header(r.header()), r.prev_key().map(kv))
         }
-        Step::Get(key, options) => {
+        Step::Get(key, options) | Step::LocalGet(key, options) => {
             let r = client.get(*key, Some(options.clone())).await?;
             format!(
                 "get@{} {} more {} [{}]",
@@ -246,7 +248,7 @@ fn keys() -> Vec<Step> {
         get("a"),
         get(""),
         Step::Get("a", GetOptions::new().with_revision(2)),
-        Step::Get("a", GetOptions::new().with_revision(3).with_serializable()),
+        Step::LocalGet("a", GetOptions::new().with_revision(3).with_serializable()),
         Step::Get("a", GetOptions::new().with_revision(999)),
         Step::Delete("none", DeleteOptions::new()),
         put("s/1", "z"),
@@ -357,8 +359,8 @@ fn leases() -> Vec<Step> {
     vec![
         Step::Grant(100, 7),
         Step::Grant(100, 7),
+        Step::Grant(100, 10),
         Step::Grant(9_000_000_001, 8),
-        Step::Grant(0, 9),
         Step::Put("l/1", "a", PutOptions::new().with_lease(7)),
         Step::Put("l/2", "b", PutOptions::new().with_lease(7)),
         Step::TimeToLive(7),
@@ -372,6 +374,8 @@ fn leases() -> Vec<Step> {
         Step::Revoke(7),
         Step::Get("l/", prefix()),
         Step::Leases,
+        // Last, because this lease gets the minimum TTL and does not expire on both servers simultaneously.
+        Step::Grant(0, 9),
     ]
 }
 
@@ -419,6 +423,9 @@ pub async fn compare(servers: &mut Servers) -> Result<()> {
     let mut etcd = e2e::etcd::connect(&servers.etcd.endpoint).await?;
     let steps = [keys(), transactions(), leases(), history()];
     for (number, step) in steps.into_iter().flatten().enumerate() {
+        if matches!(step, Step::LocalGet(..) | Step::Watch(..)) {
+            servers.catch_up().await?;
+        }
         let mut ours = e2e::etcd::connect(servers.next_endpoint()).await?;
         let expected = run(&mut etcd, &step).await?;
         let got = run(&mut ours, &step).await?;

@@ -283,6 +283,8 @@ pub async fn compare(servers: &mut Servers) -> Result<()> {
     let got = conversation(servers.next_endpoint()).await.context("holdfast")?;
     compare_lines(servers, "conversation", &expected, &got);
     let expected = future_start(&etcd).await.context("etcd")?;
+    // A watch with a start revision is created at the node's own revision.
+    servers.catch_up().await?;
     let got = future_start(servers.next_endpoint()).await.context("holdfast")?;
     compare_lines(servers, "later", &expected, &got);
     for (fragment, from) in [(true, 8), (false, 12)] {
