@@ -144,12 +144,13 @@ impl<'a> Harness<'a> {
         }
     }
 
+    /// Waits until an instance has written a line to a file.
     pub async fn wait_for_file(&self, instance: u64, name: &str) {
         let deadline = Instant::now() + TIMEOUT;
-        while !self.work_dir(instance).join(name).exists() {
+        while !self.read(instance, name).ends_with('\n') {
             assert!(
                 Instant::now() < deadline,
-                "instance {instance} is not running: file {name} is missing"
+                "instance {instance} is not running: file {name} is not written"
             );
             sleep(Duration::from_millis(5)).await;
         }

@@ -36,6 +36,8 @@ pub struct ControllerState {
     /// The latest message for each service, replayed to streams that attach later.
     pub sent: BTreeMap<u32, What>,
     streams: Vec<UnboundedSender<Result<ToHost, Status>>>,
+    /// Messages on streams that attached in an earlier epoch are ignored.
+    epoch: u64,
 }
 
 /// A fake controller. Stops when dropped.
@@ -105,6 +107,13 @@ impl Controller {
         }
     }
 
+    /// Discards the status reports of the streams attached so far, including those still in flight.
+    pub fn discard_reports(&self) {
+        let mut state = self.state.lock().expect("not poisoned");
+        state.epoch += 1;
+        state.facts.clear();
+    }
+
     /// Sends a message to all hosts, including those that attach later.
     pub fn send(&self, space: u32, what: What) {
         let mut state = self.state.lock().expect("not poisoned");
@@ -154,12 +163,14 @@ impl Agents for Service {
             let _ = sender.send(Ok(message(what.clone())));
         }
         state.streams.push(sender);
+        let epoch = state.epoch;
         drop(state);
         let (state, mut inbound) = (self.state.clone(), request.into_inner());
         tokio::spawn(async move {
             while let Some(Ok(FromHost { what })) = inbound.next().await {
                 let mut state = state.lock().expect("not poisoned");
                 match what {
+                    _ if state.epoch != epoch => {}
                     None => state.heartbeats += 1,
                     Some(HostMessage::Hello(hello)) => state.hello = Some(hello),
                     Some(HostMessage::Facts(facts)) => drop(state.facts.insert(facts.space, facts)),

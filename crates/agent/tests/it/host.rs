@@ -4,10 +4,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use agent::Config;
-use env::Env;
+use env::{BoundSocket, Env, Net, TcpNet};
 use proto::v1::to_host::What;
 use proto::v1::{Fence, HostFacts, HostForget, HostOrders, InstanceFact, Launch, Order, Port, ProcessState};
 use tempfile::TempDir;
+use tokio::runtime::Builder;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -19,20 +20,29 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// Key space of the test service.
 pub const SPACE: u32 = 7;
 
-type Running = JoinHandle<Result<(), agent::Error>>;
+/// An agent on a runtime of its own, so that none of its tasks or disk writes overlaps with the next agent.
+struct RunningAgent {
+    thread: JoinHandle<Result<(), agent::Error>>,
+    /// Dropping this shuts the agent down gracefully.
+    stop: oneshot::Sender<()>,
+    kill: oneshot::Sender<()>,
+}
 
 pub struct TestHost {
     /// Deleted when the fixture is dropped.
     _dir: TempDir,
+    /// Keeps the kernel from giving the controller's port to another test while the controller restarts.
+    _controller_port: Box<dyn BoundSocket>,
     pub config: Config,
     pub controller: Controller,
-    agent: Option<(Running, oneshot::Sender<()>)>,
+    agent: Option<RunningAgent>,
 }
 
 impl TestHost {
     pub async fn start() -> TestHost {
         let dir = tempfile::tempdir().expect("temp dir");
-        let controller = Controller::start("127.0.0.1:0", 9).await;
+        let controller_port = TcpNet.bind("127.0.0.1:0").await.expect("a free port");
+        let controller = Controller::start(&controller_port.local_address(), 9).await;
         let config = Config {
             name: "here".into(),
             labels: [("zone".to_owned(), "a".to_owned())].into(),
@@ -44,6 +54,7 @@ impl TestHost {
         };
         let mut host = TestHost {
             _dir: dir,
+            _controller_port: controller_port,
             config,
             controller,
             agent: None,
@@ -53,47 +64,63 @@ impl TestHost {
     }
 
     pub fn start_agent(&mut self) {
-        let (stop, stopped) = oneshot::channel();
-        let stopped = async { drop(stopped.await) };
-        let agent = tokio::spawn(agent::run(self.config.clone(), Env::production(), stopped));
-        self.agent = Some((agent, stop));
+        self.spawn_agent(false);
     }
 
     /// Replaces the agent by one whose tasks are abandoned when it stops. As after SIGKILL, it leaves its
     /// commands running.
     pub async fn use_crashing_agent(&mut self) {
         self.stop_agent().await;
-        let ((stop, stopped), config) = (oneshot::channel(), self.config.clone());
-        let agent = tokio::task::spawn_blocking(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .build()
-                .expect("a runtime");
-            let ended = runtime.block_on(agent::run(config, Env::production(), async {
-                drop(stopped.await)
-            }));
-            std::mem::forget(runtime);
+        self.spawn_agent(true);
+    }
+
+    fn spawn_agent(&mut self, abandons_tasks: bool) {
+        let ((stop, stopped), (kill, killed)) = (oneshot::channel(), oneshot::channel());
+        let config = self.config.clone();
+        let thread = tokio::task::spawn_blocking(move || {
+            let mut builder = match abandons_tasks {
+                true => Builder::new_current_thread(),
+                false => Builder::new_multi_thread(),
+            };
+            let runtime = builder.enable_all().build().expect("a runtime");
+            let ended = runtime.block_on(async {
+                tokio::select! {
+                    ended = agent::run(config, Env::production(), async { drop(stopped.await) }) => ended,
+                    Ok(()) = killed => Ok(()),
+                }
+            });
+            match abandons_tasks {
+                true => std::mem::forget(runtime),
+                // Waits for the blocking work that is in flight.
+                false => drop(runtime),
+            }
             ended
         });
-        self.agent = Some((agent, stop));
+        self.agent = Some(RunningAgent { thread, stop, kill });
     }
 
     /// Shuts the agent down gracefully.
     pub async fn stop_agent(&mut self) {
-        let (agent, stop) = self.agent.take().expect("an agent is running");
-        drop(stop);
-        let ended = timeout(TIMEOUT, agent)
-            .await
-            .expect("it stops")
-            .expect("it does not panic");
-        ended.expect("it exits without an error");
+        let agent = self.agent.take().expect("an agent is running");
+        drop(agent.stop);
+        self.join_agent(agent.thread).await;
     }
 
     /// Aborts the agent immediately, whatever it is doing.
     pub async fn kill_agent(&mut self) {
-        let (agent, _stop) = self.agent.take().expect("an agent is running");
-        agent.abort();
-        let _ = agent.await;
+        let agent = self.agent.take().expect("an agent is running");
+        agent.kill.send(()).expect("it has not exited");
+        self.join_agent(agent.thread).await;
+    }
+
+    /// Waits for the agent's exit, and discards its reports so that they cannot satisfy a later wait.
+    async fn join_agent(&self, thread: JoinHandle<Result<(), agent::Error>>) {
+        let ended = timeout(TIMEOUT, thread)
+            .await
+            .expect("it stops")
+            .expect("it does not panic");
+        ended.expect("it exits without an error");
+        self.controller.discard_reports();
     }
 
     /// Waits until the agent reports the given incarnation, state and readiness for an instance.
@@ -105,10 +132,14 @@ impl TestHost {
         .await
     }
 
-    /// Waits until the agent reports no instances of the service.
+    /// Waits until the agent has removed all instances of the service. An empty list does not show that: a
+    /// report omits an instance that is being launched, and lists only its directory, as in use.
     pub async fn wait_empty(&self) {
-        self.wait_until("no instances are left", |facts| facts.is_empty().then_some(()))
-            .await;
+        self.wait_for_report("no instances are left", |report| {
+            let is_unused = report.directories.iter().all(|directory| directory.retained);
+            (report.instances.is_empty() && is_unused).then_some(())
+        })
+        .await;
     }
 
     /// Waits until the agent no longer reports an instance.
@@ -282,7 +313,14 @@ pub fn shell(script: &str) -> Vec<String> {
     ["sh", "-c", script].map(str::to_owned).into()
 }
 
-/// Returns whether a process exists and has not exited.
+/// Returns whether a process exists and has not begun to exit. An exiting process leaves its cgroup before it
+/// becomes a zombie.
 pub fn is_alive(pid: &str) -> bool {
-    std::fs::read_to_string(format!("/proc/{}/stat", pid.trim())).is_ok_and(|stat| !stat.contains(") Z "))
+    const PF_EXITING: u64 = 0x4;
+    let stat = std::fs::read_to_string(format!("/proc/{}/stat", pid.trim())).unwrap_or_default();
+    // PID (NAME) STATE PARENT GROUP SESSION TERMINAL TERMINAL_GROUP FLAGS ...
+    let flags = stat
+        .rsplit_once(')')
+        .and_then(|(_, rest)| rest.split_whitespace().nth(6));
+    flags.is_some_and(|flags| flags.parse::<u64>().expect("a number") & PF_EXITING == 0)
 }

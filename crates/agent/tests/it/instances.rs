@@ -273,6 +273,8 @@ async fn stop_waits_for_the_grace_period_then_kills() {
     host.assign(1, vec![order(1, 1, graceful), ignores_term.clone()]);
     for instance in [1, 2] {
         host.read(instance, "up").await;
+        // An instance whose launch is still in flight would be reported as stopped immediately.
+        host.wait(instance, (1, ProcessRunning, true)).await;
     }
     host.assign(2, vec![stopped(order(1, 1, graceful)), stopped(ignores_term)]);
     for instance in [1, 2] {

@@ -6,7 +6,7 @@ use proto::v1::probe::Ask as ProbeAction;
 use proto::v1::{ExecAsk as ExecProbe, HttpAsk as HttpProbe, HttpOptions, Order, Probe};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::host::{TestHost, order};
+use crate::host::{TestHost, order, with_launch};
 use crate::processes::{DAEMONIZE, wait_for_exit};
 
 /// An instance whose probe runs once during a test.
@@ -38,13 +38,15 @@ async fn reason(host: &TestHost, instance: u64) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn exec_probe_reports_its_output_and_leaves_no_process() {
     let host = TestHost::start().await;
+    // The probe repeats, in case a run times out before it has started both processes.
+    let hang =
+        format!("[ -s child ] && exec sleep 60; rm -f daemon; {DAEMONIZE}; sleep 60 & echo $! > child; wait");
+    let hanging = with_launch(probed(2, 2000, script(&hang)), |launch| {
+        launch.probe.as_mut().expect("has a probe").period_ms = 5000
+    });
     let orders = vec![
         probed(1, 20_000, script("echo no; echo database >&2; exit 3")),
-        probed(
-            2,
-            2000,
-            script(&format!("{DAEMONIZE}; sleep 60 & echo $! > child; wait")),
-        ),
+        hanging,
         probed(3, 20_000, script("sleep 60 & echo $! > child")),
         probed(4, 20_000, ProbeAction::Tcp(String::new())),
     ];
@@ -53,7 +55,7 @@ async fn exec_probe_reports_its_output_and_leaves_no_process() {
     assert_eq!(reason(&host, 2).await, "timed out after 2s");
     host.wait(3, (1, ProcessRunning, true)).await;
     assert!(reason(&host, 4).await.starts_with("cannot connect to 127.0.0.1:"));
-    for (instance, file) in [(2, "daemon"), (2, "child"), (3, "child")] {
+    for (instance, file) in [(2, "child"), (2, "daemon"), (3, "child")] {
         wait_for_exit(&host.read(instance, file).await).await;
     }
     host.assign(2, vec![]);

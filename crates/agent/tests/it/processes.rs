@@ -6,7 +6,7 @@ use proto::v1::Order;
 use proto::v1::ProcessState::{ProcessEnded, ProcessStopped};
 use tokio::time::{Instant, sleep};
 
-use crate::host::{TestHost, order};
+use crate::host::{TestHost, is_alive, order};
 
 /// Starts a daemon that shares nothing with its parent: no session, environment or ancestry. It writes its
 /// pid to `daemon`, and creates `terminated` on SIGTERM.
@@ -14,14 +14,9 @@ pub const DAEMONIZE: &str = "env -i setsid -f /bin/sh -c \
     'trap \"echo > terminated; exit\" TERM; echo $$ > daemon; sleep 60 & wait'; \
     until [ -s daemon ]; do sleep 0.01; done";
 
-pub fn is_running(pid: &str) -> bool {
-    let stat = std::fs::read_to_string(format!("/proc/{}/stat", pid.trim()));
-    stat.is_ok_and(|stat| !stat.contains(") Z "))
-}
-
 pub async fn wait_for_exit(pid: &str) {
     let deadline = Instant::now() + Duration::from_secs(20);
-    while is_running(pid) {
+    while is_alive(pid) {
         assert!(Instant::now() < deadline, "process {pid} is still running");
         sleep(Duration::from_millis(10)).await;
     }
@@ -37,12 +32,12 @@ async fn check_daemons_end_with_their_instance(cgroups: bool) {
 
     let status = host.wait(2, (1, ProcessEnded, false)).await;
     assert!(status.text.contains("foreground"), "{}", status.text);
-    assert!(!is_running(&host.read(2, "daemon").await));
+    assert!(!is_alive(&host.read(2, "daemon").await));
 
     let daemon = host.read(1, "daemon").await;
     host.stop_agent().await;
     host.start_agent();
-    assert!(is_running(&daemon), "it belongs to an instance that is running");
+    assert!(is_alive(&daemon), "it belongs to an instance that is running");
     host.assign(
         2,
         vec![Order {
@@ -51,7 +46,7 @@ async fn check_daemons_end_with_their_instance(cgroups: bool) {
         }],
     );
     host.wait(1, (1, ProcessStopped, false)).await;
-    assert!(!is_running(&daemon));
+    assert!(!is_alive(&daemon));
     assert!(host.work_dir(1).join("terminated").exists(), "it got no SIGTERM");
     host.assign(3, vec![]);
     host.wait_empty().await;
@@ -82,7 +77,7 @@ async fn cgroup_finds_a_daemon_that_has_lost_every_marker() {
     host.assign(2, vec![]);
     host.wait_empty().await;
     match has_cgroup {
-        true => assert!(!is_running(&daemon)),
+        true => assert!(!is_alive(&daemon)),
         false => eprintln!("skipped: this host has no writable cgroup"),
     }
 }

@@ -1,6 +1,7 @@
 //! Tests that instances keep running across agent and controller restarts.
 
 use std::fs;
+use std::time::Duration;
 
 use proto::v1::HostForget;
 use proto::v1::ProcessState::{ProcessEnded, ProcessRunning};
@@ -67,6 +68,8 @@ async fn agent_switches_to_a_restored_cluster() {
     host.assign(9, vec![order(1, 3, SCRIPT), order(2, 5, SCRIPT)]);
     host.wait(1, (3, ProcessRunning, true)).await;
     host.wait(2, (5, ProcessRunning, true)).await;
+    // A start that is stopped before its script has run would not be counted.
+    host.read(2, "starts").await;
     host.controller.become_cluster(10).await;
     // The snapshot predates the second instance's latest start.
     let mut restored = assignments(1, vec![order(1, 3, SCRIPT), order(2, 4, SCRIPT)]);
@@ -96,7 +99,8 @@ async fn orphans_are_adopted_or_removed_after_the_grace_period() {
         host.wait(instance, (1, ProcessRunning, true)).await;
     }
     let starts = host.read(1, "starts").await;
-    // The controller resends the assignments.
+    // The controller resends the assignments within the grace period.
+    let short_grace = std::mem::replace(&mut host.config.orphan_grace, Duration::from_secs(600));
     host.lose_agent_and_assignments().await;
     host.start_agent();
     host.wait(1, (1, ProcessRunning, true)).await;
@@ -106,6 +110,10 @@ async fn orphans_are_adopted_or_removed_after_the_grace_period() {
     host.controller.restart().await;
     host.start_agent();
     host.wait(1, (1, ProcessRunning, false)).await;
+    assert!(is_alive(&starts), "it was stopped during the grace period");
+    host.lose_agent_and_assignments().await;
+    host.config.orphan_grace = short_grace;
+    host.start_agent();
     host.wait_empty().await;
     assert!(!is_alive(starts.trim()), "it still runs");
     assert!(host.work_dir(1).join("starts").exists(), "its data is erased");

@@ -122,7 +122,7 @@ async fn fence_is_reported_only_once_older_hooks_are_gone() {
     let mut member = member();
     let detach = "setsid sh -c 'echo $$ >> pids; exec sleep 60' > /dev/null 2>&1 &";
     member.set_hook("promote", &format!("{detach} echo $$ >> pids; exec sleep 60"));
-    let survivors = "for pid in $(cat pids); do grep -sv ') Z ' /proc/$pid/stat; done >> survivors";
+    let survivors = "for pid in $(cat pids); do grep -sv ') [ZX] ' /proc/$pid/stat; done >> survivors";
     member.set_hook("fence", &format!("{survivors}; {}", hook("role=none")));
     assign(&host, &mut member, 1, RolePromote);
     let pids = host.read_lines(1, "pids", 2).await;
