@@ -130,13 +130,16 @@ test-upgrade: deps-test dev ## upgrade a cluster from the release under load; bu
 test-install: deps-test build ## install from the packages, git and wheels outside the checkout
 	scripts/test-install.sh $(BIN)
 
-test-compose: ## run docker-compose.yml and kill its containers (skipped without a Docker daemon)
+test-compose: dev ## run docker-compose.yml and kill its containers (skipped without a Docker daemon)
 	@scripts/test-compose.sh $(DEV)/holdfast
 
-test-chaos: ## kill real processes and drop their unsynced writes for 30 s (skipped without root and FUSE)
+# An inconclusive run (status 2) found no violation but exercised too little, as on a busy machine. It gets a second try.
+test-chaos: deps ## kill real processes and drop their unsynced writes for 30 s (skipped without root and FUSE)
 	@if [ "$$(id -u)" = 0 ] && [ -e /dev/fuse ] && [ -e /dev/net/tun ]; then \
-	scripts/install-deps.sh chaos && \
-	JEPSEN_NO_BUILD=1 jepsen/run --workload kv,register,set --nemesis power,kill --nodes 3 --time 30s --rate 20; \
+	scripts/install-deps.sh chaos; \
+	$(CARGO) build --locked --workspace --bin holdfast --bin jepsen; \
+	run() { JEPSEN_NO_BUILD=1 jepsen/run --workload kv,register,set --nemesis power,kill --nodes 3 --time 30s --rate 20; }; \
+	run || { [ $$? = 2 ] && run; }; \
 	else scripts/skip.sh "chaos test" "needs root, /dev/fuse and /dev/net/tun"; fi
 
 sim: deps ## simulate clusters under faults: SEEDS=0..200 JOBS=2

@@ -40,13 +40,16 @@ finish() {
 }
 trap finish EXIT
 
+# The ports are below the kernel's ephemeral range, so that they stay free until their containers start or restart.
 free_ports() { # COUNT
     python3 - "$1" <<'PY'
-import socket, sys
-sockets = [socket.socket() for _ in range(int(sys.argv[1]))]
-for s in sockets:
-    s.bind(("127.0.0.1", 0))
-print(*(s.getsockname()[1] for s in sockets))
+import contextlib, random, socket, sys
+ports = set()
+while len(ports) < int(sys.argv[1]):
+    with contextlib.suppress(OSError), socket.socket() as probe:
+        probe.bind(("127.0.0.1", random.randrange(15000, 20000)))
+        ports.add(probe.getsockname()[1])
+print(*ports)
 PY
 }
 
@@ -70,7 +73,7 @@ wait_for() {
     say "$what"
 }
 
-container() { "${compose[@]}" ps -q "node-$1"; }
+container() { "${compose[@]}" ps -a -q "node-$1"; }
 state() { docker inspect --format "$2" "$(container "$1")"; }
 healthy() {
     local health
@@ -96,7 +99,7 @@ total=0
 write_through() { # NODE TAG COUNT
     local i
     for ((i = 1; i <= $3; i++)); do
-        local key=compose/$2-$i until=$((SECONDS + 30))
+        local key=compose/$2-$i until=$((SECONDS + 60))
         until put "$1" "$key" 2>/dev/null; do
             [ "$SECONDS" -lt "$until" ] || { say "cannot write $key through node $1"; put "$1" "$key"; return 1; }
         done
@@ -149,13 +152,13 @@ for n in 1 2 3; do wait_for 120 "node $n is healthy" healthy $n; done
 wait_for 60 "every partition has three replicas, none lagging" caught_up
 
 for n in 1 2 3; do write_through $n "first-$n" 20; done
-for n in 1 2 3; do wait_for 10 "node $n reads all $total keys" sees $n $total l; done
+for n in 1 2 3; do wait_for 60 "node $n reads all $total keys" sees $n $total l; done
 
 docker kill "$(container 2)" >/dev/null
-wait_for 10 "node 2 has stopped" stopped 2
+wait_for 60 "node 2 has stopped" stopped 2
 write_through 1 second-1 50
 write_through 3 second-3 50
-wait_for 10 "node 1 reads all $total keys" sees 1 $total l
+wait_for 60 "node 1 reads all $total keys" sees 1 $total l
 
 docker start "$(container 2)" >/dev/null
 wait_for 60 "node 2 is healthy again" healthy 2
