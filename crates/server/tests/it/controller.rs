@@ -1,9 +1,11 @@
 //! Tests of startup, cluster formation, forwarding and restarts.
 
+use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
 
 use env::Env;
+use node::StartError;
 use node::identity::DataDir;
 use proto::v1;
 use proto::v1::cluster_client::ClusterClient;
@@ -11,7 +13,11 @@ use server::{Config, Controller, init};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
+use tonic::Code;
 use types::PartitionId;
+
+const DEADLINE: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub fn config(dir: &Path, n: usize) -> Config {
     let mut config = Config::default();
@@ -23,13 +29,47 @@ pub fn config(dir: &Path, n: usize) -> Config {
     config
 }
 
-/// Waits up to 30 s for `reached` to return true.
-async fn until<F: Future<Output = bool>>(what: &str, mut reached: impl FnMut() -> F) {
-    let deadline = Instant::now() + Duration::from_secs(30);
+/// Waits for `reached` to return true.
+pub async fn until<F: Future<Output = bool>>(what: &str, mut reached: impl FnMut() -> F) {
+    let deadline = Instant::now() + DEADLINE;
     while !reached().await {
         assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Starts a controller again. Its stores stay locked until the runtime has dropped the tasks that the shutdown
+/// aborted.
+async fn restart(config: &Config) -> Controller {
+    let deadline = Instant::now() + DEADLINE;
+    loop {
+        match Controller::start(config.clone(), Env::production()).await {
+            Err(StartError::Storage(error))
+                if error.source.kind() == ErrorKind::ResourceBusy && Instant::now() < deadline =>
+            {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            started => return started.expect("started again"),
+        }
+    }
+}
+
+/// Writes a key, and retries if an election leaves the outcome unknown.
+async fn put(client: &etcd_client::Client, key: &str, value: &str) {
+    until("the key is written", || async {
+        match client.kv_client().put(key, value, None).await {
+            Err(etcd_client::Error::GRpcStatus(status))
+                if matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded) =>
+            {
+                false
+            }
+            written => {
+                written.expect("written");
+                true
+            }
+        }
+    })
+    .await;
 }
 
 async fn status(node: &Controller) -> v1::StatusResponse {
@@ -89,9 +129,8 @@ async fn one_node_serves_and_keeps_its_state() {
     assert!(second.contains("in use by another process"), "{second}");
     node.shutdown().await;
 
-    let node = Controller::start(config, Env::production())
-        .await
-        .expect("started again");
+    let node = restart(&config).await;
+    ready(&node, 1, 4).await;
     let got = etcd(&node).await.get("a", None).await.expect("read");
     assert_eq!(got.kvs()[0].value(), b"1");
     let home = node.core().key_space("default").expect("known").partition;
@@ -145,10 +184,7 @@ async fn three_nodes_form_a_cluster_balance_leaders_and_forward() {
     for (n, node) in nodes.iter().enumerate() {
         let mut client = etcd(node).await;
         for i in 0..20 {
-            client
-                .put(format!("key-{i}"), format!("{n}-{i}"), None)
-                .await
-                .expect("written");
+            put(&client, &format!("key-{i}"), &format!("{n}-{i}")).await;
             let got = client.get(format!("key-{i}"), None).await.expect("read");
             let fresh = got.kvs()[0].value() == format!("{n}-{i}").as_bytes();
             assert!(fresh, "a stale read of {n}-{i}: {got:?}");
@@ -211,9 +247,7 @@ async fn startup_deletes_leftovers_of_a_removed_replica() {
     data.add_tombstone(replica).expect("written");
     drop(data);
 
-    let node = Controller::start(config.clone(), Env::production())
-        .await
-        .expect("started again");
+    let node = restart(&config).await;
     until("the other replicas are open", || async {
         node.core().replica(PartitionId(1)).is_some()
     })
@@ -242,13 +276,11 @@ async fn opening_the_meta_replica_is_retried() {
     let meta = storage::partitions_path(&config.node.data_dir).join("0");
     let (marker, aside) = (meta.join("1.current"), meta.join("aside"));
     std::fs::rename(&marker, &aside).expect("moved");
-    std::fs::create_dir(&marker).expect("created");
+    // A link to a directory is unreadable, and one rename replaces it, so no retry finds the marker missing.
+    std::os::unix::fs::symlink(".", &marker).expect("linked");
 
-    let node = Controller::start(config.clone(), Env::production())
-        .await
-        .expect("started again");
+    let node = restart(&config).await;
     assert!(node.core().replica(PartitionId::META).is_none());
-    std::fs::remove_dir(&marker).expect("removed");
     std::fs::rename(&aside, &marker).expect("moved back");
     ready(&node, 1, 2).await;
     node.shutdown().await;

@@ -15,6 +15,8 @@ use tonic::Code;
 use tonic::codec::CompressionEncoding;
 use tonic::metadata::MetadataValue;
 
+use crate::controller::{http_get, until};
+
 const DEADLINE: Duration = Duration::from_secs(30);
 
 struct Running {
@@ -437,17 +439,20 @@ async fn locks() {
     // A cancelled waiter's key is deleted.
     let mut other = running.client.clone();
     let waiting = tokio::spawn(async move { other.lock("m", lease(1)).await });
-    let mut c2 = running.client.clone();
-    let appears = async {
-        while c2.get("m/1", None).await.expect("get").count() == 0 {
-            tokio::task::yield_now().await;
-        }
-        waiting.abort();
-        while c2.get("m/1", None).await.expect("get").count() == 1 {
+    // The key appears earlier, but a request that is cancelled before it waits leaves its key to the lease.
+    until("the waiter watches its predecessor", || async {
+        let metrics = http_get(running.node.http_address(), "/metrics").await;
+        metrics.contains("\nholdfast_watch_streams 1")
+    })
+    .await;
+    assert_eq!(c.get("m/1", None).await.expect("get").count(), 1);
+    waiting.abort();
+    let deleted = async {
+        while c.get("m/1", None).await.expect("get").count() == 1 {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(DEADLINE, appears)
+    tokio::time::timeout(DEADLINE, deleted)
         .await
         .expect("the key is deleted");
     let unleased = c
