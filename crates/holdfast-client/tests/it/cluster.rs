@@ -199,9 +199,12 @@ impl Cluster for Fake {
 }
 
 /// Returns options with a short timeout.
-pub fn short_timeout() -> Options {
+/// Timeouts that do not expire on a busy machine, where they would add attempts that the script does not expect.
+pub fn long_timeouts() -> Options {
     Options {
-        timeout: Duration::from_secs(3),
+        timeout: Duration::from_secs(30),
+        connect_timeout: Duration::from_secs(10),
+        attempt_timeout: Duration::from_secs(30),
         ..Options::default()
     }
 }

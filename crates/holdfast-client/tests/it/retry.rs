@@ -1,6 +1,6 @@
 //! Tests of retries, failover, sessions and stream reconnects.
 
-use crate::cluster::{Fake, short_timeout};
+use crate::cluster::{Fake, long_timeouts};
 use holdfast_client::NodeId;
 use holdfast_client::{Client, ErrorKind, NewNamespace, Options, Spread, metadata};
 use std::time::Duration;
@@ -12,7 +12,7 @@ async fn retries_reuse_the_sequence_number() {
         Status::unavailable("lost the leader"),
         Status::deadline_exceeded("late"),
     ]);
-    let client = Client::new([fake.serve().await], short_timeout()).expect("valid endpoints");
+    let client = Client::new([fake.serve().await], long_timeouts()).expect("valid endpoints");
     let namespace = client
         .put_namespace(NewNamespace::named("a"))
         .await
@@ -28,7 +28,7 @@ async fn retries_reuse_the_sequence_number() {
 #[tokio::test]
 async fn refused_write_is_not_retried() {
     let fake = Fake::failing(vec![Status::already_exists("namespace a exists")]);
-    let client = Client::new([fake.serve().await], short_timeout()).expect("valid endpoints");
+    let client = Client::new([fake.serve().await], long_timeouts()).expect("valid endpoints");
     let error = client
         .put_namespace(NewNamespace::named("a"))
         .await
@@ -44,7 +44,7 @@ async fn expired_session_fails_the_write_and_is_replaced() {
     let mark = "1".parse().expect("ascii");
     expired.metadata_mut().insert("holdfast-session-expired", mark);
     let fake = Fake::failing(vec![expired]);
-    let client = Client::new([fake.serve().await], short_timeout()).expect("valid endpoints");
+    let client = Client::new([fake.serve().await], long_timeouts()).expect("valid endpoints");
     let error = client
         .put_namespace(NewNamespace::named("a"))
         .await
@@ -63,7 +63,7 @@ async fn client_is_pinned_to_the_first_cluster() {
     let endpoints = [fakes[0].serve().await, fakes[1].serve().await];
     let options = Options {
         spread: Spread::RoundRobin,
-        ..short_timeout()
+        ..long_timeouts()
     };
     let client = Client::new(&endpoints, options).expect("valid endpoints");
     for _ in 0..3 {
@@ -85,7 +85,7 @@ async fn rejection_by_another_cluster_keeps_an_unknown_outcome() {
         (Some(Status::unavailable("lost the leader")), ErrorKind::Unknown),
     ] {
         let fake = Fake::failing(before.into_iter().chain([foreign.clone()]).collect());
-        let client = Client::new([fake.serve().await], short_timeout()).expect("valid endpoints");
+        let client = Client::new([fake.serve().await], long_timeouts()).expect("valid endpoints");
         let put = client.put_namespace(NewNamespace::named("a")).await;
         assert_eq!(put.expect_err("refused").kind, kind);
     }
@@ -99,6 +99,11 @@ async fn ambiguous_failures_until_the_deadline_are_unknown() {
         ..Options::default()
     };
     let client = Client::new([fake.serve().await], options).expect("valid endpoints");
+    // Connect first: a call that times out while connecting has sent nothing, so its outcome is known.
+    let connected = async { while client.open_session().await.is_err() {} };
+    tokio::time::timeout(Duration::from_secs(30), connected)
+        .await
+        .expect("the client connects");
     let error = client
         .put_namespace(NewNamespace::named("a"))
         .await
@@ -109,7 +114,7 @@ async fn ambiguous_failures_until_the_deadline_are_unknown() {
 #[tokio::test]
 async fn dead_endpoint_is_skipped() {
     let fake = Fake::default();
-    let client = Client::new(["127.0.0.1:1".to_owned(), fake.serve().await], short_timeout())
+    let client = Client::new(["127.0.0.1:1".to_owned(), fake.serve().await], long_timeouts())
         .expect("valid endpoints");
     client
         .put_namespace(NewNamespace::named("a"))
@@ -121,7 +126,7 @@ async fn dead_endpoint_is_skipped() {
 #[tokio::test]
 async fn interrupted_drain_reattaches_in_the_same_session() {
     let fake = Fake::default();
-    let client = Client::new([fake.serve().await], short_timeout()).expect("valid endpoints");
+    let client = Client::new([fake.serve().await], long_timeouts()).expect("valid endpoints");
     let mut stream = client.drain_node(NodeId(2)).await.expect("stream opens");
     let mut steps = Vec::new();
     while let Some(step) = stream.next().await.expect("stream resumes") {
@@ -136,7 +141,7 @@ async fn interrupted_drain_reattaches_in_the_same_session() {
 #[tokio::test]
 async fn refused_move_reports_the_reason() {
     let fake = Fake::default();
-    let client = Client::new([fake.serve().await], short_timeout()).expect("valid endpoints");
+    let client = Client::new([fake.serve().await], long_timeouts()).expect("valid endpoints");
     let Err(error) = client
         .move_replica(holdfast_client::PartitionId(5), NodeId(2), NodeId(3))
         .await
@@ -150,7 +155,7 @@ async fn refused_move_reports_the_reason() {
 #[tokio::test]
 async fn map_revisions_increase_across_reconnects() {
     let fake = Fake::default();
-    let client = Client::new([fake.serve().await], short_timeout()).expect("valid endpoints");
+    let client = Client::new([fake.serve().await], long_timeouts()).expect("valid endpoints");
     let mut maps = client.watch_map();
     let mut revisions = Vec::new();
     for _ in 0..3 {

@@ -1,6 +1,6 @@
 //! Tests of the service methods. Watches must survive reconnects without duplicate or stale messages.
 
-use crate::cluster::{Fake as Cluster, serve, short_timeout};
+use crate::cluster::{Fake as Cluster, long_timeouts, serve};
 use futures::future::BoxFuture;
 use holdfast_client::{Client, ErrorKind, ServiceName, metadata, v1};
 use std::sync::{Arc, Mutex};
@@ -33,7 +33,7 @@ impl Fake {
             .add_service(EndpointsServer::new(self.clone()))
             .add_service(RolloutsServer::new(self.clone()))
             .add_service(ServicesServer::new(self.clone()));
-        Client::new([serve(router).await], short_timeout()).expect("valid endpoints")
+        Client::new([serve(router).await], long_timeouts()).expect("valid endpoints")
     }
 
     fn record(&self, request: String) {

@@ -1,6 +1,6 @@
 //! Tests of the snapshot methods. Streams must survive reconnects without starting duplicate work.
 
-use crate::cluster::{Fake as Cluster, serve, short_timeout};
+use crate::cluster::{Fake as Cluster, long_timeouts, serve};
 use holdfast_api::id::{PartitionId, SnapshotJobId, SnapshotSetId};
 use holdfast_client::{Client, ErrorKind, NewSnapshot, v1};
 use std::sync::{Arc, Mutex};
@@ -30,7 +30,7 @@ impl Fake {
         let router = Server::builder()
             .add_service(cluster)
             .add_service(SnapshotsServer::new(self.clone()));
-        Client::new([serve(router).await], short_timeout()).expect("valid endpoints")
+        Client::new([serve(router).await], long_timeouts()).expect("valid endpoints")
     }
 
     fn record(&self, request: String) {

@@ -108,7 +108,7 @@ async fn request_for_another_cluster_is_rejected() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn handler_sees_the_deadline() {
     let started = Instant::now();
     let request_headers = headers(&[("grpc-timeout", "10S")]);

@@ -43,7 +43,8 @@ async fn s3(endpoint_key: &str, response: &str) -> Config {
     Config {
         url: "s3://bucket/folder".into(),
         options: options.map(|(key, value)| (key.to_owned(), value)).into(),
-        request_ms: 2000,
+        // Only a request to the silent server may time out.
+        request_ms: if response.is_empty() { 2000 } else { 60_000 },
         retry_budget_ms: 0,
         ..Config::default()
     }

@@ -39,7 +39,10 @@ fn pool() -> Env {
 #[tokio::test]
 async fn uploaded_files_can_be_downloaded() {
     let dir = tempfile::tempdir().expect("a directory");
-    let config = config(dir.path());
+    let config = Config {
+        request_ms: 60_000,
+        ..config(dir.path())
+    };
     let repository = Repository::prepare(&config, CLUSTER, &pool()).await;
     let repository = repository.expect("a repository");
     let scheduler = Scheduler::new(&config, 0);
