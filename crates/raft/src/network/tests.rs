@@ -199,13 +199,9 @@ fn known(node: u64, incarnation: u64, address: String) -> KnownPeer {
     }
 }
 
-/// Starts nodes 1 to 3, with node 1 as the leader of all groups.
+/// Starts nodes 1 to 3, with node 1 as the leader of all groups. Its leader leases never expire.
 fn cluster() -> Vec<Process> {
-    cluster_with(Timing::default())
-}
-
-fn cluster_with(timing: Timing) -> Vec<Process> {
-    let nodes: Vec<Process> = (1..=3).map(|n| Process::start(n, timing)).collect();
+    let nodes: Vec<Process> = (1..=3).map(|n| Process::start(n, NO_ELECTION_TIMEOUTS)).collect();
     let addresses = nodes
         .iter()
         .zip(1..)
@@ -215,6 +211,12 @@ fn cluster_with(timing: Timing) -> Vec<Process> {
     addresses.push(known(FORGER, 0, "127.0.0.1:1".into()));
     for process in &nodes {
         process.block_on(async { process.node.set_peers(addresses.clone(), Vec::new()) });
+    }
+    // A failure detector finds no evidence against a peer that it has never reached.
+    for (process, own) in nodes.iter().zip(1..) {
+        eventually("all nodes are connected", || {
+            (1..=3).all(|n| n == own || process.node.is_connected(NodeId(n)))
+        });
     }
     for partition in 0..GROUPS {
         form(&nodes, partition);
@@ -280,7 +282,7 @@ const QUICK_ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Kills the leader of all groups. Returns whether every group elected a new leader in time.
 fn reelects_after_kill() -> bool {
-    let mut nodes = cluster_with(NO_ELECTION_TIMEOUTS);
+    let mut nodes = cluster();
     let before = Instant::now();
     nodes[0].kill();
     let has_leader = |partition| {

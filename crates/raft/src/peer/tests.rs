@@ -1,12 +1,12 @@
 //! Transport tests over loopback TCP. Each simulated process has its own runtime, so killing it closes its
 //! sockets immediately.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use env::{Env, Incoming};
+use env::{Env, Incoming, SystemClock};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -130,6 +130,32 @@ pub(crate) fn local_identity(node: u64, boot: u64) -> LocalIdentity {
     }
 }
 
+/// The system clock without the pauses of the test process, which would make all peers look silent.
+#[derive(Default)]
+struct PauseFreeClock {
+    system: SystemClock,
+    /// The last reading of the system clock, and this clock's time at that reading.
+    last: Mutex<(Duration, Duration)>,
+}
+
+impl env::Clock for PauseFreeClock {
+    fn now(&self) -> Duration {
+        let mut last = self.last.lock();
+        let system = self.system.now();
+        // The keepalive task of any connected process reads the clock once per ping interval.
+        let step = system.saturating_sub(last.0).min(2 * PING_INTERVAL);
+        *last = (system, last.1 + step);
+        last.1
+    }
+
+    fn wall_ms(&self) -> u64 {
+        self.system.wall_ms()
+    }
+}
+
+/// The clock of all simulated processes.
+static CLOCK: LazyLock<Arc<PauseFreeClock>> = LazyLock::new(Arc::default);
+
 struct Process {
     runtime: Option<Runtime>,
     peers: Arc<Peers>,
@@ -146,7 +172,10 @@ impl Process {
         let runtime = runtime.expect("runtime");
         let handler = Arc::new(Handler::default());
         let (peers, address) = runtime.block_on(async {
-            let env = Env::production();
+            let env = Env {
+                clock: CLOCK.clone(),
+                ..Env::production()
+            };
             let deadline = Instant::now() + TIMEOUT;
             let listen = loop {
                 match env.net.listen(at).await {
@@ -241,6 +270,16 @@ fn pair() -> (Process, Process) {
     (one, two)
 }
 
+/// Sends node 2 a request that it never responds to, and waits until the request has left the queue.
+fn pending_request(from: &Process) -> Reply {
+    let frame = frame(Kind::Propose, P, ReplicaId(0), ReplicaId(0), Bytes::new());
+    let pending = from.peers.begin(NodeId(2), Lane::Request, frame).expect("sent");
+    // A response to a later request on the same lane proves that the first one was written.
+    from.call(2, Lane::Request, Kind::Query, Bytes::new(), TIMEOUT)
+        .expect("answered");
+    pending
+}
+
 #[test]
 fn request_outcomes_are_classified() {
     let (one, _two) = pair();
@@ -257,12 +296,13 @@ fn request_outcomes_are_classified() {
             text: "nothing there".into()
         })
     );
-    let unknown_node = one.call(9, Lane::Request, Kind::Query, body.clone(), TIMEOUT);
+    let unknown_node = one.call(9, Lane::Request, Kind::Query, body, TIMEOUT);
     assert!(
         matches!(unknown_node, Err(RequestError::NotSent(_))),
         "{unknown_node:?}"
     );
-    let late = one.call(2, Lane::Request, Kind::Propose, body, Duration::from_millis(30));
+    let pending = pending_request(&one);
+    let late = one.block_on(pending.within(Duration::from_millis(30)));
     assert!(matches!(late, Err(RequestError::Unknown(_))), "{late:?}");
     assert_eq!(one.status(2).state, PeerState::Alive);
     assert_eq!(one.status(2).suspicion, "");
@@ -314,13 +354,7 @@ fn lane_preserves_order_and_matches_responses() {
 fn kill_and_detect(graceful: bool) -> Duration {
     let (one, mut two) = pair();
     let mut deaths = one.peers.subscribe_failures();
-    let pending = {
-        let frame = frame(Kind::Propose, P, ReplicaId(0), ReplicaId(0), Bytes::new());
-        one.peers.begin(NodeId(2), Lane::Request, frame).expect("sent")
-    };
-    // A response to a later request on the same lane proves that the first one was written.
-    one.call(2, Lane::Request, Kind::Query, Bytes::new(), TIMEOUT)
-        .expect("answered");
+    let pending = pending_request(&one);
     if graceful {
         two.block_on(two.peers.stop());
     }

@@ -24,8 +24,8 @@ async fn new_leader_has_all_acknowledged_writes() {
     cluster.kill(dead).await;
     let leader = cluster.wait_leader().await;
     assert_ne!(leader, dead);
-    cluster.put("after", "1").await.unwrap();
-    let replica = cluster.replica(leader);
+    cluster.put_with_retry("after", "1").await;
+    let replica = cluster.replica(cluster.wait_leader().await);
     replica.read_index(TIMEOUT).await.unwrap();
     for n in 0..50 {
         assert_has(&replica, &format!("k{n}"), "before");
@@ -103,9 +103,12 @@ async fn recovery_completes_without_quorum() {
     let replica = cluster.replica(leader);
     let proposed = replica.propose(put("a", "1"), Duration::from_millis(200)).await;
     assert!(proposed.is_err(), "{proposed:?}");
-    let status = replica.status();
-    assert!(status.last_log > status.applied, "{status:?}");
-    replica.wait_recovered(Duration::from_millis(200)).await.unwrap();
+    eventually("the entry is appended but not applied", || {
+        let status = replica.status();
+        status.last_log > status.applied
+    })
+    .await;
+    replica.wait_recovered(TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
@@ -295,7 +298,13 @@ async fn transfer_causes_no_unknown_outcomes() {
 
 #[tokio::test]
 async fn no_transfer_while_entry_is_in_flight() {
-    let cluster = Cluster::without_quick_elections(3).await;
+    // The transfer waits for the maximum election timeout before it fails.
+    let timing = Timing {
+        election_min_ms: 1400,
+        election_max_ms: 1500,
+        ..relaxed_timing()
+    };
+    let cluster = Cluster::without_quick_elections(3, timing).await;
     cluster.form(&[1, 2, 3]).await;
     let leader = cluster.wait_leader().await;
     let followers = [leader % 3 + 1, (leader + 1) % 3 + 1];
@@ -326,7 +335,7 @@ async fn no_transfer_while_entry_is_in_flight() {
 /// A target must have all committed entries before the transfer, or clients would wait while it catches up.
 #[tokio::test]
 async fn no_transfer_to_target_missing_committed_entries() {
-    let cluster = Cluster::without_quick_elections(3).await;
+    let cluster = Cluster::without_quick_elections(3, relaxed_timing()).await;
     cluster.form(&[1, 2, 3]).await;
     let leader = cluster.wait_leader().await;
     let target_node = leader % 3 + 1;
@@ -346,12 +355,8 @@ async fn no_transfer_to_target_missing_committed_entries() {
 
 /// Kills one follower of three nodes and waits until the leader detects it. Returns the cluster, the leader
 /// and the dead node.
-async fn with_dead_follower(timing: Timing) -> (Cluster, u64, u64) {
-    let setup = Setup {
-        timing,
-        ..Setup::default()
-    };
-    let mut cluster = Cluster::with_setup(3, setup).await;
+async fn with_dead_follower() -> (Cluster, u64, u64) {
+    let mut cluster = Cluster::new(3).await;
     cluster.form(&[1, 2, 3]).await;
     cluster.put("before", "1").await.unwrap();
     let leader = cluster.wait_leader().await;
@@ -385,14 +390,14 @@ async fn assert_transfer_unreachable(cluster: &Cluster, leader: u64, to: u64, re
 /// The target was caught up at last contact, but transferring to it would leave the group without a leader.
 #[tokio::test]
 async fn no_transfer_to_dead_node() {
-    let (cluster, leader, dead) = with_dead_follower(timing()).await;
+    let (cluster, leader, dead) = with_dead_follower().await;
     assert_transfer_unreachable(&cluster, leader, dead, "not connected").await;
 }
 
 /// The target's node has restarted and is connected, but has not opened this replica yet.
 #[tokio::test]
 async fn no_transfer_to_unopened_replica() {
-    let (mut cluster, leader, starting) = with_dead_follower(timing()).await;
+    let (mut cluster, leader, starting) = with_dead_follower().await;
     cluster.boot(starting).await;
     eventually("the peer reconnects", || {
         cluster.node(leader).is_connected(NodeId(starting))
@@ -409,7 +414,7 @@ async fn no_transfer_to_unopened_replica() {
 /// At the lag limit the target is still probed. One entry more, and it is rejected as lagging.
 #[tokio::test]
 async fn no_transfer_to_target_beyond_lag_limit() {
-    let (cluster, leader, dead) = with_dead_follower(relaxed_timing()).await;
+    let (cluster, leader, dead) = with_dead_follower().await;
     let (replica, target) = (cluster.replica(leader), replica_of(dead));
     let lag = || {
         let status = replica.status();
@@ -505,7 +510,7 @@ async fn no_transfer_if_target_dies_while_proposals_drain() {
 
 #[tokio::test]
 async fn leadership_goes_to_first_available_target() {
-    let (cluster, leader, dead) = with_dead_follower(relaxed_timing()).await;
+    let (cluster, leader, dead) = with_dead_follower().await;
     let target = (1..=3).find(|n| ![leader, dead].contains(n)).unwrap();
     let targets = [dead, target, leader].map(replica_of);
     cluster.replica(leader).transfer_leader_to_any(targets).await;

@@ -15,7 +15,7 @@ fn others(one: u64) -> Vec<u64> {
 /// neither was ever elected. Covers symmetric partitions and both asymmetric ones.
 #[tokio::test]
 async fn two_of_three_reelect_after_any_partition() {
-    let (mut cluster, links) = Cluster::linked(3, 3, timing()).await;
+    let (mut cluster, links) = Cluster::linked(3, 3, short_timing()).await;
     let dead = others(cluster.wait_leader().await)[0];
     cluster.kill(dead).await;
     for round in 0..6 {
@@ -31,7 +31,7 @@ async fn two_of_three_reelect_after_any_partition() {
         let lost_quorum = || {
             let status = cluster.replica(leader).status();
             let since_ack = status.millis_since_quorum_ack.unwrap_or(u64::MAX);
-            !status.is_leader || since_ack > 2 * timing().election_max_ms
+            !status.is_leader || since_ack > 2 * short_timing().election_max_ms
         };
         eventually("the leader loses its quorum", lost_quorum).await;
         links.heal_all();
@@ -50,7 +50,7 @@ async fn two_of_three_reelect_after_any_partition() {
 /// election nor win it. Quick elections are disabled, so only timeouts apply.
 #[tokio::test]
 async fn restarted_lagging_node_does_not_block_election() {
-    let mut cluster = Cluster::without_quick_elections(3).await;
+    let mut cluster = Cluster::without_quick_elections(3, short_timing()).await;
     cluster.form(&[1, 2, 3]).await;
     for round in 0..3 {
         let leader = cluster.wait_leader().await;
@@ -156,7 +156,7 @@ async fn delayed_responses_do_not_lower_match_index() {
 /// the one remaining node of three cannot elect a leader.
 #[tokio::test]
 async fn replica_with_corrupt_log_does_not_vote() {
-    let mut cluster = Cluster::new(3).await;
+    let mut cluster = Cluster::with_timing(3, short_timing()).await;
     cluster.form(&[1, 2, 3]).await;
     let leader = cluster.wait_leader().await;
     let (corrupt, survivor) = (others(leader)[0], others(leader)[1]);
@@ -176,7 +176,7 @@ async fn replica_with_corrupt_log_does_not_vote() {
     cluster.kill(leader).await;
     let replica = cluster.replica(survivor);
     let is_leaderless = || !replica.is_leader() && cluster.node(corrupt).replica(P).is_none();
-    let time = Duration::from_millis(4 * timing().election_max_ms);
+    let time = Duration::from_millis(4 * short_timing().election_max_ms);
     holds_for("no leader is elected", time, is_leaderless).await;
     cluster.restart(leader).await;
     let last = cluster.put_with_retry("after", "1").await;

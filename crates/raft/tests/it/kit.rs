@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use env::{Clock, Env};
+use env::{BoundSocket, Clock, Env, Net, TcpNet};
 use machine::command::{Body, PutRequest, RangeRequest};
 use machine::query::{QueryKind, QueryResult};
 use machine::{Command, Outcome, Query};
@@ -30,7 +30,9 @@ pub const P: PartitionId = PartitionId(7);
 pub const TIMEOUT: Duration = Duration::from_secs(20);
 pub const NAMESPACE: u32 = 1;
 
-pub fn timing() -> Timing {
+/// Short election timeouts, for tests that wait for them. A process pause of half a second can depose the
+/// leader, so such tests must tolerate elections.
+pub fn short_timing() -> Timing {
     Timing {
         heartbeat_ms: 60,
         election_min_ms: 300,
@@ -38,7 +40,7 @@ pub fn timing() -> Timing {
     }
 }
 
-/// Election timeouts that are long enough not to expire on a busy machine.
+/// The default. Its leader lease and election timeouts outlast a process pause of two seconds.
 pub fn relaxed_timing() -> Timing {
     Timing {
         heartbeat_ms: 100,
@@ -158,7 +160,7 @@ impl Default for Setup {
     fn default() -> Setup {
         Setup {
             env: Env::production(),
-            timing: timing(),
+            timing: relaxed_timing(),
             retention: Retention::default(),
             links: None,
             clocks: BTreeMap::new(),
@@ -188,6 +190,9 @@ pub struct RunningNode {
 pub struct Cluster {
     setup: Setup,
     addresses: BTreeMap<u64, String>,
+    /// Sockets that are bound to these addresses but never listen. While a node is down, its port refuses
+    /// connections and cannot be assigned to another test.
+    reserved_ports: Vec<Box<dyn BoundSocket>>,
     pub disks: BTreeMap<u64, Arc<MemoryDisk>>,
     pub up: BTreeMap<u64, RunningNode>,
     boots: u64,
@@ -198,14 +203,27 @@ impl Cluster {
         Cluster::with(nodes, Env::production()).await
     }
 
+    pub async fn with_timing(nodes: u64, timing: Timing) -> Cluster {
+        let setup = Setup {
+            timing,
+            ..Setup::default()
+        };
+        Cluster::with_setup(nodes, setup).await
+    }
+
     /// A cluster in which quick elections never trigger.
-    pub async fn without_quick_elections(nodes: u64) -> Cluster {
+    pub async fn without_quick_elections(nodes: u64, timing: Timing) -> Cluster {
         let net = Arc::new(NoRefusalNet);
         let env = Env {
             net,
             ..Env::production()
         };
-        Cluster::with(nodes, env).await
+        let setup = Setup {
+            env,
+            timing,
+            ..Setup::default()
+        };
+        Cluster::with_setup(nodes, setup).await
     }
 
     /// A cluster that purges logs after a few entries and keeps none.
@@ -243,17 +261,21 @@ impl Cluster {
         let mut cluster = Cluster {
             setup,
             addresses: BTreeMap::new(),
+            reserved_ports: Vec::new(),
             disks: BTreeMap::new(),
             up: BTreeMap::new(),
             boots: 0,
         };
         let mut bound = Vec::new();
         for n in 1..=nodes {
-            let listen = cluster.setup.env.net.listen("127.0.0.1:0").await.unwrap();
+            let port = TcpNet.bind("127.0.0.1:0").await.unwrap();
+            let address = port.local_address();
+            cluster.reserved_ports.push(port);
+            let listen = cluster.setup.env.net.listen(&address).await.unwrap();
             if let Some(links) = &cluster.setup.links {
-                links.register(n, &listen.local_address());
+                links.register(n, &address);
             }
-            cluster.addresses.insert(n, listen.local_address());
+            cluster.addresses.insert(n, address);
             cluster.disks.insert(n, MemoryDisk::new());
             bound.push((n, listen));
         }
@@ -377,12 +399,27 @@ impl Cluster {
         self.node(n).replica(P).unwrap()
     }
 
-    /// Bootstraps partition `P` on the first node and adds voters on the others.
+    /// Bootstraps partition `P` on the first node and adds voters on the others. Returns once all nodes are
+    /// connected to each other and every voter has acknowledged the entire log.
     pub async fn form(&self, voters: &[u64]) {
         self.form_group(P, voters).await;
+        // A failure detector finds no evidence against a peer that it has never reached.
+        let connected = |from: &u64| {
+            let mut peers = self.up.keys().filter(|to| *to != from);
+            peers.all(|to| self.node(*from).is_connected(NodeId(*to)))
+        };
+        eventually("all nodes are connected", || self.up.keys().all(connected)).await;
+        eventually("all voters have acknowledged the log", || {
+            self.leader().is_some_and(|leader| {
+                let status = self.replica(leader).status();
+                let mut followers = voters.iter().filter(|n| **n != leader);
+                followers.all(|n| status.matched.get(&replica_of(*n)) == Some(&status.last_log))
+            })
+        })
+        .await;
     }
 
-    /// Like `form`, for any partition.
+    /// Bootstraps any partition and adds its voters. A minority of them may still lag on return.
     pub async fn form_group(&self, partition: PartitionId, voters: &[u64]) {
         let id = |n: u64| replica_in(partition, n);
         let first = self

@@ -10,6 +10,7 @@ use types::{PartitionId, ReplicaId};
 
 use crate::kit::*;
 use crate::links::NoRefusalNet;
+use crate::stopwatch::Stopwatch;
 
 fn purged(cluster: &Cluster, n: u64) -> bool {
     let log = cluster.disks[&n].log(std::sync::Arc::new(|_: &str| {}));
@@ -163,20 +164,23 @@ async fn simultaneous_elections_do_not_keep_colliding() {
         cluster.form_group(*partition, &[1, 2, 3]).await;
     }
     for dead in [1, 2] {
+        let stopwatch = Stopwatch::start();
         let (durations, spent) = elections_without(&mut cluster, &partitions, dead).await;
+        let paused = stopwatch.paused();
         let groups = durations.len();
         assert!(groups > 100, "node {dead} led {groups} groups");
         let at = |percent: usize| durations[(groups - 1) * percent / 100];
         println!("{groups} groups after {:?} to {:?}", at(0), at(100));
         assert!(
-            at(100) < Duration::from_secs(10),
+            at(100) < Duration::from_secs(10) + paused,
             "the last elected after {:?}",
             at(100)
         );
-        // Election timeouts are spread over one second.
+        // Election timeouts are spread over one second. Those that expire during a process pause fire
+        // together at its end.
         let spread = at(95) - at(5);
         assert!(
-            spread > Duration::from_millis(300),
+            spread + paused > Duration::from_millis(300),
             "nine in ten elected within {spread:?}"
         );
         let (most, all) = (spent.iter().max().unwrap(), spent.iter().sum::<u64>() as usize);

@@ -19,6 +19,7 @@ mod requests;
 mod rocks;
 mod search;
 mod single;
+mod stopwatch;
 mod storage_errors;
 mod suite;
 mod traffic;

@@ -96,6 +96,7 @@ fn partition_nodes(links: &Links, group: &[u64], rest: &[u64]) {
 async fn snapshot_replaces_uncommitted_membership() {
     let links = Links::default();
     let setup = Setup {
+        timing: short_timing(),
         retention: minimal_retention(),
         links: Some(links.clone()),
         ..Setup::default()
@@ -118,10 +119,10 @@ async fn snapshot_replaces_uncommitted_membership() {
     })
     .await;
     let leader = cluster.wait_leader().await;
-    let mut written = 0;
+    let (mut written, deadline) = (0, tokio::time::Instant::now() + TIMEOUT);
     while cluster.disks[&leader].purged(replica_of(leader)) <= stale {
         written += 1;
-        assert!(written < 50_000, "the log is never purged");
+        assert!(tokio::time::Instant::now() < deadline, "the log is never purged");
         cluster.put_with_retry(&format!("k{}", written % 20), "1").await;
     }
     drop((leading, following));
@@ -208,7 +209,7 @@ where
 /// while clients read through all current and former replicas.
 #[tokio::test]
 async fn reads_are_not_stale_during_leader_removal() {
-    let cluster = Cluster::new(6).await;
+    let cluster = Cluster::with_timing(6, short_timing()).await;
     cluster.form(&[1, 2, 3]).await;
     for n in 4..=6 {
         cluster.node(n).open(P, replica_of(n)).await.unwrap();
@@ -261,7 +262,7 @@ async fn reads_are_not_stale_during_leader_removal() {
 /// The same bug, for a leader that is removed during a partition and then reconnects.
 #[tokio::test]
 async fn leader_removed_during_partition_serves_no_reads() {
-    let (cluster, links) = Cluster::linked(3, 3, timing()).await;
+    let (cluster, links) = Cluster::linked(3, 3, short_timing()).await;
     cluster.put_with_retry("a", "old").await;
     let old = cluster.wait_leader().await;
     let rest: Vec<u64> = (1..=3).filter(|n| *n != old).collect();

@@ -9,7 +9,8 @@ use crate::kit::*;
 #[tokio::test]
 async fn leader_that_lost_unsynced_tail_needs_reelection() {
     for round in 0..3 {
-        leader_loses_its_tail(Cluster::without_quick_elections(3).await, round, true).await;
+        let cluster = Cluster::without_quick_elections(3, short_timing()).await;
+        leader_loses_its_tail(cluster, round, true).await;
     }
 }
 
@@ -17,14 +18,14 @@ async fn leader_that_lost_unsynced_tail_needs_reelection() {
 #[tokio::test]
 async fn acknowledged_writes_survive_loss_of_leader_tail() {
     for round in 0..3 {
-        leader_loses_its_tail(Cluster::new(3).await, round, false).await;
+        leader_loses_its_tail(Cluster::with_timing(3, short_timing()).await, round, false).await;
     }
 }
 
 async fn leader_loses_its_tail(mut cluster: Cluster, round: usize, before_election: bool) {
     cluster.form(&[1, 2, 3]).await;
     let leader = cluster.wait_leader().await;
-    cluster.put("before", "1").await.unwrap();
+    cluster.put_with_retry("before", "1").await;
     let term = cluster.replica(leader).status().term;
     cluster.disks[&leader].hold_sync(true);
     for n in 0..20 {
@@ -48,7 +49,7 @@ async fn leader_loses_its_tail(mut cluster: Cluster, round: usize, before_electi
         cluster.replica(now).status().term > term,
         "the leader must have won a new election"
     );
-    let last = cluster.put("after", "1").await.unwrap();
+    let last = cluster.put_with_retry("after", "1").await;
     for n in 1..=3 {
         cluster
             .replica(n)
@@ -63,10 +64,10 @@ async fn leader_loses_its_tail(mut cluster: Cluster, round: usize, before_electi
 
 #[tokio::test]
 async fn acknowledged_writes_survive_total_power_loss() {
-    let mut cluster = Cluster::new(3).await;
+    let mut cluster = Cluster::with_timing(3, short_timing()).await;
     cluster.form(&[1, 2, 3]).await;
     for n in 0..30 {
-        cluster.put(&format!("k{n}"), "1").await.unwrap();
+        cluster.put_with_retry(&format!("k{n}"), "1").await;
     }
     for n in 1..=3 {
         cluster.kill(n).await;
@@ -75,7 +76,7 @@ async fn acknowledged_writes_survive_total_power_loss() {
     for n in 1..=3 {
         cluster.restart(n).await;
     }
-    let last = cluster.put("after", "1").await.unwrap();
+    let last = cluster.put_with_retry("after", "1").await;
     for n in 1..=3 {
         cluster
             .replica(n)

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use env::{Net, TcpNet};
 use raft::{PeerState, Replica};
-use tokio::time::Instant;
 use types::NodeId;
 
 use crate::kit::*;
 use crate::links::Links;
+use crate::stopwatch::Stopwatch;
 use crate::traffic::{Traffic, number};
 
 fn others(all: u64, one: u64) -> Vec<u64> {
@@ -161,7 +161,7 @@ async fn squat(cluster: &Cluster, squatter: Squatter, n: u64) -> String {
 #[tokio::test]
 async fn reused_port_falls_back_to_election_timeouts() {
     for squatter in [Squatter::Unresponsive, Squatter::Closing, Squatter::Node] {
-        let (mut cluster, links) = Cluster::linked(3, 3, timing()).await;
+        let (mut cluster, links) = Cluster::linked(3, 3, short_timing()).await;
         let dead = cluster.wait_leader().await;
         let rest = others(3, dead);
         for (n, other) in [(rest[0], rest[1]), (rest[1], rest[0])] {
@@ -184,7 +184,7 @@ async fn reused_port_falls_back_to_election_timeouts() {
 /// election.
 #[tokio::test]
 async fn survivors_elect_despite_disagreeing_detectors() {
-    let (mut cluster, links) = Cluster::linked(3, 3, timing()).await;
+    let (mut cluster, links) = Cluster::linked(3, 3, short_timing()).await;
     let dead = cluster.wait_leader().await;
     let rest = others(3, dead);
     links.redirect(
@@ -349,10 +349,10 @@ async fn premature_candidate_does_not_block_election() {
         // Wait until the voter's confirmation has timed out and the candidate has received the rejection.
         let no_leader = || cluster.leader().is_none();
         holds_for("no leader is elected yet", Duration::from_millis(60), no_leader).await;
-        let detected_at = Instant::now();
+        let since_detection = Stopwatch::start();
         links.heal(1, late);
         eventually("a leader exists", || cluster.leader().is_some()).await;
-        let elapsed = detected_at.elapsed();
+        let elapsed = since_detection.elapsed();
         assert!(
             elapsed < Duration::from_millis(1000),
             "{elapsed:?}: elected only after a timeout"

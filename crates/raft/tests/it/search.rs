@@ -10,7 +10,7 @@ const FRAMES: u64 = 7;
 
 #[tokio::test]
 async fn new_leader_skips_log_search_for_voters() {
-    let cluster = Cluster::without_quick_elections(3).await;
+    let cluster = Cluster::without_quick_elections(3, relaxed_timing()).await;
     cluster.form(&[1, 2, 3]).await;
     for nth in 0..ENTRIES {
         cluster.put("key", &nth.to_string()).await.unwrap();

@@ -3,7 +3,7 @@
 use machine::command::{Body, Tick};
 use machine::outcome::CommandResult;
 use prost::Message;
-use raft::{ProposeError, RaftError, ReadError};
+use raft::{ProposeError, RaftError, ReadError, Replica, ReplicaStatus};
 use tokio::time::Instant;
 use types::NodeId;
 
@@ -25,9 +25,13 @@ async fn proposes_reads_and_recovers_after_restart() {
     assert!(point.index >= second.index && point.term == second.term);
     assert_has(&replica, "a", "2");
     let again = cluster.node(1).bootstrap(P, replica_of(1)).await.unwrap();
+    let timeless_status = |replica: &Replica| ReplicaStatus {
+        millis_since_quorum_ack: None,
+        ..replica.status()
+    };
     assert_eq!(
-        again.status(),
-        replica.status(),
+        timeless_status(&again),
+        timeless_status(&replica),
         "bootstrapping again returns the open replica"
     );
 
@@ -248,7 +252,7 @@ async fn stopping_replica_fails_waiters() {
 /// leads.
 #[tokio::test]
 async fn failed_leader_steps_down_and_fails_waiters() {
-    let (cluster, _) = Cluster::linked(3, 3, timing()).await;
+    let (cluster, _) = Cluster::linked(3, 3, short_timing()).await;
     let leader = cluster.wait_leader().await;
     cluster.put_with_retry("a", "1").await;
     let replica = cluster.replica(leader);

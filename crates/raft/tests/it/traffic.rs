@@ -9,6 +9,7 @@ use raft::{ProposeError, Proposed, Replica};
 use tokio::time::Instant;
 
 use crate::kit::*;
+use crate::stopwatch::Stopwatch;
 
 /// Timeout of one read or write attempt.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -20,7 +21,7 @@ pub struct Traffic {
     acknowledged: AtomicU64,
     /// Number of successful reads.
     pub reads: AtomicU64,
-    /// The longest gap between acknowledged writes.
+    /// The longest gap between acknowledged writes, excluding process pauses.
     pub longest: Mutex<Duration>,
     stop: AtomicBool,
 }
@@ -51,7 +52,8 @@ impl Traffic {
     }
 
     async fn write(&self, replicas: &[Replica]) {
-        let (mut next, mut last) = (self.acknowledged() + 1, Instant::now());
+        let stopwatch = Stopwatch::start();
+        let (mut next, mut last) = (self.acknowledged() + 1, Duration::ZERO);
         while !self.stop.load(Ordering::SeqCst) {
             let leading = replicas.iter().filter(|replica| replica.is_leader());
             let Some(leader) = leading.max_by_key(|replica| replica.status().term) else {
@@ -64,9 +66,10 @@ impl Traffic {
             {
                 Ok(_) => {
                     self.acknowledged.store(next, Ordering::SeqCst);
+                    let now = stopwatch.elapsed();
                     let mut longest = self.longest.lock();
-                    *longest = longest.max(last.elapsed());
-                    last = Instant::now();
+                    *longest = longest.max(now - last);
+                    last = now;
                 }
                 Err(ProposeError::NotLeader { .. }) => tokio::task::yield_now().await,
                 // The write may still take effect, so its number is not reused.

@@ -64,6 +64,7 @@ async fn leader_wall_clock_skew_has_no_effect() {
         .iter()
         .map(|(n, clock)| (*n, clock.clone() as Arc<dyn Clock>));
     let setup = Setup {
+        timing: short_timing(),
         clocks: given.collect(),
         ..Setup::default()
     };
