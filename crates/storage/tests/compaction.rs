@@ -269,7 +269,8 @@ impl History {
     fn check(&mut self, name: &str, dir: &Path) {
         let (log, store) = open(dir, None);
         let at = applied(&*store);
-        let rest = entries_after(&*log, at);
+        // Include the entry at the applied position: the child may have flushed it without reporting it.
+        let rest = entries_after(&*log, at.saturating_sub(1));
         let last = rest.last().map_or(at, |(index, _)| *index);
         let all = self.acked.keys().all(|acked| *acked <= last);
         assert!(all, "{name}: ends at {last}");

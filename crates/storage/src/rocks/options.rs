@@ -299,10 +299,12 @@ mod tests {
             let id = Pid::from_raw(task.file_name().to_str()?.parse().ok()?);
             getpriority_process(id).ok().filter(|_| named.trim() == name)
         };
-        fs::read_dir("/proc/self/task")
-            .unwrap()
-            .filter_map(read_thread)
-            .collect()
+        let list = || -> Vec<i32> {
+            let tasks = fs::read_dir("/proc/self/task").unwrap();
+            tasks.filter_map(read_thread).collect()
+        };
+        // A listing can skip a thread while another one exits, as the creator of the compaction threads does.
+        std::cmp::max_by_key(list(), list(), Vec::len)
     }
 
     /// Flushes must keep their priority, because writes wait for them once the memtables are full.

@@ -57,7 +57,16 @@ impl Fixture for RocksFixture {
     fn crash(&mut self) {
         let from = self.dir();
         self.boot += 1;
-        copy_tree(&from, &self.dir());
+        // A copy that overlaps a background flush or compaction can pair a manifest with the wrong tables,
+        // which no crash does.
+        loop {
+            let before = file_sizes(&from);
+            copy_tree(&from, &self.dir());
+            if file_sizes(&from) == before {
+                return;
+            }
+            fs::remove_dir_all(self.dir()).unwrap();
+        }
     }
 }
 
@@ -86,6 +95,20 @@ fn copy_tree(from: &Path, to: &Path) {
             }
         }
     }
+}
+
+/// Lists the files under `dir` recursively, with their sizes. A file that was just deleted has no size.
+fn file_sizes(dir: &Path) -> Vec<(PathBuf, Option<u64>)> {
+    let mut sizes = Vec::new();
+    for path in files(dir, "") {
+        if path.is_dir() {
+            sizes.extend(file_sizes(&path));
+        } else {
+            let size = fs::metadata(&path).ok().map(|metadata| metadata.len());
+            sizes.push((path, size));
+        }
+    }
+    sizes
 }
 
 fn wait_for(what: &str, condition: impl Fn() -> bool) {

@@ -116,7 +116,9 @@ fn child_process() {
             )
         })
         .collect();
-    for index in 1..=ROUNDS {
+    // Without a crash point the child runs until it is killed, however late that happens.
+    let rounds = if name.is_empty() { u64::MAX } else { ROUNDS };
+    for index in 1..=rounds {
         for (id, store) in &open {
             work(&crash_point, &*log, *id, &**store, index);
         }
