@@ -252,6 +252,14 @@ pub struct PrimaryChange {
     pub lag: u64,
 }
 
+impl Group {
+    /// Whether the group has roles but no serving primary, so that it is unknown which member has the latest
+    /// writes. `spec` is that of its component.
+    pub fn lacks_primary(&self, spec: &super::Spec) -> bool {
+        spec.roles.is_some() && self.replication.phase() != RolePhase::Serving
+    }
+}
+
 impl Replication {
     /// Looks up a member by instance id.
     pub fn member(&self, instance: u64) -> Option<&Member> {

@@ -1,6 +1,7 @@
 //! Tests of services with components, against the real state machine, model agents and a model database.
 
 mod agent;
+mod double_faults;
 mod failover;
 mod lifecycle;
 mod random;

@@ -14,10 +14,10 @@ impl ServicePlanner<'_> {
     /// Returns whether the instance may be stopped now. If it is the primary, this starts a switchover instead.
     pub(super) fn may_disrupt(&mut self, id: u64) -> bool {
         let instance = self.instances[&id].clone();
+        // A failover can still choose a member that has been expelled.
+        let has_left = instance.has_completed(hook::MEMBER_LEAVE) && self.group.replication.primary != id;
         let is_safe = match self.goal() {
-            Goal::Run(desired)
-                if self.spec.is_replicated() && !instance.has_completed(hook::MEMBER_LEAVE) =>
-            {
+            Goal::Run(desired) if self.spec.is_replicated() && !has_left => {
                 self.is_dispensable(&instance, desired) && self.hand_over(&instance)
             }
             _ => true,
@@ -56,7 +56,7 @@ impl ServicePlanner<'_> {
     }
 
     /// Returns true unless the instance is a primary that has to hand over its role first.
-    fn hand_over(&mut self, instance: &Instance) -> bool {
+    pub(super) fn hand_over(&mut self, instance: &Instance) -> bool {
         let replication = &self.group.replication;
         let Some(roles) = self
             .spec

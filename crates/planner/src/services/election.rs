@@ -15,9 +15,10 @@
 //! - A report counts only if it is about the recorded incarnation and the current term.
 //! - A primary that is still running is deposed only if enough replicas are reachable to replace it.
 //!
-//! `members` maintains who counts as a replica, `switchover` makes planned changes, and `observed` handles groups
-//! that elect their own primary. See docs/design/failover.md.
+//! `failover` makes unplanned changes and `switchover` planned ones, `members` maintains who counts as a replica, and
+//! `observed` handles groups that elect their own primary. See docs/design/failover.md.
 
+mod failover;
 mod members;
 mod observed;
 mod switchover;
@@ -25,7 +26,7 @@ mod switchover;
 use std::collections::BTreeMap;
 
 use machine::service::group::{Member, PrimaryChange, RolePhase};
-use machine::service::workload::{Election, PRIMARY, REPLICA, Roles, hook};
+use machine::service::workload::{Election, PRIMARY, REPLICA, Roles};
 use machine::service::{Instance, InstanceState, truncate_text};
 
 use super::{Goal, ObservedInstance, ObservedRole, ProcessStatus, RoleAction, ServicePlanner};
@@ -197,7 +198,7 @@ impl<'a> ServicePlanner<'a> {
         match self.group.replication.phase() {
             RolePhase::Vacant => self.adopt_existing_data(),
             RolePhase::Fencing => self.finish_failover(roles),
-            RolePhase::Promoting if is_forced => {
+            RolePhase::Promoting | RolePhase::Demoting if is_forced => {
                 self.begin_failover("an operator is forcing another primary")
             }
             phase => match self.primary_failure(roles) {
@@ -239,154 +240,6 @@ impl<'a> ServicePlanner<'a> {
         self.begin_term(RolePhase::Fencing, reason);
     }
 
-    /// Describes why the primary has to be replaced, if it has.
-    fn primary_failure(&mut self, roles: &Roles) -> Option<String> {
-        let replication = &self.group.replication;
-        let instance = self.instances.get(&replication.primary);
-        let Some(instance) = instance.filter(|instance| {
-            instance.incarnation == replication.incarnation && !self.has_stopped(instance)
-        }) else {
-            return Some("the primary's process ended".to_owned());
-        };
-        let is_available = |member: &&Member| member.trusted != 0 && self.probed(member.instance).is_some();
-        let available: Vec<Member> = replication.replicas().filter(is_available).copied().collect();
-        let is_linked = |member: &Member| {
-            self.probed(member.instance)
-                .is_some_and(|role| role.role == REPLICA && role.linked)
-        };
-        let can_replace = available.len() >= replication.quorum(roles.acks)
-            && available.iter().any(|member| member.in_sync);
-        let is_isolated = !replication.replicas().any(is_linked);
-        let host = self.input.hosts.get(&instance.host);
-        let is_silent = host.is_none_or(|host| host.unreachable || host.silent_ms >= roles.failover_after_ms);
-        // An agent that is being upgraded leaves its instances running, as the replicas can testify.
-        let is_agent_restart = host.is_some_and(|host| host.agent_exited)
-            && !is_isolated
-            && instance.state() != InstanceState::Lost;
-        let role = self.live(instance.id).and_then(|report| report.role.as_ref());
-        let is_serving = replication.phase() == RolePhase::Serving;
-        if can_replace && is_silent && !is_agent_restart {
-            return Some("the primary's host stopped responding".to_owned());
-        }
-        if can_replace
-            && role.is_some_and(|role| role.unresponsive)
-            && replication.phase() != RolePhase::Demoting
-        {
-            return Some("the primary stopped responding to its role probe".to_owned());
-        }
-        // Waiting any longer would keep an operator from forcing a failover.
-        let has_witness = replication
-            .replicas()
-            .any(|member| self.probed(member.instance).is_some());
-        if host.is_none()
-            || (instance.state() == InstanceState::Lost && is_silent && is_isolated && has_witness)
-        {
-            return Some("the primary's host is lost".to_owned());
-        }
-        if !is_serving {
-            return None;
-        }
-        let follows = available
-            .iter()
-            .all(|member| self.confirmed(member.instance, RoleAction::Follow).is_some());
-        let since_ms = match (
-            can_replace && is_isolated && follows,
-            replication.waiting_since_ms,
-        ) {
-            (false, _) => 0,
-            (true, 0) => self.input.now_ms.max(1),
-            (true, since_ms) => since_ms,
-        };
-        self.group.replication.waiting_since_ms = since_ms;
-        let is_overdue = since_ms != 0 && self.has_elapsed(since_ms, 3 * roles.failover_after_ms);
-        is_overdue.then(|| "no replica could reach the primary".to_owned())
-    }
-
-    /// The positions of the trusted members that have confirmed their fence.
-    fn fenced_positions(&self) -> BTreeMap<u64, u64> {
-        let trusted = self
-            .group
-            .replication
-            .members
-            .iter()
-            .filter(|member| member.trusted != 0);
-        let position = |member: &Member| {
-            Some((
-                member.instance,
-                self.confirmed(member.instance, RoleAction::Fence)?.position,
-            ))
-        };
-        trusted.filter_map(position).collect()
-    }
-
-    fn finish_failover(&mut self, roles: &Roles) {
-        self.admit_successors();
-        let mut positions = self.fenced_positions();
-        let forced = self
-            .group
-            .switchover
-            .filter(|request| request.force)
-            .map(|request| request.to);
-        if let Some((to, role)) = forced.and_then(|to| Some((to, self.confirmed(to, RoleAction::Fence)?))) {
-            positions.insert(to, role.position);
-            self.choose(to, positions, "; forced by an operator");
-            self.complete_hook(to, hook::MEMBER_JOIN);
-            self.group.switchover = None;
-            return;
-        }
-        let replication = self.group.replication.clone();
-        let is_outstanding = |member: &Member| {
-            member.trusted != 0
-                && self.live(member.instance).is_some()
-                && !positions.contains_key(&member.instance)
-        };
-        let awaits_replica = replication.replicas().any(is_outstanding);
-        // Without acknowledgements there is no quorum, so the best that can be done is to hear from everyone.
-        let awaits_any = replication.members.iter().any(is_outstanding);
-        if roles.acks == 0 && awaits_any && !self.has_elapsed(replication.since_ms, roles.failover_after_ms) {
-            return;
-        }
-        let successor = replication.successor(roles.acks, &positions);
-        let primary_is_ahead = |successor: &u64| {
-            roles.acks == 0 && positions.get(&replication.primary) > positions.get(successor)
-        };
-        if let Some(successor) = successor.filter(|successor| !primary_is_ahead(successor)) {
-            return self.choose(successor, positions, "");
-        }
-        // Even an intact primary gives the replicas time, because whatever deposed it may still apply.
-        let may_resume = !awaits_replica
-            || (positions.contains_key(&replication.primary)
-                && self.has_elapsed(replication.since_ms, roles.failover_after_ms));
-        if let Some(position) = self.resumable_position(&positions).filter(|_| may_resume) {
-            positions.insert(replication.primary, position);
-            return self.choose(replication.primary, positions, "; the last primary resumed");
-        }
-        let fenced = replication
-            .replicas()
-            .filter(|member| positions.contains_key(&member.instance));
-        self.blocked = Some(format!(
-            "no primary: {}, and {} of the {} required replicas are fenced and up to date; if the others cannot return, \
-             choose one with `holdfast service switchover --to INSTANCE --force`",
-            replication.reason,
-            fenced.count(),
-            replication.quorum(roles.acks),
-        ));
-    }
-
-    /// The position of the last primary if it is fenced, and nothing suggests that it has lost data.
-    fn resumable_position(&self, positions: &BTreeMap<u64, u64>) -> Option<u64> {
-        let replication = &self.group.replication;
-        let role = self.confirmed(replication.primary, RoleAction::Fence)?;
-        let is_empty = |member: &Member| {
-            self.confirmed(member.instance, RoleAction::Fence)
-                .is_some_and(|role| role.empty)
-        };
-        let has_lost_data = role.empty
-            && !positions.contains_key(&replication.primary)
-            && !replication.replicas().all(is_empty);
-        (!has_lost_data && positions.values().all(|other| *other <= role.position)).then_some(role.position)
-    }
-
     /// Makes `to` the primary. A member stays trusted if its log is known to be a prefix of that of `to`.
     fn choose(&mut self, to: u64, positions: BTreeMap<u64, u64>, remark: &str) {
         let incarnation = self.instances.get(&to).map_or(0, |instance| instance.incarnation);
@@ -414,6 +267,7 @@ impl<'a> ServicePlanner<'a> {
         let reason = format!("{}{remark}", replication.reason);
         self.record_change(to, positions, &reason);
         (self.group.replication.primary, self.group.replication.incarnation) = (to, incarnation);
+        self.group.switchover.take_if(|request| request.force);
         self.enter(RolePhase::Promoting);
     }
 

@@ -158,6 +158,10 @@ impl ServicePlanner<'_> {
             (Stage::Adding | Stage::Active, true) => Stage::Removing,
             (stage, _) => stage,
         };
+        if next == Stage::Removing {
+            // If the removal is reverted, the shard has to get its data back from the others.
+            self.group.initial_shards = 0;
+        }
         self.group.set_stage(next);
     }
 

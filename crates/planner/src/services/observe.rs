@@ -198,7 +198,12 @@ impl ServicePlanner<'_> {
         let probe = spec.launch.probe.as_ref();
         match instance.state() {
             Draining => {
-                if self.has_elapsed(since_ms, self.drain_ms(instance, spec)) && self.may_stop(instance.host) {
+                // A failover may have chosen it since it passed the disruption gate.
+                let has_no_role = !matches!(self.goal(), Goal::Run(_)) || self.hand_over(instance);
+                if has_no_role
+                    && self.has_elapsed(since_ms, self.drain_ms(instance, spec))
+                    && self.may_stop(instance.host)
+                {
                     self.transition(id, Terminating, Cause::Requested, &instance.text);
                 }
             }

@@ -52,6 +52,11 @@ impl ServicePlanner<'_> {
         }
     }
 
+    fn may_have_only_copy(&self, instance: &Instance) -> bool {
+        instance.has_only_copy(self.spec, self.instances.values())
+            || (instance.has_pinned_data() && self.group.lacks_primary(self.spec))
+    }
+
     /// Replaces stateful instances whose host has been unreachable for `replace_after`, if a peer has the data.
     fn replace_unreachable(&mut self) {
         let after_ms = self
@@ -64,7 +69,7 @@ impl ServicePlanner<'_> {
             let never_ran = !instance.has_pinned_data() && instance.state() == InstanceState::Lost;
             let may_replace = instance.intent() == InstanceIntent::Same
                 && self.group.replication.primary != id
-                && !instance.has_only_copy(self.spec, self.instances.values());
+                && !self.may_have_only_copy(&instance);
             if may_replace
                 && (never_ran || (after_ms != 0 && self.has_elapsed(instance.unreachable_since_ms, after_ms)))
             {
@@ -96,6 +101,9 @@ impl ServicePlanner<'_> {
             self.blocked = Some(format!(
                 "{name} stays on its draining host, because it has the only copy of its data"
             ));
+        } else if self.may_have_only_copy(&instance) {
+            let text = format!("{name} stays on its draining host until its group has a primary");
+            self.blocked.get_or_insert(text);
         } else if !self.has_host_for(&instance, |_, _| true) {
             self.blocked = Some(format!(
                 "{name} stays on its draining host, because no other host is suitable"

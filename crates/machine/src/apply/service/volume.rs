@@ -26,6 +26,7 @@ impl Edit<'_, '_> {
         if self.force || (old.volume.is_none() && old.components.is_empty()) {
             return Ok(());
         }
+        check_acks(&old, new)?;
         let change = DesiredChange {
             old: &old,
             new,
@@ -45,13 +46,15 @@ impl Edit<'_, '_> {
         }
         let (spec, peers) = (self.desired_spec()?, self.peers(instance)?);
         let part = spec.part(&instance.component);
-        match part.is_some_and(|part| instance.has_only_copy(part, peers.values())) {
-            true => Err(abandons(&format!(
-                "{} has the only copy of its data",
-                instance_name(instance)
-            ))),
-            false => Ok(()),
-        }
+        let group = read::group(&self.context.overlay, self.space, &instance.group_id())?;
+        let problem = match part {
+            Some(part) if instance.has_only_copy(part, peers.values()) => "has the only copy of its data",
+            Some(part) if group.is_some_and(|group| group.lacks_primary(part)) => {
+                "may have the only copy of some writes, because its group has no primary"
+            }
+            _ => return Ok(()),
+        };
+        Err(abandons(&format!("{} {problem}", instance_name(instance))))
     }
 
     /// Reads the instances in the same group as `instance`.
@@ -139,6 +142,24 @@ impl Edit<'_, '_> {
             self.remove(id.key());
         }
     }
+}
+
+/// Rejects an increase of `acks` that shrinks the quorum of a failover, which is safe only once every write has
+/// that many copies.
+fn check_acks(old: &Spec, new: &Spec) -> Result<(), CommandError> {
+    let acks = |spec: &Spec, name: &str| Some(spec.part(name)?.roles.as_ref()?.acks);
+    for name in new.components.iter().map(|component| &component.name) {
+        if let Some((from, to)) = acks(old, name).zip(acks(new, name))
+            && to > from.max(1)
+        {
+            let text = format!(
+                "raising `acks` of {name} from {from} to {to} makes a failover wait for fewer replicas; first make the \
+                 database require {to} acknowledgements and let its replicas catch up, then pass --force"
+            );
+            return Err(refusal(RefusalKind::Stale, text).into());
+        }
+    }
+    Ok(())
 }
 
 fn abandons(reason: &str) -> CommandError {

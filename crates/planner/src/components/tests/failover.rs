@@ -11,7 +11,7 @@ use super::{database, shard};
 
 /// Returns a group of three with one acknowledgement, as its primary, the replica that has all writes, and the
 /// replica that lags.
-fn with_laggard() -> (World, [u64; 3]) {
+pub fn with_laggard() -> (World, [u64; 3]) {
     let mut world = World::running(&[database(3, 1, &[])]);
     let members: [u64; 3] = world.members();
     world.stalled.insert(members[2]);
@@ -21,7 +21,7 @@ fn with_laggard() -> (World, [u64; 3]) {
 }
 
 /// Asserts that the group stays without a primary, and says what an operator can do.
-fn assert_blocked(world: &mut World) {
+pub fn assert_blocked(world: &mut World) {
     world.run_for(20_000);
     assert_eq!(world.group().replication.phase(), RolePhase::Fencing);
     assert!(world.records.service.status.reason.contains("--force"));
@@ -29,7 +29,7 @@ fn assert_blocked(world: &mut World) {
 }
 
 /// Asserts that the group acknowledges new writes.
-fn assert_writable(world: &mut World) {
+pub fn assert_writable(world: &mut World) {
     let before = world.database().acknowledged().len();
     world.run_for(1000);
     assert!(world.database().acknowledged().len() > before);
