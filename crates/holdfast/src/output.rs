@@ -115,7 +115,8 @@ impl Output {
     }
 
     fn cell(&self, text: Text) -> Cell {
-        let cell = Cell::new(text.text);
+        // A cell may quote a program's output, which must neither break its row nor control the terminal.
+        let cell = Cell::new(text.text.replace(char::is_control, " "));
         match text.severity {
             Severity::Plain => cell,
             Severity::Good => cell.fg(Color::Green),

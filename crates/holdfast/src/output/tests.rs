@@ -21,6 +21,12 @@ fn tables_line_up_and_have_no_colour_in_a_pipe() {
     );
 }
 
+#[test]
+fn control_characters_do_not_leave_a_cell() {
+    let rows = vec![vec![cell("one\ntwo\x1b[2J")]];
+    assert_eq!(plain().table(&["OUTPUT"], rows), "OUTPUT\none two [2J");
+}
+
 /// A writer that always fails with the given error.
 struct FailingWriter(ErrorKind);
 

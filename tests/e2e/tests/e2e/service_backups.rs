@@ -210,6 +210,14 @@ async fn restore_rejects_conflicts_and_corrupt_parts() -> Result<()> {
         1,
         &["has 3 shards, but the backup has 4"],
     )?;
+    let declared = format!("name = \"copy\"\nrestore_from = \"{backup}\"");
+    let declared = SERVICE.replace("name = \"db\"", &declared);
+    cli.write("declared.toml", &declared.replace("shards = 4", "shards = 3"))?;
+    cli.check(
+        "service apply declared.toml",
+        1,
+        &["has 3 shards, but the backup has 4"],
+    )?;
     cli.check(
         "service backup restore default/db/.. --name copy",
         1,

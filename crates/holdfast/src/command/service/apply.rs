@@ -245,6 +245,13 @@ async fn dry_run(session: &Session, request: &v1::ApplyServiceRequest) -> Result
     let service = &ServiceName::new(&request.namespace, &request.name);
     let response = session.call(session.cluster.apply_service(request.clone())).await;
     let mut plan = Plan::new(service, response.map_err(|error| apply_failure(error, service))?);
+    if let Some(spec) = request
+        .spec
+        .as_ref()
+        .filter(|spec| plan.created && !spec.restore_from.is_empty())
+    {
+        super::backup::check_restore_from(session, spec).await?;
+    }
     if !plan.created {
         // The override is only a remark, so failing to read it does not stop the change.
         let view = session.call(session.cluster.service(service)).await;

@@ -2,6 +2,8 @@
 
 mod restore;
 
+pub use restore::check_restore_from;
+
 use super::super::Session;
 use super::super::confirm::confirm;
 use super::display::missing;

@@ -40,14 +40,26 @@ struct Restored<'a> {
     version: u64,
 }
 
-/// Runs the command.
-pub async fn run(session: &Session, args: Args) -> Result {
-    let (cluster, service) = (&session.cluster, &args.name);
-    let backup = session.call(cluster.backup(&args.backup)).await;
-    let mut backup = backup.map_err(|error| missing(error, LIST_HINT))?;
+/// Checks that a new service fits the backup that its `restore_from` names, so that no shard is left out.
+pub async fn check_restore_from(session: &Session, spec: &v1::Spec) -> Result {
+    let backup = complete_backup(session, &spec.restore_from).await?;
+    check_parts(spec, &backup.parts)
+        .map_err(|text| Failure::failed(format!("cannot restore backup {}: {text}", backup.name)))
+}
+
+async fn complete_backup(session: &Session, name: &str) -> Result<v1::Backup> {
+    let backup = session.call(session.cluster.backup(name)).await;
+    let backup = backup.map_err(|error| missing(error, LIST_HINT))?;
     if !backup.complete {
         return Err(Failure::failed(format!("backup {} is not complete", backup.name)).with_hint(LIST_HINT));
     }
+    Ok(backup)
+}
+
+/// Runs the command.
+pub async fn run(session: &Session, args: Args) -> Result {
+    let (cluster, service) = (&session.cluster, &args.name);
+    let mut backup = complete_backup(session, &args.backup).await?;
     if ignore_not_found(session.call(cluster.service(service)).await)?.is_some() {
         return Err(Failure::failed(format!("service {service} already exists"))
             .with_hint("a restore creates a new service; choose another --name"));
