@@ -13,11 +13,12 @@ use crate::start::StartId;
 use crate::step::ObservedState;
 
 /// Returns an instance's status, or `None` if it is not yet known. `ready` is the probe's verdict, once there
-/// is one.
+/// is one. `is_busy` says whether a call to the driver is in flight.
 pub fn instance_status(
     id: u64,
     instance: &Instance,
     observed: &ObservedState,
+    is_busy: bool,
     ready: Option<&Readiness>,
     address: &str,
 ) -> Option<InstanceFact> {
@@ -43,6 +44,8 @@ pub fn instance_status(
             let (state, ready, text) = match observed {
                 _ if observed.start().is_some_and(|start| start > expected) => return None,
                 ObservedState::Running(_) if !order.runs => (ProcessState::ProcessRunning, false, ""),
+                // The call may be a launch.
+                _ if !order.runs && is_busy => return None,
                 _ if !order.runs => (ProcessState::ProcessStopped, false, ""),
                 ObservedState::Running(start) if *start == expected => match ready? {
                     Ok(()) => (ProcessState::ProcessRunning, true, ""),

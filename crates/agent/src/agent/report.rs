@@ -76,7 +76,8 @@ impl Agent {
         let watchers = watchers.filter(|watchers| watchers.start.0 == instance.start);
         let ready = watchers.and_then(|watchers| watchers.ready.as_ref());
         let observed = observed_state(instance, live);
-        let mut status = instance_status(key.1, instance, observed, ready, &self.config.address)?;
+        let is_busy = live.is_some_and(|live| live.is_busy);
+        let mut status = instance_status(key.1, instance, observed, is_busy, ready, &self.config.address)?;
         if status.state() != ProcessState::ProcessRunning {
             return Some(status);
         }

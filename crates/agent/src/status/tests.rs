@@ -21,7 +21,7 @@ fn check(
         ..Instance::default()
     };
     let readiness = ready.map(|ready| ready.then_some(()).ok_or_else(String::new));
-    let status = instance_status(5, &instance, &observed, readiness.as_ref(), "[::1]");
+    let status = instance_status(5, &instance, &observed, false, readiness.as_ref(), "[::1]");
     let status = status.as_ref().map(|status| {
         assert_eq!(
             (status.instance, status.addresses["http"].as_str()),
@@ -37,6 +37,20 @@ fn check(
         )
     });
     assert_eq!(status, expected, "{runs:?} {observed:?} {ready:?}");
+}
+
+#[test]
+fn instance_is_not_reported_as_stopped_while_it_may_be_launching() {
+    let instance = Instance {
+        assignment: Some(Order::default()),
+        ..Instance::default()
+    };
+    let status = |is_busy| instance_status(5, &instance, &ObservedState::Absent, is_busy, None, "");
+    assert_eq!(status(true), None);
+    assert_eq!(
+        status(false).map(|status| status.state()),
+        Some(ProcessState::ProcessStopped)
+    );
 }
 
 #[test]
