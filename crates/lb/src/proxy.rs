@@ -166,7 +166,7 @@ impl Proxy {
             .remove::<OnUpgrade>()
             .filter(|_| protocol.is_some());
         let grpc = head::is_grpc(&head);
-        let table = self.table.borrow().clone();
+        let table = self.known_table().await?;
         let (algorithm, cookie) = self.algorithm(&table, &head);
         head::to_instance(&mut head, peer, protocol);
         let rules = table.journal.as_ref().filter(|_| !grpc && client.is_none());
@@ -236,6 +236,19 @@ impl Proxy {
         let upstream = self.forward(table, plan, Request::from_parts(head, body)).await?;
         head::check_response(&upstream.response, false)?;
         Ok(upstream)
+    }
+
+    /// Returns the routing table. Holds the request until the first one has arrived, because the service's
+    /// affinity and journal are unknown before that.
+    async fn known_table(&self) -> Result<Arc<RoutingTable>, Rejection> {
+        let mut table = self.table.borrow().clone();
+        if table.revision == 0 {
+            let mut hold = HeldRequest::begin(&self.held, &table)?;
+            while table.revision == 0 {
+                table = hold.wait(&self.table, &table, &self.stop).await?;
+            }
+        }
+        Ok(table)
     }
 
     /// Tries one instance after another for as long as that is safe.

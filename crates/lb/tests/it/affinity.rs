@@ -42,3 +42,25 @@ async fn cookie_affinity_survives_a_restart() {
         assert_eq!(text(response).await, *instance);
     }
 }
+
+#[tokio::test]
+async fn request_before_the_first_endpoints_gets_the_affinity_of_the_service() {
+    let traffic = v1::Traffic {
+        balance: v1::Balance::Affinity.into(),
+        affinity: "cookie:at".to_owned(),
+        ..Default::default()
+    };
+    let mut world = World::new(2, traffic).await;
+    let known = world
+        .cluster
+        .endpoints
+        .send_replace(v1::EndpointsChange::default());
+    let mut config = world.config(Some(world.address.clone()));
+    config.data_dir = world.data().join("empty");
+    world.start_with(config).await;
+    let response = tokio::spawn(world.client.request(request(Method::GET, world.uri("/"), "")));
+    world.wait_for_metric("requests_queued 1").await;
+    world.cluster.endpoints.send_replace(known);
+    let response = response.await.expect("no panic").expect("a response");
+    assert!(response.headers().contains_key(SET_COOKIE));
+}
