@@ -99,8 +99,9 @@ async fn reconcile(core: &Arc<Core>, timers: &mut SurplusTimers) -> bool {
         return false;
     }
     super::version::raise_if_supported(core, &map).await;
-    let frozen = map.cluster.as_ref().is_some_and(|cluster| cluster.frozen);
     let reports = core.collect_reports(&[], false).await;
+    // Read after the reports, which can take long enough for an operator to freeze the balancer.
+    let frozen = core.map().cluster.as_ref().is_some_and(|cluster| cluster.frozen);
     let mut observed_state = observed(&reports);
     observed_state.surplus_expired = timers.expired(&map);
     let unsettled = map.partitions.iter().any(|partition| {
