@@ -27,7 +27,8 @@ mirror=${DEBIAN_MIRROR:-${mirror:-http://deb.debian.org/debian}}
 
 work=$(mktemp -d)
 trap 'as_root rm -rf "$work"' EXIT
-as_root env PATH="/usr/sbin:/sbin:$PATH" debootstrap --variant=minbase "$suite" "$work/tree" "$mirror" >"$work/log" 2>&1 || {
+as_root env PATH="/usr/sbin:/sbin:$PATH" debootstrap --variant=minbase --include=ca-certificates \
+    "$suite" "$work/tree" "$mirror" >"$work/log" 2>&1 || {
     tail -20 "$work/log" >&2
     say "debootstrap failed"
     exit 1

@@ -28,10 +28,12 @@ fi
 # Prints the first failing seed and its violation from the simulator's output, as a table cell.
 found_by() { sed -n 's/^seed [0-9]*: /&/p' <<<"$1" | head -n 1 | tr '|' '/' | cut -c1-160; }
 
+model_tests() { scripts/cargo.sh test --release --locked -p planner --lib components::tests; }
+
 # Prints the first of the planner's model tests that fail with a bug. A build error prints none.
 model_failures() {
     local output
-    output=$(HOLDFAST_PLANT=$1 scripts/cargo.sh test --release --locked -p planner --lib components::tests 2>&1) || true
+    output=$(HOLDFAST_PLANT=$1 model_tests 2>&1) || true
     sed -n 's/^test components::tests::\(.*\) \.\.\. FAILED$/\1/p' <<<"$output" | sed -n 1,3p | paste -s -d ' '
 }
 
@@ -45,6 +47,9 @@ for name in "${names[@]}"; do
         erased-by-omission) workloads=(--workloads services) ;;
         promoted-unfenced | restart-trusted | laggard-promoted)
             tiers=() started=$SECONDS
+            # A test that fails without the bug proves nothing.
+            [ -n "${has_baseline:-}" ] || model_tests >/dev/null
+            has_baseline=1
             failed=$(model_failures "$name")
             [ -z "$failed" ] || row="| \`$name\` | Planner model: $failed | $((SECONDS - started)) s |"
             ;;

@@ -128,7 +128,7 @@ same_hash() {
     local hashes
     hashes=$(etcdctl --endpoints "${endpoint[1]},${endpoint[2]},${endpoint[3]}" --command-timeout=5s \
         endpoint hashkv | awk -F', ' '{ print $2 }' | sort | uniq -c)
-    [ "$(wc -l <<<"$hashes")" = 1 ] || { echo "hashes differ: $hashes"; return 1; }
+    [[ $hashes =~ ^\ *3\ [0-9]+$ ]] || { echo "hashes differ: $hashes"; return 1; }
 }
 
 # The load balancer passes a request to an instance on this agent.

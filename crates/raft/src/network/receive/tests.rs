@@ -411,7 +411,6 @@ impl RequestHandler for HangingFetcher {
         _: Box<dyn IncomingCheckpoint>,
     ) -> io::Result<Box<dyn IncomingCheckpoint>> {
         self.0.fetch_add(1, Ordering::Relaxed);
-        tokio::time::advance(THROTTLED_TIME).await;
         *self.1.lock() += THROTTLED_TIME;
         std::future::pending().await
     }
