@@ -399,11 +399,11 @@ impl Cluster {
     /// Stops the load, checks that every running node has every acknowledged write, and compares the
     /// replicas.
     pub async fn assert_nothing_lost(&self, load: Load) -> Result<()> {
+        // Without a write, nothing would be tested.
+        if load.acknowledged() == 0 {
+            load.progress(1, Duration::from_secs(60)).await?;
+        }
         let acknowledged = load.finish().await?;
-        ensure!(
-            !acknowledged.is_empty(),
-            "the load wrote nothing, so nothing was tested"
-        );
         for node in self.nodes.iter().filter(|node| node.child.is_some()) {
             assert_present(&node.client, &acknowledged)
                 .await

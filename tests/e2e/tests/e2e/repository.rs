@@ -399,6 +399,7 @@ async fn upload_concurrency_drops_under_foreground_load() -> Result<()> {
     let (bucket, cluster) = with_four_permits().await?;
     bucket.proxy.set(Fault::Delay(Duration::from_millis(100)));
     let load = Load::start(cluster.endpoints(), 128);
+    load.progress(128, Duration::from_secs(60)).await?;
     tokio::select! {
         fewer = permits(&cluster, "client load reduces the permits", |fewest| fewest <= 2.0) => fewer?,
         error = snapshot_until_error(&cluster) => return Err(error),
