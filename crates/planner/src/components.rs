@@ -99,8 +99,13 @@ impl ComponentPlanner {
             self.planned.retain(|id, _| all.groups.contains_key(id));
         }
         let mut due = Vec::new();
+        let mut in_order = self.planned.iter().peekable();
         for (group, directive) in &directives {
-            match self.planned.get(&group.id) {
+            // Both are usually in the same order, which saves a search per group.
+            let planned = in_order
+                .next_if(|(id, _)| **id == group.id)
+                .map(|(_, planned)| planned);
+            match planned.or_else(|| self.planned.get(&group.id)) {
                 // A failover in a running group must not wait for groups that are still starting.
                 _ if self.changed.contains(&group.id) => {
                     due.push((u64::from(!group.started), *group, directive))
@@ -164,6 +169,8 @@ impl ComponentPlanner {
             .copied()
             .collect();
         let mut has_new_capacity = false;
+        let awaiting = all.groups.values().filter(|group| awaits_positions(group));
+        let awaited: BTreeSet<u64> = awaiting.flat_map(|group| &group.instances).copied().collect();
         for (id, host) in hosts {
             let previous = self.hosts.get(id);
             if previous
@@ -178,19 +185,13 @@ impl ComponentPlanner {
             };
             let (old, new) = (&previous.report.instances, &host.report.instances);
             let ids = new.keys().chain(old.keys().filter(|id| !new.contains_key(id)));
-            for instance in ids
-                .filter(|id| old.get(id) != new.get(id))
-                .filter_map(|id| all.instance(*id))
-            {
-                let (group, reports) = (
-                    instance.group_id(),
-                    new.get(&instance.id).zip(old.get(&instance.id)),
-                );
-                let is_routine = reports.is_some_and(|(new, old)| new.has_only_advanced(old));
-                if !is_routine || all.groups.get(&group).is_some_and(awaits_positions) {
-                    self.changed.insert(group);
-                }
-            }
+            let has_changed = |id: &&u64| match new.get(id).zip(old.get(id)) {
+                Some((new, old)) if awaited.contains(id) => new != old,
+                Some((new, old)) => !new.has_only_advanced(old),
+                None => true,
+            };
+            let changed = ids.filter(has_changed).filter_map(|id| all.instance(*id));
+            self.changed.extend(changed.map(Instance::group_id));
         }
         if !changed_hosts.is_empty() {
             let affected = all

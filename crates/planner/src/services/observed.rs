@@ -168,8 +168,20 @@ impl ObservedInstance {
     /// Whether this report equals `previous`, except that a primary or a follower may have advanced in the log.
     /// Under load nearly all reports are like that.
     pub fn has_only_advanced(&self, previous: &ObservedInstance) -> bool {
-        let mut expected = previous.clone();
-        if let Some((old, new)) = expected.role.as_mut().zip(self.role.as_ref())
+        // Every controller does this for every instance each second, so it copies only the role.
+        let ObservedInstance {
+            incarnation,
+            process,
+            addresses,
+            probe_error,
+            idle,
+            role,
+            task,
+            needs_restart,
+            hook_error,
+        } = previous;
+        let mut role = role.clone();
+        if let Some((old, new)) = role.as_mut().zip(self.role.as_ref())
             && matches!(
                 old.action,
                 RoleAction::Observe | RoleAction::Promote | RoleAction::Follow
@@ -177,7 +189,9 @@ impl ObservedInstance {
         {
             old.position = old.position.max(new.position);
         }
-        expected == *self
+        (incarnation, process, idle, &role) == (&self.incarnation, &self.process, &self.idle, &self.role)
+            && (addresses, task, needs_restart) == (&self.addresses, &self.task, &self.needs_restart)
+            && (probe_error, hook_error) == (&self.probe_error, &self.hook_error)
     }
 }
 
