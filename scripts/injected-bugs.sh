@@ -12,7 +12,9 @@ export PATH="$HOME/.cargo/bin:$PATH"
 common=${CARGO_TARGET_DIR:-$HOME/.cache/holdfast/target}
 seeds=${SEEDS:-0..500} jobs=${JOBS:-2} within=${WITHIN:-600}
 
-export CARGO_TARGET_DIR=$common/planted HOLDFAST_PLANTED=1
+# Found before the target directory changes, so that RocksDB is not compiled again.
+ROCKSDB_LIB_DIR=${ROCKSDB_LIB_DIR:-$(scripts/build-rocksdb.sh)}
+export ROCKSDB_LIB_DIR CARGO_TARGET_DIR=$common/planted HOLDFAST_PLANTED=1
 scripts/cargo.sh build --quiet --release --locked --workspace --bin sim
 sim=$CARGO_TARGET_DIR/release/sim
 
