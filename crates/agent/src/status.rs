@@ -32,12 +32,8 @@ pub fn instance_status(
             } else {
                 ProcessState::ProcessStopped
             };
-            (
-                observed.start().unwrap_or(StartId(instance.start)),
-                state,
-                false,
-                "",
-            )
+            let start = observed.start().unwrap_or(StartId(instance.start));
+            (start, state, false, "")
         }
         (Some(order), observed) => {
             let expected = StartId(instance.start);
