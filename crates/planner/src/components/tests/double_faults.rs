@@ -60,6 +60,11 @@ fn expelled_replica_that_is_promoted_hands_over_before_it_stops() {
     world.until(|world| world.primary() == leaving);
     world.heal();
     world.settle();
+    let change = world.group().replication.changes.last().expect("a change");
+    assert!(
+        change.from == leaving && change.reason.contains("switchover"),
+        "{change:?}"
+    );
 }
 
 #[test]
