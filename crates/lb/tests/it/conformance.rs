@@ -154,7 +154,7 @@ async fn early_response_to_an_upload_reaches_the_client() {
         let started = Instant::now();
         let (written, ()) = tokio::join!(client.0.write_all(body.as_bytes()), reject);
         if written.is_err() && started.elapsed() >= LINGER_IDLE_TIMEOUT && stalls < 3 {
-            // The test was paused for so long that the load balancer was right to close the connection.
+            // The test was paused beyond the linger timeout, so the load balancer was right to close the connection.
             stalls += 1;
             continue;
         }
