@@ -95,7 +95,9 @@ def start_etcd(network: Network, program: str) -> list[str]:
     members = ",".join(f"{host.name}=http://{host.address}:2380" for host in hosts)
     for host in hosts:
         client, peer = f"http://{host.address}:2379", f"http://{host.address}:2380"
-        options = [f"--name={host.name}", "--data-dir=data", f"--initial-cluster={members}"]
+        # Absolute, because etcd 3.5 cannot resolve the working directory in a host's mount namespace.
+        data = host.directory / "data"
+        options = [f"--name={host.name}", f"--data-dir={data}", f"--initial-cluster={members}"]
         options += [f"--listen-client-urls={client}", f"--advertise-client-urls={client}"]
         options += [f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}"]
         host.spawn("etcd", program, *options)
