@@ -67,11 +67,7 @@ async fn forwarded_write_stops_waiting_once_a_new_leader_is_elected() -> Result<
         cluster.signal(leader, libc::SIGCONT)?;
         cluster.wait_ready(3).await?;
     }
-    // Latency also depends on the machine's load, so this is a deadline and not an assertion.
-    ensure!(
-        returned >= 2,
-        "deadline has elapsed: only {returned} of 4 writes returned in time"
-    );
+    ensure!(returned >= 2, "only {returned} of 4 writes returned in time");
     Ok(())
 }
 
@@ -191,8 +187,7 @@ async fn lease_survives_failover_and_expires_on_time() -> Result<()> {
         async move { Ok(Some(client.lease_time_to_live(lease, None).await?.ttl())) }
     })
     .await?;
-    // The new leader's clock may start up to one tick behind.
-    ensure!(left <= 4, "the failover reset the TTL from 3 s to {left} s");
+    ensure!(left <= 3, "the failover reset the TTL from 3 s to {left} s");
     until("the key expires with its lease", TIMEOUT, || {
         let mut client = client.clone();
         async move { Ok(client.get("leased", None).await?.kvs().is_empty().then_some(())) }
