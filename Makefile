@@ -105,10 +105,10 @@ test-compat: deps-test ## check that the data, names and client programs of the 
 	$(CARGO) build --locked --workspace --bin holdfast --bin released-client
 	HOLDFAST_BIN=$(DEV)/holdfast python3 -m unittest discover -s tests/compat
 
-test-manual: deps-test dev ## run the commands of the README's tour and of the getting-started page
+test-manual: deps-test dev ## run the commands of the README's tour and of the getting-started and security pages
 	HOLDFAST_BIN=$(DEV)/holdfast python3 -m unittest discover -s tests/manual
 
-test-integration: test-upgrade test-install test-etcd-programs test-recipes test-failover ## run the suites that take many minutes
+test-integration: test-upgrade test-install test-etcd-programs test-recipes test-failover test-chaos-secure ## run the suites that take many minutes
 
 test-etcd-programs: dev ## run kube-apiserver and Patroni on three controllers and kill the leader
 	@scripts/install-deps.sh integration
@@ -133,12 +133,19 @@ test-install: deps-test build ## install from the packages, git and wheels outsi
 test-compose: dev ## run docker-compose.yml and kill its containers (skipped without a Docker daemon)
 	@scripts/test-compose.sh $(DEV)/holdfast
 
+test-chaos: CHAOS := --workload kv,register,set --nemesis power,kill --nodes 3 --time 30s --rate 20
+# Only faults whose effect is nearly always observed, because two minutes inject each just a few times.
+test-chaos-secure: CHAOS := --secure --workload all --nodes 3 --time 2m --gap 500 2500 --rate 20 \
+	--nemesis clock,cut,full,kill,loss,members,pause,power,reset,restart,slow,wipe
+test-chaos: ## kill real processes and drop their unsynced writes for 30 s (skipped without root and FUSE)
+test-chaos-secure: ## run all workloads under mixed faults for two minutes with TLS and authorization (skipped likewise)
+
 # An inconclusive run (status 2) found no violation but exercised too little, as on a busy machine. It gets a second try.
-test-chaos: deps ## kill real processes and drop their unsynced writes for 30 s (skipped without root and FUSE)
+test-chaos test-chaos-secure: deps
 	@if [ "$$(id -u)" = 0 ] && [ -e /dev/fuse ] && [ -e /dev/net/tun ]; then \
 	scripts/install-deps.sh chaos; \
-	$(CARGO) build --locked --workspace --bin holdfast --bin jepsen; \
-	run() { JEPSEN_NO_BUILD=1 jepsen/run --workload kv,register,set --nemesis power,kill --nodes 3 --time 30s --rate 20; }; \
+	$(CARGO) build --locked --workspace --bin holdfast --bin jepsen $(if $(filter --secure,$(CHAOS)),--lib); \
+	run() { JEPSEN_NO_BUILD=1 jepsen/run $(CHAOS); }; \
 	run || { [ $$? = 2 ] && run; }; \
 	else scripts/skip.sh "chaos test" "needs root, /dev/fuse and /dev/net/tun"; fi
 

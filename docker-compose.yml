@@ -4,6 +4,8 @@
 #
 # `docker compose --profile demo up -d` adds two agents, a load balancer and the service in docker/hello.toml:
 #   curl 127.0.0.1:8080
+#
+# docker-compose.secure.yml adds TLS and authorization.
 x-node: &node
   image: ${HOLDFAST_IMAGE:-holdfast:latest}
   # Run an init process as PID 1, so that signals and aborts terminate the controller normally.

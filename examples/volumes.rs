@@ -16,7 +16,7 @@ use std::error::Error;
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
-use holdfast_client::{Client, Options, ServiceName, v1};
+use holdfast_client::{Client, Credentials, Options, ServiceName, v1};
 
 /// How long the ownership claim lasts without renewal.
 const TTL_MS: u64 = 5000;
@@ -153,7 +153,8 @@ async fn main() -> Result<()> {
         return Err("usage: example-volumes HOST:PORT[,HOST:PORT...] DIRECTORY".into());
     };
     std::fs::create_dir_all(directory)?;
-    let cluster = Client::new(endpoints.split(','), Options::default())?;
+    let cluster =
+        Client::with_credentials(endpoints.split(','), Options::default(), Credentials::from_env())?;
     let service = ServiceName::new("default", "volumes");
     // A controller that restarts under the same name need not wait for its previous claim to expire.
     let owner = std::env::var("NAME").unwrap_or_else(|_| format!("process {}", std::process::id()));

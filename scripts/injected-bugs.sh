@@ -47,6 +47,7 @@ for name in "${names[@]}"; do
     tiers=("" --messages) workloads=()
     case $name in
         erased-by-omission) workloads=(--workloads services) ;;
+        stale-policy-trusted) workloads=(--workloads revocation) ;;
         promoted-unfenced | restart-trusted | laggard-promoted)
             tiers=() started=$SECONDS
             # A test that fails without the bug proves nothing.

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Tests the image and docker-compose.yml. Starts three controllers and writes through each. Kills a container, keeps
 # writing, restarts it and checks that it catches up. Then kills a controller process and checks that Docker restarts
-# it. Finally starts the profile `demo` and sends requests to its service.
+# it. Starts the profile `demo` and sends requests to its service. Finally does that again in a new cluster with
+# docker-compose.secure.yml, and checks that only the exported credentials give access.
 # Removes its containers and volumes on exit.
 # Usage: scripts/test-compose.sh PATH/TO/holdfast
 set -euo pipefail
@@ -22,6 +23,7 @@ fi
 "$root/scripts/install-deps.sh" image
 
 project=holdfast-test-$$
+scratch=$(mktemp -d)
 export HOLDFAST_IMAGE=holdfast:test COMPOSE_PROJECT_NAME=$project ETCDCTL_API=3
 if docker compose version >/dev/null 2>&1; then compose=(docker compose); else compose=(docker-compose); fi
 
@@ -35,6 +37,7 @@ finish() {
         "${compose[@]}" logs --no-color --tail=200 2>&1 | grep -v openraft:: | tail -60 | cut -c1-300 || true
     fi
     "${compose[@]}" down --volumes --timeout 5 >/dev/null 2>&1 || true
+    rm -rf "$scratch"
     [ $status -ne 0 ] || say "passed"
     exit $status
 }
@@ -131,7 +134,7 @@ same_hash() {
     [[ $hashes =~ ^\ *3\ [0-9]+$ ]] || { echo "hashes differ: $hashes"; return 1; }
 }
 
-# The load balancer passes a request to an instance on this agent.
+# The load balancer passes a request to an instance on an agent that matches this pattern.
 served_by() {
     local response
     response=$(python3 -c '
@@ -139,7 +142,7 @@ import http.client, sys
 connection = http.client.HTTPConnection("127.0.0.1", int(sys.argv[1]), timeout=5)
 connection.request("GET", "/")
 print(connection.getresponse().read().decode())' "$HOLDFAST_LB_PORT" 2>&1)
-    [[ $response == "Hello from instance "*" on $1" ]] || { echo "$response"; return 1; }
+    [[ $response == "Hello from instance "*" on "$1 ]] || { echo "$response"; return 1; }
 }
 
 say "building the image"
@@ -183,3 +186,18 @@ wait_for 30 "all nodes report the same hash" same_hash
 export COMPOSE_PROFILES=demo
 "${compose[@]}" up -d 2>&1 | sed 's/^/    /'
 for agent in agent-1 agent-2; do wait_for 120 "the demo service responds from $agent" served_by $agent; done
+
+"${compose[@]}" down --volumes --timeout 0 >/dev/null 2>&1
+export COMPOSE_FILE=docker-compose.yml:docker-compose.secure.yml HOLDFAST_CONTEXTS=$scratch/contexts.toml
+"${compose[@]}" up -d 2>&1 | sed 's/^/    /'
+"${compose[@]}" run --rm -T credentials export | tar x -C "$scratch"
+admin=$scratch/holdfast-admin
+"$binary" context set compose --endpoints "${endpoint[1]},${endpoint[2]},${endpoint[3]}" \
+    --cacert "$admin/ca.crt" --cert "$admin/admin.crt" --key "$admin/admin.key" >/dev/null
+wait_for 120 "the secured demo service responds" served_by 'agent-?'
+wait_for 60 "the administrator can store a secret" \
+    bash -c 'echo value | "$0" secret set test --context compose' "$binary"
+denial=$("$binary" nodes --endpoints "${endpoint[1]}" --cacert "$admin/ca.crt" 2>&1) || true
+[[ $denial == *"authentication is required"* ]] || { say "an anonymous request was not denied: $denial"; exit 1; }
+eval "$("$binary" context env compose)"
+wait_for 60 "etcdctl writes with the administrator's certificate" etcdctl put secured yes

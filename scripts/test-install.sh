@@ -218,7 +218,8 @@ step_cargo_package() {
     chmod +x no-protoc/protoc
     # A new target directory, because cached output of a build script would hide its need for protoc.
     (cd "$root" && PATH="$work/no-protoc:$HOME/.cargo/bin:$PATH" PROTOC="$work/no-protoc/protoc" \
-        cargo package --locked --allow-dirty --target-dir "$work/target" -p holdfast-id -p holdfast-api -p holdfast-client)
+        cargo package --locked --allow-dirty --target-dir "$work/target" \
+            -p holdfast-id -p holdfast-api -p holdfast-tls -p holdfast-client)
 }
 
 step_cargo_install() {

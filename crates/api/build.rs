@@ -4,13 +4,14 @@
 use std::error::Error;
 use std::path::PathBuf;
 
-const FILES: [&str; 6] = [
+const FILES: [&str; 7] = [
     "holdfast/v1/cluster.proto",
     "holdfast/v1/snapshots.proto",
     "holdfast/v1/workloads.proto",
     "holdfast/v1/services.proto",
     "holdfast/v1/stateful.proto",
     "holdfast/v1/backups.proto",
+    "holdfast/v1/security.proto",
 ];
 
 /// The enum fields, which are numbers in messages and names in JSON, each with its serializer in `v1::named`.

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import base64
 import json
+import os
 import re
 import signal
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from .databases import Address, Database
+from .databases import PASSWORD, Address, Database
 from .history import History
 from .hosts import Failure, Host, Network, run, send_signal, spawn, until
 
@@ -67,6 +69,8 @@ class Cluster:
         recipe = (RECIPES / f"{name}.toml").read_text()
         self.service = find(r'^name = "(.+?)"', recipe)
         self.listener = parse_address(find(r'tcp = "(.+?)"', recipe))
+        self.keyring = self.directory / f"{name}-keyring"
+        self.keyring.write_bytes(base64.b64encode(os.urandom(32)))
         self.file = self.directory / f"{name}.toml"
         self.file.write_text(recipe + RESTARTS.format(component=find(r"^\[components\.([\w-]+)\]", recipe)))
 
@@ -79,6 +83,7 @@ class Cluster:
         for host in self.hosts:
             self.start_agent(host)
         until("the agents are attached", lambda: len(self.json("host", "list")["hosts"]) == len(self.hosts))
+        run(*self.command("secret", "set", f"{self.database.recipe}-password"), stdin=PASSWORD)
         run(*self.command("service", "apply", self.file))
         data = self.directory / f"{self.database.recipe}-lb"
         balancer = self.command("lb", "--service", self.service, "--data-dir", data)
@@ -98,6 +103,7 @@ class Cluster:
     def start_controller(self, host: Host) -> None:
         ports = {"client": 2379, "peer": 2380, "http": 2381}
         options = [f"--listen-{name}={host.address}:{port}" for name, port in ports.items()]
+        options.append(f"--set=auth.keyring={self.keyring}")
         if host is not self.controllers[0]:
             options.append(f"--join={self.controllers[0].address}:2380")
         host.spawn("controller", self.binary, "serve", "--data-dir=data", "--node-name", host.name, *options)

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use holdfast_client::Credentials;
 use serde_json::Value;
 use tokio::task::JoinHandle;
 
@@ -12,6 +13,7 @@ use crate::controller::{Controller, ProcessExit};
 use crate::disk::Disk;
 use crate::hosts::Hosts;
 use crate::repository::Repository;
+use crate::security::Security;
 use crate::shape::ClusterShape;
 use crate::store::Store;
 use crate::system;
@@ -35,6 +37,8 @@ pub struct Cluster {
     pub drained: Vec<u64>,
     /// Wiped nodes, each with the task that removes it from the cluster.
     pub removals: Vec<(u64, JoinHandle<()>)>,
+    /// Set in a secure run.
+    pub security: Option<Security>,
     binary: PathBuf,
 }
 
@@ -53,6 +57,7 @@ impl Cluster {
         let hosts = Hosts::new(seed, nodes)?;
         let addresses: Vec<String> = (0..nodes).map(|position| hosts.address(position)).collect();
         let repository = Repository::new(&store.disks(), common.disk_bytes)?;
+        let security = shape.secure.then(|| Security::init(binary)).transpose()?;
         let mut controllers = Vec::new();
         for position in 0..nodes {
             let id = position as u64 + 1;
@@ -61,6 +66,9 @@ impl Cluster {
             let logs = store.logs();
             let mut controller = Controller::new(position, &addresses, binary, &logs, disk, clock, shape);
             controller.repository = repository.url();
+            if let Some(security) = &security {
+                controller.variables = security.controller(&format!("node-{id}"), &addresses[position])?;
+            }
             controllers.push(controller);
         }
         controllers[0].init_cluster(partitions)?;
@@ -71,6 +79,7 @@ impl Cluster {
             repository,
             drained: Vec::new(),
             removals: Vec::new(),
+            security,
             binary: binary.to_owned(),
         };
         for controller in &mut cluster.controllers {
@@ -82,6 +91,11 @@ impl Cluster {
     /// Client address (`host:port`) of each controller.
     pub fn endpoints(&self) -> Vec<String> {
         self.controllers.iter().map(Controller::endpoint).collect()
+    }
+
+    /// The credentials with which the harness administers the cluster.
+    pub fn admin(&self) -> Credentials {
+        self.security.as_ref().map(Security::admin).unwrap_or_default()
     }
 
     /// Positions of controllers that have a process.
@@ -124,6 +138,12 @@ impl Cluster {
             "--timeout",
             CLI_REQUEST_TIMEOUT,
         ]);
+        let credentials = self
+            .security
+            .as_ref()
+            .map(Security::admin_flags)
+            .unwrap_or_default();
+        arguments.extend(credentials.iter().map(String::as_str));
         arguments.extend_from_slice(args);
         let output = system::run("timeout", &arguments)?;
         serde_json::from_str(&output).with_context(|| format!("CLI output is not JSON: {output}"))

@@ -62,6 +62,8 @@ pub struct Controller {
     pub log: PathBuf,
     /// URL of the snapshot repository, or empty for none.
     pub repository: String,
+    /// Additional environment variables.
+    pub variables: Vec<(&'static str, String)>,
     /// Settings shared by the whole cluster.
     pub shape: ClusterShape,
     /// Whether the process is stopped by SIGSTOP.
@@ -102,6 +104,7 @@ impl Controller {
             clock,
             log: logs.join(format!("node-{}.log", position + 1)),
             repository: String::new(),
+            variables: Vec::new(),
             shape,
             paused: false,
             held_down: 0,
@@ -178,7 +181,7 @@ impl Controller {
         if !self.join.is_empty() {
             command.env("HOLDFAST_JOIN", self.join.join(","));
         }
-        command.envs(self.clock.env_vars());
+        command.envs(self.clock.env_vars()).envs(self.variables.clone());
         let child = command
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)

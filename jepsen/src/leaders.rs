@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use checker::page::Band;
 use env::Clock;
-use holdfast_client::{Client, Options};
+use holdfast_client::{Client, Credentials, Options};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
@@ -82,9 +82,14 @@ pub struct LeaderMonitor {
 impl LeaderMonitor {
     /// Starts polling each controller separately, because an isolated one has a different view than the
     /// others.
-    pub fn watch(endpoints: &[String], clock: Arc<dyn Clock>) -> Result<LeaderMonitor> {
+    pub fn watch(
+        endpoints: &[String],
+        credentials: &Credentials,
+        clock: Arc<dyn Clock>,
+    ) -> Result<LeaderMonitor> {
         let client = |endpoints: &[String]| {
-            Client::new(endpoints, Options::default()).context("cannot create a client")
+            Client::with_credentials(endpoints, Options::default(), credentials.clone())
+                .context("cannot create a client")
         };
         let observed = Arc::new(Mutex::new(LeaderObservations::default()));
         let pollers = endpoints.iter().map(|endpoint| {

@@ -30,6 +30,7 @@ mod repository;
 mod restored;
 mod run;
 mod scheduler;
+mod security;
 mod shape;
 mod soak;
 mod stats;
@@ -61,6 +62,7 @@ Examples:
   jepsen/run --workload register --nemesis cut --time 60s
   jepsen/run --workload kv,bank --nemesis kill,pause --time 5m --seed 7
   jepsen/run                                       all workloads and faults for one minute
+  jepsen/run --secure                              the same with TLS and authorization
   jepsen/run recovery --fault kill --rounds 50     how long writes and reads pause after a leader is killed
   jepsen/run judge jepsen/store/latest             check a saved run again
 

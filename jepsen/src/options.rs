@@ -30,6 +30,9 @@ pub struct Options {
     /// Shortest and longest time between two faults, in milliseconds.
     #[arg(long, num_args = 2, value_names = ["LOW", "HIGH"], default_values_t = [1000, 5000])]
     pub gap: Vec<u64>,
+    /// Use mutual TLS, require authorization with least-privilege identities, and encrypt snapshots.
+    #[arg(long)]
+    pub secure: bool,
     /// Options shared by all kinds of run.
     #[command(flatten)]
     pub ground: CommonOptions,
@@ -56,6 +59,7 @@ impl Options {
         push_flag("rate", self.rate.to_string());
         push_flag("gap", self.gap[0].to_string());
         args.push(self.gap[1].to_string());
+        args.extend(self.secure.then(|| "--secure".to_owned()));
         args
     }
 

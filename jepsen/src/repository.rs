@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use env::Env;
+use keyring::Keyring;
 use object_store::local::LocalFileSystem;
 use parking_lot::Mutex;
 use storage::rocks::{Options, Partitions};
@@ -13,6 +14,7 @@ use types::ClusterId;
 use workload::snapshots::RepositoryAccess;
 
 use crate::restored::RestoredCluster;
+use crate::security::{self, Security};
 use crate::system;
 
 /// Directory, also on tmpfs, where published snapshots are opened for the final check.
@@ -45,17 +47,29 @@ impl Repository {
 
     /// Gives workloads direct access to the published snapshots. `binary` is used to restore a cluster from
     /// them, and that cluster's output goes to `log`.
-    pub fn published(&self, env: &Env, binary: PathBuf, log: PathBuf) -> Result<RepositoryAccess> {
+    pub fn published(
+        &self,
+        env: &Env,
+        binary: PathBuf,
+        log: PathBuf,
+        security: Option<&Security>,
+    ) -> Result<RepositoryAccess> {
         let store = LocalFileSystem::new_with_prefix(&self.dir).context("cannot open the repository")?;
         let stores = Partitions::open(Path::new(OPENED_SNAPSHOTS_DIR), Options::default());
         let settings = snapshot::Config::default();
+        let mut repository = snapshot::Repository::with_store(Arc::new(store), &settings, ClusterId(0), env);
+        if security.is_some() {
+            let keys = snapshot::Keys::Decrypt(Keyring::load(Path::new(security::KEYRING))?);
+            repository = repository.with_keys(keys).requiring_encryption(true);
+        }
         Ok(RepositoryAccess {
-            repository: snapshot::Repository::with_store(Arc::new(store), &settings, ClusterId(0), env),
+            repository,
             stores: stores.context("cannot open the partition stores")?,
             restorer: Arc::new(RestoredCluster {
                 binary,
                 url: self.url(),
                 log,
+                security: security.cloned(),
                 process: Mutex::default(),
             }),
         })

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use workload::snapshots::ClusterRestorer;
 
 use crate::controller::CLIENT_PORT;
+use crate::security::{self, Security};
 use crate::system;
 
 /// Data directory of the restored cluster, on tmpfs.
@@ -19,6 +20,8 @@ const DATA_DIR: &str = "/run/restored";
 
 /// Seconds after which `holdfast restore` is killed.
 const RESTORE_TIMEOUT_S: &str = "60";
+/// The host of the restored controller.
+const HOST: &str = "127.0.0.1";
 
 /// Restores and runs a cluster from a snapshot set.
 pub struct RestoredCluster {
@@ -28,6 +31,8 @@ pub struct RestoredCluster {
     pub url: String,
     /// File that receives the restored controller's output.
     pub log: PathBuf,
+    /// Set if the restored cluster is secured like the original, whose users and roles it must then have.
+    pub security: Option<Security>,
     /// The most recently started controller.
     pub process: Mutex<Option<Child>>,
 }
@@ -53,7 +58,7 @@ impl RestoredCluster {
         }
         let set = set.to_string();
         let binary = self.binary.to_string_lossy();
-        let restore = [
+        let mut restore = vec![
             "restore",
             "--from",
             &self.url,
@@ -62,14 +67,20 @@ impl RestoredCluster {
             "--data-dir",
             DATA_DIR,
         ];
+        let mut variables = Vec::new();
+        if let Some(security) = &self.security {
+            restore.extend(["--keyring", security::KEYRING]);
+            variables = security.controller("restored", HOST)?;
+        }
         system::run(
             "timeout",
             &[&[RESTORE_TIMEOUT_S, &*binary], &restore[..]].concat(),
         )?;
-        let endpoint = format!("127.0.0.1:{CLIENT_PORT}");
+        let endpoint = format!("{HOST}:{CLIENT_PORT}");
         let log = File::options().create(true).append(true).open(&self.log)?;
         let process = Command::new(&self.binary)
             .args(["serve", "--data-dir", DATA_DIR, "--listen-client", &endpoint])
+            .envs(variables)
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)

@@ -10,9 +10,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use env::{Blocking, Env, SeededRng, SystemClock, TcpNet};
-use tokio::task::JoinSet;
+use holdfast_client::NewNamespace;
+use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
-use workload::{Client, ClientContext, Workload, space};
+use workload::identity::Identity;
+use workload::{Client, ClientContext, Workload};
 
 use crate::cluster::Cluster;
 use crate::convergence;
@@ -22,8 +24,9 @@ use crate::nemesis::{self, Nemesis};
 use crate::options::Options;
 use crate::outage;
 use crate::report::{Report, RunStats, Times};
-use crate::repository::Repository;
 use crate::scheduler::{Fault, FaultScheduler};
+use crate::security::Security;
+use crate::security::access::{self, ProbeResult};
 use crate::shape::ClusterShape;
 use crate::store::Store;
 use crate::verdict::Evidence;
@@ -55,6 +58,12 @@ struct Run {
     store: Store,
     site: ClientContext,
     workloads: Vec<Arc<dyn Workload>>,
+    /// Creates namespaces and grants permissions.
+    admin: holdfast_client::Client,
+    security: Option<Security>,
+    /// The identity of each workload, by name, in a secure run.
+    identities: BTreeMap<&'static str, Identity>,
+    probe: Option<JoinHandle<ProbeResult>>,
     clients: u64,
     violations: Vec<String>,
 }
@@ -63,7 +72,10 @@ struct Run {
 pub fn run(options: &Options) -> Result<Report> {
     let seed = options.ground.seed();
     options.workloads().map_err(|text| anyhow!(text))?;
-    let shape = ClusterShape::from_seed(&options.ground, seed);
+    let shape = ClusterShape {
+        secure: options.secure,
+        ..ClusterShape::from_seed(&options.ground, seed)
+    };
     let kinds = kinds(options, &shape)?;
     let binary = options.ground.binary()?;
     let command = options.reproduce_command(seed);
@@ -84,13 +96,17 @@ pub fn run(options: &Options) -> Result<Report> {
         (seed, command),
         store,
         cluster.endpoints(),
-        Some(&cluster.repository),
+        Some(&cluster),
     )?;
     block_on_interruptible(run.run_with_faults(cluster, shape, kinds))
 }
 
 /// Runs the workloads against an external cluster at `endpoints`, whose faults the caller injects.
 pub fn drive(options: &Options, endpoints: Vec<String>) -> Result<Report> {
+    ensure!(
+        !options.secure,
+        "--secure needs a cluster that the harness starts"
+    );
     let seed = options.ground.seed();
     let (time, workloads) = (options.time.as_secs(), options.workload.join(","));
     let command = format!("SEED={seed} jepsen/compose {time} {workloads}");
@@ -137,20 +153,23 @@ impl Run {
         (seed, command): (u64, String),
         store: Store,
         endpoints: Vec<String>,
-        repository: Option<&Repository>,
+        cluster: Option<&Cluster>,
     ) -> Result<Run> {
         let mut names = options.workloads().map_err(|text| anyhow!(text))?;
         // The snapshots workload needs access to the repository for its final check.
-        names.retain(|name| name != SNAPSHOTS || repository.is_some());
+        names.retain(|name| name != SNAPSHOTS || cluster.is_some());
         let env = Env {
             clock: Arc::new(SystemClock::default()),
             rng: Arc::new(SeededRng::new(seed)),
             net: Arc::new(TcpNet),
             blocking: Blocking::Pool,
         };
-        let published = repository.map(|repository| {
+        let security = cluster.and_then(|cluster| cluster.security.clone());
+        let credentials = cluster.map(Cluster::admin).unwrap_or_default();
+        let admin = holdfast_client::Client::with_credentials(&endpoints, Default::default(), credentials)?;
+        let published = cluster.map(|Cluster { repository, .. }| {
             let log = store.logs().join("restored.log");
-            repository.published(&env, options.ground.binary()?, log)
+            repository.published(&env, options.ground.binary()?, log, security.as_ref())
         });
         Ok(Run {
             options: options.clone(),
@@ -164,8 +183,13 @@ impl Run {
                 think_time_factor: 1,
                 stop: Arc::new(AtomicBool::new(false)),
                 snapshots: published.transpose()?,
+                identity: None,
             },
             workloads: names.iter().filter_map(|name| workload::named(name)).collect(),
+            admin,
+            security,
+            identities: BTreeMap::new(),
+            probe: None,
             clients: 0,
             violations: Vec::new(),
         })
@@ -173,7 +197,11 @@ impl Run {
 
     /// Runs only the clients, for the configured time.
     async fn run_clients_only(mut self) -> Result<Report> {
-        let leaders = LeaderMonitor::watch(&self.site.endpoints, self.site.env.clock.clone())?;
+        let leaders = LeaderMonitor::watch(
+            &self.site.endpoints,
+            &Default::default(),
+            self.site.env.clock.clone(),
+        )?;
         let mut clients = self.start_clients().await?;
         let start = self.now();
         tokio::time::sleep(self.options.time).await;
@@ -196,11 +224,22 @@ impl Run {
 
     /// Prepares the workloads and starts their clients.
     async fn start_clients(&mut self) -> Result<JoinSet<()>> {
+        for workload in self.workloads.clone() {
+            self.prepare_namespace(workload.name(), workload.namespace())
+                .await?;
+            let client = self.client(workload.name());
+            self.retry(workload.name(), async || Ok(workload.prepare(&client).await?))
+                .await?;
+        }
+        if self.security.is_some() {
+            self.prepare_namespace(access::PROBE, access::PROBE).await?;
+            self.probe = Some(tokio::spawn(access::probe(self.client(access::PROBE))));
+        }
+        // Clients start last, so that their load does not slow down the preparation of other workloads.
         let mut clients = JoinSet::new();
         for workload in self.workloads.clone() {
-            self.prepare(&workload).await?;
             for _ in 0..self.options.clients {
-                let (client, workload) = (self.client(), workload.clone());
+                let (client, workload) = (self.client(workload.name()), workload.clone());
                 clients.spawn(async move { workload.work(client).await });
             }
         }
@@ -215,7 +254,8 @@ impl Run {
     ) -> Result<Report> {
         let formed = self.wait_converged(&mut cluster, FORMATION_TIMEOUT).await;
         formed.map_err(|reason| anyhow!("the cluster did not form: {reason}"))?;
-        let leaders = LeaderMonitor::watch(&cluster.endpoints(), self.site.env.clock.clone())?;
+        let clock = self.site.env.clock.clone();
+        let leaders = LeaderMonitor::watch(&cluster.endpoints(), &cluster.admin(), clock)?;
         let mut clients = self.start_clients().await?;
         let start = self.now();
         let gap_ms = (self.options.gap[0], self.options.gap[1]);
@@ -228,6 +268,7 @@ impl Run {
         tokio::time::sleep(POST_CONVERGENCE_DURATION).await;
         self.stop(&mut clients).await?;
         let stopped = self.now();
+        let unprobed = self.check_probe().await?;
         scheduler.reap_and_restart(&mut cluster, stopped)?;
         if self.violations.is_empty() {
             self.check_consistency(&mut cluster).await;
@@ -253,7 +294,7 @@ impl Run {
             rate: self.options.rate,
             seconds: (stopped - start).as_secs_f64(),
             violations: std::mem::take(&mut self.violations),
-            missing: reason.into_iter().collect(),
+            missing: reason.into_iter().chain(unprobed).collect(),
         };
         let times = Times {
             load: stopped - start,
@@ -306,11 +347,15 @@ impl Run {
         self.site.env.clock.now()
     }
 
-    fn client(&mut self) -> Client {
+    /// Returns a new client of the workload with this name.
+    fn client(&mut self, name: &str) -> Client {
         self.clients += 1;
         Client {
             id: self.clients,
-            context: self.site.clone(),
+            context: ClientContext {
+                identity: self.identities.get(name).cloned(),
+                ..self.site.clone()
+            },
         }
     }
 
@@ -370,25 +415,28 @@ impl Run {
         convergence::wait(cluster, &*self.site.env.clock, limit).await
     }
 
-    async fn prepare(&mut self, workload: &Arc<dyn Workload>) -> Result<()> {
-        let client = self.client();
+    /// Creates a workload's namespace and, in a secure run, its identity.
+    async fn prepare_namespace(&mut self, name: &'static str, namespace: &str) -> Result<()> {
+        let create = async || {
+            self.admin.put_namespace(NewNamespace::named(namespace)).await?;
+            Ok(())
+        };
+        self.retry(name, create).await?;
+        if let Some(security) = &self.security {
+            self.retry(name, async || access::grant(&self.admin, name).await)
+                .await?;
+            self.identities.insert(name, security.user(name)?);
+        }
+        Ok(())
+    }
+
+    /// Retries a step in the preparation of a workload.
+    async fn retry(&self, name: &str, step: impl AsyncFn() -> Result<()>) -> Result<()> {
         let end = self.now() + FORMATION_TIMEOUT;
-        loop {
-            let node = client.any_node();
-            let created = space::create(&client, node, workload.namespace()).await;
-            let error = match created {
-                Ok(()) => match workload.prepare(&client).await {
-                    Ok(()) => return Ok(()),
-                    Err(error) => error,
-                },
-                Err(error) => error,
-            };
-            ensure!(
-                self.now() < end,
-                "cannot prepare workload {}: {error}",
-                workload.name()
-            );
+        while let Err(error) = step().await {
+            ensure!(self.now() < end, "cannot prepare workload {name}: {error:#}");
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
+        Ok(())
     }
 }

@@ -20,6 +20,8 @@ pub struct ClusterShape {
     pub log_entries_kept: u64,
     /// Minimum size of a state that a replica fetches from the repository.
     pub fetch_bytes_min: u64,
+    /// Whether TLS and authorization are on.
+    pub secure: bool,
 }
 
 impl ClusterShape {
@@ -30,6 +32,7 @@ impl ClusterShape {
             log_entries: limits::LOG_ENTRIES_BEFORE_PURGE,
             log_entries_kept: limits::LOG_ENTRIES_KEPT,
             fetch_bytes_min: limits::FETCH_BYTES_MIN,
+            secure: false,
         }
         .with_overrides(common)
     }
@@ -46,6 +49,7 @@ impl ClusterShape {
             log_entries,
             log_entries_kept: *rng.pick(&[0, log_entries / 5]),
             fetch_bytes_min: *rng.pick(&[0, limits::FETCH_BYTES_MIN]),
+            secure: false,
         }
         .with_overrides(common)
     }
@@ -57,6 +61,7 @@ impl ClusterShape {
             log_entries,
             log_entries_kept: self.log_entries_kept.min(log_entries / 5),
             fetch_bytes_min: common.fetch_bytes_min.unwrap_or(self.fetch_bytes_min),
+            ..self
         }
     }
 }
@@ -68,11 +73,17 @@ impl fmt::Display for ClusterShape {
             log_entries,
             log_entries_kept,
             fetch_bytes_min,
+            secure,
         } = self;
+        let secure = if *secure {
+            " with TLS and authorization"
+        } else {
+            ""
+        };
         write!(
             f,
-            "{nodes} nodes, logs truncated after {log_entries} entries to {log_entries_kept}, states of \
-             {fetch_bytes_min} bytes or more fetched from the repository"
+            "{nodes} nodes{secure}, logs truncated after {log_entries} entries to {log_entries_kept}, \
+             states of {fetch_bytes_min} bytes or more fetched from the repository"
         )
     }
 }

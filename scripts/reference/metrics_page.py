@@ -59,10 +59,16 @@ def get(port: int, path: str) -> str | None:
 
 def scrape(binary: Path) -> str:
     with tempfile.TemporaryDirectory() as directory, tempfile.TemporaryFile("w+") as log:
-        holdfast(binary, "init", "--data-dir", directory, "--partitions", "1")
+        data, pki = f"{directory}/data", f"{directory}/pki"
+        holdfast(binary, "init", "--data-dir", data, "--partitions", "1")
+        # Some metrics exist only with TLS.
+        holdfast(binary, "tls", "init", "--dir", pki)
+        holdfast(binary, "tls", "issue", "controller", "node", "--host", HOST, "--dir", pki)
+        files = {"ca": "ca.crt", "cert": "node.crt", "key": "node.key"}
+        tls = [f"--set=tls.{key}={pki}/{name}" for key, name in files.items()]
         ports = dict(zip(["client", "peer", "http"], choose_ports()))
         listen = [f"--listen-{name}={HOST}:{port}" for name, port in ports.items()]
-        command = [str(binary), "serve", "--data-dir", directory, *listen]
+        command = [str(binary), "serve", "--data-dir", data, *listen, *tls]
         node = subprocess.Popen(command, env=ENVIRONMENT, stderr=log)
         try:
             deadline = time.monotonic() + START_TIMEOUT_S

@@ -6,6 +6,7 @@ import json
 import os
 import shutil
 import signal
+import ssl
 import subprocess
 import unittest
 import urllib.request
@@ -44,10 +45,26 @@ class StoreTest(unittest.TestCase):
             self.fail(reason)
         self.skipTest(reason)
 
-    def start_store(self) -> None:
+    def start_store(self, secure: bool = False) -> None:
+        """Starts the controllers. Secure ones require TLS and authorization, and the CA is in `tls`."""
         self.sandbox = Sandbox()
         self.addCleanup(self.sandbox.__exit__, None)
-        self.sandbox.cluster(3, 4)
+        self.scheme = "https" if secure else "http"
+        self.admin_tls: ssl.SSLContext | None = None
+        self.sandbox.cluster(3, 4, *(self.prepare_tls() if secure else []))
+
+    def prepare_tls(self) -> list[str]:
+        """Makes the test an administrator, and returns the controllers' arguments."""
+        tls = self.sandbox.dir / "tls"
+        self.sandbox.output("tls", "init", "--dir", tls)
+        self.sandbox.output("tls", "issue", "controller", "node", "--host", "127.0.0.1", "--dir", tls)
+        self.sandbox.output("tls", "issue", "user", "admin", "--admin", "--dir", tls)
+        ca, cert, key = (str(tls / name) for name in ["ca.crt", "admin.crt", "admin.key"])
+        self.sandbox.environment.update(HOLDFAST_CACERT=ca, HOLDFAST_CERT=cert, HOLDFAST_KEY=key)
+        self.admin_tls = ssl.create_default_context(cafile=ca)
+        self.admin_tls.load_cert_chain(cert, key)
+        settings = [f"tls.ca={ca}", f"tls.cert={tls}/node.crt", f"tls.key={tls}/node.key"]
+        return [f"--set={setting}" for setting in [*settings, "auth.required=true"]]
 
     def spawn(self, name: str, *command: object) -> subprocess.Popen[bytes]:
         """Starts a program, which is stopped after the test. Its log is printed if the test fails."""
@@ -76,7 +93,8 @@ class StoreTest(unittest.TestCase):
 
         def leader() -> Controller | None:
             for node in self.sandbox.controllers:
-                status = request_json(f"http://{node.client}/v3/maintenance/status", {})
+                url = f"{self.scheme}://{node.client}/v3/maintenance/status"
+                status = request_json(url, {}, tls=self.admin_tls)
                 if status.get("leader") == status["header"]["member_id"]:
                     return node
             return None

@@ -1,4 +1,7 @@
-"""Kubernetes's API server keeps its objects and watches while the store's leader is killed."""
+"""Kubernetes's API server keeps its objects and watches while the store's leader is killed.
+
+It authenticates with a client certificate, and has only the permission to read and write keys.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,10 @@ OBJECTS_PER_ROUND = 30
 class KubernetesTest(StoreTest):
     def setUp(self) -> None:
         self.program, openssl = self.require("kube-apiserver"), self.require("openssl")
-        self.start_store()
+        self.start_store(secure=True)
+        self.sandbox.output("tls", "issue", "user", "kube-apiserver", "--dir", "tls")
+        self.sandbox.output("auth", "role", "apply", "kv", "--verbs", "read,write", "--resources", "keys")
+        self.sandbox.output("auth", "bind", "user:kube-apiserver", "kv", "--namespace", "default")
         self.address = free_address()
         self.sandbox.write("tokens.csv", "test,admin,1,system:masters\n")
         subprocess.run([openssl, "genrsa", "-out", self.sandbox.dir / "sa.key", "2048"], check=True)
@@ -31,7 +37,10 @@ class KubernetesTest(StoreTest):
         child = self.spawn(
             "kube-apiserver",
             self.program,
-            "--etcd-servers=" + ",".join(f"http://{node.client}" for node in self.sandbox.controllers),
+            "--etcd-servers=" + ",".join(f"https://{node.client}" for node in self.sandbox.controllers),
+            "--etcd-cafile=tls/ca.crt",
+            "--etcd-certfile=tls/kube-apiserver.crt",
+            "--etcd-keyfile=tls/kube-apiserver.key",
             "--etcd-compaction-interval=20s",
             "--bind-address=127.0.0.1",
             "--advertise-address=127.0.0.1",
@@ -113,3 +122,4 @@ class KubernetesTest(StoreTest):
         with self.assertRaises(urllib.error.HTTPError) as conflict:
             self.api(path, {**stale, "data": {"key": "lost update"}}, "PUT")
         self.assertEqual(conflict.exception.code, 409)
+        self.assertEqual(self.sandbox.output("audit", "--denied", "--export"), "")

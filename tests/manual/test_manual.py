@@ -1,4 +1,4 @@
-"""Runs the commands of the README's tour and of docs/getting-started.md against a real cluster.
+"""Runs the commands of the README's tour, docs/getting-started.md and docs/security.md against a real cluster.
 
     HOLDFAST_BIN=path/to/holdfast python3 -m unittest discover -s tests/manual
 
@@ -37,7 +37,9 @@ PORT_OFFSETS = {2379 + offset: offset for offset in (0, 1, 2, 10, 11, 12, 20, 21
 PORT = re.compile(rf"\b({'|'.join(map(str, PORT_OFFSETS))})\b")
 
 # Commands that are safe to repeat.
-REPEATABLE = re.compile(r"curl |etcdctl .* (get|put) |holdfast (status|nodes|namespaces|\w+ (list|show).*)$")
+REPEATABLE = re.compile(
+    r"curl |etcdctl .* (get|put) |holdfast (status|nodes|namespaces|audit|\w+ (list|show).*)$"
+)
 # Output that differs between runs: omissions, cluster ids and durations.
 VARIABLE_TEXT = re.compile(r"\s*\.\.\.\s*|\b[0-9a-f]{16}\b|\b\d[\d.]* (?:ms|s)\b")
 # Table columns and rows whose values differ between runs.
@@ -114,6 +116,7 @@ class Terminal:
         self.directory = directory
         self.base_port = free_base_port()
         self.commands_run = 0
+        self.has_context = False
         programs = directory / "bin"
         programs.mkdir()
         (programs / "holdfast").symlink_to(binary)
@@ -147,7 +150,8 @@ class Terminal:
 
     def run(self, command: str) -> int:
         """Runs a command and returns its exit status."""
-        if command.startswith("etcdctl") and "--endpoints" not in command:
+        self.has_context |= "holdfast context env" in command
+        if command.startswith("etcdctl") and "--endpoints" not in command and not self.has_context:
             raise AssertionError(f"`{command}` needs --endpoints, or it would not use the test's cluster")
         script = self.replace_ports(re.sub(r"^holdfast dev\b", r"\g<0> --base-port 2379", command))
         self.commands_run += 1
@@ -233,6 +237,9 @@ class ManualTest(unittest.TestCase):
 
     def test_getting_started(self) -> None:
         self.follow("docs/getting-started.md")
+
+    def test_security(self) -> None:
+        self.follow("docs/security.md")
 
     def test_only_variable_output_is_ignored(self) -> None:
         shown = ["ID   LEADERS   STATE", "1    6         alive", "...", "3 of 3 in 1.5 s"]

@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import enum
 import random
+import re
+import ssl
 import threading
 import time
 from collections.abc import Generator, Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Any, TypeVar, cast
 
 import grpc
@@ -20,6 +22,7 @@ from google.protobuf import descriptor_pool, message_factory
 from google.protobuf.message import Message
 
 from . import client
+from ._credentials import Credentials, Identity, check_endpoints, rejection, tls_context
 from .client import HoldfastError, Kind
 from .v1 import cluster_pb2
 
@@ -34,6 +37,11 @@ MIN_BACKOFF_SECONDS = 0.025
 MAX_BACKOFF_SECONDS = 0.4
 # An attempt with less time than this would probably time out and turn a definite error into UNKNOWN.
 MIN_ATTEMPT_SECONDS = 0.5
+# How often the files of the credentials are read while they are accepted.
+RELOAD_SECONDS = 1.0
+
+# gRPC's descriptions of a connection that failed before any handshake.
+UNREACHABLE = re.compile("refused|timed out|timeout|no route|unreachable|dns|resol", re.IGNORECASE)
 
 CHANNEL_OPTIONS = [
     *client._OPTIONS,
@@ -58,10 +66,11 @@ class Retry(enum.Enum):
 class Attempts:
     """The deadline, backoff and outcome of the attempts of one request."""
 
-    def __init__(self, timeout: float, retry: Retry) -> None:
+    def __init__(self, timeout: float, retry: Retry, in_session: bool = False) -> None:
         self.deadline = time.monotonic() + timeout
         self._min_attempt = min(MIN_ATTEMPT_SECONDS, timeout / 8)
         self._retry = retry
+        self._in_session = in_session
         self._backoff = MIN_BACKOFF_SECONDS
         self._ambiguous: HoldfastError | None = None
 
@@ -69,8 +78,9 @@ class Attempts:
         """Sleeps until the next attempt is due, or raises the request's final error."""
         metadata = _metadata(error.__cause__)
         if error.kind not in client._REPEATABLE:
-            # A different cluster rejects the request without knowing what the original one did.
-            if self._ambiguous and (self._retry is Retry.IDEMPOTENT or client._NOT_SENT_KEY in metadata):
+            # A different cluster, or a denial, rejects the request without consulting its session.
+            is_blind = client._NOT_SENT_KEY in metadata or (self._in_session and error.kind is Kind.DENIED)
+            if self._ambiguous and (self._retry is Retry.IDEMPOTENT or is_blind):
                 raise _with_kind(Kind.UNKNOWN, error) from error
             raise error
         if error.kind is Kind.UNKNOWN:
@@ -103,16 +113,60 @@ class Transport(client.Client):
     The inherited `Cluster` methods go through `_call` and `_follow`, so they follow the same rules.
     """
 
-    def __init__(self, endpoints: Sequence[str], timeout: float = 10.0, attempt_timeout: float = 5.0) -> None:
+    def __init__(
+        self,
+        endpoints: Sequence[str],
+        timeout: float = 10.0,
+        attempt_timeout: float = 5.0,
+        *,
+        credentials: Credentials | None = None,
+    ) -> None:
         super().__init__(endpoints, timeout, attempt_timeout)
-        self.close()  # Channels connect lazily, so replacing the inherited ones costs nothing.
-        self._channels = [grpc.insecure_channel(endpoint, CHANNEL_OPTIONS) for endpoint in self._endpoints]
+        super().close()  # Channels connect lazily, so replacing the inherited ones costs nothing.
+        self._credentials = credentials or Credentials()
+        self._endpoints, uses_tls = check_endpoints(self._endpoints, self._credentials)
+        self._identity = Identity.read(self._credentials)
+        self._identity_read_at = time.monotonic()
+        self._identity_lock = threading.Lock()
+        self._tls: ssl.SSLContext | None = tls_context(self._credentials) if uses_tls else None
+        self._channels = self._new_channels()
+        # The channels of replaced certificates, which streams may still use.
+        self._old_channels: list[grpc.Channel] = []
+        # The endpoints that have rejected a connection since the last response.
+        self._rejected_by: set[str] = set()
         self._client_id: int = 0
         self._seq: int = 0
         # The first cluster that responded. Requests name it, and any other cluster rejects them.
         self._cluster: str | None = None
         # The endpoint that responded last, unless it has failed since.
         self._live_endpoint: str | None = None
+
+    def close(self) -> None:
+        """Closes the connections."""
+        with self._identity_lock:
+            # A reload would open new channels.
+            self._identity_read_at = float("inf")
+            for channel in self._channels + self._old_channels:
+                channel.close()
+
+    def _new_channels(self) -> list[grpc.Channel]:
+        if not self._tls:
+            return [grpc.insecure_channel(endpoint, CHANNEL_OPTIONS) for endpoint in self._endpoints]
+        secure = self._identity.channel_credentials()
+        return [grpc.secure_channel(endpoint, secure, CHANNEL_OPTIONS) for endpoint in self._endpoints]
+
+    def _current_identity(self, max_age: float = RELOAD_SECONDS) -> Identity:
+        """Picks up changed files. While they are invalid, as during a replacement, the last ones stay."""
+        with self._identity_lock, suppress(HoldfastError):
+            if time.monotonic() - self._identity_read_at >= max_age:
+                self._identity_read_at = time.monotonic()
+                latest = Identity.read(self._credentials)
+                if latest.pem != self._identity.pem:
+                    self._tls, self._identity = tls_context(self._credentials), latest
+                    self._old_channels += self._channels
+                    self._channels = self._new_channels()
+                self._identity = latest
+        return self._identity
 
     def _unary(
         self,
@@ -125,7 +179,8 @@ class Transport(client.Client):
         session: str = "",
     ) -> R:
         """Sends a request until it succeeds, fails permanently or runs out of time."""
-        attempts = Attempts(self.timeout, retry)
+        in_session = bool(session) or (hasattr(request, "session") and request.HasField("session"))
+        attempts = Attempts(self.timeout, retry, in_session)
         if retry is Retry.NEVER:
             self._find_live_endpoint(rpc)
         # Failover does not help if the time goes into the snapshot repository.
@@ -135,12 +190,14 @@ class Transport(client.Client):
         extra += [(SESSION_KEY, session)] if session else []
         limit = max(self.attempt_timeout, self.timeout / 2) if uses_repository else self.attempt_timeout
         while True:
+            identity = self._current_identity()
             endpoint, method = self._method(rpc)
+            headers = self._headers(identity) + extra
             timeout = min(limit, attempts.deadline - time.monotonic())
             try:
-                response, call = method.with_call(request, timeout=timeout, metadata=self._headers() + extra)
+                response, call = method.with_call(request, timeout=timeout, metadata=headers)
             except grpc.RpcError as error:
-                attempts.failed(self._failure(rpc, endpoint, error))
+                attempts.failed(self._failure(rpc, endpoint, error, identity))
             else:
                 self._responded(endpoint, call)
                 return cast(R, response)
@@ -199,8 +256,9 @@ class Transport(client.Client):
 
     def _open(self, rpc: str, request: object, timeout: float) -> Generator[Any, None, None]:
         """Yields the responses of one streaming call. `timeout` bounds only the wait for its headers."""
+        identity = self._current_identity()
         endpoint, method = self._method(rpc)
-        call = method(request, metadata=self._headers())
+        call = method(request, metadata=self._headers(identity))
         timer = threading.Timer(min(timeout, self.attempt_timeout), call.cancel)
         try:
             timer.start()
@@ -210,7 +268,7 @@ class Transport(client.Client):
                 self._responded(endpoint, call)
                 yield response
         except grpc.RpcError as error:
-            raise self._failure(rpc, endpoint, error) from error
+            raise self._failure(rpc, endpoint, error, identity) from error
         finally:
             timer.cancel()
             call.cancel()
@@ -219,7 +277,7 @@ class Transport(client.Client):
         """Fails over with a read first, because a timeout while connecting looks like an ambiguous write."""
         if self._live_endpoint != self._endpoints[self._current]:
             try:
-                self.map()
+                self.status()  # Any role allows it.
             except HoldfastError as error:
                 kind = Kind.UNAVAILABLE if error.kind is Kind.UNKNOWN else error.kind
                 raise HoldfastError(kind, rpc, error.message, error.endpoint) from error
@@ -238,14 +296,16 @@ class Transport(client.Client):
             response_deserializer=message_factory.GetMessageClass(method.output_type).FromString,
         )
 
-    def _headers(self) -> list[tuple[str, str]]:
-        return [(CLUSTER_KEY, self._cluster)] if self._cluster else []
+    def _headers(self, identity: Identity) -> list[tuple[str, str]]:
+        headers = [(CLUSTER_KEY, self._cluster)] if self._cluster else []
+        return headers + ([("authorization", f"Bearer {identity.token}")] if identity.token else [])
 
     def _responded(self, endpoint: str, call: Any) -> None:
         self._live_endpoint = endpoint
+        self._rejected_by.clear()
         self._cluster = self._cluster or dict(call.initial_metadata() or ()).get(CLUSTER_KEY)
 
-    def _failure(self, rpc: str, endpoint: str, error: grpc.RpcError) -> HoldfastError:
+    def _failure(self, rpc: str, endpoint: str, error: grpc.RpcError, identity: Identity) -> HoldfastError:
         """Classifies a gRPC error, and fails over if the endpoint cannot serve."""
         failure, metadata = client._error(rpc, endpoint, error), _metadata(error)
         self._cluster = self._cluster or metadata.get(CLUSTER_KEY)
@@ -256,11 +316,31 @@ class Transport(client.Client):
         elif failure.kind is Kind.INTERNAL:
             # gRPC reports some broken connections as INTERNAL.
             failure.kind = Kind.UNKNOWN
+        if CLUSTER_KEY not in metadata and (reason := self._rejection(endpoint, failure)):
+            self._rejected_by.add(endpoint)
+            kind = Kind.UNAVAILABLE
+            if self._rejected_by.issuperset(self._endpoints):
+                kind = Kind.DENIED
+                self._rejected_by.clear()
+            failure = HoldfastError(kind, rpc, reason, endpoint)
+        elif error.code() is grpc.StatusCode.UNAUTHENTICATED and self._current_identity(0) != identity:
+            # A stream can outlive the credential that opened it, and continue with the replacement.
+            failure.kind = Kind.UNKNOWN
         if failure.kind in (Kind.UNAVAILABLE, Kind.UNKNOWN):
             self._live_endpoint = None
             self._turn_away(endpoint)
         failure.__cause__ = error
         return failure
+
+    def _rejection(self, endpoint: str, failure: HoldfastError) -> str | None:
+        """Returns the reason if a connection failed because of TLS."""
+        # Only if nothing can have been sent, or a plaintext client has never had a response.
+        is_unconnected = failure.kind is Kind.UNAVAILABLE
+        is_unconnected |= failure.kind is Kind.UNKNOWN and not self._tls and not self._cluster
+        if not is_unconnected or UNREACHABLE.search(failure.message):
+            return None
+        # A hung endpoint delays the failover by this much.
+        return rejection(endpoint, self._tls, min(self.attempt_timeout, self.timeout) / 10)
 
     def _new_session(self) -> cluster_pb2.Session:
         """Opens a session for one long-running write, so that it does not block the client's others."""

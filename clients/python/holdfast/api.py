@@ -6,6 +6,7 @@ import uuid
 from collections.abc import Generator, Iterable
 from typing import TypeVar
 
+from ._security import SecurityMethods
 from ._snapshots import SnapshotMethods
 from ._stateful import StatefulMethods
 from ._transport import Retry
@@ -15,7 +16,7 @@ from .v1 import services_pb2 as pb
 _Self = TypeVar("_Self", bound="Client")
 
 
-class Client(SnapshotMethods, StatefulMethods):
+class Client(SecurityMethods, SnapshotMethods, StatefulMethods):
     """A thread-safe connection to one Holdfast cluster. Failed calls raise `HoldfastError`.
 
     Methods that act on a service take its name first, and its namespace as a keyword. Methods that return a
@@ -25,9 +26,10 @@ class Client(SnapshotMethods, StatefulMethods):
     has `force=True`.
 
     Args:
-        endpoints: `host:port` of one or more controllers.
+        endpoints: `host:port` or `https://host:port` of one or more controllers.
         timeout: Seconds that a request may take, including retries. For a stream, the longest outage.
         attempt_timeout: Seconds that one attempt may take before the client fails over.
+        credentials: TLS files and a token, such as `Credentials.from_env()`. Default: anonymous plaintext.
     """
 
     def __enter__(self: _Self) -> _Self:

@@ -232,6 +232,16 @@ class FakeClusterTest(unittest.TestCase):
         self.assertEqual([next(changes).revision for _ in range(3)], [5, 6, 9])
         self.assertEqual([r.revision for r in self.server.requests["Endpoints.Watch"]], [0, 5, 6, 0])
 
+    def test_denial_after_an_ambiguous_write_is_unknown(self):
+        denied = Abort(StatusCode.PERMISSION_DENIED)
+        self.server.script["Agents.Remove"] = [[denied], [TIMED_OUT], [denied]]
+        self.assert_fails(Kind.DENIED, self.client.remove_host, 1)
+        self.assert_fails(Kind.UNKNOWN, self.client.remove_host, 1)
+
+    def test_tls_client_on_a_plaintext_port(self):
+        with self.assertRaisesRegex(HoldfastError, "does not use TLS"):
+            self.connect(f"https://{self.server.endpoint}", timeout=60).status()
+
     def test_service_watch_never_goes_back(self):
         views = [pb.ServiceView(revision=revision) for revision in range(4)]
         self.server.script["Services.Watch"] = [[views[2], TIMED_OUT], views[1:]]
@@ -256,7 +266,8 @@ def placeholder(annotation):
     if annotation.startswith("pb."):
         name = annotation.removeprefix("pb.")
         return (getattr(pb, name, None) or getattr(snapshots_pb2, name))()
-    return {"str": "x", "bytes": b"", "int": 1, "int | None": 1, "Iterable": []}[annotation.partition("[")[0]]
+    values = {"str": "x", "bytes": b"", "bool": True, "int": 1, "int | None": 1, "Iterable": []}
+    return values[annotation.partition("[")[0]]
 
 
 if __name__ == "__main__":

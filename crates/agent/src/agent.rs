@@ -14,6 +14,7 @@ mod events;
 mod job;
 mod reconcile;
 mod report;
+mod secrets;
 mod setup;
 mod volumes;
 mod watchers;
@@ -23,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use env::Env;
-use holdfast_client::{Client, Options};
+use holdfast_client::Client;
 use proto::driver::{Call, Draining, ListRequest, ListResponse, Start};
 use proto::v1::HostHello;
 use proto::v1::to_host::What;
@@ -40,9 +41,10 @@ use crate::drivers::{self, Drivers};
 use crate::environment::{GPU, HostEnvironment};
 use crate::error::Error;
 use crate::group::GroupStatus;
-use crate::links::{AttachedVolumes, ControllerLinks, StatusReports};
+use crate::links::{self, AttachedVolumes, ControllerLinks, StatusReports};
 use crate::monitor::Monitor;
 use crate::probe::Readiness;
+use crate::secrets::{SecretStore, SecretValues};
 use crate::service::{Instance, Service};
 use crate::start::StartId;
 use crate::step::{ObservedState, Step};
@@ -64,7 +66,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// of the agent, and may still be sending it requests.
 const MIN_DRAIN: Duration = Duration::from_secs(1);
 /// The value of `HostHello.protocol`.
-const PROTOCOL: u32 = 1;
+const PROTOCOL: u32 = 2;
 
 /// The service's key space and the instance id.
 type InstanceKey = (u32, u64);
@@ -96,6 +98,12 @@ pub enum Event {
         key: InstanceKey,
         start: StartId,
         status: Box<GroupStatus>,
+    },
+    /// A request for a start's secrets has finished.
+    SecretsFetched {
+        key: InstanceKey,
+        start: StartId,
+        outcome: Result<SecretValues, secrets::FetchError>,
     },
     /// The setup for the launch spec with this digest has finished.
     SetupFinished {
@@ -166,6 +174,9 @@ struct Agent {
     driver_options: BTreeMap<String, Option<bool>>,
     runner: Arc<dyn CommandRunner>,
     transfer: Transfer,
+    secrets: SecretStore,
+    /// Instances with a request for their secrets in flight.
+    fetching: BTreeSet<InstanceKey>,
     setups: Setups,
     volumes: Volumes,
     attached_volumes: AttachedVolumes,
@@ -237,9 +248,7 @@ async fn run_inner(
         return Err(Error::Config(errors));
     }
     let config = config.with_detected_capacity();
-    // The client is built only to validate the addresses.
-    Client::new(&config.controllers, Options::default()).map_err(Error::Controllers)?;
-    let controllers = config.controllers.clone();
+    let client = links::client(&config, &env).map_err(Error::Controllers)?;
     let (store, loaded) = Store::open(&config.data_dir, &env)?;
     let (events, incoming) = mpsc::channel(EVENT_QUEUE_SIZE);
     let (facts, reports_rx) = watch::channel(StatusReports::new());
@@ -256,20 +265,22 @@ async fn run_inner(
         loaded,
         drivers,
         runner,
-        monitor,
+        (monitor, client.clone()),
         (events, facts),
     );
     let links = ControllerLinks {
+        client,
         hello: agent.hello(),
         reports: reports_rx,
         events: agent.events.clone(),
         data_dir: agent.config.data_dir.clone(),
+        secrets: agent.secrets.clone(),
         attached_volumes: agent.attached_volumes.clone(),
         env: agent.env.clone(),
         monitor: agent.monitor.clone(),
         fallbacks: Arc::default(),
     };
-    let _links = ScopedTask::spawn(links.run(controllers));
+    let _links = ScopedTask::spawn(links.run());
     agent.event_loop(incoming, stop).await;
     Ok(())
 }
@@ -282,7 +293,7 @@ impl Agent {
         loaded: LoadedState,
         drivers: Drivers,
         runner: Arc<dyn CommandRunner>,
-        monitor: Monitor,
+        (monitor, client): (Monitor, Client),
         (events, facts): (mpsc::Sender<Event>, watch::Sender<StatusReports>),
     ) -> Agent {
         let orphaned = loaded
@@ -292,14 +303,19 @@ impl Agent {
         let orphaned = orphaned.map(|(space, _)| (*space, Instant::now())).collect();
         let inherited = config.inherit.iter();
         let inherited = inherited.filter_map(|name| Some((name.clone(), std::env::var(name).ok()?)));
+        let services = loaded.services.iter();
+        let instances =
+            services.flat_map(|(space, service)| service.instances.keys().map(|id| (*space, *id)));
         Agent {
+            secrets: SecretStore::open(client.clone(), loaded.host.uid, instances),
+            fetching: BTreeSet::new(),
             host_environment: HostEnvironment {
                 inherited: inherited.collect(),
                 host: config.name.clone(),
                 address: config.address.clone(),
                 has_gpus: config.devices.contains_key(GPU),
             },
-            transfer: Transfer::new(config.controllers.clone(), env.clone()),
+            transfer: Transfer::new(client, env.clone()),
             config,
             env,
             store,

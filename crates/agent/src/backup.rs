@@ -17,14 +17,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use env::Env;
-use holdfast_client::{Backoff, BackupStream, Client, ErrorKind, Options, v1};
+use holdfast_client::{Backoff, BackupStream, Client, ErrorKind, v1};
 use rustix::fs::OFlags;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tokio_stream::wrappers::ReceiverStream;
 use xxhash_rust::xxh3::xxh3_64;
-
-use crate::links::EnvDialer;
 
 /// Size of the data in one message of an upload.
 const MESSAGE_BYTES: u64 = 512 * 1024;
@@ -37,7 +35,8 @@ const RETRY_BUDGET: Duration = Duration::from_secs(300);
 /// Runs `dump` and `load` hooks together with the transfer of their file.
 #[derive(Clone)]
 pub struct Transfer {
-    controllers: Arc<[String]>,
+    /// Supplies the configured addresses and the credentials. It sends no request, so it is never pinned.
+    client: Client,
     env: Env,
 }
 
@@ -50,19 +49,20 @@ enum Failure {
 
 impl From<holdfast_client::Error> for Failure {
     fn from(error: holdfast_client::Error) -> Failure {
-        use ErrorKind::{Retry, Unavailable, Unknown, Unsupported};
+        use ErrorKind::{Denied, Invalid, Retry, Unavailable, Unknown, Unsupported};
         match error.kind {
             Retry | Unavailable | Unknown | Unsupported => Failure::Transient(error.to_string()),
+            // No request was sent. The certificate may be valid for another of the controllers' addresses.
+            Denied | Invalid if error.endpoint.is_none() => Failure::Transient(error.to_string()),
             _ => Failure::Permanent(error.to_string()),
         }
     }
 }
 
 impl Transfer {
-    /// Creates a handle that finds the cluster through `controllers`.
-    pub fn new(controllers: Vec<String>, env: Env) -> Transfer {
-        let controllers = controllers.into();
-        Transfer { controllers, env }
+    /// Creates a handle that finds the cluster through the endpoints of `client`.
+    pub fn new(client: Client, env: Env) -> Transfer {
+        Transfer { client, env }
     }
 
     /// Waits for a permit, runs `hook`, and uploads the `file` that it wrote. The hook does not run if the
@@ -191,14 +191,6 @@ impl Transfer {
         let done = self.env.blocking.run(move || work(&shared)).await.flatten();
         done.map_err(|error| file_error(operation, &file.display_path, &error))
     }
-
-    fn client(&self, controllers: &[String]) -> Result<Client, holdfast_client::Error> {
-        let options = Options {
-            env: Some(Arc::new(EnvDialer(self.env.clone()))),
-            ..Options::default()
-        };
-        Client::new(controllers, options)
-    }
 }
 
 fn part_of(assignment: &v1::GroupAssignment) -> v1::BackupPartRequest {
@@ -264,20 +256,21 @@ impl<'a> Rotation<'a> {
     /// Returns a client for the next controller. The configured addresses follow the advertised ones, which may
     /// be unreachable from this host.
     async fn next(&mut self) -> Result<Client, Failure> {
-        let configured = &*self.transfer.controllers;
+        let client = &self.transfer.client;
+        let configured = client.endpoints();
         if self.remaining.is_empty() {
-            let nodes = self.transfer.client(configured)?.map().await?.nodes.into_iter();
+            let nodes = client.with_endpoints(&configured)?.map().await?.nodes.into_iter();
             let nodes = nodes.filter(|node| node.state != "removed" && !node.client_address.is_empty());
             self.remaining = nodes.map(|node| node.client_address).collect();
             let first = self.offset.checked_rem(self.remaining.len());
             self.remaining.rotate_left(first.unwrap_or(0));
             for address in configured {
-                if !self.remaining.contains(address) {
-                    self.remaining.push_back(address.clone());
+                if !self.remaining.contains(&address) {
+                    self.remaining.push_back(address);
                 }
             }
         }
-        Ok(self.transfer.client(self.remaining.pop_front().as_slice())?)
+        Ok(client.with_endpoints(self.remaining.pop_front())?)
     }
 
     /// Returns the result of the transfer, or `None` once it is time for another attempt.

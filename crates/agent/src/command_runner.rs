@@ -12,6 +12,7 @@ use env::Env;
 use crate::command::{self, CommandSpec};
 use crate::environment::Environment;
 use crate::exec::log;
+use crate::redact::Redactor;
 
 /// Receives a command's output as it is produced.
 pub type OutputSink<'a> = &'a mut (dyn FnMut(&[u8]) + Send);
@@ -51,6 +52,8 @@ pub struct InstanceCommands {
     pub user: String,
     /// Tag by which the processes are found.
     pub tag: u64,
+    /// Masks the instance's secrets in the output and in errors.
+    pub redactor: Arc<Redactor>,
     /// The instance's directory, if the output belongs in its log.
     pub log_home: Option<PathBuf>,
 }
@@ -75,12 +78,14 @@ impl InstanceCommands {
         // A full disk must not prevent a fence, so the log is best effort.
         let mut log = self.log_home.as_ref().and_then(|home| log::open(home).ok());
         let mut sink = |output: &[u8]| {
+            let output = &self.redactor.bytes(output)[..];
             if let Some(log) = &mut log {
                 let _ = log.write_all(output);
             }
             on_output(output);
         };
-        self.runner.run(spec, &mut sink).await
+        let result = self.runner.run(spec, &mut sink).await;
+        result.map_err(|error| self.redactor.text(&error))
     }
 
     /// Returns once nothing is left of earlier commands of this kind.

@@ -5,6 +5,11 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use holdfast_client::Credentials;
+
+/// The variables that would let an instance act as its host's agent.
+const PRIVATE_VARIABLES: [&str; 3] = ["HOLDFAST_TOKEN", "HOLDFAST_TOKEN_FILE", "HOLDFAST_KEY"];
+
 /// Agent configuration. `name`, `data_dir` and `controllers` are required; [`Config::default`] leaves them
 /// empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,6 +30,9 @@ pub struct Config {
     /// Controller client addresses, as `host:port`. The agent discovers the rest from any one that responds.
     /// Listing several lets it start while some are down.
     pub controllers: Vec<String>,
+    /// TLS files and token for all connections to controllers. They need the role `agent`, and the certificate's
+    /// common name or the token's name must equal `name`. Default: anonymous plaintext.
+    pub credentials: Credentials,
     /// Address, without a port, at which load balancers and clients reach this host's instances. Default:
     /// `127.0.0.1`, which suits only a single-machine cluster.
     pub address: String,
@@ -32,10 +40,10 @@ pub struct Config {
     /// ephemeral range, so an outgoing connection cannot take the port of an instance that is restarting.
     pub ports: Range<u32>,
     /// Environment variables that instances inherit from the agent. Default: `PATH`, `HOME`, `USER`, `LANG`,
-    /// `TZ`, `TMPDIR`.
+    /// `TZ`, `TMPDIR`. It must not name the agent's token or key.
     pub inherit: Vec<String>,
-    /// External drivers by name. Each address (`host:port` or `unix:/a/socket`) must serve
-    /// `holdfast.driver.v1.Driver`.
+    /// External drivers by name. Each address (`host:port`, `https://host:port` or `unix:/a/socket`) must
+    /// serve `holdfast.driver.v1.Driver`. HTTPS uses the TLS files of `credentials`.
     pub drivers: BTreeMap<String, String>,
     /// Path of the Docker Engine's socket, which enables the `docker` driver. Default: none, because the
     /// driver gives every service root access to the host.
@@ -64,6 +72,7 @@ impl Default for Config {
             devices: BTreeMap::new(),
             data_dir: PathBuf::new(),
             controllers: Vec::new(),
+            credentials: Credentials::default(),
             address: "127.0.0.1".to_owned(),
             ports: 20_000..30_000,
             inherit: inherit.map(str::to_owned).to_vec(),
@@ -100,6 +109,13 @@ impl Config {
             (
                 self.docker.is_none() || !self.drivers.contains_key("docker"),
                 "an external driver is called `docker`, and the built-in one is enabled too",
+            ),
+            (
+                !self
+                    .inherit
+                    .iter()
+                    .any(|name| PRIVATE_VARIABLES.contains(&name.as_str())),
+                "instances must not inherit HOLDFAST_TOKEN, HOLDFAST_TOKEN_FILE or HOLDFAST_KEY; give the service a secret",
             ),
             (!self.poll_interval.is_zero(), "poll_interval must not be zero"),
         ];
@@ -154,9 +170,10 @@ mod tests {
             ports: 60_000..70_000,
             drivers: BTreeMap::from([("exec".into(), "here:1".into())]),
             poll_interval: Duration::ZERO,
+            inherit: vec!["PATH".into(), "HOLDFAST_TOKEN".into()],
             ..valid.clone()
         };
-        assert_eq!(invalid.validate().len(), 3, "{:?}", invalid.validate());
+        assert_eq!(invalid.validate().len(), 4, "{:?}", invalid.validate());
         let measured = valid.with_detected_capacity();
         assert!(
             measured.cpu_milli >= 1000 && measured.memory_bytes > 1024 * 1024,

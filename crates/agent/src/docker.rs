@@ -231,7 +231,7 @@ impl DockerState {
                 record.container_ports = container.ports.clone();
                 self.save(&record).await?;
                 slot.send_replace(record.clone());
-                match self.engine.run(&name, container.body, &request.data).await {
+                match self.engine.run(&name, container.body, request).await {
                     Ok(()) => return Ok(()),
                     Err(EngineError::Rejected(reason)) => {
                         self.engine.remove(&name).await?;

@@ -7,10 +7,12 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use env::{Blocking, Env};
+use holdfast_tls::{Tls, TlsFiles};
+use hyper_util::rt::TokioIo;
 use proto::driver::driver_client::DriverClient;
 use proto::driver::driver_server::Driver;
 use proto::driver::{LaunchRequest, ListRequest, ListResponse, Process, State, StopRequest, StopResponse};
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Request, Response, Status};
 use types::limits::SERVICE_TEXT_BYTES;
 
@@ -46,7 +48,14 @@ pub fn builtin(config: &Config, exec_dir: &Path, uid: u64, env: &Env) -> Result<
         drivers.insert("docker".to_owned(), Arc::new(docker));
     }
     for (name, address) in &config.drivers {
-        drivers.insert(name.clone(), Arc::new(RemoteDriver::new(address)?));
+        let driver = match address.strip_prefix("https://") {
+            Some(address) => {
+                let files = config.credentials.tls.clone().unwrap_or_default();
+                RemoteDriver::with_tls(address, files, env)?
+            }
+            None => RemoteDriver::new(address)?,
+        };
+        drivers.insert(name.clone(), Arc::new(driver));
     }
     Ok(drivers)
 }
@@ -59,6 +68,22 @@ impl RemoteDriver {
     /// failure.
     pub fn new(address: &str) -> Result<RemoteDriver, Error> {
         Ok(RemoteDriver(DriverClient::new(endpoint(address)?.connect_lazy())))
+    }
+
+    /// Like [`RemoteDriver::new`] for `host:port`, but verifies the driver and presents the agent's certificate.
+    pub fn with_tls(address: &str, files: TlsFiles, env: &Env) -> Result<RemoteDriver, Error> {
+        let tls = Tls::load(files).map_err(|error| Error::Config(vec![error.to_string()]))?;
+        let net = env.net.clone();
+        let connector = tower::service_fn(move |uri: Uri| {
+            let (tls, net) = (tls.clone(), net.clone());
+            async move {
+                let (host, port) = (uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(443));
+                let stream = net.connect(&format!("{host}:{port}"), CONNECT_TIMEOUT).await?;
+                tls.connect(host, stream).await.map(TokioIo::new)
+            }
+        });
+        let channel = endpoint(address)?.connect_with_connector_lazy(connector);
+        Ok(RemoteDriver(DriverClient::new(channel)))
     }
 }
 
@@ -124,6 +149,61 @@ mod tests {
     use super::*;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::time::Instant;
+
+    #[tokio::test]
+    async fn https_driver_is_verified_and_receives_the_agents_certificate() {
+        use pki::{Authority, Kind, Validity};
+        let (dir, env) = (tempfile::tempdir().unwrap(), Env::production());
+        let validity = Validity::from_now(pki::LIFETIME);
+        let authority = Authority::generate(validity).unwrap();
+        let (ca, _) = authority.write(dir.path()).unwrap();
+        let files = |kind, name| {
+            let issued = authority
+                .issue(kind, name, &["127.0.0.1"], &[], validity)
+                .unwrap();
+            let (cert, key) = issued.write(dir.path(), name).unwrap();
+            TlsFiles {
+                ca: Some(ca.clone()),
+                cert: Some(cert),
+                key: Some(key),
+            }
+        };
+        let server = Tls::load(files(Kind::Server, "driver")).unwrap();
+        let mut listener = env.net.listen("127.0.0.1:0").await.unwrap();
+        let address = listener.local_address();
+        let exec = ExecDriver::open(
+            &dir.path().join("exec"),
+            1,
+            LogRotation { bytes: 1024, kept: 1 },
+            false,
+            &env,
+        );
+        let service = proto::driver::driver_server::DriverServer::new(exec.unwrap());
+        let (accepted, incoming) = tokio::sync::mpsc::unbounded_channel::<std::io::Result<_>>();
+        let incoming = tokio_stream::wrappers::UnboundedReceiverStream::new(incoming);
+        tokio::spawn(tonic::transport::Server::builder().serve_with_incoming(service, incoming));
+        tokio::spawn(async move {
+            while let Ok(stream) = listener.accept().await {
+                let required = holdfast_tls::ClientAuth::Required;
+                if let Ok(stream) = server.accept(stream, required, &[holdfast_tls::HTTP2]).await {
+                    drop(accepted.send(Ok(env::Connection::new(stream, "agent"))));
+                }
+            }
+        });
+        let agent = files(Kind::Agent, "host-a");
+        let list = async |address: &str| {
+            let driver = RemoteDriver::with_tls(address, agent.clone(), &env).unwrap();
+            driver.list(Request::new(ListRequest::default())).await
+        };
+        assert!(list(&address).await.unwrap().into_inner().processes.is_empty());
+        let wrong_name = list(&address.replace("127.0.0.1", "localhost"))
+            .await
+            .unwrap_err();
+        assert!(
+            wrong_name.message().contains("is not valid for localhost"),
+            "{wrong_name:?}"
+        );
+    }
 
     #[tokio::test(start_paused = true)]
     async fn silent_call_is_not_pinged_within_five_minutes() {

@@ -17,7 +17,7 @@ pub enum Error {
     /// twice.
     #[error(transparent)]
     File(#[from] FileError),
-    /// The controller addresses are invalid.
-    #[error("invalid controller addresses")]
+    /// The controller addresses or the credentials are invalid.
+    #[error("invalid controller addresses or credentials")]
     Controllers(#[source] holdfast_client::Error),
 }

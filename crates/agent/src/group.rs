@@ -35,6 +35,8 @@ pub struct GroupInput {
     pub assignment: GroupAssignment,
     pub topology: Topology,
     pub environment: Environment,
+    /// The only user that may read the files, if they can contain secrets and their directory admits other users.
+    pub owner: Option<String>,
 }
 
 /// The group's part of an instance's status. See `InstanceFact`.

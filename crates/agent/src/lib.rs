@@ -54,6 +54,8 @@ mod links;
 mod monitor;
 mod ports;
 mod probe;
+mod redact;
+mod secrets;
 mod service;
 mod start;
 mod status;

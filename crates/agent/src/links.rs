@@ -9,12 +9,13 @@
 //! about it, so reports that would otherwise never change are repeated.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use env::Env;
-use holdfast_client::{Backoff, Client, ErrorKind, Options, v1};
+use holdfast_client::{Backoff, Client, ErrorKind, Options, Transport, v1};
 use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
 use proto::v1::from_host::What as Outbound;
@@ -27,14 +28,18 @@ use tonic::transport::{Channel, Endpoint};
 use types::limits::HOST_HEARTBEAT_MS;
 
 use crate::agent::Event;
+use crate::config::Config;
 use crate::exec::log::read_chunk;
 use crate::monitor::Monitor;
+use crate::secrets::SecretStore;
 use crate::store::home;
 use crate::task::ScopedTask;
 
 /// Bounds of the exponential backoff between reconnection attempts.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(3);
+/// Upper bound of the backoff while a controller denies the agent. Each denial takes space in the audit log.
+const DENIED_BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// Time limit for checking which node a fallback endpoint leads to.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval and timeout of HTTP/2 pings. A controller closes a silent stream, and during a network partition
@@ -60,12 +65,15 @@ pub type AttachedVolumes = Arc<Mutex<BTreeMap<(u32, u64), u64>>>;
 /// State shared by all controller streams.
 #[derive(Clone)]
 pub struct ControllerLinks {
+    /// Supplies the configured addresses and the credentials. It sends no request itself.
+    pub client: Client,
     pub hello: HostHello,
     pub reports: watch::Receiver<StatusReports>,
     pub events: mpsc::Sender<Event>,
     /// The agent's data directory, which holds the instances' logs.
     pub data_dir: PathBuf,
     pub attached_volumes: AttachedVolumes,
+    pub secrets: SecretStore,
     pub env: Env,
     pub monitor: Monitor,
     /// For an advertised address, the node's id and a configured endpoint that leads to it.
@@ -90,33 +98,78 @@ impl Drop for Attachment {
 
 /// Connects through the agent's environment, so that tests can replace the network.
 #[derive(Debug)]
-pub struct EnvDialer(pub Env);
+struct EnvDialer(Env);
 
 #[async_trait::async_trait]
 impl holdfast_client::Dialer for EnvDialer {
     async fn dial(&self, endpoint: &Endpoint, timeout: Duration) -> Result<Channel, tonic::transport::Error> {
         let connector = env::Connector::new(self.0.net.clone(), timeout);
-        let endpoint = endpoint
-            .clone()
+        self.configure(endpoint.clone())
+            .connect_with_connector(connector)
+            .await
+    }
+
+    async fn open(&self, address: &str, timeout: Duration) -> io::Result<Box<dyn Transport>> {
+        Ok(Box::new(self.0.net.connect(address, timeout).await?))
+    }
+
+    fn configure(&self, endpoint: Endpoint) -> Endpoint {
+        endpoint
             .http2_keep_alive_interval(PING_INTERVAL)
-            .keep_alive_timeout(PING_TIMEOUT);
-        endpoint.connect_with_connector(connector).await
+            .keep_alive_timeout(PING_TIMEOUT)
     }
 }
 
+/// Creates the client from which the agent derives all others, with [`Client::with_endpoints`]. They share its
+/// credentials, and use TLS if it does.
+pub fn client(config: &Config, env: &Env) -> Result<Client, holdfast_client::Error> {
+    let options = Options {
+        env: Some(Arc::new(EnvDialer(env.clone()))),
+        ..Options::default()
+    };
+    Client::with_credentials(&config.controllers, options, config.credentials.clone())
+}
+
 impl ControllerLinks {
-    /// Maintains a stream to every controller in the cluster map. Uses `controllers` until a map is
-    /// available.
-    pub async fn run(self, controllers: Vec<String>) {
+    /// Maintains a stream to every controller in the cluster map. Uses the configured addresses until a map
+    /// is available.
+    pub async fn run(self) {
+        let controllers = self.client.endpoints();
+        let mut last_denial = String::new();
+        let mut denials = Backoff::new(BACKOFF_MAX, DENIED_BACKOFF_MAX);
         let mut links = BTreeMap::new();
         loop {
-            if let Err(error) = self.follow_map(&controllers, &mut links).await {
-                tracing::debug!(%error, "failed to watch the cluster map");
+            let followed = self.follow_map(&controllers, &mut links).await;
+            let delay = self.delay_if_denied(&followed, &mut denials);
+            match followed {
+                Err(error) if error.kind == ErrorKind::Denied && error.message != last_denial => {
+                    tracing::warn!(%error, "denied access to the cluster map; cannot discover controllers");
+                    last_denial = error.message;
+                }
+                Err(error) => tracing::debug!(%error, "failed to watch the cluster map"),
+                Ok(()) => {}
             }
             if links.is_empty() {
                 self.sync_links(&mut links, controllers.iter().cloned().collect());
             }
-            sleep(BACKOFF_MAX).await;
+            sleep(delay.unwrap_or(BACKOFF_MAX)).await;
+        }
+    }
+
+    /// Returns the delay before the next attempt if a controller denied the last one.
+    fn delay_if_denied(
+        &self,
+        outcome: &Result<(), holdfast_client::Error>,
+        denials: &mut Backoff,
+    ) -> Option<Duration> {
+        match outcome {
+            Err(error) if error.kind == ErrorKind::Denied && error.endpoint.is_some() => {
+                Some(denials.next_delay_with(self.env.rng.next_u64()))
+            }
+            _ => {
+                denials.reset();
+                None
+            }
         }
     }
 
@@ -167,6 +220,7 @@ impl ControllerLinks {
 
     fn sync_links(&self, links: &mut BTreeMap<String, ScopedTask>, controllers: BTreeSet<String>) {
         self.monitor.controllers.set(controllers.len() as i64);
+        self.secrets.set_controllers(&controllers);
         links.retain(|address, _| controllers.contains(address));
         for address in controllers {
             let link = || ScopedTask::spawn(self.clone().run_link(address.clone()));
@@ -178,16 +232,13 @@ impl ControllerLinks {
     /// must be able to switch to a cluster restored from it. Fencing tokens decide which cluster's
     /// assignments are newer.
     fn client<E: AsRef<str>>(&self, controllers: &[E]) -> Result<Client, holdfast_client::Error> {
-        let options = Options {
-            env: Some(Arc::new(EnvDialer(self.env.clone()))),
-            ..Options::default()
-        };
-        Client::new(controllers, options)
+        self.client.with_endpoints(controllers)
     }
 
     async fn run_link(self, address: String) {
         let unreachable_kinds = [ErrorKind::Unavailable, ErrorKind::Unknown, ErrorKind::Retry];
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
+        let mut denials = Backoff::new(BACKOFF_MIN, DENIED_BACKOFF_MAX);
         let mut last_error = String::new();
         loop {
             let started = Instant::now();
@@ -197,7 +248,9 @@ impl ControllerLinks {
             };
             if started.elapsed() > BACKOFF_MAX {
                 last_error.clear();
+                denials.reset();
             }
+            let delay = self.delay_if_denied(&served, &mut denials);
             match served {
                 Ok(()) => tracing::info!(controller = address, "controller closed the stream"),
                 Err(error) if unreachable_kinds.contains(&error.kind) => {
@@ -210,6 +263,19 @@ impl ControllerLinks {
                     }
                     self.serve_fallback(&address).await;
                 }
+                Err(error) if error.kind == ErrorKind::Denied || error.endpoint.is_none() => {
+                    if std::mem::replace(&mut last_error, error.to_string()) != last_error {
+                        tracing::warn!(
+                            controller = address,
+                            %error,
+                            "cannot attach with this agent's credentials; retrying, and instances keep running"
+                        );
+                    }
+                    // No request was sent. The certificate may be valid for the configured address.
+                    if error.endpoint.is_none() {
+                        self.serve_fallback(&address).await;
+                    }
+                }
                 Err(error) => {
                     tracing::warn!(controller = address, %error, "controller rejected this host");
                 }
@@ -217,7 +283,7 @@ impl ControllerLinks {
             if started.elapsed() > BACKOFF_MAX {
                 backoff.reset();
             }
-            sleep(backoff.next_delay_with(self.env.rng.next_u64())).await;
+            sleep(delay.unwrap_or_else(|| backoff.next_delay_with(self.env.rng.next_u64()))).await;
         }
     }
 
@@ -303,7 +369,10 @@ impl ControllerLinks {
             .get(&(request.space, request.instance))
             .copied();
         let home = home(&self.data_dir, request.space, volume.unwrap_or(request.instance));
-        let read = move || read_chunk(&home, request.from, LOG_CHUNK_BYTES);
+        let redactor = self.secrets.get((request.space, request.instance)).redactor;
+        let read = move || {
+            read_chunk(&home, request.from, LOG_CHUNK_BYTES).map(|(from, text)| (from, redactor.bytes(&text)))
+        };
         let (from, text) = match self.env.blocking.run(read).await.flatten() {
             Ok(read) => read,
             Err(error) => (

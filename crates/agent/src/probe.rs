@@ -46,6 +46,7 @@ pub async fn watch<T>(
         ticks.tick().await;
         let mut result = check::run(&env, &probe, &target, limit).await;
         if let Err(reason) = &mut result {
+            *reason = target.redactor.text(reason);
             reason.truncate(reason.floor_char_boundary(SERVICE_TEXT_BYTES));
             failures.inc();
         }

@@ -21,7 +21,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use proto::v1::{Fence, GroupView, HostOrders, Launch, Order};
+use proto::v1::{Fence, GroupView, HostOrders, Launch, Order, SecretRef};
 use types::injected_bug::{self, InjectedBug};
 
 use crate::devices::Device;
@@ -235,6 +235,11 @@ impl Instance {
     /// Returns the assigned launch spec.
     pub fn launch(&self) -> Option<&Launch> {
         self.assignment.as_ref()?.launch.as_ref()
+    }
+
+    /// Returns the secrets that the assigned start refers to.
+    pub fn secrets(&self) -> &[SecretRef] {
+        self.launch().map_or(&[], |launch| &launch.secrets)
     }
 
     /// Returns the directory of the latest start of this instance, whose id is `id`.

@@ -7,6 +7,7 @@
 //! DATA/exec/              state of the `exec` driver
 //! DATA/instances/SPACE-ID an instance's directory: `log`, the working directory `data`, and in a group also
 //!                         `group` and `backup`; ID is the instance that created it
+//! DATA/secrets/SPACE-ID   the files of an instance that has secrets, and its `group`; removed with the instance
 //! DATA/shared/SPACE       the directory that a service's instances share
 //! DATA/setups/SPACE/      one file for each `setup` that has succeeded
 //! ```
@@ -33,6 +34,8 @@ pub const DATA: &str = "data";
 pub struct InstancePaths {
     pub home: PathBuf,
     pub shared: PathBuf,
+    /// `None` if the instance has no secrets.
+    pub secrets: Option<PathBuf>,
 }
 
 impl InstancePaths {
@@ -41,9 +44,10 @@ impl InstancePaths {
         self.home.join(DATA)
     }
 
-    /// Returns the directory of the topology and the rendered files.
+    /// Returns the directory of the topology and the rendered files. Those can contain secrets, which a retained
+    /// directory must not.
     pub fn group(&self) -> PathBuf {
-        self.home.join("group")
+        self.secrets.as_ref().unwrap_or(&self.home).join("group")
     }
 
     /// Returns the directory of the file that `dump` writes and `load` reads.
@@ -167,7 +171,13 @@ impl Store {
         InstancePaths {
             home: home(&self.dir, space, id),
             shared: self.dir.join("shared").join(space.to_string()),
+            secrets: None,
         }
+    }
+
+    /// Returns the directory of an instance's secrets.
+    pub fn secrets(&self, space: u32, instance: u64) -> PathBuf {
+        self.dir.join("secrets").join(format!("{space}-{instance}"))
     }
 
     /// Returns the directory that records a service's successful setups.

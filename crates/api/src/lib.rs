@@ -68,6 +68,8 @@ pub mod v1 {
 
 /// The gRPC metadata keys of requests, responses and errors on the client port.
 pub mod metadata {
+    /// In a request: `Bearer` and a service token, or the token of an etcd user.
+    pub const AUTHORIZATION: &str = "authorization";
     /// In an etcd request: the namespace. Default: `default`.
     pub const NAMESPACE: &str = "holdfast-namespace";
     /// In requests and responses: the cluster ID in hexadecimal. A cluster rejects a request with another ID,

@@ -5,9 +5,11 @@
 //! so any controller can take over any step.
 //!
 //! - `transfer` moves parts between agents and the repository, under the snapshot scheduler's permits.
+//! - `authorize` decides who may transfer a part.
 //! - `catalog` lists, reads and deletes backups.
 //! - `retention` deletes expired backups and the data of failed ones.
 
+mod authorize;
 mod catalog;
 mod retention;
 mod transfer;
@@ -175,19 +177,22 @@ impl Backups {
         }))
     }
 
-    /// Returns each backup that a service has yet to load, with that service's name.
-    async fn restores(&self) -> Result<Vec<(String, String)>, Status> {
+    async fn services(&self) -> Result<Vec<v1::ServiceView>, Status> {
         self.core.read_map().await?;
         let request = Request::new(v1::ListServicesRequest::default());
-        let views = self
+        Ok(self
             .orchestrator
             .services
             .list(request)
             .await?
             .into_inner()
-            .services;
+            .services)
+    }
+
+    /// Returns each backup that a service has yet to load, with that service's name.
+    async fn restores(&self) -> Result<Vec<(String, String)>, Status> {
         let mut restores = Vec::new();
-        for view in views {
+        for view in self.services().await? {
             let Some(spec) = view.spec.filter(|spec| !spec.restore_from.is_empty()) else {
                 continue;
             };
@@ -245,6 +250,10 @@ impl backups_server::Backups for Service {
     async fn create(&self, request: Request<v1::ServiceRequest>) -> RpcResult<v1::Operation> {
         let source = parse_source(request.get_ref())?;
         // Fail before any hook runs if the repository cannot be opened.
+        self.0
+            .snapshotter()?
+            .check_version(&self.0.core)
+            .map_err(repository_status)?;
         self.0.query(|_| async { Ok(()) }).await?;
         let (namespace, name) = (source.namespace().to_owned(), source.service().to_owned());
         into_rpc_result((self.0.orchestrator.start_backup)(namespace, name).await)
@@ -271,6 +280,7 @@ impl backups_server::Backups for Service {
     ) -> RpcResult<Self::UploadStream> {
         Ok(Response::new(transfer::upload(
             self.0.clone(),
+            auth::current()?,
             request.into_inner(),
         )))
     }
@@ -278,6 +288,7 @@ impl backups_server::Backups for Service {
     async fn download(&self, request: Request<v1::BackupPartRequest>) -> RpcResult<Self::DownloadStream> {
         Ok(Response::new(transfer::download(
             self.0.clone(),
+            auth::current()?,
             request.into_inner(),
         )))
     }

@@ -46,6 +46,9 @@ pub struct SnapshotsConfig {
     /// that, the partition's snapshot starts over. A higher value lets a snapshot survive longer outages, but
     /// keeps its checkpoint on the data disk for longer. Default: 120000 (two minutes).
     pub retry_budget_ms: u64,
+    /// Encrypts new snapshots and backups with the first key of `auth.keyring`. Set it on all nodes. Encrypted ones
+    /// can be read with their key whether or not this is set. Default: false.
+    pub encrypt: bool,
 }
 
 impl Default for SnapshotsConfig {
@@ -60,6 +63,7 @@ impl Default for SnapshotsConfig {
             keep_last: defaults.retention.last,
             fetch_bytes_min: limits::FETCH_BYTES_MIN,
             retry_budget_ms: defaults.retry_budget_ms,
+            encrypt: false,
         }
     }
 }

@@ -4,10 +4,12 @@
 //! - `coordinator`: on the meta leader, assigns partitions to nodes, publishes sets and applies retention.
 //! - `snapshotter`: on every node, exports the assigned partitions to the repository.
 //! - [`restore`]: builds a new cluster, or one namespace, from a set.
+//! - `access`: copies the users, roles and secrets of a restored namespace.
 //! - `backups`: the `holdfast.v1.Backups` API, for the data of services.
 //!
 //! The repository format and its permits are in crate `snapshot`.
 
+mod access;
 mod backups;
 pub mod config;
 mod coordinator;
@@ -32,6 +34,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use types::{NodeId, PartitionId};
 
+pub use access::auth_to_api;
 pub use backups::{Backups, Orchestrator, StartBackup};
 use config::SnapshotsConfig;
 pub use snapshotter::{Snapshotter, check_repository};
@@ -48,6 +51,7 @@ pub type CreateService = Arc<
 pub fn register(
     registry: &mut Registry<'_>,
     settings: &SnapshotsConfig,
+    auth: &Arc<auth::Store>,
     store: Option<Store>,
     create_service: CreateService,
     orchestrator: Orchestrator,
@@ -59,6 +63,7 @@ pub fn register(
     let snapshotter = Snapshotter::start(
         registry.config,
         settings,
+        auth.config().keyring.clone(),
         core.cluster_id(),
         env,
         store,
@@ -72,7 +77,7 @@ pub fn register(
     registry.hooks(hooks.clone());
     registry.state_source(hooks);
     registry.grpc(service::server(
-        core.clone(),
+        auth.clone(),
         shared.clone(),
         snapshotter.clone(),
         create_service,

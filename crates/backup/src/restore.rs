@@ -37,6 +37,7 @@ use node::identity::Identity;
 use types::{ClusterId, PartitionId};
 
 pub use namespace::{DesiredService, FetchedNamespace, fetch};
+pub use snapshot::{Cause, Keys};
 pub use source::{NamespaceLocation, NamespaceRevision, RestoreSource, SetContents, SetSelector};
 
 use partition::ClusterRestore;

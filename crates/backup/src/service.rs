@@ -38,6 +38,7 @@ const MAX_REQUEST_BYTES: usize = types::limits::REQUEST_BYTES + types::limits::K
 #[derive(Clone)]
 pub struct Service {
     meta: MetaWriter,
+    auth: Arc<auth::Store>,
     shared: Arc<Shared>,
     snapshotter: Option<Arc<Snapshotter>>,
     create_service: CreateService,
@@ -45,14 +46,17 @@ pub struct Service {
 
 /// Creates the gRPC service for the client port.
 pub(crate) fn server(
-    core: Arc<Core>,
+    auth: Arc<auth::Store>,
     shared: Arc<Shared>,
     snapshotter: Option<Arc<Snapshotter>>,
     create_service: CreateService,
 ) -> SnapshotsServer<Service> {
-    let meta = MetaWriter { core };
+    let meta = MetaWriter {
+        core: auth.core().clone(),
+    };
     SnapshotsServer::new(Service {
         meta,
+        auth,
         shared,
         snapshotter,
         create_service,
@@ -187,6 +191,6 @@ impl Snapshots for Service {
         &self,
         request: Request<v1::ImportNamespaceRequest>,
     ) -> RpcResult<v1::ImportNamespaceResponse> {
-        into_rpc_result(import::step(self, request.into_inner()).await)
+        import::step(self, request.into_inner()).await.map(Response::new)
     }
 }

@@ -23,16 +23,19 @@ mod threads;
 mod trace;
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
 use env::Env;
-use node::Config;
+use keyring::Keyring;
+use node::{Config, Core};
 use parking_lot::Mutex;
 use proto::peer::SnapshotReport;
-use snapshot::{Cause, Error, HashCache, Repository, Scheduler, Store};
+use snapshot::{Cause, Error, HashCache, Keys, Repository, Scheduler, Store};
 use tokio::sync::OnceCell;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument;
+use types::epoch::AUTH_SINCE;
 use types::{ClusterId, PartitionId, ReplicaId};
 
 pub(crate) use health::monitor_health;
@@ -56,6 +59,9 @@ const QUERY_RETRY_BUDGET_MS: u64 = 1000;
 /// Takes this node's snapshots and provides access to the repository.
 pub struct Snapshotter {
     settings: snapshot::Config,
+    /// The path of the keyring. It is read at each use, so keys are rotated without a restart.
+    keyring: Option<PathBuf>,
+    encrypts: bool,
     pub(crate) shared: Arc<Shared>,
     cluster: ClusterId,
     env: Env,
@@ -85,6 +91,7 @@ impl Snapshotter {
     pub(crate) fn start(
         config: &Config,
         snapshots: &SnapshotsConfig,
+        keyring: Option<PathBuf>,
         cluster: ClusterId,
         env: &Env,
         store: Option<Store>,
@@ -99,6 +106,8 @@ impl Snapshotter {
         Some(Arc::new(Snapshotter {
             scheduler: Scheduler::new(&settings, min_free_bytes),
             settings,
+            keyring,
+            encrypts: snapshots.encrypt,
             cluster,
             env: env.clone(),
             store,
@@ -199,8 +208,9 @@ impl Snapshotter {
     }
 
     async fn open(&self, retry_budget_ms: u64) -> Result<Repository, Error> {
+        let keys = self.keys().await?;
         if let Some(opened) = self.repository.get() {
-            return Ok(opened.with_retry_budget(retry_budget_ms));
+            return Ok(opened.with_retry_budget(retry_budget_ms).with_keys(keys));
         }
         // Concurrent callers open it independently. If they queued, then during an outage each would start
         // its own retry budget only after the previous caller had failed.
@@ -210,7 +220,41 @@ impl Snapshotter {
         };
         let opened = self.prepare(&settings).await?;
         let shared = self.repository.get_or_init(|| async { opened }).await;
-        Ok(shared.with_retry_budget(retry_budget_ms))
+        Ok(shared.with_retry_budget(retry_budget_ms).with_keys(keys))
+    }
+
+    /// Reads the keyring. A node that does not encrypt can do without it, until it meets an encrypted object.
+    pub(crate) async fn keys(&self) -> Result<Keys, Error> {
+        let loaded = match self.keyring.clone() {
+            Some(path) => {
+                let load = move || Keyring::load(&path).map_err(|error| error.to_string());
+                self.env
+                    .blocking
+                    .run(load)
+                    .await
+                    .map_err(|error| error.to_string())
+                    .flatten()
+            }
+            None => Err("it is not set".to_owned()),
+        };
+        match (loaded, self.encrypts) {
+            (Ok(keyring), true) => Ok(Keys::Encrypt(keyring)),
+            (Ok(keyring), false) => Ok(Keys::Decrypt(keyring)),
+            (Err(text), true) => Err(Error::new("encrypt with", "`auth.keyring`", Cause::Invalid(text))),
+            (Err(_), false) => Ok(Keys::None),
+        }
+    }
+
+    /// Fails if this node encrypts, but some node may not understand encrypted objects. Call it before writing.
+    pub(crate) fn check_version(&self, core: &Core) -> Result<(), Error> {
+        let version = core.map().version();
+        if !self.encrypts || version >= AUTH_SINCE {
+            return Ok(());
+        }
+        let text = format!(
+            "`snapshots.encrypt` requires cluster version {AUTH_SINCE}, but it is {version}; upgrade all nodes"
+        );
+        Err(Error::new("write to", "the repository", Cause::Invalid(text)))
     }
 
     async fn prepare(&self, settings: &snapshot::Config) -> Result<Repository, Error> {

@@ -13,7 +13,9 @@ pub fn repository_status(error: snapshot::Error) -> Status {
         C::Throttled | C::Timeout | C::Unavailable => Code::Unavailable,
         C::Missing => Code::NotFound,
         C::Corrupt(_) | C::Format { .. } | C::Foreign(_) => Code::DataLoss,
-        C::Rejected | C::Full | C::Revoked | C::PendingDeletion | C::Invalid(_) => Code::FailedPrecondition,
+        C::Rejected | C::MissingKey(_) | C::Full | C::Revoked | C::PendingDeletion | C::Invalid(_) => {
+            Code::FailedPrecondition
+        }
         C::Local(_) => Code::Internal,
     };
     Status::new(code, error.to_string())

@@ -4,6 +4,7 @@
 //! The only difference is [`Options::env`], which takes an [`env::Env`] here. The items that take options are
 //! therefore wrapped, and all others are re-exported.
 
+use std::io;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
@@ -65,6 +66,10 @@ impl Dialer for EnvDialer {
         let connector = env::Connector::new(self.0.net.clone(), timeout);
         endpoint.connect_with_connector(connector).await
     }
+
+    async fn open(&self, address: &str, timeout: Duration) -> io::Result<Box<dyn Transport>> {
+        Ok(Box::new(self.0.net.connect(address, timeout).await?))
+    }
 }
 
 /// A [`holdfast_client::Client`] that is created with this crate's [`Options`].
@@ -78,6 +83,15 @@ impl Client {
         options: Options,
     ) -> Result<Client, Error> {
         holdfast_client::Client::new(endpoints, options.into()).map(Client)
+    }
+
+    /// See [`holdfast_client::Client::with_credentials`].
+    pub fn with_credentials<E: AsRef<str>>(
+        endpoints: impl IntoIterator<Item = E>,
+        options: Options,
+        credentials: Credentials,
+    ) -> Result<Client, Error> {
+        holdfast_client::Client::with_credentials(endpoints, options.into(), credentials).map(Client)
     }
 
     /// See [`holdfast_client::Client::for_endpoint`].
@@ -98,6 +112,16 @@ impl Deref for Client {
     fn deref(&self) -> &holdfast_client::Client {
         &self.0
     }
+}
+
+/// See [`holdfast_client::connect_kv_with_credentials`].
+pub async fn connect_kv_with_credentials<E: AsRef<str>>(
+    endpoints: impl IntoIterator<Item = E>,
+    namespace: &str,
+    options: Options,
+    credentials: Credentials,
+) -> Result<etcd_client::Client, Error> {
+    holdfast_client::connect_kv_with_credentials(endpoints, namespace, options.into(), credentials).await
 }
 
 /// See [`holdfast_client::connect_kv`].

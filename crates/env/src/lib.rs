@@ -16,7 +16,8 @@ use std::sync::Arc;
 pub use blocking::Blocking;
 pub use clock::{Clock, SystemClock};
 pub use net::{
-    BoundSocket, Connection, Connector, Incoming, Net, NetListener, OneShotConnector, RemoteAddress, TcpNet,
+    BoundSocket, Connection, Connector, Incoming, Net, NetListener, OneShotConnector, RemoteAddress, Signal,
+    TcpNet,
 };
 pub use rng::{Rng, SeededRng};
 

@@ -23,10 +23,15 @@ const BACKLOG: u32 = 1024;
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Io for T {}
 
+/// A future that completes when something has happened to a connection.
+pub type Signal = Pin<Box<dyn Future<Output = ()> + Send>>;
+
 /// An inbound or outbound connection.
 pub struct Connection {
     io: Box<dyn Io>,
     remote: Arc<str>,
+    stale: Option<Signal>,
+    cutoff: Option<Signal>,
 }
 
 impl Connection {
@@ -35,12 +40,51 @@ impl Connection {
         Connection {
             io: Box::new(io),
             remote: remote.into(),
+            stale: None,
+            cutoff: None,
         }
     }
 
     /// Address of the other end.
     pub fn remote(&self) -> &Arc<str> {
         &self.remote
+    }
+
+    /// Sets the signal that the connection should be ended gracefully, for example because its certificate has
+    /// expired.
+    pub fn set_stale(&mut self, stale: Signal) {
+        self.stale = Some(stale);
+    }
+
+    /// Takes the signal of [`Connection::set_stale`]. Acting on it is up to the caller.
+    pub fn take_stale(&mut self) -> Option<Signal> {
+        self.stale.take()
+    }
+
+    /// Makes reads and writes fail from `grace` after the connection has become stale.
+    pub fn close_when_stale(&mut self, grace: Duration) {
+        if let Some(stale) = self.stale.take() {
+            self.cutoff = Some(Box::pin(async move {
+                stale.await;
+                tokio::time::sleep(grace).await;
+            }));
+        }
+    }
+
+    fn check_cutoff(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        if self
+            .cutoff
+            .as_mut()
+            .is_some_and(|cutoff| cutoff.as_mut().poll(cx).is_ready())
+        {
+            // A future must not be polled after it has completed.
+            self.cutoff = Some(Box::pin(std::future::ready(())));
+            return Err(io::Error::new(
+                io::ErrorKind::ConnectionAborted,
+                "the connection is stale",
+            ));
+        }
+        Ok(())
     }
 }
 
@@ -50,12 +94,14 @@ impl AsyncRead for Connection {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        self.check_cutoff(cx)?;
         Pin::new(&mut self.io).poll_read(cx, buf)
     }
 }
 
 impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        self.check_cutoff(cx)?;
         Pin::new(&mut self.io).poll_write(cx, buf)
     }
 
@@ -72,6 +118,7 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.check_cutoff(cx)?;
         Pin::new(&mut self.io).poll_write_vectored(cx, bufs)
     }
 
@@ -350,6 +397,18 @@ mod tests {
         connect().await.expect("connects");
         let taken = TcpNet.bind(&address).await.err().expect("the address is in use");
         assert_eq!(taken.kind(), io::ErrorKind::AddrInUse);
+    }
+
+    #[tokio::test]
+    async fn stale_connection_fails_a_pending_read_and_all_later_calls() {
+        let ((near, _far), (stale, is_stale)) = (tokio::io::duplex(8), tokio::sync::oneshot::channel::<()>());
+        let mut connection = Connection::new(near, "far");
+        connection.set_stale(Box::pin(async { drop(is_stale.await) }));
+        connection.close_when_stale(Duration::from_millis(1));
+        connection.write_all(b"a").await.expect("not stale yet");
+        let (read, ()) = tokio::join!(connection.read_u8(), async { drop(stale) });
+        assert_eq!(read.expect_err("closed").kind(), io::ErrorKind::ConnectionAborted);
+        connection.write_all(b"b").await.expect_err("closed");
     }
 
     #[tokio::test]

@@ -15,18 +15,19 @@ use machine::{View, ViewError};
 use prost::Message;
 use sha2::{Digest, Sha256};
 
+use crate::Auth;
 use crate::bolt::write::{Pages, Tree};
 use crate::schema::{self, EventKey};
 
 /// Size of the records after which a step ends.
 const STEP_BYTES: usize = 256 * 1024;
 
-/// The buckets of etcd 3.4 and 3.5, sorted. The others than `key`, `lease` and `meta` stay empty.
+/// The buckets of etcd 3.4 and 3.5, sorted. Those of alarms and members stay empty.
 const BUCKETS: [&str; 10] = [
     "alarm",
     schema::AUTH,
-    "authRoles",
-    "authUsers",
+    schema::ROLES,
+    schema::USERS,
     "cluster",
     schema::KEYS,
     schema::LEASES,
@@ -47,6 +48,7 @@ pub struct Chunk {
 /// A cursor that produces the snapshot file of one key space.
 pub struct Export {
     pass: Pass,
+    auth: Auth,
     phase: Phase,
     hash: Sha256,
     remaining_bytes: u64,
@@ -64,10 +66,17 @@ impl Export {
     pub fn new(space: Space) -> Export {
         Export {
             pass: Pass::new(space),
+            auth: Auth::default(),
             phase: Phase::Measure,
             hash: Sha256::new(),
             remaining_bytes: 0,
         }
+    }
+
+    /// Adds users and roles, before the first step.
+    #[must_use]
+    pub fn with_auth(self, auth: Auth) -> Export {
+        Export { auth, ..self }
     }
 
     /// Does a bounded amount of work and returns its output, or `None` after the last chunk. Every call must
@@ -75,7 +84,7 @@ impl Export {
     pub fn step(&mut self, view: &dyn View) -> Result<Option<Chunk>, ViewError> {
         let data = match self.phase {
             Phase::Measure => {
-                let root = self.pass.step(view)?;
+                let root = self.pass.step(view, &self.auth)?;
                 self.pass.pages.buffer.clear();
                 let Some(root) = root else {
                     return Ok(Some(Chunk::default()));
@@ -86,7 +95,7 @@ impl Export {
                 header
             }
             Phase::Send => {
-                if self.pass.step(view)?.is_some() {
+                if self.pass.step(view, &self.auth)?.is_some() {
                     self.phase = Phase::Checksum;
                 }
                 take(&mut self.pass.pages.buffer)
@@ -139,9 +148,9 @@ impl Pass {
     }
 
     /// Adds the next records. After the last, returns the root page.
-    fn step(&mut self, view: &dyn View) -> Result<Option<u64>, ViewError> {
+    fn step(&mut self, view: &dyn View, auth: &Auth) -> Result<Option<u64>, ViewError> {
         let Some((kind, from, to)) = self.ranges.pop() else {
-            return self.finish(view).map(Some);
+            return self.finish(view, auth).map(Some);
         };
         let (mut values, mut step_bytes) = (Vec::new(), 0);
         view.scan(&from, &to, false, &mut |key, value| {
@@ -166,7 +175,7 @@ impl Pass {
         Ok(None)
     }
 
-    fn finish(&mut self, view: &dyn View) -> Result<u64, ViewError> {
+    fn finish(&mut self, view: &dyn View, auth: &Auth) -> Result<u64, ViewError> {
         let revision = kv::namespace(view, self.space)?.compact_revision;
         let mut meta = Tree::default();
         for name in schema::COMPACT_REVISIONS.into_iter().filter(|_| revision > 0) {
@@ -182,12 +191,23 @@ impl Pass {
                 schema::KEYS => take(&mut self.events),
                 schema::LEASES => take(&mut self.leases),
                 schema::META => take(&mut meta),
+                schema::AUTH if auth.enabled => self.tree([(schema::AUTH_ENABLED, vec![1])]),
+                schema::USERS => self.tree(auth.users.iter().map(|user| (&*user.name, user.encode_to_vec()))),
+                schema::ROLES => self.tree(auth.roles.iter().map(|role| (&*role.name, role.encode_to_vec()))),
                 _ => Tree::default(),
             };
             let root = tree.finish(&mut self.pages);
             buckets.push_bucket(&mut self.pages, name, root);
         }
         Ok(buckets.finish(&mut self.pages))
+    }
+
+    fn tree<'a>(&mut self, sorted: impl IntoIterator<Item = (&'a str, Vec<u8>)>) -> Tree {
+        let mut tree = Tree::default();
+        for (key, value) in sorted {
+            tree.push(&mut self.pages, key.to_owned().into(), value.into());
+        }
+        tree
     }
 }
 

@@ -14,9 +14,9 @@ use prost::Message;
 use sha2::{Digest, Sha256};
 use types::limits;
 
-use crate::Error;
 use crate::bolt::read::{Cursor, Database, Entry, Source};
 use crate::schema::{self, CHECKSUM_BYTES, EventKey};
+use crate::{Auth, Error};
 
 /// Overhead charged to a step per entry, since each one expands to several records when applied.
 const ENTRY_OVERHEAD_BYTES: usize = 128;
@@ -36,7 +36,7 @@ pub struct Summary {
     pub leases: u64,
     /// Size of the keys and values of all events.
     pub bytes: u64,
-    /// Whether the source had authentication turned on. Users and roles are not imported.
+    /// Whether the source had authentication turned on.
     pub auth_enabled: bool,
 }
 
@@ -44,6 +44,7 @@ pub struct Summary {
 pub struct Snapshot {
     database: Database,
     summary: Summary,
+    auth: Auth,
 }
 
 impl Snapshot {
@@ -55,7 +56,21 @@ impl Snapshot {
             verify_checksum(database.source())?;
         }
         let summary = summarize(&database)?;
-        Ok(Snapshot { database, summary })
+        let auth = Auth {
+            enabled: summary.auth_enabled,
+            users: read_all(&database, schema::USERS)?,
+            roles: read_all(&database, schema::ROLES)?,
+        };
+        Ok(Snapshot {
+            database,
+            summary,
+            auth,
+        })
+    }
+
+    /// The users and roles, which are not part of [`Snapshot::steps`].
+    pub fn auth(&self) -> &Auth {
+        &self.auth
     }
 
     /// What the snapshot contains.
@@ -138,6 +153,18 @@ fn summarize(database: &Database) -> Result<Summary, Error> {
         Ok(())
     })?;
     Ok(summary)
+}
+
+/// Reads the users or the roles.
+fn read_all<T: Message + Default>(database: &Database, bucket: &str) -> Result<Vec<T>, Error> {
+    let mut all = Vec::new();
+    for_each(database, bucket, |entry| {
+        let decoded = T::decode(entry.value);
+        all.push(decoded.map_err(|_| Error::Corrupt("a user or a role is invalid".to_owned()))?);
+        Ok(())
+    })?;
+    all.reverse();
+    Ok(all)
 }
 
 /// Visits the entries of a bucket, and returns whether it exists.

@@ -1,11 +1,13 @@
 //! Reads and writes etcd's snapshot files, the format of `etcdctl snapshot save`.
 //!
-//! A snapshot is a bbolt database followed by its SHA-256. Three of its buckets hold the data:
+//! A snapshot is a bbolt database followed by its SHA-256. These buckets hold the data:
 //!
 //! ```text
 //! key     revision i64 BE | '_' | sub-revision i64 BE | 't' if deleted  ->  mvccpb.KeyValue
 //! lease   id i64 BE                                                     ->  leasepb.Lease
 //! meta    "scheduledCompactRev", "finishedCompactRev"                   ->  a revision, as in `key`
+//! auth    "authEnabled"                                                 ->  1 or 0
+//! authUsers, authRoles    name                                          ->  authpb.User, authpb.Role
 //! ```
 //!
 //! The current revision is not stored. It is that of the last event, or the compact revision if that is higher.
@@ -13,6 +15,7 @@
 //! [`Snapshot`] turns a file into the steps of an import, and [`Export`] turns a key space into a file. Both
 //! hold only a few pages in memory. See `docs/design/restore.md`.
 
+mod auth;
 mod bolt;
 mod export;
 mod import;
@@ -20,6 +23,7 @@ mod schema;
 #[cfg(test)]
 mod tests;
 
+pub use auth::{Auth, Permission, Role, User, UserOptions};
 pub use bolt::read::Source;
 pub use export::{Chunk, Export};
 pub use import::{Snapshot, Steps, Summary};

@@ -6,6 +6,8 @@ pub(crate) const KEYS: &str = "key";
 pub(crate) const LEASES: &str = "lease";
 pub(crate) const META: &str = "meta";
 pub(crate) const AUTH: &str = "auth";
+pub(crate) const USERS: &str = "authUsers";
+pub(crate) const ROLES: &str = "authRoles";
 
 /// The keys in [`META`] that hold a compact revision, sorted.
 pub(crate) const COMPACT_REVISIONS: [&str; 2] = ["finishedCompactRev", "scheduledCompactRev"];

@@ -7,7 +7,7 @@ use machine::{Batch, Command, LogPosition, MemView};
 use prost::Message;
 use types::{NamespaceId, Slot, limits};
 
-use crate::{Error, Export, Snapshot};
+use crate::{Auth, Error, Export, Permission, Role, Snapshot, User};
 
 const SPACE: Space = Space {
     slot: Slot(3),
@@ -165,4 +165,32 @@ fn invalid_files_are_classified() {
         assert!(error.contains(expected), "{expected}: {error}");
     }
     assert_eq!(error(bare, false), None);
+}
+
+#[test]
+fn users_and_roles_survive() {
+    let user = |index| User {
+        name: format!("user-{index:04}"),
+        password_hash: "$2a$10$hash".to_owned(),
+        roles: vec!["app".to_owned()],
+        ..User::default()
+    };
+    let role = Role {
+        name: "app".to_owned(),
+        permissions: vec![Permission {
+            kind: 2,
+            key: b"a".into(),
+            range_end: b"b".into(),
+        }],
+    };
+    let auth = Auth {
+        enabled: true,
+        users: (0..1000).map(user).collect(),
+        roles: vec![role],
+    };
+    let (mut export, mut file) = (Export::new(SPACE).with_auth(auth.clone()), Vec::new());
+    while let Some(chunk) = export.step(&MemView::default()).unwrap() {
+        file.extend(chunk.data);
+    }
+    assert_eq!(Snapshot::open(file, true).unwrap().auth(), &auth);
 }

@@ -102,6 +102,9 @@ impl Etcd {
 
     /// Rejects a write that a raised alarm forbids.
     pub(crate) fn check_alarms(&self, space: &KeySpace, body: &Body) -> Result<(), Status> {
+        if matches!(body, Body::LeaseKeepAlive(_)) {
+            return Ok(());
+        }
         let map = self.core.map();
         let raised = |kind| {
             let mut alarms = map.alarms().iter();

@@ -47,7 +47,7 @@ impl PbClusterService for Etcd {
         &self,
         request: Request<PbMemberListRequest>,
     ) -> Result<Response<PbMemberListResponse>, Status> {
-        let space = self.key_space().await?;
+        let space = self.key_space()?;
         if request.into_inner().linearizable {
             self.core.read_map().await?;
         }
@@ -57,7 +57,7 @@ impl PbClusterService for Etcd {
             .nodes
             .iter()
             .filter(|n| n.state() != NodeState::Removed)
-            .map(member)
+            .map(|node| member(node, self.core.tls().schemes()))
             .collect();
         Ok(Response::new(PbMemberListResponse {
             header: Some(self.header_of(&queried)),
@@ -73,7 +73,8 @@ impl PbClusterService for Etcd {
     }
 }
 
-fn member(node: &Node) -> PbMember {
+/// The schemes are those of this node, since the map holds only addresses.
+fn member(node: &Node, (client_scheme, peer_scheme): (&str, &str)) -> PbMember {
     PbMember {
         id: node.id,
         name: if node.name.is_empty() {
@@ -81,8 +82,8 @@ fn member(node: &Node) -> PbMember {
         } else {
             node.name.clone()
         },
-        peer_ur_ls: vec![format!("http://{}", node.peer_address)],
-        client_ur_ls: vec![format!("http://{}", node.client_address)],
+        peer_ur_ls: vec![format!("{peer_scheme}://{}", node.peer_address)],
+        client_ur_ls: vec![format!("{client_scheme}://{}", node.client_address)],
         is_learner: false,
     }
 }

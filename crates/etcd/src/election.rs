@@ -5,7 +5,6 @@ use std::pin::Pin;
 
 use etcd_client::proto::{PbKeyValue, PbRangeResponse, PbResponseHeader};
 use futures::Stream;
-use node::KeySpace;
 use proto::election::{
     CampaignRequest, CampaignResponse, KeyValue, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
     ProclaimResponse, ResignRequest, ResignResponse, ResponseHeader,
@@ -16,6 +15,7 @@ use tonic::{Request, Response, Status, async_trait};
 use watch::stream::CreateWatch;
 
 use crate::Etcd;
+use crate::access::CallerSpace;
 use crate::session;
 use crate::session::{CandidateGuard, InternalWatch, unknown};
 
@@ -34,7 +34,7 @@ impl proto::election::election_server::Election for Etcd {
         &self,
         request: Request<CampaignRequest>,
     ) -> Result<Response<CampaignResponse>, Status> {
-        let space = self.key_space().await?;
+        let space = self.key_space()?;
         let req = request.into_inner();
         let lease = self.session_lease(&space, req.lease).await?;
         let prefix = session::prefix(&req.name);
@@ -79,7 +79,7 @@ impl proto::election::election_server::Election for Etcd {
         &self,
         request: Request<ProclaimRequest>,
     ) -> Result<Response<ProclaimResponse>, Status> {
-        let space = self.key_space().await?;
+        let space = self.key_space()?;
         let req = request.into_inner();
         let leader = req.leader.ok_or_else(|| unknown(MISSING_LEADER_KEY))?;
         let lease = self.session_lease(&space, leader.lease).await?;
@@ -95,9 +95,12 @@ impl proto::election::election_server::Election for Etcd {
     }
 
     async fn leader(&self, request: Request<LeaderRequest>) -> Result<Response<LeaderResponse>, Status> {
-        let space = self.key_space().await?;
+        let space = self.key_space()?;
         let prefix = session::prefix(&request.into_inner().name);
-        let found = self.read_range(&space, session::oldest(&prefix)).await?;
+        let found = self
+            .read_range(&space, session::oldest(&prefix))
+            .await
+            .map_err(session::as_etcd_denial)?;
         match found.kvs.into_iter().next() {
             Some(kv) => Ok(Response::new(LeaderResponse {
                 header: header(found.header),
@@ -113,7 +116,7 @@ impl proto::election::election_server::Election for Etcd {
         &self,
         request: Request<LeaderRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
-        let space = self.key_space().await?;
+        let space = self.key_space()?;
         let prefix = session::prefix(&request.into_inner().name);
         let (out, observed) = mpsc::channel(OBSERVE_QUEUE_CAPACITY);
         let etcd = self.clone();
@@ -135,7 +138,7 @@ impl proto::election::election_server::Election for Etcd {
     }
 
     async fn resign(&self, request: Request<ResignRequest>) -> Result<Response<ResignResponse>, Status> {
-        let space = self.key_space().await?;
+        let space = self.key_space()?;
         let leader = request
             .into_inner()
             .leader
@@ -150,7 +153,7 @@ impl proto::election::election_server::Election for Etcd {
 /// Serves an `Observe` stream: reports each new leader and each value that it proclaims.
 struct Observer {
     etcd: Etcd,
-    space: KeySpace,
+    space: CallerSpace,
     prefix: Vec<u8>,
     out: mpsc::Sender<Result<LeaderResponse, Status>>,
 }
@@ -188,6 +191,7 @@ impl Observer {
             ..CreateWatch::default()
         };
         InternalWatch::new(&self.etcd, &self.space, create)
+            .await?
             .next()
             .await
             .map(drop)
@@ -205,7 +209,7 @@ impl Observer {
             start_revision: from,
             ..CreateWatch::default()
         };
-        let mut watcher = InternalWatch::new(&self.etcd, &self.space, create);
+        let mut watcher = InternalWatch::new(&self.etcd, &self.space, create).await?;
         loop {
             let events = watcher.next().await?;
             if events.is_empty() {

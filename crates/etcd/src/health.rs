@@ -13,7 +13,7 @@ use node::{KeySpace, status};
 use serde_json::json;
 use tonic::Status;
 
-use crate::{ETCD_CLUSTER_VERSION, ETCD_VERSION, Etcd};
+use crate::{ETCD_CLUSTER_VERSION, ETCD_VERSION, Etcd, query_of};
 
 /// A check of `/livez` or `/readyz`.
 #[derive(Clone, Copy)]
@@ -141,7 +141,9 @@ impl Etcd {
         {
             return Err(status::NO_LEADER.into());
         }
-        let read = self.query(&space, QueryKind::Namespace(Empty {}), serializable);
-        read.await.map(drop)
+        // Probes have no credentials. This reads no key, and its result is discarded.
+        let query = query_of(&space, QueryKind::Namespace(Empty {}));
+        self.core.query(space.partition, query, serializable).await?;
+        Ok(())
     }
 }

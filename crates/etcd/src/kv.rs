@@ -11,10 +11,11 @@ use futures::Stream;
 use machine::command::{Body, Compact, CompactStep};
 use machine::outcome::{CommandResult, TxnResult};
 use machine::query::{QueryKind, QueryResult};
-use node::{KeySpace, Queried, status};
+use node::{Queried, status};
 use tonic::{Request, Response, Status, async_trait};
 use types::limits;
 
+use crate::access::CallerSpace;
 use crate::{Etcd, check, convert, query_result, unexpected_result};
 
 /// Maximum number of key-values in one message of a range stream. A message also ends once it reaches
@@ -24,7 +25,7 @@ const MAX_KVS_PER_MESSAGE: usize = 1000;
 #[async_trait]
 impl PbKvService for Etcd {
     async fn range(&self, request: Request<PbRangeRequest>) -> Result<Response<PbRangeResponse>, Status> {
-        let space = self.key_space().await?;
+        let space = self.key_space()?;
         let req = request.into_inner();
         check::size(&req)?;
         check::range(&req)?;
@@ -51,7 +52,7 @@ impl PbKvService for Etcd {
     }
 
     async fn put(&self, request: Request<PbPutRequest>) -> Result<Response<PbPutResponse>, Status> {
-        let space = self.key_space().await?;
+        let space = self.key_space()?;
         let req = request.into_inner();
         check::size(&req)?;
         check::put(&req)?;
@@ -66,7 +67,7 @@ impl PbKvService for Etcd {
         &self,
         request: Request<PbDeleteRequest>,
     ) -> Result<Response<PbDeleteResponse>, Status> {
-        let space = self.key_space().await?;
+        let space = self.key_space()?;
         let req = request.into_inner();
         check::size(&req)?;
         check::delete(&req)?;
@@ -82,7 +83,7 @@ impl PbKvService for Etcd {
     }
 
     async fn txn(&self, request: Request<PbTxnRequest>) -> Result<Response<PbTxnResponse>, Status> {
-        let space = self.key_space().await?;
+        let space = self.key_space()?;
         let req = request.into_inner();
         check::size(&req)?;
         check::txn(&req)?;
@@ -102,7 +103,7 @@ impl PbKvService for Etcd {
         &self,
         request: Request<PbCompactionRequest>,
     ) -> Result<Response<PbCompactionResponse>, Status> {
-        let space = self.key_space().await?;
+        let space = self.key_space()?;
         let req = request.into_inner();
         let written = self
             .write(
@@ -124,7 +125,7 @@ impl PbKvService for Etcd {
 impl Etcd {
     pub(crate) async fn read_range(
         &self,
-        space: &KeySpace,
+        space: &CallerSpace,
         req: PbRangeRequest,
     ) -> Result<PbRangeResponse, Status> {
         self.range_response(space, req).await.map(Response::into_inner)
@@ -132,7 +133,7 @@ impl Etcd {
 
     async fn range_response(
         &self,
-        space: &KeySpace,
+        space: &CallerSpace,
         req: PbRangeRequest,
     ) -> Result<Response<PbRangeResponse>, Status> {
         let serializable = req.serializable;
@@ -147,7 +148,11 @@ impl Etcd {
     }
 
     /// Runs a read-only transaction as a query, which needs no log entry.
-    async fn read_txn(&self, space: &KeySpace, req: PbTxnRequest) -> Result<Response<PbTxnResponse>, Status> {
+    async fn read_txn(
+        &self,
+        space: &CallerSpace,
+        req: PbTxnRequest,
+    ) -> Result<Response<PbTxnResponse>, Status> {
         let serializable = check::is_serializable(&req);
         let queried = self
             .query(space, QueryKind::Txn(convert::txn(req)), serializable)
@@ -182,7 +187,7 @@ impl Etcd {
     }
 
     /// Deletes all compacted records. It works in bounded steps, so that other writes can run in between.
-    async fn remove_compacted(&self, space: &KeySpace) -> Result<(), Status> {
+    async fn remove_compacted(&self, space: &CallerSpace) -> Result<(), Status> {
         loop {
             let step = CompactStep {
                 records: limits::COMPACT_STEP_RECORDS as u32,
@@ -197,7 +202,7 @@ impl Etcd {
 
     pub(crate) async fn write_txn(
         &self,
-        space: &KeySpace,
+        space: &CallerSpace,
         req: PbTxnRequest,
     ) -> Result<(PbResponseHeader, TxnResult), Status> {
         let written = self.write(space, Body::Txn(convert::txn(req))).await?;

@@ -10,12 +10,12 @@ use etcd_client::proto::{
 };
 use futures::{Stream, StreamExt};
 use machine::command::{Body, LeaseGrant, LeaseId};
-use machine::outcome::{CommandResult, Empty, Refusal, RefusalKind};
+use machine::outcome::{CommandResult, Empty};
 use machine::query::{LeaseQuery, QueryKind, QueryResult};
-use node::command;
-use node::{KeySpace, ServerError};
+use node::status::LEASE_NOT_FOUND;
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
+use crate::access::CallerSpace;
 use crate::{Etcd, query_result, unexpected_result};
 
 /// Maximum number of concurrent renewals per keep-alive stream. Concurrent renewals share log entries.
@@ -27,7 +27,7 @@ impl PbLeaseService for Etcd {
         &self,
         request: Request<PbLeaseGrantRequest>,
     ) -> Result<Response<PbLeaseGrantResponse>, Status> {
-        let space = self.key_space().await?;
+        let space = self.key_space()?;
         let req = request.into_inner();
         Ok(Response::new(self.grant(&space, req.id, req.ttl).await?))
     }
@@ -36,7 +36,7 @@ impl PbLeaseService for Etcd {
         &self,
         request: Request<PbLeaseRevokeRequest>,
     ) -> Result<Response<PbLeaseRevokeResponse>, Status> {
-        let space = self.key_space().await?;
+        let space = self.key_space()?;
         let id = request.into_inner().id;
         let written = self.write(&space, Body::LeaseRevoke(LeaseId { id })).await?;
         Ok(Response::new(PbLeaseRevokeResponse {
@@ -50,7 +50,7 @@ impl PbLeaseService for Etcd {
         &self,
         request: Request<Streaming<PbLeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        let space = self.key_space().await?;
+        let space = self.key_space()?;
         let etcd = self.clone();
         let responses = request
             .into_inner()
@@ -66,7 +66,7 @@ impl PbLeaseService for Etcd {
         &self,
         request: Request<PbLeaseTimeToLiveRequest>,
     ) -> Result<Response<PbLeaseTimeToLiveResponse>, Status> {
-        let space = self.key_space().await?;
+        let space = self.key_space()?;
         let req = request.into_inner();
         let query = QueryKind::Lease(LeaseQuery {
             id: req.id,
@@ -95,7 +95,7 @@ impl PbLeaseService for Etcd {
         &self,
         _: Request<PbLeaseLeasesRequest>,
     ) -> Result<Response<PbLeaseLeasesResponse>, Status> {
-        let space = self.key_space().await?;
+        let space = self.key_space()?;
         let queried = self.query(&space, QueryKind::Leases(Empty {}), false).await?;
         let header = Some(self.header_of(&queried));
         let QueryResult::Leases(list) = query_result(queried)? else {
@@ -109,7 +109,7 @@ impl PbLeaseService for Etcd {
 impl Etcd {
     pub(crate) async fn grant(
         &self,
-        space: &KeySpace,
+        space: &CallerSpace,
         id: i64,
         ttl_s: i64,
     ) -> Result<PbLeaseGrantResponse, Status> {
@@ -128,21 +128,18 @@ impl Etcd {
     }
 
     /// Renews a lease. As in etcd, an unknown or expired lease is reported as a TTL of 0 and not as an error.
-    async fn keep_alive(&self, space: &KeySpace, id: i64) -> Result<PbLeaseKeepAliveResponse, Status> {
+    async fn keep_alive(&self, space: &CallerSpace, id: i64) -> Result<PbLeaseKeepAliveResponse, Status> {
         let body = Body::LeaseKeepAlive(LeaseId { id });
-        match self.core.propose(space.partition, command(space, body)).await {
-            Ok(proposed) => {
-                let header = Some(self.header(proposed.reply.revision, proposed.term));
-                match proposed.reply.result {
-                    Some(CommandResult::Lease(lease)) => Ok(PbLeaseKeepAliveResponse {
-                        header,
-                        id,
-                        ttl: lease.ttl_s,
-                    }),
-                    _ => Err(unexpected_result("a renewal")),
-                }
-            }
-            Err(ServerError::Refused(refusal)) if is_lease_not_found(&refusal) => {
+        match self.write(space, body).await {
+            Ok(written) => match written.result {
+                Some(CommandResult::Lease(lease)) => Ok(PbLeaseKeepAliveResponse {
+                    header: Some(written.header),
+                    id,
+                    ttl: lease.ttl_s,
+                }),
+                _ => Err(unexpected_result("a renewal")),
+            },
+            Err(status) if status.message() == LEASE_NOT_FOUND.text => {
                 let queried = self
                     .query(space, QueryKind::Lease(LeaseQuery { id, keys: false }), true)
                     .await?;
@@ -152,11 +149,7 @@ impl Etcd {
                     ttl: 0,
                 })
             }
-            Err(error) => Err(error.into()),
+            Err(status) => Err(status),
         }
     }
-}
-
-fn is_lease_not_found(refusal: &Refusal) -> bool {
-    refusal.kind == RefusalKind::LeaseNotFound as i32
 }

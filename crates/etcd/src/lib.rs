@@ -1,9 +1,11 @@
 //! etcd's v3 API on the client port: the gRPC services, the JSON gateway, the health checks and the `etcd_*`
 //! metrics. Requests are validated in the same order and with the same error messages as in etcd, then passed
-//! to [`Core`]. The services do not depend on Raft or on how key-values are stored.
+//! to [`Core`] through module `access`, which checks permissions. The services do not depend on Raft or on how
+//! key-values are stored.
 
+mod access;
 mod alarm;
-mod auth;
+mod auth_server;
 pub mod check;
 mod cluster;
 pub mod convert;
@@ -25,12 +27,12 @@ use std::time::Duration;
 
 use etcd_client::proto::{PbClusterServer, PbKvServer, PbLeaseServer, PbMaintenanceServer, PbResponseHeader};
 use machine::Query;
-use machine::command::Body;
+use machine::command::{Body, KeyRanges};
 use machine::outcome::CommandResult;
 use machine::query::{QueryKind, QueryResult};
 use node::Core;
 use node::{KeySpace, Queried};
-use node::{Registry, command, request};
+use node::{Registry, command};
 use proto::election::election_server::ElectionServer;
 use proto::lock::lock_server::LockServer;
 use tonic::Status;
@@ -82,7 +84,7 @@ pub fn register(registry: &mut Registry<'_>, hub: &Arc<Hub>) {
         blocking: registry.core.env().blocking,
     });
     registry.grpc(watch_server::WatchServer::new(etcd.clone()));
-    registry.grpc(auth::AuthServer(etcd.clone()));
+    registry.grpc(auth_server::AuthServer(etcd.clone()));
     registry.client_http(gateway::router(registry.core.env().blocking));
     registry.client_http(health::router(etcd));
     registry.hooks(Arc::new(alarm::AlarmProblems(Arc::downgrade(registry.core))));
@@ -97,11 +99,6 @@ struct WriteResult {
 }
 
 impl Etcd {
-    /// Resolves the namespace of the current request to its key space.
-    async fn key_space(&self) -> Result<KeySpace, Status> {
-        Ok(self.core.find_key_space(&request::namespace()?).await?)
-    }
-
     fn header(&self, revision: i64, raft_term: u64) -> PbResponseHeader {
         PbResponseHeader {
             cluster_id: self.core.cluster_id().0,
@@ -111,9 +108,17 @@ impl Etcd {
         }
     }
 
-    async fn write(&self, space: &KeySpace, body: Body) -> Result<WriteResult, Status> {
+    /// Applies a command without checking permissions. Handlers use [`Etcd::write`].
+    async fn propose(
+        &self,
+        space: &KeySpace,
+        body: Body,
+        writable: Option<&KeyRanges>,
+    ) -> Result<WriteResult, Status> {
         self.check_alarms(space, &body)?;
-        let proposed = self.core.propose(space.partition, command(space, body)).await;
+        let mut command = command(space, body);
+        command.writable = writable.cloned().map(Box::new);
+        let proposed = self.core.propose(space.partition, command).await;
         if proposed.as_ref().is_err_and(|error| error.is_transient()) {
             self.counters.failed_proposals.fetch_add(1, Ordering::Relaxed);
         }
@@ -123,11 +128,6 @@ impl Etcd {
             header,
             result: proposed.reply.result,
         })
-    }
-
-    async fn query(&self, space: &KeySpace, kind: QueryKind, serializable: bool) -> Result<Queried, Status> {
-        let query = query_of(space, kind);
-        Ok(self.core.query(space.partition, query, serializable).await?)
     }
 
     fn header_of(&self, queried: &Queried) -> PbResponseHeader {

@@ -16,7 +16,7 @@ const SESSION_EXPIRED: &str = "mutex: session is expired";
 #[async_trait]
 impl proto::lock::lock_server::Lock for Etcd {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
-        let space = self.key_space().await?;
+        let space = self.key_space()?;
         let req = request.into_inner();
         let lease = self.session_lease(&space, req.lease).await?;
         let prefix = session::prefix(&req.name);
@@ -41,7 +41,7 @@ impl proto::lock::lock_server::Lock for Etcd {
     }
 
     async fn unlock(&self, request: Request<UnlockRequest>) -> Result<Response<UnlockResponse>, Status> {
-        let space = self.key_space().await?;
+        let space = self.key_space()?;
         let delete = PbDeleteRequest {
             key: request.into_inner().key,
             ..PbDeleteRequest::default()
@@ -49,7 +49,8 @@ impl proto::lock::lock_server::Lock for Etcd {
         check::delete(&delete).map_err(|status| session::unknown(status.message()))?;
         let written = self
             .write(&space, Body::DeleteRange(convert::delete(delete)))
-            .await?;
+            .await
+            .map_err(session::as_etcd_denial)?;
         Ok(Response::new(UnlockResponse {
             header: header(Some(written.header)),
         }))

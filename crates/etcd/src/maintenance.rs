@@ -2,6 +2,7 @@
 
 use std::pin::Pin;
 
+use auth::{Permission, Requirement, Resource, Verb};
 use etcd_client::AlarmAction;
 use etcd_client::proto::{
     PbAlarmMember, PbAlarmRequest, PbAlarmResponse, PbDefragmentRequest, PbDefragmentResponse,
@@ -14,12 +15,13 @@ use machine::outcome::{Empty, RefusalKind};
 use machine::query::{HashKv, HashKvQuery, NamespaceInfo, QueryKind, QueryResult};
 use machine::record::meta::{AlarmKind, Change, LeaderPin, NodeState};
 use node::status;
-use node::{KeySpace, MetaWriter, Queried, ServerError};
+use node::{MetaWriter, Queried, ServerError};
 use tonic::{Request, Response, Status, async_trait};
 use types::epoch::ALARMS_SINCE;
 use types::{NodeId, PartitionId, limits};
 use watch::stream::NO_LEADER_TIMEOUT;
 
+use crate::access::CallerSpace;
 use crate::alarm::Alarms;
 use crate::{ETCD_VERSION, Etcd, query_result, unexpected_result};
 
@@ -32,6 +34,9 @@ impl PbMaintenanceService for Etcd {
     async fn alarm(&self, request: Request<PbAlarmRequest>) -> Result<Response<PbAlarmResponse>, Status> {
         let (space, queried) = self.query_namespace().await?;
         let req = request.into_inner();
+        if req.action != AlarmAction::Get as i32 {
+            space.call.require(Requirement::EtcdRoot).await?;
+        }
         let invalid = |what, value| Status::invalid_argument(format!("unknown alarm {what} {value}"));
         let kind = AlarmKind::try_from(req.alarm).map_err(|_| invalid("type", req.alarm))?;
         let action = AlarmAction::try_from(req.action).map_err(|_| invalid("action", req.action))?;
@@ -119,7 +124,7 @@ impl PbMaintenanceService for Etcd {
     }
 
     async fn hash(&self, _: Request<PbHashRequest>) -> Result<Response<PbHashResponse>, Status> {
-        let space = self.key_space().await?;
+        let space = self.key_space()?;
         let (queried, hash) = self.hash_at(&space, 0).await?;
         let header = Some(self.header_of(&queried));
         Ok(Response::new(PbHashResponse {
@@ -129,7 +134,7 @@ impl PbMaintenanceService for Etcd {
     }
 
     async fn hash_kv(&self, request: Request<PbHashKvRequest>) -> Result<Response<PbHashKvResponse>, Status> {
-        let space = self.key_space().await?;
+        let space = self.key_space()?;
         let (queried, hash) = self.hash_at(&space, request.into_inner().revision).await?;
         Ok(Response::new(PbHashKvResponse {
             header: Some(self.header_of(&queried)),
@@ -149,6 +154,7 @@ impl PbMaintenanceService for Etcd {
         &self,
         request: Request<PbSnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
+        self.key_space()?.check_read(&[0], &[0]).await?;
         crate::snapshot::stream(self, request.metadata())
             .await
             .map(Response::new)
@@ -159,6 +165,9 @@ impl PbMaintenanceService for Etcd {
         request: Request<PbMoveLeaderRequest>,
     ) -> Result<Response<PbMoveLeaderResponse>, Status> {
         let (space, queried) = self.query_namespace().await?;
+        // The partition also holds other namespaces.
+        let permission = Permission::everywhere(Verb::Write, Resource::Cluster);
+        space.call.require(Requirement::Permission(permission)).await?;
         let target = NodeId(request.into_inner().target_id);
         let map = self.core.map();
         let known = |n: &&machine::record::meta::Node| n.id == target.0 && n.state() != NodeState::Removed;
@@ -193,8 +202,8 @@ impl PbMaintenanceService for Etcd {
 
 impl Etcd {
     /// Reads the namespace's revision and sizes. The read is serializable, so it works without a leader.
-    pub(crate) async fn query_namespace(&self) -> Result<(KeySpace, Queried), Status> {
-        let space = self.key_space().await?;
+    pub(crate) async fn query_namespace(&self) -> Result<(CallerSpace, Queried), Status> {
+        let space = self.key_space()?;
         let queried = self.query(&space, QueryKind::Namespace(Empty {}), true).await?;
         Ok((space, queried))
     }
@@ -214,7 +223,7 @@ impl Etcd {
         self.core.transfer_leader(partition, target).await
     }
 
-    async fn hash_at(&self, space: &KeySpace, revision: i64) -> Result<(Queried, HashKv), Status> {
+    async fn hash_at(&self, space: &CallerSpace, revision: i64) -> Result<(Queried, HashKv), Status> {
         let queried = self
             .query(space, QueryKind::HashKv(HashKvQuery { revision }), true)
             .await?;

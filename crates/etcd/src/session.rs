@@ -24,14 +24,15 @@ use etcd_client::proto::{
     PbTargetUnion, PbTxnOpRequest, PbTxnOpResponse, PbTxnRequest, PbTxnRequestOp,
 };
 use futures::StreamExt;
+use machine::command::Body;
 use machine::outcome::TxnResult;
-use node::KeySpace;
-use node::status;
+use node::{KeySpace, status};
 use tonic::{Code, Status};
 use watch::WatchSource;
 use watch::stream;
 use watch::stream::{CreateWatch, Responses, StreamOptions, StreamRequest};
 
+use crate::access::CallerSpace;
 use crate::{Etcd, check, convert};
 
 /// TTL in seconds of the lease that is granted when a request names none. This is the default of etcd's
@@ -95,6 +96,19 @@ fn created_at(key: &[u8], revision: i64) -> PbCompare {
     }
 }
 
+/// Builds the transaction that deletes a candidate's key, provided that it still has this create revision.
+fn withdrawal(key: Vec<u8>, create_revision: i64) -> PbTxnRequest {
+    let delete = PbDeleteRequest {
+        key: key.clone(),
+        ..PbDeleteRequest::default()
+    };
+    PbTxnRequest {
+        compare: vec![created_at(&key, create_revision)],
+        success: vec![op(PbTxnOpRequest::RequestDeleteRange(delete))],
+        failure: Vec::new(),
+    }
+}
+
 /// Returns an `UNKNOWN` status, the code with which etcd's lock and election servers report their errors.
 pub(crate) fn unknown(text: impl Into<String>) -> Status {
     Status::new(Code::Unknown, text)
@@ -108,13 +122,21 @@ fn to_client_status(status: Status) -> Status {
         Code::Unavailable | Code::Internal | Code::DataLoss | Code::DeadlineExceeded => {
             status::after_write(status)
         }
-        _ => unknown(status.message()),
+        _ => Status::with_metadata(Code::Unknown, status.message(), status.metadata().clone()),
+    }
+}
+
+/// Like [`to_client_status`] for a call that has one step, whose other errors keep their codes.
+pub(crate) fn as_etcd_denial(status: Status) -> Status {
+    match status.code() {
+        Code::PermissionDenied => to_client_status(status),
+        _ => status,
     }
 }
 
 impl Etcd {
     /// Returns the session's lease id: `lease`, or a newly granted one if `lease` is 0.
-    pub(crate) async fn session_lease(&self, space: &KeySpace, lease: i64) -> Result<i64, Status> {
+    pub(crate) async fn session_lease(&self, space: &CallerSpace, lease: i64) -> Result<i64, Status> {
         if lease != 0 {
             return Ok(lease);
         }
@@ -129,7 +151,7 @@ impl Etcd {
     /// transaction.
     pub(crate) async fn enqueue_candidate(
         &self,
-        space: &KeySpace,
+        space: &CallerSpace,
         prefix: &[u8],
         lease: i64,
         value: Vec<u8>,
@@ -178,7 +200,7 @@ impl Etcd {
     /// confirmed it. Returns `None` if its key was deleted meanwhile, as it is when the lease expires.
     pub(crate) async fn wait_for_turn(
         &self,
-        space: &KeySpace,
+        space: &CallerSpace,
         prefix: &[u8],
         candidate: &Candidate,
     ) -> Result<Option<TxnHeader>, Status> {
@@ -199,7 +221,7 @@ impl Etcd {
     /// Waits until no key under the prefix is older than `create_revision`.
     async fn wait_for_predecessors(
         &self,
-        space: &KeySpace,
+        space: &CallerSpace,
         prefix: &[u8],
         create_revision: i64,
     ) -> Result<(), Status> {
@@ -226,33 +248,25 @@ impl Etcd {
     }
 
     /// Waits until the key is deleted or the watch is cancelled. The caller must check the queue again.
-    async fn wait_for_delete(&self, space: &KeySpace, key: Vec<u8>, from: i64) -> Result<(), Status> {
+    async fn wait_for_delete(&self, space: &CallerSpace, key: Vec<u8>, from: i64) -> Result<(), Status> {
         let create = CreateWatch {
             key: key.into(),
             start_revision: from,
             no_put: true,
             ..CreateWatch::default()
         };
-        let mut watcher = InternalWatch::new(self, space, create);
+        let mut watcher = InternalWatch::new(self, space, create).await?;
         watcher.next().await.map(drop)
     }
 
     /// Deletes the candidate's key, provided that it still has this create revision.
     pub(crate) async fn withdraw_candidate(
         &self,
-        space: &KeySpace,
+        space: &CallerSpace,
         key: Vec<u8>,
         create_revision: i64,
     ) -> Result<TxnHeader, Status> {
-        let delete = PbDeleteRequest {
-            key: key.clone(),
-            ..PbDeleteRequest::default()
-        };
-        let txn = PbTxnRequest {
-            compare: vec![created_at(&key, create_revision)],
-            success: vec![op(PbTxnOpRequest::RequestDeleteRange(delete))],
-            failure: Vec::new(),
-        };
+        let txn = withdrawal(key, create_revision);
         check::txn(&txn)?;
         let (header, _) = self.write_txn(space, txn).await.map_err(to_client_status)?;
         Ok(header)
@@ -262,7 +276,7 @@ impl Etcd {
     /// revision.
     pub(crate) async fn update_candidate(
         &self,
-        space: &KeySpace,
+        space: &CallerSpace,
         key: Vec<u8>,
         create_revision: i64,
         lease: i64,
@@ -308,18 +322,26 @@ pub(crate) struct InternalWatch {
 
 impl InternalWatch {
     /// Opens a stream that has this one watch.
-    pub(crate) fn new(etcd: &Etcd, space: &KeySpace, create: CreateWatch) -> InternalWatch {
+    pub(crate) async fn new(
+        etcd: &Etcd,
+        space: &CallerSpace,
+        create: CreateWatch,
+    ) -> Result<InternalWatch, Status> {
+        space
+            .check_read(&create.key, &create.range_end)
+            .await
+            .map_err(status::after_write)?;
         let source: Arc<dyn WatchSource> = etcd.core.clone();
         let requests =
             futures::stream::iter([Ok(StreamRequest::CreateWatch(create))]).chain(futures::stream::pending());
         let responses = stream::open(
             &etcd.hub,
             source,
-            space.clone(),
+            KeySpace::clone(space),
             StreamOptions::default(),
             Box::pin(requests),
         );
-        InternalWatch { responses }
+        Ok(InternalWatch { responses })
     }
 
     /// Waits for the next events. An empty result means that the watch was cancelled and will yield no more.
@@ -345,9 +367,12 @@ impl InternalWatch {
 }
 
 /// Withdraws a candidate if its request fails or is cancelled before it reaches the front of the queue.
+///
+/// It acts on the permission with which the key was enqueued. A request also ends when its caller's permissions
+/// shrink, and its key must not block the queue then.
 pub(crate) struct CandidateGuard {
     etcd: Etcd,
-    space: KeySpace,
+    space: CallerSpace,
     key: Bytes,
     create_revision: i64,
     armed: bool,
@@ -355,7 +380,7 @@ pub(crate) struct CandidateGuard {
 
 impl CandidateGuard {
     /// Creates an armed guard for `candidate`.
-    pub(crate) fn new(etcd: &Etcd, space: &KeySpace, candidate: &Candidate) -> CandidateGuard {
+    pub(crate) fn new(etcd: &Etcd, space: &CallerSpace, candidate: &Candidate) -> CandidateGuard {
         CandidateGuard {
             etcd: etcd.clone(),
             space: space.clone(),
@@ -377,9 +402,9 @@ impl Drop for CandidateGuard {
             return;
         }
         let (etcd, space) = (self.etcd.clone(), self.space.clone());
-        let (key, create_revision) = (self.key.to_vec(), self.create_revision);
+        let txn = convert::txn(withdrawal(self.key.to_vec(), self.create_revision));
         tokio::spawn(async move {
-            if let Err(error) = etcd.withdraw_candidate(&space, key, create_revision).await {
+            if let Err(error) = etcd.propose(&space, Body::Txn(txn), None).await {
                 tracing::debug!(%error, "failed to delete a waiter's key; it remains until its lease expires");
             }
         });

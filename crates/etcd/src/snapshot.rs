@@ -6,8 +6,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use auth::policy::EtcdPolicy;
+use auth::records::{EtcdPermission, EtcdRole, EtcdUser};
 use etcd_client::proto::{PbSnapshotRequest, PbSnapshotResponse};
-use etcd_snapshot::Export;
+use etcd_snapshot::{Auth, Export, Permission, Role, User, UserOptions};
 use futures::stream::{BoxStream, try_unfold};
 use futures::{StreamExt, TryStreamExt, future};
 use machine::Query;
@@ -50,10 +52,10 @@ pub(crate) async fn stream(etcd: &Etcd, request: &MetadataMap) -> Result<Respons
             "this node is already sending {ETCD_SNAPSHOT_STREAMS} snapshots; retry later"
         ))
     })?;
-    let space = etcd.key_space().await?;
+    let space = etcd.key_space()?;
     let responses = match etcd.core.is_local(space.partition) || request.contains_key(RELAYED) {
         true => export(etcd, &space).await?,
-        false => relay(&etcd.core, &space).await?,
+        false => relay(&etcd.core, &space, request).await?,
     };
     let hold_permit = move |_: &_| {
         let _ = &permit;
@@ -88,9 +90,10 @@ async fn export(etcd: &Etcd, space: &KeySpace) -> Result<Responses, Status> {
     if let Some(QueryResult::Refused(refusal)) = found.result {
         return Err(ServerError::Refused(refusal).into());
     }
+    let policy = auth::current()?.authorizer().store().sync().await?;
     let (header, blocking) = (etcd.header(found.revision, point.term), core.env().blocking);
     let chunks = try_unfold(
-        Export::new(Space::new(space.slot, space.id)),
+        Export::new(Space::new(space.slot, space.id)).with_auth(users_and_roles(policy.etcd(space.id.0))),
         move |mut export| {
             let view = view.clone();
             async move {
@@ -110,8 +113,34 @@ async fn export(etcd: &Etcd, space: &KeySpace) -> Result<Responses, Status> {
     Ok(responses.boxed())
 }
 
-/// Makes the same call to the client address of the partition's leader.
-async fn relay(core: &Core, space: &KeySpace) -> Result<Responses, Status> {
+fn users_and_roles(policy: &EtcdPolicy) -> Auth {
+    let user = |(name, user): (&String, &EtcdUser)| User {
+        name: name.clone(),
+        password_hash: user.password_hash.clone(),
+        roles: user.roles.clone(),
+        options: UserOptions {
+            no_password: user.no_password,
+        },
+    };
+    let permission = |permission: &EtcdPermission| Permission {
+        kind: permission.kind,
+        key: permission.key.to_vec(),
+        range_end: permission.range_end.to_vec(),
+    };
+    let role = |(name, role): (&String, &EtcdRole)| Role {
+        name: name.clone(),
+        permissions: role.permissions.iter().map(permission).collect(),
+    };
+    Auth {
+        enabled: policy.settings.enabled,
+        users: policy.users.iter().map(user).collect(),
+        roles: policy.roles.iter().map(role).collect(),
+    }
+}
+
+/// Makes the same call to the client address of the partition's leader. It presents the caller's token, if there is
+/// one, and otherwise this node's certificate, which is safe because the caller has already been authorized.
+async fn relay(core: &Core, space: &KeySpace, original: &MetadataMap) -> Result<Responses, Status> {
     let partition = space.partition;
     // The read index finds the current leader, or fails with the usual error.
     core.read_index(partition).await?;
@@ -137,7 +166,7 @@ async fn relay(core: &Core, space: &KeySpace) -> Result<Responses, Status> {
     let endpoint = endpoint
         .http2_keep_alive_interval(RELAY_TIMEOUT)
         .keep_alive_timeout(RELAY_TIMEOUT);
-    let connector = env::net::Connector::new(core.env().net.clone(), RELAY_TIMEOUT);
+    let connector = env::net::Connector::new(core.tls().client_net(), RELAY_TIMEOUT);
     let channel = endpoint.connect_with_connector(connector).await;
     let mut client = tonic::client::Grpc::new(channel.map_err(|error| failed(&error))?);
     client.ready().await.map_err(|error| failed(&error))?;
@@ -149,6 +178,11 @@ async fn relay(core: &Core, space: &KeySpace) -> Result<Responses, Status> {
     ] {
         let value = value.parse().expect("names and ids are printable ASCII");
         request.metadata_mut().insert(key, value);
+    }
+    for key in ["token", metadata::AUTHORIZATION] {
+        if let Some(token) = original.get(key) {
+            request.metadata_mut().insert(key, token.clone());
+        }
     }
     let path = PathAndQuery::from_static("/etcdserverpb.Maintenance/Snapshot");
     let response = client

@@ -8,20 +8,21 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use etcd_client::proto::{PbWatchRequest, PbWatchRequestUnion};
-use futures::{Stream, StreamExt};
-use node::ServerError;
+use futures::{Stream, StreamExt, TryStreamExt};
+use node::{KeySpace, ServerError};
 use prost::Message;
 use tonic::body::Body;
 use tonic::codec::{Codec, CompressionEncoding, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::{BoxFuture, Service, http};
 use tonic::server::{Grpc, NamedService, StreamingService};
-use tonic::{Response, Status, Streaming};
+use tonic::{Code, Response, Status, Streaming};
 use watch::WatchSource;
 use watch::frame::WatchFrame;
 use watch::stream;
 use watch::stream::{CreateWatch, StreamOptions, StreamRequest};
 
 use crate::Etcd;
+use crate::access::CallerSpace;
 
 /// The metadata key with which etcd clients request that a stream ends when there is no leader.
 const REQUIRE_LEADER: &str = "hasleader";
@@ -125,7 +126,7 @@ impl Etcd {
         &self,
         request: tonic::Request<Streaming<PbWatchRequest>>,
     ) -> Result<Response<Frames>, Status> {
-        let space = self.key_space().await?;
+        let space = self.key_space()?;
         let require_leader = request
             .metadata()
             .get(REQUIRE_LEADER)
@@ -133,13 +134,21 @@ impl Etcd {
         let requests = request.into_inner().filter_map(|request| {
             std::future::ready(request.map(|request| convert(request.request_union)).transpose())
         });
+        let caller = space.clone();
+        let requests = requests.and_then(move |request| authorize(caller.clone(), request));
         let source: Arc<dyn WatchSource> = self.core.clone();
         let options = StreamOptions {
             require_leader,
             progress_interval: self.progress_interval,
         };
         let (name, id) = (space.name.clone(), space.id);
-        let chunks = stream::open(&self.hub, source, space, options, Box::pin(requests));
+        let chunks = stream::open(
+            &self.hub,
+            source,
+            KeySpace::clone(&space),
+            options,
+            Box::pin(requests),
+        );
         // Deleting a namespace ends only the streams that are open at that moment. Check that it was not
         // deleted just before this one was opened.
         if self.core.key_space(&name)?.id != id {
@@ -156,6 +165,23 @@ impl Etcd {
             futures::stream::iter(frames)
         });
         Ok(Response::new(Box::pin(frames)))
+    }
+}
+
+/// Turns the creation of a watch that the caller may not have into its rejection. The stream continues.
+async fn authorize(space: CallerSpace, request: StreamRequest) -> Result<StreamRequest, Status> {
+    let StreamRequest::CreateWatch(create) = &request else {
+        return Ok(request);
+    };
+    match space.check_read(&create.key, &create.range_end).await {
+        Ok(()) => Ok(request),
+        Err(status) if status.code() == Code::Unavailable => Err(status),
+        // etcd sends the Go form of the status, and clients compare it to decide whether to log in again.
+        Err(status) => Ok(StreamRequest::Deny(format!(
+            "rpc error: code = {:?} desc = {}",
+            status.code(),
+            status.message()
+        ))),
     }
 }
 

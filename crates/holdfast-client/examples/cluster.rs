@@ -1,7 +1,7 @@
 //! A tour of the client against a running cluster:
 //! `cargo run -p holdfast-client --features etcd --example cluster -- 127.0.0.1:2379`.
 
-use holdfast_client::{Client, ErrorKind, NewNamespace, Options};
+use holdfast_client::{Client, Credentials, ErrorKind, NewNamespace, Options};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -9,7 +9,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     if endpoints.is_empty() {
         endpoints.push("127.0.0.1:2379".to_owned());
     }
-    let cluster = Client::new(&endpoints, Options::default())?;
+    let cluster = Client::with_credentials(&endpoints, Options::default(), Credentials::from_env())?;
 
     let status = cluster.status().await?;
     println!(

@@ -47,7 +47,8 @@ macro_rules! read {
 macro_rules! write {
     ($client:ident, $name:literal, $method:ident, $message:expr) => {{
         let guard = $client.begin_write().await?;
-        let plan = $client.plan($name);
+        let mut plan = $client.plan($name);
+        plan.is_deduplicated = true;
         let send = |mut stub: Stub, request| async move { stub.$method(request).await };
         let outcome = $client.unary(plan, ($message)(guard.session()), send).await;
         guard.finish(outcome)
@@ -59,6 +60,7 @@ macro_rules! write_with_metadata {
     ($client:ident, $name:literal, $method:ident, $message:expr) => {{
         let guard = $client.begin_write().await?;
         let mut plan = $client.plan($name);
+        plan.is_deduplicated = true;
         plan.session = guard.session();
         let send = |mut stub: Stub, request| async move { stub.$method(request).await };
         let outcome = $client.unary(plan, $message, send).await;
@@ -67,12 +69,14 @@ macro_rules! write_with_metadata {
 }
 
 // These modules use the macros, so they must be declared after them.
+mod access;
 pub(crate) mod backups;
 pub(crate) mod hosts;
 mod import;
 pub(crate) mod instances;
 pub(crate) mod jobs;
 pub(crate) mod operations;
+mod secrets;
 pub(crate) mod services;
 pub(crate) mod snapshots;
 pub(crate) mod stateful;

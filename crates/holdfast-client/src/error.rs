@@ -1,6 +1,7 @@
 //! Client errors, classified by what the caller should do next. This is the only module that interprets gRPC
 //! status codes.
 
+use crate::tls::Closed;
 use holdfast_api::metadata;
 use std::fmt;
 use std::time::Duration;
@@ -29,7 +30,8 @@ pub enum ErrorKind {
     /// The session has expired or no longer retains this write's result, so an earlier attempt may have been
     /// applied. Read the state before repeating the write. The client opens a new session automatically.
     SessionExpired,
-    /// Permission was denied.
+    /// The caller lacks a valid credential or a permission, or every endpoint failed the TLS handshake for a
+    /// reason that a retry does not fix.
     Denied,
     /// The server does not implement this RPC. Upgrade it.
     Unsupported,
@@ -70,7 +72,9 @@ impl ErrorKind {
             }
             Code::FailedPrecondition | Code::Aborted | Code::AlreadyExists => ErrorKind::Refused,
             Code::ResourceExhausted => ErrorKind::Retry,
-            Code::Unavailable if is_not_sent(status) => ErrorKind::Unavailable,
+            Code::Unavailable if is_not_sent(status) || is_closed_before_sending(status) => {
+                ErrorKind::Unavailable
+            }
             Code::Ok | Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown => {
                 ErrorKind::Unknown
             }
@@ -152,6 +156,12 @@ impl Error {
 
 fn is_not_sent(status: &Status) -> bool {
     status.metadata().contains_key(metadata::NOT_SENT)
+}
+
+/// Returns whether the request found its TLS connection closed, and was therefore never sent.
+fn is_closed_before_sending(status: &Status) -> bool {
+    let mut causes = std::iter::successors(std::error::Error::source(status), |&cause| cause.source());
+    causes.any(<dyn std::error::Error>::is::<Closed>)
 }
 
 fn is_session_expired(status: &Status) -> bool {

@@ -1,16 +1,18 @@
 //! An etcd client that uses this crate's endpoint pool and adds the namespace to each request's metadata.
 
+use crate::credentials::{Credentials, LoadedCredentials};
 use crate::error::{Error, ErrorKind};
 use crate::pool::{EndpointPool, Options, Spread};
 use crate::replay::{ReplayHandle, RequestBody};
-use etcd_client::{BalancedChannelBuilder, Channel};
+use etcd_client::{BalancedChannelBuilder, Channel, ConnectOptions};
 use holdfast_api::metadata;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tonic::codegen::http::{HeaderValue, Request, Response, Uri};
 use tonic::transport::Endpoint;
 use tonic::transport::channel::Change;
+use tonic::{Code, Status};
 use tower::util::BoxCloneSyncService;
 use tower::{BoxError, Service, ServiceExt};
 
@@ -28,11 +30,61 @@ pub async fn connect_kv<E: AsRef<str>>(
     namespace: &str,
     options: Options,
 ) -> Result<etcd_client::Client, Error> {
-    connect(
-        EndpointPool::new(endpoints, with_round_robin(options))?,
-        namespace,
-    )
-    .await
+    connect_kv_with_credentials(endpoints, namespace, options, Credentials::default()).await
+}
+
+/// Like [`connect_kv`], with TLS or a token. If all endpoints reject the TLS handshake, requests fail with
+/// UNAUTHENTICATED and the reason.
+///
+/// # Errors
+///
+/// Those of [`connect_kv`] and of [`Client::with_credentials`](crate::Client::with_credentials).
+pub async fn connect_kv_with_credentials<E: AsRef<str>>(
+    endpoints: impl IntoIterator<Item = E>,
+    namespace: &str,
+    options: Options,
+    credentials: Credentials,
+) -> Result<etcd_client::Client, Error> {
+    let credentials = LoadedCredentials::load(credentials)?;
+    let pool = EndpointPool::new(endpoints, with_round_robin(options), credentials)?;
+    connect(pool, namespace, None).await
+}
+
+/// Connects as an etcd user, and logs in again whenever the user's token is rejected.
+pub(crate) async fn log_in(
+    pool: EndpointPool,
+    namespace: &str,
+    user: &str,
+    password: &str,
+) -> Result<etcd_client::Client, Error> {
+    pool.check_private()?;
+    let options = ConnectOptions::new()
+        .with_user(user, password)
+        .with_auto_token_refresh(true);
+    let connected = timeout(pool.options().timeout, connect(pool, namespace, Some(options))).await;
+    connected.map_err(|_| {
+        Error::new(
+            ErrorKind::Unavailable,
+            "Authenticate",
+            "timed out waiting for a response",
+        )
+    })?
+}
+
+fn login_error(status: &Status) -> Error {
+    let error = Error::from_status("Authenticate", "", status);
+    let kind = match error.kind {
+        // etcd's code for a wrong user or password.
+        _ if status.code() == Code::InvalidArgument => ErrorKind::Denied,
+        // Logging in changes nothing.
+        ErrorKind::Unknown => ErrorKind::Unavailable,
+        kind => kind,
+    };
+    Error {
+        kind,
+        endpoint: None,
+        ..error
+    }
 }
 
 /// Returns `options` with round-robin endpoint selection.
@@ -43,7 +95,11 @@ pub(crate) fn with_round_robin(options: Options) -> Options {
     }
 }
 
-pub(crate) async fn connect(pool: EndpointPool, namespace: &str) -> Result<etcd_client::Client, Error> {
+pub(crate) async fn connect(
+    pool: EndpointPool,
+    namespace: &str,
+    options: Option<ConnectOptions>,
+) -> Result<etcd_client::Client, Error> {
     let invalid = |text: String| Error::new(ErrorKind::Invalid, "Connect", text);
     let value = HeaderValue::from_str(namespace).map_err(|_| {
         invalid(format!(
@@ -57,9 +113,12 @@ pub(crate) async fn connect(pool: EndpointPool, namespace: &str) -> Result<etcd_
             namespace: value,
         },
     };
-    etcd_client::Client::connect_with_balanced_channel(names, None, builder)
+    etcd_client::Client::connect_with_balanced_channel(names, options, builder)
         .await
-        .map_err(|error| invalid(error.to_string()))
+        .map_err(|error| match error {
+            etcd_client::Error::GRpcStatus(status) => login_error(&status),
+            error => invalid(error.to_string()),
+        })
 }
 
 /// Replaces the etcd client's load balancer with [`NamespaceService`].
@@ -114,7 +173,10 @@ impl Service<Request<Body>> for NamespaceService {
                 attempts -= 1;
                 let connection = match pool.pick("Connect", deadline).await {
                     Ok(connection) => connection,
-                    Err(error) => return Err(BoxError::from(tonic::Status::unavailable(error.message))),
+                    Err(error) if error.kind == ErrorKind::Denied => {
+                        return Err(BoxError::from(Status::unauthenticated(error.message)));
+                    }
+                    Err(error) => return Err(BoxError::from(Status::unavailable(error.message))),
                 };
                 let replay = ReplayHandle::new(message);
                 let request = Request::from_parts(head.clone(), replay.proxy_body());
@@ -129,7 +191,10 @@ impl Service<Request<Body>> for NamespaceService {
                 // Fail over only if the server certainly did not process the request.
                 match replay.reclaim(&error) {
                     Some(reclaimed) if attempts > 0 && Instant::now() < deadline => message = reclaimed,
-                    _ => return Err(error.into()),
+                    _ => match holdfast_tls::rejection(&error) {
+                        Some(reason) => return Err(Status::unauthenticated(reason).into()),
+                        None => return Err(error.into()),
+                    },
                 }
             }
         })

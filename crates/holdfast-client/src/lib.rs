@@ -24,6 +24,8 @@
 //! Keys, leases and watches use the etcd API. With the `etcd` feature, `Client::kv` and `connect_kv` return
 //! an etcd client for one namespace. That feature needs `protoc` to build.
 //!
+//! For TLS and authentication, pass [`Credentials`] to [`Client::with_credentials`].
+//!
 //! # Retries
 //!
 //! The client retries a request that fails with [`ErrorKind::Retry`], [`ErrorKind::Unavailable`] or
@@ -52,6 +54,7 @@
 //! - [`ErrorKind::Unknown`] if no response arrives. A write may or may not have been applied.
 //! - [`ErrorKind::SessionExpired`] if it is a deduplicated write and its session has expired.
 //! - [`ErrorKind::Refused`] if it reaches a different cluster, as described below.
+//! - [`ErrorKind::Denied`] if a credential is rejected or a permission is missing. This also ends a stream.
 //! - [`ErrorKind::Unsupported`], [`ErrorKind::Corrupt`] or [`ErrorKind::Internal`].
 //!
 //! A method that names a service, instance, job or operation fails with [`ErrorKind::NotFound`] if it does
@@ -70,6 +73,7 @@
 //! a new client and read the state again.
 
 mod call;
+mod credentials;
 mod deprecated;
 mod error;
 mod host;
@@ -83,6 +87,7 @@ mod replay;
 mod retry;
 mod session;
 mod stream;
+mod tls;
 
 pub use call::NewNamespace;
 pub use call::backups::BackupStream;
@@ -91,6 +96,7 @@ pub use call::snapshots::{
     NamespaceRestoreStream, NewSnapshot, PruneStream, SnapshotJobStream, VerifyStream,
 };
 pub use call::stateful::EndpointFilter;
+pub use credentials::Credentials;
 #[allow(deprecated)]
 pub use deprecated::{Answers, unless_missing};
 pub use error::{Error, ErrorKind, chain, ignore_not_found};
@@ -100,13 +106,15 @@ pub use holdfast_api::id::{NodeId, PartitionId, ReplicaId, SnapshotJobId, Snapsh
 pub use holdfast_api::metadata;
 /// The messages of `holdfast.v1`.
 pub use holdfast_api::v1;
+pub use holdfast_tls::TlsFiles;
 pub use host::HostStream;
 #[cfg(feature = "etcd")]
-pub use kv::connect_kv;
+pub use kv::{connect_kv, connect_kv_with_credentials};
 pub use name::ServiceName;
-pub use pool::{Dialer, Options, Spread};
+pub use pool::{Dialer, Options, Spread, Transport};
 pub use stream::{MapStream, ProgressStream, ResponseStream};
 
+use credentials::LoadedCredentials;
 use pool::EndpointPool;
 use session::SharedSession;
 use std::sync::Arc;
@@ -126,17 +134,53 @@ struct Inner {
 }
 
 impl Client {
-    /// Creates a client for the given controllers, each as `host:port` or `http://host:port`. Connections are
-    /// opened on first use.
+    /// Creates a client for the given controllers, each as `host:port`, `http://host:port` or
+    /// `https://host:port`. It is anonymous, and connections are opened on first use.
     ///
     /// # Errors
     ///
-    /// `Invalid` if there are no endpoints, or if one is malformed or uses `https`.
+    /// `Invalid` if there are no endpoints, or if one is malformed.
     pub fn new<E: AsRef<str>>(
         endpoints: impl IntoIterator<Item = E>,
         options: Options,
     ) -> Result<Client, Error> {
-        Ok(Client::from_pool(EndpointPool::new(endpoints, options)?))
+        Client::with_credentials(endpoints, options, Credentials::default())
+    }
+
+    /// Like [`Client::new`], with TLS or a token. If [`Credentials::tls`] is set or any endpoint starts with
+    /// `https://`, all connections use TLS.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if there are no endpoints or one is malformed, if a file is unreadable or invalid, if the client
+    /// uses TLS and an endpoint starts with `http://`, or if a token would be sent in plaintext to an address that
+    /// is not a loopback one (see [`Credentials::allow_plaintext_token`]).
+    pub fn with_credentials<E: AsRef<str>>(
+        endpoints: impl IntoIterator<Item = E>,
+        options: Options,
+        credentials: Credentials,
+    ) -> Result<Client, Error> {
+        let credentials = LoadedCredentials::load(credentials)?;
+        Ok(Client::from_pool(EndpointPool::new(
+            endpoints,
+            options,
+            credentials,
+        )?))
+    }
+
+    /// Returns a new client for `endpoints`, with the same options and credentials. Unlike
+    /// [`Client::for_endpoint`], it is not yet pinned to a cluster.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` for the endpoints that [`Client::with_credentials`] rejects.
+    pub fn with_endpoints<E: AsRef<str>>(
+        &self,
+        endpoints: impl IntoIterator<Item = E>,
+    ) -> Result<Client, Error> {
+        let pool = &self.inner.pool;
+        let pool = EndpointPool::new(endpoints, pool.options().clone(), pool.credentials().clone())?;
+        Ok(Client::from_pool(pool))
     }
 
     fn from_pool(pool: EndpointPool) -> Client {
@@ -167,11 +211,11 @@ impl Client {
     }
 
     /// Returns a client that uses only `endpoint`, for querying a specific node. It has the same options and
-    /// is pinned to the same cluster, but has its own connection and session.
+    /// credentials and is pinned to the same cluster, but has its own connection and session.
     ///
     /// # Errors
     ///
-    /// `Invalid` if the endpoint is malformed.
+    /// `Invalid` for an endpoint that [`Client::with_credentials`] rejects.
     pub fn for_endpoint(&self, endpoint: &str) -> Result<Client, Error> {
         let pool = &self.inner.pool;
         Ok(Client::from_pool(
@@ -181,15 +225,36 @@ impl Client {
 
     /// Returns an etcd client for the keys, transactions, leases, watches, locks and elections of one
     /// namespace. The namespace `default` is the one that plain etcd clients use.
-    /// [`connect_kv`] describes failover and retries.
+    /// It has this client's credentials. [`connect_kv`] describes failover and retries.
     ///
     /// # Errors
     ///
     /// `Invalid` if `namespace` is not a valid metadata value.
     #[cfg(feature = "etcd")]
     pub async fn kv(&self, namespace: &str) -> Result<etcd_client::Client, Error> {
+        kv::connect(self.kv_pool()?, namespace, None).await
+    }
+
+    /// Like [`Client::kv`], but acts as one of the namespace's etcd users. It logs in now, and again whenever its
+    /// token has expired.
+    ///
+    /// # Errors
+    ///
+    /// `Denied` for a wrong user or password; `Refused` if the namespace's etcd authentication is off; `Invalid`
+    /// if the password would be sent in plaintext to an address that is not a loopback one.
+    #[cfg(feature = "etcd")]
+    pub async fn kv_as(
+        &self,
+        namespace: &str,
+        user: &str,
+        password: &str,
+    ) -> Result<etcd_client::Client, Error> {
+        kv::log_in(self.kv_pool()?, namespace, user, password).await
+    }
+
+    #[cfg(feature = "etcd")]
+    fn kv_pool(&self) -> Result<EndpointPool, Error> {
         let pool = &self.inner.pool;
-        let options = kv::with_round_robin(pool.options().clone());
-        kv::connect(pool.with_endpoints(pool.names(), options)?, namespace).await
+        pool.with_endpoints(pool.names(), kv::with_round_robin(pool.options().clone()))
     }
 }

@@ -2,6 +2,7 @@
 //! other cluster rejects it. A client therefore never mistakes a restored cluster at the same addresses for
 //! the original.
 
+use crate::credentials::Identity;
 use futures::future::BoxFuture;
 use holdfast_api::metadata;
 use std::sync::{Arc, OnceLock};
@@ -15,16 +16,22 @@ use tower::Service;
 #[derive(Clone, Default)]
 pub(crate) struct PinnedCluster(Arc<OnceLock<HeaderValue>>);
 
-/// A channel that adds the pinned cluster's ID to each request.
+/// A channel that adds the pinned cluster's ID and the client's token to each request.
 #[derive(Clone)]
 pub(crate) struct PinnedChannel {
     channel: Channel,
     pinned: PinnedCluster,
+    /// The client's identity when the connection was opened.
+    pub(crate) identity: Identity,
 }
 
 impl PinnedChannel {
-    pub(crate) fn new(channel: Channel, pinned: PinnedCluster) -> PinnedChannel {
-        PinnedChannel { channel, pinned }
+    pub(crate) fn new(channel: Channel, pinned: PinnedCluster, identity: Identity) -> PinnedChannel {
+        PinnedChannel {
+            channel,
+            pinned,
+            identity,
+        }
     }
 }
 
@@ -40,6 +47,11 @@ impl Service<Request<Body>> for PinnedChannel {
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         if let Some(cluster) = self.pinned.0.get() {
             request.headers_mut().insert(metadata::CLUSTER, cluster.clone());
+        }
+        if let Some(token) = &self.identity.authorization {
+            request
+                .headers_mut()
+                .insert(metadata::AUTHORIZATION, token.clone());
         }
         let (pinned, pending) = (self.pinned.clone(), self.channel.call(request));
         Box::pin(async move {

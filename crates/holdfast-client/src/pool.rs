@@ -2,11 +2,14 @@
 //! before a request is handed to it, so a failure to connect proves that nothing was sent. An endpoint that
 //! failed is tried last until its cooldown ends.
 
+use crate::credentials::LoadedCredentials;
 use crate::error::{Error, ErrorKind, chain};
 use crate::pinning::{PinnedChannel, PinnedCluster};
+use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, timeout_at};
 use tonic::transport::{Channel, Endpoint};
 
@@ -30,7 +33,8 @@ pub struct Options {
     /// It does not cover waiting for the client's earlier writes, and opening a session is a separate
     /// request. Default: 10 seconds.
     pub timeout: Duration,
-    /// The time limit for connecting to one endpoint, after which the next is tried. Default: 1 second.
+    /// The time limit for connecting to one endpoint, after which the next is tried. With TLS, the limit
+    /// including the handshake is three times as long. Default: 1 second.
     pub connect_timeout: Duration,
     /// The time limit for one attempt, after which the request is retried elsewhere. Default: 5 seconds.
     pub attempt_timeout: Duration,
@@ -46,9 +50,27 @@ pub struct Options {
 #[tonic::async_trait]
 pub trait Dialer: std::fmt::Debug + Send + Sync {
     /// Connects to `endpoint` within `timeout`, usually with [`Endpoint::connect_with_connector`]. After an
-    /// error, the client tries the next endpoint.
+    /// error, the client tries the next endpoint. A client that uses TLS calls [`Dialer::open`] instead.
     async fn dial(&self, endpoint: &Endpoint, timeout: Duration) -> Result<Channel, tonic::transport::Error>;
+
+    /// Opens a byte stream to `address`, a `host:port`, within `timeout`. The client runs TLS over it. By default
+    /// it fails, so that the client bypasses neither TLS nor the dialer.
+    async fn open(&self, address: &str, timeout: Duration) -> io::Result<Box<dyn Transport>> {
+        let _ = (address, timeout);
+        let text = "the custom dialer does not support TLS; implement `Dialer::open`";
+        Err(io::Error::new(io::ErrorKind::Unsupported, text))
+    }
+
+    /// Adjusts the HTTP/2 settings for a stream from [`Dialer::open`].
+    fn configure(&self, endpoint: Endpoint) -> Endpoint {
+        endpoint
+    }
 }
+
+/// A byte stream from [`Dialer::open`].
+pub trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Transport for T {}
 
 /// The policy for selecting the endpoint of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,6 +99,18 @@ const FAILURE_COOLDOWN: Duration = Duration::from_secs(1);
 /// The interval and timeout of HTTP/2 pings, which detect a peer that vanished without closing the
 /// connection.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
+/// How often a token file is read while its token is accepted.
+const TOKEN_RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+/// The round trips until a TLS connection is usable: TCP, the handshake and the server's first data.
+const TLS_ROUND_TRIPS: u32 = 3;
+
+/// Why no connection to an endpoint was established.
+pub(crate) enum ConnectError {
+    /// A retry may succeed.
+    Unreachable(String),
+    /// The TLS handshake will fail again until a certificate or a setting changes.
+    Rejected(String),
+}
 
 /// One endpoint and the state of its connection.
 struct PoolMember {
@@ -91,6 +125,8 @@ struct ConnectionState {
     /// Incremented for each new connection, so that a late failure of an old one does not close it.
     generation: u64,
     cooldown_until: Option<Instant>,
+    /// See [`EndpointPool::mark_rejected`].
+    has_rejected: bool,
 }
 
 /// All endpoints of a client.
@@ -98,6 +134,7 @@ pub(crate) struct EndpointPool {
     members: Vec<PoolMember>,
     next: AtomicUsize,
     options: Options,
+    credentials: LoadedCredentials,
     pinned: PinnedCluster,
 }
 
@@ -114,10 +151,22 @@ impl EndpointPool {
     pub(crate) fn new<E: AsRef<str>>(
         endpoints: impl IntoIterator<Item = E>,
         options: Options,
+        mut credentials: LoadedCredentials,
     ) -> Result<EndpointPool, Error> {
+        let endpoints: Vec<E> = endpoints.into_iter().collect();
+        if endpoints
+            .iter()
+            .any(|text| text.as_ref().trim().starts_with("https://"))
+        {
+            credentials.require_tls()?;
+        }
         let mut members = Vec::new();
         for text in endpoints {
-            members.push(parse(text.as_ref(), &options)?);
+            let member = parse(text.as_ref(), &options, credentials.tls.is_some())?;
+            if credentials.has_token() {
+                credentials.check_private("a token", host_of(&member.endpoint))?;
+            }
+            members.push(member);
         }
         if members.is_empty() {
             return Err(Error::new(ErrorKind::Invalid, "Connect", "no endpoints given"));
@@ -126,11 +175,12 @@ impl EndpointPool {
             next: AtomicUsize::new(options.first % members.len()),
             members,
             options,
+            credentials,
             pinned: PinnedCluster::default(),
         })
     }
 
-    /// Returns a pool of other endpoints that is pinned to the same cluster.
+    /// Returns a pool of other endpoints that has the same credentials and is pinned to the same cluster.
     pub(crate) fn with_endpoints<E: AsRef<str>>(
         &self,
         endpoints: impl IntoIterator<Item = E>,
@@ -138,12 +188,41 @@ impl EndpointPool {
     ) -> Result<EndpointPool, Error> {
         Ok(EndpointPool {
             pinned: self.pinned.clone(),
-            ..EndpointPool::new(endpoints, options)?
+            ..EndpointPool::new(endpoints, options, self.credentials.clone())?
         })
     }
 
     pub(crate) fn options(&self) -> &Options {
         &self.options
+    }
+
+    pub(crate) fn credentials(&self) -> &LoadedCredentials {
+        &self.credentials
+    }
+
+    /// Records that an endpoint rejected an established connection, and returns whether all have. If so, the next
+    /// call starts again.
+    pub(crate) fn mark_rejected(&self, connection: &Connection) -> bool {
+        self.mark_failed(connection, true);
+        lock(&self.members[connection.index].state).has_rejected = true;
+        let states = || self.members.iter().map(|member| lock(&member.state));
+        let is_unanimous = states().all(|state| state.has_rejected);
+        if is_unanimous {
+            states().for_each(|mut state| state.has_rejected = false);
+        }
+        is_unanimous
+    }
+
+    /// Returns whether the token or the certificate has been replaced since `connection` was opened.
+    pub(crate) fn has_newer_identity(&self, connection: &Connection) -> bool {
+        connection.channel.identity != self.credentials.identity(Duration::ZERO)
+    }
+
+    /// Fails if sending a password to any endpoint would expose it on the network.
+    #[cfg(feature = "etcd")]
+    pub(crate) fn check_private(&self) -> Result<(), Error> {
+        let mut hosts = self.members.iter().map(|member| host_of(&member.endpoint));
+        hosts.try_for_each(|host| self.credentials.check_private("a password", host))
     }
 
     pub(crate) fn names(&self) -> Vec<String> {
@@ -157,20 +236,26 @@ impl EndpointPool {
     }
 
     /// Returns a connection, trying endpoints in their cooldown last. If none accepts a connection before the
-    /// deadline, fails with `Unavailable`, and nothing was sent.
+    /// deadline, fails with `Unavailable`, or with `Denied` if all reject the TLS handshake. Nothing was sent.
     pub(crate) async fn pick(&self, operation: &'static str, deadline: Instant) -> Result<Connection, Error> {
         let mut tried = Vec::new();
+        let mut kind = ErrorKind::Denied;
         for index in self.order() {
-            match self.connect(index, deadline).await {
+            let text = match self.connect(index, deadline).await {
                 Ok(connection) => {
                     self.advance(index);
                     return Ok(connection);
                 }
-                Err(text) => tried.push(format!("{} {text}", self.members[index].name)),
-            }
+                Err(ConnectError::Rejected(text)) => text,
+                Err(ConnectError::Unreachable(text)) => {
+                    kind = ErrorKind::Unavailable;
+                    text
+                }
+            };
+            tried.push(format!("{} {text}", self.members[index].name));
         }
         let message = format!("no controller could be reached: {}", tried.join("; "));
-        Err(Error::new(ErrorKind::Unavailable, operation, message))
+        Err(Error::new(kind, operation, message))
     }
 
     /// Starts the endpoint's cooldown and moves on to the next endpoint. If `broken`, also drops the
@@ -188,11 +273,17 @@ impl EndpointPool {
             .store((connection.index + 1) % self.members.len(), Ordering::Relaxed);
     }
 
-    async fn dial(&self, endpoint: &Endpoint) -> Result<Channel, tonic::transport::Error> {
-        match &self.options.env {
-            None => endpoint.connect().await,
-            Some(dialer) => dialer.dial(endpoint, self.options.connect_timeout).await,
-        }
+    async fn dial(&self, member: &PoolMember) -> Result<Channel, ConnectError> {
+        let (endpoint, options) = (&member.endpoint, &self.options);
+        let dialed = match (&self.credentials.tls, &options.env) {
+            // Boxed, because the future of every request would otherwise have room for a TLS session.
+            (Some(tls), _) => {
+                return Box::pin(crate::tls::connect(tls, &member.name, endpoint, options)).await;
+            }
+            (None, None) => endpoint.connect().await,
+            (None, Some(dialer)) => dialer.dial(endpoint, options.connect_timeout).await,
+        };
+        dialed.map_err(|error| ConnectError::Unreachable(chain(&error)))
     }
 
     fn order(&self) -> Vec<usize> {
@@ -216,11 +307,12 @@ impl EndpointPool {
         self.next.store(next, Ordering::Relaxed);
     }
 
-    async fn connect(&self, index: usize, deadline: Instant) -> Result<Connection, String> {
+    async fn connect(&self, index: usize, deadline: Instant) -> Result<Connection, ConnectError> {
         let member = &self.members[index];
+        let identity = self.credentials.identity(TOKEN_RELOAD_INTERVAL);
         {
             let state = lock(&member.state);
-            if let Some(cluster_channel) = &state.channel {
+            if let Some(cluster_channel) = state.channel.as_ref().filter(|open| open.identity == identity) {
                 let (cluster_channel, dial) = (cluster_channel.clone(), state.generation);
                 return Ok(Connection {
                     channel: cluster_channel,
@@ -230,18 +322,17 @@ impl EndpointPool {
                 });
             }
         }
-        let limit = deadline.min(Instant::now() + self.options.connect_timeout);
-        let result = match timeout_at(limit, self.dial(&member.endpoint)).await {
-            Ok(Ok(channel)) => Ok(channel),
-            Ok(Err(error)) => Err(chain(&error)),
-            Err(_) => Err("connection timed out".to_owned()),
-        };
+        let round_trips = self.credentials.tls.as_ref().map_or(1, |_| TLS_ROUND_TRIPS);
+        let limit = deadline.min(Instant::now() + self.options.connect_timeout * round_trips);
+        let result = timeout_at(limit, self.dial(member)).await;
+        let result =
+            result.unwrap_or_else(|_| Err(ConnectError::Unreachable("connection timed out".to_owned())));
         let mut state = lock(&member.state);
         match result {
             Ok(channel) => {
                 state.generation += 1;
                 state.cooldown_until = None;
-                let cluster_channel = PinnedChannel::new(channel, self.pinned.clone());
+                let cluster_channel = PinnedChannel::new(channel, self.pinned.clone(), identity);
                 state.channel = Some(cluster_channel.clone());
                 Ok(Connection {
                     channel: cluster_channel,
@@ -250,9 +341,9 @@ impl EndpointPool {
                     generation: state.generation,
                 })
             }
-            Err(text) => {
+            Err(error) => {
                 state.cooldown_until = Some(Instant::now() + FAILURE_COOLDOWN);
-                Err(text)
+                Err(error)
             }
         }
     }
@@ -262,16 +353,24 @@ fn lock(state: &Mutex<ConnectionState>) -> std::sync::MutexGuard<'_, ConnectionS
     state.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
-fn parse(text: &str, options: &Options) -> Result<PoolMember, Error> {
+/// Returns an endpoint's host name or IP address, without brackets.
+pub(crate) fn host_of(endpoint: &Endpoint) -> &str {
+    endpoint.uri().host().unwrap_or_default().trim_matches(['[', ']'])
+}
+
+fn parse(text: &str, options: &Options, uses_tls: bool) -> Result<PoolMember, Error> {
     let invalid = |reason: String| {
         let message = format!("endpoint {text:?} {reason}; expected host:port, such as 127.0.0.1:2379");
         Error::new(ErrorKind::Invalid, "Connect", message)
     };
     let name = text.trim().trim_end_matches('/');
-    let name = name.strip_prefix("http://").unwrap_or(name);
-    if name.starts_with("https://") {
-        return Err(invalid("requires TLS, which is not supported".to_owned()));
+    if uses_tls && name.starts_with("http://") {
+        return Err(invalid("is plaintext, but the client uses TLS".to_owned()));
     }
+    let bare = name
+        .strip_prefix("http://")
+        .or_else(|| name.strip_prefix("https://"));
+    let name = bare.unwrap_or(name);
     let port = name
         .rsplit_once(':')
         .and_then(|(host, port)| (!host.is_empty()).then_some(port));
@@ -285,6 +384,11 @@ fn parse(text: &str, options: &Options) -> Result<PoolMember, Error> {
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_INTERVAL)
         .keep_alive_while_idle(false);
+    // With one of its TLS features, tonic would start its own handshake for an `https` URI.
+    let endpoint = match format!("https://{name}").parse() {
+        Ok(origin) if uses_tls => endpoint.origin(origin),
+        _ => endpoint,
+    };
     Ok(PoolMember {
         name: name.to_owned(),
         endpoint,
@@ -296,22 +400,27 @@ fn parse(text: &str, options: &Options) -> Result<PoolMember, Error> {
 mod tests {
     use super::*;
 
+    fn pool(endpoints: &[&str]) -> Result<EndpointPool, Error> {
+        EndpointPool::new(endpoints, Options::default(), LoadedCredentials::default())
+    }
+
     #[test]
     fn endpoints_are_validated() {
         for good in ["127.0.0.1:2379", "http://a.b:1/", " host:65535 ", "[::1]:2379"] {
-            assert!(parse(good, &Options::default()).is_ok(), "{good}");
+            assert!(parse(good, &Options::default(), false).is_ok(), "{good}");
         }
-        for bad in ["", "host", "host:", ":2379", "https://a:1", "host:99999", "a b:1"] {
-            assert!(parse(bad, &Options::default()).is_err(), "{bad}");
+        for bad in ["", "host", "host:", ":2379", "host:99999", "a b:1"] {
+            assert!(parse(bad, &Options::default(), false).is_err(), "{bad}");
         }
-        assert!(EndpointPool::new(Vec::<String>::new(), Options::default()).is_err());
+        assert!(parse("https://a:1", &Options::default(), true).is_ok());
+        assert!(parse("http://a:1", &Options::default(), true).is_err());
+        assert!(pool(&[]).is_err());
     }
 
     #[tokio::test]
     async fn connect_error_lists_every_endpoint() {
         // Nothing listens on loopback port 1.
-        let route =
-            EndpointPool::new(["127.0.0.1:1", "localhost:1"], Options::default()).expect("valid endpoints");
+        let route = pool(&["127.0.0.1:1", "localhost:1"]).expect("valid endpoints");
         let Err(error) = route
             .pick("Status", Instant::now() + Duration::from_secs(5))
             .await
@@ -327,7 +436,7 @@ mod tests {
 
     #[tokio::test]
     async fn failed_endpoints_come_last() {
-        let route = EndpointPool::new(["a:1", "b:1", "c:1"], Options::default()).expect("valid endpoints");
+        let route = pool(&["a:1", "b:1", "c:1"]).expect("valid endpoints");
         assert_eq!(route.order(), [0, 1, 2]);
         lock(&route.members[0].state).cooldown_until = Some(Instant::now() + FAILURE_COOLDOWN);
         assert_eq!(route.order(), [1, 2, 0]);

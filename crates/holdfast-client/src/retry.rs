@@ -10,7 +10,9 @@ use crate::pinning::PinnedChannel;
 use crate::pool::Connection;
 use crate::{Client, metadata, v1};
 use holdfast_api::Backoff;
+use holdfast_api::v1::access_client::AccessClient;
 use holdfast_api::v1::agents_client::AgentsClient;
+use holdfast_api::v1::audit_client::AuditClient;
 use holdfast_api::v1::backups_client::BackupsClient;
 use holdfast_api::v1::cluster_client::ClusterClient;
 use holdfast_api::v1::endpoints_client::EndpointsClient;
@@ -19,6 +21,7 @@ use holdfast_api::v1::instances_client::InstancesClient;
 use holdfast_api::v1::jobs_client::JobsClient;
 use holdfast_api::v1::operations_client::OperationsClient;
 use holdfast_api::v1::rollouts_client::RolloutsClient;
+use holdfast_api::v1::secrets_client::SecretsClient;
 use holdfast_api::v1::services_client::ServicesClient;
 use holdfast_api::v1::snapshots_client::SnapshotsClient;
 use holdfast_api::v1::volumes_client::VolumesClient;
@@ -26,7 +29,7 @@ use std::future::Future;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::metadata::MetadataValue;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 /// The initial backoff between attempts. It doubles up to [`MAX_RETRY_DELAY`].
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(25);
@@ -46,6 +49,8 @@ pub(crate) struct CallPlan {
     pub(crate) attempt_timeout: Duration,
     /// The session to send as metadata.
     pub(crate) session: Option<v1::Session>,
+    /// Whether the call is a write in a session, whose error must account for all attempts.
+    pub(crate) is_deduplicated: bool,
 }
 
 /// A generated gRPC client. There is one for each service of `holdfast.v1`.
@@ -66,7 +71,7 @@ macro_rules! services {
 
 services! {
     ClusterClient SnapshotsClient ServicesClient InstancesClient OperationsClient EndpointsClient AgentsClient
-    JobsClient VolumesClient RolloutsClient GroupsClient BackupsClient
+    JobsClient VolumesClient RolloutsClient GroupsClient BackupsClient AccessClient SecretsClient AuditClient
 }
 
 /// Returns a generated client that uses `connection`.
@@ -82,6 +87,7 @@ impl Client {
             deadline: Instant::now() + options.timeout,
             attempt_timeout: options.attempt_timeout,
             session: None,
+            is_deduplicated: false,
         }
     }
 
@@ -117,9 +123,10 @@ impl Client {
                 ambiguous = Some(error.clone());
             }
             if !error.may_retry() {
-                // A different cluster rejected the retry. It cannot know whether the pinned one applied the
-                // write.
-                if error.not_sent && ambiguous.is_some() {
+                // A different cluster or a denial stopped the retry before its session was consulted, so an
+                // earlier attempt may have been applied.
+                let is_denied_write = plan.is_deduplicated && error.kind == ErrorKind::Denied;
+                if (error.not_sent || is_denied_write) && ambiguous.is_some() {
                     error.kind = ErrorKind::Unknown;
                 }
                 return Err(error);
@@ -177,12 +184,27 @@ impl Client {
         connection: &Connection,
         status: &Status,
     ) -> Error {
-        let error = Error::from_status(operation, &connection.endpoint, status);
+        let pool = &self.inner.pool;
+        let mut error = Error::from_status(operation, &connection.endpoint, status);
+        // A port that requires TLS rejects a plaintext client only after it has connected.
+        let cause = std::error::Error::source(status).filter(|_| pool.credentials().tls.is_none());
+        if let Some(reason) = cause.and_then(holdfast_tls::rejection) {
+            error.message = reason;
+            error.kind = match pool.mark_rejected(connection) {
+                true => ErrorKind::Denied,
+                false => ErrorKind::Unavailable,
+            };
+            return error;
+        }
         match error.kind {
             ErrorKind::Unknown | ErrorKind::Unavailable => {
-                self.inner
-                    .pool
-                    .mark_failed(connection, is_broken_connection(status));
+                pool.mark_failed(connection, is_broken_connection(status));
+            }
+            ErrorKind::Denied if status.code() == Code::Unauthenticated => {
+                // A stream can outlive the credential that opened it, and continue with the replacement.
+                if pool.has_newer_identity(connection) {
+                    error.kind = ErrorKind::Unknown;
+                }
             }
             ErrorKind::Invalid
             | ErrorKind::NotFound

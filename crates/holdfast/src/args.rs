@@ -1,8 +1,10 @@
 //! Global options and the list of subcommands. Each subcommand defines its arguments in its own file.
 
 use crate::command;
+use crate::connection::Sources;
 use chrono::NaiveDate;
 use clap::{Parser, Subcommand, ValueEnum};
+use std::path::PathBuf;
 use std::time::Duration;
 
 pub use spec::units::{bytes, duration};
@@ -27,8 +29,8 @@ Examples:
   holdfast --endpoints 10.0.0.1:2379 nodes list -o json
   ETCDCTL_API=3 etcdctl put greeting hello      read and write keys with an etcd client
 
-Exit status: 0 success; 1 failure; 2 invalid arguments or configuration; 3 the cluster is unreachable, or the
-outcome is unknown.")]
+Exit status: 0 success; 1 failure or denial; 2 invalid arguments or configuration; 3 the cluster is unreachable, or
+the outcome is unknown.")]
 pub struct Args {
     #[command(flatten)]
     pub global: Global,
@@ -51,12 +53,30 @@ pub struct Global {
         value_name = "HOST:PORT,..."
     )]
     pub endpoints: Vec<String>,
+    /// Take the endpoints and credentials from this context; see `holdfast context`
+    #[arg(long, global = true, help_heading = GLOBAL_HEADING, env = "HOLDFAST_CONTEXT", value_name = "NAME")]
+    pub context: Option<String>,
+    /// Connect with TLS, and verify the controllers with the CA certificates in this file
+    #[arg(long, global = true, help_heading = GLOBAL_HEADING, env = "HOLDFAST_CACERT", value_name = "FILE")]
+    pub cacert: Option<PathBuf>,
+    /// Client certificate to present to the controllers
+    #[arg(long = "cert", global = true, help_heading = GLOBAL_HEADING, env = "HOLDFAST_CERT", value_name = "FILE")]
+    pub client_cert: Option<PathBuf>,
+    /// Private key of the client certificate
+    #[arg(long = "key", global = true, help_heading = GLOBAL_HEADING, env = "HOLDFAST_KEY", value_name = "FILE")]
+    pub client_key: Option<PathBuf>,
+    /// File with a service token; HOLDFAST_TOKEN can hold the token itself
+    #[arg(long, global = true, help_heading = GLOBAL_HEADING, env = "HOLDFAST_TOKEN_FILE", value_name = "FILE")]
+    pub token_file: Option<PathBuf>,
     /// Output format; JSON has stable snake_case keys
     #[arg(short, long, global = true, help_heading = GLOBAL_HEADING, value_enum, default_value_t = Format::Table)]
     pub output: Format,
     /// Request timeout, such as 500ms, 10s or 2m
     #[arg(long, global = true, help_heading = GLOBAL_HEADING, default_value = "10s", value_parser = duration)]
     pub timeout: Duration,
+    /// Which of these came from a flag, and which from the environment.
+    #[arg(skip)]
+    pub sources: Sources,
 }
 
 /// The output format: tables, or JSON with stable snake_case keys.
@@ -91,6 +111,8 @@ pub enum Command {
     Instance(command::instance::Args),
     /// List, attach or delete the data directories of instances
     Volume(command::volume::Args),
+    /// Set, list or delete the secrets that services refer to
+    Secret(command::secret::Args),
     /// List or cancel a service's operations
     Operation(command::operation::Args),
     /// Submit, inspect and process a service's jobs
@@ -107,6 +129,14 @@ pub enum Command {
     Restore(command::restore::Args),
     /// Rebuild a cluster from the surviving data directories after losing a majority
     Recover(command::recover::Args),
+    /// Create a certificate authority, certificates and encryption keys
+    Tls(command::tls::Args),
+    /// Save and select endpoints and credentials
+    Context(command::context::Args),
+    /// Check permissions, and manage roles, bindings and tokens
+    Auth(command::auth::Args),
+    /// Show or export the log of administrative changes and denials
+    Audit(command::audit::Args),
     /// Print a shell completion script
     Completions(command::completions::Args),
     /// Write the manual pages to a directory

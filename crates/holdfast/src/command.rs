@@ -1,9 +1,12 @@
 //! Dispatches subcommands, each of which has its own module, and selects their runtime.
 
 pub mod agent;
+pub mod audit;
+pub mod auth;
 pub mod completions;
 pub mod config;
 mod confirm;
+pub mod context;
 mod daemon;
 pub mod dev;
 pub mod host;
@@ -19,11 +22,13 @@ pub mod operation;
 pub mod partitions;
 pub mod recover;
 pub mod restore;
+pub mod secret;
 pub mod serve;
 pub mod service;
 mod signals;
 pub mod snapshot;
 pub mod status;
+pub mod tls;
 pub mod volume;
 
 use crate::args::{Args, Command, Global};
@@ -37,6 +42,8 @@ use std::future::Future;
 pub struct Session {
     /// The cluster client.
     pub cluster: Client,
+    /// Whether it connects with TLS.
+    pub uses_tls: bool,
     /// Standard output, in the selected format.
     pub output: Output,
 }
@@ -64,6 +71,9 @@ impl Session {
 pub fn run(args: Args) -> Result {
     let global = args.global;
     let output = Output::new(global.output);
+    if matches!(args.command, Command::Serve(_) | Command::Dev(_)) {
+        global.reject_credentials()?;
+    }
     match args.command {
         Command::Serve(args) => serve::run(&args),
         Command::Init(args) => init::run(&args, &output),
@@ -80,6 +90,10 @@ pub fn run(args: Args) -> Result {
         Command::Agent(args) => on_one_thread(agent::run(args, global))?,
         Command::Lb(args) => on_all_threads(lb::run(args, global))?,
         Command::Completions(args) => completions::run(&args),
+        Command::Context(args) => context::run(args, &global, &output),
+        Command::Auth(args) => on_one_thread(auth::run(session(&global, output)?, args))?,
+        Command::Audit(args) => on_one_thread(audit::run(session(&global, output)?, args))?,
+        Command::Tls(args) => tls::run(args, &output),
         Command::Man(args) => man::run(&args),
         Command::Status(args) => on_one_thread(status::run(session(&global, output)?, args))?,
         Command::Nodes(args) => on_one_thread(nodes::run(session(&global, output)?, args))?,
@@ -91,6 +105,7 @@ pub fn run(args: Args) -> Result {
         Command::Operation(args) => on_one_thread(operation::run(session(&global, output)?, args))?,
         Command::Job(args) => on_one_thread(job::run(session(&global, output)?, args))?,
         Command::Volume(args) => on_one_thread(volume::run(session(&global, output)?, args))?,
+        Command::Secret(args) => on_one_thread(secret::run(session(&global, output)?, args))?,
         Command::Host(args) => on_one_thread(host::run(session(&global, output)?, args))?,
     }
 }
@@ -100,10 +115,12 @@ fn session(global: &Global, output: Output) -> Result<Session> {
         timeout: global.timeout,
         ..Options::default()
     };
-    let cluster = Client::new(&global.endpoints, options).map_err(|error| {
-        Failure::usage(error.to_string()).with_hint("see --endpoints in `holdfast --help`")
-    })?;
-    Ok(Session { cluster, output })
+    let connection = global.connection()?;
+    Ok(Session {
+        cluster: connection.client(options)?,
+        uses_tls: connection.uses_tls(),
+        output,
+    })
 }
 
 fn on_one_thread<T>(work: impl Future<Output = T>) -> Result<T> {

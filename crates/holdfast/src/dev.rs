@@ -4,3 +4,4 @@ pub mod child;
 pub mod plan;
 pub mod ready;
 pub mod schedule;
+pub mod secure;

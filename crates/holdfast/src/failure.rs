@@ -113,11 +113,29 @@ impl From<holdfast_client::Error> for Failure {
             | ErrorKind::Corrupt
             | ErrorKind::Internal => Outcome::Failed,
         };
+        let hint = match error.kind {
+            ErrorKind::Denied => denial_hint(&error.message),
+            kind => kind.advice(),
+        };
         Failure {
             outcome,
             message: error.to_string(),
-            hint: error.kind.advice().to_owned(),
+            hint: hint.to_owned(),
         }
+    }
+}
+
+/// The next step after a denial. The client has one error kind for all of them, so this goes by the reason.
+fn denial_hint(reason: &str) -> &'static str {
+    match reason.split(':').next() {
+        Some("permission denied") => {
+            "`holdfast auth whoami` shows your roles; an administrator grants one with `holdfast auth bind`"
+        }
+        Some("authentication is required") => {
+            "pass --cert and --key, --token-file or --context; explicit endpoints turn off the current context"
+        }
+        Some("authentication failed") => "ask an administrator for a new certificate or token",
+        _ => "check --cacert, --cert and --key; explicit endpoints turn off the current context",
     }
 }
 

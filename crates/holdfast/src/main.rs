@@ -7,6 +7,8 @@ mod stderr;
 mod args;
 mod command;
 mod config;
+mod connection;
+mod context;
 mod dev;
 mod failure;
 mod logging;
@@ -35,7 +37,8 @@ use std::process::ExitCode;
 
 fn main() -> ExitCode {
     let matches = variables::ignore_empty(Args::command()).get_matches();
-    let args = Args::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    let mut args = Args::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    args.global.sources = connection::Sources::new(&matches);
     // These commands warn in their log, once it has started.
     let has_log = matches!(
         args.command,

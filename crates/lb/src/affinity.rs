@@ -73,12 +73,16 @@ pub struct Cookie {
 
 impl Cookie {
     /// Adds a `Set-Cookie` header to a response, unless the instance already sets a cookie with this name.
-    pub fn add_to(&self, response: &mut HeaderMap) {
+    pub fn add_to(&self, response: &mut HeaderMap, is_tls: bool) {
         let existing = response.get_all(header::SET_COOKIE).into_iter();
         let by_instance = existing
             .filter_map(|line| parse_cookie(line.as_bytes()))
             .any(|(name, _)| name == self.name.as_bytes());
-        let line = format!("{}={}; Path=/; HttpOnly; SameSite=Lax", self.name, self.value);
+        let secure = if is_tls { "; Secure" } else { "" };
+        let line = format!(
+            "{}={}; Path=/; HttpOnly; SameSite=Lax{secure}",
+            self.name, self.value
+        );
         if let (false, Ok(line)) = (by_instance, HeaderValue::from_str(&line)) {
             response.append(header::SET_COOKIE, line);
         }
@@ -137,7 +141,7 @@ mod tests {
         let policy = policy("cookie:at");
         let (rule, cookie) = policy.algorithm(&headers(header::COOKIE, &["a=b; att=1", "c"]), || 0x1f);
         let mut response = HeaderMap::new();
-        cookie.expect("a cookie is issued").add_to(&mut response);
+        cookie.expect("a cookie is issued").add_to(&mut response, false);
         let line = response[header::SET_COOKIE].to_str().expect("text").to_owned();
         assert_eq!(line, "at=000000000000001f; Path=/; HttpOnly; SameSite=Lax");
         for lines_with_cookie in [
@@ -158,7 +162,7 @@ mod tests {
         for (existing, lines) in [("at=mine; Path=/", 1), ("other=at=1", 2)] {
             let mut response =
                 HeaderMap::from_iter([(header::SET_COOKIE, HeaderValue::from_static(existing))]);
-            cookie.add_to(&mut response);
+            cookie.add_to(&mut response, false);
             assert_eq!(
                 response.get_all(header::SET_COOKIE).iter().count(),
                 lines,

@@ -6,8 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use env::{Connector, Env};
-use holdfast_client::{Client, Dialer, Options, ServiceName, Spread};
+use holdfast_client::{Client, Credentials, Dialer, Options, ServiceName, Spread, Transport};
 use tonic::transport::{Channel, Endpoint};
+
+use crate::tls::TlsConfig;
 
 /// Configuration of one load balancer.
 ///
@@ -24,8 +26,12 @@ pub struct Config {
     pub listen: Option<String>,
     /// Address (`host:port`) on which to serve the service's DNS zone, over UDP and TCP.
     pub dns: Option<String>,
+    /// TLS on the listeners. `None` serves plaintext.
+    pub tls: Option<TlsConfig>,
     /// Controller addresses, as `host:port`. One is enough; more provide failover.
     pub controllers: Vec<String>,
+    /// TLS files and token for the connections to controllers. They need `read` and `report` on the service.
+    pub credentials: Credentials,
     /// Private directory for the endpoint cache, which lets the load balancer serve before any controller
     /// responds. Losing it is harmless.
     pub data_dir: PathBuf,
@@ -80,13 +86,19 @@ struct ControllerDialer(Env);
 #[tonic::async_trait]
 impl Dialer for ControllerDialer {
     async fn dial(&self, endpoint: &Endpoint, timeout: Duration) -> Result<Channel, tonic::transport::Error> {
-        let endpoint = endpoint
-            .clone()
-            .http2_keep_alive_interval(PING_INTERVAL)
-            .keep_alive_timeout(PING_TIMEOUT);
-        endpoint
+        self.configure(endpoint.clone())
             .connect_with_connector(Connector::new(self.0.net.clone(), timeout))
             .await
+    }
+
+    async fn open(&self, address: &str, timeout: Duration) -> io::Result<Box<dyn Transport>> {
+        Ok(Box::new(self.0.net.connect(address, timeout).await?))
+    }
+
+    fn configure(&self, endpoint: Endpoint) -> Endpoint {
+        endpoint
+            .http2_keep_alive_interval(PING_INTERVAL)
+            .keep_alive_timeout(PING_TIMEOUT)
     }
 }
 
@@ -111,7 +123,8 @@ impl Config {
             env: Some(Arc::new(ControllerDialer(env.clone()))),
             ..Options::default()
         };
-        Client::new(&self.controllers, options).map_err(|error| invalid("controllers", error.message))
+        Client::with_credentials(&self.controllers, options, self.credentials.clone())
+            .map_err(|error| invalid("controllers", error.message))
     }
 }
 
@@ -126,7 +139,9 @@ mod tests {
             service: "web".to_owned(),
             listen: None,
             dns: None,
+            tls: None,
             controllers: vec!["127.0.0.1:2379".to_owned()],
+            credentials: Credentials::default(),
             data_dir: PathBuf::new(),
             zone: String::new(),
             name: "lb-1".to_owned(),

@@ -3,7 +3,7 @@
 
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
-use hyper::http::uri::Authority;
+use hyper::http::uri::{Authority, Scheme};
 use hyper::{Method, Response, StatusCode, Uri, Version};
 
 use crate::rejection::Rejection;
@@ -23,6 +23,15 @@ static HOP_BY_HOP: [HeaderName; 8] = [
     HeaderName::from_static("keep-alive"),
     HeaderName::from_static("proxy-connection"),
 ];
+
+/// The client of a connection.
+#[derive(Clone)]
+pub struct Peer {
+    /// Its address, without the port.
+    pub address: HeaderValue,
+    /// Whether the load balancer terminates TLS on the connection.
+    pub is_tls: bool,
+}
 
 /// Rejects a request that must not be forwarded. hyper has checked its syntax and framing.
 pub fn check_request(head: &Parts) -> Result<(), Rejection> {
@@ -113,8 +122,8 @@ pub fn upgrade(headers: &HeaderMap) -> Option<HeaderValue> {
     (requested && !protocol.as_bytes().eq_ignore_ascii_case(b"h2c")).then(|| protocol.clone())
 }
 
-/// Rewrites a client's request for an instance. `peer` is the client's address.
-pub fn to_instance(head: &mut Parts, peer: &HeaderValue, upgrade: Option<HeaderValue>) {
+/// Rewrites a client's request for an instance.
+pub fn to_instance(head: &mut Parts, peer: &Peer, upgrade: Option<HeaderValue>) {
     let trailers = tokens(&head.headers, header::TE).any(|token| token.eq_ignore_ascii_case("trailers"));
     remove_hop_by_hop(&mut head.headers);
     if trailers {
@@ -137,18 +146,25 @@ pub fn to_instance(head: &mut Parts, peer: &HeaderValue, upgrade: Option<HeaderV
     head.headers.append(header::VIA, HeaderValue::from_static(via));
     let peers = match head.headers.contains_key(&FORWARDED_FOR) {
         true => tokens(&head.headers, FORWARDED_FOR.clone())
-            .chain(peer.to_str())
+            .chain(peer.address.to_str())
             .collect::<Vec<_>>()
             .join(", ")
             .parse(),
-        false => Ok(peer.clone()),
+        false => Ok(peer.address.clone()),
     };
     if let Ok(peers) = peers {
         head.headers.insert(&FORWARDED_FOR, peers);
     }
-    let plain = || HeaderValue::from_static("http");
-    head.headers.entry(&FORWARDED_PROTO).or_insert_with(plain);
+    // Over plaintext, the client may be a proxy that has terminated TLS.
+    if peer.is_tls || !head.headers.contains_key(&FORWARDED_PROTO) {
+        let scheme = if peer.is_tls { "https" } else { "http" };
+        head.headers
+            .insert(&FORWARDED_PROTO, HeaderValue::from_static(scheme));
+    }
     if is_grpc(head) {
+        if peer.is_tls {
+            use_plaintext_scheme(&mut head.uri);
+        }
         return;
     }
     if head.version == Version::HTTP_2 {
@@ -175,6 +191,15 @@ pub fn to_instance(head: &mut Parts, peer: &HeaderValue, upgrade: Option<HeaderV
     // HTTP/1.1 servers reject a request without `Host`, which an HTTP/1.0 client may have omitted.
     let empty = || HeaderValue::from_static("");
     head.headers.entry(header::HOST).or_insert_with(empty);
+}
+
+/// Makes `:scheme` match the connection to the instance, which some HTTP/2 servers require.
+fn use_plaintext_scheme(uri: &mut Uri) {
+    let mut parts = uri.clone().into_parts();
+    parts.scheme = Some(Scheme::HTTP);
+    if let Ok(rewritten) = Uri::from_parts(parts) {
+        *uri = rewritten;
+    }
 }
 
 /// HTTP/2 may send each cookie in its own field, but HTTP/1.1 allows only one (RFC 9113, section 8.2.3).
@@ -256,7 +281,11 @@ mod tests {
     /// Returns the version, target and sorted headers that an instance would receive.
     fn forwarded(mut head: Parts) -> (Version, String, Vec<String>) {
         let upgrade = upgrade(&head.headers);
-        to_instance(&mut head, &HeaderValue::from_static("10.0.0.9"), upgrade);
+        let peer = Peer {
+            address: HeaderValue::from_static("10.0.0.9"),
+            is_tls: false,
+        };
+        to_instance(&mut head, &peer, upgrade);
         let text =
             |(name, value): (&HeaderName, &HeaderValue)| format!("{name}: {}", value.to_str().expect("text"));
         let mut lines: Vec<String> = head.headers.iter().map(text).collect();

@@ -24,6 +24,7 @@
 //! its load balancer lost the claim. The request then goes to another instance with the same key, which the
 //! service can use to deduplicate.
 
+mod error;
 mod message;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,11 +36,11 @@ use holdfast_client::{Client, NewNamespace, ServiceName, v1};
 use hyper::header::{HeaderMap, HeaderName};
 use prost::Message;
 use tokio::time::{Instant, sleep};
-use tonic::Code;
 use types::limits;
 
 use crate::rejection::Rejection;
 
+use error::{Error, describe, is_lease_lost};
 pub use message::{StoredRequest, StoredResponse};
 
 /// TTL of the claim lease. A load balancer that fails to renew it for this long loses its claims.
@@ -51,8 +52,6 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 const WRITE_ATTEMPTS: u32 = 3;
 /// Revisions that the namespace retains. The journal never reads history.
 const RETAINED_REVISIONS: i64 = 1000;
-
-type Error = Box<dyn std::error::Error + Send + Sync>;
 
 /// The service's journal settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -203,7 +202,10 @@ impl Journal {
                     Ok(KeyState::Mismatch) => return Err(Rejection::KeyReused),
                     Ok(KeyState::ClaimedElsewhere) => {}
                     Err(error) => {
-                        tracing::warn!(%error, "failed to journal request; rejecting it");
+                        tracing::warn!(
+                            error = describe(&error),
+                            "failed to journal request; rejecting it"
+                        );
                         return Err(Rejection::JournalUnavailable);
                     }
                 }
@@ -423,14 +425,6 @@ impl Journal {
     }
 }
 
-fn is_lease_lost(error: &etcd_client::Error) -> bool {
-    match error {
-        etcd_client::Error::LeaseKeepAliveError(_) => true,
-        etcd_client::Error::GRpcStatus(status) => status.code() == Code::NotFound,
-        _ => false,
-    }
-}
-
 fn first_kv(response: TxnOpResponse) -> Option<KeyValue> {
     match response {
         TxnOpResponse::Get(mut got) => got.take_kvs().into_iter().next(),
@@ -491,7 +485,7 @@ impl Claim {
                 Err(error) => last = Some(journal.check_lease_error(error).await),
             }
         }
-        let error = last.map_or_else(String::new, |error| error.to_string());
+        let error = last.as_ref().map(describe).unwrap_or_default();
         tracing::warn!(error, "failed to journal request outcome; it may run again");
         false
     }

@@ -1,6 +1,7 @@
-//! The load balancer of one service. It accepts HTTP/1.1, cleartext HTTP/2, gRPC and WebSocket, and forwards
+//! The load balancer of one service. It accepts HTTP/1.1, HTTP/2, gRPC and WebSocket, and forwards
 //! to the service's instances over HTTP/1.1, or over HTTP/2 for gRPC. It also forwards TCP connections by
-//! role (`tcp`) and serves the endpoints as DNS records (`dns`), both from the index in `groups`.
+//! role (`tcp`) and serves the endpoints as DNS records (`dns`), both from the index in `groups`. It can
+//! terminate TLS (`tls`); connections to instances are plaintext.
 //!
 //! ```text
 //! controllers -- endpoint changes --> cache --> table       (the cache is on disk and read at startup)
@@ -39,6 +40,7 @@ mod proxy;
 mod rejection;
 mod table;
 mod tcp;
+mod tls;
 mod tunnel;
 mod watcher;
 
@@ -54,13 +56,16 @@ use tokio::time::{Instant, sleep, timeout};
 
 pub use config::{Config, Error};
 pub use monitor::Monitor;
+pub use tls::TlsConfig;
 
 use cache::{CacheFile, EndpointCache};
 use journal::Journal;
 use listeners::Listeners;
 use load::LoadReporter;
+use open_files::WarningLimiter;
 use proxy::Proxy;
 use table::RoutingTable;
+use tls::TlsTerminator;
 use watcher::EndpointWatcher;
 
 /// Delay before retrying a cache write, and the longest pause between two writes.
@@ -87,6 +92,7 @@ pub async fn run_monitored(
     let client = config.client(&env, first, Spread::Sticky)?;
     // However a watch ends, the next one goes to another controller: this one may be cut off from its peers.
     let watch_client = config.client(&env, first, Spread::RoundRobin)?;
+    let tls = config.tls.as_ref().map(TlsTerminator::load).transpose()?;
     let service = config.service();
     let cache_file = CacheFile::in_dir(&config.data_dir).map_err(|source| Error::DataDir {
         path: config.data_dir.clone(),
@@ -97,7 +103,9 @@ pub async fn run_monitored(
     let cache = watch::Sender::new(cache);
     let owner = format!("{}:{:016x}", config.name, env.rng.next_u64());
     let journal = Journal::new(client.clone(), service.clone(), owner);
-    let proxy = Arc::new(Proxy::new(env.clone(), table, journal, env.rng.next_u64()));
+    let mut proxy = Proxy::new(env.clone(), table, journal, env.rng.next_u64());
+    proxy.tls = tls;
+    let proxy = Arc::new(proxy);
     proxy.groups.apply(&cache.borrow().latest);
     monitor.0.get_or_init(|| proxy.clone());
     let _stop_on_drop = proxy.stop.clone().drop_guard();
@@ -110,6 +118,7 @@ pub async fn run_monitored(
         service: service.clone(),
         name: config.name,
         env: env.clone(),
+        denials: WarningLimiter::default(),
     };
     let watcher = EndpointWatcher {
         cache: cache.clone(),

@@ -23,10 +23,12 @@ use crate::cache::EndpointCache;
 use crate::client_socket::ClientSocket;
 use crate::config::{Config, Error};
 use crate::dns::{self, Zone};
+use crate::head::Peer;
 use crate::load::InFlightGuard;
 use crate::open_files::{self, WarningLimiter};
 use crate::proxy::Proxy;
 use crate::tcp::{Route, TcpProxy};
+use crate::tls::HTTP_PROTOCOLS;
 
 /// A client that sends no request for this long is disconnected.
 const CLIENT_IDLE_TIMEOUT: Duration = Duration::from_secs(75);
@@ -194,25 +196,35 @@ impl Listeners {
             return Ok(());
         }
         let listener = self.bind(&key.0).await?;
-        tracing::info!(address = listener.local_address(), "listening");
         let proxy = self.proxy.clone();
+        let is_tls = proxy
+            .tls
+            .as_ref()
+            .is_some_and(|tls| tls.tcp || key.1 == Protocol::Http);
+        tracing::info!(address = listener.local_address(), tls = is_tls, "listening");
         let task = match &key.1 {
             Protocol::Http => {
                 let builder = self.builder.clone();
                 self.spawn(listener, move |connection, slot| {
-                    let peer = peer(connection.remote());
-                    let socket = ClientSocket::new(connection, slot);
-                    proxy
-                        .tasks
-                        .spawn(serve(proxy.clone(), builder.clone(), socket, peer));
+                    let (shared, builder) = (proxy.clone(), builder.clone());
+                    proxy.tasks.spawn(async move {
+                        let address = peer(connection.remote());
+                        if let Some(connection) = handshake(&shared, is_tls, connection, HTTP_PROTOCOLS).await
+                        {
+                            let socket = ClientSocket::new(connection, slot);
+                            serve(shared, builder, socket, Peer { address, is_tls }).await;
+                        }
+                    });
                 })
             }
             Protocol::Tcp(route) => {
                 let tcp = Arc::new(TcpProxy::new(proxy.clone(), route.clone(), self.zone.clone()));
                 self.spawn(listener, move |connection, slot| {
-                    let tcp = tcp.clone();
+                    let (shared, tcp) = (proxy.clone(), tcp.clone());
                     proxy.tasks.spawn(async move {
-                        tcp.serve(connection).await;
+                        if let Some(connection) = handshake(&shared, is_tls, connection, &[]).await {
+                            tcp.serve(connection).await;
+                        }
                         drop(slot);
                     });
                 })
@@ -305,13 +317,21 @@ async fn accept(
     }
 }
 
+/// Terminates TLS if the listener has it. Returns `None` if that fails.
+async fn handshake(
+    proxy: &Proxy,
+    is_tls: bool,
+    connection: Connection,
+    alpn: &[&[u8]],
+) -> Option<Connection> {
+    match &proxy.tls {
+        Some(tls) if is_tls => tls.accept(proxy, connection, alpn).await,
+        _ => Some(connection),
+    }
+}
+
 /// Serves a client connection until it closes. On shutdown, finishes its in-flight requests first.
-async fn serve(
-    proxy: Arc<Proxy>,
-    builder: Arc<Builder<TokioExecutor>>,
-    socket: ClientSocket,
-    peer: HeaderValue,
-) {
+async fn serve(proxy: Arc<Proxy>, builder: Arc<Builder<TokioExecutor>>, socket: ClientSocket, peer: Peer) {
     let stop = proxy.stop.clone();
     let has_request = Arc::new(AtomicBool::new(false));
     let timeout = first_request_timeout(has_request.clone());

@@ -5,10 +5,12 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use env::Env;
-use holdfast_client::{Client, ServiceName, v1};
+use holdfast_client::{Client, ErrorKind, ServiceName, v1};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
 use types::limits;
+
+use crate::open_files::WarningLimiter;
 
 /// Counts one request as in flight until dropped.
 #[derive(Debug)]
@@ -124,6 +126,8 @@ pub struct LoadReporter {
     pub name: String,
     /// Provides the clock.
     pub env: Env,
+    /// Limits the warnings about denied reports.
+    pub denials: WarningLimiter,
 }
 
 impl LoadReporter {
@@ -178,8 +182,12 @@ impl LoadReporter {
             own: Default::default(),
         };
         let result = self.client.report_load(&self.service, report).await;
-        if let Err(error) = &result {
-            tracing::debug!(%error, "failed to report load");
+        match &result {
+            Ok(_) => {}
+            Err(error) if error.kind == ErrorKind::Denied && self.denials.allow(self.env.clock.now_ms()) => {
+                tracing::warn!(%error, "failed to report load; the service cannot scale on it");
+            }
+            Err(error) => tracing::debug!(%error, "failed to report load"),
         }
         result.is_ok()
     }

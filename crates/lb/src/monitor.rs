@@ -147,6 +147,9 @@ impl Monitor {
         if let Some(proxy) = self.0.get() {
             proxy.metrics.register(&mut registry);
             register_samples(proxy, &mut registry);
+            if let Some(tls) = &proxy.tls {
+                tls.register(&mut registry);
+            }
         }
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &registry)

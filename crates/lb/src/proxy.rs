@@ -39,7 +39,7 @@ use crate::body::{RequestBody, ResponseBody, UpstreamBody};
 use crate::budget::RetryBudget;
 use crate::connections::{ConnectionHandle, IDLE_TIMEOUT, SendError};
 use crate::groups::Groups;
-use crate::head;
+use crate::head::{self, Peer};
 use crate::health::FailureKind;
 use crate::hold::HeldRequest;
 use crate::instance::Instance;
@@ -49,6 +49,7 @@ use crate::monitor::Metrics;
 use crate::open_files::{self, WarningLimiter};
 use crate::rejection::Rejection;
 use crate::table::RoutingTable;
+use crate::tls::TlsTerminator;
 use crate::tunnel;
 
 /// How long a connection may have been idle to carry a request that cannot be retried. Servers' keep-alive
@@ -71,6 +72,8 @@ pub struct Proxy {
     pub tasks: TaskTracker,
     /// The journal of requests with an idempotency key.
     pub journal: Arc<Journal>,
+    /// Set if the listeners terminate TLS.
+    pub tls: Option<TlsTerminator>,
     /// Counters for monitoring.
     pub metrics: Metrics,
     /// Number of requests that are waiting for an instance.
@@ -117,6 +120,7 @@ impl Proxy {
             turn: AtomicU64::new(seed >> 1),
             budget: RetryBudget::default(),
             held: Arc::default(),
+            tls: None,
             metrics: Metrics::default(),
             open_file_warnings: WarningLimiter::default(),
         }
@@ -127,12 +131,8 @@ impl Proxy {
         self.turn.fetch_add(1, Relaxed)
     }
 
-    /// Handles a client's request. `peer` is the client's address.
-    pub async fn handle(
-        self: &Arc<Self>,
-        peer: &HeaderValue,
-        request: Request<Incoming>,
-    ) -> Response<ResponseBody> {
+    /// Handles a client's request.
+    pub async fn handle(self: &Arc<Self>, peer: &Peer, request: Request<Incoming>) -> Response<ResponseBody> {
         let (head, body) = request.into_parts();
         let (grpc, is_head) = (head::is_grpc(&head), head.method == Method::HEAD);
         let response = self
@@ -152,7 +152,7 @@ impl Proxy {
 
     async fn try_handle(
         self: &Arc<Self>,
-        peer: &HeaderValue,
+        peer: &Peer,
         mut head: Parts,
         body: Incoming,
     ) -> Result<Response<ResponseBody>, Rejection> {
@@ -201,7 +201,7 @@ impl Proxy {
             .flatten();
         head::to_client(&mut upstream.response, protocol);
         if let Some(cookie) = cookie {
-            cookie.add_to(upstream.response.headers_mut());
+            cookie.add_to(upstream.response.headers_mut(), peer.is_tls);
         }
         if let (true, Some(client)) = (upgraded, client) {
             let instance = hyper::upgrade::on(&mut upstream.response);

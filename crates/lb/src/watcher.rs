@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_client::{Client, ServiceName, v1};
+use holdfast_client::{Client, ErrorKind, ServiceName, v1};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -15,6 +15,8 @@ use crate::table::RoutingTable;
 /// Delay before a failed watch is opened again, and the delay while it keeps failing.
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(50);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Delay after a denial. Each one takes an entry of the audit log.
+const DENIED_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Keeps the load balancer's endpoints up to date.
 pub struct EndpointWatcher {
@@ -33,13 +35,17 @@ impl EndpointWatcher {
         loop {
             let watched = self.watch(client, service, &mut last_error).await;
             self.proxy.metrics.controller_connected.set(0);
+            let delay = match &watched {
+                _ if last_error.is_empty() => FIRST_RETRY_DELAY,
+                Err(error) if error.kind == ErrorKind::Denied => DENIED_RETRY_DELAY,
+                _ => RETRY_DELAY,
+            };
             let error = watched.map_or_else(|error| error.to_string(), |()| "the stream ended".to_owned());
-            let is_first = last_error.is_empty();
             if last_error != error {
                 tracing::warn!(error, "endpoint watch failed; using the last known endpoints");
                 last_error = error;
             }
-            sleep(if is_first { FIRST_RETRY_DELAY } else { RETRY_DELAY }).await;
+            sleep(delay).await;
         }
     }
 

@@ -63,7 +63,8 @@ mod compact;
 mod deletion;
 mod kv_write;
 mod lease;
-mod meta;
+mod lease_guard;
+pub(crate) mod meta;
 mod namespace;
 pub(crate) mod range;
 pub(crate) mod restore;
@@ -351,7 +352,7 @@ fn apply_command(
         });
     }
     let outcome = session::run(context, space, command, |context| {
-        let result = refusal_to_result(dispatch(context, space, command.client_id, body))?;
+        let result = refusal_to_result(dispatch(context, space, command, body))?;
         let revision = match body {
             Body::Meta(_) => meta::map_revision(context)?,
             _ => revision(context, space)?,
@@ -386,7 +387,7 @@ fn refusal_to_result(result: Result<CommandResult, CommandError>) -> Result<Comm
 fn dispatch(
     context: &mut Context<'_>,
     space: Space,
-    client_id: u64,
+    command: &Command,
     body: &Body,
 ) -> Result<CommandResult, CommandError> {
     let partition_wide = matches!(
@@ -408,6 +409,9 @@ fn dispatch(
             service::check_not_service(metadata)?;
         }
     }
+    if let Some(writable) = &command.writable {
+        lease_guard::check(context, space, body, writable)?;
+    }
     match body {
         Body::Put(request) => kv_write::put(context, space, request),
         Body::DeleteRange(request) => kv_write::delete_range(context, space, request),
@@ -426,7 +430,7 @@ fn dispatch(
         Body::LeaseExpire(request) => lease::expire(context, space, request),
         Body::NamespaceConfigure(settings) => namespace::configure(context, space, settings),
         Body::Tick(_) => Ok(CommandResult::Empty(Empty {})),
-        Body::SessionOpen(_) => session::open(context, space, client_id),
+        Body::SessionOpen(_) => session::open(context, space, command.client_id),
         Body::SessionExpire(request) => session::expire(context, space, request),
         Body::Meta(command) => meta::meta(context, command),
         Body::Restore(request) => restore::restore(context, space, request),

@@ -4,14 +4,18 @@
 //! could drop a field on some replicas. Tags are never reused and fields are only added
 //! (docs/design/state-machine.md).
 
+mod key_ranges;
 mod restore;
 
 use bytes::Bytes;
 use types::ClusterVersion;
-use types::epoch::{ALARMS_SINCE, LINKED_HISTORY_SINCE, NAMESPACE_DELETE_SINCE, SERVICE_SESSIONS_SINCE};
+use types::epoch::{
+    ALARMS_SINCE, AUTH_SINCE, LINKED_HISTORY_SINCE, NAMESPACE_DELETE_SINCE, SERVICE_SESSIONS_SINCE,
+};
 
 use crate::record::meta::Change;
 
+pub use key_ranges::KeyRanges;
 pub use restore::{Restore, RestoreBegin, RestoreFill, RestoreImport, RestoreStep, RestoredLease};
 
 /// The newest [`Batch`] format that this build writes. A node that reads a newer format stops.
@@ -56,10 +60,10 @@ pub struct Batch {
 /// A command, with its sender and its target key space.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Command {
-    /// The caller's identity. Always `root`, because there is no authentication.
+    /// The authenticated caller, or `root` for the cluster's own tasks and for callers without credentials.
     #[prost(string, tag = "1")]
     pub principal: String,
-    /// Revision of the permissions under which the command was authorized.
+    /// Reserved. Always 0.
     #[prost(uint64, tag = "2")]
     pub auth_revision: u64,
     /// Session id, or 0 for a command outside any session.
@@ -74,6 +78,10 @@ pub struct Command {
     /// Namespace id, or 0 for partition-wide commands.
     #[prost(uint32, tag = "6")]
     pub namespace: u32,
+    /// If set, the command is rejected if it uses a lease that has other keys than these. Requires cluster
+    /// version 10.
+    #[prost(message, optional, boxed, tag = "7")]
+    pub writable: Option<Box<KeyRanges>>,
     /// `None` means that this build does not know the command's kind. Applying it stops the node.
     #[prost(
         oneof = "Body",
@@ -163,15 +171,19 @@ impl Command {
     /// command and would stop. The proposer must check this, because by apply time it is too late.
     pub fn min_cluster_version(&self) -> ClusterVersion {
         match &self.body {
+            _ if self.writable.is_some() => AUTH_SINCE,
             Some(Body::Meta(meta)) => match &meta.change {
                 Some(Change::Snapshots(command)) => command.min_cluster_version(),
                 Some(Change::DeleteNamespace(_)) => NAMESPACE_DELETE_SINCE,
                 Some(Change::SetAlarm(_) | Change::PinLeader(_)) => ALARMS_SINCE,
+                Some(Change::UpdateAuth(_) | Change::Audit(_)) => AUTH_SINCE,
                 _ => ClusterVersion(1),
             },
             Some(Body::Restore(restore)) => restore.min_cluster_version(),
             Some(Body::NamespaceDelete(_)) => NAMESPACE_DELETE_SINCE,
-            Some(Body::Service(_)) if self.client_id != 0 => SERVICE_SESSIONS_SINCE,
+            Some(Body::Service(service)) if self.client_id != 0 => {
+                service.min_cluster_version().max(SERVICE_SESSIONS_SINCE)
+            }
             Some(Body::Service(service)) => service.min_cluster_version(),
             _ => ClusterVersion(1),
         }

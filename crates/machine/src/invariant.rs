@@ -3,6 +3,7 @@
 use crate::record::{kv, state};
 use crate::view::{View, ViewError};
 
+mod auth;
 mod deleted;
 mod keys;
 mod leases;
@@ -42,6 +43,7 @@ pub fn check(view: &dyn View) -> Result<Vec<String>, ViewError> {
         ));
     }
     map::check(view, &mut violations)?;
+    auth::check(view, &mut violations)?;
     snapshots::check(view, &mut violations)?;
     Ok(violations.0)
 }

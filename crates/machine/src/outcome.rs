@@ -68,6 +68,8 @@ pub enum Effect {
     MetaChanged,
     /// Snapshot jobs, tasks or schedules changed.
     SnapshotsChanged,
+    /// Access control entries changed.
+    AuthChanged,
     /// A service changed.
     ServiceChanged {
         /// Namespace id of the service's key space.
@@ -193,6 +195,8 @@ pub enum RefusalKind {
     IllegalTransition = 18,
     /// The caller is not the service's current owner; `detail` is the current owner epoch.
     StaleEpoch = 19,
+    /// etcd `ErrPermissionDenied`.
+    PermissionDenied = 20,
 }
 
 /// Reply to a put.

@@ -10,6 +10,8 @@ use types::{NamespaceId, Slot};
 
 use crate::view::{View, ViewError};
 
+pub mod audit;
+pub mod auth;
 pub mod key;
 pub mod kv;
 pub mod lease;

@@ -118,10 +118,14 @@ impl Plan {
         advance(&MemView::default(), mapped, REVISION_JUMP.saturating_mul(jumps))
     }
 
-    /// Returns the changes for the meta partition, whose records are in `view`. Sessions, schedules and
-    /// settings are kept. The old cluster's snapshot jobs, tasks and latest snapshots are removed.
+    /// Returns the changes for the meta partition, whose records are in `view`. Sessions, schedules,
+    /// settings, access control and the audit log are kept.
+    /// The old cluster's snapshot jobs, tasks and latest snapshots are removed.
     pub fn cluster(&self, view: &dyn View) -> Result<Vec<Change>, ViewError> {
-        let context = restore_context(view)?;
+        let mut context = restore_context(view)?;
+        // A namespace that is missing from the map was deleted after this snapshot was taken.
+        let kept = |id: u32| self.namespaces.iter().any(|namespace| namespace.id == id);
+        crate::apply::meta::remove_auth_entries(&mut context, |id| !kept(id))?;
         let overlay = &context.overlay;
         let dropped = [
             Kind::Node,
@@ -141,8 +145,6 @@ impl Plan {
         for partition in &self.partitions {
             put(Kind::Partition, u64::from(partition.id), encode(partition))?;
         }
-        // A namespace that is missing from the map was deleted after this snapshot was taken.
-        let kept = |id: u32| self.namespaces.iter().any(|namespace| namespace.id == id);
         for namespace in meta::namespaces(view)?.iter().filter(|stored| !kept(stored.id)) {
             for kind in [Kind::NamespaceEntry, Kind::SnapshotSchedule] {
                 overlay.remove(key::number(Space::PARTITION, kind, u64::from(namespace.id)))?;

@@ -22,6 +22,7 @@ pub mod read;
 pub mod record;
 mod records;
 pub mod schedule;
+pub mod secret;
 pub mod spec;
 pub mod state;
 pub mod validation;

@@ -8,11 +8,13 @@ mod dispatch;
 mod executor;
 
 use std::convert::Infallible;
+use std::io;
 use std::pin::{Pin, pin};
 use std::time::Duration;
 
-use env::{Incoming, NetListener};
+use env::{Incoming, NetListener, Signal};
 use futures::StreamExt;
+use futures::future::OptionFuture;
 use hyper::rt::Executor as _;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
@@ -28,6 +30,8 @@ use self::coalesce::{CoalescingStream, PEEK_BYTES};
 pub use self::dispatch::LocalGrpc;
 pub(crate) use self::dispatch::{call_routes, dispatch};
 use self::executor::Executor;
+use crate::connections::SILENCE_TIMEOUT;
+use crate::tls::{Accepted, Acceptor, STALE_GRACE_PERIOD};
 
 /// The start of the HTTP/2 client preface. No HTTP/1.1 request starts like this.
 const HTTP2_PREFIX: [u8; PEEK_BYTES] = *b"PRI ";
@@ -60,6 +64,7 @@ const ACCEPT_GRACE_PERIOD: Duration = Duration::from_millis(10);
 /// executor for each of the runtime's `threads`.
 pub(crate) async fn serve<S>(
     listen: Box<dyn NetListener>,
+    acceptor: Acceptor,
     service: S,
     streams: u32,
     threads: usize,
@@ -80,25 +85,11 @@ pub(crate) async fn serve<S>(
     let mut accept = |connection| {
         let (http, executor) = &executors[count % executors.len()];
         count += 1;
-        let service = service.clone();
-        // The services are always ready, so `poll_ready` is skipped.
-        let handler = service_fn(move |request: Request<_>| service.clone().call(request.map(Body::new)));
-        let stream = CoalescingStream::new(connection);
-        let (http, draining) = (http.clone(), draining.clone());
+        let (acceptor, service, http, draining) =
+            (acceptor.clone(), service.clone(), http.clone(), draining.clone());
         executor.execute(async move {
-            let io = TokioIo::new(stream.clone());
-            // hyper-util's protocol detection is not used, because at shutdown it drops a connection whose
-            // first bytes have not been read yet.
-            match stream.peek().await {
-                Ok(HTTP2_PREFIX) => {
-                    let served = http.serve_connection(io, handler);
-                    drive(&stream, served, http2::Connection::graceful_shutdown, &draining).await;
-                }
-                Ok(_) => {
-                    let served = http1_builder().serve_connection(io, handler);
-                    drive(&stream, served, http1::Connection::graceful_shutdown, &draining).await;
-                }
-                Err(_closed) => {}
+            if let Some(accepted) = acceptor.accept(connection).await {
+                serve_connection(accepted, service, http, draining).await;
             }
         });
     };
@@ -125,21 +116,94 @@ pub(crate) async fn serve<S>(
     while running.join_next().await.is_some() {}
 }
 
-/// Drives a connection until it ends, and shuts it down gracefully once `draining` is cancelled.
+async fn serve_connection<S>(
+    accepted: Accepted,
+    service: S,
+    http: http2::Builder<Executor>,
+    draining: CancellationToken,
+) where
+    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone + Send + 'static,
+    S::Future: Send,
+{
+    let Accepted {
+        mut connection,
+        client,
+        is_http2,
+    } = accepted;
+    let handler = service_fn(move |mut request: Request<_>| {
+        request.extensions_mut().insert(client.clone());
+        // The services are always ready, so `poll_ready` is skipped.
+        service.clone().call(request.map(Body::new))
+    });
+    let mut stale = connection.take_stale();
+    let stream = CoalescingStream::new(connection);
+    let io = TokioIo::new(stream.clone());
+    // hyper-util's protocol detection is not used, because at shutdown it drops a connection whose first bytes
+    // have not been read yet. After ALPN, the client may wait for the server to speak first.
+    let start = if is_http2 {
+        Ok(HTTP2_PREFIX)
+    } else {
+        peek(&stream, stale.as_mut()).await
+    };
+    match start {
+        Ok(HTTP2_PREFIX) => {
+            let served = http.serve_connection(io, handler);
+            drive(
+                &stream,
+                served,
+                http2::Connection::graceful_shutdown,
+                &draining,
+                stale,
+            )
+            .await;
+        }
+        Ok(_) => {
+            let served = http1_builder().serve_connection(io, handler);
+            drive(
+                &stream,
+                served,
+                http1::Connection::graceful_shutdown,
+                &draining,
+                stale,
+            )
+            .await;
+        }
+        Err(_closed) => {}
+    }
+}
+
+/// Returns the first bytes, unless they take too long or the connection becomes stale first.
+async fn peek(stream: &CoalescingStream, stale: Option<&mut Signal>) -> io::Result<[u8; PEEK_BYTES]> {
+    tokio::select! {
+        biased;
+        Some(()) = OptionFuture::from(stale) => Err(io::ErrorKind::ConnectionAborted.into()),
+        start = timeout(SILENCE_TIMEOUT, stream.peek()) => start?,
+    }
+}
+
+/// Drives a connection until it ends. Shuts it down gracefully once `draining` is cancelled or it is `stale`, and
+/// in the latter case closes it after a grace period.
 async fn drive<C: Future>(
     stream: &CoalescingStream,
     connection: C,
     graceful_shutdown: fn(Pin<&mut C>),
     draining: &CancellationToken,
+    stale: Option<Signal>,
 ) {
     let mut connection = pin!(connection);
-    tokio::select! {
+    let is_stale = tokio::select! {
         biased;
         () = stream.run(connection.as_mut()) => return,
-        () = draining.cancelled() => {}
-    }
+        () = draining.cancelled() => false,
+        Some(()) = OptionFuture::from(stale) => true,
+    };
     graceful_shutdown(connection.as_mut());
-    stream.run(connection).await;
+    match is_stale {
+        true => timeout(STALE_GRACE_PERIOD, stream.run(connection))
+            .await
+            .unwrap_or_default(),
+        false => stream.run(connection).await,
+    }
 }
 
 fn http1_builder() -> http1::Builder {
@@ -173,6 +237,16 @@ mod tests {
     use tower::ServiceExt;
 
     use super::*;
+    use crate::config::Config;
+    use crate::tls::{NodeTls, Port};
+
+    fn plaintext() -> Acceptor {
+        Acceptor {
+            node: NodeTls::start(&Config::default(), &env::Env::production()).expect("no files to load"),
+            port: Port::Client,
+            connections: Default::default(),
+        }
+    }
 
     async fn listen_and_connect() -> (Box<dyn NetListener>, Channel) {
         let listen = TcpNet.listen("127.0.0.1:0").await.expect("a free port");
@@ -197,7 +271,10 @@ mod tests {
         let shutdown = CancellationToken::new();
         shutdown.cancel();
         let service = tower::service_fn(empty);
-        let (result, ()) = tokio::join!(send_request(channel), serve(listen, service, 8, 1, shutdown));
+        let (result, ()) = tokio::join!(
+            send_request(channel),
+            serve(listen, plaintext(), service, 8, 1, shutdown)
+        );
         result.expect("the request is served");
     }
 
@@ -207,7 +284,7 @@ mod tests {
         let address = listen.local_address();
         let shutdown = CancellationToken::new();
         let service = tower::service_fn(empty);
-        let served = tokio::spawn(serve(listen, service, 8, 1, shutdown.clone()));
+        let served = tokio::spawn(serve(listen, plaintext(), service, 8, 1, shutdown.clone()));
         send_request(channel.clone())
             .await
             .expect("the request is served");

@@ -1,11 +1,13 @@
 //! The kernel's configuration, with one struct per TOML section. [`validate()`] reports all errors together.
 
+mod tls;
 mod validate;
 
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
+pub use tls::{TlsConfig, TlsMode};
 pub use validate::{InvalidSetting, validate};
 
 /// The sections of the configuration that the kernel reads.
@@ -17,6 +19,8 @@ pub struct Config {
     pub listen: Listen,
     /// `[advertise]`
     pub advertise: Advertise,
+    /// `[tls]`
+    pub tls: TlsConfig,
     /// `[cluster]`
     pub cluster: ClusterConfig,
     /// `[raft]`

@@ -1,10 +1,10 @@
 //! Limits the connections that a port holds, so that they cannot take the file descriptors of the stores and
 //! of the other ports. [`crate::fd_limit`] computes each port's share.
 //!
-//! A connection is *silent* until it has sent [`GREETING_BYTES`]. A silent connection is closed after
-//! [`SILENCE_TIMEOUT`], or earlier if the port is full and a new connection needs its place. If the port is
-//! full and none is silent, the new connection is closed, so that its client fails over instead of waiting.
-//! After the greeting, the protocol's own timeouts apply.
+//! A connection is *silent* until it has sent [`GREETING_BYTES`] and finished its TLS handshake, if any. A
+//! silent connection is closed after [`SILENCE_TIMEOUT`], or earlier if the port is full and a new connection
+//! needs its place. If the port is full and none is silent, the new connection is closed, so that its client
+//! fails over instead of waiting. Afterwards, the protocol's own timeouts apply.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,7 +24,7 @@ use tokio::time::{Instant, Timeout, timeout};
 /// Length of the HTTP/2 client preface. An HTTP/1.1 request is longer.
 const GREETING_BYTES: usize = 24;
 /// Time that a new connection has to send its greeting.
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum wait for an evicted connection to close.
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum interval between warnings about a full port.
@@ -38,6 +38,7 @@ pub struct Connections {
     pub(crate) rejected: AtomicU64,
     received_bytes: AtomicU64,
     sent_bytes: AtomicU64,
+    last_id: AtomicU64,
     /// The silent connections, oldest first. Dropping a sender evicts its connection.
     silent: Mutex<BTreeMap<u64, oneshot::Sender<()>>>,
     /// Notified when a connection closes, or escapes its eviction because its greeting had just arrived.
@@ -53,6 +54,28 @@ impl Connections {
     /// Total bytes written to the connections.
     pub fn sent_bytes(&self) -> u64 {
         self.sent_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Lists a connection as silent. Returns its id, and a receiver that completes when it is evicted.
+    fn add_silent(&self) -> (u64, oneshot::Receiver<()>) {
+        let (id, (sender, evicted)) = (self.last_id.fetch_add(1, Ordering::Relaxed), oneshot::channel());
+        self.silent.lock().insert(id, sender);
+        (id, evicted)
+    }
+
+    /// Runs `handshake`, which owns a connection, and treats that connection as silent meanwhile. Returns `None`
+    /// if it timed out or was evicted.
+    pub(crate) async fn while_silent<T>(&self, handshake: impl Future<Output = T>) -> Option<T> {
+        let (id, evicted) = self.add_silent();
+        let finished = tokio::select! {
+            biased;
+            finished = handshake => Some(finished),
+            _ = timeout(SILENCE_TIMEOUT, evicted) => None,
+        };
+        if self.silent.lock().remove(&id).is_none() {
+            self.changed.notify_waiters();
+        }
+        finished
     }
 
     /// Closes the oldest silent connection. Returns whether that freed a place.
@@ -77,7 +100,6 @@ pub(crate) fn limit(
         port,
         connections: connections.clone(),
         limit: Box::new(limit),
-        accepted: 0,
         warned: None,
     })
 }
@@ -87,7 +109,6 @@ struct LimitedListener {
     port: &'static str,
     connections: Arc<Connections>,
     limit: Box<dyn Fn() -> u64 + Send>,
-    accepted: u64,
     warned: Option<Instant>,
 }
 
@@ -126,14 +147,12 @@ impl LimitedListener {
     }
 
     fn track(&mut self, io: Connection) -> Connection {
-        self.accepted += 1;
-        let (sender, evicted) = oneshot::channel();
-        self.connections.silent.lock().insert(self.accepted, sender);
+        let (id, evicted) = self.connections.add_silent();
         self.connections.open.fetch_add(1, Ordering::Relaxed);
         let remote = io.remote().clone();
         let tracked = TrackedConnection {
             io,
-            id: self.accepted,
+            id,
             connections: self.connections.clone(),
             greeting_left: GREETING_BYTES,
             expired: Some(Box::pin(timeout(SILENCE_TIMEOUT, evicted))),
@@ -289,6 +308,16 @@ mod tests {
         assert_eq!(silent.read(&mut [0]).await.expect("closed"), 0);
         assert_eq!(started.elapsed(), SILENCE_TIMEOUT);
         assert!(echoes(&mut active, 1).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stalled_handshake_times_out_or_is_evicted() {
+        let (connections, started) = (Connections::default(), Instant::now());
+        let stalled = || connections.while_silent(std::future::pending::<()>());
+        assert_eq!(tokio::join!(stalled(), connections.evict()).0, None);
+        assert_eq!(started.elapsed(), Duration::ZERO);
+        assert_eq!(stalled().await, None);
+        assert_eq!(started.elapsed(), SILENCE_TIMEOUT);
     }
 
     #[tokio::test(start_paused = true)]

@@ -26,6 +26,7 @@ use crate::metrics::Metrics;
 use crate::read_batch::ReadIndexBatcher;
 use crate::reads::Reads;
 use crate::replica_health::ReplicaHealth;
+use crate::tls::NodeTls;
 use crate::window::ForwardWindows;
 
 /// The inputs to [`Core::new`].
@@ -46,6 +47,8 @@ pub(crate) struct CoreParts {
     pub metrics: Arc<Metrics>,
     /// The clock, randomness, the network and threads for blocking work.
     pub env: Env,
+    /// The certificates and TLS modes.
+    pub tls: Arc<NodeTls>,
     /// Terminates the process.
     pub fatal: FatalHandler,
     /// The Raft log of all local replicas.
@@ -72,6 +75,7 @@ pub struct Core {
     pub(crate) disk_guard: Arc<DiskGuard>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) env: Env,
+    tls: Arc<NodeTls>,
     fatal: FatalHandler,
     pub(crate) hashes: Arc<StateHashes>,
     replica_health: ReplicaHealth,
@@ -106,6 +110,7 @@ impl Core {
             disk_guard: parts.disk_guard,
             metrics: parts.metrics,
             env: parts.env,
+            tls: parts.tls,
             fatal: parts.fatal,
             hashes: Arc::default(),
             replica_health: ReplicaHealth::default(),
@@ -123,7 +128,12 @@ impl Core {
         self.env.rng.nonzero()
     }
 
-    /// The node's environment.
+    /// The node's certificates and TLS modes.
+    pub fn tls(&self) -> &Arc<NodeTls> {
+        &self.tls
+    }
+
+    /// The node's environment. Its network connects as the peer port of other nodes expects.
     pub fn env(&self) -> &Env {
         &self.env
     }
@@ -343,7 +353,8 @@ impl Core {
                 false => missing = true,
             }
         }
-        *self.serving.write() = serving;
+        self.serving.write().clone_from(&serving);
+        serving.into_iter().for_each(|id| self.leaders.trust_replica(id));
         missing
     }
 

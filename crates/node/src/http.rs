@@ -190,7 +190,8 @@ pub fn not_ready_reasons(core: &Core) -> Vec<String> {
 /// Whether a local leader has lost contact with its quorum and so cannot commit.
 fn has_lost_quorum(replica: &raft::Replica) -> bool {
     let elapsed_ms = replica.millis_since_quorum_ack();
-    elapsed_ms.is_some_and(|elapsed_ms| elapsed_ms > QUORUM_TIMEOUT_MS)
+    // A sole voter sends no heartbeats, so its last acknowledgement ages while it is idle.
+    elapsed_ms.is_some_and(|elapsed_ms| elapsed_ms > QUORUM_TIMEOUT_MS) && !replica.has_working_leader()
 }
 
 fn format_ids(ids: &[u32]) -> String {

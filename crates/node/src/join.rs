@@ -216,7 +216,8 @@ pub async fn request_join(
                     return Err(JoinError::Refused(format!("{address}: {}", refused.message())));
                 }
                 Err(error) => {
-                    tracing::info!(address, error = error.message(), "join attempt failed; retrying")
+                    let error = holdfast_tls::rejection(&error).unwrap_or_else(|| error.message().to_owned());
+                    tracing::info!(address, error, "join attempt failed; retrying")
                 }
             }
         }
@@ -235,6 +236,9 @@ async fn request_join_at(
     let channel = endpoint
         .connect_with_connector(Connector::new(net.clone(), CONNECT_TIMEOUT))
         .await
-        .map_err(|error| Status::unavailable(format!("cannot connect: {error}")))?;
+        .map_err(|error| {
+            let cause = holdfast_tls::rejection(&error).unwrap_or_else(|| error.to_string());
+            Status::unavailable(format!("cannot connect: {cause}"))
+        })?;
     Ok(PeerClient::new(channel).join(request).await?.into_inner())
 }

@@ -23,6 +23,8 @@ pub struct Leader {
 /// Leaders by partition.
 pub struct Leaders {
     known: RwLock<BTreeMap<PartitionId, Leader>>,
+    /// The last report of each local replica. Locked only while `known` is.
+    reported: RwLock<BTreeMap<PartitionId, Leader>>,
     changes: watch::Sender<u64>,
 }
 
@@ -30,6 +32,7 @@ impl Default for Leaders {
     fn default() -> Leaders {
         Leaders {
             known: RwLock::default(),
+            reported: RwLock::default(),
             changes: watch::Sender::new(0),
         }
     }
@@ -52,8 +55,22 @@ impl Leaders {
 
     /// Records the leader that the local replica reports.
     pub fn set(&self, partition: PartitionId, leader: Leader) {
-        self.known.write().insert(partition, leader);
+        let mut known = self.known.write();
+        known.insert(partition, leader);
+        self.reported.write().insert(partition, leader);
+        drop(known);
         self.changes.send_modify(|count| *count += 1);
+    }
+
+    /// Returns to the last report of a local replica that now serves. Hints may have replaced it until then, and the
+    /// replica reports each change only once.
+    pub(crate) fn trust_replica(&self, partition: PartitionId) {
+        let mut known = self.known.write();
+        let reported = self.reported.read().get(&partition).copied();
+        if reported.is_some_and(|leader| known.insert(partition, leader) != Some(leader)) {
+            drop(known);
+            self.changes.send_modify(|count| *count += 1);
+        }
     }
 
     /// Records a leader hint from another node. A hint never overrides what the local replica reports.
@@ -89,7 +106,10 @@ impl Leaders {
 
     /// Evicts a partition after its local replica was removed.
     pub fn evict(&self, partition: PartitionId) {
-        self.known.write().remove(&partition);
+        let mut known = self.known.write();
+        known.remove(&partition);
+        self.reported.write().remove(&partition);
+        drop(known);
         self.changes.send_modify(|count| *count += 1);
     }
 
@@ -100,97 +120,4 @@ impl Leaders {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const PARTITION: PartitionId = PartitionId(3);
-
-    fn leader(node: u64, term: u64) -> Leader {
-        Leader {
-            node: Some(NodeId(node)),
-            term,
-            is_local: false,
-        }
-    }
-
-    #[test]
-    fn response_from_an_older_term_is_ignored() {
-        let leaders = Leaders::default();
-        let changes = leaders.changes();
-        leaders.record_response(PARTITION, leader(2, 5));
-        assert_eq!(leaders.get(PARTITION), leader(2, 5));
-        assert!(changes.has_changed().expect("open"), "waiters must be notified");
-        leaders.record_response(PARTITION, leader(1, 4));
-        assert_eq!(
-            leaders.get(PARTITION),
-            leader(2, 5),
-            "a late response must be ignored"
-        );
-        leaders.record_response(PARTITION, leader(3, 6));
-        assert_eq!(leaders.get(PARTITION), leader(3, 6));
-    }
-
-    #[test]
-    fn late_hint_does_not_override_the_local_leader() {
-        let leaders = Leaders::default();
-        let local = Leader {
-            is_local: true,
-            ..leader(1, 5)
-        };
-        leaders.set(PARTITION, local);
-        leaders.hint(PARTITION, Some(NodeId(1)), false);
-        leaders.hint(PARTITION, None, false);
-        assert_eq!(leaders.get(PARTITION), local);
-    }
-
-    #[test]
-    fn ignored_hint_is_not_followed() {
-        let (leaders, this_node, other_node) = (Leaders::default(), NodeId(1), NodeId(2));
-        let check = |expected, hint| {
-            assert_eq!(
-                leaders.is_hint_adopted(PARTITION, hint, this_node),
-                expected,
-                "{hint:?}"
-            )
-        };
-        leaders.hint(PARTITION, Some(other_node), false);
-        check(true, Some(other_node));
-        check(false, Some(this_node));
-        check(false, None);
-        // During a transfer, the local leader hints at the target but is still the cached leader.
-        leaders.set(
-            PARTITION,
-            Leader {
-                is_local: true,
-                ..leader(1, 5)
-            },
-        );
-        leaders.hint(PARTITION, Some(other_node), false);
-        check(false, Some(other_node));
-    }
-
-    #[test]
-    fn a_hint_changes_the_node_and_keeps_the_term() {
-        let leaders = Leaders::default();
-        leaders.record_response(PARTITION, leader(2, 5));
-        leaders.hint(PARTITION, None, true);
-        assert_eq!(
-            leaders.get(PARTITION),
-            leader(2, 5),
-            "the local replica takes precedence over a hint"
-        );
-        leaders.hint(PARTITION, None, false);
-        assert_eq!(
-            (leaders.get(PARTITION).node, leaders.get(PARTITION).term),
-            (None, 5)
-        );
-        leaders.hint(PARTITION, Some(NodeId(4)), false);
-        assert_eq!(leaders.get(PARTITION), leader(4, 5));
-        leaders.record_response(PARTITION, leader(1, 5));
-        assert_eq!(
-            leaders.get(PARTITION),
-            leader(1, 5),
-            "a leader's response takes precedence over a hint"
-        );
-    }
-}
+mod tests;

@@ -33,6 +33,7 @@ use crate::peer_handler::PeerHandler;
 use crate::ports::{Listeners, Ports};
 use crate::registry::{FeatureParts, Registry};
 use crate::start_error::StartError;
+use crate::tls::{NodeTls, Port};
 use crate::{bootstrap, disk_guard, fd_limit, handover, locate, peers, replicas};
 
 /// Registers a node's features.
@@ -87,10 +88,7 @@ impl Node {
     }
 
     async fn start_inner(config: Config, host: Host, features: Features<'_>) -> Result<Node, StartError> {
-        let errors = validate(&config);
-        if !errors.is_empty() {
-            return Err(StartError::Config(errors));
-        }
+        let (host, tls) = check_and_secure(&config, host)?;
         fd_limit::raise_limit();
         let config = Arc::new(config);
         let data = Arc::new(DataDir::lock_disk(host.disk.clone())?);
@@ -98,14 +96,14 @@ impl Node {
         let addresses = listeners.advertised(&config);
         let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
         let (mut ports, start) = (Ports::default(), Arc::new(Startup::default()));
-        ports.serve_http(listeners.http, &start, &stop);
+        ports.serve_http(listeners.http, &tls, &start, &stop);
         let identity = bootstrap::load_or_join(&config, &host.env, &data, addresses.clone(), &start).await?;
         start.set_phase(StartupPhase::Stores);
         let boots = data.increment_boots()?;
         data.check_log()?;
         let stores = open_stores(&host, &identity).await?;
         data.mark_log_created()?;
-        let core = make_core(&config, &host, &identity, &stores);
+        let core = make_core(&config, &host, &tls, &identity, &stores);
         let mut parts = register(features, &core, &config, &host, &stop);
         let rate = config.limits.transfer_bytes_per_second;
         let handler = Arc::new(PeerHandler::new(
@@ -121,7 +119,7 @@ impl Node {
         core.attach(raft.clone());
         tracing::info!(cluster = %identity.cluster, node = %identity.node, boots, "starting");
 
-        ports.serve_peers(listeners.peer, raft.peer_service());
+        ports.serve_peers(listeners.peer, &tls, raft.peer_service());
         let meta = bootstrap::open_replicas(&core, &data, &stores, &start).await?;
         core.update_serving();
         tasks.spawn(disk_guard::watch(
@@ -197,6 +195,17 @@ impl Node {
         drop(self.data);
         tracing::info!("stopped");
     }
+}
+
+/// Validates the configuration and loads the certificates. The returned host connects to peers as `[tls]` says.
+fn check_and_secure(config: &Config, mut host: Host) -> Result<(Host, Arc<NodeTls>), StartError> {
+    let errors = validate(config);
+    if !errors.is_empty() {
+        return Err(StartError::Config(errors));
+    }
+    let tls = NodeTls::start(config, &host.env).map_err(|error| StartError::Config(vec![error]))?;
+    host.env.net = tls.net(Port::Peer);
+    Ok((host, tls))
 }
 
 fn register(
@@ -294,7 +303,13 @@ pub async fn open_stores(host: &Host, identity: &Identity) -> Result<Stores, Sta
     })??)
 }
 
-fn make_core(config: &Config, host: &Host, identity: &Identity, stores: &Stores) -> Arc<Core> {
+fn make_core(
+    config: &Config,
+    host: &Host,
+    tls: &Arc<NodeTls>,
+    identity: &Identity,
+    stores: &Stores,
+) -> Arc<Core> {
     Core::new(CoreParts {
         cluster: identity.cluster,
         node: identity.node,
@@ -304,6 +319,7 @@ fn make_core(config: &Config, host: &Host, identity: &Identity, stores: &Stores)
         disk_guard: Arc::new(DiskGuard::new(config.limits.disk_reserve_bytes)),
         metrics: Arc::new(Metrics::default()),
         env: host.env.clone(),
+        tls: tls.clone(),
         fatal: host.fatal.clone(),
         log: stores.log.clone(),
     })

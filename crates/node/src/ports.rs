@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use env::{BoundSocket, Env, Incoming, NetListener};
+use futures::StreamExt;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
@@ -17,11 +18,13 @@ use crate::core::Core;
 use crate::exporter::{GrpcMetrics, MetricsPage};
 use crate::fd_limit;
 use crate::http;
+use crate::interceptor::{Intercepted, Next};
 use crate::registry::FeatureParts;
 use crate::request::RequestLayer;
 use crate::require_leader::RequireLeader;
 use crate::router::Router;
 use crate::start_error::StartError;
+use crate::tls::{Acceptor, NodeTls, Port, STALE_GRACE_PERIOD};
 
 /// Interval between the HTTP/2 pings that detect dead peers.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -141,7 +144,7 @@ pub(crate) struct Ports {
 
 impl Ports {
     /// Serves peers.
-    pub(crate) fn serve_peers<S>(&mut self, listen: Box<dyn NetListener>, service: S)
+    pub(crate) fn serve_peers<S>(&mut self, listen: Box<dyn NetListener>, tls: &Arc<NodeTls>, service: S)
     where
         S: tower::Service<
                 tonic::codegen::http::Request<tonic::body::Body>,
@@ -156,6 +159,20 @@ impl Ports {
     {
         let share = || fd_limit::peer_share(fd_limit::current());
         let listen = connections::limit(listen, "peer", &self.peer_connections, share);
+        let acceptor = acceptor(tls, Port::Peer, &self.peer_connections);
+        let handshakes = Incoming::new(listen).map(move |connection| {
+            let acceptor = acceptor.clone();
+            async move {
+                let mut connection = acceptor.accept(connection.ok()?).await?.connection;
+                connection.close_when_stale(STALE_GRACE_PERIOD);
+                Some(Ok::<_, std::io::Error>(connection))
+            }
+        });
+        // The port's connection limit bounds the number of concurrent handshakes.
+        let incoming = handshakes
+            .buffer_unordered(usize::MAX)
+            .filter_map(std::future::ready)
+            .boxed();
         let server = Server::builder()
             .tcp_nodelay(true)
             .initial_stream_window_size(raft::peer::LANE_WINDOW_BYTES)
@@ -166,7 +183,7 @@ impl Ports {
         let shutdown = self.shutdown_peers.clone();
         self.peers = Some(tokio::spawn(async move {
             let served = server
-                .serve_with_incoming_shutdown(Incoming::new(listen), shutdown.cancelled_owned())
+                .serve_with_incoming_shutdown(incoming, shutdown.cancelled_owned())
                 .await;
             log_server_exit("peers", served);
         }));
@@ -202,14 +219,18 @@ impl Ports {
         router.add(health);
         add_reflection(&mut router, &descriptors);
         let requests = RequestLayer::new(core.random_id(), core.cluster_id(), core.metrics().clone());
-        let service = ServiceBuilder::new().layer(requests).service(RequireLeader {
-            router,
-            core: core.clone(),
+        let service = ServiceBuilder::new().layer(requests).service(Intercepted {
+            interceptor: parts.interceptor.take(),
+            next: Next(RequireLeader {
+                router,
+                core: core.clone(),
+            }),
         });
         let calls = Arc::new(GrpcMetrics::new(&descriptors));
         let routes = http::metrics_router(self.startup.clone()).merge(std::mem::take(&mut parts.client_http));
         self.clients = Some(tokio::spawn(client_port::serve(
             listen,
+            acceptor(core.tls(), Port::Client, &parts.client_connections),
             client_port::dispatch(service, calls.clone(), routes),
             config.limits.streams_per_connection,
             config.node.worker_threads,
@@ -220,7 +241,8 @@ impl Ports {
             ("peer", self.peer_connections.clone()),
             ("http", self.http_connections.clone()),
         ];
-        parts.collectors.push(Box::new(move |_, page| {
+        parts.collectors.push(Box::new(move |core, page| {
+            collect_tls(core.tls(), page);
             collect_connections(&ports, page);
             calls.collect(page);
         }));
@@ -230,6 +252,7 @@ impl Ports {
     pub(crate) fn serve_http(
         &mut self,
         listen: Box<dyn NetListener>,
+        tls: &Arc<NodeTls>,
         start: &Arc<http::Startup>,
         stop: &CancellationToken,
     ) {
@@ -239,7 +262,8 @@ impl Ports {
         let listen = connections::limit(listen, "http", &self.http_connections, share);
         let routes = http::router(start.clone());
         let service = tower::service_fn(move |request| client_port::call_routes(routes.clone(), request));
-        let served = client_port::serve(listen, service, HTTP_STREAMS, 1, stop.clone());
+        let acceptor = acceptor(tls, Port::Http, &self.http_connections);
+        let served = client_port::serve(listen, acceptor, service, HTTP_STREAMS, 1, stop.clone());
         self.http_task = Some(tokio::spawn(served));
     }
 
@@ -265,6 +289,39 @@ impl Drop for Ports {
         {
             task.abort();
         }
+    }
+}
+
+fn acceptor(tls: &Arc<NodeTls>, port: Port, connections: &Arc<Connections>) -> Acceptor {
+    Acceptor {
+        node: tls.clone(),
+        port,
+        connections: connections.clone(),
+    }
+}
+
+fn collect_tls(tls: &NodeTls, page: &mut MetricsPage) {
+    let name = "holdfast_tls_certificate_expiry_timestamp_seconds";
+    page.describe(
+        name,
+        "gauge",
+        "Unix time at which a certificate expires. With TLS, the label `certificate` is `node` or `ca`",
+    );
+    for (which, certificate) in tls.certificates() {
+        page.sample(
+            name,
+            &[("certificate", which)],
+            (certificate.not_after_ms / 1000) as f64,
+        );
+    }
+    let help = "Number of connections that either side rejected for their certificate or for not using TLS";
+    page.describe("holdfast_tls_rejections", "counter", help);
+    for port in Port::ALL {
+        page.sample(
+            "holdfast_tls_rejections_total",
+            &[("port", port.name())],
+            tls.rejections(port) as f64,
+        );
     }
 }
 

@@ -13,6 +13,7 @@ use crate::core::Core;
 use crate::exporter::{Collector, MetricsPage};
 use crate::hooks::{Hooks, PeerStream, StateSource};
 use crate::host::Host;
+use crate::interceptor::Interceptor;
 use crate::router::{GrpcService, Router};
 
 /// Collects the parts of all features. Raft has not started yet while they register, so a feature may keep
@@ -33,6 +34,7 @@ pub struct Registry<'a> {
 #[derive(Default)]
 pub(crate) struct FeatureParts {
     pub(crate) grpc: Router,
+    pub(crate) interceptor: Option<Arc<dyn Interceptor>>,
     pub(crate) descriptors: Vec<&'static [u8]>,
     pub(crate) http: axum::Router,
     pub(crate) metrics: prometheus_client::registry::Registry,
@@ -50,6 +52,12 @@ impl Registry<'_> {
     /// service.
     pub fn grpc(&mut self, service: impl GrpcService) {
         self.parts.grpc.add(service);
+    }
+
+    /// Passes every gRPC request through `interceptor`.
+    pub fn interceptor(&mut self, interceptor: Arc<dyn Interceptor>) {
+        let previous = self.parts.interceptor.replace(interceptor);
+        assert!(previous.is_none(), "two features intercept requests");
     }
 
     /// Adds an encoded `FileDescriptorSet` to gRPC reflection. The kernel adds `holdfast.v1` itself.

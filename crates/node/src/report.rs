@@ -59,6 +59,7 @@ impl Core {
             ..NodeReport::default()
         };
         self.replica_health().report(&mut report);
+        self.tls().report(&mut report);
         self.hooks().for_each(|hooks| hooks.report(&mut report));
         report
     }

@@ -7,6 +7,7 @@
 //!
 //! Every request passes through here, so a successful one costs only two small allocations and no formatting.
 
+use std::cell::OnceCell;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -47,8 +48,8 @@ const LOG_WINDOW: Duration = Duration::from_secs(1);
 /// capped at a quarter of the client's timeout.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(250);
 
-/// The principal of every request and of the node's own tasks, since clients are not authenticated.
-const ROOT: &str = "root";
+/// The principal of the node's own tasks, and of requests without credentials.
+pub const ROOT: &str = "root";
 
 tokio::task_local! {
     static CURRENT: RequestContext;
@@ -58,7 +59,7 @@ tokio::task_local! {
 /// task that the handler spawns, or a stream that it returns, must capture what it needs first.
 struct RequestContext {
     id: Bytes,
-    principal: &'static str,
+    principal: OnceCell<Arc<str>>,
     /// The `holdfast-namespace` metadata, not yet validated.
     namespace: Option<HeaderValue>,
     /// The `holdfast-session` metadata, not yet validated.
@@ -73,10 +74,13 @@ pub fn id() -> Bytes {
 
 /// The principal on whose behalf the current task acts.
 pub fn principal() -> String {
-    CURRENT
-        .try_with(|current| current.principal)
-        .unwrap_or(ROOT)
-        .to_owned()
+    let principal = CURRENT.try_with(|current| current.principal.get().map(|name| name.to_string()));
+    principal.ok().flatten().unwrap_or_else(|| ROOT.to_owned())
+}
+
+/// Names the authenticated sender of the current request. Only the first call has an effect.
+pub fn set_principal(name: &Arc<str>) {
+    let _ = CURRENT.try_with(|current| current.principal.set(name.clone()));
 }
 
 /// The namespace that the current request names in its metadata, or the default namespace.
@@ -282,7 +286,7 @@ where
         let path = request.uri().path_and_query().cloned();
         let span = tracing::debug_span!("request", id = display_id(&id), path = request.uri().path());
         let current = RequestContext {
-            principal: ROOT,
+            principal: OnceCell::new(),
             namespace: request.headers().get(&NAMESPACE).cloned(),
             session: request.headers().get(&SESSION).cloned(),
             id: id.clone(),

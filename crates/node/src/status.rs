@@ -67,6 +67,12 @@ pub const LEASE_TTL_TOO_LARGE: EtcdError = etcd(Code::OutOfRange, "etcdserver: t
 pub const TOO_LARGE: EtcdError = etcd(Code::InvalidArgument, "etcdserver: request is too large");
 /// etcd `ErrGRPCRequestTooManyRequests`.
 pub const TOO_MANY_REQUESTS: EtcdError = etcd(Code::ResourceExhausted, "etcdserver: too many requests");
+/// etcd `ErrGRPCPermissionDenied`.
+pub const PERMISSION_DENIED: EtcdError = etcd(Code::PermissionDenied, "etcdserver: permission denied");
+/// etcd `ErrGRPCUserEmpty`.
+pub const USER_EMPTY: EtcdError = etcd(Code::InvalidArgument, "etcdserver: user name is empty");
+/// etcd `ErrGRPCInvalidAuthToken`.
+pub const INVALID_AUTH_TOKEN: EtcdError = etcd(Code::Unauthenticated, "etcdserver: invalid auth token");
 /// etcd `ErrGRPCNoLeader`.
 pub const NO_LEADER: EtcdError = etcd(Code::Unavailable, "etcdserver: no leader");
 /// etcd `ErrGRPCTimeout`.
@@ -177,6 +183,7 @@ pub fn refused(refusal: &Refusal) -> Status {
         RefusalKind::DuplicateKey => DUPLICATE_KEY.status(text),
         RefusalKind::TooManyOperations => TOO_MANY_OPS.status(text),
         RefusalKind::NoSpace => NO_SPACE.status(text),
+        RefusalKind::PermissionDenied => PERMISSION_DENIED.status(text),
         RefusalKind::Invalid => plain(Code::InvalidArgument),
         RefusalKind::SessionExpired => {
             let mut status = plain(Code::FailedPrecondition);

@@ -86,6 +86,24 @@ async fn register(core: &Core, services: &ReconcilerState, hello: v1::HostHello)
     }
 }
 
+/// Registration renames the host that has the same `uid`, so the caller must be allowed to act as that host too.
+async fn check_rename(core: &Core, hello: &v1::HostHello) -> Result<(), Status> {
+    let call = auth::current()?;
+    let owner = || {
+        let map = core.map();
+        let host = map.hosts.iter().find(|host| host.uid == hello.uid);
+        host.map(|host| host.name.clone())
+    };
+    if !call.grants().map_err(|denial| denial.status())?.enforced || owner().as_ref() == Some(&hello.name) {
+        return Ok(());
+    }
+    core.read_map().await?;
+    match owner() {
+        Some(name) => call.require(auth::Requirement::Host(name)).await,
+        None => Ok(()),
+    }
+}
+
 /// Processes a host's messages until its stream ends.
 async fn receive_messages(
     core: Arc<Core>,
@@ -221,6 +239,7 @@ impl Agents for Service {
         let Some(What::Hello(hello)) = first.and_then(|first| first.what) else {
             return Err(Status::invalid_argument("the first message must be HostHello"));
         };
+        check_rename(&core, &hello).await?;
         let host = register(&core, &self.services, hello.clone()).await?;
         tracing::info!(host, name = hello.name, "host connected");
         let connection = self.services.hosts.connect(host, hello);

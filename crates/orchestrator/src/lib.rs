@@ -8,6 +8,7 @@ mod service;
 
 use std::sync::Arc;
 
+use auth::Authorizer;
 use machine::record::meta::service_of;
 use machine::{Effect, Outcome};
 use node::leaders::Leaders;
@@ -21,13 +22,17 @@ pub use reconciler::backup::{BackupHook, FinishedBackup};
 pub use service::Service;
 
 /// Registers the gRPC services and the reconciler. Returns a handle through which a restore creates services.
-pub fn register(registry: &mut Registry<'_>, hub: &Arc<Hub>) -> Service {
+pub fn register(registry: &mut Registry<'_>, hub: &Arc<Hub>, authorizer: &Arc<Authorizer>) -> Service {
     let (core, services) = (registry.core, Arc::new(ReconcilerState::default()));
     registry.hooks(Arc::new(OrchestratorHooks {
         services: services.clone(),
         leaders: core.leaders().clone(),
     }));
-    let api = service::register(registry, hub.clone(), services.clone());
+    let store = authorizer.store().clone();
+    // The core owns the hooks, so a strong reference would keep a stopped controller's storage open.
+    services.store.get_or_init(|| Arc::downgrade(&store));
+    let api = service::register(registry, hub.clone(), services.clone(), store.clone());
+    registry.task(reconciler::rotation::watch_secrets(store, services.clone()));
     registry.grpc(agents::server(core.clone(), services.clone(), api.clone()));
     services.metrics.register(registry.metrics());
     registry.task(reconciler::run(core.clone(), services));

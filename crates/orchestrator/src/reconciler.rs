@@ -16,6 +16,7 @@
 //! - `queue`: orders services by deadline.
 //! - `pass`: reconciles one service, and fences off earlier leaders.
 //! - `assignments`, `cache`: what a pass sends to hosts, and what it keeps for the next one.
+//! - `rotation`: rolls out new versions of secrets.
 //! - `hosts`: the agents' connections and status reports.
 //!
 //! Invariants:
@@ -34,6 +35,7 @@ mod metrics;
 mod pass;
 mod queue;
 mod requests;
+pub mod rotation;
 pub mod wire;
 
 use std::collections::BTreeMap;
@@ -70,6 +72,8 @@ pub struct ReconcilerState {
     pub hosts: Hosts,
     /// Writes the manifests of backups.
     pub backup_hook: OnceLock<backup::BackupHook>,
+    /// This node's copy of the access policy, which has the versions of secrets.
+    pub store: OnceLock<std::sync::Weak<auth::Store>>,
     /// Counters for `/metrics`.
     pub metrics: metrics::ServiceMetrics,
 }

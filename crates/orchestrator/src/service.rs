@@ -1,5 +1,5 @@
-//! The `holdfast.v1` gRPC services `Services`, `Instances`, `Operations`, `Jobs`, `Endpoints` and those of `stateful.proto`, and Envoy's
-//! endpoint discovery. Any node can serve them. Module `write` deduplicates retries.
+//! The `holdfast.v1` gRPC services `Services`, `Instances`, `Operations`, `Jobs`, `Endpoints`, `Secrets` and those of
+//! `stateful.proto`, and Envoy's endpoint discovery. Any node can serve them. Module `write` deduplicates retries.
 //!
 //! Handlers only read and write records. Acting on them is left to `crate::reconciler`, on the leader of the
 //! service's partition.
@@ -10,6 +10,7 @@ mod envoy;
 mod group;
 mod job;
 mod operation;
+mod secret;
 mod view;
 mod volume;
 mod write;
@@ -20,7 +21,7 @@ use futures::future::BoxFuture;
 use machine::outcome::{CommandResult, RefusalKind};
 use machine::record::meta::{DEFAULT_NAMESPACE, service_space};
 use machine::service::command as commands;
-use machine::service::{Change, Spec};
+use machine::service::{Change, Family, Instance, Spec};
 use node::Registry;
 use node::rpc::{RpcResult, RpcStream, into_rpc_result};
 use node::{Core, KeySpace, Proposed, ServerError};
@@ -30,6 +31,7 @@ use proto::v1::endpoints_server::{Endpoints, EndpointsServer};
 use proto::v1::instances_server::{Instances, InstancesServer};
 use proto::v1::jobs_server::{Jobs, JobsServer};
 use proto::v1::operations_server::{Operations, OperationsServer};
+use proto::v1::secrets_server::SecretsServer;
 use proto::v1::services_server::{Services, ServicesServer};
 use tonic::{Request, Status};
 use watch::Hub;
@@ -47,6 +49,7 @@ pub struct Service {
     core: Arc<Core>,
     hub: Arc<Hub>,
     services: Arc<reconciler::ReconcilerState>,
+    store: Arc<auth::Store>,
     /// Whether the current request may abandon data. See [`Service::for_request`].
     force: bool,
 }
@@ -56,17 +59,20 @@ pub(crate) fn register(
     registry: &mut Registry<'_>,
     hub: Arc<Hub>,
     services: Arc<reconciler::ReconcilerState>,
+    store: Arc<auth::Store>,
 ) -> Service {
     let core = registry.core.clone();
     let service = Service {
         core,
         hub,
         services,
+        store,
         force: false,
     };
     registry.grpc(v1::volumes_server::VolumesServer::new(service.clone()));
     registry.grpc(v1::rollouts_server::RolloutsServer::new(service.clone()));
     registry.grpc(v1::groups_server::GroupsServer::new(service.clone()));
+    registry.grpc(SecretsServer::new(service.clone()).max_decoding_message_size(MAX_REQUEST_BYTES));
     registry.grpc(ServicesServer::new(service.clone()).max_decoding_message_size(MAX_REQUEST_BYTES));
     registry.grpc(InstancesServer::new(service.clone()).max_decoding_message_size(MAX_REQUEST_BYTES));
     registry.grpc(OperationsServer::new(service.clone()).max_decoding_message_size(MAX_REQUEST_BYTES));
@@ -213,6 +219,7 @@ impl Services for Service {
 
     async fn rollback(&self, request: Request<v1::RollbackServiceRequest>) -> RpcResult<v1::ServiceResponse> {
         let (service, request) = (self.for_request(&request), request.into_inner());
+        self.check_rollback(&request).await?;
         let version = request.version;
         let change = Change::Rollback(commands::Rollback { version });
         service
@@ -318,9 +325,23 @@ impl Instances for Service {
     async fn read_log(&self, request: Request<v1::ReadLogRequest>) -> RpcResult<v1::LogPiece> {
         let request = request.into_inner();
         let (instance, name) = (request.instance, &request.name);
+        let grants = auth::current()?.grants().map_err(|denial| denial.status())?;
         let read = async {
-            let space = self.space(&request.namespace, name).await?.id.0;
-            let connection = self.services.hosts.connection_for_instance(space, instance);
+            let space = self.space(&request.namespace, name).await?;
+            // Any agent can claim to have an instance. Checking that needs a quorum, which reading logs otherwise does not.
+            let assigned = match grants.enforced {
+                true => {
+                    let record =
+                        view::read_record::<Instance>(&self.core, &space, Family::Instance.key(instance));
+                    Some(record.await?.map_or(0, |record| record.host))
+                }
+                false => None,
+            };
+            let space = space.id.0;
+            let connection = self
+                .services
+                .hosts
+                .connection_for_instance(space, instance, assigned);
             let connection = connection.ok_or_else(|| {
                 let text = format!("no connected host has instance {instance} of service {name}");
                 refused(RefusalKind::NotFound, text)

@@ -52,6 +52,8 @@ pub use transport::{GrpcTransport, InboundStream, LaneTransport, OutboundStream,
 pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(1000);
 /// Timeout for the peer's hello on a new connection.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(1000);
+/// Maximum wait for the pending responses on a stale request lane, such as one with a replaced certificate.
+pub const DRAIN_TIMEOUT: Duration = Duration::from_millis(4000);
 /// Interval between reconnection attempts right after the control connection is lost.
 pub const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 /// How long reconnection is attempted at [`PROBE_INTERVAL`] before the normal backoff applies.

@@ -3,9 +3,11 @@
 #[cfg(test)]
 mod tests;
 
+pub use auth::AuthConfig;
 pub use backup::config::{SnapshotsConfig, directory_url};
 pub use node::config::{
     Advertise, ClusterConfig, InvalidSetting, Limits, Listen, NodeConfig, RaftConfig, StorageConfig,
+    TlsConfig, TlsMode,
 };
 use serde::{Deserialize, Serialize};
 
@@ -19,6 +21,8 @@ pub struct Config {
     pub listen: Listen,
     /// The addresses at which clients and peers reach this node.
     pub advertise: Advertise,
+    /// Certificates, and which ports use them.
+    pub tls: TlsConfig,
     /// The cluster to join at the first start.
     pub cluster: ClusterConfig,
     /// Raft timing and log retention.
@@ -27,6 +31,8 @@ pub struct Config {
     pub limits: Limits,
     /// Memory budgets of the storage engine.
     pub storage: StorageConfig,
+    /// Access control, and the key that encrypts secrets.
+    pub auth: AuthConfig,
     /// The snapshot repository and snapshot settings.
     pub snapshots: SnapshotsConfig,
     /// Log level and format.
@@ -84,6 +90,7 @@ impl Config {
             node: self.node.clone(),
             listen: self.listen.clone(),
             advertise: self.advertise.clone(),
+            tls: self.tls.clone(),
             cluster: self.cluster.clone(),
             raft: self.raft.clone(),
             limits: self.limits.clone(),
@@ -95,6 +102,9 @@ impl Config {
 /// Returns every validation error of the configuration. The list is empty if it is usable.
 pub fn validate(config: &Config) -> Vec<InvalidSetting> {
     let mut errors = node::config::validate(&config.kernel());
+    if !errors.iter().any(|error| error.key.starts_with("tls.")) {
+        errors.extend(config.tls.load().err().map(InvalidSetting::from));
+    }
     errors.extend(
         config
             .snapshots
@@ -105,6 +115,22 @@ pub fn validate(config: &Config) -> Vec<InvalidSetting> {
                 text,
             }),
     );
+    errors.extend(
+        config
+            .auth
+            .validate()
+            .into_iter()
+            .map(|(key, text)| InvalidSetting {
+                key: format!("auth.{key}"),
+                text,
+            }),
+    );
+    if config.snapshots.encrypt && config.auth.keyring.is_none() {
+        errors.push(InvalidSetting {
+            key: "snapshots.encrypt".to_owned(),
+            text: "needs a key; set auth.keyring".to_owned(),
+        });
+    }
     if config.log.level.trim().is_empty() {
         errors.push(InvalidSetting {
             key: "log.level".to_owned(),

@@ -14,8 +14,9 @@ use node::{Core, Host, Registry, StartError};
 pub use config::Config;
 
 /// The crates whose log targets a `server=LEVEL` directive selects.
-pub const LOG_TARGETS: [&str; 7] = [
+pub const LOG_TARGETS: [&str; 8] = [
     "node",
+    "auth",
     "watch",
     "etcd",
     "cluster",
@@ -31,18 +32,20 @@ fn register(
     repository: Option<backup::Store>,
 ) -> Option<Arc<Snapshotter>> {
     logsink::register_metrics(registry.metrics());
+    let authorizer = auth::register(registry, &config.auth);
     let hub = watch::register(registry);
     etcd::register(registry, &hub);
     cluster::register(registry);
     housekeeping::register(registry);
-    let services = orchestrator::register(registry, &hub);
-    register_backup(registry, config, repository, &services)
+    let services = orchestrator::register(registry, &hub, &authorizer);
+    register_backup(registry, config, authorizer.store(), repository, &services)
 }
 
 /// Registers crate `backup` and connects it to the orchestrator. Neither depends on the other.
 fn register_backup(
     registry: &mut Registry<'_>,
     config: &Config,
+    auth: &Arc<auth::Store>,
     repository: Option<backup::Store>,
     services: &orchestrator::Service,
 ) -> Option<Arc<Snapshotter>> {
@@ -61,6 +64,7 @@ fn register_backup(
     let (snapshotter, backups) = backup::register(
         registry,
         &config.snapshots,
+        auth,
         repository,
         restore_service,
         orchestrator,

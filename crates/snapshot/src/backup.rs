@@ -129,12 +129,14 @@ impl Repository {
             Err(object_store::Error::NotFound { .. }) => Ok(None),
             found => found?.bytes().await.map(Some),
         };
-        let object = self.request_with_retry(operation, path, read).await?;
-        let object = object.filter(|object| !envelope::is_tombstone(object));
-        let decoded = object.map(|object| envelope::decode(kind, &object).map(|(record, _)| record));
-        decoded
-            .transpose()
-            .map_err(|cause| Error::new(operation, path, cause))
+        let Some(object) = self.request_with_retry(operation, path, read).await? else {
+            return Ok(None);
+        };
+        match self.decode_published(kind, path, object).await {
+            Ok((record, _)) => Ok(Some(record)),
+            Err(Cause::Missing) => Ok(None),
+            Err(cause) => Err(Error::new(operation, path, cause)),
+        }
     }
 
     /// Completes a backup with the given parts, which replace those in `manifest`. Returns `false` if it was
@@ -148,7 +150,10 @@ impl Repository {
         if self.backup(name).await?.is_some() {
             return Ok(false);
         }
-        manifest.parts = self.backup_parts(name).await?;
+        manifest.parts = self
+            .requiring_encryption(self.encrypts())
+            .backup_parts(name)
+            .await?;
         manifest.parts.retain(|part| parts.contains(&part.id()));
         let stored: BTreeSet<PartId> = manifest.parts.iter().map(BackupPart::id).collect();
         if let Some(missing) = parts.difference(&stored).next() {
@@ -157,6 +162,7 @@ impl Repository {
         }
         let object = envelope::encode(Kind::Backup, &manifest, &[]);
         let path = name.manifest(self.cluster());
+        let object = self.encrypt(&path, object).await?;
         match self.create("publish backup", &path, object).await? {
             Some(existing) if envelope::is_tombstone(&existing) => {
                 Err(Error::new("publish backup", name, Cause::PendingDeletion))

@@ -3,8 +3,10 @@
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
+use object_store::path::Path;
 use types::{PartitionId, limits};
 
+use crate::encryption;
 use crate::envelope::{self, Kind};
 use crate::error::{Cause, Error};
 use crate::manifest::{Manifest, SetManifest};
@@ -104,7 +106,8 @@ impl Repository {
         let path = self.names.manifest(&id);
         let head = self.get_head("read snapshot", &path).await?;
         let to_error = |cause| Error::new("read snapshot", &path, cause);
-        let (manifest, _): (Manifest, _) = decode_published(Kind::Manifest, &head).map_err(to_error)?;
+        let decoded = self.decode_published(Kind::Manifest, &path, head).await;
+        let (manifest, _): (Manifest, _) = decoded.map_err(to_error)?;
         manifest.check(self.cluster(), &id).map_err(to_error)?;
         Ok(manifest)
     }
@@ -114,9 +117,9 @@ impl Repository {
         let path = self.names.manifest(&id);
         let object = self.get("read snapshot", &path).await?;
         let to_error = |cause| Error::new("read snapshot", &path, cause);
-        let (manifest, end): (Manifest, _) = decode_published(Kind::Manifest, &object).map_err(to_error)?;
+        let decoded = self.decode_published(Kind::Manifest, &path, object).await;
+        let (manifest, inline): (Manifest, _) = decoded.map_err(to_error)?;
         manifest.check(self.cluster(), &id).map_err(to_error)?;
-        let inline = object.slice(end..);
         Ok(InlineManifest { manifest, inline })
     }
 
@@ -125,7 +128,14 @@ impl Repository {
         let path = self.names.set(&id);
         let object = self.get("read set", &path).await?;
         let to_error = |cause| Error::new("read set", &path, cause);
-        let (set, _): (SetManifest, _) = decode_published(Kind::Set, &object).map_err(to_error)?;
+        let is_encrypted = encryption::key_id(&object).is_some();
+        let decoded = self.decode_published(Kind::Set, &path, object).await;
+        let (set, _): (SetManifest, _) = decoded.map_err(to_error)?;
+        if !is_encrypted && !set.key_ids.is_empty() {
+            return Err(to_error(Cause::Corrupt(
+                "it names keys, but is not encrypted".into(),
+            )));
+        }
         set.check(self.cluster(), &id).map_err(to_error)?;
         Ok(set)
     }
@@ -183,12 +193,19 @@ impl Repository {
         let all: Vec<Result<Option<_>, Error>> = read.collect().await;
         all.into_iter().filter_map(Result::transpose).collect()
     }
-}
 
-/// Decodes a published object. A tombstone counts as not found.
-fn decode_published<T: prost::Message + Default>(kind: Kind, object: &[u8]) -> Result<(T, usize), Cause> {
-    if envelope::is_tombstone(object) {
-        return Err(Cause::Missing);
+    /// Decodes a published object into its message and its inline data. A tombstone counts as not found.
+    pub(crate) async fn decode_published<T: prost::Message + Default>(
+        &self,
+        kind: Kind,
+        path: &Path,
+        object: Bytes,
+    ) -> Result<(T, Bytes), Cause> {
+        if envelope::is_tombstone(&object) {
+            return Err(Cause::Missing);
+        }
+        let object = self.decrypt(path, object).await?;
+        let (message, end) = envelope::decode(kind, &object)?;
+        Ok((message, object.slice(end..)))
     }
-    envelope::decode(kind, object)
 }

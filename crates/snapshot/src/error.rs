@@ -3,6 +3,7 @@
 use std::error::Error as StdError;
 use std::fmt;
 
+use keyring::KeyId;
 use types::ClusterId;
 
 /// A failed operation on a repository object or a local file.
@@ -45,6 +46,8 @@ pub enum Cause {
         /// The newest format version that this build reads.
         known: u32,
     },
+    /// The object is encrypted with a key that the handle lacks.
+    MissingKey(KeyId),
     /// The object belongs to another cluster.
     Foreign(ClusterId),
     /// The attempt's intent expired and a sweep revoked it. Start a new attempt.
@@ -68,6 +71,7 @@ impl Cause {
             | Cause::Missing
             | Cause::Corrupt(_)
             | Cause::Format { .. }
+            | Cause::MissingKey(_)
             | Cause::Foreign(_)
             | Cause::Revoked
             | Cause::PendingDeletion
@@ -88,6 +92,7 @@ impl Cause {
             Cause::Missing => "missing",
             Cause::Corrupt(_) => "damaged",
             Cause::Format { .. } => "format",
+            Cause::MissingKey(_) => "key",
             Cause::Foreign(_) => "foreign",
             Cause::Revoked => "revoked",
             Cause::PendingDeletion => "leaving",
@@ -111,6 +116,10 @@ impl fmt::Display for Cause {
             Cause::Format { found, known } => {
                 write!(f, "unsupported format {found}; this build reads up to {known}")
             }
+            Cause::MissingKey(id) => write!(
+                f,
+                "it is encrypted with key {id}, which must be in `auth.keyring` on a controller, or in `--keyring`"
+            ),
             Cause::Foreign(cluster) => write!(f, "it belongs to cluster {cluster}"),
             Cause::Revoked => f.write_str("the attempt expired and was revoked by garbage collection"),
             Cause::PendingDeletion => f.write_str("garbage collection is deleting it"),

@@ -83,7 +83,7 @@ pub(crate) async fn export(
             name: file.name,
             size_bytes: file.size_bytes,
             hash: Bytes::copy_from_slice(&hash.0),
-            attempt: 0,
+            ..File::default()
         });
     }
     hashes.replace(cache_entries);

@@ -16,6 +16,7 @@ use storage::IncomingCheckpoint;
 use types::limits;
 
 use crate::catalog::InlineManifest;
+use crate::encryption::align;
 use crate::error::{Cause, Error};
 use crate::export::local_error;
 use crate::hash::{Hash, Hasher};
@@ -219,10 +220,11 @@ impl Download {
         let sizes: BTreeMap<FileId, u64> = sizes.collect();
         let mut errors = Vec::new();
         for file in parts.iter().filter(stored).map(|part| &part.file) {
+            let expected = file.object_offset(file.size_bytes);
             let cause = match file.stored().and_then(|id| sizes.get(&id)) {
                 None => Cause::Missing,
-                Some(size) if *size != file.size_bytes => {
-                    Cause::Corrupt(format!("found {size} bytes, expected {}", file.size_bytes))
+                Some(size) if *size != expected => {
+                    Cause::Corrupt(format!("found {size} bytes, expected {expected}"))
                 }
                 Some(_) => continue,
             };
@@ -316,19 +318,29 @@ impl Download {
             true => repository.config.part_bytes.min(limits::SNAPSHOT_STEP_BYTES),
             false => repository.config.part_bytes,
         };
-        let end = file.size_bytes.min(offset + max_bytes as u64);
+        let end = file
+            .size_bytes
+            .min(offset + align(max_bytes as u64, file.is_encrypted()));
+        let range = file.object_offset(offset)..file.object_offset(end);
         if let Some(throttle) = &self.throttle {
             throttle((end - offset) as usize).await;
         }
         let read = async || {
-            let options = GetOptions::new().with_range(Some(GetRange::Bounded(offset..end)));
+            let options = GetOptions::new().with_range(Some(GetRange::Bounded(range.clone())));
             repository.store.get_opts(&path, options).await?.bytes().await
         };
         let (chunk, permit) = self.request_with_permit(&path, read).await?;
-        if chunk.len() as u64 != end - offset {
+        if chunk.len() as u64 != range.end - range.start {
             return Err(self.error(file, Cause::Corrupt("truncated".into())));
         }
-        Ok((chunk, permit))
+        if !file.is_encrypted() {
+            return Ok((chunk, permit));
+        }
+        let (keys, is_end) = (repository.keys.clone(), end == file.size_bytes);
+        let decrypt = move || keys.decrypt_range(&path, offset, &chunk, is_end);
+        let decrypted = repository.env.blocking.run(decrypt).await;
+        let decrypted = decrypted.map_err(|error| local_error("decrypt", &file.name, error))?;
+        Ok((decrypted.map_err(|cause| self.error(file, cause))?, permit))
     }
 
     /// Sends a request with retries. Each try takes a permit, which is released during the backoff.

@@ -150,6 +150,7 @@ impl Repository {
         path: &Path,
         object: Bytes,
     ) -> Result<(), Error> {
+        let object = self.encrypt(path, object).await?;
         match self.create(operation, path, object).await? {
             None => Ok(()),
             Some(found) if envelope::is_tombstone(&found) => Err(Error::new(operation, path, Cause::Revoked)),

@@ -15,6 +15,7 @@ mod catalog;
 mod classify;
 mod config;
 mod duty_cycle;
+mod encryption;
 pub mod envelope;
 mod error;
 mod export;
@@ -44,6 +45,7 @@ pub use backup::{BackupManifest, BackupName, BackupPart, BackupSource, PartId, P
 pub use catalog::{CatalogEntry, InlineManifest};
 pub use config::Config;
 pub use duty_cycle::DutyCycle;
+pub use encryption::Keys;
 pub use error::{Cause, Error};
 pub use fetch::{Download, Sink, Throttle};
 pub use hash::{Hash, HashCache, Hasher};

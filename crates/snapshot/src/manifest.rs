@@ -89,6 +89,9 @@ pub struct File {
     /// inline: such files follow the manifest's message, in the order of [`Manifest::files`].
     #[prost(fixed64, tag = "4")]
     pub attempt: u64,
+    /// If the file's object is encrypted, the keyed hash of `hash`, which replaces it in the object's name.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub keyed_hash: Bytes,
 }
 
 /// Describes a set: a snapshot of every partition, plus the cluster map.
@@ -115,6 +118,9 @@ pub struct SetManifest {
     /// Number of restores that the cluster's state has been through.
     #[prost(uint64, tag = "7")]
     pub restore_epoch: u64,
+    /// The ids of the keys that encrypt the set and its snapshots. Filled in when an encrypted set is published.
+    #[prost(string, repeated, tag = "8")]
+    pub key_ids: Vec<String>,
 }
 
 /// A set's reference to one snapshot.
@@ -172,9 +178,31 @@ impl File {
         Hash::from_slice(&self.hash).ok_or_else(wrong)
     }
 
+    pub(crate) fn is_encrypted(&self) -> bool {
+        !self.keyed_hash.is_empty()
+    }
+
+    /// The hash in the name of the file's object.
+    pub(crate) fn object_hash(&self) -> &Bytes {
+        if self.is_encrypted() {
+            &self.keyed_hash
+        } else {
+            &self.hash
+        }
+    }
+
+    /// Converts an offset or a size in the file to that in its object.
+    pub(crate) fn object_offset(&self, offset: u64) -> u64 {
+        if self.is_encrypted() {
+            keyring::encrypted_bytes(offset)
+        } else {
+            offset
+        }
+    }
+
     /// Returns the file's object id, or `None` if the file is inline.
     pub fn stored(&self) -> Option<FileId> {
-        let hash = Hash::from_slice(&self.hash)?;
+        let hash = Hash::from_slice(self.object_hash())?;
         let attempt = self.attempt;
         (attempt != 0).then_some(FileId { hash, attempt })
     }

@@ -52,7 +52,7 @@ pub struct SetId {
 /// Identifies a data file. Formatted as `HASH-ATTEMPT`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct FileId {
-    /// Hash of the content.
+    /// Hash of the content. It is keyed if the file is encrypted.
     pub hash: Hash,
     /// Random id of the attempt that uploaded it.
     pub attempt: u64,

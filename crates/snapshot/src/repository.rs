@@ -17,6 +17,7 @@ use types::{ClusterId, limits};
 
 use crate::classify::store_error;
 use crate::config::Config;
+use crate::encryption::{self, Keys};
 use crate::envelope::{self, Kind};
 use crate::error::{Cause, Error};
 use crate::export::local_error;
@@ -96,6 +97,9 @@ pub struct Repository {
     pub(crate) directory: Option<Arc<std::path::Path>>,
     /// Each unfinished multipart upload holds a receiver.
     pub(crate) multipart_uploads: watch::Sender<()>,
+    pub(crate) keys: Arc<Keys>,
+    /// See [`Repository::requiring_encryption`].
+    pub(crate) requires_encryption: bool,
     counts: Arc<Mutex<RequestCounts>>,
     /// Cache of the objects known to be tombstones.
     tombstones: Arc<Mutex<BTreeSet<Path>>>,
@@ -139,6 +143,8 @@ impl Repository {
             env: env.clone(),
             directory: None,
             multipart_uploads: watch::Sender::default(),
+            keys: Arc::default(),
+            requires_encryption: false,
             counts: Arc::default(),
             tombstones: Arc::default(),
         }
@@ -302,9 +308,18 @@ impl Repository {
             .ok_or_else(too_large)
     }
 
-    /// Reads an object's header and message, and as little of its inline data as possible.
+    /// Reads an object's header and message, and as little of its inline data as possible. An encrypted object is
+    /// read completely.
     pub(crate) async fn get_head(&self, operation: &'static str, path: &Path) -> Result<Bytes, Error> {
         let head = self.get_first(operation, path, HEAD_BYTES).await?;
+        if encryption::key_id(&head).is_some() {
+            let is_complete = (head.len() as u64) < HEAD_BYTES;
+            return if is_complete {
+                Ok(head)
+            } else {
+                self.get(operation, path).await
+            };
+        }
         let needed = envelope::message_end(&head).map_err(|cause| Error::new(operation, path, cause))? as u64;
         if needed <= head.len() as u64 || (head.len() as u64) < HEAD_BYTES {
             return Ok(head);
@@ -316,7 +331,12 @@ impl Repository {
         self.get_first(operation, path, needed).await
     }
 
-    async fn get_first(&self, operation: &'static str, path: &Path, bytes: u64) -> Result<Bytes, Error> {
+    pub(crate) async fn get_first(
+        &self,
+        operation: &'static str,
+        path: &Path,
+        bytes: u64,
+    ) -> Result<Bytes, Error> {
         let read = async || {
             let range = GetRange::Bounded(0..bytes);
             let options = GetOptions::new().with_range(Some(range));

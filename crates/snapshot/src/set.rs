@@ -6,12 +6,14 @@
 //!
 //! An intent must never be deleted while a request to publish its set may be in flight.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use futures::{StreamExt, TryStreamExt, stream};
 use object_store::path::Path;
 use tokio::runtime::Handle;
 use types::{PartitionId, limits};
 
+use crate::encryption;
 use crate::envelope::{self, Kind};
 use crate::error::{Cause, Error};
 use crate::intent::{CondemnedObjects, IntentHandle};
@@ -119,9 +121,36 @@ impl Repository {
             return Err(Error::new("reference snapshot", id, Cause::Missing));
         }
         let path = self.names.set(&set_intent.id);
-        self.publish("publish set", &path, envelope::encode(Kind::Set, set, &[]))
+        let set = SetManifest {
+            key_ids: self.key_ids(&ids).await?,
+            ..set.clone()
+        };
+        self.publish("publish set", &path, envelope::encode(Kind::Set, &set, &[]))
             .await?;
         Ok(set_intent.id)
+    }
+
+    /// Returns [`SetManifest::key_ids`] for a new set of these snapshots. Other nodes have taken them, and their
+    /// configuration may differ.
+    async fn key_ids(&self, ids: &[SnapshotId]) -> Result<Vec<String>, Error> {
+        let Some(own) = self.keys.primary() else {
+            return Ok(Vec::new());
+        };
+        let read = |id: SnapshotId| async move {
+            let head = self
+                .get_first("read snapshot", &self.names.manifest(&id), encryption::KEY_ID_END)
+                .await?;
+            let text = "it is not encrypted; set `snapshots.encrypt` on all controllers";
+            let plaintext = || Error::new("reference snapshot", id, Cause::Invalid(text.into()));
+            encryption::key_id(&head)
+                .map(|key| key.to_string())
+                .ok_or_else(plaintext)
+        };
+        let reads = stream::iter(ids.iter().copied().map(read).collect::<Vec<_>>());
+        let reads = reads.buffer_unordered(limits::SNAPSHOT_CONCURRENT_REQUESTS);
+        let mut keys: BTreeSet<String> = reads.try_collect().await?;
+        keys.insert(own.id().to_string());
+        Ok(keys.into_iter().collect())
     }
 
     /// Returns a snapshot of the set that a sweep may be deleting.

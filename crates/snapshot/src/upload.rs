@@ -116,10 +116,11 @@ impl Repository {
             self.publish_snapshot(upload, scheduler, &uploaded, &exported.inline)
                 .await?;
         } else {
-            let hashes = exported
-                .large
-                .iter()
-                .map(|file_index| uploaded.manifest.files[*file_index].hash.clone());
+            let hashes = exported.large.iter().map(|file_index| {
+                let file = &mut uploaded.manifest.files[*file_index];
+                file.keyed_hash = self.keys.keyed_hash(&file.hash);
+                file.object_hash().clone()
+            });
             let intent = Intent {
                 number: index,
                 hashes: hashes.collect(),
@@ -220,10 +221,8 @@ impl Repository {
             let mut missing = Vec::new();
             for index in large {
                 let file = &mut files[*index];
-                let found = file
-                    .content_hash()
-                    .ok()
-                    .and_then(|hash| existing.get(&(hash, file.size_bytes)));
+                let found = Hash::from_slice(file.object_hash())
+                    .and_then(|hash| existing.get(&(hash, file.object_offset(file.size_bytes))));
                 match found {
                     Some(attempt) => file.attempt = *attempt,
                     None => missing.push(file.clone()),

@@ -8,7 +8,7 @@ use machine::service::workload::{BY_HOST, PREEMPTIBLE_LABEL};
 use std::collections::BTreeSet;
 
 /// The path of a field in a component, or in the service if `component` is empty.
-fn path(component: &str, field: &str) -> String {
+pub fn path(component: &str, field: &str) -> String {
     match component {
         "" => field.to_owned(),
         _ => format!("components.{component}.{field}"),

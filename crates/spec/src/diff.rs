@@ -28,7 +28,7 @@ fn stable_name<S: Serializer>(field: &str, serializer: S) -> Result<S::Ok, S::Er
 /// Returns the fields that differ, sorted by path.
 pub fn changes(before: &v1::Spec, after: &v1::Spec) -> Vec<Change> {
     let (old, new) = (File::from_spec(before), File::from_spec(after));
-    let (mut before, mut after) = (fields(&old), fields(&new));
+    let (mut before, mut after) = (fields(&old, before), fields(&new, after));
     // Added and removed entries appear under their own names. Compare the order only if the count is the same.
     let mut new_orders = orders("", &new);
     for (table, old) in orders("", &old) {
@@ -66,9 +66,17 @@ fn orders<'a>(path: &str, file: &'a File) -> BTreeMap<String, Vec<&'a str>> {
     all
 }
 
-fn fields(file: &File) -> BTreeMap<String, Value> {
+/// The fields of `file`, and the versions of its secrets, which only `spec` has.
+fn fields(file: &File, spec: &v1::Spec) -> BTreeMap<String, Value> {
     let mut fields = BTreeMap::new();
     flatten("", serde_json::to_value(file).unwrap_or_default(), &mut fields);
+    for (component, spec) in crate::parts(spec) {
+        let secrets = spec.launch.iter().flat_map(|launch| &launch.secrets);
+        for secret in secrets.filter(|secret| secret.version != 0) {
+            let field = crate::check::path(component, &format!("secrets.{}.version", secret.variable));
+            fields.insert(field, secret.version.into());
+        }
+    }
     fields
 }
 

@@ -2,9 +2,11 @@
 //! field. Omitted fields take the cluster's defaults.
 
 mod forms;
+mod secret;
 mod stateful;
 
 pub use forms::Ordered;
+pub use secret::Secret;
 pub use stateful::{Backup, Hook, Listener, Retention, Roles, Template, Volume};
 
 use super::units::{Cpus, Millis, Size, Thousandths, memory, non_zero};
@@ -55,6 +57,7 @@ pub struct File {
     pub start: Option<Start>,
     pub instances: Option<Instances>,
     pub environment: Option<BTreeMap<String, String>>,
+    pub secrets: Option<BTreeMap<String, Secret>>,
     pub ports: Option<Ordered<u32>>,
     pub settings: Option<BTreeMap<String, String>>,
     pub resources: Option<Resources>,

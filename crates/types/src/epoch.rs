@@ -44,7 +44,8 @@ epoch!(
 /// 7. Early intents for snapshot sets.
 /// 8. History records that link to their predecessor.
 /// 9. Alarms, pinned leaders, sessions on service commands, imports of etcd snapshots, volumes and components.
-pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(9);
+/// 10. Access control, secrets and the audit log.
+pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(10);
 
 /// The first version with snapshot jobs.
 pub const SNAPSHOT_JOBS_SINCE: ClusterVersion = ClusterVersion(2);
@@ -87,6 +88,9 @@ pub const IMPORT_SINCE: ClusterVersion = ClusterVersion(9);
 
 /// The first version with volumes, components and the other settings of `workloads.proto`.
 pub const VOLUMES_SINCE: ClusterVersion = ClusterVersion(9);
+
+/// The first version with access control, secrets and the audit log.
+pub const AUTH_SINCE: ClusterVersion = ClusterVersion(10);
 
 /// The oldest cluster version that this build supports. Nodes from this version to [`CLUSTER_VERSION`] can
 /// share a cluster, as they do during a rolling upgrade.

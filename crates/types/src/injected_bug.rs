@@ -100,6 +100,8 @@ injected_bugs! {
     RestartTrusted = "restart-trusted",
     /// A failover promotes the replica with the lowest position.
     LaggardPromoted = "laggard-promoted",
+    /// A node keeps trusting its copy of the access policy although it cannot confirm it.
+    StalePolicyTrusted = "stale-policy-trusted",
 }
 
 /// Enables the named bug in this process. Fails if the name is unknown or the build has no injected bugs.

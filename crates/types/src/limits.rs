@@ -324,3 +324,25 @@ pub const JOURNAL_REQUESTS: u32 = 10_000;
 pub const JOURNAL_KEY_BYTES: usize = 255;
 /// Maximum size of a journaled request, or of its response, in bytes.
 pub const JOURNAL_BYTES: u64 = 1024 * 1024;
+/// Maximum total size of a cluster's users, roles, bindings, tokens and secrets, in bytes.
+pub const AUTH_BYTES: u64 = 64 * 1024 * 1024;
+/// Size of a namespace's etcd users and roles at which no more can be added, in bytes.
+pub const ETCD_AUTH_BYTES: usize = 4 * 1024 * 1024;
+/// Maximum number of rules in a role, and of patterns in a rule.
+pub const ROLE_RULES: usize = 64;
+/// Maximum length of a subject or a pattern in a role or a binding, in bytes.
+pub const ACCESS_NAME_BYTES: usize = 256;
+/// Maximum lifetime of a service token, in milliseconds.
+pub const TOKEN_TTL_MS: u64 = 3650 * 24 * 60 * 60 * 1000;
+/// Number of changes that the audit log retains. It retains as many denials.
+pub const AUDIT_ENTRIES: u64 = 10_000;
+/// Maximum stored length of each text of an audit entry, in bytes.
+pub const AUDIT_TEXT_BYTES: usize = 512;
+/// Maximum number of distinct denials that a controller audits per second. Further ones are only counted.
+pub const AUDIT_DENIALS_PER_SECOND: usize = 32;
+/// Maximum size of a secret's value, in bytes.
+pub const SECRET_BYTES: usize = 64 * 1024;
+/// Number of a secret's newest versions that are retained even if no service refers to them.
+pub const SECRET_VERSIONS: usize = 3;
+/// Maximum number of secrets that a service or a component refers to.
+pub const SECRET_REFS: usize = 32;

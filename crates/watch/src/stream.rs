@@ -79,6 +79,9 @@ pub enum StreamRequest {
     CancelWatch(i64),
     /// Requests a progress notification that covers all watches of the stream.
     Progress,
+    /// Stands for the creation of a watch that the client may not have, and is answered in its turn with this
+    /// reason. The response does not reveal the revision.
+    Deny(String),
 }
 
 /// Options that apply to an entire watch stream.

@@ -44,7 +44,7 @@ impl Nemesis for Wipe {
         let text = format!("wipe [{}]: node {old} becomes {new}", victim + 1);
         Ok(ActiveFault::new(rng.between(50, 5000), text, move |cluster| {
             cluster.controllers[victim].release()?;
-            let operator = Client::new(cluster.endpoints(), Options::default());
+            let operator = Client::with_credentials(cluster.endpoints(), Options::default(), cluster.admin());
             let removal = remove(operator.context("cannot create a client")?, NodeId(old));
             cluster.removals.push((old, tokio::spawn(removal)));
             Ok(evidence)

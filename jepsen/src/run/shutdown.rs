@@ -16,6 +16,7 @@ use crate::cluster::Cluster;
 use crate::convergence;
 use crate::judge::{self, CheckedWorkload};
 use crate::scheduler::FaultScheduler;
+use crate::security::access::ProbeResult;
 
 /// How long clients may take to stop. Each of their requests has its own timeout.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -84,6 +85,21 @@ impl Run {
         Ok(())
     }
 
+    /// Waits for the probe of a secure run, and records a violation if it was ever served. Returns the reason
+    /// if it proved nothing.
+    pub(super) async fn check_probe(&mut self) -> Result<Option<String>> {
+        let Some(probe) = self.probe.take() else {
+            return Ok(None);
+        };
+        let ProbeResult { denied, allowed } = probe.await.context("the probe panicked")?;
+        eprintln!("jepsen: requests without permission: {denied} denied, {allowed} served");
+        if allowed > 0 {
+            self.violations
+                .push(format!("{allowed} requests without permission were served"));
+        }
+        Ok((denied == 0).then(|| "no request without permission got a decision".to_owned()))
+    }
+
     /// Finishes each workload, saves its history and checks it.
     pub(super) async fn check_workloads(&mut self) -> Result<Vec<CheckedWorkload>> {
         let mut all = Vec::new();
@@ -115,7 +131,7 @@ impl Run {
         loop {
             // Use a new client for each attempt: the previous one may have an operation with an unknown
             // outcome.
-            let client = self.client();
+            let client = self.client(workload.name());
             let left = end.saturating_sub(self.now());
             match tokio::time::timeout(left, workload.finish(&client)).await {
                 Ok(Ok(())) => return Ok(()),

@@ -15,14 +15,17 @@ use h2::client::{ResponseFuture, SendRequest};
 use h2::{RecvStream, SendStream};
 use holdfast_client::ServiceName;
 use holdfast_client::v1::WatchEndpointsRequest;
+use holdfast_tls::Tls;
 use prost::Message;
 use prost::bytes::{Buf, BufMut, Bytes, BytesMut};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::Status;
 use tonic::codegen::http::uri::{Authority, PathAndQuery, Scheme};
 use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Uri, header};
 
 use crate::events::{self, Events};
 use crate::socket::Socket;
+use crate::tls;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
@@ -34,6 +37,7 @@ const PREFIX_BYTES: usize = 5;
 #[derive(Clone)]
 pub struct Connection {
     requests: SendRequest<Bytes>,
+    scheme: Scheme,
     authority: Authority,
     namespace: Option<HeaderValue>,
 }
@@ -41,10 +45,27 @@ pub struct Connection {
 impl Connection {
     /// Connects to `host:port`.
     pub async fn open(endpoint: &str) -> anyhow::Result<Connection> {
+        Connection::open_with(endpoint, None).await
+    }
+
+    /// Connects to `host:port`, with TLS if it is given.
+    pub async fn open_with(endpoint: &str, tls: Option<&Tls>) -> anyhow::Result<Connection> {
         let stream = tokio::time::timeout(CONNECT_TIMEOUT, Socket::connect(endpoint)).await;
         let stream = stream
             .with_context(|| format!("connect to {endpoint} within {CONNECT_TIMEOUT:?}"))?
             .with_context(|| format!("connect to {endpoint}"))?;
+        let Some(tls) = tls else {
+            return Connection::handshake(stream, Scheme::HTTP, endpoint).await;
+        };
+        let stream = tls.connect(tls::HOST, stream.0).await;
+        let stream = stream.with_context(|| format!("TLS handshake with {endpoint}"))?;
+        Connection::handshake(Socket(stream), Scheme::HTTPS, endpoint).await
+    }
+
+    async fn handshake<S>(stream: S, scheme: Scheme, endpoint: &str) -> anyhow::Result<Connection>
+    where
+        S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    {
         let (requests, connection) = h2::client::Builder::new()
             .initial_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
@@ -56,6 +77,7 @@ impl Connection {
         tokio::spawn(connection);
         Ok(Connection {
             requests,
+            scheme,
             authority: endpoint.parse().context("parse the endpoint")?,
             namespace: None,
         })
@@ -235,7 +257,7 @@ impl Connection {
 
     fn request(&self, path: &'static str) -> Result<Request<()>, Status> {
         let uri = Uri::builder()
-            .scheme(Scheme::HTTP)
+            .scheme(self.scheme.clone())
             .authority(self.authority.clone())
             .path_and_query(PathAndQuery::from_static(path))
             .build();

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use hdrhistogram::Histogram;
+use holdfast_tls::Tls;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use tokio::task::LocalSet;
@@ -77,6 +78,8 @@ pub struct Load {
     pub value_bytes: usize,
     /// When requests are sent.
     pub timing: Timing,
+    /// The clients' certificate, if the system uses TLS.
+    pub tls: Option<Tls>,
 }
 
 /// When clients send their requests. In an open loop, latency counts from the scheduled time, which avoids
@@ -102,6 +105,7 @@ impl Load {
             keys: KEYS,
             value_bytes: VALUE_BYTES,
             timing: Timing::Closed,
+            tls: None,
         }
     }
 
@@ -209,16 +213,29 @@ pub fn value(random: &mut SmallRng, length: usize) -> Vec<u8> {
 
 /// Opens `count` connections, round-robin over `endpoints`.
 pub async fn connect(endpoints: &[String], count: usize) -> anyhow::Result<Vec<Connection>> {
+    connect_with(endpoints, count, None).await
+}
+
+async fn connect_with(
+    endpoints: &[String],
+    count: usize,
+    tls: Option<&Tls>,
+) -> anyhow::Result<Vec<Connection>> {
     let mut connections = Vec::new();
     for index in 0..count {
-        connections.push(Connection::open(&endpoints[index % endpoints.len()]).await?);
+        connections.push(Connection::open_with(&endpoints[index % endpoints.len()], tls).await?);
     }
     Ok(connections)
 }
 
 /// Writes each of the first `keys` keys once.
 pub async fn fill(endpoints: &[String], keys: u64) -> anyhow::Result<()> {
-    let connections = connect(endpoints, CONNECTIONS).await?;
+    fill_with(endpoints, keys, None).await
+}
+
+/// Like [`fill`], with TLS if it is given.
+pub async fn fill_with(endpoints: &[String], keys: u64, tls: Option<&Tls>) -> anyhow::Result<()> {
+    let connections = connect_with(endpoints, CONNECTIONS, tls).await?;
     let mut tasks = Vec::new();
     for (part, mut connection) in connections.into_iter().enumerate() {
         tasks.push(async move {
@@ -279,7 +296,7 @@ pub async fn run_during<T>(
     load: &Load,
     work: impl Future<Output = T>,
 ) -> anyhow::Result<(T, LoadResult)> {
-    let connections = connect(endpoints, CONNECTIONS.min(load.clients)).await?;
+    let connections = connect_with(endpoints, CONNECTIONS.min(load.clients), load.tls.as_ref()).await?;
     let local = LocalSet::new();
     let watches = watch(endpoints, load.watchers).await?;
     let (recorder, start) = (Recorder::new()?, Instant::now());

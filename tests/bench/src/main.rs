@@ -22,6 +22,7 @@ mod report;
 mod scrape;
 mod socket;
 mod system;
+mod tls;
 
 /// A fast allocator keeps the load generator's own CPU use from masking that of the systems under test.
 #[global_allocator]
@@ -104,6 +105,8 @@ pub struct Options {
 enum Part {
     /// Throughput and latency of common loads, compared with etcd.
     Throughput,
+    /// Puts and gets with mutual TLS and authorization, compared with plaintext and with etcd.
+    Security,
     /// Scaling of puts and gets with clients, value size, watchers, partitions and nodes.
     Curves,
     /// Scaling of puts, gets and restart time with the number of keys, up to ten times --keys.
@@ -197,6 +200,7 @@ impl Part {
     async fn measure(self, options: &Options) -> anyhow::Result<Vec<report::Section>> {
         let section = match self {
             Part::Throughput => measure::throughput::run(options).await,
+            Part::Security => measure::security::run(options).await,
             Part::Curves => return measure::curves::run(options).await,
             Part::Keys => measure::curves::key_curve(options).await,
             Part::Idle => measure::idle::run(options).await,

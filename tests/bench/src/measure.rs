@@ -5,6 +5,7 @@ pub mod failover;
 pub mod idle;
 pub mod overload;
 pub mod restart;
+pub mod security;
 pub mod services;
 pub mod snapshots;
 pub mod stateful;

@@ -1,4 +1,4 @@
-//! A TCP socket without vectored writes. With vectored writes, h2 writes each payload over 256 bytes
+//! A socket without vectored writes. With vectored writes, h2 writes each payload over 256 bytes
 //! separately. Without them it coalesces payloads of up to 1 KiB, so that the requests of many clients share
 //! one system call.
 
@@ -9,19 +9,19 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-/// A `TcpStream` that does not advertise vectored writes.
-pub struct Socket(TcpStream);
+/// A stream that does not advertise vectored writes.
+pub struct Socket<S>(pub S);
 
-impl Socket {
+impl Socket<TcpStream> {
     /// Connects to `host:port` with `TCP_NODELAY`.
-    pub async fn connect(endpoint: &str) -> io::Result<Socket> {
+    pub async fn connect(endpoint: &str) -> io::Result<Self> {
         let stream = TcpStream::connect(endpoint).await?;
         stream.set_nodelay(true)?;
         Ok(Socket(stream))
     }
 }
 
-impl AsyncRead for Socket {
+impl<S: AsyncRead + Unpin> AsyncRead for Socket<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -32,7 +32,7 @@ impl AsyncRead for Socket {
 }
 
 /// The vectored methods deliberately keep their default implementations.
-impl AsyncWrite for Socket {
+impl<S: AsyncWrite + Unpin> AsyncWrite for Socket<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0).poll_write(cx, buf)
     }

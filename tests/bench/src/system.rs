@@ -5,12 +5,14 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use holdfast_tls::Tls;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::Instant;
 
 use crate::kv::Connection;
 use crate::process::{self, Signal};
+use crate::tls::{self, Authority};
 use crate::{Options, ceiling};
 
 /// How long a start may take.
@@ -61,6 +63,8 @@ pub struct Setup {
     pub settings: Vec<String>,
     /// Additional environment variables for all nodes.
     pub variables: Vec<(&'static str, String)>,
+    /// Whether to use TLS and require authorization.
+    pub secure: bool,
 }
 
 impl Setup {
@@ -72,6 +76,7 @@ impl Setup {
             partitions,
             settings: Vec::new(),
             variables: Vec::new(),
+            secure: false,
         }
     }
 }
@@ -105,14 +110,14 @@ impl System {
             }
             Kind::Etcd { which } => {
                 let (dir, base) = allocate_dir_and_port(options, "etcd")?;
-                let system = start_etcd(&options.etcd[which], dir, base).await?;
-                system.wait_serving().await?;
+                let system = start_etcd(&options.etcd[which], dir, base, None)?;
+                system.wait_serving(None).await?;
                 Ok(system)
             }
             Kind::Ceiling => {
                 let (dir, base) = allocate_dir_and_port(options, "ceiling")?;
                 let system = start_ceiling(dir, base)?;
-                system.wait_serving().await?;
+                system.wait_serving(None).await?;
                 Ok(system)
             }
         }
@@ -129,6 +134,17 @@ impl System {
             base,
         };
         system.run_holdfast(options, setup).await?;
+        Ok(system)
+    }
+
+    /// Starts an empty cluster of the first etcd with mutual TLS, and waits until it serves.
+    pub async fn start_secure_etcd(options: &Options) -> anyhow::Result<System> {
+        let (dir, base) = allocate_dir_and_port(options, "etcd")?;
+        let authority = Authority::init(options, &dir)?;
+        let system = start_etcd(&options.etcd[0], dir, base, Some(authority.etcd_flags()?))?;
+        system
+            .wait_serving(Some(&Tls::load(authority.files(tls::ADMIN))?))
+            .await?;
         Ok(system)
     }
 
@@ -189,7 +205,9 @@ impl System {
             self.terminate().await?;
             return Err(error.context(format!("holdfast dev failed: {text}")));
         }
-        self.wait_serving().await
+        let admin = Authority::of(options, &self.dir).files(tls::ADMIN);
+        let admin = setup.secure.then(|| Tls::load(admin)).transpose()?;
+        self.wait_serving(admin.as_ref()).await
     }
 
     /// Waits for the `ready` line of `holdfast dev` and reads the nodes' process ids.
@@ -218,11 +236,11 @@ impl System {
         Ok(())
     }
 
-    async fn wait_serving(&self) -> anyhow::Result<()> {
+    async fn wait_serving(&self, tls: Option<&Tls>) -> anyhow::Result<()> {
         let end = Instant::now() + START_TIMEOUT;
         for endpoint in &self.endpoints {
             loop {
-                let error = match put_once(endpoint).await {
+                let error = match put_once(endpoint, tls).await {
                     Ok(()) => break,
                     Err(error) => error,
                 };
@@ -254,8 +272,8 @@ impl Drop for System {
     }
 }
 
-async fn put_once(endpoint: &str) -> anyhow::Result<()> {
-    let mut connection = Connection::open(endpoint).await?;
+async fn put_once(endpoint: &str, tls: Option<&Tls>) -> anyhow::Result<()> {
+    let mut connection = Connection::open_with(endpoint, tls).await?;
     let put = connection.put(b"bench/ready".to_vec(), b"yes".to_vec());
     tokio::time::timeout(Duration::from_secs(5), put).await??;
     Ok(())
@@ -310,7 +328,10 @@ fn spawn_holdfast(
         .args(["--base-port", &base.to_string(), "--data-dir"])
         .arg(dir)
         .args(settings)
+        .args(setup.secure.then_some("--secure"))
         .env("HOLDFAST_LOG_LEVEL", "warn")
+        // A secure cluster saves a context, which must not end up in the user's file.
+        .env("HOLDFAST_CONTEXTS", dir.join("contexts.toml"))
         .envs(setup.variables.iter().cloned())
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
@@ -345,9 +366,10 @@ fn start_ceiling(dir: PathBuf, base: u16) -> anyhow::Result<System> {
     Ok(system)
 }
 
-async fn start_etcd(program: &Path, dir: PathBuf, base: u16) -> anyhow::Result<System> {
-    let client = |node: u16| format!("http://127.0.0.1:{}", base + node * 10);
-    let peer = |node: u16| format!("http://127.0.0.1:{}", base + node * 10 + 1);
+fn start_etcd(program: &Path, dir: PathBuf, base: u16, tls: Option<Vec<String>>) -> anyhow::Result<System> {
+    let scheme = if tls.is_some() { "https" } else { "http" };
+    let client = |node: u16| format!("{scheme}://127.0.0.1:{}", base + node * 10);
+    let peer = |node: u16| format!("{scheme}://127.0.0.1:{}", base + node * 10 + 1);
     let nodes = 0..NODES as u16;
     let cluster: Vec<String> = nodes
         .clone()
@@ -385,6 +407,7 @@ async fn start_etcd(program: &Path, dir: PathBuf, base: u16) -> anyhow::Result<S
                 "--initial-advertise-peer-urls",
                 &peer(node),
             ])
+            .args(tls.iter().flatten())
             .arg("--data-dir")
             .arg(dir.join(format!("node-{node}")))
             .stdin(Stdio::null())

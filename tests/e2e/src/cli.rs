@@ -10,6 +10,7 @@ use crate::cluster::binary;
 /// The CLI, bound to an endpoint and a working directory.
 pub struct Cli {
     endpoint: String,
+    flags: Vec<String>,
     dir: tempfile::TempDir,
 }
 
@@ -18,8 +19,14 @@ impl Cli {
     pub fn new(endpoint: &str) -> Result<Cli> {
         Ok(Cli {
             endpoint: endpoint.to_owned(),
+            flags: Vec::new(),
             dir: tempfile::tempdir()?,
         })
+    }
+
+    /// Adds global flags to every command.
+    pub fn with_flags(self, flags: Vec<String>) -> Cli {
+        Cli { flags, ..self }
     }
 
     /// Writes a file in the working directory.
@@ -33,6 +40,7 @@ impl Cli {
         command
             .current_dir(self.dir.path())
             .args(["--endpoints", &self.endpoint])
+            .args(&self.flags)
             .args(line.split(' '))
             .stdin(Stdio::null());
         Ok(command)

@@ -17,6 +17,7 @@ use serde_json::Value;
 
 use crate::load::{Load, NAMESPACES, assert_present};
 use crate::net::Network;
+use crate::secure::Identity;
 use crate::{native, until};
 use resources::log_dir;
 pub use resources::{binary, free_base_port, free_port};
@@ -50,7 +51,9 @@ pub struct Cluster {
     /// One network namespace per controller, if the cluster was started with [`Cluster::start_on_hosts`].
     pub network: Option<Network>,
     /// `KEY=VALUE` settings for controllers that are allocated from now on.
-    settings: Vec<String>,
+    pub(crate) settings: Vec<String>,
+    /// The credentials with which the harness calls the controllers.
+    pub(crate) identity: Identity,
     /// Environment variables for controllers that are allocated from now on.
     env_vars: Vec<(&'static str, String)>,
     /// The binary to run instead of the current build. Set only during bootstrap.
@@ -101,7 +104,8 @@ impl Cluster {
         Ok(cluster)
     }
 
-    async fn bootstrap(mut self, nodes: u16, partitions: u32) -> Result<Cluster> {
+    /// Starts the controllers of an [empty](Cluster::empty) cluster, and waits as [`Cluster::start`] does.
+    pub async fn bootstrap(mut self, nodes: u16, partitions: u32) -> Result<Cluster> {
         self.init(partitions)?;
         for _ in 0..nodes {
             let position = self.add_node()?;
@@ -122,6 +126,7 @@ impl Cluster {
         let dir = tempfile::tempdir()?;
         Ok(Cluster {
             settings: vec![format!("snapshots.repository={}", repository_url(&dir))],
+            identity: Identity::default(),
             env_vars: Vec::new(),
             old_binary: None,
             dir,
@@ -329,7 +334,12 @@ impl Cluster {
 
     /// An etcd client that is connected to this node only.
     pub async fn client(&self, position: usize) -> Result<etcd_client::Client> {
-        crate::etcd::connect(&self.nodes[position].client).await
+        let address = &self.nodes[position].client;
+        if self.identity.tls.is_none() {
+            return crate::etcd::connect(address).await;
+        }
+        let channel = etcd_client::Channel::Tonic(self.identity.channel(address).await?);
+        Ok(etcd_client::Client::from_channel(channel, None).await?)
     }
 
     /// Runs the CLI against one node and returns its standard output.
@@ -350,6 +360,7 @@ impl Cluster {
         let mut command = Command::new(binary()?);
         command
             .args(["--endpoints", &self.nodes[position].client])
+            .args(self.identity.flags())
             .args(args);
         Ok(command)
     }
@@ -372,7 +383,7 @@ impl Cluster {
             }
             let mut revisions = BTreeSet::new();
             for position in running() {
-                revisions.insert(native::map_revision(&self.nodes[position].client).await?);
+                revisions.insert(native::map_revision(self, position).await?);
             }
             ensure!(revisions.len() < 2, "the nodes have map revisions {revisions:?}");
             Ok(Some(()))

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use crate::Cluster;
 use crate::cluster::binary;
+use crate::secure::Identity;
 use crate::tool::tool;
 
 /// An agent or load balancer process, killed when dropped.
@@ -28,8 +29,19 @@ pub struct Daemon {
 impl Daemon {
     /// Starts `holdfast` with these arguments. Its output goes to a log file in the cluster's directory.
     pub fn start(cluster: &Cluster, name: &str, arguments: &[&str]) -> Result<Daemon> {
+        Daemon::start_as(cluster, cluster.admin(), name, arguments)
+    }
+
+    /// Like [`Daemon::start`], with other credentials.
+    pub fn start_as(
+        cluster: &Cluster,
+        identity: &Identity,
+        name: &str,
+        arguments: &[&str],
+    ) -> Result<Daemon> {
         let endpoints = cluster.endpoints().join(",");
         let mut all = vec!["--endpoints".to_owned(), endpoints];
+        all.extend(identity.flags());
         all.extend(arguments.iter().map(|argument| (*argument).to_owned()));
         let mut daemon = Daemon {
             data: None,
@@ -44,11 +56,16 @@ impl Daemon {
 
     /// Starts the agent of a host in `zone`. This build's example programs are on its instances' `PATH`.
     pub fn agent(cluster: &Cluster, name: &str, zone: &str) -> Result<Daemon> {
+        Daemon::agent_as(cluster, cluster.admin(), name, zone)
+    }
+
+    /// Like [`Daemon::agent`], with other credentials.
+    pub fn agent_as(cluster: &Cluster, identity: &Identity, name: &str, zone: &str) -> Result<Daemon> {
         let data = cluster.dir.path().join(name);
         let (label, data) = (format!("zone={zone}"), data.display().to_string());
         let capacity = ["--capacity", "cpu=64,mem=64GiB"];
         let host = ["agent", "--name", name, "--label", &label, "--data-dir", &data];
-        let mut daemon = Daemon::start(cluster, name, &[&host[..], &capacity].concat())?;
+        let mut daemon = Daemon::start_as(cluster, identity, name, &[&host[..], &capacity].concat())?;
         daemon.data = Some(data);
         Ok(daemon)
     }

@@ -13,6 +13,7 @@ pub mod native;
 pub mod net;
 pub mod raw;
 pub mod s3;
+pub mod secure;
 pub mod skip;
 pub mod tool;
 pub mod until;

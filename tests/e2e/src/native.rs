@@ -11,16 +11,14 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A client with the endpoints of all controllers.
 pub fn client(cluster: &Cluster) -> Result<Client> {
-    let options = Options {
-        timeout: Duration::from_secs(30),
-        ..Options::default()
-    };
-    Ok(Client::new(cluster.endpoints(), options)?)
+    cluster.admin().client(cluster)
 }
 
 /// The revision of one node's copy of the cluster map.
-pub(crate) async fn map_revision(endpoint: &str) -> Result<u64> {
-    Ok(Client::new([endpoint], Options::default())?.map().await?.revision)
+pub(crate) async fn map_revision(cluster: &Cluster, position: usize) -> Result<u64> {
+    let (endpoints, credentials) = ([&cluster.nodes[position].client], cluster.admin().credentials());
+    let client = Client::with_credentials(endpoints, Options::default(), credentials)?;
+    Ok(client.map().await?.revision)
 }
 
 /// Waits until an idle cluster has finished its membership changes and balanced its leaders.

@@ -26,10 +26,14 @@ impl RawClient {
     /// Connects to `host:port`.
     pub async fn connect(endpoint: &str) -> Result<RawClient> {
         let endpoint = Endpoint::from_shared(format!("http://{endpoint}"))?.connect_timeout(CONNECT_TIMEOUT);
-        let grpc = tonic::client::Grpc::new(endpoint.connect().await?);
-        Ok(RawClient {
-            grpc: grpc.max_decoding_message_size(MAX_RESPONSE_BYTES),
-        })
+        Ok(RawClient::new(endpoint.connect().await?))
+    }
+
+    /// Uses an existing connection.
+    pub fn new(channel: Channel) -> RawClient {
+        RawClient {
+            grpc: tonic::client::Grpc::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES),
+        }
     }
 
     /// Makes a unary call. `path` is `/package.Service/Method`.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import os
 import random
@@ -17,7 +18,7 @@ from pathlib import Path
 from harness import Sandbox, free_address, until
 from store import StoreTest
 
-from clients import Load
+from clients import PASSWORD, Load
 
 RECIPES = Path(__file__).resolve().parents[3] / "examples/recipes"
 DEADLINE_S = int(os.environ.get("HOLDFAST_TEST_DEADLINE", "240"))
@@ -26,6 +27,13 @@ DEADLINE_S = int(os.environ.get("HOLDFAST_TEST_DEADLINE", "240"))
 def edit(text: str, old: str, new: str) -> str:
     assert old in text, f"the recipe does not contain {old!r}"
     return text.replace(old, new)
+
+
+def with_new_release(text: str) -> str:
+    """Returns a recipe with one more variable, which replaces its instances."""
+    if "[environment]" not in text:
+        text = edit(text, "[secrets]", "[environment]\n[secrets]")
+    return edit(text, "[environment]", '[environment]\nRELEASE = "2"')
 
 
 def read_recipe(name: str) -> str:
@@ -91,7 +99,11 @@ class Deployment:
         # Instances may run as another user.
         self.dir.chmod(0o755)
         try:
-            self.sandbox.cluster(3, 1, "--set", f"snapshots.repository=file://{self.dir}/repository")
+            keyring = self.dir / self.sandbox.write("keyring", base64.b64encode(os.urandom(32)).decode())
+            repository = f"snapshots.repository=file://{self.dir}/repository"
+            self.sandbox.cluster(3, 1, "--set", repository, "--set", f"auth.keyring={keyring}")
+            for name in ["redis-password", "postgres-password"]:
+                self.set_secret(name, PASSWORD)
             for number in range(1, self.agent_count + 1):
                 name, address = f"host-{number}", f"{self.network}.{number}"
                 arguments = ["--name", name, "--data-dir", self.dir / name, "--address", address]
@@ -120,6 +132,9 @@ class Deployment:
                 agent.stop(signal.SIGKILL)
                 self.kill(self.dir / agent.name / "instances")
             self.sandbox.__exit__(failure)
+
+    def set_secret(self, name: str, value: str) -> None:
+        self.sandbox.output("secret", "set", name, "--file", self.sandbox.write("secret", value))
 
     def print_state(self) -> None:
         for service in self.services:
@@ -191,6 +206,8 @@ class Service:
             self.apply()
         self.sandbox.spawn(f"lb-{self.name}", "lb", "--service", self.name, "--data-dir", f"lb-{self.name}")
         self.settle()
+        exposed = [line for line in command_lines(self.deployment.dir).values() if PASSWORD in line]
+        assert not exposed, f"the password is in the arguments of {exposed}"
         return self
 
     def apply(self) -> None:

@@ -5,14 +5,26 @@ from __future__ import annotations
 import contextlib
 import shutil
 import signal
+from unittest import mock
 
-from deployment import Member, Service, await_writes, command_lines, edit, lost_writes, members, send, wait
+from deployment import (
+    Member,
+    Service,
+    await_writes,
+    command_lines,
+    edit,
+    lost_writes,
+    members,
+    send,
+    wait,
+    with_new_release,
+)
 
 from clients import DatabaseError
 
 
 class ElectedScenarios:
-    """Mixed into a `RecipeTest` that provides `recipe`, `connect_to` and `prepare`."""
+    """Mixed into a `RecipeTest` that provides `recipe`, `connect_to`, `prepare` and `accept_password`."""
 
     def start(self, agents: int = 3) -> None:
         self.deploy(agents)
@@ -85,11 +97,22 @@ class ElectedScenarios:
         service.settle()
         self.check_without_controllers()
 
+    def test_password_rotates_without_losing_writes(self) -> None:
+        self.start()
+        service, old = self.service, self.service.primary()
+        # The procedure of docs/recipes.md: first the database, then the secret.
+        secret = self.accept_password("second-password")
+        self.enterContext(mock.patch("clients.PASSWORD", "second-password"))
+        self.deployment.set_secret(secret, "second-password")
+        wait("all are updated", lambda: all(member.version != old.version for member in service.members()))
+        service.settle()
+        self.assert_nothing_lost()
+
     def test_update_scale_and_drain(self) -> None:
         self.start(agents=4)
         service = self.service
         before, old = service.group(), service.primary()
-        service.text = edit(service.text, "[environment]", '[environment]\nRELEASE = "2"')
+        service.text = with_new_release(service.text)
         service.apply()
         violations = []
 

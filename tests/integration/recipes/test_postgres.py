@@ -25,6 +25,10 @@ class PostgresTest(ElectedScenarios, RecipeTest):
         with contextlib.closing(self.connect_to(self.service.address())) as session:
             return session.query(sql)
 
+    def accept_password(self, password: str) -> str:
+        self.query(f"alter role postgres password '{password}'")
+        return "postgres-password"
+
     def prepare(self) -> None:
         wait(
             "the table exists", lambda: self.query("create table if not exists writes (key int)") is not None

@@ -22,6 +22,15 @@ class RedisTest(ElectedScenarios, RecipeTest):
     def prepare(self) -> None:
         pass
 
+    def accept_password(self, password: str) -> str:
+        for member in self.service.members():
+            with contextlib.closing(Redis(member.addresses["redis"])) as client:
+                client.call("ACL", "SETUSER", "default", f">{password}")
+        for member in self.service.members():
+            with contextlib.closing(Redis(member.addresses["redis"])) as client:
+                client.call("CONFIG", "SET", "masterauth", password)
+        return "redis-password"
+
     def test_shards_are_independent_and_backed_up_together(self) -> None:
         self.deploy(3)
         service = Service(self.deployment, "first", self.recipe()).start()

@@ -12,11 +12,11 @@ from deployment import (
     Service,
     await_writes,
     command_lines,
-    edit,
     lost_writes,
     members,
     read_recipe,
     wait,
+    with_new_release,
 )
 
 from clients import Redis, RedisCluster
@@ -111,7 +111,7 @@ class ClusterTest(RecipeTest):
 
         service.command("switchover", "--to", old.id)
         version = old.version
-        service.text = edit(service.text, "[environment]", '[environment]\nRELEASE = "2"')
+        service.text = with_new_release(service.text)
         service.apply()
         wait(
             "all are updated", lambda: all(m.version != version for g in service.groups() for m in members(g))

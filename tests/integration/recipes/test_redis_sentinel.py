@@ -4,7 +4,16 @@ from __future__ import annotations
 
 import shutil
 
-from deployment import RecipeTest, Service, await_writes, edit, lost_writes, members, read_recipe, wait
+from deployment import (
+    RecipeTest,
+    Service,
+    await_writes,
+    lost_writes,
+    members,
+    read_recipe,
+    wait,
+    with_new_release,
+)
 
 from clients import Redis
 
@@ -97,7 +106,7 @@ class SentinelTest(RecipeTest):
         self.assert_nothing_lost()
 
         # The file has two instances per shard, so this also scales down.
-        service.text = edit(service.text, "[environment]", '[environment]\nRELEASE = "2"')
+        service.text = with_new_release(service.text)
         self.apply_in_order()
         service.settle()
         self.assert_nothing_lost()

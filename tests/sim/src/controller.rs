@@ -18,6 +18,7 @@ use crate::clock::{ClockSkew, SimClock};
 use crate::net::{Links, SimNet};
 use crate::plan::{Plan, SyncDelay};
 use crate::repository::RepositoryLink;
+use crate::revocation;
 
 /// The client port. Every controller has its own host, so all use the same ports.
 pub const CLIENT_PORT: u16 = 2379;
@@ -86,6 +87,9 @@ impl Controller {
         listen_on(&mut config, &name);
         config.raft = plan.timing.clone();
         config.limits.watch_progress_ms = 1000;
+        if plan.workloads.iter().any(|name| name == revocation::NAME) {
+            config.auth.max_staleness_ms = revocation::MAX_STALENESS_MS;
+        }
         if repository_link.is_some() {
             config.snapshots.repository = REPOSITORY.into();
             config.snapshots.keep_last = SETS_KEPT;

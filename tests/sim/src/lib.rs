@@ -21,6 +21,7 @@ pub mod net;
 pub mod plan;
 pub mod repository;
 pub mod restored;
+pub mod revocation;
 pub mod run;
 pub mod steps;
 pub mod trace;

@@ -141,7 +141,11 @@ impl Plan {
             None => Ok(()),
         };
         known("fault", &self.faults, faults)?;
-        known("workload", &self.workloads, workload::NAMES)
+        known(
+            "workload",
+            &self.workloads,
+            &[workload::NAMES, &[crate::revocation::NAME]].concat(),
+        )
     }
 
     /// Overrides the plan's workloads and faults with each list that is not empty.

@@ -20,6 +20,7 @@ use workload::{Client, Workload, artifacts, space};
 
 use crate::fault::{self, FaultInjector, FaultTarget};
 use crate::plan::Plan;
+use crate::revocation;
 use crate::trace::Trace;
 use crate::world::{Violation, World};
 
@@ -64,7 +65,7 @@ pub fn run(plan: Plan, trace: Trace, store: Option<&Path>) -> Result<Report, Vio
     let workloads: Vec<_> = plan
         .workloads
         .iter()
-        .filter_map(|name| workload::named(name))
+        .filter_map(|name| workload::named(name).or_else(|| revocation::named(name)))
         .collect();
     let mut world = World::new(plan, trace).map_err(|error| Violation {
         at_ms: 0,

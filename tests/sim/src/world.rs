@@ -328,6 +328,7 @@ impl World {
             blocking: Blocking::Inline,
         };
         let context = ClientContext {
+            identity: None,
             snapshots: self
                 .repository_link
                 .as_ref()

@@ -47,6 +47,19 @@ fn smoke_seeds_pass() {
     check(&["--seeds", "10..14", "--jobs", "2"]);
 }
 
+#[test]
+fn revoked_tokens_are_rejected_and_the_run_is_deterministic() {
+    check(&[
+        "--seeds",
+        "1..2",
+        "--workloads",
+        "revocation",
+        "--faults",
+        "cut,kill",
+        "--twice",
+    ]);
+}
+
 /// Defines a test for each seed that has exposed a bug.
 macro_rules! regression_seeds {
     ($($name:ident: $arguments:expr;)*) => {

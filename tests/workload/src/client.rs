@@ -13,6 +13,7 @@ use tonic::transport::Endpoint;
 use tower::util::BoxCloneSyncService;
 use tower::{BoxError, Service};
 
+use crate::identity::{Identity, TlsNet};
 use crate::snapshots::RepositoryAccess;
 
 /// How long a client waits for a response.
@@ -35,6 +36,8 @@ pub struct ClientContext {
     pub stop: Arc<AtomicBool>,
     /// Direct access to the snapshot repository, if the cluster has one.
     pub snapshots: Option<RepositoryAccess>,
+    /// Set if the cluster requires TLS and authentication.
+    pub identity: Option<Identity>,
 }
 
 /// One client of a workload.
@@ -121,7 +124,11 @@ impl Client {
     }
 
     fn connector(&self) -> Connector {
-        Connector::new(self.context.env.net.clone(), CONNECT_TIMEOUT)
+        let mut net = self.context.env.net.clone();
+        if let Some(Identity { tls, .. }) = self.context.identity.clone() {
+            net = Arc::new(TlsNet { net, tls });
+        }
+        Connector::new(net, CONNECT_TIMEOUT)
     }
 }
 

@@ -95,11 +95,14 @@ impl Hosts {
         let healed = Arc::new(AtomicBool::new(client.context.fault_free));
         let (mut instances, mut tasks) = (Vec::new(), Vec::new());
         for number in 1..=pool.size {
-            let host = Host {
+            let mut host = Host {
                 healed: healed.clone(),
                 agent_exits: ended.clone(),
                 ..Host::new(number, pool, &client.context, dir.path(), &effects)
             };
+            if let Some(identity) = &client.context.identity {
+                host.config.credentials = (identity.agents)(&host.config.name)?;
+            }
             instances.push(host.instances.clone());
             tasks.push(AbortOnDropHandle::new(tokio::spawn(
                 host.clone().inject_partitions(),

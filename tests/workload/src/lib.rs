@@ -14,6 +14,7 @@ pub mod counter;
 pub mod etcd;
 pub mod groups;
 pub mod hosts;
+pub mod identity;
 pub mod kv;
 pub mod lease;
 pub mod lock;

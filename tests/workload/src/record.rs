@@ -249,6 +249,18 @@ impl<J: Checker> History<J> {
             operations.filter(|operation| operation.is_unknown() && !J::may_time_out(&operation.request));
         late.count()
     }
+
+    /// Returns the first denial. A workload has the permissions that it needs, and they never change.
+    fn first_denial(&self) -> Option<&str> {
+        self.operations
+            .iter()
+            .find_map(|operation| match &operation.outcome {
+                Outcome::Failed(text) | Outcome::Unknown(text) if text.starts_with("PermissionDenied") => {
+                    Some(&**text)
+                }
+                _ => None,
+            })
+    }
 }
 
 impl<J: Checker> DynRecorder for Recorder<J> {
@@ -272,6 +284,11 @@ impl<J: Checker> DynRecorder for Recorder<J> {
             let text = format!("{timeouts} operations got no response in a run without faults");
             findings.push(Finding::new(text));
         }
+        findings.extend(
+            history
+                .first_denial()
+                .map(|text| Finding::new(format!("a permitted request was denied: {text}"))),
+        );
         findings
     }
 

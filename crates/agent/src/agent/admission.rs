@@ -31,8 +31,14 @@ impl Agent {
         };
         let start = self.instance(key).map(|instance| StartId(instance.start));
         if self.runtime.entry(key).or_default().admitted != start {
-            if self.must_wait(key, &launch) {
+            let has_secrets = self
+                .instance(key)
+                .is_some_and(|instance| self.has_secrets(key, instance));
+            if self.must_wait(key, &launch) || !has_secrets {
                 return false;
+            }
+            if launch.secrets.is_empty() && !self.secrets.get(key).values.references.is_empty() {
+                self.erase_secrets(key).await;
             }
             if let Err(denial) = self.reserve(key, &launch).await {
                 self.deny(key, denial);

@@ -8,6 +8,7 @@ use crate::environment::{Environment, environment};
 use crate::exec::marker::{self, ProcessMarker};
 use crate::group::GroupInput;
 use crate::group::topology::Topology;
+use crate::secrets::HeldSecrets;
 use crate::service::Instance;
 use crate::status::addresses;
 use crate::store::InstancePaths;
@@ -24,6 +25,15 @@ pub struct InstanceContext {
     pub user: String,
     /// `None` for a service without components.
     pub group: Option<GroupInput>,
+    pub secrets: HeldSecrets,
+}
+
+impl InstanceContext {
+    /// Creates the files of the instance's secrets, if it has any. Blocks.
+    pub fn write_secrets(&self) -> std::io::Result<()> {
+        let dir = self.paths.secrets.as_ref();
+        dir.map_or(Ok(()), |dir| self.secrets.values.write_files(dir, &self.user))
+    }
 }
 
 impl Agent {
@@ -31,7 +41,11 @@ impl Agent {
         let service = &self.services[&space];
         let order = instance.assignment.clone().unwrap_or_default();
         let launch = order.launch.unwrap_or_default();
-        let paths = self.store.paths(space, instance.directory(id));
+        let secrets = self.secrets.get((space, id));
+        let paths = InstancePaths {
+            secrets: (!launch.secrets.is_empty()).then(|| self.store.secrets(space, id)),
+            ..self.store.paths(space, instance.directory(id))
+        };
         let topology = order.group.as_ref().map(|assignment| {
             let own = Peer {
                 instance: id,
@@ -41,22 +55,23 @@ impl Agent {
             let default_port = launch.ports.first().map_or("", |port| &port.name);
             Topology::new(assignment, own, default_port, &service.groups)
         });
-        let environment = environment(
+        let mut environment = environment(
             &self.host_environment,
             service,
             instance,
             &paths,
             topology.as_ref(),
         );
+        environment.extend(paths.secrets.iter().flat_map(|dir| secrets.values.variables(dir)));
         // A container's user and working directory exist only in its image.
         let is_container = launch.driver == "docker";
+        let user = if is_container { String::new() } else { launch.user };
         InstanceContext {
             name: format!("{}/{}/{id}", service.namespace, service.name),
             directory: match launch.directory.is_empty() || is_container {
                 true => paths.data().to_string_lossy().into_owned(),
                 false => launch.directory,
             },
-            user: if is_container { String::new() } else { launch.user },
             group: order
                 .group
                 .zip(topology)
@@ -64,7 +79,10 @@ impl Agent {
                     assignment,
                     topology,
                     environment: environment.clone(),
+                    owner: (paths.secrets.is_some() && !user.is_empty()).then(|| user.clone()),
                 }),
+            user,
+            secrets,
             environment,
             paths,
         }
@@ -93,6 +111,7 @@ impl Agent {
             directory: context.directory.clone(),
             user: context.user.clone(),
             tag,
+            redactor: context.secrets.redactor.clone(),
             log_home: Some(context.paths.home.clone()),
         }
     }

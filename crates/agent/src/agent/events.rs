@@ -52,6 +52,7 @@ impl Agent {
             Event::GroupChanged { key, start, status } => {
                 self.change_watchers(key, start, |watchers| watchers.group = Some(*status));
             }
+            Event::SecretsFetched { key, start, outcome } => self.finish_fetch(key, start, outcome),
             Event::SetupFinished {
                 space,
                 digest,

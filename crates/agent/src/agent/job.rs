@@ -18,6 +18,7 @@ use crate::drivers;
 use crate::expand::expand_command;
 use crate::group::files;
 use crate::group::hooks::create_owned_directory;
+use crate::secrets;
 use crate::service::Instance;
 use crate::start::StartId;
 use crate::step::ObservedState;
@@ -85,6 +86,12 @@ impl Agent {
         let (paths, limits) = (&context.paths, launch.limits.unwrap_or_default());
         let text = |path: &Path| path.to_string_lossy().into_owned();
         let group = context.group.as_ref().map(|_| text(&paths.group()));
+        let secrets_dir = self.store.secrets(key.0, key.1);
+        let secret_files = launch.secrets.iter().filter(|secret| secret.file);
+        let secret_files: Vec<String> = secret_files
+            .map(|secret| text(&secrets::file_path(&secrets_dir, secret)))
+            .collect();
+        let values = (!secret_files.is_empty()).then(|| text(&secrets_dir.join(secrets::VALUES)));
         LaunchRequest {
             call,
             start,
@@ -104,7 +111,12 @@ impl Agent {
             cpu_limit_milli: limits.cpu_milli,
             memory_limit_bytes: limits.memory_bytes,
             stop_signal: launch.stop_signal,
-            mounts: [text(&paths.shared)].into_iter().chain(group).collect(),
+            mounts: [text(&paths.shared)]
+                .into_iter()
+                .chain(group)
+                .chain(values)
+                .collect(),
+            secret_files,
         }
     }
 
@@ -166,6 +178,7 @@ impl Agent {
 /// Creates what a start expects on disk. An I/O error is retried. The inner error fails the start.
 fn prepare_files(context: &InstanceContext) -> io::Result<Result<(), String>> {
     fs::create_dir_all(context.paths.data())?;
+    context.write_secrets()?;
     if let Some(input) = &context.group
         && let Some(error) = files::create(&context.paths.group(), input)?.error
     {

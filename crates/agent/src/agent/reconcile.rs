@@ -24,6 +24,7 @@ impl Agent {
                 steps
                     .into_iter()
                     .for_each(|(id, step)| self.start_step((space, id), step));
+                self.sync_secrets(space);
                 self.sync_watchers(space, has_changed);
                 self.sync_setup(space);
                 self.sync_volumes(space);
@@ -88,6 +89,7 @@ impl Agent {
         self.removed_iteration = self.iteration;
         self.runtime.remove(&(space, id));
         self.unsaved.insert(space);
+        self.erase_secrets((space, id)).await;
         let service = self.services.get_mut(&space);
         if let Some(instance) = service.and_then(|service| service.instances.remove(&id)) {
             self.release_directory(space, instance.directory(id)).await;

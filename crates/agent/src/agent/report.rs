@@ -78,6 +78,14 @@ impl Agent {
         let observed = observed_state(instance, live);
         let is_busy = live.is_some_and(|live| live.is_busy);
         let mut status = instance_status(key.1, instance, observed, is_busy, ready, &self.config.address)?;
+        let redactor = self.secrets.get(key).redactor;
+        if status.state() == ProcessState::ProcessEnded && !self.has_secrets(key, instance) {
+            // The text can quote the log, and the values to mask were lost in a reboot.
+            status
+                .text
+                .truncate(status.text.find(';').unwrap_or(status.text.len()));
+        }
+        status.text = redactor.text(&status.text);
         if status.state() != ProcessState::ProcessRunning {
             return Some(status);
         }
@@ -85,7 +93,8 @@ impl Agent {
         if let Some(watchers) = watchers {
             let group = watchers.group.clone()?;
             (status.role, status.task) = (group.role, group.task);
-            (status.needs_restart, status.hook_error) = (group.needs_restart, group.hook_error);
+            (status.needs_restart, status.hook_error) =
+                (group.needs_restart, redactor.text(&group.hook_error));
         }
         Some(status)
     }

@@ -121,7 +121,7 @@ impl Agent {
         let launch = instance.launch().cloned().unwrap_or_default();
         let context = self.context(key, instance);
         let mut commands = self.commands(&context, self.setup_tag(key.0));
-        let (paths, environment, user) = (context.paths, context.environment, context.user);
+        let (paths, environment) = (context.paths.clone(), context.environment.clone());
         if launch.directory != context.directory {
             commands.directory = paths.shared.to_string_lossy().into_owned();
         }
@@ -136,8 +136,11 @@ impl Agent {
                 }
                 fs::create_dir_all(&records)
                     .map_err(|error| format!("cannot create {}: {error}", records.display()))?;
-                create_owned_directory(&paths.shared, &user)?;
-                create_owned_directory(&paths.data(), &user).map(|()| false)
+                context
+                    .write_secrets()
+                    .map_err(|error| format!("cannot write the instance's secrets: {error}"))?;
+                create_owned_directory(&paths.shared, &context.user)?;
+                create_owned_directory(&paths.data(), &context.user).map(|()| false)
             };
             if blocking.run(prepare).await.map_err(|error| error.to_string())?? {
                 return Ok(());

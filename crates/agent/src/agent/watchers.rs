@@ -38,12 +38,13 @@ impl Agent {
         };
         for (id, instance) in &service.instances {
             let (key, start) = ((space, *id), StartId(instance.start));
+            let has_secrets = self.has_secrets(key, instance);
             let Some(live) = self.runtime.get_mut(&key) else {
                 continue;
             };
             let should_run = instance.assignment.as_ref().is_some_and(|order| order.runs);
             let current = live.watchers.take().filter(|watchers| watchers.start == start);
-            if !should_run || live.observed != ObservedState::Running(start) {
+            if !should_run || !has_secrets || live.observed != ObservedState::Running(start) {
                 continue;
             }
             let just_started = live.launched == Some(start);
@@ -118,6 +119,7 @@ impl Agent {
             environment: context.environment.clone(),
             directory: context.directory.clone(),
             user: context.user.clone(),
+            redactor: context.secrets.redactor.clone(),
         };
         let (events, start) = (self.events.clone(), StartId(instance.start));
         let report = move |ready| {

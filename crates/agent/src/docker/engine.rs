@@ -12,6 +12,7 @@ use bollard::query_parameters::{
 use bollard::{API_DEFAULT_VERSION, Docker};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
+use proto::driver::LaunchRequest;
 use tokio::sync::OnceCell;
 use tonic::Status;
 
@@ -110,8 +111,8 @@ impl Engine {
             .unwrap_or_default())
     }
 
-    /// Creates a container, gives the directory `data` to its user, and starts it.
-    pub async fn run(&self, name: &str, body: ContainerCreateBody, data: &str) -> Result<()> {
+    /// Creates a container, gives the data directory and the secrets' files to its user, and starts it.
+    pub async fn run(&self, name: &str, body: ContainerCreateBody, request: &LaunchRequest) -> Result<()> {
         let client = self.client().await?;
         let options = CreateContainerOptions {
             name: Some(name.to_owned()),
@@ -130,9 +131,12 @@ impl Engine {
         let user = created.config.and_then(|config| config.user).unwrap_or_default();
         if !user.is_empty()
             && let Some((uid, gid)) = owner_ids(&user, &passwd(client, name).await)
-            && let Err(error) = std::os::unix::fs::lchown(data, Some(uid), gid)
         {
-            tracing::warn!(data, user, %error, "cannot give the data directory to the container's user");
+            for path in request.secret_files.iter().chain([&request.data]) {
+                if let Err(error) = std::os::unix::fs::lchown(path, Some(uid), gid) {
+                    tracing::warn!(path, user, %error, "cannot give a file or directory to the container's user");
+                }
+            }
         }
         Ok(client.start_container(name, None).await?)
     }

@@ -24,7 +24,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use super::GroupInput;
 use super::topology::Topology;
 use crate::environment::Environment;
-use crate::volume;
+use crate::{secrets, volume};
 
 /// Names within the group directory.
 pub const TOPOLOGY: &str = "topology.json";
@@ -59,6 +59,8 @@ struct TemplateContext<'a> {
 /// Writes the files for a new start.
 pub fn create(dir: &Path, input: &GroupInput) -> io::Result<RenderedFiles> {
     volume::erase(&dir.join(FILES))?;
+    // It may belong to the user of an earlier start.
+    let _ = fs::remove_file(dir.join(TOPOLOGY));
     let rendered = update(dir, input)?;
     write_digest(dir, STARTED, rendered.restart)?;
     write_digest(dir, RECONFIGURED, rendered.reload)?;
@@ -72,7 +74,10 @@ pub fn update(dir: &Path, input: &GroupInput) -> io::Result<RenderedFiles> {
         if fs::read(path).is_ok_and(|old| old == content) {
             return Ok(());
         }
-        fs::write(dir.join(TEMPORARY), content)?;
+        match &input.owner {
+            Some(user) => secrets::write_private(&dir.join(TEMPORARY), content, user)?,
+            None => fs::write(dir.join(TEMPORARY), content)?,
+        }
         fs::rename(dir.join(TEMPORARY), path)
     };
     replace(&dir.join(TOPOLOGY), &serde_json::to_vec(&input.topology)?)?;
@@ -103,9 +108,9 @@ pub fn update(dir: &Path, input: &GroupInput) -> io::Result<RenderedFiles> {
     Ok(rendered)
 }
 
-/// Stores a digest under one of the names above.
+/// Stores a digest under one of the names above. It is private, because it could confirm a guess at a secret.
 pub fn write_digest(dir: &Path, name: &str, digest: u64) -> io::Result<()> {
-    fs::write(dir.join(name), digest.to_string())
+    secrets::write_private(&dir.join(name), digest.to_string().as_bytes(), "")
 }
 
 /// Returns a stored digest, if there is one.
@@ -167,6 +172,7 @@ mod tests {
             },
             topology: topology(primary),
             environment: [("PASSWORD".to_owned(), "<&>".to_owned())].into(),
+            owner: None,
         }
     }
 

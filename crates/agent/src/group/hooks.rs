@@ -83,7 +83,7 @@ impl HookRunner {
         self.monitor
             .role_probe_failures
             .inc_by(u64::from(parsed.is_err()));
-        parsed
+        parsed.map_err(|error| self.probes.redactor.text(&error))
     }
 
     /// Runs a role hook or the `switchover` before a demotion.

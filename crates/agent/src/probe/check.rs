@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use env::Env;
@@ -17,6 +18,7 @@ use super::Readiness;
 use crate::command::{self, CommandSpec, with_output};
 use crate::environment::Environment;
 use crate::expand::expand_command;
+use crate::redact::Redactor;
 
 /// How much of a response body is read, and for how long. Closing the connection earlier resets it, which
 /// servers log as an error. The status alone decides the result, so an endless body is not a failure.
@@ -44,6 +46,8 @@ pub struct ProbeTarget {
     pub user: String,
     /// Tag by which the processes of exec probes are found.
     pub tag: u64,
+    /// Masks the instance's secrets in the reason for a failure.
+    pub redactor: Arc<Redactor>,
 }
 
 impl ProbeTarget {

@@ -1,5 +1,6 @@
 //! Tests of the `docker` driver against the local engine, with an image made of this machine's programs.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
@@ -167,6 +168,9 @@ async fn check_ports_mounts_and_user(engine: &mut Engine, dir: &Path) {
         ("PORT".into(), port.to_string()),
         ("SHARED".into(), shared.clone()),
     ]);
+    let secret = Path::new(&shared).join("secret");
+    std::fs::write(&secret, "value").expect("written");
+    request.secret_files.push(secret.to_string_lossy().into_owned());
     request.mounts.push(shared);
     let refusal = start.launch().await.text;
     if refusal.contains("already in use") {
@@ -175,6 +179,7 @@ async fn check_ports_mounts_and_user(engine: &mut Engine, dir: &Path) {
     }
     assert_eq!(refusal, "");
     assert_eq!(start.read("seen").await, "mounted 8080 /var/data 70\n");
+    assert_eq!(secret.metadata().expect("it exists").uid(), 70);
     let wait = async |idle| {
         let matches = async || (start.status(port).await.idle == Some(idle)).then_some(());
         eventually("the port's state", matches).await;

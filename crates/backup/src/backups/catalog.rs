@@ -19,7 +19,8 @@ pub(super) fn namespace_of(request: &v1::ServiceRequest) -> &str {
     }
 }
 
-/// Finds the cluster that has a manifest for a backup. Only a corrupt manifest is returned as the inner error.
+/// Finds the cluster that has a manifest for a backup. Only a corrupt manifest or a missing key is returned as the
+/// inner error.
 pub(super) async fn locate(
     repository: &Repository,
     name: &BackupName,
@@ -27,7 +28,9 @@ pub(super) async fn locate(
     for cluster in repository.backup_clusters().await? {
         match cluster.backup(name).await.transpose() {
             None => {}
-            Some(Err(error)) if !matches!(error.cause, Cause::Corrupt(_)) => return Err(error),
+            Some(Err(error)) if !matches!(error.cause, Cause::Corrupt(_) | Cause::MissingKey(_)) => {
+                return Err(error);
+            }
             Some(manifest) => return Ok(Some((cluster, manifest))),
         }
     }

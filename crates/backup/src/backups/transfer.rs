@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use auth::{Call, Verb};
 use futures::{FutureExt, StreamExt, stream};
 use machine::record::snapshot as records;
 use node::rpc::RpcStream;
@@ -18,7 +19,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 use types::limits::SNAPSHOT_ATTEMPTS;
 
-use super::{Backups, catalog, parse_name};
+use super::{Backups, authorize, catalog, parse_name};
 use crate::status::repository_status;
 
 /// Size of the data in one message of a download.
@@ -77,24 +78,35 @@ where
 /// See `Backups.Upload`.
 pub(super) fn upload(
     backups: Arc<Backups>,
+    call: Arc<Call>,
     requests: Streaming<v1::UploadBackupRequest>,
 ) -> RpcStream<v1::UploadBackupResponse> {
     let (sender, responses) = mpsc::channel(1);
     respond(
         &backups,
         responses,
-        serve_upload(backups.clone(), requests, sender),
+        serve_upload(backups.clone(), call, requests, sender),
     )
 }
 
 async fn serve_upload(
     backups: Arc<Backups>,
+    call: Arc<Call>,
     mut requests: Streaming<v1::UploadBackupRequest>,
     responses: mpsc::Sender<v1::UploadBackupResponse>,
 ) -> Result<(), Status> {
     let scheduler = backups.snapshotter()?.scheduler();
-    let part = requests.message().await?.and_then(|first| first.part);
-    let (name, part) = parse_part(&part.unwrap_or_default())?;
+    let first = requests
+        .message()
+        .await?
+        .and_then(|first| first.part)
+        .unwrap_or_default();
+    let (name, part) = parse_part(&first)?;
+    authorize::check(&backups, &call, Verb::Write, &name, &part).await?;
+    backups
+        .snapshotter()?
+        .check_version(&backups.core)
+        .map_err(repository_status)?;
     let Some(operation) = backups.running_operation(&name).await? else {
         return Err(Status::failed_precondition(format!(
             "backup {name} is not in progress"
@@ -122,7 +134,7 @@ async fn serve_upload(
                 &name,
                 part,
             );
-            receive(&owner, requests, writer).await
+            receive(&owner, &first, requests, writer).await
         };
         run(&backups, store).await?;
     }
@@ -131,11 +143,17 @@ async fn serve_upload(
 
 async fn receive(
     backups: &Backups,
+    part: &v1::BackupPartRequest,
     mut requests: Streaming<v1::UploadBackupRequest>,
     mut writer: PartWriter<'_>,
 ) -> Result<(), Status> {
     let mut received = 0;
     while let Some(message) = requests.message().await? {
+        if message.part.as_ref().is_some_and(|named| named != part) {
+            return Err(Status::invalid_argument(
+                "an upload cannot switch to another part",
+            ));
+        }
         check_free_space(backups)?;
         writer.write(&message.data).await.map_err(repository_status)?;
         let bytes = message.data.len() as u64;
@@ -209,11 +227,16 @@ async fn acquire_cluster_share(backups: &Backups, position: QueuePosition) -> Re
 }
 
 /// See `Backups.Download`.
-pub(super) fn download(backups: Arc<Backups>, request: v1::BackupPartRequest) -> RpcStream<v1::BackupChunk> {
+pub(super) fn download(
+    backups: Arc<Backups>,
+    call: Arc<Call>,
+    request: v1::BackupPartRequest,
+) -> RpcStream<v1::BackupChunk> {
     let (sender, responses) = mpsc::channel(1);
     let owner = backups.clone();
     let work = async move {
         let (name, part) = parse_part(&request)?;
+        authorize::check(&owner, &call, Verb::Restore, &name, &part).await?;
         let _permit = owner
             .snapshotter()?
             .scheduler()

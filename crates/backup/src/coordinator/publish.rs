@@ -158,6 +158,7 @@ fn build_manifest(core: &Core, job: &Job, parts: &[Part]) -> Result<SetManifest,
             .map(|label| (label.key.clone(), label.value.clone()))
             .collect(),
         created_wall_ms: core.env().clock.wall_ms(),
+        key_ids: Vec::new(),
     })
 }
 

@@ -11,6 +11,7 @@ use futures::future::BoxFuture;
 use machine::command::{BATCH_FORMAT, Body, NamespaceSettings, Restore, RestoreStep};
 use machine::outcome::CommandResult;
 use machine::record::Space;
+use machine::record::auth::Update;
 use machine::record::kv::{self, KvRecord};
 use machine::record::meta::{self, Bootstrap, Change, ClusterMap, Node};
 use machine::{Batch, Command, LogPosition, MemView, View};
@@ -23,6 +24,7 @@ use types::{PartitionId, limits};
 use super::RestoreError;
 use super::cluster::{self, FIRST_LOG_ID, NewCluster};
 use super::source::space_of;
+use crate::access;
 
 /// Creates the first node of a new cluster with `partitions` data partitions, like [`super::restore`], and
 /// returns it with the state of the imported namespace. `imported` counts up to [`Summary::bytes`].
@@ -36,7 +38,7 @@ pub fn import<'a>(
     Box::pin(async move {
         let disk = |partition| move |source| RestoreError::Disk { partition, source };
         let summary = snapshot.summary();
-        let (records, map) = bootstrap(partitions, &summary).map_err(disk(PartitionId::META))?;
+        let (records, map) = bootstrap(partitions, &snapshot).map_err(disk(PartitionId::META))?;
         let (space, settings) = (space_of(&map.namespaces[0]), map.namespaces[0].configuration());
         let (target, mut namespace) = (map.partition_of(space.slot), kv::Namespace::default());
         let (steps, imported, result) = (snapshot.steps(bump_revision), imported.clone(), &mut namespace);
@@ -96,7 +98,8 @@ pub fn step_bytes(step: &RestoreStep) -> u64 {
 
 /// Returns the meta records and the map of a newly initialized cluster. Its ids are placeholders, which the
 /// restore replaces.
-fn bootstrap(partitions: u32, summary: &Summary) -> io::Result<(Vec<machine::Change>, ClusterMap)> {
+fn bootstrap(partitions: u32, snapshot: &Snapshot) -> io::Result<(Vec<machine::Change>, ClusterMap)> {
+    let summary = snapshot.summary();
     let version = CLUSTER_VERSION.0;
     let node = Some(Node {
         id: 1,
@@ -111,9 +114,19 @@ fn bootstrap(partitions: u32, summary: &Summary) -> io::Result<(Vec<machine::Cha
         version,
     });
     let mut view = MemView::default();
-    let records = apply(&view, meta_command(bootstrap))?;
+    let mut records = apply(&view, meta_command(bootstrap))?;
     view.commit(&records);
     let mut map = meta::read(&view).map_err(io::Error::other)?;
+    if let Some(auth) = access::auth_to_api(snapshot.auth().clone()) {
+        let put = access::from_api(auth, map.namespaces[0].id).map_err(io::Error::other)?;
+        let update = Change::UpdateAuth(Update {
+            put,
+            ..Update::default()
+        });
+        let changes = apply(&view, meta_command(update))?;
+        records.retain(|old| changes.iter().all(|new| new.key != old.key));
+        records.extend(changes);
+    }
     let quota_bytes = (summary.bytes + summary.leases * limits::LEASE_BYTES).saturating_mul(2);
     if quota_bytes > limits::NAMESPACE_QUOTA_BYTES {
         map.namespaces[0].settings = Some(NamespaceSettings {

@@ -10,10 +10,10 @@ use std::sync::atomic::AtomicU64;
 use env::{Blocking, Env};
 use machine::View;
 use machine::command::Restore;
-use machine::record::{Space, kv};
+use machine::record::{Space, auth, kv};
 use machine::restore::SpaceCopy;
 use machine::service::{Spec, read};
-use snapshot::{Cause, Manifest, Permits};
+use snapshot::{Cause, Manifest, Permits, SnapshotId};
 use storage::{IncomingCheckpoint, PartitionStore};
 use tokio::runtime::Handle;
 
@@ -27,6 +27,8 @@ pub struct FetchedNamespace {
     incoming: Option<Box<dyn IncomingCheckpoint>>,
     space: Space,
     copy: SpaceCopy,
+    /// The namespace's users, roles, secrets and rate limit.
+    pub(crate) access: Vec<auth::Entry>,
     /// The runtime on which the files are deleted. `None` in a single-threaded simulation.
     blocking_handle: Option<Handle>,
 }
@@ -49,7 +51,8 @@ impl Drop for FetchedNamespace {
 }
 
 /// Downloads a namespace's snapshot into a staging area of the open `store`, and verifies it against the
-/// manifest. `fetched` counts the bytes downloaded. Each request takes one of `permits`, which concurrent
+/// manifest. Its access control entries come from the meta partition's snapshot.
+/// `fetched` counts the bytes downloaded. Each request takes one of `permits`, which concurrent
 /// restores on this node share.
 pub async fn fetch(
     source: &RestoreSource,
@@ -59,14 +62,31 @@ pub async fn fetch(
     permits: &Permits,
     fetched: Arc<AtomicU64>,
 ) -> Result<FetchedNamespace, RestoreError> {
-    let open_error = |error| source.classify_open_error(location.snapshot, error);
-    let incoming = env.blocking.run(move || store.receive()).await.flatten();
-    let sink = CountingSink {
-        incoming: incoming.map_err(open_error)?,
-        fetched,
-        failed: Arc::default(),
+    let download = async |id: SnapshotId, fetched| {
+        let store = store.clone();
+        let incoming = env.blocking.run(move || store.receive()).await.flatten();
+        let sink = CountingSink {
+            incoming: incoming.map_err(|error| source.classify_open_error(id, error))?,
+            fetched,
+            failed: Arc::default(),
+        };
+        sink.download(source, id, permits).await
     };
-    let (incoming, manifest) = sink.download(source, location.snapshot, permits).await?;
+    let mut access = Vec::new();
+    if let Some(id) = source.access_snapshot().filter(|_| !location.is_service) {
+        let ((mut incoming, manifest), namespace) =
+            (download(id, Arc::default()).await?, location.space.namespace);
+        let read = env.blocking.run(move || {
+            verify_download(&mut *incoming, &manifest)?;
+            auth::in_namespaces(&*incoming.view()?, |id| id == namespace.0).map_err(io::Error::other)
+        });
+        access = read
+            .await
+            .flatten()
+            .map_err(|error| source.classify_open_error(id, error))?;
+    }
+    let open_error = |error| source.classify_open_error(location.snapshot, error);
+    let (incoming, manifest) = download(location.snapshot, fetched).await?;
     let (location, token) = (*location, env.rng.nonzero());
     let runtime = match env.blocking {
         Blocking::Pool => Some(Handle::current()),
@@ -74,7 +94,7 @@ pub async fn fetch(
     };
     let copied = env
         .blocking
-        .run(move || open(incoming, &manifest, &location, token, runtime));
+        .run(move || open(incoming, &manifest, &location, access, token, runtime));
     copied.await.flatten().map_err(open_error)?.ok_or_else(|| {
         let text = "the namespace is incomplete: it was being restored when the snapshot was taken";
         source.set_error(Cause::Invalid(text.to_owned()))
@@ -86,6 +106,7 @@ fn open(
     mut incoming: Box<dyn IncomingCheckpoint>,
     manifest: &Manifest,
     location: &NamespaceLocation,
+    access: Vec<auth::Entry>,
     token: u64,
     runtime: Option<Handle>,
 ) -> io::Result<Option<FetchedNamespace>> {
@@ -95,6 +116,7 @@ fn open(
         incoming: Some(incoming),
         space: location.space,
         copy,
+        access,
         blocking_handle: runtime,
     }))
 }

@@ -29,7 +29,7 @@ use machine::{Change, View};
 use node::Host;
 use node::identity::{Identity, IdentityError};
 use proto::peer;
-use snapshot::{Manifest, SnapshotId};
+use snapshot::{Keys, Manifest, SnapshotId};
 use storage::{AppliedPosition, PartitionStore};
 use types::epoch::CLUSTER_VERSION;
 use types::{ClusterId, PartitionId};
@@ -106,7 +106,7 @@ impl Recovery {
     /// Reads the data directories in `paths` and, if given, the manifests of a set in a repository.
     pub fn plan<'a>(
         paths: Vec<PathBuf>,
-        set: Option<(&'a str, SetSelector)>,
+        set: Option<(&'a str, Keys, SetSelector)>,
         env: &'a Env,
     ) -> BoxFuture<'a, Result<Recovery, RecoverError>> {
         Box::pin(async move {
@@ -114,7 +114,9 @@ impl Recovery {
             let survivors = survivor::open_all(&paths)?;
             let cluster = survivors.first().map(|survivor| survivor.node.identity.cluster);
             let set = match set {
-                Some((url, selector)) => Some(RestoreSource::find(url, cluster, selector, env).await?),
+                Some((url, keys, selector)) => {
+                    Some(RestoreSource::find(url, keys, cluster, selector, env).await?)
+                }
                 None => None,
             };
             let planned = env.blocking.run(move || Recovery::select(survivors, set)).await;

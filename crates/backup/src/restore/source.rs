@@ -9,8 +9,8 @@ use machine::command::NamespaceSettings;
 use machine::record::Space;
 use machine::record::meta::{ClusterMap, Namespace, service_of};
 use serde::Serialize;
-use snapshot::{CatalogEntry, Cause, Error, Manifest, Repository, SetId, SetManifest, SnapshotId};
-use types::epoch::CLUSTER_VERSION;
+use snapshot::{CatalogEntry, Cause, Error, Keys, Manifest, Repository, SetId, SetManifest, SnapshotId};
+use types::epoch::{AUTH_SINCE, CLUSTER_VERSION};
 use types::{ClusterId, NamespaceId, Slot, SnapshotSetId, limits};
 
 use super::RestoreError;
@@ -54,6 +54,8 @@ pub struct SetContents {
     pub namespaces: Vec<NamespaceRevision>,
     /// An error message for each newer set that was skipped because it cannot be restored.
     pub passed_over: Vec<String>,
+    /// The ids of the keys that encrypt the set. Empty if it is not encrypted.
+    pub key_ids: Vec<String>,
 }
 
 /// A namespace of a set and its revision.
@@ -72,6 +74,8 @@ pub struct NamespaceLocation {
     pub snapshot: SnapshotId,
     /// The namespace's key space in that snapshot.
     pub space: Space,
+    /// Whether it is the key space of a service.
+    pub is_service: bool,
     /// Its settings in the set's cluster map.
     pub settings: Option<NamespaceSettings>,
     /// Its revision in the snapshot, or 1 if it was never written to.
@@ -101,6 +105,7 @@ impl RestoreSource {
     /// the environment. `cluster` may be `None` if the repository holds only one cluster.
     pub async fn find(
         url: &str,
+        keys: Keys,
         cluster: Option<ClusterId>,
         selector: SetSelector,
         env: &Env,
@@ -113,7 +118,9 @@ impl RestoreSource {
             url: url.to_owned(),
             ..snapshot::Config::default()
         };
-        let all = Repository::open(&config, ClusterId::default(), env).await?;
+        let all = Repository::open(&config, ClusterId::default(), env)
+            .await?
+            .with_keys(keys);
         let cluster = choose_cluster(url, all.clusters().await?, cluster)?;
         RestoreSource::from_repository(all.for_cluster(cluster), url, selector).await
     }
@@ -125,6 +132,7 @@ impl RestoreSource {
         selector: SetSelector,
     ) -> Result<RestoreSource, RestoreError> {
         let chosen = choose(url, sets(&repository).await?, selector)?;
+        let repository = repository.requiring_encryption(!chosen.set.key_ids.is_empty());
         let read = chosen.set.ids().map(|id| {
             let manifest = repository.manifest(id);
             async move { (id, manifest.await) }
@@ -162,6 +170,7 @@ impl RestoreSource {
             bytes: self.size_bytes(),
             namespaces: keys.collect(),
             passed_over: self.chosen.passed_over.clone(),
+            key_ids: set.key_ids.clone(),
         }
     }
 
@@ -189,10 +198,18 @@ impl RestoreSource {
         Ok(NamespaceLocation {
             snapshot: *id,
             space: space_of(known),
+            is_service: service_of(name).is_some(),
             settings: known.settings,
             revision: revision.map_or(1, |entry| entry.revision),
             size_bytes: manifest.size_bytes(),
         })
+    }
+
+    /// The snapshot that holds the access control entries, unless the set predates them.
+    pub(super) fn access_snapshot(&self) -> Option<SnapshotId> {
+        let meta = self.snapshot(types::PartitionId::META);
+        meta.filter(|_| self.map().version() >= AUTH_SINCE)
+            .map(|(id, _)| *id)
     }
 
     pub(super) fn size_bytes(&self) -> u64 {
@@ -264,6 +281,7 @@ fn set_error(set: u64, before: Option<u64>, source: Error) -> RestoreError {
         | Cause::Throttled
         | Cause::Timeout
         | Cause::Unavailable
+        | Cause::MissingKey(_)
         | Cause::Full
         | Cause::Local(_) => RestoreError::Repository(source),
     }
@@ -307,6 +325,8 @@ fn choose(
     let mut newer = read.collect::<Result<Vec<_>, _>>()?;
     let index = newer.iter().position(|(number, read)| match (selector, read) {
         (SetSelector::Number(set), _) => set.0 == *number,
+        // Nor does a missing key.
+        (_, Err(error)) if matches!(error.cause, Cause::MissingKey(_)) => true,
         (SetSelector::Latest, read) => read.is_ok(),
         (SetSelector::Until(wall_ms), read) => {
             read.as_ref().is_ok_and(|(_, set)| set.created_wall_ms <= wall_ms)

@@ -10,16 +10,49 @@ use machine::record::meta;
 use node::{Core, ServerError};
 use proto::v1;
 use proto::v1::import_namespace_request::Step;
+use tonic::Status;
 use types::epoch::IMPORT_SINCE;
 
 use super::restore::{create_target, propose_step};
 use super::{Service, refusal};
+use crate::access;
 
 /// Maximum number of leases and events in a chunk. It bounds the time that applying the chunk takes.
 const MAX_CHUNK_ENTRIES: usize = 2048;
 
 /// See `Snapshots.ImportNamespace`.
 pub(super) async fn step(
+    service: &Service,
+    mut request: v1::ImportNamespaceRequest,
+) -> Result<v1::ImportNamespaceResponse, Status> {
+    let auth = match &mut request.step {
+        Some(Step::Begin(begin)) => begin.auth.take(),
+        _ => None,
+    };
+    let Some(auth) = auth else {
+        return Ok(propose(service, request).await?);
+    };
+    let entries = access::from_api(auth, 0).map_err(|text| ServerError::Invalid { text })?;
+    let (core, namespace) = (service.core(), request.namespace.clone());
+    core.read_map().await?;
+    access::check_version(core, &entries)?;
+    // This reserves the target. The client sends no further step unless the users have been written too.
+    let (token, response) = (request.token, propose(service, request).await?);
+    let space = core.find_key_space(&namespace).await?;
+    match cluster::namespace_stats(core, &space).await {
+        Err(ServerError::Refused(refused))
+            if refused.kind() == RefusalKind::Restoring && refused.detail as u64 == token =>
+        {
+            access::copy(&service.auth, entries, space.id.0).await?;
+        }
+        // A step that is repeated after its import has ended must not change the users of an open namespace.
+        Ok(_) => {}
+        Err(error) => return Err(error.into()),
+    }
+    Ok(response)
+}
+
+async fn propose(
     service: &Service,
     request: v1::ImportNamespaceRequest,
 ) -> Result<v1::ImportNamespaceResponse, ServerError> {
@@ -136,8 +169,8 @@ fn from_api(step: Step) -> RestoreStep {
     }
 }
 
-/// Converts a step of an import to its API message.
-pub fn to_api(step: RestoreStep) -> Step {
+/// Converts a step of an import to its API message. The first step takes `auth`.
+pub fn to_api(step: RestoreStep, auth: &mut Option<v1::ImportedAuth>) -> Step {
     let lease = |RestoredLease {
                      id,
                      ttl_s,
@@ -162,6 +195,7 @@ pub fn to_api(step: RestoreStep) -> Step {
             revision: begin.revision,
             compact_revision: begin.compact_revision,
             bump_revision: begin.bump_revision,
+            auth: auth.take(),
         }),
         RestoreStep::Fill(fill) => Step::Chunk(v1::ImportChunk {
             leases: fill.leases.into_iter().map(lease).collect(),

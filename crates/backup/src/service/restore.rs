@@ -30,6 +30,7 @@ use tonic::Status;
 use types::{ClusterId, PartitionId, SnapshotSetId};
 
 use super::{Service, refusal};
+use crate::access;
 use crate::restore::{FetchedNamespace, NamespaceLocation, RestoreError, RestoreSource, SetSelector, fetch};
 use crate::snapshotter::Snapshotter;
 use crate::status::restore_status;
@@ -131,7 +132,7 @@ impl RestoreCall {
                 let repository = cluster.map_or(own.clone(), |cluster| own.for_cluster(cluster));
                 RestoreSource::from_repository(repository, &snapshotter.settings().url, selector).await?
             } else {
-                RestoreSource::find(&request.from, cluster, selector, &env).await?
+                RestoreSource::find(&request.from, snapshotter.keys().await?, cluster, selector, &env).await?
             };
             let location = source.locate(&request.namespace)?;
             Ok::<_, RestoreError>((source, location))
@@ -211,6 +212,7 @@ impl RestoreCall {
             "done".clone_into(&mut self.progress.state);
             return Ok(Stage::Done);
         }
+        access::check_version(self.service.core(), &fetched.access)?;
         self.progress.keys = fetched.metadata().keys;
         "filling".clone_into(&mut self.progress.state);
         let space = create_target(&self.service, &self.request.new_name, location.settings).await?;
@@ -262,13 +264,20 @@ impl RestoreCall {
     ) -> Result<Option<FetchedNamespace>, Status> {
         let blocking = self.service.core().env().blocking;
         let reading = self.snapshotter.spawn(fetched.next_command(blocking));
-        let (fetched, step) = reading.await.map_err(stopping_status)?.map_err(read_error)?;
+        let (mut fetched, step) = reading.await.map_err(stopping_status)?.map_err(read_error)?;
         let Some(step) = step else { return Ok(None) };
         let restored = match &step.step {
             Some(RestoreStep::Fill(fill)) => fill.records.len() as u64,
             _ => 0,
         };
         propose_step(self.service.core(), space, step).await?;
+        // The first step has reserved the target.
+        access::copy(
+            &self.service.auth,
+            std::mem::take(&mut fetched.access),
+            space.id.0,
+        )
+        .await?;
         self.progress.keys_restored += restored;
         Ok(Some(fetched))
     }

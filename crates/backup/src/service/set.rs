@@ -22,11 +22,16 @@ use crate::status::repository_status;
 /// Manifests read concurrently.
 const MANIFEST_CONCURRENCY: usize = 16;
 
-/// Finds the set with this number, or the latest readable set if `number` is 0.
+/// Finds the set with this number, or the latest readable set if `number` is 0. It does not skip a set whose key is
+/// missing.
 pub(super) async fn find(repository: &Repository, number: u64) -> Result<(SetId, SetManifest), Error> {
     let sets = sets(repository).await?.into_iter();
     let mut matching = sets.filter(|set| match number {
-        0 => set.content.is_ok(),
+        0 => set
+            .content
+            .as_ref()
+            .err()
+            .is_none_or(|error| matches!(error.cause, Cause::MissingKey(_))),
         number => set.id.number == number,
     });
     match matching.next() {
@@ -54,6 +59,7 @@ fn describe(id: SetId, set: &SetManifest, pins: &[SetId], jobs: &BTreeMap<u64, u
         bytes: set.snapshots.iter().map(|member| member.size_bytes).sum(),
         partitions: set.snapshots.iter().map(partition).collect(),
         damage: String::new(),
+        key_ids: set.key_ids.clone(),
     }
 }
 
@@ -84,6 +90,10 @@ pub(super) async fn list(service: &Service) -> Result<v1::ListSnapshotSetsRespon
             id: found.id.number,
             taken_ms: found.published_ms,
             damage: error.to_string(),
+            key_ids: match error.cause {
+                Cause::MissingKey(id) => vec![id.to_string()],
+                _ => Vec::new(),
+            },
             ..v1::SnapshotSet::default()
         },
     });
@@ -100,6 +110,7 @@ pub(super) async fn get(service: &Service, number: u64) -> Result<v1::SnapshotSe
         let (id, set) = find(&repository, number).await?;
         let pins = repository.pins().await?;
         let mut described = describe(id, &set, &pins, &jobs);
+        let repository = repository.requiring_encryption(!set.key_ids.is_empty());
         let manifests = set.ids().map(|id| repository.manifest(id));
         let manifests: Vec<_> = futures::stream::iter(manifests)
             .buffered(MANIFEST_CONCURRENCY)

@@ -53,9 +53,11 @@ pub(super) fn verify(service: &Service, request: v1::VerifySnapshotRequest) -> R
         // Partitions that exceed their share of the disk budget go last, one at a time.
         let share_bytes = disk_budget(&core, &snapshotter) / PARTITION_CONCURRENCY as u64;
         let is_small = |member: &SetMember| sample.is_some() || member.size_bytes <= share_bytes;
+        let is_encrypted = !set.key_ids.is_empty();
         let members = set.snapshots.into_iter().filter(is_requested);
         let (small, large): (Vec<SetMember>, Vec<SetMember>) = members.partition(is_small);
-        let check = move |member: SetMember| check(core.clone(), snapshotter.clone(), member, sample);
+        let check =
+            move |member: SetMember| check(core.clone(), snapshotter.clone(), member, sample, is_encrypted);
         let small = stream::iter(small)
             .map(check.clone())
             .buffer_unordered(PARTITION_CONCURRENCY);
@@ -76,12 +78,13 @@ async fn check(
     snapshotter: Arc<Snapshotter>,
     member: SetMember,
     sample: Option<u32>,
+    is_encrypted: bool,
 ) -> v1::VerifiedSnapshot {
     let (id, size_bytes) = (member.id(), member.size_bytes);
     let (owner, permits) = (snapshotter.clone(), snapshotter.scheduler().upload.clone());
     let work = move |repository: Repository| async move {
         let snapshot = SnapshotCheck {
-            repository,
+            repository: repository.requiring_encryption(is_encrypted),
             id,
             permits,
         };
@@ -120,6 +123,7 @@ fn failed(error: &Error) -> v1::VerifiedSnapshot {
         | Cause::Timeout
         | Cause::Unavailable
         | Cause::Full
+        | Cause::MissingKey(_)
         | Cause::Revoked
         | Cause::PendingDeletion
         | Cause::Local(_)

@@ -91,6 +91,7 @@ async fn publish(
     };
     let repository_failure =
         |error: Error| failed(failure_cause(&error.cause), error.summary(SNAPSHOT_TEXT_BYTES));
+    snapshotter.check_version(&core).map_err(repository_failure)?;
     // Open the repository first, so that nothing is frozen if it is unavailable.
     let repository = snapshotter.checked_repository().await;
     let repository = repository.map_err(repository_failure)?;
@@ -159,6 +160,7 @@ fn failure_cause(cause: &Cause) -> FailureCause {
         | Cause::Full
         | Cause::Missing
         | Cause::Format { .. }
+        | Cause::MissingKey(_)
         | Cause::Foreign(_)
         | Cause::Revoked
         | Cause::PendingDeletion

@@ -192,8 +192,9 @@ mod tests {
             ..SnapshotsConfig::default()
         };
         let (config, env) = (Config::default(), Env::production());
-        let snapshotter = Snapshotter::start(&config, &settings, ClusterId(1), &env, None, Arc::default())
-            .expect("a repository");
+        let snapshotter =
+            Snapshotter::start(&config, &settings, None, ClusterId(1), &env, None, Arc::default())
+                .expect("a repository");
         assert!(snapshotter.probe_repository().await.is_none());
         std::fs::rename(&path, &elsewhere).expect("moved");
         let failure = snapshotter

@@ -71,6 +71,7 @@ async fn download_snapshot(
     transfers: Arc<TransferThrottle>,
     into: Box<dyn IncomingCheckpoint>,
 ) -> Result<(Box<dyn IncomingCheckpoint>, u64), Error> {
+    let repository = repository.requiring_encryption(repository.encrypts());
     // Go ahead of all snapshots, because the partition is short of a replica until this finishes.
     let mut download = repository.download(id, &permits, QueuePosition::FIRST).await?;
     download.throttle(Box::new(move |bytes| {

@@ -68,6 +68,7 @@ pub(super) async fn status(core: &Core) -> v1::StatusResponse {
         .count();
     let mut problems = problems(&map, &reports, &observed_state, with_leader, under_replicated);
     problems.extend(core.hooks().flat_map(|hooks| hooks.problems(&reports)));
+    let expiries = reports.values().map(|report| report.certificate_expires_wall_ms);
     v1::StatusResponse {
         cluster_id: core.cluster_id().0,
         node_id: core.node_id().0,
@@ -81,6 +82,7 @@ pub(super) async fn status(core: &Core) -> v1::StatusResponse {
         partitions_under_replicated: under_replicated as u32,
         frozen: cluster.frozen,
         problems,
+        certificate_expires_wall_ms: expiries.filter(|ms| *ms != 0).min().unwrap_or(0),
     }
 }
 
@@ -143,6 +145,12 @@ fn problems(
         ));
     }
     for report in reports.values() {
+        problems.extend(
+            report
+                .tls_problems
+                .iter()
+                .map(|text| format!("node {}: {text}", report.node)),
+        );
         if report.disk_full {
             problems.push(format!(
                 "node {}: disk nearly full, {} bytes free",

@@ -30,7 +30,9 @@ fn namespace_service(endpoints: [String; 2]) -> NamespaceService {
         ..Options::default()
     };
     NamespaceService {
-        pool: Arc::new(EndpointPool::new(endpoints, options).expect("valid endpoints")),
+        pool: Arc::new(
+            EndpointPool::new(endpoints, options, LoadedCredentials::default()).expect("valid endpoints"),
+        ),
         namespace: HeaderValue::from_static("any"),
     }
 }

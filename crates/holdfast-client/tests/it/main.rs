@@ -2,6 +2,7 @@
 
 #[macro_use]
 mod cluster;
+mod credentials;
 mod retry;
 mod services;
 mod snapshots;

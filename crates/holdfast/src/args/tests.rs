@@ -26,6 +26,22 @@ fn no_command_declares_a_flag_twice() {
     check(&command);
 }
 
+/// An argument with the ID of a global option would replace it, and clap would copy its value to the option.
+#[test]
+fn no_command_shadows_a_global_option() {
+    fn check(command: &clap::Command, global: &clap::Id) {
+        for inner in command.get_subcommands() {
+            let is_shadowed = inner.get_arguments().any(|flag| flag.get_id() == global);
+            assert!(!is_shadowed, "{}: {global}", inner.get_name());
+            check(inner, global);
+        }
+    }
+    let command = Args::command();
+    command
+        .get_arguments()
+        .for_each(|global| check(&command, global.get_id()));
+}
+
 #[test]
 fn durations_and_sizes() {
     assert_eq!(duration("500ms"), Ok(Duration::from_millis(500)));
@@ -154,6 +170,11 @@ fn valid_commands_parse() {
         "host",
         "host drain a1",
         "host remove 3 --yes",
+        "--cacert a --cert b --key c job submit web data --token t --token-file f --context prod",
+        "context",
+        "auth role apply --file role.toml",
+        "auth token",
+        "auth token create ci --ttl 3650d",
     ] {
         let words = std::iter::once("holdfast").chain(line.split_whitespace());
         if let Err(error) = Args::try_parse_from(words) {
@@ -209,6 +230,19 @@ fn invalid_commands_are_rejected() {
         "agent --capacity gpu=1",
         "lb",
         "lb --service web --log-format xml",
+        "status --token hf_1_secret",
+        "context set a/b",
+        "context use",
+        "context use prod --none",
+        "auth bind user:ann admin --namespace=",
+        "auth role apply a --verbs read",
+        "auth role apply --verbs read --resources keys",
+        "auth role apply a --file f --names web",
+        "auth token create ci --ttl 0",
+        "auth token create ci -n team-a",
+        "auth token create ci --role admin --namespace=",
+        "audit --limit 0",
+        "namespaces rate-limit team-a",
     ] {
         let words = std::iter::once("holdfast").chain(line.split_whitespace());
         assert!(Args::try_parse_from(words).is_err(), "{line}");

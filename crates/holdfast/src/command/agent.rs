@@ -51,7 +51,7 @@ pub struct Args {
     /// Address at which load balancers reach this host, without a port
     #[arg(long, default_value = "127.0.0.1", value_name = "HOST")]
     pub address: String,
-    /// External driver in addition to `exec`, as NAME=HOST:PORT or NAME=unix:SOCKET; may be repeated
+    /// External driver in addition to `exec`, as NAME=[https://]HOST:PORT or NAME=unix:SOCKET; may be repeated
     #[arg(long = "driver", value_parser = label, value_name = "NAME=ADDRESS")]
     pub drivers: Vec<(String, String)>,
     /// Enable the `docker` driver, which gives every service root access to this host [default socket:
@@ -102,6 +102,7 @@ fn device(text: &str) -> std::result::Result<(String, u32), String> {
 
 /// Runs the command.
 pub async fn run(args: Args, global: Global) -> Result {
+    let connection = global.daemon_connection()?;
     let preemptible = args
         .preemptible
         .then(|| (PREEMPTIBLE_LABEL.to_owned(), "true".to_owned()));
@@ -113,7 +114,8 @@ pub async fn run(args: Args, global: Global) -> Result {
         cpu_milli: args.capacity.cpu_milli,
         memory_bytes: args.capacity.memory_bytes,
         data_dir: args.data_dir,
-        controllers: global.endpoints,
+        credentials: connection.credentials(),
+        controllers: connection.endpoints,
         address: args.address,
         drivers: args.drivers.into_iter().collect(),
         cgroups: !args.no_cgroups,

@@ -184,6 +184,12 @@ const COMMENTS: &[(&str, &str)] = &[
         "Addresses that others connect to, as host:port. The keys client, peer and http default to [listen].",
     ),
     (
+        "[tls]",
+        "Setting ca, cert and key to PEM files makes the client and peer ports require TLS. The keys client, peer\n\
+     and http select a mode for one port: off, allow, prefer, require or mutual. peer_names lists common names\n\
+     that count as controllers.",
+    ),
+    (
         "[cluster]",
         "Cluster membership. The optional key `expect_id = \"<hex>\"` refuses to join any other cluster.",
     ),
@@ -268,6 +274,23 @@ const COMMENTS: &[(&str, &str)] = &[
         "Total size of the write buffers of all partitions, in bytes.",
     ),
     (
+        "[auth]",
+        "Access control. The optional key `keyring` names the file of keys that encrypt secrets and snapshots.",
+    ),
+    (
+        "required",
+        "Whether this node enforces authorization even if `holdfast auth enable` has not been run.",
+    ),
+    (
+        "max_staleness_ms",
+        "Time without the meta partition's leader after which a node stops trusting its copy of the access\n\
+     policy, in milliseconds. At least 3000.",
+    ),
+    (
+        "token_ttl_ms",
+        "Lifetime of an etcd user's token, in milliseconds. Each use extends it on that node.",
+    ),
+    (
         "[snapshots]",
         "The snapshot repository. Credentials come from AWS_*, GOOGLE_* or AZURE_* variables.",
     ),
@@ -304,6 +327,10 @@ const COMMENTS: &[(&str, &str)] = &[
         "retry_budget_ms",
         "Time for which a repository request is retried before the partition's snapshot restarts, in\n\
      milliseconds.",
+    ),
+    (
+        "encrypt",
+        "Whether new snapshots and backups are encrypted with auth.keyring.",
     ),
     ("[log]", "Logging to stderr."),
     (

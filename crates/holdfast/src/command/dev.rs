@@ -1,10 +1,11 @@
 //! `holdfast dev`: a local cluster in which each node is a child process that can be killed separately.
 
 use crate::command::init;
+use crate::context::Context;
 use crate::dev::child;
 use crate::dev::plan::{DEFAULT_BASE_PORT, NODES_MAX, NodePlan, Plan};
 use crate::dev::ready::{self, Readiness};
-use crate::dev::schedule;
+use crate::dev::{schedule, secure};
 use crate::failure::{Failure, Result};
 use crate::output::print;
 use crate::progress::{NOTICE_INTERVAL, PROGRESS_DELAY};
@@ -22,12 +23,17 @@ use tokio::time::{Instant, sleep, timeout};
 Examples:
   holdfast dev                                    three controllers, 16 partitions, ports from 2379
   holdfast dev --nodes 1 --data-dir /tmp/one
+  holdfast dev --secure                           with TLS, authorization and encrypted snapshots
   kill -9 $(cat holdfast-dev/node-2/pid)          kill a node; dev prints how to restart it
 
 Node i (from 1) listens on 127.0.0.1: for clients on port BASE + 10(i-1), for peers on the next port, and for metrics
 and health checks on the one after that. A line starting with `ready` is printed to stdout once every partition has a
 leader and, if all nodes are running, all its replicas. From then on a three-node cluster tolerates one failure.
-Ctrl-C stops all nodes. Starting again with the same directory keeps the data.")]
+Ctrl-C stops all nodes. Starting again with the same directory keeps the data.
+
+--secure creates a CA and certificates in DIR/tls, a keyring in DIR/keyring, and a context for the administrator, which
+it does not make current. Issue further certificates with `holdfast tls issue --dir DIR/tls`. A directory keeps the mode
+of its first run.")]
 pub struct Args {
     /// Number of controllers
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=i64::from(NODES_MAX)))]
@@ -42,6 +48,9 @@ pub struct Args {
     /// Client port of node 1
     #[arg(long, default_value_t = DEFAULT_BASE_PORT, value_name = "PORT")]
     pub base_port: u16,
+    /// Require TLS and authorization, and encrypt secrets and snapshots
+    #[arg(long)]
+    pub secure: bool,
     /// Restart a node whenever its process exits
     #[arg(long)]
     pub restart: bool,
@@ -159,7 +168,8 @@ fn prepare(args: &Args) -> Result<(Plan, bool)> {
     let dir = std::fs::create_dir_all(&args.data_dir)
         .and_then(|()| args.data_dir.canonicalize())
         .map_err(|error| Failure::failed(format!("cannot use directory {shown}: {error}")))?;
-    let plan = Plan::new(&dir, args.nodes, args.partitions, args.base_port)?;
+    let mut plan = Plan::new(&dir, args.nodes, args.partitions, args.base_port)?;
+    plan.secure = args.secure;
     for node in &plan.nodes {
         node.check_ports().map_err(|failure| match running(node) {
             Some(pid) => Failure::failed(format!(
@@ -171,9 +181,10 @@ fn prepare(args: &Args) -> Result<(Plan, bool)> {
         })?;
     }
     plan.remember()?;
-    plan.write_configs(&args.settings)?;
     let first = &plan.nodes[0];
     let is_new = !first.data().join("identity").exists();
+    secure::prepare(&plan, is_new)?;
+    plan.write_configs(&args.settings)?;
     if is_new {
         let identity = init::create(&first.data(), plan.partitions)?;
         eprintln!("new cluster {} in {shown}", identity.cluster);
@@ -227,8 +238,10 @@ impl Dev {
             .nodes
             .iter()
             .filter(|node| self.running.contains_key(&node.index));
-        let endpoints: Vec<String> = nodes.map(NodePlan::client).collect();
-        self.readiness_task = Some(tokio::spawn(poll(endpoints, self.is_new, self.sender.clone())));
+        // Unlike the administrator's certificate, a controller's cannot have been revoked.
+        let mut connection = secure::connection(&self.plan, &self.plan.nodes[0].name());
+        connection.endpoints = nodes.map(NodePlan::client).collect();
+        self.readiness_task = Some(tokio::spawn(poll(connection, self.is_new, self.sender.clone())));
     }
 
     /// Handles one event. Returns false to stop.
@@ -310,7 +323,9 @@ impl Dev {
         if under_replicated > 0 {
             eprintln!("{under_replicated} partitions are still under-replicated");
         }
-        if self.plan.nodes[0].client_port != DEFAULT_BASE_PORT {
+        if self.plan.secure {
+            secure::announce(&self.plan);
+        } else if self.plan.nodes[0].client_port != DEFAULT_BASE_PORT {
             eprintln!(
                 "connect with: export HOLDFAST_ENDPOINTS={}",
                 self.plan.endpoints()
@@ -398,11 +413,11 @@ fn print_in_background(text: String) -> Result {
     printing.map(drop).map_err(failed)
 }
 
-async fn poll(endpoints: Vec<String>, is_new: bool, sender: mpsc::Sender<Event>) {
+async fn poll(connection: Context, is_new: bool, sender: mpsc::Sender<Event>) {
     let mut report = Instant::now() + PROGRESS_DELAY;
     let mut has_leaders_since = None;
     loop {
-        let reason = match ready::poll(&endpoints).await {
+        let reason = match ready::poll(&connection).await {
             Readiness::HasLeaders {
                 under_replicated,
                 all_running,
@@ -410,7 +425,7 @@ async fn poll(endpoints: Vec<String>, is_new: bool, sender: mpsc::Sender<Event>)
                 let has_leaders_since = has_leaders_since.get_or_insert_with(Instant::now);
                 if under_replicated == 0 || !all_running || has_leaders_since.elapsed() >= REPLICAS_LIMIT {
                     if is_new {
-                        schedule::begin(&endpoints).await;
+                        schedule::begin(&connection).await;
                     }
                     let _ = sender.send(Event::Ready { under_replicated }).await;
                     return;

@@ -14,9 +14,13 @@ Examples:
   holdfast lb --service web
   holdfast lb --service shop/web --listen 0.0.0.0:8080 --zone a --data-dir /var/lib/holdfast-lb
   holdfast lb --service cache --dns 127.0.0.1:5353
+  holdfast lb --service web --listen 0.0.0.0:443 --tls-cert web.crt --tls-key web.key
 
 The HTTP addresses, TCP listeners, balancing algorithm and queue limits come from the service file, so changes
-reach all of its load balancers. SIGTERM and Ctrl-C let in-flight requests finish.")]
+reach all of its load balancers. SIGTERM and Ctrl-C let in-flight requests finish.
+
+The --tls-* flags apply to the listeners, and their files are read again when they change. The connection to the
+controllers uses --cacert, --cert, --key and --token-file.")]
 pub struct Args {
     /// The service, as NAME or NAMESPACE/NAME
     #[arg(long, value_name = "SERVICE")]
@@ -27,6 +31,23 @@ pub struct Args {
     /// Address on which to serve DNS for SERVICE.NAMESPACE.holdfast, over UDP and TCP [default: none]
     #[arg(long, value_name = "HOST:PORT")]
     pub dns: Option<String>,
+    /// Certificate chain (PEM) with which the HTTP listeners terminate TLS [default: plaintext]
+    #[arg(long, env = "HOLDFAST_LB_TLS_CERT", value_name = "FILE", requires = "tls_key")]
+    pub tls_cert: Option<PathBuf>,
+    /// Private key (PEM) of --tls-cert
+    #[arg(long, env = "HOLDFAST_LB_TLS_KEY", value_name = "FILE", requires = "tls_cert")]
+    pub tls_key: Option<PathBuf>,
+    /// Require clients to present a certificate from one of these CAs (PEM)
+    #[arg(
+        long,
+        env = "HOLDFAST_LB_TLS_CLIENT_CA",
+        value_name = "FILE",
+        requires = "tls_cert"
+    )]
+    pub tls_client_ca: Option<PathBuf>,
+    /// Terminate TLS on the TCP listeners too
+    #[arg(long, requires = "tls_cert")]
+    pub tls_tcp: bool,
     /// Address for /metrics, /livez and /readyz [default: none]
     #[arg(long, env = "HOLDFAST_LB_LISTEN_HTTP", value_name = "HOST:PORT")]
     pub listen_http: Option<String>,
@@ -57,13 +78,21 @@ fn name_of(data_dir: &Path) -> Result<String> {
 
 /// Runs the command.
 pub async fn run(args: Args, global: Global) -> Result {
+    let connection = global.daemon_connection()?;
     let name = args.name.map_or_else(|| name_of(&args.data_dir), Ok)?;
     let config = lb::Config {
         namespace: args.service.namespace,
         service: args.service.name,
         listen: args.listen,
         dns: args.dns,
-        controllers: global.endpoints,
+        tls: args.tls_cert.zip(args.tls_key).map(|(cert, key)| lb::TlsConfig {
+            cert,
+            key,
+            client_ca: args.tls_client_ca,
+            tcp: args.tls_tcp,
+        }),
+        credentials: connection.credentials(),
+        controllers: connection.endpoints,
         data_dir: args.data_dir,
         zone: args.zone,
         name,

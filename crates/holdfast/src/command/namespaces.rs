@@ -1,6 +1,7 @@
-//! `holdfast namespaces`: list, create, set, delete.
+//! `holdfast namespaces`: list, create, set, rate-limit, delete.
 
 mod delete;
+mod rate_limit;
 
 use super::Session;
 use crate::args::{bytes, duration};
@@ -55,6 +56,8 @@ Examples:
         #[command(flatten)]
         settings: Settings,
     },
+    /// List, set or remove request rate limits
+    RateLimit(rate_limit::Args),
     /// Delete a namespace with its keys, history, leases and sessions
     #[command(after_help = "\
 Examples:
@@ -122,6 +125,7 @@ pub async fn run(session: Session, args: Args) -> Result {
             };
             put(&session, settings.apply_to(now), "updated").await
         }
+        Namespaces::RateLimit(args) => rate_limit::run(&session, args).await,
         Namespaces::Delete { name, yes } => delete::run(&session, &name, yes).await,
     }
 }

@@ -9,6 +9,10 @@ use holdfast_client::NodeId;
 use holdfast_client::v1;
 use serde::Serialize;
 
+/// What `nodes add` appends for a cluster that uses TLS.
+const TLS_ADVICE: &str = "\n\nFILE needs the [tls] and [auth] sections of the other controllers, with the same keyring \
+and a certificate of its own:\n\n  holdfast tls issue controller NAME --host HOST";
+
 #[derive(clap::Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -204,8 +208,12 @@ async fn add(session: &Session) -> Result {
         .filter(|node| node.state == "active")
         .map(|node| node.peer_address.clone())
         .collect();
+    let (config, security) = match session.uses_tls {
+        true => (" --config FILE", TLS_ADVICE),
+        false => ("", ""),
+    };
     let command = format!(
-        "holdfast serve --data-dir /var/lib/holdfast --listen-client HOST:2379 --listen-peer HOST:2380 \
+        "holdfast serve{config} --data-dir /var/lib/holdfast --listen-client HOST:2379 --listen-peer HOST:2380 \
          --listen-http HOST:2381 --join {}",
         join.join(",")
     );
@@ -214,7 +222,7 @@ async fn add(session: &Session) -> Result {
         format!(
             "Run this on the new host. Replace HOST with an address that the other controllers can reach:\n\n  {}\n\n\
              The controller joins and gets an ID at its first start, and then appears in `holdfast nodes`. Replicas and \
-             leaders move to it automatically unless the balancer is frozen.",
+             leaders move to it automatically unless the balancer is frozen.{security}",
             join_command.command
         )
     })

@@ -42,6 +42,9 @@ pub struct Args {
     /// Set ID in the repository [default: latest]
     #[arg(long, value_name = "SET", requires = "repository")]
     set: Option<Set>,
+    /// Keyring file for an encrypted set
+    #[arg(long, value_name = "FILE", requires = "repository")]
+    keyring: Option<PathBuf>,
     /// Start these partitions empty if they have neither a surviving replica nor a snapshot
     #[arg(long, value_name = "PARTITION,...", value_delimiter = ',')]
     accept_lost: Vec<u32>,
@@ -68,10 +71,10 @@ pub async fn run(args: &Args, output: &Output) -> Result {
         Some(Set::Number(set)) => SetSelector::Number(types::SnapshotSetId(set.0)),
         Some(Set::Latest) | None => SetSelector::Latest,
     };
-    let env = Env::production();
+    let (env, keys) = (Env::production(), restore::keys(args.keyring.as_deref())?);
     let planning = Recovery::plan(
         args.from.clone(),
-        args.repository.as_deref().map(|url| (url, selector)),
+        args.repository.as_deref().map(|url| (url, keys, selector)),
         &env,
     );
     let recovery = WaitNotice::new()
@@ -214,7 +217,7 @@ fn failure(error: RecoverError) -> Failure {
         RecoverError::TooNew(_) => failure.with_hint("use the version of Holdfast that the controllers ran"),
         RecoverError::Lost(lost) => failure.with_hint(lost_hint(&lost)),
         RecoverError::Restore(RestoreError::Repository(_) | RestoreError::NotFound { .. }) => {
-            failure.with_hint("check --repository and --set, or recover without them")
+            failure.with_hint("check --repository, --set and --keyring, or recover without them")
         }
         RecoverError::Restore(error) => restore::failure(error),
     }

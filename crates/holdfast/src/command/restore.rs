@@ -9,7 +9,7 @@ use crate::args::timestamp;
 use crate::failure::{Failure, Result};
 use crate::output::{Output, cell, date, size, time};
 use crate::progress;
-use backup::restore::{RestoreError, RestoreSource, SetContents, SetSelector, restore};
+use backup::restore::{Cause, Keys, RestoreError, RestoreSource, SetContents, SetSelector, restore};
 use env::Env;
 use node::identity::{DataDir, Identity};
 use node::{Host, StartError};
@@ -38,13 +38,13 @@ A restored cluster starts with one controller that holds all data. Other control
 directories and receive replicas. It has a new cluster ID, so the old cluster may keep running. Keys and leases are
 preserved, revisions jump forward, resumed watches fail as compacted, and writes from old sessions are rejected.
 
-With --namespace, a controller in --endpoints restores one namespace under an unused name: its keys, and its leases
-with their remaining TTL, but not its sessions. Requests to it are rejected until the restore completes. A restored
-service keeps its desired state and gets new instances. --from defaults to the cluster's own repository; any other
-must be reachable from the controller. Ctrl-C aborts the restore.
+With --namespace, a controller in --endpoints restores one namespace under an unused name: its keys, its leases
+with their remaining TTL, and its etcd users and secrets, but not its sessions. Requests to it are rejected until the
+restore completes. A restored service keeps its desired state and gets new instances. --from defaults to the cluster's
+own repository; any other must be reachable from the controller. Ctrl-C aborts the restore.
 
 A file in --from is a snapshot that `etcdctl snapshot save` took of etcd 3.4, etcd 3.5 or Holdfast. Its keys, history,
-revisions and leases are preserved, but not its users and roles. It becomes the namespace `default` of a new cluster, or
+revisions, leases, users and roles are preserved. It becomes the namespace `default` of a new cluster, or
 with --as an empty or new namespace of the running one. The file is read by this command, not by a controller.
 
 S3 is configured by AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT. After an interruption, the
@@ -70,6 +70,9 @@ pub struct Args {
         required_unless_present_any = ["dry_run", "namespace", "new_name"]
     )]
     data_dir: Option<PathBuf>,
+    /// Keyring file for an encrypted set; with --namespace, the controller uses its own
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["namespace", "new_name"])]
+    keyring: Option<PathBuf>,
     /// Restore only this namespace, or the service NAMESPACE/NAME, into the running cluster
     #[arg(long, value_name = "NAME", requires = "from_or_as")]
     pub namespace: Option<String>,
@@ -196,6 +199,13 @@ pub(super) fn repository(text: &str) -> std::result::Result<String, String> {
     directory_url(&directory).ok_or_else(|| "the path is not valid UTF-8".to_owned())
 }
 
+/// Reads the file in `--keyring`.
+pub(super) fn keys(keyring: Option<&Path>) -> Result<Keys> {
+    let keyring = keyring.map(keyring::Keyring::load).transpose();
+    let keyring = keyring.map_err(|error| Failure::usage(format!("--keyring: {error}")))?;
+    Ok(keyring.map_or(Keys::None, Keys::Decrypt))
+}
+
 /// Runs the command.
 pub async fn run(args: &Args, output: &Output) -> Result {
     let (env, from) = (Env::production(), args.repository()?);
@@ -205,12 +215,18 @@ pub async fn run(args: &Args, output: &Output) -> Result {
         (None, Set::Latest) => SetSelector::Latest,
         (None, Set::Number(set)) => SetSelector::Number(types::SnapshotSetId(set.0)),
     };
-    let source = RestoreSource::find(from, args.cluster, selector, &env)
+    let source = RestoreSource::find(from, keys(args.keyring.as_deref())?, args.cluster, selector, &env)
         .await
         .map_err(failure)?;
     let from = source.contents();
     for reason in &from.passed_over {
         eprintln!("skipped: {reason}");
+    }
+    if args.keyring.is_some() && from.key_ids.is_empty() {
+        eprintln!(
+            "warning: set {} is not encrypted, so the keyring does not authenticate it",
+            from.set
+        );
     }
     let mut done = Done {
         from,
@@ -240,6 +256,9 @@ fn table(output: &Output, from: &SetContents, now_ms: u64) -> String {
         vec![cell("partitions"), cell(from.partitions)],
         vec![cell("size"), cell(size(from.bytes))],
     ];
+    for id in &from.key_ids {
+        rows.push(vec![cell("encrypted with key"), cell(id)]);
+    }
     for (name, value) in &from.labels {
         rows.push(vec![cell("label"), cell(format!("{name}={value}"))]);
     }
@@ -280,6 +299,9 @@ pub(super) fn failure(error: RestoreError) -> Failure {
     match error {
         RestoreError::Repository(error) if error.cause.is_transient() => {
             Failure::unavailable(text).with_hint("nothing was restored; try again")
+        }
+        RestoreError::Repository(error) if matches!(error.cause, Cause::MissingKey(_)) => {
+            Failure::failed(text).with_hint("pass the source cluster's keyring with --keyring FILE")
         }
         RestoreError::Repository(_) => Failure::failed(text)
             .with_hint("check --from; a running cluster prints its repository with: holdfast snapshot list"),
@@ -334,6 +356,7 @@ mod tests {
                 revision: 40,
             }],
             passed_over: Vec::new(),
+            key_ids: Vec::new(),
         };
         let text = table(&Output::new(Format::Table), &from, 951_782_460_000);
         for part in [

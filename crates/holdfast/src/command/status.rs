@@ -2,7 +2,7 @@
 
 use super::Session;
 use crate::failure::{Failure, Result};
-use crate::output::{Output, Severity, Text, cell};
+use crate::output::{Output, Severity, Text, cell, date};
 use holdfast_client::v1;
 
 #[derive(clap::Args, Debug)]
@@ -81,6 +81,13 @@ fn table(output: &Output, status: &v1::StatusResponse) -> String {
         ],
         vec![cell("map revision"), cell(status.map_revision)],
     ];
+    if status.certificate_expires_wall_ms != 0 {
+        let expiry = date(status.certificate_expires_wall_ms);
+        rows.push(vec![
+            cell("first certificate expiry"),
+            cell(format!("{expiry} UTC")),
+        ]);
+    }
     for problem in &status.problems {
         rows.push(vec![Text::styled("problem", Severity::Bad), cell(problem)]);
     }

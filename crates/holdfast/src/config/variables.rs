@@ -4,7 +4,9 @@
 
 use super::{parse, set};
 use crate::args::Args;
+use crate::context::FILE_VARIABLE;
 use clap::{Arg, Command, CommandFactory};
+use holdfast_client::Credentials;
 use toml::{Table, Value};
 
 const PREFIX: &str = "HOLDFAST_";
@@ -14,6 +16,11 @@ pub fn all() -> impl Iterator<Item = (String, String)> {
     std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .filter(|(name, _)| name.starts_with(PREFIX))
+}
+
+/// The value of a variable, unless it is empty.
+pub fn get(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !is_empty(value))
 }
 
 /// Whether a variable configures a single controller. Log settings may be shared by several.
@@ -63,7 +70,9 @@ pub fn empty_warning() -> Option<String> {
 /// Warns of the variables that no command reads, which may be misspelled.
 pub fn unknown_warning() -> Option<String> {
     let command = Args::command();
-    let is_known = |name: &str| sets_flag(&command, name) || config_key(name).is_some();
+    let is_for_clients = |name: &str| name == FILE_VARIABLE || Credentials::VARIABLES.contains(&name);
+    let is_known =
+        |name: &str| is_for_clients(name) || sets_flag(&command, name) || config_key(name).is_some();
     let unknown = all().filter(|(name, value)| !is_empty(value) && !is_known(name));
     warning("unknown", unknown)
 }

@@ -1,7 +1,9 @@
 //! The ports and files of a local cluster.
 //!
 //! ```text
-//! DIR/dev.json              base port and partitions from the first run
+//! DIR/dev.json              base port, partitions and mode from the first run
+//! DIR/keyring               the key that encrypts secrets and, with --secure, snapshots
+//! DIR/tls/                  with --secure: the CA, and the certificates of the nodes and the administrator
 //! DIR/snapshots/            the snapshots of all nodes
 //! DIR/node-i/holdfast.toml  configuration of node i, rewritten on each run
 //! DIR/node-i/data/          its data directory
@@ -48,13 +50,18 @@ pub struct Plan {
     pub nodes: Vec<NodePlan>,
     /// Number of partitions, excluding the meta partition.
     pub partitions: u32,
+    /// Whether the nodes use TLS, authorization and encryption.
+    pub secure: bool,
 }
 
-/// Settings that cannot change between runs: peers store each other's addresses, and partitions are fixed.
+/// Settings that cannot change between runs: peers store each other's addresses, partitions are fixed, and only a
+/// secured cluster can read its secrets and snapshots.
 #[derive(Serialize, Deserialize, Debug, PartialEq, Eq, Clone, Copy)]
 struct FixedSettings {
     base_port: u16,
     partitions: u32,
+    #[serde(default)]
+    secure: bool,
 }
 
 impl NodePlan {
@@ -75,6 +82,11 @@ impl NodePlan {
             http_port: client_port + 2,
             dir: dir.join(format!("node-{index}")),
         })
+    }
+
+    /// `node-i`
+    pub fn name(&self) -> String {
+        format!("node-{}", self.index)
     }
 
     /// `127.0.0.1:port` for clients.
@@ -143,6 +155,7 @@ impl Plan {
             dir: dir.to_owned(),
             nodes,
             partitions,
+            secure: false,
         })
     }
 
@@ -160,6 +173,7 @@ impl Plan {
         let now = FixedSettings {
             base_port: self.nodes[0].client_port,
             partitions: self.partitions,
+            secure: self.secure,
         };
         let path = self.dir.join("dev.json");
         let failed = |error: String| Failure::failed(format!("{}: {error}", path.display()));
@@ -203,13 +217,17 @@ impl Plan {
 
     fn config_of(&self, node: &NodePlan) -> Config {
         let mut config = Config::default();
-        config.node.name = format!("node-{}", node.index);
+        config.node.name = node.name();
         config.node.id = Some(u64::from(node.index));
         config.node.data_dir = node.data();
         config.listen.client = node.client();
         config.listen.peer = node.peer();
         config.listen.http = format!("127.0.0.1:{}", node.http_port);
         config.snapshots.repository = self.repository();
+        config.auth.keyring = Some(super::secure::keyring(self)).filter(|path| self.secure || path.exists());
+        if self.secure {
+            super::secure::configure(self, node, &mut config);
+        }
         // Node 1 creates the cluster. The others join only through existing members, because a node that is
         // waiting for its own admission cannot respond.
         if node.index > 1 {
@@ -233,7 +251,19 @@ impl FixedSettings {
         let FixedSettings {
             base_port,
             partitions,
+            secure,
         } = self;
+        if secure != now.secure {
+            let (kind, option) = if secure {
+                ("secured", "with")
+            } else {
+                ("plaintext", "without")
+            };
+            return Err(
+                Failure::usage(format!("{} holds a {kind} cluster", dir.display()))
+                    .with_hint(format!("start it {option} --secure, or use another --data-dir")),
+            );
+        }
         Err(Failure::usage(format!(
             "{} holds a cluster of {partitions} partitions with base port {base_port}",
             dir.display()
@@ -282,6 +312,18 @@ mod tests {
         let error = plan(3, 16, 4000).remember().expect_err("moved").to_string();
         assert!(error.contains("3000"), "{error}");
         assert!(plan(3, 8, 3000).remember().is_err());
+        // As written before there was a mode.
+        std::fs::write(
+            dir.path().join("dev.json"),
+            r#"{"base_port":3000,"partitions":16}"#,
+        )
+        .expect("written");
+        let secure = Plan {
+            secure: true,
+            ..plan(3, 16, 3000)
+        };
+        let error = secure.remember().expect_err("another mode").to_string();
+        assert!(error.contains("holds a plaintext cluster"), "{error}");
     }
 
     #[test]

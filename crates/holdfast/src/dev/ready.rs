@@ -1,5 +1,6 @@
 //! Cluster readiness: every running node responds and knows the others, and every partition has a leader.
 
+use crate::context::Context;
 use holdfast_client::{Client, Options, v1};
 use std::time::Duration;
 
@@ -20,11 +21,12 @@ pub enum Readiness {
     },
 }
 
-/// Checks the nodes at `endpoints`, all of which must respond.
-pub async fn poll(endpoints: &[String]) -> Readiness {
+/// Checks the nodes at the connection's endpoints, all of which must respond.
+pub async fn poll(connection: &Context) -> Readiness {
+    let endpoints = &connection.endpoints;
     let (mut max_under_replicated, mut all_running) = (0, true);
     for endpoint in endpoints {
-        match fetch_status(endpoint).await {
+        match fetch_status(endpoint, connection).await {
             Err(text) => return Readiness::No(text),
             Ok(status) => match evaluate(&status, endpoints.len()) {
                 Readiness::HasLeaders {
@@ -44,13 +46,14 @@ pub async fn poll(endpoints: &[String]) -> Readiness {
     }
 }
 
-async fn fetch_status(endpoint: &str) -> Result<v1::StatusResponse, String> {
+async fn fetch_status(endpoint: &str, connection: &Context) -> Result<v1::StatusResponse, String> {
     let options = Options {
         timeout: STATUS_TIMEOUT,
         attempt_timeout: STATUS_TIMEOUT,
         ..Options::default()
     };
-    let client = Client::new([endpoint], options).map_err(|error| error.to_string())?;
+    let client = Client::with_credentials([endpoint], options, connection.credentials())
+        .map_err(|error| error.to_string())?;
     client
         .status()
         .await

@@ -13,4 +13,5 @@ mod monitoring;
 mod restart;
 mod server;
 mod tcp;
+mod tls;
 mod world;

@@ -120,6 +120,7 @@ async fn handle(
         // Streams the request body back.
         "/echo" => *response.body_mut() = request.into_body().boxed(),
         "/head" => *response.body_mut() = text(format!("{:?} {:?}", request.version(), request.headers())),
+        "/target" => *response.body_mut() = text(request.uri().to_string()),
         "/wait" => state.release.notified().await,
         "/break" => return Err(io::Error::other("injected failure")),
         "/full" => *response.status_mut() = hyper::StatusCode::SERVICE_UNAVAILABLE,

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use crate::world::{TIMEOUT, World, free_address, wait_until};
 
 /// A server that sends its id, echoes until the client's stream ends, and then sends a dot.
-async fn echo(id: u8, address: String) -> JoinSet<()> {
+pub async fn echo(id: u8, address: String) -> JoinSet<()> {
     let mut listener = TcpNet.listen(&address).await.expect("a free port");
     JoinSet::from_iter([async move {
         let mut connections = JoinSet::new();

@@ -20,11 +20,14 @@ use crate::record::{Space, encode};
 use crate::view::ViewError;
 
 mod alarms;
+mod auth;
 mod hosts;
 mod namespaces;
 mod nodes;
 mod replicas;
 mod snapshots;
+
+pub(crate) use auth::remove_auth_entries;
 
 /// Handles `Meta`. Increments the map's revision if the map changed.
 pub(super) fn meta(context: &mut Context<'_>, command: &MetaCommand) -> Result<CommandResult, CommandError> {
@@ -71,6 +74,8 @@ pub(super) fn meta(context: &mut Context<'_>, command: &MetaCommand) -> Result<C
         Change::RemoveHost(request) => edit.remove_host(request),
         Change::SetAlarm(request) => edit.set_alarm(request),
         Change::PinLeader(request) => edit.pin_leader(*request),
+        Change::UpdateAuth(update) => edit.update_auth(update),
+        Change::Audit(batch) => edit.audit(batch),
     }?;
     if cluster.map_revision != before {
         context

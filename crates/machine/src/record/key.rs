@@ -67,6 +67,14 @@ pub enum Kind {
     Slots = 0x6a,
     /// Host id: the host.
     Host = 0x6b,
+    /// No key: the revision and size of the access control entries.
+    AuthState = 0x6c,
+    /// Class, namespace id and name: an access control entry.
+    AuthEntry = 0x6d,
+    /// No key: the counters of the audit log.
+    AuditCounters = 0x6e,
+    /// Ring and slot: an audit entry.
+    AuditEntry = 0x6f,
 }
 
 /// Length of the prefix that precedes the family key.

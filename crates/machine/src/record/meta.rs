@@ -203,7 +203,7 @@ pub struct LeaderPin {
 pub struct MetaCommand {
     #[prost(
         oneof = "Change",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22"
     )]
     pub change: Option<Change>,
 }
@@ -298,6 +298,14 @@ pub enum Change {
     /// holds no voting replica of the partition. Requires cluster version 9.
     #[prost(message, tag = "20")]
     PinLeader(LeaderPin),
+    /// Changes access control entries. Fails with `Stale` unless they are at the given revision. Replies
+    /// `Allocated` with the new one. Requires cluster version 10.
+    #[prost(message, tag = "21")]
+    UpdateAuth(super::auth::Update),
+    /// Appends to the audit log. Replies `Allocated` with the last id and the position of the last change.
+    /// Requires cluster version 10.
+    #[prost(message, tag = "22")]
+    Audit(super::audit::AuditBatch),
 }
 
 /// See [`Change::DeleteNamespace`].

@@ -2,7 +2,7 @@
 //! implement it.
 
 use types::ClusterVersion;
-use types::epoch::{SERVICES_SINCE, VOLUMES_SINCE};
+use types::epoch::{AUTH_SINCE, SERVICES_SINCE, VOLUMES_SINCE};
 
 use super::group::{Group, GroupId, SwitchoverRequest};
 use super::job::JobState;
@@ -148,6 +148,7 @@ impl ServiceCommand {
     /// See [`crate::Command::min_cluster_version`].
     pub(crate) fn min_cluster_version(&self) -> ClusterVersion {
         let is_newer = match &self.change {
+            Some(Change::Apply(apply)) if apply.has_security_fields() => return AUTH_SINCE,
             Some(Change::Apply(apply)) => apply.spec.has_newer_fields(),
             Some(Change::Step(step)) => {
                 let rollout = step.status.as_ref().and_then(|status| status.rollout.as_ref());
@@ -178,9 +179,21 @@ pub struct Apply {
     /// Fails with `AlreadyExists` if the service exists with a different spec.
     #[prost(bool, tag = "3")]
     pub create_only: bool,
+    /// Who applied it; empty without a credential. It is not taken from the command's own principal, which nodes
+    /// before [`AUTH_SINCE`] would not store.
+    #[prost(string, tag = "4")]
+    pub principal: String,
+    /// Names the secrets' versions if the leader is rotating them. No caller would see a refusal, so it is
+    /// recorded in [`super::Service::rotation_error`] instead.
+    #[prost(string, tag = "5")]
+    pub rotation: String,
 }
 
 impl Apply {
+    fn has_security_fields(&self) -> bool {
+        !self.principal.is_empty() || !self.rotation.is_empty() || self.spec.secrets().next().is_some()
+    }
+
     /// Checks `create_only` and `version` against the desired version, which is `None` if the service does
     /// not exist.
     pub fn check_preconditions(&self, desired: Option<u64>) -> Option<Refusal> {

@@ -136,6 +136,9 @@ pub struct Service {
     /// The `Rollout.operation` of the last update that was promoted through `Rollouts.Promote`.
     #[prost(uint64, tag = "12")]
     pub promoted: u64,
+    /// Why the latest rotation of a secret was rejected. Cleared when the desired version changes.
+    #[prost(string, tag = "13")]
+    pub rotation_error: String,
 }
 
 /// The controller that manages a service.
@@ -276,7 +279,7 @@ pub struct Version {
     pub spec: Spec,
     #[prost(uint64, tag = "3")]
     pub created_wall_ms: u64,
-    /// Reserved for the user who applied it. Always empty, because there is no authentication.
+    /// See [`super::command::Apply::principal`].
     #[prost(string, tag = "4")]
     pub principal: String,
 }

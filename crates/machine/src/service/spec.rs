@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use super::schedule::{ScalingSchedule, Window};
+use super::secret::SecretRef;
 use super::workload::{
     BackupPolicy, Canary, Component, FileTemplate, Hook, HttpOptions, InstanceOverride, Listener,
     Preemptible, ResourceLimits, Roles, Setup, VolumePolicy,
@@ -118,6 +119,9 @@ pub struct Launch {
     /// Number of devices of each kind that the instance gets for its exclusive use.
     #[prost(btree_map = "string, uint32", tag = "15")]
     pub devices: BTreeMap<String, u32>,
+    /// The secrets that the instance, its probes and its hooks receive.
+    #[prost(message, repeated, tag = "16")]
+    pub secrets: Vec<SecretRef>,
 }
 
 /// A port that the instance listens on. It is passed in the variable `PORT_NAME`, and the first one also in

@@ -21,11 +21,23 @@ impl fmt::Display for InvalidSetting {
     }
 }
 
+impl From<holdfast_tls::Error> for InvalidSetting {
+    fn from(error: holdfast_tls::Error) -> InvalidSetting {
+        InvalidSetting {
+            key: "tls".to_owned(),
+            text: error.to_string(),
+        }
+    }
+}
+
 /// Returns all validation errors. The list is empty if the configuration is valid.
 pub fn validate(config: &Config) -> Vec<InvalidSetting> {
     let mut validator = Validator(Vec::new());
     validator.node(config);
     validator.addresses(config);
+    for (key, text) in config.tls.validate() {
+        validator.add(key, text);
+    }
     validator.timing(config);
     validator.retention(config);
     validator.limits(config);

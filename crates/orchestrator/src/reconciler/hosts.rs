@@ -208,6 +208,7 @@ impl Hosts {
                 .map_or(0, |since| (since.elapsed().as_millis() as u64).max(1)),
             agent_exited: state.has_exited,
             legacy: state.hello.protocol == 0,
+            ignores_secrets: state.hello.protocol < 2,
             drivers: state.hello.drivers.clone(),
             ports: used.ports.keys().copied().collect(),
             free_devices: state.hello.devices.iter().map(free).collect(),
@@ -273,15 +274,21 @@ impl Hosts {
         matching.map(|(host, _)| *host).collect()
     }
 
-    /// Returns the connection of a host that reports this instance.
-    pub fn connection_for_instance(&self, service: u32, instance: u64) -> Option<Arc<HostConnection>> {
+    /// Returns the connection of a host that reports this instance. With `only`, no other host is considered.
+    pub fn connection_for_instance(
+        &self,
+        service: u32,
+        instance: u64,
+        only: Option<u64>,
+    ) -> Option<Arc<HostConnection>> {
         let hosts = self.known.lock();
         let has = |state: &&HostState| {
             let reported = state.reports.get(&service);
             reported.is_some_and(|reported| reported.content.instances.contains_key(&instance))
         };
         hosts
-            .values()
+            .iter()
+            .filter_map(|(host, state)| only.is_none_or(|only| only == *host).then_some(state))
             .filter(has)
             .find_map(|state| state.connection.as_ref().ok().cloned())
     }

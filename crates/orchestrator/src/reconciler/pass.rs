@@ -4,8 +4,9 @@
 //! key space, and if an operation has timed out, it records that. Otherwise, for a managed service, it:
 //!
 //! 1. Claims the service, unless this leader has done so in the current term. The pass ends there.
-//! 2. Sends each host its assignment, built from the committed records.
-//! 3. Plans one step and proposes it. Applying the step triggers the next pass.
+//! 2. Applies a new version if a secret has changed. The pass ends there too.
+//! 3. Sends each host its assignment, built from the committed records.
+//! 4. Plans one step and proposes it. Applying the step triggers the next pass.
 //!
 //! # Fencing
 //!
@@ -40,7 +41,7 @@ use types::injected_bug::{self, InjectedBug};
 
 use super::cache::ServiceCache;
 use super::hosts::RECONNECT_GRACE;
-use super::{RESYNC_INTERVAL, ReconcilerState, assignments, backup};
+use super::{RESYNC_INTERVAL, ReconcilerState, assignments, backup, rotation};
 use crate::service_name;
 
 /// Timeout for committing a change. After it, the next pass plans again.
@@ -142,11 +143,34 @@ impl ReconcilePass<'_> {
             self.write(Change::Claim(self.claim())).await?;
             return Ok(Some(RESYNC_INTERVAL));
         }
+        if self.rotate_secrets(&cache.records).await {
+            return Ok(Some(RESYNC_INTERVAL));
+        }
         // Send only after reading our own claim, which proves that all earlier writes have been applied.
         match cache.has_components() {
             true => self.step_groups(cache).await.map(Some),
             false => self.step(&cache.records).await.map(Some),
         }
+    }
+
+    /// Returns whether it has committed a rotation. A failure is left to the next pass, so that it cannot hold up a
+    /// failover.
+    async fn rotate_secrets(&self, records: &ServiceRecords) -> bool {
+        let namespace = self.core.key_space(service_name(self.space).0).ok();
+        let known = self
+            .state
+            .store
+            .get()
+            .and_then(std::sync::Weak::upgrade)
+            .zip(namespace);
+        let Some(apply) =
+            known.and_then(|(store, namespace)| rotation::plan(records, &store.policy(), namespace.id.0))
+        else {
+            return false;
+        };
+        let written = self.write(Change::Apply(Box::new(apply))).await;
+        let warn = |error: &ReconcileError| tracing::warn!(service = %self.space.name, %error, "failed to rotate secrets; retrying");
+        written.inspect_err(warn).is_ok()
     }
 
     async fn read(&self, cache: ServiceCache) -> Result<Option<ServiceCache>, ReconcileError> {

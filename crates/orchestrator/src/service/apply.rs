@@ -8,7 +8,9 @@ use machine::service::{Change, Spec};
 use node::{KeySpace, ServerError, meta_command};
 use proto::v1;
 use types::PartitionId;
+use types::epoch::AUTH_SINCE;
 
+use super::secret::recorded_principal;
 use super::write::{FirstAttempt, deleted_since};
 use super::{Service, allocated, namespace_or_default, view};
 use crate::reconciler::wire::transcode;
@@ -19,8 +21,9 @@ pub(super) async fn apply(
     request: v1::ApplyServiceRequest,
     session: Option<v1::Session>,
 ) -> Result<v1::ApplyServiceResponse, ServerError> {
-    let spec = validated_spec(request.spec.unwrap_or_default())?;
-    let name = service_space(namespace_or_default(&request.namespace), &request.name);
+    let mut spec = validated_spec(request.spec.unwrap_or_default())?;
+    let namespace = namespace_or_default(&request.namespace);
+    let name = service_space(namespace, &request.name);
     let space = match service.core.find_key_space(&name).await {
         Ok(space) => Some(space),
         Err(ServerError::UnknownNamespace { .. }) => None,
@@ -30,23 +33,20 @@ pub(super) async fn apply(
         Some(space) => view::read_desired(&service.core, space).await?,
         None => None,
     };
-    let before = current.as_ref().map(|(_, before)| before.clone());
+    let before = current.as_ref().map(|(_, before)| before);
+    service.pin_secrets(namespace, &mut spec, before).await?;
     let api_spec: v1::Spec = transcode(&spec);
     let apply = Apply {
         spec,
         version: request.version,
         create_only: request.create_only,
-    };
-    let mut response = v1::ApplyServiceResponse {
-        replaces: replaces(before.as_ref(), Some(&api_spec)),
-        version: match &current {
-            Some((now, before)) if *before == api_spec => now.version,
-            Some((now, _)) => now.last.map_or(0, |last| last.version) + 1,
-            None => 1,
+        principal: match service.core.map().version() >= AUTH_SINCE {
+            true => recorded_principal(),
+            false => String::new(),
         },
-        spec: Some(api_spec),
-        before,
+        rotation: String::new(),
     };
+    let mut response = predicted_response(current.as_ref(), api_spec);
     if request.dry_run {
         // Reapplying the current specification always succeeds, whatever the preconditions.
         if response.before != response.spec {
@@ -80,6 +80,21 @@ pub(super) async fn apply(
         .await?;
     response.version = allocated(&applied);
     Ok(response)
+}
+
+/// The response if `spec` replaces the `current` one.
+fn predicted_response(current: Option<&(v1::Service, v1::Spec)>, spec: v1::Spec) -> v1::ApplyServiceResponse {
+    let before = current.map(|(_, before)| before.clone());
+    v1::ApplyServiceResponse {
+        replaces: replaces(before.as_ref(), Some(&spec)),
+        version: match current {
+            Some((now, before)) if *before == spec => now.version,
+            Some((now, _)) => now.last.map_or(0, |last| last.version) + 1,
+            None => 1,
+        },
+        spec: Some(spec),
+        before,
+    }
 }
 
 /// Fails if the state machine would reject the change for its preconditions or for abandoning data.

@@ -9,8 +9,10 @@ mod cluster_name;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
+use auth::{Call, Permission, Requirement, Resource, Verb};
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 use machine::outcome::RefusalKind;
@@ -46,6 +48,7 @@ impl EndpointDiscoveryService for Service {
     ) -> RpcResult<Self::StreamEndpointsStream> {
         let envoy = EdsStream {
             service: self.clone(),
+            call: auth::current()?,
             requests: request.into_inner(),
             clusters: StreamMap::new(),
             version: 0,
@@ -60,6 +63,7 @@ impl EndpointDiscoveryService for Service {
 /// The EDS stream of one Envoy.
 struct EdsStream {
     service: Service,
+    call: Arc<Call>,
     requests: Streaming<envoy::DiscoveryRequest>,
     clusters: StreamMap<String, BoxStream<'static, Result<envoy::ClusterLoadAssignment, Status>>>,
     version: u64,
@@ -71,7 +75,7 @@ impl EdsStream {
         loop {
             tokio::select! {
                 asked = self.requests.next() => match asked {
-                    Some(Ok(asked)) => self.handle_request(asked)?,
+                    Some(Ok(asked)) => self.handle_request(asked).await?,
                     Some(Err(_)) | None => return Ok(None),
                 },
                 Some((_, cluster)) = self.clusters.next() => {
@@ -93,7 +97,7 @@ impl EdsStream {
     }
 
     /// Updates the subscriptions. Each request lists all subscribed clusters, and most are only ACKs.
-    fn handle_request(&mut self, request: envoy::DiscoveryRequest) -> Result<(), Status> {
+    async fn handle_request(&mut self, request: envoy::DiscoveryRequest) -> Result<(), Status> {
         if !request.type_url.is_empty() && request.type_url != TYPE_URL {
             return Err(Status::invalid_argument(format!("type_url must be {TYPE_URL}")));
         }
@@ -115,7 +119,18 @@ impl EdsStream {
         }
         for name in request.resource_names {
             if !self.clusters.contains_key(&name) {
-                let updates = match ClusterName::parse(&name) {
+                let parsed = ClusterName::parse(&name);
+                // An empty update would make Envoy drop its endpoints. It keeps them if the stream fails.
+                if let Some(service) = parsed
+                    .as_ref()
+                    .ok()
+                    .and_then(|parsed| parsed.request.service.as_ref())
+                {
+                    let permission =
+                        Permission::on(Verb::Read, Resource::Services, &service.namespace, &service.name);
+                    self.call.require(Requirement::Permission(permission)).await?;
+                }
+                let updates = match parsed {
                     Ok(parsed) => ClusterWatch::new(self.service.clone(), &name, parsed)
                         .into_stream()
                         .boxed(),

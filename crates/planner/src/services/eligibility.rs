@@ -89,6 +89,13 @@ impl Reserved {
     }
 }
 
+impl ObservedHost {
+    /// Whether its agent would ignore one of the settings.
+    pub(super) fn is_too_old_for(&self, launch: &Launch) -> bool {
+        (self.legacy && launch.has_newer_fields()) || (self.ignores_secrets && !launch.secrets.is_empty())
+    }
+}
+
 impl ServicePlanner<'_> {
     /// Returns what rules a host out for an instance, whatever its free capacity.
     pub(super) fn obstacle(&self, instance: &Instance, id: u64, host: &ObservedHost) -> Option<Obstacle> {
@@ -106,8 +113,8 @@ impl ServicePlanner<'_> {
             .any(|(name, value)| host.labels.get(name) != Some(value))
         {
             Some(Obstacle::Labels)
-        } else if host.legacy
-            && (instance.pinned || self.directive.is_some() || spec.launch.has_newer_fields())
+        } else if host.is_too_old_for(&spec.launch)
+            || (host.legacy && (instance.pinned || self.directive.is_some()))
         {
             Some(Obstacle::LegacyAgent)
         } else if !host.drivers.is_empty() && !host.drivers.contains(&spec.launch.driver) {

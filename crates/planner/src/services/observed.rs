@@ -30,6 +30,8 @@ pub struct ObservedHost {
     pub agent_exited: bool,
     /// The agent is of protocol 0: it ignores newer settings, and erases what is missing from its assignments.
     pub legacy: bool,
+    /// The agent is older than protocol 2, and would start an instance without its secrets.
+    pub ignores_secrets: bool,
     /// Names of its drivers; empty if unknown.
     pub drivers: Vec<String>,
     /// Fixed ports in use, across all services.

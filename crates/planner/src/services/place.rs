@@ -184,7 +184,7 @@ impl ServicePlanner<'_> {
         }
         let is_reusable = |host: &ObservedHost| match is_bound {
             true => {
-                host.is_reachable() && !(host.legacy && (instance.volume != 0 || launch.has_newer_fields()))
+                host.is_reachable() && !host.is_too_old_for(&launch) && (!host.legacy || instance.volume == 0)
             }
             false => {
                 let may_retry = || instance.has_run && shortage(instance.host, host).is_none();

@@ -22,8 +22,11 @@ use super::peers::Shared;
 use super::remote::Peer;
 use super::request::Link;
 use super::transport;
-use super::{BACKOFF_MAX, BACKOFF_MIN, PROBE_DURATION, PROBE_INTERVAL};
+use super::{BACKOFF_MAX, BACKOFF_MIN, DRAIN_TIMEOUT, PROBE_DURATION, PROBE_INTERVAL};
 use crate::RequestError;
+
+/// Interval at which a draining connection checks for pending requests.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The current connection of one lane to one peer.
 #[derive(Default)]
@@ -101,6 +104,8 @@ enum Disconnect {
     KeepaliveTimeout,
     /// The peer's address changed.
     AddressChanged,
+    /// This node closed it in order to replace it, for example with one that uses a new certificate.
+    Stale,
 }
 
 /// Keeps the lane connected until the peer is removed or this node stops.
@@ -153,6 +158,7 @@ fn report_disconnect(shared: &Shared, peer: &Peer, end: &Disconnect) {
         Disconnect::Lost(reason) => peer.detector.lost(reason),
         Disconnect::KeepaliveTimeout => peer.detector.lost("keepalive timeout"),
         Disconnect::AddressChanged => peer.detector.address_changed(),
+        Disconnect::Stale => return peer.detector.lost("replacing a stale connection"),
     }
     shared.counters.count_lost();
 }
@@ -182,6 +188,13 @@ async fn use_connection(
                     handle_frames(peer, &link, lane, message.frames);
                 }
                 None => break Disconnect::Lost("closed by the peer".into()),
+                Some(Err(status)) if transport::is_stale(&status) => {
+                    // Raft repeats its own messages, and a pause in heartbeats would cause elections.
+                    if lane == LaneKind::Request {
+                        drain(shared, peer, lane, &mut established).await;
+                    }
+                    break Disconnect::Stale;
+                }
                 Some(Err(status)) => break Disconnect::Lost(transport::reason(&status)),
             },
             _ = resets.changed() => break Disconnect::KeepaliveTimeout,
@@ -192,12 +205,33 @@ async fn use_connection(
         Disconnect::Lost(reason) => format!("connection to node {} lost: {reason}", peer.node),
         Disconnect::KeepaliveTimeout => format!("connection to node {} closed: keepalive timeout", peer.node),
         Disconnect::AddressChanged => format!("the address of node {} changed", peer.node),
+        Disconnect::Stale => format!("the connection to node {} was replaced", peer.node),
     };
-    if lane == LaneKind::Control {
+    if lane == LaneKind::Control && !matches!(end, Disconnect::Stale) {
         // Log only the loss, not each failed attempt to reconnect.
         tracing::warn!(node = %peer.node, why = installed.reason, "peer disconnected");
     }
     end
+}
+
+/// Withdraws a connection, so that new requests fail as not sent, and receives the responses that are still due.
+async fn drain(shared: &Shared, peer: &Peer, lane: LaneKind, established: &mut Established) {
+    *peer.lane(lane).link.write() = None;
+    let responses = async {
+        while established.link.has_pending_calls() {
+            // A request that its caller abandons leaves without a message.
+            match tokio::time::timeout(DRAIN_POLL_INTERVAL, established.inbound.next()).await {
+                Ok(Some(Ok(message))) => {
+                    peer.detector.record_contact();
+                    shared.counters.count_in(message.frames.len());
+                    established.link.deliver(message.frames);
+                }
+                Ok(_closed) => break,
+                Err(_elapsed) => {}
+            }
+        }
+    };
+    let _closed_anyway = tokio::time::timeout(DRAIN_TIMEOUT, responses).await;
 }
 
 fn handle_frames(peer: &Peer, link: &Link, lane: LaneKind, frames: Vec<Frame>) {

@@ -107,6 +107,15 @@ impl Link {
         self.outbox.withdraw(id)
     }
 
+    /// Whether a request other than a stream awaits its response.
+    pub fn has_pending_calls(&self) -> bool {
+        let table = self.table.lock();
+        table
+            .waiting
+            .values()
+            .any(|pending| matches!(pending, PendingRequest::Call(_)))
+    }
+
     /// Delivers responses to their pending requests.
     pub fn deliver(&self, frames: Vec<Frame>) {
         let mut table = self.table.lock();

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 
 use async_trait::async_trait;
-use env::{Connection, Net, OneShotConnector};
+use env::{Connection, Net, OneShotConnector, Signal};
 use futures::stream::BoxStream;
 use futures::task::AtomicWaker;
 use futures::{Stream, StreamExt};
@@ -37,6 +37,17 @@ pub enum TransportError {
     Refused(Status),
 }
 
+/// The source of the error that an [`InboundStream`] yields once if its connection should be replaced. The stream
+/// continues afterwards.
+#[derive(Debug, thiserror::Error)]
+#[error("the connection is stale")]
+struct Stale;
+
+/// Whether an error of an [`InboundStream`] only asks for a new connection.
+pub fn is_stale(status: &Status) -> bool {
+    std::error::Error::source(status).is_some_and(|source| source.is::<Stale>())
+}
+
 /// Opens the bidirectional streams that lanes run on.
 #[async_trait]
 pub trait LaneTransport: Send + Sync + 'static {
@@ -59,11 +70,12 @@ impl GrpcTransport {
 #[async_trait]
 impl LaneTransport for GrpcTransport {
     async fn open(&self, address: &str, outbound: OutboundStream) -> Result<InboundStream, TransportError> {
-        let io = self
+        let mut io = self
             .net
             .connect(address, CONNECT_TIMEOUT)
             .await
             .map_err(TransportError::Connect)?;
+        let stale = io.take_stale();
         let abort = Arc::new(AbortSignal::default());
         let guard = AbortOnDrop(abort.clone());
         let connection = Connection::new(AbortableIo { io, abort }, address);
@@ -73,6 +85,7 @@ impl LaneTransport for GrpcTransport {
             opened.map_err(|_| TransportError::Broken("timed out opening the lane stream".into()))??;
         Ok(GuardedStream {
             inbound,
+            stale,
             _guard: guard,
             _client: client,
         }
@@ -129,6 +142,7 @@ async fn begin(connection: Connection, outbound: SendableStream) -> Result<Opene
 /// An inbound stream that keeps its connection open.
 struct GuardedStream {
     inbound: Streaming<Frames>,
+    stale: Option<Signal>,
     _guard: AbortOnDrop,
     _client: PeerClient<Channel>,
 }
@@ -137,6 +151,13 @@ impl Stream for GuardedStream {
     type Item = Result<Frames, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if self
+            .stale
+            .take_if(|stale| stale.as_mut().poll(cx).is_ready())
+            .is_some()
+        {
+            return Poll::Ready(Some(Err(Status::from_error(Box::new(Stale)))));
+        }
         self.inbound.poll_next_unpin(cx)
     }
 }
@@ -252,5 +273,6 @@ mod tests {
         let mut status = Status::unknown("transport error");
         status.set_source(Arc::new(StreamError(io::Error::other("reset by peer"))));
         assert_eq!(reason(&status), "reset by peer");
+        assert!(!is_stale(&status) && is_stale(&Status::from_error(Box::new(Stale))));
     }
 }

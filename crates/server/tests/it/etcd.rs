@@ -249,7 +249,7 @@ async fn maintenance_and_members() {
     let Error::GRpcStatus(status) = refused else {
         panic!("{refused}")
     };
-    assert!(status.code() == Code::Unimplemented && status.message().contains("authentication"));
+    assert!(status.code() == Code::FailedPrecondition && status.message().contains("root user"));
     running.node.shutdown().await;
 }
 

@@ -3,3 +3,4 @@
 mod controller;
 mod etcd;
 mod registry;
+mod rules;

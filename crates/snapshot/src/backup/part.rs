@@ -40,6 +40,9 @@ pub struct BackupPart {
     /// The BLAKE3 hash of the data.
     #[prost(bytes = "vec", tag = "6")]
     pub hash: Vec<u8>,
+    /// Whether the chunks are encrypted.
+    #[prost(bool, tag = "7")]
+    pub encrypted: bool,
 }
 
 impl BackupPart {
@@ -135,6 +138,7 @@ impl<'a> PartWriter<'a> {
             component: part.component,
             shard: part.shard,
             attempt: repository.env.rng.next_u64(),
+            encrypted: repository.encrypts(),
             ..BackupPart::default()
         };
         let transfer = PartTransfer {
@@ -174,6 +178,16 @@ impl<'a> PartWriter<'a> {
         let path = transfer.chunk_path(transfer.part.chunks);
         transfer.part.chunks += 1;
         transfer.part.size_bytes += chunk.len() as u64;
+        let chunk = match transfer.part.encrypted {
+            true => {
+                transfer
+                    .scheduler
+                    .duty_cycle
+                    .run_async(transfer.repository.encrypt(&path, chunk))
+                    .await?
+            }
+            false => chunk,
+        };
         let _permit = transfer.scheduler.upload.acquire(transfer.position).await;
         let request = transfer.repository.put("upload", &path, chunk);
         match transfer.repository.directory {
@@ -197,6 +211,7 @@ impl<'a> PartWriter<'a> {
         part.hash = hasher.finish().0.to_vec();
         let path = name.data(repository.cluster(), &format!("parts/{}", part.id()));
         let record = envelope::encode(Kind::BackupPart, &part, &[]);
+        let record = repository.encrypt(&path, record).await?;
         match repository.create("publish backup part", &path, record).await? {
             Some(_) => {
                 repository
@@ -254,6 +269,17 @@ impl<'a> PartReader<'a> {
             chunk => chunk?,
         };
         drop(permit);
+        let chunk = match transfer.part.encrypted {
+            true => {
+                transfer
+                    .repository
+                    .requiring_encryption(true)
+                    .decrypt(&path, chunk)
+                    .await
+            }
+            false => Ok(chunk),
+        };
+        let chunk = chunk.map_err(|cause| Error::new("download", &path, cause))?;
         transfer.hash(&chunk).await?;
         self.next_chunk += 1;
         Ok(Some(chunk))

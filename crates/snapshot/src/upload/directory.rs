@@ -8,10 +8,12 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use keyring::Encryptor;
 use storage::Checkpoint;
 use types::limits;
 
 use super::send::FileUploader;
+use crate::encryption::align;
 use crate::error::Error;
 use crate::export::{CHUNK_BYTES, local_error};
 use crate::hash::{Checksum, Hash};
@@ -25,6 +27,8 @@ struct FileCopy {
     name: String,
     temp_file: TempFile,
     checksum: Checksum,
+    encryptor: Option<Arc<Encryptor>>,
+    size_bytes: u64,
     offset: u64,
 }
 
@@ -47,6 +51,11 @@ impl FileCopy {
                 return Err(CopyError::Read(io::ErrorKind::UnexpectedEof.into()));
             }
             self.checksum.update(&step);
+            let is_end = self.offset + length as u64 == self.size_bytes;
+            let step = match &self.encryptor {
+                Some(encryptor) => encryptor.encrypt(self.offset, &step, is_end).into(),
+                None => step,
+            };
             self.temp_file.write(&step).map_err(CopyError::Write)?;
             self.offset += length as u64;
         }
@@ -77,6 +86,8 @@ impl FileUploader<'_> {
             checkpoint: self.upload.checkpoint.clone(),
             name: file.name.clone(),
             checksum: Checksum::new(),
+            encryptor: self.repository.encryptor(path),
+            size_bytes: file.size_bytes,
             offset: 0,
         };
         while copying.offset < file.size_bytes {
@@ -86,7 +97,9 @@ impl FileUploader<'_> {
                 true => self.repository.config.part_bytes.min(limits::SNAPSHOT_STEP_BYTES),
                 false => self.repository.config.part_bytes,
             };
-            let end = file.size_bytes.min(copying.offset + part_bytes as u64);
+            let end = file
+                .size_bytes
+                .min(copying.offset + align(part_bytes as u64, file.is_encrypted()));
             let part = self.run_blocking_request("upload a part of", path, move || {
                 copying.copy_until(end, throttled)
             });

@@ -5,6 +5,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bytes::Bytes;
+use keyring::Encryptor;
 use object_store::path::Path;
 use object_store::{ObjectStoreExt, PutPayload};
 use tokio::task::JoinSet;
@@ -14,8 +16,9 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::multipart::Multipart;
 use super::{Progress, Upload};
+use crate::encryption::align;
 use crate::error::{Cause, Error};
-use crate::export::read;
+use crate::export::{local_error, read};
 use crate::hash::{Checksum, Hash};
 use crate::manifest::File;
 use crate::names::FileId;
@@ -44,11 +47,11 @@ impl FileUploader<'_> {
         let hash = file
             .content_hash()
             .map_err(|cause| Error::new("upload", &file.name, cause))?;
-        let attempt = self.attempt;
-        let path = self
-            .repository
-            .names
-            .file(self.partition, &FileId { hash, attempt });
+        let id = FileId {
+            hash: Hash::from_slice(&file.keyed_hash).unwrap_or(hash),
+            attempt: self.attempt,
+        };
+        let path = self.repository.names.file(self.partition, &id);
         let mut retry = Retry::new(&*self.repository.env.rng, &self.repository.config);
         loop {
             let sent = if let Some(root) = &self.repository.directory {
@@ -84,6 +87,9 @@ impl FileUploader<'_> {
         let _permit = self.permit(retry).await;
         let content = self.read(file, 0, file.size_bytes as usize).await?;
         self.check(file, hash, xxh3_128(&content))?;
+        let content = self
+            .encrypt(self.repository.encryptor(path), file, 0, content)
+            .await?;
         let request = self.repository.store.put(path, PutPayload::from(content));
         self.repository
             .request_once("upload", path, request)
@@ -113,6 +119,10 @@ impl FileUploader<'_> {
         retry: &mut Retry<'_>,
     ) -> Result<(), Error> {
         let part_bytes = (self.repository.config.part_bytes as u64).max(file.size_bytes.div_ceil(MAX_PARTS));
+        let (part_bytes, encryptor) = (
+            align(part_bytes, file.is_encrypted()),
+            self.repository.encryptor(path),
+        );
         let (mut checksum, mut offset) = (Checksum::new(), 0);
         // Parts run as tasks so that they progress while the next one waits for a permit. Dropping the set
         // aborts them.
@@ -127,6 +137,7 @@ impl FileUploader<'_> {
             let length = part_bytes.min(file.size_bytes - offset);
             let part = self.read(file, offset, length as usize).await?;
             checksum.update(&part);
+            let part = self.encrypt(encryptor.clone(), file, offset, part).await?;
             offset += length;
             let request = parts.put_part(PutPayload::from(part));
             let (repository, path) = (self.repository.clone(), path.clone());
@@ -139,7 +150,24 @@ impl FileUploader<'_> {
         self.check(file, hash, checksum.digest128())
     }
 
-    async fn read(&self, file: &File, offset: u64, length: usize) -> Result<bytes::Bytes, Error> {
+    /// Encrypts the part of a file at `offset`, if there is an encryptor.
+    async fn encrypt(
+        &self,
+        encryptor: Option<Arc<Encryptor>>,
+        file: &File,
+        offset: u64,
+        part: Bytes,
+    ) -> Result<Bytes, Error> {
+        let Some(encryptor) = encryptor else {
+            return Ok(part);
+        };
+        let is_end = offset + part.len() as u64 == file.size_bytes;
+        let encrypt = move || Bytes::from(encryptor.encrypt(offset, &part, is_end));
+        let encrypted = self.repository.runner(self.scheduler).run(encrypt).await;
+        encrypted.map_err(|error| local_error("encrypt", &file.name, error))
+    }
+
+    async fn read(&self, file: &File, offset: u64, length: usize) -> Result<Bytes, Error> {
         let checkpoint = Arc::clone(&self.upload.checkpoint);
         read(
             &checkpoint,

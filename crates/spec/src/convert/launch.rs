@@ -2,7 +2,7 @@
 
 use super::{ms, some, time};
 use crate::FieldError;
-use crate::file::{File, Ordered, Override, Readiness, Resources};
+use crate::file::{File, Ordered, Override, Readiness, Resources, Secret};
 use crate::units::{Cpus, Size};
 use holdfast_api::v1;
 use holdfast_api::v1::probe::Ask as ProbeAction;
@@ -18,6 +18,7 @@ impl File {
         let (cpu_milli, memory_bytes) = amounts(self.resources.take());
         let limits = some(amounts(self.limits.take()));
         let ports = self.ports.take().unwrap_or_default().0.into_iter();
+        let secrets = self.secrets.take().unwrap_or_default().into_iter();
         // Spelling out the default must not replace the instances.
         let stop_signal = self.stop_signal.take().filter(|signal| signal != "SIGTERM");
         Ok(v1::Launch {
@@ -42,6 +43,9 @@ impl File {
                 memory_bytes,
             }),
             devices: self.devices.take().unwrap_or_default(),
+            secrets: secrets
+                .map(|(variable, secret)| secret.into_api(variable))
+                .collect(),
         })
     }
 
@@ -80,6 +84,7 @@ impl File {
             setup: some(setup.command),
             setup_timeout: time(setup.timeout_ms),
             environment: some(launch.environment),
+            secrets: some(launch.secrets.into_iter().map(Secret::from_api).collect()),
             ports: some(Ordered(ports.collect())),
             settings: some(launch.settings),
             resources: resources(launch.cpu_milli, launch.memory_bytes),

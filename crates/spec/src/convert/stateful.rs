@@ -25,6 +25,7 @@ impl File {
             return Ok(Vec::new());
         };
         let (environment, user) = (self.environment.take().unwrap_or_default(), self.user.take());
+        let secrets = self.secrets.take().unwrap_or_default();
         if let Some(field) = self.find_field(|name| !SERVICE_FIELDS.contains(&name)) {
             let text = "belongs under [components.NAME], because the service has components";
             return Err(FieldError::new(&field, text));
@@ -32,6 +33,8 @@ impl File {
         let convert = |(name, mut file): (String, File)| {
             let own = file.environment.replace(environment.clone()).unwrap_or_default();
             file.environment.get_or_insert_default().extend(own);
+            let own = file.secrets.replace(secrets.clone()).unwrap_or_default();
+            file.secrets.get_or_insert_default().extend(own);
             file.user = file.user.or_else(|| user.clone());
             let path = child("components", &name);
             file.into_component(name).map_err(|error| error.within(&path))

@@ -39,7 +39,7 @@ impl WatchStream {
                     Some(head) => head,
                     None => return Ok(()),
                 },
-                StreamRequest::Progress => 0,
+                StreamRequest::Progress | StreamRequest::Deny(_) => 0,
             };
             let Some(request) = self.pending.pop_front() else {
                 return Ok(());
@@ -51,6 +51,7 @@ impl WatchStream {
             match request {
                 StreamRequest::CreateWatch(create) => self.create(create, current_revision),
                 StreamRequest::CancelWatch(id) => self.cancel(id, current_revision),
+                StreamRequest::Deny(reason) => self.reject(reason, current_revision),
                 // Like etcd, ignore a progress request on a stream without watches.
                 StreamRequest::Progress => self.progress_requested |= self.table.len() > 0,
             }

@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use e2e::Cluster;
+use tokio::io::AsyncBufReadExt;
 
 /// The defaults of 2 s and 5 s are too short for a busy machine.
 const TIMEOUT_FLAGS: [&str; 2] = ["--dial-timeout=30s", "--command-timeout=30s"];
@@ -137,11 +138,18 @@ fn python(packages: &[&str], name: &str) -> Result<std::path::PathBuf> {
 }
 
 fn run_python(interpreter: &Path, script: &str, cluster: &Cluster) -> Result<()> {
+    let mut python = Command::new(interpreter);
+    run_script(
+        python.env("HOLDFAST_ENDPOINTS", cluster.endpoints().join(",")),
+        script,
+    )
+}
+
+fn run_script(python: &mut Command, script: &str) -> Result<()> {
     let root = Path::new(&std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo sets it")).join("../..");
-    let out = Command::new(interpreter)
+    let out = python
         .current_dir(&root)
         .arg(root.join(script))
-        .env("HOLDFAST_ENDPOINTS", cluster.endpoints().join(","))
         .env("PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION", "python")
         .output()?;
     let text = String::from_utf8_lossy(&out.stdout).to_string() + &String::from_utf8_lossy(&out.stderr);
@@ -183,5 +191,48 @@ async fn python_client_works() -> Result<()> {
     for script in ["test_transport.py", "test_client.py", "test_api.py"] {
         run_python(&interpreter, &format!("clients/python/tests/{script}"), &cluster)?;
     }
-    Ok(())
+    drop(cluster);
+    python_client_works_with_credentials(&interpreter).await
+}
+
+async fn python_client_works_with_credentials(interpreter: &Path) -> Result<()> {
+    let (dir, port, binary) = (
+        tempfile::tempdir()?,
+        e2e::cluster::free_base_port()?,
+        e2e::cluster::binary()?,
+    );
+    let contexts = dir.path().join("contexts.toml");
+    let mut dev = tokio::process::Command::new(&binary)
+        .args(["dev", "--secure", "--nodes", "1", "--partitions", "1"])
+        .args(["--base-port", &port.to_string(), "--data-dir", "dev"])
+        .current_dir(dir.path())
+        .env("HOLDFAST_CONTEXTS", &contexts)
+        .stdout(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()?;
+    let mut lines = tokio::io::BufReader::new(dev.stdout.take().context("no output")?).lines();
+    while !lines
+        .next_line()
+        .await?
+        .context("dev exited before it was ready")?
+        .starts_with("ready")
+    {}
+    let (tls, bin) = (
+        dir.path().join("dev/tls"),
+        binary.parent().context("no directory")?,
+    );
+    let mut python = Command::new(interpreter);
+    python
+        .env("PATH", format!("{}:{}", bin.display(), std::env::var("PATH")?))
+        .env("HOLDFAST_CONTEXTS", &contexts)
+        .env("HOLDFAST_ENDPOINTS", format!("127.0.0.1:{port}"))
+        .env("HOLDFAST_CACERT", tls.join("ca.crt"))
+        .env("HOLDFAST_CERT", tls.join("admin.crt"))
+        .env("HOLDFAST_KEY", tls.join("admin.key"));
+    let outcome = run_script(&mut python, "clients/python/tests/test_security.py");
+    Command::new("kill")
+        .arg(dev.id().context("dev has exited")?.to_string())
+        .status()?;
+    dev.wait().await?;
+    outcome
 }

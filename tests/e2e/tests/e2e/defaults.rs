@@ -73,6 +73,8 @@ async fn default_endpoints_survive_the_loss_of_dev_node_1() -> Result<()> {
         command
             .current_dir(dir.path())
             .env_remove("HOLDFAST_ENDPOINTS")
+            .env_remove("HOLDFAST_CONTEXT")
+            .env("HOLDFAST_CONTEXTS", "no-contexts.toml")
             .kill_on_drop(true);
         anyhow::Ok(command)
     };

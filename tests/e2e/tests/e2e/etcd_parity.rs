@@ -5,6 +5,7 @@
 //! ignored. Debian ships etcd 3.4 and Holdfast follows 3.5; where they are known to differ,
 //! [`Servers::expect_holdfast`] states the expected response.
 
+mod auth;
 mod locks;
 mod members;
 mod requests;

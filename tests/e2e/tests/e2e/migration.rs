@@ -29,14 +29,14 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const COMPACTED: i64 = 5;
 
 /// The programs of one etcd version.
-struct Release {
-    etcd: PathBuf,
-    etcdctl: PathBuf,
+pub struct Release {
+    pub etcd: PathBuf,
+    pub etcdctl: PathBuf,
 }
 
 /// A running etcd, killed when dropped.
-struct Server {
-    endpoint: String,
+pub struct Server {
+    pub endpoint: String,
     child: Child,
 }
 
@@ -49,7 +49,7 @@ impl Drop for Server {
 
 impl Release {
     /// Runs `etcdctl snapshot` in `dir`, and returns its output.
-    fn snapshot(&self, dir: &Path, line: &str) -> Result<String> {
+    pub fn snapshot(&self, dir: &Path, line: &str) -> Result<String> {
         let mut command = Command::new(&self.etcdctl);
         let out = command
             .current_dir(dir)
@@ -65,7 +65,7 @@ impl Release {
     }
 
     /// Starts etcd on `dir/name`, after restoring the snapshot `dir/name.db` if that exists.
-    async fn start(&self, dir: &Path, name: &str) -> Result<Server> {
+    pub async fn start(&self, dir: &Path, name: &str) -> Result<Server> {
         let port = free_base_port()?;
         let (endpoint, peer) = (
             format!("127.0.0.1:{port}"),
@@ -90,7 +90,10 @@ impl Release {
             .spawn()?;
         let server = Server { endpoint, child };
         until("etcd serves requests", TIMEOUT, || async {
-            Ok(Some(connect(&server.endpoint).await?.get("probe", None).await?))
+            match connect(&server.endpoint).await?.get("probe", None).await {
+                Err(error) if !error.to_string().contains("user name is empty") => Err(error.into()),
+                _ => Ok(Some(())),
+            }
         })
         .await?;
         Ok(server)

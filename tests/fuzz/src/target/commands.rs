@@ -2,10 +2,13 @@
 //! version, must be deterministic, and must leave the records consistent.
 
 use machine::command::{
-    Batch, Body, CompactStep, Compare, KeyValue, LeaseExpire, LeaseId, Operation, RequestOp, Restore,
-    RestoreBegin, RestoreFill, RestoreStep, RestoredLease, SessionExpire, Tick, TxnRequest,
+    Batch, Body, CompactStep, Compare, KeyRanges, KeyValue, LeaseExpire, LeaseId, Operation, RequestOp,
+    Restore, RestoreBegin, RestoreFill, RestoreStep, RestoredLease, SessionExpire, Tick, TxnRequest,
 };
 use machine::outcome::Empty;
+use machine::record::audit::{AuditBatch, AuditRecord, Completion};
+use machine::record::auth::{Entry, EntryKey, Update};
+use machine::record::key::UserRange;
 use machine::record::kv::KvRecord;
 use machine::record::meta::{
     AddReplica, Alarm, Change, DeleteNamespace, LeaderPin, MoveReplica, Namespace, NodeRef, NodeState, Noop,
@@ -73,6 +76,10 @@ fn key_commands() -> Vec<Command> {
         command(put("a", "8", 9)),
         command(Body::Txn(txn)),
         command(Body::CompactStep(CompactStep { records: 1 })),
+        Command {
+            writable: Some(Box::new(KeyRanges::new([UserRange::One("a".into())]))),
+            ..command(Body::LeaseKeepAlive(LeaseId { id: 9 }))
+        },
         command(Body::LeaseRevoke(LeaseId { id: 9 })),
         command(Body::LeaseKeepAlive(LeaseId { id: 9 })),
         command(Body::LeaseExpire(LeaseExpire { id: 9, generation: 1 })),
@@ -194,11 +201,38 @@ fn cluster_changes() -> Vec<Change> {
     ]
 }
 
+fn access_changes() -> [Change; 2] {
+    let key = |namespace| EntryKey {
+        class: 2,
+        namespace,
+        name: "r".into(),
+    };
+    let update = Update {
+        revision: 0,
+        delete: vec![key(0)],
+        put: vec![Entry {
+            key: key(1),
+            value: "v".into(),
+        }],
+    };
+    let audit = AuditBatch {
+        append: vec![AuditRecord::default()],
+        complete: vec![Completion {
+            id: 1,
+            position: 1,
+            outcome: 1,
+            message: "m".into(),
+        }],
+    };
+    [Change::UpdateAuth(update), Change::Audit(audit)]
+}
+
 /// Seeds: each command alone, all of them in one entry, and the entries that built the fixture.
 pub fn seeds() -> Vec<Vec<u8>> {
     let all: Vec<Command> = key_commands()
         .into_iter()
         .chain(cluster_changes().into_iter().map(change))
+        .chain(access_changes().map(change))
         .collect();
     let singles = all.iter().map(|command| seed(1, &batch(vec![command.clone()])));
     let mut seeds: Vec<Vec<u8>> = singles.collect();

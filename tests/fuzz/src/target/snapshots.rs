@@ -180,7 +180,8 @@ fn check_set(set: &SetManifest, object: Bytes) {
     let path = format!("{}/sets/{id}", ClusterId(set.cluster));
     let read = async { repository(set.cluster, path, object).await.set(id).await };
     let read = RUNTIME.with(|runtime| runtime.block_on(read));
-    assert_eq!(read.ok().as_ref(), Some(set));
+    // A plaintext set that claims to be encrypted is rejected.
+    assert_eq!(read.ok().as_ref(), set.key_ids.is_empty().then_some(set));
 }
 
 fn manifest() -> Manifest {
@@ -189,6 +190,7 @@ fn manifest() -> Manifest {
         size_bytes: content.len() as u64,
         hash: Hash::of(content).0.to_vec().into(),
         attempt,
+        ..File::default()
     };
     Manifest {
         cluster: 0xc1,

@@ -250,6 +250,7 @@ impl Cluster {
             blocking: Blocking::Inline,
         };
         let context = ClientContext {
+            identity: None,
             snapshots: None,
             env,
             endpoints: self

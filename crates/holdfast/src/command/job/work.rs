@@ -141,7 +141,12 @@ impl Worker<'_> {
             return Err(Failure::usage("no program given; put it after `--`"));
         };
         let cannot = |error: std::io::Error| Failure::failed(format!("cannot run {program}: {error}"));
-        let mut child = Command::new(program)
+        let mut command = Command::new(program);
+        // The program handles untrusted input, and must not act as the worker.
+        for name in holdfast_client::Credentials::VARIABLES {
+            command.env_remove(name);
+        }
+        let mut child = command
             .args(arguments)
             .env("HOLDFAST_JOB", job.id.to_string())
             .stdin(Stdio::piped())

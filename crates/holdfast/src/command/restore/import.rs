@@ -8,7 +8,7 @@ use super::{Args, Created, Target};
 use crate::failure::{Failure, Result};
 use crate::output::{Output, cell, count, size};
 use crate::progress::{self, WaitNotice};
-use backup::restore::import::{Snapshot, SnapshotError, Steps, Summary, import, step_bytes};
+use backup::restore::import::{Snapshot, SnapshotError, import, step_bytes};
 use backup::service::import::to_api;
 use env::Env;
 use holdfast_client::v1::{self, import_namespace_request::Step};
@@ -51,7 +51,7 @@ struct Done {
     created: Created,
 }
 
-/// See [`Summary`].
+/// What the file contains.
 #[derive(Serialize)]
 struct Contents {
     file: String,
@@ -61,10 +61,13 @@ struct Contents {
     leases: u64,
     bytes: u64,
     auth_enabled: bool,
+    users: usize,
+    roles: usize,
 }
 
 impl Contents {
-    fn new(path: &Path, summary: Summary) -> Contents {
+    fn new(path: &Path, snapshot: &Snapshot) -> Contents {
+        let summary = snapshot.summary();
         Contents {
             file: path.display().to_string(),
             revision: summary.revision,
@@ -73,6 +76,8 @@ impl Contents {
             leases: summary.leases,
             bytes: summary.bytes,
             auth_enabled: summary.auth_enabled,
+            users: snapshot.auth().users.len(),
+            roles: snapshot.auth().roles.len(),
         }
     }
 }
@@ -89,11 +94,8 @@ pub async fn run(session: Session, args: Args) -> Result {
         args.dry_run,
     )?;
     let snapshot = open(path, !args.import.skip_hash_check).await?;
-    let from = Contents::new(path, snapshot.summary());
+    let from = Contents::new(path, &snapshot);
     let (revision, bytes) = (from.revision, from.bytes);
-    if from.auth_enabled {
-        eprintln!("warning: the source had authentication enabled, but users and roles are not imported");
-    }
     let mut done = Done {
         from,
         namespace: namespace.unwrap_or(DEFAULT_NAMESPACE).to_owned(),
@@ -116,7 +118,7 @@ pub async fn run(session: Session, args: Args) -> Result {
             imported
         }
         None => {
-            let work = upload(&session, &done.namespace, path, snapshot.steps(bump), &sent);
+            let work = upload(&session, &done.namespace, path, snapshot, bump, &sent);
             progress::bytes("importing", &sent, bytes, work).await?
         }
     };
@@ -139,9 +141,13 @@ pub async fn run(session: Session, args: Args) -> Result {
 
 /// Returns the namespace of the running cluster to import into, or `None` for a new cluster.
 fn target_namespace(args: &Args) -> Result<Option<&str>> {
-    if args.cluster.is_some() || args.at.is_some() || !matches!(args.set, Set::Latest) {
+    if args.cluster.is_some()
+        || args.at.is_some()
+        || args.keyring.is_some()
+        || !matches!(args.set, Set::Latest)
+    {
         return Err(Failure::usage(
-            "--cluster, --set and --at need a repository, but --from is a file",
+            "--keyring, --cluster, --set and --at need a repository, but --from is a file",
         ));
     }
     let namespace = args.new_name.as_deref().or(args.namespace.as_deref());
@@ -204,10 +210,12 @@ async fn upload(
     session: &Session,
     namespace: &str,
     path: &Path,
-    steps: Steps,
+    snapshot: Snapshot,
+    bump_revision: bool,
     sent: &AtomicU64,
 ) -> Result<v1::ImportNamespaceResponse> {
     let (token, mut signals, mut begun) = (Env::production().rng.nonzero(), Signals::new()?, false);
+    let mut auth = backup::auth_to_api(snapshot.auth().clone());
     let send = |number, step| {
         let request = v1::ImportNamespaceRequest {
             namespace: namespace.to_owned(),
@@ -219,10 +227,10 @@ async fn upload(
     };
     let send_all = async {
         let mut last = v1::ImportNamespaceResponse::default();
-        for (number, step) in (0..).zip(steps) {
+        for (number, step) in (0..).zip(snapshot.steps(bump_revision)) {
             let step = step.map_err(|error| file_failure(path, &error))?;
             let bytes = step_bytes(&step);
-            last = send(number, to_api(step)).await?;
+            last = send(number, to_api(step, &mut auth)).await?;
             sent.fetch_add(bytes, Ordering::Relaxed);
             begun = true;
         }
@@ -248,6 +256,12 @@ fn table(output: &Output, from: &Contents) -> String {
         vec![cell("compact revision"), cell(from.compact_revision)],
         vec![cell("puts and deletes"), cell(from.events)],
         vec![cell("leases"), cell(from.leases)],
+        vec![cell("users"), cell(from.users)],
+        vec![cell("roles"), cell(from.roles)],
+        vec![
+            cell("authentication"),
+            cell(if from.auth_enabled { "enabled" } else { "disabled" }),
+        ],
         vec![cell("size"), cell(size(from.bytes))],
     ];
     output.table(&["ETCD SNAPSHOT", &from.file], rows)

@@ -1,7 +1,7 @@
 //! Read-only service commands: list, get, describe, history and diff.
 
 use super::super::{Session, now_ms};
-use super::display::missing;
+use super::display::{missing, or_dash};
 use super::{apply, table};
 use crate::failure::{Failure, Result};
 use crate::output::{Output, Text, cell, date};
@@ -142,6 +142,7 @@ fn versions(output: &Output, view: &v1::ServiceView) -> String {
     let service = view.service.clone().unwrap_or_default();
     let good = service.status.as_ref().map_or(0, |status| status.good);
     let mut rows: Vec<Vec<Text>> = Vec::new();
+    let has_principals = view.versions.iter().any(|version| !version.principal.is_empty());
     let mut before: Option<&v1::Version> = None;
     for version in &view.versions {
         let marks = [
@@ -157,15 +158,18 @@ fn versions(output: &Output, view: &v1::ServiceView) -> String {
             let fields = between(before, version).into_iter().map(|change| change.field);
             fields.collect::<Vec<_>>().join(", ")
         });
-        rows.push(vec![
-            cell(version.number),
-            cell(date(version.created_wall_ms)),
+        let mut row = vec![cell(version.number), cell(date(version.created_wall_ms))];
+        row.extend(has_principals.then(|| or_dash(&version.principal)));
+        row.extend([
             cell(marks.join(", ")),
             cell(fields.unwrap_or_else(|| "-".to_owned())),
         ]);
+        rows.push(row);
         before = Some(version);
     }
-    output.table(&["VERSION", "APPLIED", "STATE", "CHANGED"], rows)
+    let mut header = vec!["VERSION", "APPLIED", "BY", "STATE", "CHANGED"];
+    header.retain(|column| has_principals || *column != "BY");
+    output.table(&header, rows)
 }
 
 fn between(before: &v1::Version, after: &v1::Version) -> Vec<Change> {

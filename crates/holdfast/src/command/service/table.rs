@@ -80,6 +80,7 @@ fn summary(view: &v1::ServiceView, wall_ms: u64) -> Vec<Vec<Text>> {
             cell(number_or(status.good, "none yet")),
         ],
     ];
+    rows.extend(security_rows(view, &service));
     for component in view.spec.iter().flat_map(|spec| &spec.components) {
         rows.push(vec![
             cell(format!("component {}", component.name)),
@@ -115,6 +116,39 @@ fn summary(view: &v1::ServiceView, wall_ms: u64) -> Vec<Vec<Text>> {
     }
     rows.push(vec![cell("created"), cell(date(service.created_wall_ms))]);
     rows.push(vec![cell("partition"), cell(view.partition)]);
+    rows
+}
+
+/// Who applied the desired version, and its secrets.
+fn security_rows(view: &v1::ServiceView, service: &v1::Service) -> Vec<Vec<Text>> {
+    let mut rows = Vec::new();
+    let desired = view
+        .versions
+        .iter()
+        .find(|version| version.number == service.version);
+    if let Some(desired) = desired.filter(|desired| !desired.principal.is_empty()) {
+        rows.push(vec![cell("applied by"), cell(&desired.principal)]);
+    }
+    let launches = view
+        .spec
+        .iter()
+        .flat_map(spec::parts)
+        .filter_map(|(_, part)| part.launch.as_ref());
+    let secrets = launches
+        .flat_map(|launch| &launch.secrets)
+        .map(|secret| (&secret.name, secret.version));
+    for (name, version) in secrets.collect::<BTreeMap<_, _>>() {
+        rows.push(vec![
+            cell(format!("secret {name}")),
+            cell(format!("version {version}")),
+        ]);
+    }
+    if !service.rotation_error.is_empty() {
+        rows.push(vec![
+            cell("rotation"),
+            Text::styled(&service.rotation_error, Severity::Bad),
+        ]);
+    }
     rows
 }
 

@@ -134,6 +134,8 @@ pub fn jobs(output: &Output, jobs: &[v1::SnapshotJob], now_ms: u64) -> String {
 fn set_row(set: &v1::SnapshotSet, now_ms: u64) -> Vec<Text> {
     let note = if set.damage.is_empty() {
         cell(labels(&set.labels))
+    } else if set.partitions.is_empty() && !set.key_ids.is_empty() {
+        Text::styled(set.damage.clone(), Severity::Warn)
     } else {
         Text::styled(format!("corrupt: {}", set.damage), Severity::Bad)
     };
@@ -144,17 +146,19 @@ fn set_row(set: &v1::SnapshotSet, now_ms: u64) -> Vec<Text> {
         cell(set.partitions.len()),
         cell(size(set.bytes)),
         cell(if set.pinned { "pinned" } else { "" }),
+        cell(set.key_ids.join(",")),
         note,
     ]
 }
 
-const SET: [&str; 7] = [
+const SET: [&str; 8] = [
     "SET",
     "TAKEN (UTC)",
     "AGE",
     "PARTITIONS",
     "SIZE",
     "PINNED",
+    "ENCRYPTED WITH",
     "NOTE",
 ];
 

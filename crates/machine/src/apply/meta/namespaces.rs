@@ -121,6 +121,7 @@ impl Edit<'_, '_> {
         let id = u64::from(existing.id);
         let entry = key::number(Space::PARTITION, Kind::NamespaceEntry, id);
         self.context.overlay.remove(entry)?;
+        super::remove_auth_entries(self.context, |id| id == existing.id)?;
         self.cluster.alarms.retain(|alarm| alarm.namespace != existing.id);
         self.changed();
         Ok(CommandResult::Allocated(Allocated {

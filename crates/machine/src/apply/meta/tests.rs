@@ -9,6 +9,7 @@ use crate::record::meta::*;
 use crate::record::session;
 use crate::testing::{Replica, command, refusal_of};
 
+mod auth;
 mod hosts;
 mod maintenance;
 mod nodes;

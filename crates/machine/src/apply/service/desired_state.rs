@@ -12,6 +12,7 @@ use crate::apply::{CommandError, kv_write, refusal, refusal_with_detail};
 use crate::outcome::{CommandResult, Empty, Refusal, RefusalKind};
 use crate::service::command::{Apply, Remove, Restart, Rollback, Scale, SetDesired, SetInstanceIntent};
 use crate::service::record::TRAFFIC;
+use crate::service::secret::rejected_rotation;
 use crate::service::{Desired, Family, InstanceIntent, InstanceState, Spec, Version, read};
 
 impl Edit<'_, '_> {
@@ -26,29 +27,46 @@ impl Edit<'_, '_> {
         if let Some(refusal) = request.check_preconditions(self.stored.is_some().then_some(desired)) {
             return Err(refusal.into());
         }
-        if let Some(error) = request.spec.validate().first() {
-            return Err(refusal(RefusalKind::Invalid, error.to_string()).into());
-        }
-        if self.stored.is_some() {
-            self.check_change(&request.spec, self.service.scaled, false)?;
-        }
-        let bytes = prost::Message::encoded_len(&request.spec) as u64;
-        kv_write::check_quota(self.context.metadata(self.space)?, bytes)?;
-        let number = self.new_version(&request.spec)?;
+        let number = match self.check_spec(&request.spec) {
+            Ok(()) => self.new_version(request)?,
+            Err(CommandError::Refused(refusal)) if !request.rotation.is_empty() && self.stored.is_some() => {
+                let text = rejected_rotation(&request.rotation, &refusal.text);
+                self.record_event(0, "", "", &text);
+                self.service.rotation_error = text;
+                desired
+            }
+            Err(error) => return Err(error),
+        };
         Ok(allocated(number, self.service.generation + 1))
     }
 
-    fn new_version(&mut self, spec: &Spec) -> Result<u64, CommandError> {
+    fn check_spec(&mut self, spec: &Spec) -> Result<(), CommandError> {
+        if let Some(error) = spec.validate().first() {
+            return Err(refusal(RefusalKind::Invalid, error.to_string()).into());
+        }
+        if self.stored.is_some() {
+            self.check_change(spec, self.service.scaled, false)?;
+        }
+        let bytes = prost::Message::encoded_len(spec) as u64;
+        kv_write::check_quota(self.context.metadata(self.space)?, bytes)?;
+        Ok(())
+    }
+
+    fn new_version(&mut self, request: &Apply) -> Result<u64, CommandError> {
         self.service.last.version += 1;
         let number = self.service.last.version;
         let version = Version {
             number,
-            spec: spec.clone(),
+            spec: request.spec.clone(),
             created_wall_ms: self.context.state.wall_ms,
-            principal: String::new(),
+            principal: request.principal.clone(),
         };
         self.put(Family::Version.key(number), &version);
-        self.set_desired_version(&version, "applied")?;
+        let reason = match request.rotation.as_str() {
+            "" => "applied".to_owned(),
+            rotation => format!("applied for {rotation}"),
+        };
+        self.set_desired_version(&version, &reason)?;
         self.prune_versions()?;
         Ok(number)
     }
@@ -60,6 +78,7 @@ impl Edit<'_, '_> {
     ) -> Result<(), CommandError> {
         let (from, to) = (self.service.version, version.number);
         self.service.version = to;
+        self.service.rotation_error.clear();
         self.record_event(0, &format!("version {from}"), &format!("version {to}"), reason);
         let traffic = &version.spec.published_traffic();
         if read::traffic(&self.context.overlay, self.space)?.as_ref() != Some(traffic) {

@@ -4,6 +4,7 @@ mod desired_state;
 mod jobs;
 mod operations;
 mod owner;
+mod secrets;
 
 use types::limits;
 

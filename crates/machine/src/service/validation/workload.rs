@@ -254,8 +254,31 @@ impl Spec {
         }
     }
 
+    fn validate_secrets(&self, errors: &mut ValidationErrors) {
+        errors.at_most(self.launch.secrets.len(), limits::SECRET_REFS, "secrets");
+        let overridden = self.overrides.iter().flat_map(|entry| entry.environment.keys());
+        let mut variables: BTreeSet<&String> = self.launch.environment.keys().chain(overridden).collect();
+        for secret in &self.launch.secrets {
+            let (variable, field) = (&secret.variable, format!("secrets.{}", secret.variable));
+            let is_valid =
+                is_name(variable, "_") && variable.len() <= 128 && !variable.starts_with("HOLDFAST_");
+            let text =
+                "the variable must be 1 to 128 letters, digits or underscores, and not start with HOLDFAST_";
+            errors.require(is_valid, &field, text);
+            let text = "the variable is already set in `environment` or by another secret";
+            errors.require(variables.insert(variable), &field, text);
+            let text = "must be the name of a secret, not its value: 1 to 128 letters, digits, dots, dashes or underscores";
+            errors.require(
+                is_name(&secret.name, "._-") && secret.name.len() <= 128,
+                &field,
+                text,
+            );
+        }
+    }
+
     pub(super) fn validate_options(&self, errors: &mut ValidationErrors) {
         validate_launch(&self.launch, errors);
+        self.validate_secrets(errors);
         let is_fixed = !self.scales() && self.schedule.is_empty();
         let text = "a varying number of instances would abandon volumes; set `volume.replace_after` if they replicate each other";
         errors.require(

@@ -1,0 +1,241 @@
+//! The values of the secrets that this host's instances refer to.
+//!
+//! Assignments name secrets but never contain values. The agent fetches them before a launch, and keeps them until
+//! the instance is removed, because its probes and hooks need them too:
+//!
+//! ```text
+//! memory                            the values
+//! /dev/shm/holdfast-OWNER-SPACE-ID  a copy for the next agent process, which may find no controller
+//! DATA/secrets/SPACE-ID/values/     the secrets that the instance wants as files, by variable
+//! DATA/secrets/SPACE-ID/group/      its rendered files, which can contain values
+//! ```
+//!
+//! The copy is lost in a reboot, but so are the instances, and only a controller starts them again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, OpenOptions, Permissions};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use holdfast_client::{Client, Error};
+use parking_lot::Mutex;
+use prost::Message;
+use proto::v1::{ResolveSecretsRequest, SecretRef};
+use rustix::fs::OFlags;
+
+use crate::environment::Environment;
+use crate::exec::{marker, user};
+use crate::redact::Redactor;
+use crate::service::Instance;
+use crate::start::StartId;
+use crate::volume;
+
+/// A file system that is held in memory.
+const MEMORY_DIRECTORY: &str = "/dev/shm";
+/// Name of the directory of the files, within an instance's directory of secrets.
+pub const VALUES: &str = "values";
+/// Size of a [`Redactor`] above which it drops the values of earlier starts.
+const MAX_REDACTOR_SIZE: usize = 256 * 1024;
+
+/// The service's key space and the instance id.
+type InstanceKey = (u32, u64);
+
+/// The secrets of one instance.
+#[derive(Clone, PartialEq, Message)]
+#[prost(skip_debug)]
+pub struct SecretValues {
+    #[prost(message, repeated, tag = "1")]
+    pub references: Vec<SecretRef>,
+    /// A restored cluster can give a version's number to another value.
+    #[prost(uint64, tag = "2")]
+    pub restore_epoch: u64,
+    /// By the secret's name.
+    #[prost(btree_map = "string, bytes", tag = "3")]
+    pub values: BTreeMap<String, Vec<u8>>,
+}
+
+impl std::fmt::Debug for SecretValues {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.references.fmt(f)
+    }
+}
+
+impl SecretValues {
+    /// Whether these are the secrets of an instance's assigned start.
+    pub fn belong_to(&self, instance: &Instance) -> bool {
+        self.references == instance.secrets() && self.restore_epoch == StartId(instance.start).restore_epoch()
+    }
+
+    /// Fails if a value is missing or cannot be given to a process.
+    pub fn check(&self) -> Result<(), String> {
+        self.references.iter().try_for_each(|secret| {
+            let (name, variable) = (&secret.name, &secret.variable);
+            match self.values.get(name) {
+                None => Err(format!("the controller sent no value for secret {name}")),
+                _ if !variable.chars().all(|c| c.is_ascii_alphanumeric() || c == '_') => {
+                    Err(format!("invalid variable {variable:?}"))
+                }
+                Some(value) if !secret.file && (value.contains(&0) || str::from_utf8(value).is_err()) => Err(
+                    format!("secret {name} is not text, so {variable} cannot hold it; set `file = true`"),
+                ),
+                Some(_) => Ok(()),
+            }
+        })
+    }
+
+    fn each(&self) -> impl Iterator<Item = (&SecretRef, &Vec<u8>)> {
+        let references = self.references.iter();
+        references.filter_map(|secret| Some((secret, self.values.get(&secret.name)?)))
+    }
+
+    /// The variables of an instance whose directory of secrets is `dir`.
+    pub fn variables(&self, dir: &Path) -> Environment {
+        let variable = |(secret, value): (&SecretRef, &Vec<u8>)| {
+            let text = match secret.file {
+                true => file_path(dir, secret).to_string_lossy().into_owned(),
+                false => String::from_utf8_lossy(value).into_owned(),
+            };
+            (secret.variable.clone(), text)
+        };
+        self.each().map(variable).collect()
+    }
+
+    /// Creates `dir` with the files, for `user` or else for the agent's own. Blocks.
+    pub fn write_files(&self, dir: &Path, user: &str) -> io::Result<()> {
+        fs::create_dir_all(dir)?;
+        // The directories stay the agent's, so that an instance cannot make it follow a link.
+        fs::set_permissions(
+            dir,
+            Permissions::from_mode(if user.is_empty() { 0o700 } else { 0o711 }),
+        )?;
+        volume::erase(&dir.join(VALUES))?;
+        fs::create_dir(dir.join(VALUES))?;
+        let mut files = self.each().filter(|(secret, _)| secret.file);
+        files.try_for_each(|(secret, value)| write_private(&file_path(dir, secret), value, user))
+    }
+}
+
+/// The file of a secret, within an instance's directory of secrets.
+pub fn file_path(dir: &Path, secret: &SecretRef) -> PathBuf {
+    dir.join(VALUES).join(&secret.variable)
+}
+
+/// Replaces a file by one that only `user` can read. If that user is unknown or out of reach, the driver says so.
+pub fn write_private(path: &Path, content: &[u8], user: &str) -> io::Result<()> {
+    // If this fails, so does the creation.
+    let _ = fs::remove_file(path);
+    let mut file = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o400)
+        .open(path)?;
+    file.write_all(content)?;
+    user::lookup(user)
+        .ok()
+        .flatten()
+        .map_or(Ok(()), |user| user.chown(path))
+}
+
+/// What the agent has of one instance's secrets.
+#[derive(Clone, Default)]
+pub struct HeldSecrets {
+    pub values: Arc<SecretValues>,
+    /// Also masks the values of earlier starts, which the log may still contain.
+    pub redactor: Arc<Redactor>,
+}
+
+/// The secrets of all instances. Clones share their state.
+#[derive(Clone)]
+pub struct SecretStore {
+    /// Supplies the configured addresses and the credentials.
+    client: Client,
+    /// The host's id.
+    uid: u64,
+    advertised: Arc<Mutex<BTreeSet<String>>>,
+    held: Arc<Mutex<BTreeMap<InstanceKey, HeldSecrets>>>,
+}
+
+impl SecretStore {
+    /// Takes over what an earlier agent process held for these instances.
+    pub fn open(client: Client, uid: u64, instances: impl Iterator<Item = InstanceKey>) -> SecretStore {
+        let store = SecretStore {
+            client,
+            uid,
+            advertised: Arc::default(),
+            held: Arc::default(),
+        };
+        for key in instances {
+            if let Some(values) = read_copy(&store.copy_path(key)) {
+                store.hold(key, values);
+            }
+        }
+        store
+    }
+
+    /// Sets the controllers to try after the configured ones.
+    pub fn set_controllers(&self, advertised: &BTreeSet<String>) {
+        self.advertised.lock().clone_from(advertised);
+    }
+
+    /// Requests an instance's values from a controller.
+    pub async fn fetch(&self, request: ResolveSecretsRequest) -> Result<BTreeMap<String, Vec<u8>>, Error> {
+        let (mut endpoints, mut others) = (self.client.endpoints(), self.advertised.lock().clone());
+        others.retain(|address| !endpoints.contains(address));
+        endpoints.extend(others);
+        self.client
+            .with_endpoints(endpoints)?
+            .resolve_secrets(request)
+            .await
+    }
+
+    /// Returns an instance's secrets. They are empty if it has none.
+    pub fn get(&self, key: InstanceKey) -> HeldSecrets {
+        self.held.lock().get(&key).cloned().unwrap_or_default()
+    }
+
+    /// Keeps an instance's values, also for the next agent process.
+    pub fn insert(&self, key: InstanceKey, values: SecretValues) {
+        let path = self.copy_path(key);
+        if let Err(error) = write_private(&path, &values.encode_to_vec(), "") {
+            tracing::warn!(path = %path.display(), %error, "cannot keep secrets; a restarted agent will need a controller");
+        }
+        self.hold(key, values);
+    }
+
+    /// Drops an instance's values.
+    pub fn remove(&self, key: InstanceKey) {
+        self.held.lock().remove(&key);
+        // Most instances have no secrets.
+        let _ = fs::remove_file(self.copy_path(key));
+    }
+
+    fn hold(&self, key: InstanceKey, values: SecretValues) {
+        let earlier = Some(self.get(key).redactor).filter(|earlier| earlier.size() < MAX_REDACTOR_SIZE);
+        let mut redactor = Arc::unwrap_or_clone(earlier.unwrap_or_default());
+        values.values.values().for_each(|value| redactor.add(value));
+        let (values, redactor) = (Arc::new(values), Arc::new(redactor));
+        self.held.lock().insert(key, HeldSecrets { values, redactor });
+    }
+
+    fn copy_path(&self, (space, id): InstanceKey) -> PathBuf {
+        Path::new(MEMORY_DIRECTORY).join(format!("holdfast-{}-{space}-{id}", marker::owner(self.uid)))
+    }
+}
+
+/// Any user can create files next to the copy, so only one of the agent's own is accepted.
+fn read_copy(path: &Path) -> Option<SecretValues> {
+    let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
+    let mut file = OpenOptions::new()
+        .read(true)
+        .custom_flags(flags)
+        .open(path)
+        .ok()?;
+    let mut bytes = Vec::new();
+    if file.metadata().ok()?.uid() == rustix::process::geteuid().as_raw() {
+        file.read_to_end(&mut bytes).ok()?;
+    }
+    let values = SecretValues::decode(bytes.as_slice()).ok();
+    values.filter(|values| !values.references.is_empty() && values.check().is_ok())
+}

@@ -1,0 +1,290 @@
+//! The authorization state of one gRPC call.
+//!
+//! A long-lived call, such as a watch, a lock request or an agent's stream, must not outlive its permissions. It
+//! remembers what it has required, and is evaluated again under each new policy and when its credential expires.
+//! Once it has lost anything that it relied on, every further check fails, and the gate ends it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use machine::record::audit::{AuditOutcome, AuditRecord};
+use node::{ClientInfo, KeySpace, request};
+use parking_lot::Mutex;
+use tonic::Status;
+
+use crate::Authorizer;
+use crate::denial::Denial;
+use crate::grants::{Grants, Requirement};
+use crate::permission::Permission;
+use crate::policy::Policy;
+use crate::principal::{self, ANONYMOUS, Bearer};
+use crate::records::Changes;
+use crate::rules::{Demand, Rule};
+
+/// Maximum number of distinct requirements that one long-lived call remembers.
+const MAX_HELD: usize = 16 * 1024;
+
+const UNKNOWN: Denial = Denial::Undecided("this node has not yet received the access policy");
+const STALE: Denial = Denial::Undecided(
+    "this node cannot confirm its copy of the access policy with the meta partition's leader; use another node",
+);
+/// A client reconnects after this, and is then denied only what it has lost.
+const NARROWED: Denial = Denial::Undecided("the caller's permissions have changed; reconnect");
+
+tokio::task_local! {
+    pub(crate) static CURRENT: Arc<Call>;
+}
+
+/// The call that the current task serves. A task that a handler spawns, or a stream that it returns, must capture
+/// it first.
+pub fn current() -> Result<Arc<Call>, Status> {
+    let call = CURRENT.try_with(Arc::clone);
+    call.map_err(|_| Status::internal("a permission was checked outside a call"))
+}
+
+/// What the gate knows about a call before it decides.
+#[derive(Clone)]
+pub(crate) struct Arrival {
+    pub(crate) rule: &'static Rule,
+    pub(crate) client: ClientInfo,
+    pub(crate) bearer: Option<Bearer>,
+    pub(crate) request_id: Bytes,
+    pub(crate) demand: Demand,
+    /// The key space of an etcd call.
+    pub(crate) space: Option<KeySpace>,
+}
+
+struct State {
+    grants: Arc<Grants>,
+    /// What the handler of a long-lived call has required.
+    held: BTreeSet<Requirement>,
+    lost: Option<Denial>,
+}
+
+/// One gRPC call, with its caller and its permissions.
+pub struct Call {
+    authorizer: Arc<Authorizer>,
+    pub(crate) arrival: Arrival,
+    state: Mutex<State>,
+}
+
+impl Arrival {
+    fn evaluate(&self, authorizer: &Authorizer, policy: Arc<Policy>) -> Arc<Grants> {
+        let (store, bearer) = (authorizer.store(), self.bearer.as_ref());
+        let wall_ms = store.core().env().clock.wall_ms();
+        let principal = principal::authenticate(&policy, &self.client, bearer, wall_ms);
+        Arc::new(Grants::new(
+            policy,
+            store.config().required,
+            principal,
+            self.space.as_ref(),
+        ))
+    }
+
+    fn admit(&self, grants: &Grants) -> Result<(), Denial> {
+        // An etcd call to a namespace that does not exist has only the requirement that the gate gave it.
+        let of_method = self
+            .rule
+            .requirement
+            .iter()
+            .filter(|_| self.rule.is_etcd == self.space.is_some());
+        let mut all = of_method.chain(&self.demand.requirements);
+        all.try_for_each(|requirement| grants.check(requirement))
+    }
+}
+
+impl Call {
+    pub(crate) fn new(authorizer: Arc<Authorizer>, arrival: Arrival) -> Call {
+        let state = Mutex::new(State {
+            grants: arrival.evaluate(&authorizer, authorizer.store().policy()),
+            held: BTreeSet::new(),
+            lost: None,
+        });
+        Call {
+            authorizer,
+            arrival,
+            state,
+        }
+    }
+
+    /// The node's access control.
+    pub fn authorizer(&self) -> &Arc<Authorizer> {
+        &self.authorizer
+    }
+
+    /// The key space of an etcd call, for which its permissions were evaluated.
+    pub fn key_space(&self) -> Option<&KeySpace> {
+        self.arrival.space.as_ref()
+    }
+
+    /// The caller's IP address.
+    pub fn source(&self) -> &str {
+        let address = &*self.arrival.client.address;
+        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+        host.trim_matches(['[', ']'])
+    }
+
+    /// Checks the requirements of the call's method.
+    pub(crate) fn admit(&self) -> Result<Arc<Grants>, Denial> {
+        let grants = self.grants()?;
+        self.arrival.admit(&grants)?;
+        Ok(grants)
+    }
+
+    /// What the caller may do now. It fails if this node cannot decide, or a long-lived call has lost a permission.
+    pub fn grants(&self) -> Result<Arc<Grants>, Denial> {
+        let store = self.authorizer.store();
+        // Read before the policy, because both are set only after the policy has been replaced.
+        let (is_known, is_trusted) = (store.is_known(), store.is_trusted());
+        let mut state = self.state.lock();
+        let policy = store.policy();
+        let has_expired = state.grants.principal.as_ref().is_ok_and(|principal| {
+            principal.expires_wall_ms != 0 && principal.has_expired(store.core().env().clock.wall_ms())
+        });
+        if has_expired || !Arc::ptr_eq(&policy, &state.grants.policy) {
+            let new = self.arrival.evaluate(&self.authorizer, policy);
+            if self.arrival.rule.is_long_lived && state.lost.is_none() {
+                state.lost = self.retains(&state, &new).err();
+            }
+            state.grants = new;
+        }
+        let grants = &state.grants;
+        let is_diagnostic = || self.arrival.rule.is_diagnostic && store.core().map().cluster.is_none();
+        match &state.lost {
+            Some(denial) => Err(denial.clone()),
+            None if grants.is_controller() => Ok(grants.clone()),
+            None if grants.is_restricted && !is_trusted => Err(STALE),
+            None if !is_known && !is_diagnostic() => Err(UNKNOWN),
+            None => Ok(grants.clone()),
+        }
+    }
+
+    /// Checks that a long-lived call still has everything that it may have relied on.
+    fn retains(&self, state: &State, new: &Grants) -> Result<(), Denial> {
+        self.arrival.admit(new)?;
+        state.held.iter().try_for_each(|held| new.check(held))?;
+        let (old, new) = (&state.grants.keys, &new.keys);
+        let can_write = self.arrival.rule.is_read_only || new.write.includes(&old.write);
+        if can_write && new.read.includes(&old.read) {
+            Ok(())
+        } else {
+            Err(NARROWED)
+        }
+    }
+
+    /// Runs a check. Before it denies, it catches up with the meta partition and checks again, because the
+    /// permission may have just been granted through another node. A denial is audited.
+    pub async fn check<T>(&self, check: impl Fn(&Grants) -> Result<T, Denial>) -> Result<T, Status> {
+        if let Ok(result) = self.grants().and_then(|grants| check(&grants)) {
+            return Ok(result);
+        }
+        Box::pin(self.authorizer.store().catch_up()).await;
+        let checked = self.grants().and_then(|grants| check(&grants));
+        checked.map_err(|denial| self.deny(&denial))
+    }
+
+    /// Checks a requirement that the method's rule could not derive from the request. A long-lived call ends when
+    /// it no longer holds.
+    pub async fn require(&self, requirement: Requirement) -> Result<(), Status> {
+        if self.arrival.rule.is_long_lived {
+            self.check(|grants| grants.check(&requirement)).await?;
+            let held = &mut self.state.lock().held;
+            if held.len() >= MAX_HELD {
+                return Err(self.status(&Denial::Undecided(
+                    "the stream uses too many resources; reconnect",
+                )));
+            }
+            held.insert(requirement.clone());
+        }
+        // For a long-lived call, this covers a change between the first check and the insertion.
+        self.check(|grants| grants.check(&requirement)).await
+    }
+
+    /// Whether the caller has a permission now. Nothing is audited or remembered.
+    pub fn has(&self, permission: Permission) -> bool {
+        let requirement = Requirement::Permission(permission);
+        self.grants()
+            .is_ok_and(|grants| grants.check(&requirement).is_ok())
+    }
+
+    /// Commits a change to the policy, if the caller is allowed to under the revision that it modifies. See
+    /// [`crate::Store::update`].
+    pub async fn update<T>(
+        &self,
+        mut decide: impl FnMut(&Grants) -> Result<(Changes, T), Status>,
+    ) -> Result<(u64, T), Status> {
+        let update = self.authorizer.store().update(|policy| {
+            let grants = self.arrival.evaluate(&self.authorizer, policy.clone());
+            self.arrival.admit(&grants).map_err(|denial| self.deny(&denial))?;
+            decide(&grants)
+        });
+        update.await
+    }
+
+    /// Audits a denial and returns its status.
+    pub fn deny(&self, denial: &Denial) -> Status {
+        if !matches!(denial, Denial::Undecided(_)) {
+            self.authorizer.audit.denied(AuditRecord {
+                outcome: AuditOutcome::Denied as i32,
+                message: denial.to_string(),
+                ..self.audit_record()
+            });
+        }
+        self.status(denial)
+    }
+
+    /// The status of a denial in the call's API.
+    pub(crate) fn status(&self, denial: &Denial) -> Status {
+        match self.arrival.rule.is_etcd {
+            true => denial.etcd_status(),
+            false => denial.status(),
+        }
+    }
+
+    pub(crate) fn audit_record(&self) -> AuditRecord {
+        let (arrival, core) = (&self.arrival, self.authorizer.store().core());
+        let certificate = arrival.client.certificate.as_ref();
+        let principal = match (&self.state.lock().grants.principal, certificate) {
+            (Ok(principal), _) => principal.subject.to_string(),
+            (Err(_), Some(certificate)) => format!("user:{}", certificate.common_name),
+            (Err(_), None) => ANONYMOUS.to_owned(),
+        };
+        let space = arrival.space.as_ref().map(|space| space.name.to_string());
+        AuditRecord {
+            wall_ms: core.env().clock.wall_ms(),
+            principal,
+            source: self.source().to_owned(),
+            node: core.node_id().0,
+            method: format!("{}/{}", arrival.rule.service, arrival.rule.method),
+            namespace: space.unwrap_or_else(|| arrival.demand.namespace.clone()),
+            target: arrival.demand.target.clone(),
+            request_id: request::display_id(&arrival.request_id).to_owned(),
+            count: 1,
+            ..AuditRecord::default()
+        }
+    }
+
+    /// Fails if the call may no longer proceed.
+    pub(crate) fn recheck(&self) -> Result<(), Status> {
+        match self.arrival.rule.is_long_lived {
+            true => self
+                .grants()
+                .map_err(|denial| node::status::after_write(self.deny(&denial)))?,
+            false => self.admit().map_err(|denial| self.deny(&denial))?,
+        };
+        Ok(())
+    }
+
+    /// Completes with the reason once a long-lived call must end.
+    pub(crate) async fn ended(self: Arc<Self>) -> Status {
+        let mut changed = self.authorizer.store().changed();
+        loop {
+            if let Err(status) = self.recheck() {
+                return status;
+            }
+            // This call keeps the sender alive.
+            let _ = changed.changed().await;
+        }
+    }
+}

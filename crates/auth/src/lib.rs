@@ -1,0 +1,115 @@
+//! Authentication, authorization, rate limits, secrets and the audit log. See `docs/design/security.md`.
+//!
+//! The policy lives in the meta partition, and every node decides from its own copy ([`Store`]). Module `gate`
+//! intercepts every gRPC call and checks what `rules` demands for its method. A handler that needs more, such as
+//! the keys of a transaction, checks it through [`current`]. All decisions come from one pure evaluator, [`Grants`].
+//!
+//! Invariants:
+//!
+//! - A method without a rule is not served, and a permission that no binding grants is denied.
+//! - A change to the policy is authorized against the revision that it modifies.
+//! - A stream ends when its caller loses anything that it relied on.
+//! - The policy holds no secret from which a credential could be made: only hashes and public keys.
+
+mod audit;
+mod call;
+mod config;
+mod denial;
+pub mod etcd;
+mod gate;
+mod grants;
+mod peer_port;
+mod permission;
+pub mod policy;
+mod principal;
+mod rate_limit;
+pub mod records;
+mod rules;
+pub mod secrets;
+mod service;
+mod store;
+
+use std::sync::Arc;
+
+use node::Registry;
+use prometheus_client::metrics::counter::Counter;
+use proto::v1::access_server::AccessServer;
+use proto::v1::audit_server::AuditServer;
+use tokio::sync::Notify;
+
+use self::audit::{AuditLog, AuditService};
+pub use self::call::{Call, current};
+pub use self::config::AuthConfig;
+pub use self::denial::Denial;
+pub use self::grants::{Grants, Requirement};
+pub use self::permission::{Permission, Resource, Verb, namespace_or_default};
+pub use self::principal::{EtcdClaims, Principal, PrincipalKind};
+use self::rate_limit::NamespaceLimiter;
+pub use self::rules::{Method, methods};
+pub use self::service::check_name;
+pub use self::store::Store;
+
+/// Maximum size of a request of this crate's services.
+const MAX_REQUEST_BYTES: usize = 256 * 1024;
+
+/// The access control of one node.
+pub struct Authorizer {
+    store: Arc<Store>,
+    audit: Arc<AuditLog>,
+    logins: etcd::Logins,
+    limiter: NamespaceLimiter,
+    rate_limited: Counter,
+}
+
+impl Authorizer {
+    /// This node's copy of the policy.
+    pub fn store(&self) -> &Arc<Store> {
+        &self.store
+    }
+
+    /// The passwords and tokens of etcd users.
+    pub fn logins(&self) -> &etcd::Logins {
+        &self.logins
+    }
+}
+
+/// Registers the gate, the `Access` and `Audit` services and their tasks.
+pub fn register(registry: &mut Registry<'_>, config: &AuthConfig) -> Arc<Authorizer> {
+    let store = Arc::new(Store::new(registry.core.clone(), config.clone()));
+    let audit = Arc::new(AuditLog::new(registry.core.clone()));
+    let authorizer = Arc::new(Authorizer {
+        store: store.clone(),
+        audit: audit.clone(),
+        logins: etcd::Logins::default(),
+        limiter: NamespaceLimiter::default(),
+        rate_limited: Counter::default(),
+    });
+    for (name, help, counter) in [
+        (
+            "auth_denials",
+            "Number of requests that were not authenticated or not authorized",
+            &audit.denials,
+        ),
+        (
+            "audit_dropped",
+            "Number of audit entries lost because the meta partition was unavailable",
+            &audit.dropped,
+        ),
+        (
+            "rate_limited",
+            "Number of requests rejected by the rate limit of their namespace",
+            &authorizer.rate_limited,
+        ),
+    ] {
+        registry.metrics().register(name, help, counter.clone());
+    }
+    let stale = Arc::new(Notify::new());
+    registry.hooks(Arc::new(peer_port::PeerPortCheck(Arc::downgrade(&store))));
+    registry.hooks(Arc::new(store::StoreHooks(stale.clone())));
+    registry.task(store.run(stale));
+    registry.graceful_task(audit.clone().run(registry.shutdown.clone()));
+    registry.grpc(AccessServer::new(service::AccessService).max_decoding_message_size(MAX_REQUEST_BYTES));
+    registry.grpc(AuditServer::new(AuditService(audit)).max_decoding_message_size(MAX_REQUEST_BYTES));
+    registry.interceptor(authorizer.clone());
+    authorizer
+}

@@ -1,0 +1,268 @@
+//! Validates changes to roles, bindings, tokens and revocations, and derives the entries to write. It is pure.
+
+use proto::v1;
+use tonic::Status;
+use types::limits;
+
+use crate::grants::Grants;
+use crate::permission::{Permission, Resource, Verb};
+use crate::policy::{Policy, builtin_bindings, builtin_roles};
+use crate::principal::{ANONYMOUS, TOKEN_PREFIX};
+use crate::records::{Binding, Changes, Class, Role, Rule, Token};
+
+type Decision = Result<Changes, Status>;
+
+/// Time after its expiry at which a token's record is removed, in milliseconds. Until then its holder is told
+/// that it has expired.
+const EXPIRED_TOKEN_RETENTION_MS: u64 = 7 * 24 * 60 * 60 * 1000;
+
+/// Checks the name of a role, a token or a secret.
+pub fn check_name(what: &str, name: &str) -> Result<(), Status> {
+    match machine::record::meta::name_error(name) {
+        None => Ok(()),
+        Some(_) => Err(Status::invalid_argument(format!(
+            "the name of a {what} must be 1 to {} ASCII letters, digits, dots, dashes or underscores",
+            limits::NAMESPACE_NAME_BYTES
+        ))),
+    }
+}
+
+fn check_pattern(pattern: &str) -> Result<(), Status> {
+    check_name("namespace, service or secret", &pattern.replace('*', "x"))
+}
+
+pub(super) fn unknown(what: &str, name: &str, known: &[&str]) -> Status {
+    Status::invalid_argument(format!(
+        "unknown {what} `{name:.64}`; expected one of {}",
+        known.join(", ")
+    ))
+}
+
+/// Splits a subject into its kind, which must be one of `kinds`, and its name.
+fn split_subject<'a>(subject: &'a str, kinds: &[&str], expected: &str) -> Result<(&'a str, &'a str), Status> {
+    let is_plain = subject.len() <= limits::ACCESS_NAME_BYTES && !subject.contains(char::is_control);
+    let parts = subject.split_once(':');
+    parts
+        .filter(|(kind, name)| is_plain && kinds.contains(kind) && !name.is_empty())
+        .ok_or_else(|| {
+            let limit = limits::ACCESS_NAME_BYTES;
+            Status::invalid_argument(format!(
+                "the subject must be {expected}, in at most {limit} bytes"
+            ))
+        })
+}
+
+pub(super) fn set_enabled(grants: &Grants, enabled: bool) -> Decision {
+    let (key, changes) = (Class::Enabled.key(0, ""), Changes::default());
+    let needed = Permission::everywhere(Verb::Write, Resource::Access);
+    match &grants.principal {
+        _ if enabled == grants.policy.enabled => Ok(changes),
+        _ if !enabled => Ok(changes.with_delete(key)),
+        Ok(principal) if grants.policy.allows(principal, &needed) => Ok(changes.with_put(key, &())),
+        _ => Err(Status::failed_precondition(format!(
+            "turning authorization on would lock the caller out ({}); use an administrator's certificate or token",
+            grants.lacks(needed.to_string())
+        ))),
+    }
+}
+
+fn rule(rule: &v1::AccessRule) -> Result<Rule, Status> {
+    for (what, names, known) in [
+        ("verb", &rule.verbs, Verb::NAMES),
+        ("resource", &rule.resources, Resource::NAMES),
+    ] {
+        if names.is_empty() {
+            return Err(Status::invalid_argument(format!(
+                "a rule needs at least one {what}"
+            )));
+        }
+        if let Some(name) = names
+            .iter()
+            .find(|name| *name != "*" && !known.contains(&name.as_str()))
+        {
+            return Err(unknown(what, name, known));
+        }
+    }
+    let lists = [&rule.verbs, &rule.resources, &rule.namespaces, &rule.names];
+    if lists.iter().any(|list| list.len() > limits::ROLE_RULES) {
+        let text = format!(
+            "each list of a rule can have at most {} items",
+            limits::ROLE_RULES
+        );
+        return Err(Status::invalid_argument(text));
+    }
+    rule.namespaces
+        .iter()
+        .chain(&rule.names)
+        .try_for_each(|pattern| check_pattern(pattern))?;
+    let [verbs, resources, namespaces, names] = lists.map(Vec::clone);
+    Ok(Rule {
+        verbs,
+        resources,
+        namespaces,
+        names,
+    })
+}
+
+fn check_custom_role(name: &str) -> Result<(), Status> {
+    if builtin_roles().contains_key(name) {
+        return Err(Status::invalid_argument(format!(
+            "role {name} is built in and cannot be changed"
+        )));
+    }
+    check_name("role", name)
+}
+
+fn check_role_exists(policy: &Policy, name: &str) -> Result<(), Status> {
+    match policy.roles.contains_key(name) {
+        true => Ok(()),
+        false => Err(Status::not_found(format!("role {name:.128} does not exist"))),
+    }
+}
+
+pub(super) fn put_role(role: &v1::AccessRole) -> Decision {
+    check_custom_role(&role.name)?;
+    if !(1..=limits::ROLE_RULES).contains(&role.rules.len()) {
+        let text = format!("a role must have 1 to {} rules", limits::ROLE_RULES);
+        return Err(Status::invalid_argument(text));
+    }
+    let rules = role.rules.iter().map(rule).collect::<Result<_, _>>()?;
+    Ok(Changes::default().with_put(Class::Role.key(0, &role.name), &Role { rules }))
+}
+
+pub(super) fn delete_role(policy: &Policy, name: &str) -> Decision {
+    check_custom_role(name)?;
+    check_role_exists(policy, name)?;
+    if let Some(binding) = policy
+        .bindings
+        .values()
+        .flatten()
+        .find(|binding| binding.role == name)
+    {
+        let text = format!("role {name} is bound to {}; unbind it first", binding.subject);
+        return Err(Status::failed_precondition(text));
+    }
+    Ok(Changes::default().with_delete(Class::Role.key(0, name)))
+}
+
+fn is_bound(policy: &Policy, binding: &Binding) -> bool {
+    let bindings = policy.bindings.get(&binding.subject);
+    bindings.is_some_and(|bindings| bindings.contains(binding))
+}
+
+pub(super) fn bind(policy: &Policy, binding: &Binding) -> Decision {
+    if binding.subject != ANONYMOUS {
+        let expected = "user:NAME, group:NAME, token:NAME or anonymous";
+        split_subject(&binding.subject, &["user", "group", "token"], expected)?;
+    }
+    if !binding.namespace.is_empty() {
+        check_pattern(&binding.namespace)?;
+    }
+    check_role_exists(policy, &binding.role)?;
+    Ok(match is_bound(policy, binding) {
+        true => Changes::default(),
+        false => Changes::default().with_put(Class::Binding.key(0, &binding.name()), binding),
+    })
+}
+
+pub(super) fn unbind(policy: &Policy, binding: &Binding) -> Decision {
+    if builtin_bindings().any(|builtin| builtin == *binding) {
+        return Err(Status::invalid_argument(
+            "this binding is built in and cannot be removed",
+        ));
+    }
+    if !is_bound(policy, binding) {
+        let scope = match binding.namespace.as_str() {
+            "" => "for all namespaces".to_owned(),
+            pattern => format!("in namespace {pattern:.128}"),
+        };
+        let text = format!(
+            "role {:.128} is not bound to {:.256} {scope}",
+            binding.role, binding.subject
+        );
+        return Err(Status::not_found(text));
+    }
+    Ok(Changes::default().with_delete(Class::Binding.key(0, &binding.name())))
+}
+
+/// Adds a token, and removes the records of those that expired long ago.
+pub(super) fn create_token(
+    policy: &Policy,
+    request: &v1::CreateTokenRequest,
+    id: &str,
+    token: &Token,
+) -> Decision {
+    check_name("token", &request.name)?;
+    if request.ttl_ms > limits::TOKEN_TTL_MS {
+        return Err(Status::invalid_argument("a token must expire within ten years"));
+    }
+    let binding = Binding {
+        subject: format!("token:{}", request.name),
+        role: request.role.clone(),
+        namespace: request.namespace.clone(),
+    };
+    let mut changes = match (request.role.is_empty(), request.namespace.is_empty()) {
+        (true, true) => Changes::default(),
+        (true, false) => {
+            return Err(Status::invalid_argument(
+                "a namespace restricts a role, but no role is given",
+            ));
+        }
+        (false, _) => bind(policy, &binding)?,
+    };
+    let cutoff = token.created_wall_ms.saturating_sub(EXPIRED_TOKEN_RETENTION_MS);
+    let expired = policy
+        .tokens
+        .iter()
+        .filter(|(_, old)| old.expires_wall_ms < cutoff);
+    changes
+        .delete
+        .extend(expired.map(|(id, _)| Class::Token.key(0, id)));
+    Ok(changes.with_put(Class::Token.key(0, id), token))
+}
+
+/// Deletes tokens. A later token of the same name must not inherit their roles, so the last one takes those along.
+pub(super) fn revoke_token(policy: &Policy, selector: &str) -> Decision {
+    let id_in_token = selector
+        .strip_prefix(TOKEN_PREFIX)
+        .and_then(|rest| rest.split_once('_'));
+    let (revoked, kept): (Vec<_>, Vec<_>) = policy.tokens.iter().partition(|(id, token)| {
+        *id == selector || token.name == selector || id_in_token.is_some_and(|(own, _)| *id == own)
+    });
+    if revoked.is_empty() {
+        return Err(Status::not_found("no token has this ID or name"));
+    }
+    let mut changes = Changes::default();
+    for (id, token) in revoked {
+        changes.delete.push(Class::Token.key(0, id));
+        if kept.iter().all(|(_, other)| other.name != token.name) {
+            let bindings = policy
+                .bindings
+                .get(&format!("token:{}", token.name))
+                .into_iter()
+                .flatten();
+            changes
+                .delete
+                .extend(bindings.map(|binding| Class::Binding.key(0, &binding.name())));
+        }
+    }
+    Ok(changes)
+}
+
+pub(super) fn set_revoked(request: &v1::SetRevokedRequest) -> Decision {
+    let subject = match split_subject(&request.subject, &["user", "serial"], "user:NAME or serial:HEX")? {
+        ("serial", serial) => {
+            let digits = serial.replace(':', "").to_ascii_lowercase();
+            if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+                return Err(Status::invalid_argument("a serial number must be hexadecimal"));
+            }
+            format!("serial:{}", digits.trim_start_matches('0'))
+        }
+        _ => request.subject.clone(),
+    };
+    let key = Class::Revocation.key(0, &subject);
+    Ok(match request.revoked {
+        true => Changes::default().with_put(key, &()),
+        false => Changes::default().with_delete(key),
+    })
+}

@@ -1,0 +1,74 @@
+//! Decides who may transfer a part. The gate admits every agent, because it does not know which host runs a hook.
+
+use auth::{Call, Permission, Requirement, Resource, Verb};
+use machine::service::workload::hook;
+use proto::v1;
+use snapshot::{BackupName, PartId};
+use tonic::{Request, Status};
+
+use super::{Backups, unless_not_found};
+
+/// Checks that the caller may upload ([`Verb::Write`]) or download ([`Verb::Restore`]) a part: it has that permission,
+/// or is the agent of the host that runs the part's `dump` or `load` hook.
+pub(super) async fn check(
+    backups: &Backups,
+    call: &Call,
+    verb: Verb,
+    name: &BackupName,
+    part: &PartId,
+) -> Result<(), Status> {
+    let (namespace, service) = (name.source().namespace(), name.source().service());
+    let permission = Permission::on(verb, Resource::Backups, namespace, service);
+    if call.has(permission.clone()) {
+        return call.require(Requirement::Permission(permission)).await;
+    }
+    let (hook, services) = match verb {
+        Verb::Write => (hook::DUMP, vec![(namespace.to_owned(), service.to_owned())]),
+        _ => (hook::LOAD, restored_from(backups, &name.to_string()).await?),
+    };
+    let mut allowed = vec![Requirement::Permission(permission.clone())];
+    for (namespace, name) in services {
+        let request = Request::new(v1::ServiceRequest { namespace, name });
+        let topology = unless_not_found(backups.orchestrator.groups.topology(request).await)?;
+        let groups = topology.unwrap_or_default().groups;
+        allowed.extend(
+            groups
+                .iter()
+                .filter_map(|group| host_running(group, hook, part))
+                .map(Requirement::Host),
+        );
+    }
+    let held = call.check(|grants| {
+        let held = allowed
+            .iter()
+            .find(|requirement| grants.check(requirement).is_ok());
+        let lacks = || {
+            grants.lacks(format!(
+                "{permission}, and its host has no `{hook}` task for part {part}"
+            ))
+        };
+        held.cloned().ok_or_else(lacks)
+    });
+    call.require(held.await?).await
+}
+
+/// The namespaces and names of the services that were created from a backup.
+async fn restored_from(backups: &Backups, backup: &str) -> Result<Vec<(String, String)>, Status> {
+    let views = backups.services().await?.into_iter();
+    let views = views.filter(|view| view.spec.as_ref().is_some_and(|spec| spec.restore_from == backup));
+    Ok(views.map(|view| (view.namespace, view.name)).collect())
+}
+
+/// The name of the host on which a group runs `hook` now, if `part` is that group's.
+fn host_running(group: &v1::GroupInfo, hook: &str, part: &PartId) -> Option<String> {
+    let is_own = PartId::new(&group.component, group.shard).as_ref() == Ok(part);
+    let task = group.hook.as_ref().filter(|task| is_own && task.name == hook)?;
+    let runs = |member: &&v1::MemberInfo| {
+        member
+            .instance
+            .as_ref()
+            .is_some_and(|own| own.id == task.instance)
+    };
+    let host = &group.members.iter().find(runs)?.host_name;
+    (!host.is_empty()).then(|| host.clone())
+}

@@ -1,0 +1,142 @@
+//! The methods for `holdfast.v1.Access` and `holdfast.v1.Audit`. Their writes take no session.
+
+use crate::error::Error;
+use crate::pinning::PinnedChannel;
+use crate::{Client, v1};
+use holdfast_api::v1::access_client::AccessClient;
+
+type Stub = AccessClient<PinnedChannel>;
+
+impl Client {
+    /// Describes the caller: its principal, groups and bindings. Needs no permission. Read-only.
+    pub async fn who_am_i(&self) -> Result<v1::WhoAmIResponse, Error> {
+        read!(self, "Access.WhoAmI", who_am_i, v1::WhoAmIRequest {})
+    }
+
+    /// Checks whether the caller has a permission. A missing one is reported in the response, not as an error.
+    /// Read-only.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` for an unknown verb or resource.
+    pub async fn can_i(&self, request: v1::CanIRequest) -> Result<v1::CanIResponse, Error> {
+        read!(self, "Access.CanI", can_i, request)
+    }
+
+    /// Returns the roles, bindings, tokens, revocations and rate limits, without any credential. Read-only.
+    pub async fn access_policy(&self) -> Result<v1::AccessPolicy, Error> {
+        read!(
+            self,
+            "Access.GetPolicy",
+            get_policy,
+            v1::GetAccessPolicyRequest {}
+        )
+    }
+
+    /// Turns the enforcement of authorization on or off, and returns the policy's revision. Idempotent.
+    ///
+    /// # Errors
+    ///
+    /// `Refused` if turning it on would lock the caller out.
+    pub async fn set_access_enabled(&self, enabled: bool) -> Result<u64, Error> {
+        let message = v1::SetAccessEnabledRequest { enabled };
+        Ok(read!(self, "Access.SetEnabled", set_enabled, message)?.revision)
+    }
+
+    /// Creates or replaces a role, and returns the policy's revision. Idempotent.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` for a built-in role, or an invalid name or rule.
+    pub async fn put_role(&self, role: v1::AccessRole) -> Result<u64, Error> {
+        Ok(read!(self, "Access.PutRole", put_role, role)?.revision)
+    }
+
+    /// Deletes a role, and returns the policy's revision. Not idempotent: a retry can report `NotFound`.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if it does not exist; `Invalid` if it is built in; `Refused` while a binding refers to it.
+    pub async fn delete_role(&self, name: &str) -> Result<u64, Error> {
+        let message = v1::DeleteAccessRoleRequest {
+            name: name.to_owned(),
+        };
+        Ok(read!(self, "Access.DeleteRole", delete_role, message)?.revision)
+    }
+
+    /// Grants a role to a subject, and returns the policy's revision. Idempotent.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if the role does not exist; `Invalid` for an invalid subject or namespace pattern.
+    pub async fn bind(&self, binding: v1::RoleBinding) -> Result<u64, Error> {
+        Ok(read!(self, "Access.Bind", bind, binding)?.revision)
+    }
+
+    /// Removes a binding, and returns the policy's revision. Not idempotent: a retry can report `NotFound`.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if it does not exist; `Invalid` if it is built in.
+    pub async fn unbind(&self, binding: v1::RoleBinding) -> Result<u64, Error> {
+        Ok(read!(self, "Access.Unbind", unbind, binding)?.revision)
+    }
+
+    /// Creates a service token. Its secret cannot be retrieved again.
+    ///
+    /// Not idempotent: a retry can leave a second token of the same name, whose secret is known to no client.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if the role does not exist; `Invalid` for an invalid name or lifetime.
+    pub async fn create_token(
+        &self,
+        request: v1::CreateTokenRequest,
+    ) -> Result<v1::CreateTokenResponse, Error> {
+        read!(self, "Access.CreateToken", create_token, request)
+    }
+
+    /// Deletes the token with this ID, or all tokens with this name, and returns the policy's revision. Not
+    /// idempotent: a retry can report `NotFound`.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if there is no such token.
+    pub async fn revoke_token(&self, token: &str) -> Result<u64, Error> {
+        let message = v1::RevokeTokenRequest {
+            token: token.to_owned(),
+        };
+        Ok(read!(self, "Access.RevokeToken", revoke_token, message)?.revision)
+    }
+
+    /// Revokes or reinstates the client certificates `user:NAME` or `serial:HEX`, and returns the policy's
+    /// revision. Idempotent.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` for any other subject.
+    pub async fn set_revoked(&self, subject: &str, revoked: bool) -> Result<u64, Error> {
+        let message = v1::SetRevokedRequest {
+            subject: subject.to_owned(),
+            revoked,
+        };
+        Ok(read!(self, "Access.SetRevoked", set_revoked, message)?.revision)
+    }
+
+    /// Sets a namespace's rate limit, or removes it if the rate is 0, and returns the policy's revision.
+    /// Idempotent.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if the namespace does not exist.
+    pub async fn set_rate_limit(&self, limit: v1::RateLimit) -> Result<u64, Error> {
+        Ok(read!(self, "Access.SetRateLimit", set_rate_limit, limit)?.revision)
+    }
+
+    /// Returns one page of the audit log, oldest first. If `more` is set, continue with the last entry's ID as
+    /// `after`. Read-only.
+    pub async fn audit(&self, request: v1::ListAuditRequest) -> Result<v1::ListAuditResponse, Error> {
+        type Stub = v1::audit_client::AuditClient<PinnedChannel>;
+        read!(self, "Audit.List", list, request)
+    }
+}

@@ -1,0 +1,119 @@
+//! The server's side of TLS. The first byte of a connection tells a TLS handshake from plaintext.
+
+use std::io;
+use std::sync::Arc;
+
+use env::Connection;
+use futures::FutureExt;
+use holdfast_tls::{Certificate, ClientAuth, HTTP2, Tls};
+use tokio::io::{AsyncBufReadExt, BufReader};
+
+use super::{NodeTls, Port, READ_BUFFER_BYTES};
+use crate::config::TlsMode;
+use crate::connections::Connections;
+
+/// The first byte of a TLS handshake. No HTTP request starts with it.
+const HANDSHAKE_RECORD: u8 = 22;
+
+/// Who is at the other end of a connection. Every request on the client port has it as an extension.
+#[derive(Debug, Clone, Default)]
+pub struct ClientInfo {
+    /// The client's address, as `host:port`.
+    pub address: Arc<str>,
+    /// The client's verified certificate.
+    pub certificate: Option<Arc<Certificate>>,
+    /// Whether the certificate is a controller's.
+    pub is_controller: bool,
+}
+
+/// A connection that may be served.
+pub(crate) struct Accepted {
+    pub(crate) connection: Connection,
+    pub(crate) client: ClientInfo,
+    /// Whether ALPN selected HTTP/2.
+    pub(crate) is_http2: bool,
+}
+
+impl Accepted {
+    fn anonymous(connection: Connection) -> Accepted {
+        Accepted {
+            client: ClientInfo {
+                address: connection.remote().clone(),
+                ..ClientInfo::default()
+            },
+            connection,
+            is_http2: false,
+        }
+    }
+}
+
+/// Applies the TLS mode of one port to its new connections.
+#[derive(Clone)]
+pub(crate) struct Acceptor {
+    pub(crate) node: Arc<NodeTls>,
+    pub(crate) port: Port,
+    pub(crate) connections: Arc<Connections>,
+}
+
+impl Acceptor {
+    /// Performs the handshake, if any. Returns `None` if it failed. Until then, the connection counts as silent,
+    /// so it has a time limit and yields its place if the port is full.
+    pub(crate) async fn accept(&self, connection: Connection) -> Option<Accepted> {
+        let mode = self.node.mode(self.port);
+        let Some(files) = self.node.files.as_ref().filter(|_| mode > TlsMode::Off) else {
+            return Some(Accepted::anonymous(connection));
+        };
+        let remote = connection.remote().clone();
+        // Boxed, so that a connection does not keep the memory of its handshake.
+        let handshake = Box::pin(self.handshake(files, mode, connection));
+        let accepted = self.connections.while_silent(handshake).await?;
+        accepted
+            .inspect_err(|error| self.node.record_failure(self.port, &remote, error))
+            .ok()
+    }
+
+    async fn handshake(&self, files: &Tls, mode: TlsMode, connection: Connection) -> io::Result<Accepted> {
+        let remote = connection.remote().clone();
+        let mut stream = BufReader::with_capacity(READ_BUFFER_BYTES, connection);
+        let start = stream.fill_buf().await?;
+        match (start.first().copied(), start.starts_with(b"PRI")) {
+            (None, _) => return Err(io::ErrorKind::UnexpectedEof.into()),
+            (Some(HANDSHAKE_RECORD), _) => {}
+            _ if mode < TlsMode::Require => return Ok(Accepted::anonymous(Connection::new(stream, &remote))),
+            (_, is_http2) => {
+                holdfast_tls::refuse_plaintext(stream, is_http2).await;
+                return Err(io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    "the client does not use TLS",
+                ));
+            }
+        }
+        let (generation, names) = (files.generation(), &self.node.config.peer_names);
+        let protocols: [&[u8]; 2] = [HTTP2, b"http/1.1"];
+        let stream = match (self.port, mode) {
+            (Port::Peer, _) => files.accept_controller(stream, names).await?,
+            (_, TlsMode::Mutual) => files.accept(stream, ClientAuth::Required, &protocols).await?,
+            (Port::Client, _) => files.accept(stream, ClientAuth::Optional, &protocols).await?,
+            _ => files.accept(stream, ClientAuth::None, &protocols).await?,
+        };
+        let session = stream.get_ref().1;
+        let is_http2 = session.alpn_protocol() == Some(HTTP2);
+        let chain = session.peer_certificates().unwrap_or_default().to_vec();
+        let mut accepted = Accepted::anonymous(Connection::new(stream, &remote));
+        accepted.is_http2 = is_http2;
+        let Some(certificate) = chain.first().and_then(|leaf| Certificate::parse(leaf)) else {
+            return Ok(accepted);
+        };
+        let (node, files, name) = (self.node.clone(), files.clone(), certificate.common_name.clone());
+        accepted.client.is_controller = certificate.is_controller(names);
+        accepted.client.certificate = Some(Arc::new(certificate));
+        let stale = async move {
+            let error = node
+                .until_invalid(&chain, generation, || files.verify_client(&chain))
+                .await;
+            tracing::info!(%remote, name, %error, "closing a connection whose certificate is no longer valid");
+        };
+        accepted.connection.set_stale(stale.boxed());
+        Ok(accepted)
+    }
+}

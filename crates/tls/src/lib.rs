@@ -1,0 +1,253 @@
+//! TLS for Holdfast's clients and servers, on rustls, with certificates that reload without a restart.
+//!
+//! A [`Tls`] reads its files again when it is used, at most once a second. A replacement that is broken or half
+//! written leaves the last good set in use. Sessions are never resumed, so every connection is verified against
+//! the current CA bundle and the current time.
+
+mod certificate;
+mod files;
+mod rejection;
+#[cfg(test)]
+mod tests;
+mod verifier;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, io};
+
+use parking_lot::Mutex;
+use rustls::client::Resumption;
+use rustls::client::danger::ServerCertVerifier;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::NoServerSessionStorage;
+use rustls::server::danger::ClientCertVerifier;
+use rustls::sign::SingleCertAndKey;
+use rustls::{CertificateError, ClientConfig, ServerConfig};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite};
+pub use tokio_rustls;
+use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
+
+pub use self::certificate::{CONTROLLERS, Certificate};
+use self::files::{Loaded, Reloader};
+use self::rejection::{explain, linger};
+pub use self::rejection::{refuse_plaintext, rejection};
+use self::verifier::ClientVerifier;
+
+/// The ALPN name of HTTP/2.
+pub const HTTP2: &[u8] = b"h2";
+/// Maximum wait for the first bytes of an HTTP/2 server, which show that it accepted the client's certificate.
+const VERDICT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The paths of PEM files.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TlsFiles {
+    /// The trusted CA certificates. Without them, servers are verified against the system's roots.
+    pub ca: Option<PathBuf>,
+    /// This side's certificate, followed by its intermediate CAs.
+    pub cert: Option<PathBuf>,
+    /// The certificate's unencrypted private key, as PKCS#8, PKCS#1 or SEC1.
+    pub key: Option<PathBuf>,
+}
+
+/// A file cannot be used. The message names the file and the cause.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct Error(String);
+
+/// Whether a server asks for client certificates.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClientAuth {
+    /// It does not ask.
+    None,
+    /// A client may present a certificate, which must then be valid.
+    Optional,
+    /// A client must present a valid certificate.
+    Required,
+}
+
+/// A CA bundle and an identity that follow their files. Clones share them.
+#[derive(Clone)]
+pub struct Tls(Arc<Mutex<Reloader>>);
+
+impl fmt::Debug for Tls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Tls").field(&self.0.lock().files).finish()
+    }
+}
+
+impl Tls {
+    /// Reads and checks the files.
+    pub fn load(files: TlsFiles) -> Result<Tls, Error> {
+        Ok(Tls(Arc::new(Mutex::new(Reloader::new(files)?))))
+    }
+
+    fn current(&self) -> Arc<Loaded> {
+        self.0.lock().refresh().loaded.clone()
+    }
+
+    /// A number that increases whenever changed files have been loaded.
+    pub fn generation(&self) -> u64 {
+        self.0.lock().refresh().generation
+    }
+
+    /// Why the files cannot be used as they are now, in which case an earlier version is still in use.
+    pub fn reload_error(&self) -> Option<Error> {
+        self.0.lock().refresh().error.clone()
+    }
+
+    /// This side's certificate.
+    pub fn certificate(&self) -> Option<Certificate> {
+        self.current().certificate.clone()
+    }
+
+    /// The CA that expires first among those that this side's certificate depends on.
+    pub fn issuer(&self) -> Option<Certificate> {
+        self.current().issuer.clone()
+    }
+
+    /// When this side's certificate expires, in milliseconds since the Unix epoch.
+    pub fn expires_ms(&self) -> Option<u64> {
+        self.certificate().map(|certificate| certificate.not_after_ms)
+    }
+
+    /// Performs the client's handshake for HTTP/2. `host` is a DNS name or an IP address, without a port. The
+    /// caller limits the time.
+    pub async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        host: &str,
+        stream: S,
+    ) -> io::Result<client::TlsStream<S>> {
+        let loaded = self.current();
+        let builder = ClientConfig::builder_with_provider(files::provider())
+            .with_safe_default_protocol_versions()
+            .map_err(io::Error::other)?
+            .with_webpki_verifier(loaded.server_verifier()?);
+        let mut config = match loaded.identity.clone() {
+            Some(identity) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))),
+            None => builder.with_no_client_auth(),
+        };
+        config.alpn_protocols = vec![HTTP2.to_vec()];
+        config.resumption = Resumption::disabled();
+        let connecting = TlsConnector::from(Arc::new(config)).connect(server_name(host)?, stream);
+        let mut stream = connecting.await.map_err(|error| explain(error, "server"))?;
+        // In TLS 1.3, the handshake ends before the server has verified the client. Waiting for the server's
+        // SETTINGS frame makes a rejection a failure to connect, not a request with an unknown outcome.
+        if stream.get_ref().1.alpn_protocol() == Some(HTTP2)
+            && let Ok(Err(error)) = tokio::time::timeout(VERDICT_TIMEOUT, stream.fill_buf()).await
+        {
+            return Err(explain(error, "server"));
+        }
+        Ok(stream)
+    }
+
+    /// Like [`Tls::connect`], but the server must be a controller. See [`Certificate::is_controller`].
+    pub async fn connect_controller<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        host: &str,
+        stream: S,
+        names: &[String],
+    ) -> io::Result<client::TlsStream<S>> {
+        let stream = self.connect(host, stream).await?;
+        let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let checked = verifier::check_controller(leaf, names);
+        checked.map_err(|error| explain(io::Error::other(error), "server"))?;
+        Ok(stream)
+    }
+
+    /// Performs the server's handshake. `alpn` lists the protocols by preference. The caller limits the time.
+    pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        stream: S,
+        client_auth: ClientAuth,
+        alpn: &[&[u8]],
+    ) -> io::Result<server::TlsStream<S>> {
+        self.accept_with(stream, client_auth, None, alpn).await
+    }
+
+    /// Like [`Tls::accept`] for HTTP/2, but the client must be a controller. See [`Certificate::is_controller`].
+    pub async fn accept_controller<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        stream: S,
+        names: &[String],
+    ) -> io::Result<server::TlsStream<S>> {
+        let names = Some(names.to_vec());
+        self.accept_with(stream, ClientAuth::Required, names, &[HTTP2])
+            .await
+    }
+
+    async fn accept_with<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        stream: S,
+        client_auth: ClientAuth,
+        controllers: Option<Vec<String>>,
+        alpn: &[&[u8]],
+    ) -> io::Result<server::TlsStream<S>> {
+        let loaded = self.current();
+        let builder = ServerConfig::builder_with_provider(files::provider())
+            .with_safe_default_protocol_versions()
+            .map_err(io::Error::other)?;
+        let builder = match client_auth {
+            ClientAuth::None => builder.with_no_client_auth(),
+            ClientAuth::Optional | ClientAuth::Required => {
+                builder.with_client_cert_verifier(Arc::new(ClientVerifier {
+                    chains: loaded.client_verifier()?,
+                    is_mandatory: client_auth == ClientAuth::Required,
+                    controllers,
+                }))
+            }
+        };
+        let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(loaded.identity()?)));
+        config.alpn_protocols = alpn.iter().map(|protocol| protocol.to_vec()).collect();
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        config.send_tls13_tickets = 0;
+        let accepting = TlsAcceptor::from(Arc::new(config)).accept(stream);
+        match accepting.into_fallible().await {
+            Ok(stream) => Ok(stream),
+            Err((error, stream)) => {
+                linger(stream).await;
+                Err(explain(error, "client"))
+            }
+        }
+    }
+
+    /// Verifies a client's chain against the current CA bundle and time, as a handshake would.
+    pub fn verify_client(&self, chain: &[CertificateDer<'_>]) -> io::Result<()> {
+        let (leaf, intermediates) = split(chain)?;
+        let verifier = self.current().client_verifier()?;
+        let verified =
+            ClientCertVerifier::verify_client_cert(&*verifier, leaf, intermediates, UnixTime::now());
+        verified
+            .map(drop)
+            .map_err(|error| explain(io::Error::other(error), "client"))
+    }
+
+    /// Verifies a server's chain against the current CA bundle and time, as a handshake would.
+    pub fn verify_server(&self, host: &str, chain: &[CertificateDer<'_>]) -> io::Result<()> {
+        let (leaf, intermediates) = split(chain)?;
+        let (verifier, name) = (self.current().server_verifier()?, server_name(host)?);
+        let verified = verifier.verify_server_cert(leaf, intermediates, &name, &[], UnixTime::now());
+        verified
+            .map(drop)
+            .map_err(|error| explain(io::Error::other(error), "server"))
+    }
+
+    /// Checks that a client with the same CA bundle would accept this side as the server `host`.
+    pub fn verify_own(&self, host: &str) -> io::Result<()> {
+        self.verify_server(host, &self.current().identity()?.cert)
+    }
+}
+
+fn split<'a, 'b>(
+    chain: &'a [CertificateDer<'b>],
+) -> io::Result<(&'a CertificateDer<'b>, &'a [CertificateDer<'b>])> {
+    let empty = || io::Error::other(rustls::Error::from(CertificateError::BadEncoding));
+    chain.split_first().ok_or_else(empty)
+}
+
+fn server_name(host: &str) -> io::Result<ServerName<'static>> {
+    ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(|_| {
+        let text = format!("cannot verify a certificate for {host:?}: it is not a DNS name or an IP address");
+        io::Error::new(io::ErrorKind::InvalidInput, text)
+    })
+}
