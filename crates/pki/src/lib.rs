@@ -146,7 +146,7 @@ pub struct Authority {
 impl Authority {
     /// Creates a self-signed CA. Its subject is unique, so that it can share a bundle with its predecessor.
     pub fn generate(validity: Validity) -> Result<Authority, Error> {
-        let (key, mut params) = (KeyPair::generate()?, CertificateParams::default());
+        let (key, mut params) = (generate_key()?, CertificateParams::default());
         let id: String = params.key_identifier(&key)[..4]
             .iter()
             .map(|byte| format!("{byte:02x}"))
@@ -240,7 +240,7 @@ impl Authority {
             return Err(Error::Invalid("the CA has expired; create a new one".to_owned()));
         }
         let groups: Vec<&str> = own_group.into_iter().chain(groups.iter().copied()).collect();
-        let (key, mut params) = (KeyPair::generate()?, CertificateParams::new(hosts)?);
+        let (key, mut params) = (generate_key()?, CertificateParams::new(hosts)?);
         params.distinguished_name = groups::subject(name, &groups)?;
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -302,4 +302,9 @@ fn write_atomically(path: &Path, text: &str, mode: u32) -> Result<(), Error> {
 fn file_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Error + use<> {
     let path = path.to_owned();
     move |source| Error::File { action, path, source }
+}
+
+/// rcgen's default is P-384, whose handshakes cost many times as much CPU.
+fn generate_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }

@@ -99,3 +99,14 @@ fn authority_is_found_in_a_bundle_and_outlives_its_certificates() {
     assert_eq!(issued.issuer().as_raw(), ca.subject().as_raw());
     assert_eq!(issued.validity().not_after, ca.validity().not_after);
 }
+
+#[test]
+fn keys_are_p256() {
+    let authority = Authority::generate(year()).unwrap();
+    let issued = authority.issue(Kind::User, "name", &[], &[], year()).unwrap();
+    for cert in [pem(authority.cert()), pem(&issued.cert)] {
+        let parsed = cert.parse_x509().unwrap();
+        // An uncompressed point: one tag byte and two coordinates.
+        assert_eq!(parsed.public_key().subject_public_key.data.len(), 1 + 2 * 32);
+    }
+}

@@ -6,7 +6,7 @@ use super::group::{Group, GroupId};
 use super::load::Load;
 use super::record::{Endpoint, Instance, InstanceIntent, Rollout, Service, Status, Version};
 use super::spec::{Mode, Spec};
-use super::state::InstanceState;
+use super::state::{Cause, InstanceState};
 use super::volume::Volume;
 
 /// The records of a service that the planner works from.
@@ -86,6 +86,12 @@ impl Instance {
             state => state == InstanceState::Quarantined,
         };
         self.intent() != InstanceIntent::Gone && !is_replaced
+    }
+
+    /// Whether its host was lost while stopping it. Such an instance keeps the cause of that stop, which remains in
+    /// effect.
+    pub fn is_lost_while_stopping(&self) -> bool {
+        self.state() == InstanceState::Lost && !matches!(self.cause(), Cause::None | Cause::HostLost)
     }
 
     /// The instance's group. Its component is empty in a service without components.

@@ -83,7 +83,9 @@ fn assignment<'a>(all: &'a ServiceRecords, instance: &'a Instance) -> Option<Ass
         instance,
         version,
         spec,
-        should_run: state.should_run() && !(is_paused && state == InstanceState::Quarantined),
+        should_run: state.should_run()
+            && !instance.is_lost_while_stopping()
+            && !(is_paused && state == InstanceState::Quarantined),
         group,
     })
 }

@@ -188,7 +188,15 @@ impl ServicePlanner<'_> {
         {
             let ordinal = self.instances[&id].ordinal;
             let mut others = self.instances.values().chain(&self.added);
-            if others.any(|other| other.id != id && other.holds_ordinal() && other.ordinal == ordinal) {
+            let is_replaced =
+                others.any(|other| other.id != id && other.holds_ordinal() && other.ordinal == ordinal);
+            if self.instances[&id].is_lost_while_stopping() {
+                if is_replaced {
+                    self.edit(id, |lost| lost.set_intent(InstanceIntent::Gone));
+                }
+                let cause = self.instances[&id].cause();
+                self.transition(id, InstanceState::Terminating, cause, "host is reachable again");
+            } else if is_replaced {
                 self.remove(id, "replaced while its host was unreachable");
             } else {
                 self.transition(

@@ -63,7 +63,11 @@ impl ServicePlanner<'_> {
                 true => self.waiting_for_volume(host),
                 false => format!("host {host} is unreachable"),
             };
-            self.transition(id, InstanceState::Lost, Cause::HostLost, &text);
+            let cause = match state {
+                InstanceState::Terminating => self.instances[&id].cause(),
+                _ => Cause::HostLost,
+            };
+            self.transition(id, InstanceState::Lost, cause, &text);
             // Record one loss per outage, however many instances the host had, and none if the host was
             // reachable until an operator removed it.
             let mut entry = self.status.host_failures.iter();
@@ -92,7 +96,7 @@ impl ServicePlanner<'_> {
         match (instance.state(), &report.process) {
             (Pending | Offline | Failed | Quarantined, _) | (Lost, ProcessStatus::Running { .. }) => {}
             // It is reinstated when its host is reachable, and then restarted like any other.
-            (Lost, _) if instance.holds_ordinal() => {}
+            (Lost, _) if instance.holds_ordinal() || instance.is_lost_while_stopping() => {}
             (Provisioning | Starting | Ready | NotReady, ProcessStatus::Running { ready }) => {
                 self.observe_readiness(&instance, report, *ready);
             }

@@ -146,3 +146,27 @@ fn host_limits_hold_across_owner_changes() {
     }
     assert_eq!(busiest, (16, 16));
 }
+
+#[test]
+fn stop_survives_the_loss_of_the_host() {
+    for is_stateful in [false, true] {
+        let mut scene = Scene::new(1);
+        scene.spec().volume = is_stateful.then(Default::default);
+        let instance = scene.add(Terminating);
+        (instance.unreachable_since_ms, instance.has_run) = (1, true);
+        instance.set_cause(Cause::Requested);
+        scene.hosts.get_mut(&1).expect("it exists").unreachable = true;
+        scene.records.instances[0] = scene.next().remove(0);
+        assert_eq!(scene.records.instances[0].state(), Lost);
+        assert!(!crate::services::assignments(&scene.records, 1)[0].should_run);
+
+        scene.hosts.insert(1, ObservedHost::default());
+        scene.report(1, crate::services::ProcessStatus::Stopped);
+        for expected in [Terminating, Pending] {
+            let next = scene.next().remove(0);
+            assert_eq!((next.state(), next.cause()), (expected, Cause::Requested));
+            assert!(next.failures_ms.is_empty(), "{next:?}");
+            scene.records.instances[0] = next;
+        }
+    }
+}
