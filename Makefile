@@ -108,7 +108,7 @@ test-compat: deps-test ## check that the data, names and client programs of the 
 test-manual: deps-test dev ## run the commands of the README's tour and of the getting-started and security pages
 	HOLDFAST_BIN=$(DEV)/holdfast python3 -m unittest discover -s tests/manual
 
-test-integration: test-upgrade test-install test-etcd-programs test-recipes test-failover test-chaos-secure ## run the suites that take many minutes
+test-integration: test-upgrade test-install test-etcd-programs test-recipes test-kubernetes test-failover test-chaos-secure ## run the suites that take many minutes
 
 test-etcd-programs: dev ## run kube-apiserver and Patroni on three controllers and kill the leader
 	@scripts/install-deps.sh integration
@@ -123,6 +123,11 @@ test-recipes: dev ## run examples/recipes with real Redis and PostgreSQL servers
 	@scripts/install-deps.sh recipes
 	PATH="$$PATH:$$(printf '%s:' /usr/lib/postgresql/*/bin)/usr/bin" HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat:tests/integration \
 	python3 -m unittest discover -v -s tests/integration/recipes $(if $(FILTER),-k $(FILTER))
+
+test-kubernetes: deps ## run the driver, the webhook and the Helm chart on real Kubernetes clusters: [FILTER=module]; needs root
+	$(CARGO) build --locked --workspace --bin holdfast --bin kubernetes-conformance
+	@[ "$$(id -u)" != 0 ] || scripts/install-deps.sh kubernetes
+	PATH="$$PATH:$(TOOLS)" HOLDFAST_BIN=$(DEV)/holdfast tests/integration/kubernetes/run.py $(FILTER)
 
 test-upgrade: deps-test dev ## upgrade a cluster from the release under load; builds the release once
 	scripts/test-upgrade.sh $(DEV)/holdfast

@@ -47,6 +47,7 @@ for name in "${names[@]}"; do
     tiers=("" --messages) workloads=()
     case $name in
         erased-by-omission) workloads=(--workloads services) ;;
+        permit-not-counted | permit-expires | failures-not-counted | wave-skipped) workloads=(--workloads sites) ;;
         stale-policy-trusted) workloads=(--workloads revocation) ;;
         promoted-unfenced | restart-trusted | laggard-promoted)
             tiers=() started=$SECONDS

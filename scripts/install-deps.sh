@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
 # Installs the dependencies that are missing on this machine.
-# Usage: scripts/install-deps.sh build|test|integration|redis|recipes|bench|chaos|image ...
+# Usage: scripts/install-deps.sh build|test|integration|kubernetes|redis|recipes|bench|chaos|image ...
 #   build  Rust, a C++ compiler, clang, libclang and protoc; also compiles RocksDB once (scripts/build-rocksdb.sh)
 #   test   etcd and etcdctl, nginx, wrk, an S3 server, Envoy, iproute2, procps, strace, valgrind, Python
 #   integration  PostgreSQL, Patroni, and kube-apiserver if micromamba is installed
+#   kubernetes  containerd, runc, etcd, Redis; Kubernetes, Helm, CoreDNS and CNI plugins if micromamba is installed
 #   redis  Redis, which includes Sentinel
 #   recipes  Redis, nutcracker and PostgreSQL (examples/recipes)
 #   bench  a second etcd version, HAProxy and Patroni to compare with
@@ -83,6 +84,17 @@ need_integration() {
     need openssl openssl
     need unshare util-linux
     python3 -c 'import venv, ensurepip' 2>/dev/null || missing+=(python3-venv)
+}
+
+need_kubernetes() {
+    need_redis
+    need containerd containerd
+    need runc runc
+    need etcd etcd-server
+    need ip iproute2
+    need pgrep procps
+    need openssl openssl
+    need unshare util-linux
 }
 
 need_chaos() {
@@ -221,19 +233,36 @@ install_patroni() {
     ln -sf ../patroni/bin/patroni "$tools/bin/patroni"
 }
 
-# Debian does not package the Kubernetes API server, but conda-forge does.
-install_kube_apiserver() {
-    local version=1.34.3 tools
+# Installs a package from conda-forge, unless all of the programs are there already.
+install_from_conda() { # PACKAGE=VERSION DIRECTORY-IN-PACKAGE PROGRAM...
+    local package=$1 directory=$2 tools program absent=()
+    shift 2
     tools=$(tools_dir)
-    ! have kube-apiserver && [ ! -x "$tools/bin/kube-apiserver" ] || return 0
+    for program in "$@"; do
+        have "$program" || [ -x "$tools/bin/$program" ] || absent+=("$program")
+    done
+    [ ${#absent[@]} -gt 0 ] || return 0
     if ! have micromamba; then
-        say "kube-apiserver is missing: put it on the PATH, or install micromamba so that it can be downloaded"
+        say "not on the PATH: ${absent[*]}; install micromamba so that $package can be downloaded"
         return 0
     fi
-    say "downloading Kubernetes $version into $tools"
+    say "downloading $package into $tools"
     mkdir -p "$tools/bin"
-    micromamba create --yes --quiet --prefix "$tools/kubernetes" --channel conda-forge "kubernetes-server=$version" >&2
-    ln -sf ../kubernetes/bin/kube-apiserver "$tools/bin/kube-apiserver"
+    micromamba create --yes --quiet --prefix "$tools/${package%=*}" --channel conda-forge "$package" >&2
+    for program in "${absent[@]}"; do
+        ln -sf "../${package%=*}/$directory/$program" "$tools/bin/$program"
+    done
+}
+
+# Debian does not package Kubernetes' servers, but conda-forge does.
+kubernetes_version=1.34.3
+
+install_kubernetes() {
+    install_from_conda kubernetes-server=$kubernetes_version bin kube-apiserver kube-controller-manager kube-scheduler kubelet
+    install_from_conda kubernetes-client=$kubernetes_version bin kubectl
+    install_from_conda kubernetes-helm=4.2.0 bin helm
+    install_from_conda coredns=1.8.4 bin coredns
+    install_from_conda cni-plugins=1.3.0 lib/cni ptp host-local loopback
 }
 
 main() {
@@ -247,9 +276,10 @@ main() {
             redis) need_redis ;;
             recipes) need_redis; need_postgres; need nutcracker nutcracker ;;
             integration) need_integration ;;
+            kubernetes) need_kubernetes ;;
             chaos) need_chaos ;;
             image) need_image ;;
-            *) say "unknown group $group; expected build, test, integration, redis, recipes, bench, chaos or image"; exit 2 ;;
+            *) say "unknown group $group; expected build, test, integration, kubernetes, redis, recipes, bench, chaos or image"; exit 2 ;;
         esac
     done
     if ! rust_is_recent && ! have rustup; then
@@ -274,7 +304,8 @@ main() {
     [[ " $* " != *" test "* ]] || install_envoy
     [[ " $* " != *" test "* && " $* " != *" bench "* ]] || install_newer_etcd
     [[ " $* " != *" integration "* && " $* " != *" bench "* ]] || install_patroni
-    [[ " $* " != *" integration "* ]] || install_kube_apiserver
+    [[ " $* " != *" integration "* ]] || install_from_conda kubernetes-server=$kubernetes_version bin kube-apiserver
+    [[ " $* " != *" kubernetes "* ]] || install_kubernetes
 }
 
 main "$@"

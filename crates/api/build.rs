@@ -4,7 +4,7 @@
 use std::error::Error;
 use std::path::PathBuf;
 
-const FILES: [&str; 7] = [
+const FILES: [&str; 11] = [
     "holdfast/v1/cluster.proto",
     "holdfast/v1/snapshots.proto",
     "holdfast/v1/workloads.proto",
@@ -12,6 +12,10 @@ const FILES: [&str; 7] = [
     "holdfast/v1/stateful.proto",
     "holdfast/v1/backups.proto",
     "holdfast/v1/security.proto",
+    "holdfast/v1/policies.proto",
+    "holdfast/v1/sites.proto",
+    "holdfast/v1/changes.proto",
+    "holdfast/v1/guard.proto",
 ];
 
 /// The enum fields, which are numbers in messages and names in JSON, each with its serializer in `v1::named`.

@@ -70,4 +70,10 @@ def service_file(binary: Path) -> list[str]:
         "## Components",
         "`holdfast service example --components` prints the fields of services with components:",
         fenced("toml", holdfast(binary, "service", "example", "--components")),
+        "## Sites, waves and the guard",
+        "`holdfast service example --sites` prints their fields, and those for Kubernetes:",
+        fenced("toml", holdfast(binary, "service", "example", "--sites")),
+        "## Guard policy files",
+        "`holdfast guard policy example` prints a cluster policy:",
+        fenced("toml", holdfast(binary, "guard", "policy", "example")),
     ]

@@ -7,6 +7,7 @@ from collections.abc import Generator, Iterable
 from typing import TypeVar
 
 from ._security import SecurityMethods
+from ._sites import SiteMethods
 from ._snapshots import SnapshotMethods
 from ._stateful import StatefulMethods
 from ._transport import Retry
@@ -16,7 +17,7 @@ from .v1 import services_pb2 as pb
 _Self = TypeVar("_Self", bound="Client")
 
 
-class Client(SecurityMethods, SnapshotMethods, StatefulMethods):
+class Client(SecurityMethods, SiteMethods, SnapshotMethods, StatefulMethods):
     """A thread-safe connection to one Holdfast cluster. Failed calls raise `HoldfastError`.
 
     Methods that act on a service take its name first, and its namespace as a keyword. Methods that return a

@@ -12,8 +12,8 @@ import uuid
 from contextlib import closing
 
 from holdfast import Client, HoldfastError, Kind
+from holdfast.v1 import policies_pb2, snapshots_pb2
 from holdfast.v1 import services_pb2 as pb
-from holdfast.v1 import snapshots_pb2
 
 ENDPOINTS = os.environ["HOLDFAST_ENDPOINTS"].split(",")
 TIMEOUT_SECONDS = 30
@@ -243,6 +243,48 @@ class ApiTest(unittest.TestCase):
         client.cancel_job("queue", cancelled, **where)
         states = [job.state for job in client.list_jobs("queue", **where)]
         self.assertEqual(states, [pb.JOB_DONE, pb.JOB_FAILED, pb.JOB_CANCELLED])
+
+    def test_sites_changes_and_guard(self):
+        client, name = self.client, self.name
+        self.labels["site"] = name
+        self.assertEqual(client.put_site(name, labels={"region": "eu"}, weight=2).state, "empty")
+        self.attach_host()
+        waves = [policies_pb2.Wave(kind="rest", needs_approval=True)]
+        spec = self.spec(sites=[policies_pb2.SiteShare(name=name)], plan=policies_pb2.PlanRules(waves=waves))
+        client.apply_service(name, spec)
+        wait_for(lambda: self.view().service.status.good)
+        self.assertIn((name, 2), [(site.name, site.weight) for site in client.list_sites()])
+        self.assertEqual([one.site for one in client.explain(name)], [name])
+        self.assertFalse(client.rebalance(name, dry_run=True).moves)
+
+        self.assertIn("restart", [step.action for step in client.preview_change(name, restart=True).steps])
+        client.restart_service(name)
+        wait_for(lambda: "approval" in client.get_change(name).reason)
+        plan = client.pause_change(name).id
+        self.assertEqual(client.get_change(name, plan).state, "paused")
+        client.resume_change(name)
+        wait_for(lambda: "approval" in client.get_change(name).reason)
+        client.approve_change(name)
+        wait_for(lambda: client.list_changes(name)[-1].state == "done")
+        self.assert_fails(Kind.REFUSED, client.abort_change, name, plan)
+
+        policy = policies_pb2.GuardPolicy(name=name, services=[name], allow=["class:pipeline"])
+        self.assertEqual(client.put_guard_policy(policy), 1)
+        self.assertIn(policy, client.list_guard_policies())
+        self.assertEqual(list(client.get_guard_status(name).policies), [policy])
+        self.assertEqual(client.check_guard(name, "restart").rule, "allow")
+        decision = client.check_guard(name, "restart", subject="user:ci", initiator_class="pipeline")
+        self.assertTrue(decision.allowed)
+        instance = self.view().instances[0]
+        self.assertFalse(
+            client.admit(name, instance.id, incarnation=instance.incarnation, user="eve").allowed
+        )
+        self.assert_fails(Kind.REFUSED, client.drain_site, name)
+        client.delete_guard_policy(name)
+
+        self.assertTrue(client.drain_site(name).draining)
+        self.assertFalse(client.undrain_site(name).draining)
+        self.assert_fails(Kind.REFUSED, client.remove_site, name)
 
     def test_agents(self):
         host = self.attach_host()

@@ -14,7 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from holdfast import Client, Credentials, HoldfastError, Kind
-from holdfast.v1 import security_pb2
+from holdfast.v1 import policies_pb2, security_pb2
 from holdfast.v1 import services_pb2 as pb
 
 ENDPOINTS = os.environ["HOLDFAST_ENDPOINTS"].replace("https://", "").split(",")
@@ -126,6 +126,19 @@ class SecurityTest(unittest.TestCase):
         self.admin.unbind(f"token:{name}", name)
         self.admin.delete_role(name)
         self.assertNotIn(name, [role.name for role in self.admin.get_access_policy().roles])
+
+    def test_override_needs_a_second_principal(self):
+        name = self.name
+        guard = policies_pb2.GuardPolicy(allow=["user:nobody"], actions=["restart"])
+        self.admin.apply_service(name, pb.Spec(launch=pb.Launch(command=["sleep", "1"]), guard=guard))
+        self.assert_fails(Kind.REFUSED, "denied by the guard", self.admin.restart_service, name)
+        override = self.admin.request_override(name, "incident").id
+        self.assert_fails(Kind.REFUSED, "", self.admin.approve_override, name, override)
+        token = self.admin.create_token(name, role="admin").secret
+        self.connect(replace(ANONYMOUS, token=token)).approve_override(name, override)
+        self.admin.restart_service(name)
+        self.admin.revoke_override(name, override)
+        self.assertFalse(self.admin.check_guard(name, "restart").allowed)
 
     def test_secrets_limits_and_audit(self):
         name = self.name

@@ -135,6 +135,7 @@ impl Driver for FileDriver {
             processes,
             // This driver ignores `user`, the limits and `stop_signal`.
             supports_options: false,
+            ..ListResponse::default()
         }))
     }
 }
@@ -245,5 +246,6 @@ fn process(start: Start, dir: &Path) -> Process {
         text,
         // The agent finds the connections of local processes itself.
         idle: None,
+        sandbox: None,
     }
 }

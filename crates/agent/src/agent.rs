@@ -14,6 +14,7 @@ mod events;
 mod job;
 mod reconcile;
 mod report;
+mod sandboxes;
 mod secrets;
 mod setup;
 mod volumes;
@@ -35,21 +36,24 @@ use tonic::{Request, Status};
 use types::limits::HOST_LAUNCHES;
 
 use crate::backup::Transfer;
-use crate::command_runner::{CommandRunner, ProcessRunner};
+use crate::command_runner::CommandRunner;
 use crate::config::Config;
-use crate::drivers::{self, Drivers};
+use crate::drivers::{Backends, Drivers};
 use crate::environment::{GPU, HostEnvironment};
 use crate::error::Error;
 use crate::group::GroupStatus;
 use crate::links::{self, AttachedVolumes, ControllerLinks, StatusReports};
 use crate::monitor::Monitor;
 use crate::probe::Readiness;
+use crate::sandbox::SandboxDriver;
 use crate::secrets::{SecretStore, SecretValues};
 use crate::service::{Instance, Service};
 use crate::start::StartId;
 use crate::step::{ObservedState, Step};
 use crate::store::{LoadedState, Store};
 use crate::task::ScopedTask;
+use crate::utilization;
+use sandboxes::SandboxState;
 use setup::Setups;
 use volumes::{Measurement, Target, Volumes};
 use watchers::Watchers;
@@ -66,7 +70,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// of the agent, and may still be sending it requests.
 const MIN_DRAIN: Duration = Duration::from_secs(1);
 /// The value of `HostHello.protocol`.
-const PROTOCOL: u32 = 2;
+const PROTOCOL: u32 = 3;
 
 /// The service's key space and the instance id.
 type InstanceKey = (u32, u64);
@@ -136,6 +140,8 @@ struct RuntimeState {
     /// The start for which resources are reserved, until its launch has finished.
     admitted: Option<StartId>,
     watchers: Option<Watchers>,
+    /// The sandbox of the latest start, once it has an address.
+    sandbox: Option<SandboxState>,
     draining_since: Option<Instant>,
     /// Whether the driver has found no connections on the port that is being drained.
     is_idle: bool,
@@ -152,6 +158,7 @@ impl Default for RuntimeState {
             launched: None,
             admitted: None,
             watchers: None,
+            sandbox: None,
             draining_since: None,
             is_idle: false,
             retry_at: None,
@@ -172,6 +179,9 @@ struct Agent {
     drivers: Drivers,
     /// For each driver whose first poll has finished, its `supports_options` once a poll has succeeded.
     driver_options: BTreeMap<String, Option<bool>>,
+    /// The drivers that may serve `Sandboxes`, and the names of those that are known to.
+    extensions: BTreeMap<String, Arc<dyn SandboxDriver>>,
+    sandboxed: BTreeSet<String>,
     runner: Arc<dyn CommandRunner>,
     transfer: Transfer,
     secrets: SecretStore,
@@ -191,7 +201,7 @@ struct Agent {
     /// Drivers with a poll in flight.
     polling: BTreeSet<String>,
     iteration: u64,
-    /// The last iteration in which an instance was removed. Earlier polls may still list that instance.
+    /// The last iteration in which an instance or a volume was removed. Earlier polls may still list it.
     removed_iteration: u64,
     launches: Arc<Semaphore>,
     jobs: JoinSet<()>,
@@ -199,48 +209,12 @@ struct Agent {
     reports: watch::Sender<StatusReports>,
 }
 
-/// Runs an agent until `stop` completes. Instances keep running afterwards.
-pub async fn run(config: Config, env: Env, stop: impl Future<Output = ()>) -> Result<(), Error> {
-    run_inner(config, env, None, None, Monitor::default(), stop).await
-}
-
-/// Like [`run`], and makes metrics and readiness available through `monitor`, which must be unused.
-pub async fn run_monitored(
+/// Runs an agent with the drivers that `backends` opens, until `stop` completes.
+pub async fn run(
     config: Config,
     env: Env,
     monitor: Monitor,
-    stop: impl Future<Output = ()>,
-) -> Result<(), Error> {
-    run_inner(config, env, None, None, monitor, stop).await
-}
-
-/// Like [`run`], but uses only the given drivers.
-pub async fn run_with(
-    config: Config,
-    env: Env,
-    drivers: Drivers,
-    stop: impl Future<Output = ()>,
-) -> Result<(), Error> {
-    run_inner(config, env, Some(drivers), None, Monitor::default(), stop).await
-}
-
-/// Like [`run_with`], and runs role probes, hooks and `setup` through `runner`.
-pub async fn run_with_runner(
-    config: Config,
-    env: Env,
-    drivers: Drivers,
-    runner: Arc<dyn CommandRunner>,
-    stop: impl Future<Output = ()>,
-) -> Result<(), Error> {
-    run_inner(config, env, Some(drivers), Some(runner), Monitor::default(), stop).await
-}
-
-async fn run_inner(
-    config: Config,
-    env: Env,
-    drivers: Option<Drivers>,
-    runner: Option<Arc<dyn CommandRunner>>,
-    monitor: Monitor,
+    backends: impl FnOnce(&Config, &Store, u64, &Env) -> Result<Backends, Error>,
     stop: impl Future<Output = ()>,
 ) -> Result<(), Error> {
     let errors = config.validate();
@@ -253,24 +227,23 @@ async fn run_inner(
     let (events, incoming) = mpsc::channel(EVENT_QUEUE_SIZE);
     let (facts, reports_rx) = watch::channel(StatusReports::new());
     monitor.reports.get_or_init(|| reports_rx.clone());
-    let drivers = match drivers {
-        Some(drivers) => drivers,
-        None => drivers::builtin(&config, &store.exec(), loaded.host.uid, &env)?,
-    };
-    let runner = runner.unwrap_or_else(|| Arc::new(ProcessRunner(env.clone())));
+    let backends = backends(&config, &store, loaded.host.uid, &env)?;
+    let (measured, utilization) = watch::channel(None);
+    let measure = || utilization::measure(config.data_dir.clone(), env.blocking, measured);
+    let _sampler = backends.is_local.then(measure).map(ScopedTask::spawn);
     let agent = Agent::new(
         config,
         env,
         store,
         loaded,
-        drivers,
-        runner,
+        backends,
         (monitor, client.clone()),
         (events, facts),
     );
     let links = ControllerLinks {
         client,
         hello: agent.hello(),
+        utilization,
         reports: reports_rx,
         events: agent.events.clone(),
         data_dir: agent.config.data_dir.clone(),
@@ -291,8 +264,7 @@ impl Agent {
         env: Env,
         store: Store,
         loaded: LoadedState,
-        drivers: Drivers,
-        runner: Arc<dyn CommandRunner>,
+        backends: Backends,
         (monitor, client): (Monitor, Client),
         (events, facts): (mpsc::Sender<Event>, watch::Sender<StatusReports>),
     ) -> Agent {
@@ -322,9 +294,11 @@ impl Agent {
             uid: loaded.host.uid,
             monitor,
             epoch: loaded.host.starts,
-            drivers,
+            drivers: backends.drivers,
             driver_options: BTreeMap::new(),
-            runner,
+            extensions: backends.extensions,
+            sandboxed: backends.sandboxed,
+            runner: backends.runner,
             setups: Setups::default(),
             volumes: Volumes::default(),
             attached_volumes: AttachedVolumes::default(),
@@ -449,6 +423,7 @@ impl Agent {
             protocol: PROTOCOL,
             devices: self.config.devices.clone(),
             drivers: self.drivers.keys().cloned().collect(),
+            utilization: None,
         }
     }
 }

@@ -16,9 +16,9 @@ use crate::exec::{spawn, table};
 use crate::expand::expand_command;
 
 /// Number of bytes returned from the start of the standard output.
-const MAX_STDOUT_BYTES: usize = 64 * 1024;
+pub const MAX_STDOUT_BYTES: usize = 64 * 1024;
 /// Number of bytes quoted from the end of the output, where the error usually is.
-const TAIL_BYTES: usize = 300;
+pub const TAIL_BYTES: usize = 300;
 const CHUNK_BYTES: usize = 8192;
 /// Number of reads that empty a pipe of the largest size. A detached process could keep filling it.
 const MAX_FINAL_READS: usize = 1024 * 1024 / CHUNK_BYTES;

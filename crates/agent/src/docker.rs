@@ -191,6 +191,7 @@ impl Driver for DockerDriver {
         Ok(Response::new(ListResponse {
             processes: futures::future::join_all(processes.collect::<Vec<_>>()).await,
             supports_options: true,
+            ..ListResponse::default()
         }))
     }
 }

@@ -1,6 +1,8 @@
 //! The set of drivers: the built-in `exec` and `docker` drivers, and external drivers reached over gRPC.
 
-use std::collections::BTreeMap;
+mod extension;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,15 +13,18 @@ use holdfast_tls::{Tls, TlsFiles};
 use hyper_util::rt::TokioIo;
 use proto::driver::driver_client::DriverClient;
 use proto::driver::driver_server::Driver;
+use proto::driver::sandboxes_client::SandboxesClient;
 use proto::driver::{LaunchRequest, ListRequest, ListResponse, Process, State, StopRequest, StopResponse};
 use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Request, Response, Status};
 use types::limits::SERVICE_TEXT_BYTES;
 
+use crate::command_runner::{CommandRunner, ProcessRunner};
 use crate::config::Config;
 use crate::docker::DockerDriver;
 use crate::error::Error;
 use crate::exec::{ExecDriver, LogRotation, sockets};
+use crate::sandbox::SandboxDriver;
 use crate::start::StartId;
 use crate::step::ObservedState;
 
@@ -34,9 +39,40 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Drivers by name.
 pub type Drivers = BTreeMap<String, Arc<dyn Driver>>;
 
+/// Everything through which an agent acts on instances.
+pub struct Backends {
+    pub drivers: Drivers,
+    /// The drivers that may serve `Sandboxes`. An external one says so when it is polled.
+    pub extensions: BTreeMap<String, Arc<dyn SandboxDriver>>,
+    /// The names of those that are known to.
+    pub sandboxed: BTreeSet<String>,
+    /// Runs commands on the agent's machine.
+    pub runner: Arc<dyn CommandRunner>,
+    /// Whether the utilisation of the agent's machine is that of the host.
+    pub is_local: bool,
+}
+
+impl Backends {
+    pub fn new(drivers: Drivers, env: &Env) -> Backends {
+        Backends {
+            drivers,
+            extensions: BTreeMap::new(),
+            sandboxed: BTreeSet::new(),
+            runner: Arc::new(ProcessRunner(env.clone())),
+            is_local: false,
+        }
+    }
+
+    /// Adds a driver that may serve `Sandboxes`.
+    pub fn add_extended(&mut self, name: &str, driver: Arc<dyn SandboxDriver>) {
+        self.drivers.insert(name.to_owned(), driver.clone());
+        self.extensions.insert(name.to_owned(), driver);
+    }
+}
+
 /// Opens the built-in drivers, and adds the external ones without connecting to them yet. The `docker` driver
 /// keeps its state next to `exec_dir`.
-pub fn builtin(config: &Config, exec_dir: &Path, uid: u64, env: &Env) -> Result<Drivers, Error> {
+pub fn builtin(config: &Config, exec_dir: &Path, uid: u64, env: &Env) -> Result<Backends, Error> {
     let logs = LogRotation {
         bytes: config.log_bytes,
         kept: config.rotated_logs,
@@ -47,6 +83,10 @@ pub fn builtin(config: &Config, exec_dir: &Path, uid: u64, env: &Env) -> Result<
         let docker = DockerDriver::open(&exec_dir.with_file_name("docker"), socket, uid, config, env)?;
         drivers.insert("docker".to_owned(), Arc::new(docker));
     }
+    let mut backends = Backends {
+        is_local: true,
+        ..Backends::new(drivers, env)
+    };
     for (name, address) in &config.drivers {
         let driver = match address.strip_prefix("https://") {
             Some(address) => {
@@ -55,19 +95,23 @@ pub fn builtin(config: &Config, exec_dir: &Path, uid: u64, env: &Env) -> Result<
             }
             None => RemoteDriver::new(address)?,
         };
-        drivers.insert(name.clone(), Arc::new(driver));
+        backends.add_extended(name, Arc::new(driver));
     }
-    Ok(drivers)
+    Ok(backends)
 }
 
 /// A gRPC client for an external driver.
-pub struct RemoteDriver(DriverClient<Channel>);
+pub struct RemoteDriver(DriverClient<Channel>, SandboxesClient<Channel>);
 
 impl RemoteDriver {
+    fn over(channel: Channel) -> RemoteDriver {
+        RemoteDriver(DriverClient::new(channel.clone()), SandboxesClient::new(channel))
+    }
+
     /// Creates a client for `host:port` or `unix:/a/socket`. It connects lazily and reconnects after a
     /// failure.
     pub fn new(address: &str) -> Result<RemoteDriver, Error> {
-        Ok(RemoteDriver(DriverClient::new(endpoint(address)?.connect_lazy())))
+        Ok(RemoteDriver::over(endpoint(address)?.connect_lazy()))
     }
 
     /// Like [`RemoteDriver::new`] for `host:port`, but verifies the driver and presents the agent's certificate.
@@ -83,7 +127,7 @@ impl RemoteDriver {
             }
         });
         let channel = endpoint(address)?.connect_with_connector_lazy(connector);
-        Ok(RemoteDriver(DriverClient::new(channel)))
+        Ok(RemoteDriver::over(channel))
     }
 }
 
@@ -115,7 +159,7 @@ impl Driver for RemoteDriver {
         let listed = tokio::time::timeout(LIST_TIMEOUT, self.0.clone().list(request)).await;
         let mut response = listed
             .map_err(|_| Status::deadline_exceeded(format!("no response within {LIST_TIMEOUT:?}")))??;
-        if draining.is_empty() {
+        if draining.is_empty() || response.get_ref().has_sandboxes {
             return Ok(response);
         }
         let filled = Blocking::Pool.run(move || {
@@ -133,7 +177,10 @@ pub fn parse_process(process: Process) -> Option<((u32, u64), ObservedState)> {
     let mut text = process.text;
     text.truncate(text.floor_char_boundary(SERVICE_TEXT_BYTES));
     let number = StartId(start.number);
+    let sandbox = process.sandbox.unwrap_or_default();
     let observed = match state {
+        State::Running if sandbox.awaits_launch => ObservedState::Prepared(number),
+        State::NotStarted if sandbox.refused => ObservedState::Rejected { start: number, text },
         State::Running => ObservedState::Running(number),
         State::Ended | State::NotStarted => ObservedState::Finished {
             start: number,
@@ -214,7 +261,7 @@ mod tests {
         let channel = endpoint("127.0.0.1:1")
             .expect("valid")
             .connect_with_connector_lazy(connector);
-        let driver = RemoteDriver(DriverClient::new(channel));
+        let driver = RemoteDriver::over(channel);
         let started = Instant::now();
         tokio::spawn(async move { driver.stop(Request::new(StopRequest::default())).await });
         server.read_exact(&mut [0; 24]).await.expect("the preface");

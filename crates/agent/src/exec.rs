@@ -183,6 +183,7 @@ impl Driver for ExecDriver {
         Ok(Response::new(ListResponse {
             processes: processes.await??,
             supports_options: true,
+            ..ListResponse::default()
         }))
     }
 }

@@ -34,7 +34,8 @@
 //! earlier agent process is not available.
 //!
 //! Drivers start and stop instances. The built-in `exec` driver runs local processes. External drivers serve
-//! `holdfast.driver.v1` and must pass the conformance [`suite`].
+//! `holdfast.driver.v1` and must pass the conformance [`suite`]. A driver whose instances run elsewhere, such as
+//! in Pods, is a [`SandboxDriver`].
 
 mod agent;
 mod backup;
@@ -55,23 +56,29 @@ mod monitor;
 mod ports;
 mod probe;
 mod redact;
+mod sandbox;
 mod secrets;
 mod service;
 mod start;
+mod startup;
 mod status;
 mod step;
 mod store;
 pub mod suite;
 mod task;
+mod utilization;
 mod volume;
 
-pub use agent::{run, run_monitored, run_with, run_with_runner};
 pub use command::CommandSpec;
 pub use command_runner::{CommandRunner, OutputSink};
 pub use config::Config;
 pub use docker::DockerDriver;
 pub use drivers::{Drivers, RemoteDriver};
 pub use error::Error;
+pub use exec::sockets::parse_busy_ports;
 pub use exec::{ExecDriver, LogRotation};
 pub use files::FileError;
 pub use monitor::Monitor;
+pub use sandbox::{ResponseStream, SandboxDriver};
+pub use start::StartId;
+pub use startup::{run, run_kubernetes, run_monitored, run_with, run_with_runner};

@@ -68,6 +68,8 @@ pub struct ControllerLinks {
     /// Supplies the configured addresses and the credentials. It sends no request itself.
     pub client: Client,
     pub hello: HostHello,
+    /// Changes only when the hello is worth sending again.
+    pub utilization: watch::Receiver<Option<v1::Utilization>>,
     pub reports: watch::Receiver<StatusReports>,
     pub events: mpsc::Sender<Event>,
     /// The agent's data directory, which holds the instances' logs.
@@ -309,8 +311,9 @@ impl ControllerLinks {
     async fn serve_stream(&self, client: &Client, address: &str) -> Result<(), holdfast_client::Error> {
         let (sender, receiver) = mpsc::channel(1);
         let message = |what| FromHost { what: Some(what) };
+        let mut announced = *self.utilization.borrow();
         // Cannot fail: the channel is empty.
-        let _ = sender.try_send(message(Outbound::Hello(self.hello.clone())));
+        let _ = sender.try_send(message(self.hello(announced)));
         let mut stream = client.attach_host(ReceiverStream::new(receiver)).await?;
         let _attachment = Attachment::begin(&self.monitor.controllers_attached);
         let mut reports = self.reports.clone();
@@ -324,6 +327,8 @@ impl ControllerLinks {
         let mut log_reads: VecDeque<v1::ReadLog> = VecDeque::new();
         loop {
             let update = next_report(&reports.borrow_and_update(), &sent);
+            // A change is noticed with the next heartbeat.
+            let utilization = *self.utilization.borrow();
             tokio::select! {
                 received = stream.next() => match received?.map(|received| received.what) {
                     None => return Ok(()),
@@ -354,12 +359,24 @@ impl ControllerLinks {
                     let (Ok(permit), Some(request)) = (permit, log_reads.pop_front()) else { return Ok(()) };
                     permit.send(message(Outbound::Log(self.read_log(request).await)));
                 }
+                permit = sender.reserve(), if utilization != announced => {
+                    let Ok(permit) = permit else { return Ok(()) };
+                    announced = utilization;
+                    permit.send(message(self.hello(announced)));
+                }
                 Ok(()) = reports.changed(), if update.is_none() => {}
                 // If the channel is full, the message in it serves as the heartbeat.
                 _ = heartbeats.tick() => drop(sender.try_send(FromHost::default())),
                 _ = repeats.tick() => repeat_idle_reports(&reports.borrow(), &mut sent),
             }
         }
+    }
+
+    fn hello(&self, utilization: Option<v1::Utilization>) -> Outbound {
+        Outbound::Hello(HostHello {
+            utilization,
+            ..self.hello.clone()
+        })
     }
 
     async fn read_log(&self, request: v1::ReadLog) -> v1::LogPiece {

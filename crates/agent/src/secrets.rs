@@ -181,13 +181,15 @@ impl SecretStore {
 
     /// Requests an instance's values from a controller.
     pub async fn fetch(&self, request: ResolveSecretsRequest) -> Result<BTreeMap<String, Vec<u8>>, Error> {
+        self.client()?.resolve_secrets(request).await
+    }
+
+    /// Returns a new client for all known controllers.
+    pub fn client(&self) -> Result<Client, Error> {
         let (mut endpoints, mut others) = (self.client.endpoints(), self.advertised.lock().clone());
         others.retain(|address| !endpoints.contains(address));
         endpoints.extend(others);
-        self.client
-            .with_endpoints(endpoints)?
-            .resolve_secrets(request)
-            .await
+        self.client.with_endpoints(endpoints)
     }
 
     /// Returns an instance's secrets. They are empty if it has none.

@@ -25,6 +25,7 @@ use proto::v1::{Fence, GroupView, HostOrders, Launch, Order, SecretRef};
 use types::injected_bug::{self, InjectedBug};
 
 use crate::devices::Device;
+use crate::sandbox::KUBERNETES;
 use crate::start::StartId;
 
 /// The persisted state of one service on this host.
@@ -66,6 +67,9 @@ pub struct Directory {
     pub component: String,
     #[prost(uint32, tag = "3")]
     pub shard: u32,
+    /// The driver whose volume holds the data. Empty if the data is on the agent's host.
+    #[prost(string, tag = "4")]
+    pub driver: String,
 }
 
 /// The persisted state of one instance.
@@ -179,12 +183,10 @@ impl Service {
             self.directories.entry(instance.directory(*id)).or_default();
             if let Some((order, id)) = instance.assignment.as_ref().zip(instance.assigned_directory()) {
                 let group = order.group.as_ref();
-                let directory = Directory {
-                    ordinal: order.ordinal,
-                    component: group.map(|group| group.component.clone()).unwrap_or_default(),
-                    shard: group.map_or(0, |group| group.shard),
-                };
-                self.directories.insert(id, directory);
+                let directory = self.directories.entry(id).or_default();
+                directory.ordinal = order.ordinal;
+                directory.component = group.map(|group| group.component.clone()).unwrap_or_default();
+                directory.shard = group.map_or(0, |group| group.shard);
             }
         }
     }
@@ -255,6 +257,12 @@ impl Instance {
         } else {
             order.volume
         })
+    }
+
+    /// Returns whether a sandbox needs a volume. Only a Kubernetes site is told which instances can do without.
+    pub fn needs_volume(&self) -> bool {
+        let order = self.assignment.as_ref();
+        self.driver != KUBERNETES || order.is_some_and(|order| order.stateful || order.volume != 0)
     }
 
     /// Returns the port whose connections are being drained.

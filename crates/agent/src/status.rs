@@ -42,6 +42,7 @@ pub fn instance_status(
                 ObservedState::Running(_) if !order.runs => (ProcessState::ProcessRunning, false, ""),
                 // The call may be a launch.
                 _ if !order.runs && is_busy => return None,
+                ObservedState::Prepared(_) => return None,
                 _ if !order.runs => (ProcessState::ProcessStopped, false, ""),
                 ObservedState::Running(start) if *start == expected => match ready? {
                     Ok(()) => (ProcessState::ProcessRunning, true, ""),
@@ -83,11 +84,19 @@ pub fn instance_status(
     })
 }
 
-/// Returns an instance's addresses by port name.
+/// Returns an instance's addresses by port name. It has none while its sandbox has no address.
 pub fn addresses(ports: &BTreeMap<String, u32>, host: &str) -> BTreeMap<String, String> {
-    let each = ports.iter();
-    each.map(|(name, port)| (name.clone(), format!("{host}:{port}")))
+    let each = ports.iter().filter(|_| !host.is_empty());
+    each.map(|(name, port)| (name.clone(), join_address(host, *port)))
         .collect()
+}
+
+/// Formats `host:port`, with brackets around an IPv6 address.
+pub fn join_address(host: &str, port: u32) -> String {
+    match host.contains(':') && !host.starts_with('[') {
+        true => format!("[{host}]:{port}"),
+        false => format!("{host}:{port}"),
+    }
 }
 
 #[cfg(test)]

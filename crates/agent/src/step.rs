@@ -10,6 +10,8 @@
 //! should run:       older start running -> Stop;  older start finished, or absent -> Launch
 //! ```
 //!
+//! A prepared sandbox counts as running, except that the assigned start is launched in it.
+//!
 //! Invariants, provided that drivers honor their contract:
 //!
 //! - No action is taken while the observed state is unknown.
@@ -29,6 +31,8 @@ pub enum ObservedState {
     Unknown,
     /// The driver was never asked to start the instance, or has forgotten it.
     Absent,
+    /// The sandbox of this start exists, and the start has not been launched.
+    Prepared(StartId),
     /// This start is running.
     Running(StartId),
     /// The instance has exited or failed to start.
@@ -40,7 +44,7 @@ pub enum ObservedState {
         /// How it exited, or why it failed to start.
         text: String,
     },
-    /// The agent rejected the launch without calling the driver.
+    /// The agent or the driver rejected the launch for lack of resources.
     Rejected {
         /// The rejected start.
         start: StartId,
@@ -54,7 +58,8 @@ impl ObservedState {
     pub fn start(&self) -> Option<StartId> {
         match self {
             ObservedState::Unknown | ObservedState::Absent => None,
-            ObservedState::Running(start)
+            ObservedState::Prepared(start)
+            | ObservedState::Running(start)
             | ObservedState::Finished { start, .. }
             | ObservedState::Rejected { start, .. } => Some(*start),
         }
@@ -96,9 +101,10 @@ pub fn next(instance: &Instance, observed: &ObservedState) -> Step {
             ObservedState::Unknown => Step::Wait,
             ObservedState::Absent => Step::Remove,
             // After a rejected start, the driver may still have an earlier one.
-            ObservedState::Running(_) | ObservedState::Finished { .. } | ObservedState::Rejected { .. } => {
-                Step::Stop { forget: true }
-            }
+            ObservedState::Prepared(_)
+            | ObservedState::Running(_)
+            | ObservedState::Finished { .. }
+            | ObservedState::Rejected { .. } => Step::Stop { forget: true },
         };
     };
     let desired = StartId(instance.start);
@@ -109,7 +115,8 @@ pub fn next(instance: &Instance, observed: &ObservedState) -> Step {
         // The driver has a newer start, so newer assignments were lost. The controller will resend them.
         _ if observed.start().is_some_and(|start| start > desired) => Step::Wait,
         ObservedState::Running(start) if *start == desired && order.runs => Step::Wait,
-        ObservedState::Running(_) => Step::Stop { forget: false },
+        ObservedState::Prepared(start) if *start == desired && order.runs => Step::Launch,
+        ObservedState::Prepared(_) | ObservedState::Running(_) => Step::Stop { forget: false },
         _ if !order.runs => Step::Wait,
         // Never launch a start twice. If it finished or was rejected, the controller learns that from the
         // status report.

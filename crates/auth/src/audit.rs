@@ -117,6 +117,11 @@ impl AuditLog {
     /// Queues a denial.
     pub(crate) fn denied(&self, record: AuditRecord) {
         self.denials.inc();
+        self.record(record);
+    }
+
+    /// Queues an entry whose outcome is known.
+    pub(crate) fn record(&self, record: AuditRecord) {
         self.enqueue(vec![bound_texts(record)], Vec::new());
     }
 

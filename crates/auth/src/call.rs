@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use machine::record::audit::{AuditOutcome, AuditRecord};
+use machine::service::guard::Initiator;
 use node::{ClientInfo, KeySpace, request};
 use parking_lot::Mutex;
 use tonic::Status;
@@ -18,7 +19,7 @@ use crate::denial::Denial;
 use crate::grants::{Grants, Requirement};
 use crate::permission::Permission;
 use crate::policy::Policy;
-use crate::principal::{self, ANONYMOUS, Bearer};
+use crate::principal::{self, ANONYMOUS, Bearer, Principal, PrincipalKind};
 use crate::records::Changes;
 use crate::rules::{Demand, Rule};
 
@@ -123,6 +124,23 @@ impl Call {
         let address = &*self.arrival.client.address;
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         host.trim_matches(['[', ']'])
+    }
+
+    /// The caller as the guard sees it. One whose credential is not accepted is anonymous.
+    pub fn initiator(&self) -> Initiator {
+        match &self.state.lock().grants.principal {
+            Ok(principal) => principal.initiator(),
+            Err(_) => Principal::new(PrincipalKind::Anonymous, ANONYMOUS).initiator(),
+        }
+    }
+
+    /// Queues an audit entry for a decision that the handler has made.
+    pub fn audit(&self, outcome: AuditOutcome, message: &str) {
+        self.authorizer.audit.record(AuditRecord {
+            outcome: outcome as i32,
+            message: message.to_owned(),
+            ..self.audit_record()
+        });
     }
 
     /// Checks the requirements of the call's method.

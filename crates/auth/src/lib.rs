@@ -31,6 +31,7 @@ mod store;
 
 use std::sync::Arc;
 
+use machine::record::audit::AuditRecord;
 use node::Registry;
 use prometheus_client::metrics::counter::Counter;
 use proto::v1::access_server::AccessServer;
@@ -70,6 +71,17 @@ impl Authorizer {
     /// The passwords and tokens of etcd users.
     pub fn logins(&self) -> &etcd::Logins {
         &self.logins
+    }
+
+    /// Queues an audit entry for an event that belongs to no call, with this node's id and time.
+    pub fn audit(&self, record: AuditRecord) {
+        let core = self.store.core();
+        self.audit.record(AuditRecord {
+            wall_ms: core.env().clock.wall_ms(),
+            node: core.node_id().0,
+            count: 1,
+            ..record
+        });
     }
 }
 

@@ -71,13 +71,15 @@ named_enum! {
         Jobs = "jobs",
         /// The backups of a service.
         Backups = "backups",
+        /// Cluster policies of the guard, and the reset and the overrides of a service's guard.
+        Guard = "guard",
         /// Secrets.
         Secrets = "secrets",
         /// The existence, quota, retention and rate limit of a namespace.
         Namespaces = "namespaces",
         /// Nodes and partitions.
         Cluster = "cluster",
-        /// Hosts.
+        /// Hosts and sites.
         Hosts = "hosts",
         /// Snapshot jobs, sets and schedules.
         Snapshots = "snapshots",

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
+use machine::service::guard::{Initiator, class};
 use node::ClientInfo;
 
 use crate::denial::Denial;
-use crate::policy::Policy;
+use crate::policy::{AGENTS_GROUP, Policy};
 
 /// The start of a service token, which continues with its id, an underscore and its secret.
 pub(crate) const TOKEN_PREFIX: &str = "hf_";
@@ -82,6 +83,23 @@ impl Principal {
     /// The subject without its prefix.
     pub fn name(&self) -> &str {
         self.subject.split_once(':').map_or("", |(_, name)| name)
+    }
+
+    /// The principal as the guard sees it.
+    pub(crate) fn initiator(&self) -> Initiator {
+        let class = match self.kind {
+            PrincipalKind::Token => class::PIPELINE,
+            PrincipalKind::Controller => class::INFRASTRUCTURE,
+            _ if self.groups.iter().any(|group| group == AGENTS_GROUP) => class::INFRASTRUCTURE,
+            PrincipalKind::Anonymous | PrincipalKind::Certificate | PrincipalKind::EtcdUser(_) => {
+                class::PERSON
+            }
+        };
+        Initiator {
+            subject: self.subject.to_string(),
+            groups: self.groups.clone(),
+            class: class.to_owned(),
+        }
     }
 
     pub(crate) fn has_expired(&self, wall_ms: u64) -> bool {

@@ -5,6 +5,7 @@
 
 mod etcd;
 mod native;
+mod sites;
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;

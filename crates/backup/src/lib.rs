@@ -25,6 +25,7 @@ use std::io;
 use std::sync::{Arc, Weak};
 
 use futures::future::BoxFuture;
+use machine::service::guard::Initiator;
 use machine::{Effect, Outcome};
 use node::{Core, Hooks, Registry, ServerError, StateSource, TransferThrottle};
 use proto::peer::NodeReport;
@@ -39,9 +40,9 @@ pub use backups::{Backups, Orchestrator, StartBackup};
 use config::SnapshotsConfig;
 pub use snapshotter::{Snapshotter, check_repository};
 
-/// Creates a restored service, given its namespace and name.
+/// Creates a restored service, given its namespace and name, for the caller of the restore.
 pub type CreateService = Arc<
-    dyn Fn(String, String, restore::DesiredService) -> BoxFuture<'static, Result<(), ServerError>>
+    dyn Fn(String, String, restore::DesiredService, Initiator) -> BoxFuture<'static, Result<(), ServerError>>
         + Send
         + Sync,
 >;

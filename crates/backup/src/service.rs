@@ -184,7 +184,8 @@ impl Snapshots for Service {
         &self,
         request: Request<v1::RestoreNamespaceRequest>,
     ) -> RpcResult<Self::RestoreNamespaceStream> {
-        into_rpc_result(restore::restore(self, request.into_inner()))
+        let initiator = auth::current()?.initiator();
+        into_rpc_result(restore::restore(self, request.into_inner(), initiator))
     }
 
     async fn import_namespace(

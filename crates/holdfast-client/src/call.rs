@@ -71,6 +71,8 @@ macro_rules! write_with_metadata {
 // These modules use the macros, so they must be declared after them.
 mod access;
 pub(crate) mod backups;
+mod changes;
+mod guard;
 pub(crate) mod hosts;
 mod import;
 pub(crate) mod instances;
@@ -78,6 +80,7 @@ pub(crate) mod jobs;
 pub(crate) mod operations;
 mod secrets;
 pub(crate) mod services;
+mod sites;
 pub(crate) mod snapshots;
 pub(crate) mod stateful;
 

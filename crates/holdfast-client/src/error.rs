@@ -7,6 +7,9 @@ use std::fmt;
 use std::time::Duration;
 use tonic::{Code, Status};
 
+/// The start of the message of every denial by the guard.
+pub const GUARD_DENIAL: &str = "denied by the guard";
+
 /// The class of an [`Error`](struct@Error), which determines what the caller should do next.
 ///
 /// Unless a write is deduplicated, "was not applied" may hold only for its last attempt. See the
@@ -116,6 +119,12 @@ impl fmt::Display for Error {
 }
 
 impl Error {
+    /// Returns whether the guard denied the request. The message then names the policy and its rule, and says when
+    /// to retry.
+    pub fn is_guard_denial(&self) -> bool {
+        self.kind == ErrorKind::Refused && self.message.starts_with(GUARD_DENIAL)
+    }
+
     pub(crate) fn new(kind: ErrorKind, operation: &'static str, message: impl Into<String>) -> Error {
         Error {
             kind,

@@ -59,7 +59,8 @@
 //!
 //! A method that names a service, instance, job or operation fails with [`ErrorKind::NotFound`] if it does
 //! not exist. A change to the desired state of a service or its instances fails with [`ErrorKind::Refused`]
-//! while the service is being deleted. A method that uses the snapshot repository fails with
+//! while the service is being deleted, or if the guard denies it. The methods for sites, change plans and the
+//! guard need cluster version 11. A method that uses the snapshot repository fails with
 //! [`ErrorKind::Refused`] if none is configured or it is full, and with [`ErrorKind::Denied`] if it rejects
 //! the credentials.
 //!
@@ -99,7 +100,7 @@ pub use call::stateful::EndpointFilter;
 pub use credentials::Credentials;
 #[allow(deprecated)]
 pub use deprecated::{Answers, unless_missing};
-pub use error::{Error, ErrorKind, chain, ignore_not_found};
+pub use error::{Error, ErrorKind, GUARD_DENIAL, chain, ignore_not_found};
 pub use holdfast_api::Backoff;
 pub use holdfast_api::id::{NodeId, PartitionId, ReplicaId, SnapshotJobId, SnapshotSetId};
 /// The gRPC metadata keys of requests and responses.
@@ -196,7 +197,7 @@ impl Client {
     /// Returns a clone whose requests carry the metadata `holdfast-force`. They proceed even if they abandon
     /// the only copy of a stateful service's data, which the cluster otherwise rejects with `Refused`. That
     /// concerns applying, scaling, rolling back and restarting a service, replacing and removing an instance,
-    /// and draining a host. See also [`Client::switchover`].
+    /// and draining a host or a site. See also [`Client::switchover`].
     #[must_use]
     pub fn forced(&self) -> Client {
         Client {

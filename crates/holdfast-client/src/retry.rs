@@ -14,15 +14,19 @@ use holdfast_api::v1::access_client::AccessClient;
 use holdfast_api::v1::agents_client::AgentsClient;
 use holdfast_api::v1::audit_client::AuditClient;
 use holdfast_api::v1::backups_client::BackupsClient;
+use holdfast_api::v1::changes_client::ChangesClient;
 use holdfast_api::v1::cluster_client::ClusterClient;
 use holdfast_api::v1::endpoints_client::EndpointsClient;
 use holdfast_api::v1::groups_client::GroupsClient;
+use holdfast_api::v1::guard_client::GuardClient;
 use holdfast_api::v1::instances_client::InstancesClient;
 use holdfast_api::v1::jobs_client::JobsClient;
 use holdfast_api::v1::operations_client::OperationsClient;
 use holdfast_api::v1::rollouts_client::RolloutsClient;
+use holdfast_api::v1::scheduling_client::SchedulingClient;
 use holdfast_api::v1::secrets_client::SecretsClient;
 use holdfast_api::v1::services_client::ServicesClient;
+use holdfast_api::v1::sites_client::SitesClient;
 use holdfast_api::v1::snapshots_client::SnapshotsClient;
 use holdfast_api::v1::volumes_client::VolumesClient;
 use std::future::Future;
@@ -72,6 +76,7 @@ macro_rules! services {
 services! {
     ClusterClient SnapshotsClient ServicesClient InstancesClient OperationsClient EndpointsClient AgentsClient
     JobsClient VolumesClient RolloutsClient GroupsClient BackupsClient AccessClient SecretsClient AuditClient
+    SitesClient SchedulingClient ChangesClient GuardClient
 }
 
 /// Returns a generated client that uses `connection`.

@@ -119,10 +119,20 @@ pub enum Command {
     Job(command::job::Args),
     /// List, drain or remove the hosts that run instances
     Host(command::host::Args),
+    /// Register, inspect, drain or remove sites
+    Site(command::site::Args),
+    /// Preview, follow and control the change plans of services
+    Change(command::change::Args),
+    /// Move instances off overloaded hosts
+    Rebalance(command::rebalance::Args),
+    /// Manage the policies, freezes and overrides that limit voluntary changes
+    Guard(command::guard::Args),
     /// Run the agent, which starts and monitors instances on this host
     Agent(command::agent::Args),
     /// Run a load balancer for a service
     Lb(command::lb::Args),
+    /// Run the admission webhook, which asks the guard before Kubernetes disrupts an instance
+    Webhook(command::webhook::Args),
     /// Create, verify, schedule and prune snapshots
     Snapshot(Box<command::snapshot::Args>),
     /// Restore a cluster, a namespace or a service from a snapshot set, or import an etcd snapshot

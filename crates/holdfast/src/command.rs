@@ -3,12 +3,14 @@
 pub mod agent;
 pub mod audit;
 pub mod auth;
+pub mod change;
 pub mod completions;
 pub mod config;
 mod confirm;
 pub mod context;
 mod daemon;
 pub mod dev;
+pub mod guard;
 pub mod host;
 pub mod init;
 pub mod instance;
@@ -20,16 +22,19 @@ pub mod namespaces;
 pub mod nodes;
 pub mod operation;
 pub mod partitions;
+pub mod rebalance;
 pub mod recover;
 pub mod restore;
 pub mod secret;
 pub mod serve;
 pub mod service;
 mod signals;
+pub mod site;
 pub mod snapshot;
 pub mod status;
 pub mod tls;
 pub mod volume;
+pub mod webhook;
 
 use crate::args::{Args, Command, Global};
 use crate::failure::{Failure, Result};
@@ -89,6 +94,7 @@ pub fn run(args: Args) -> Result {
         Command::Restore(args) => on_one_thread(restore::run(&args, &output))?,
         Command::Agent(args) => on_one_thread(agent::run(args, global))?,
         Command::Lb(args) => on_all_threads(lb::run(args, global))?,
+        Command::Webhook(args) => on_one_thread(webhook::run(args, global))?,
         Command::Completions(args) => completions::run(&args),
         Command::Context(args) => context::run(args, &global, &output),
         Command::Auth(args) => on_one_thread(auth::run(session(&global, output)?, args))?,
@@ -106,6 +112,10 @@ pub fn run(args: Args) -> Result {
         Command::Job(args) => on_one_thread(job::run(session(&global, output)?, args))?,
         Command::Volume(args) => on_one_thread(volume::run(session(&global, output)?, args))?,
         Command::Secret(args) => on_one_thread(secret::run(session(&global, output)?, args))?,
+        Command::Site(args) => on_one_thread(site::run(session(&global, output)?, args))?,
+        Command::Change(args) => on_one_thread(change::run(session(&global, output)?, args))?,
+        Command::Rebalance(args) => on_one_thread(rebalance::run(session(&global, output)?, args))?,
+        Command::Guard(args) => on_one_thread(guard::run(session(&global, output)?, args))?,
         Command::Host(args) => on_one_thread(host::run(session(&global, output)?, args))?,
     }
 }

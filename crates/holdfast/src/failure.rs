@@ -115,6 +115,9 @@ impl From<holdfast_client::Error> for Failure {
         };
         let hint = match error.kind {
             ErrorKind::Denied => denial_hint(&error.message),
+            _ if error.is_guard_denial() => {
+                "`holdfast guard status SERVICE` shows the rules; `holdfast guard override` requests an exemption"
+            }
             kind => kind.advice(),
         };
         Failure {

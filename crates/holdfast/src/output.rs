@@ -115,8 +115,7 @@ impl Output {
     }
 
     fn cell(&self, text: Text) -> Cell {
-        // A cell may quote a program's output, which must neither break its row nor control the terminal.
-        let cell = Cell::new(text.text.replace(char::is_control, " "));
+        let cell = Cell::new(one_line(&text.text));
         match text.severity {
             Severity::Plain => cell,
             Severity::Good => cell.fg(Color::Green),
@@ -124,6 +123,11 @@ impl Output {
             Severity::Bad => cell.fg(Color::Red),
         }
     }
+}
+
+/// Text may quote a user or a program, and must neither break its line nor control the terminal.
+pub fn one_line(text: &str) -> String {
+    text.replace(char::is_control, " ")
 }
 
 /// Prints a line to stdout.

@@ -1,6 +1,7 @@
 //! Progress reporting on stderr: a bar on a terminal, plain lines otherwise, and notices about slow requests.
 
 pub mod job;
+pub mod plan;
 pub mod service;
 
 use crate::failure::{Failure, Result};

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use types::ClusterVersion;
 use types::epoch::{
     ALARMS_SINCE, AUTH_SINCE, LINKED_HISTORY_SINCE, NAMESPACE_DELETE_SINCE, SERVICE_SESSIONS_SINCE,
+    SITES_SINCE,
 };
 
 use crate::record::meta::Change;
@@ -177,6 +178,13 @@ impl Command {
                 Some(Change::DeleteNamespace(_)) => NAMESPACE_DELETE_SINCE,
                 Some(Change::SetAlarm(_) | Change::PinLeader(_)) => ALARMS_SINCE,
                 Some(Change::UpdateAuth(_) | Change::Audit(_)) => AUTH_SINCE,
+                Some(
+                    Change::PutSite(_)
+                    | Change::SetSiteDraining(_)
+                    | Change::RemoveSite(_)
+                    | Change::PutGuardPolicy(_)
+                    | Change::DeleteGuardPolicy(_),
+                ) => SITES_SINCE,
                 _ => ClusterVersion(1),
             },
             Some(Body::Restore(restore)) => restore.min_cluster_version(),

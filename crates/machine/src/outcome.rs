@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use crate::command::{KeyValue, ResponseOp};
+use crate::service::guard::{Decision, GuardEvent};
 
 /// The position of a batch in the Raft log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -75,6 +76,14 @@ pub enum Effect {
         /// Namespace id of the service's key space.
         namespace: u32,
     },
+    /// The guard has something to count or to audit. A new leader does not derive it again, but the service's
+    /// events keep everything except permits.
+    Guard {
+        /// Namespace id of the service's key space.
+        namespace: u32,
+        /// What one command has caused.
+        events: Vec<GuardEvent>,
+    },
 }
 
 /// The result of applying one batch.
@@ -97,7 +106,7 @@ pub struct Reply {
     #[prost(int64, tag = "1")]
     pub revision: i64,
     /// Always set by `apply`.
-    #[prost(oneof = "CommandResult", tags = "2, 3, 4, 5, 6, 7, 8, 9")]
+    #[prost(oneof = "CommandResult", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10")]
     pub result: Option<CommandResult>,
 }
 
@@ -128,6 +137,9 @@ pub enum CommandResult {
     /// The id that a meta or service command allocated or refers to.
     #[prost(message, tag = "9")]
     Allocated(Allocated),
+    /// The guard's decision on an admission.
+    #[prost(message, tag = "10")]
+    Decision(Decision),
 }
 
 /// An empty message.

@@ -28,9 +28,10 @@ use crate::MemView;
 use crate::apply::Context;
 use crate::outcome::Change;
 use crate::record::key::{self, Kind};
-use crate::record::meta::{self, Cluster, ClusterMap, Namespace, Node, NodeState, Partition, Replica};
+use crate::record::meta::{self, Cluster, ClusterMap, Namespace, Node, NodeState, Partition, Replica, Site};
 use crate::record::snapshot::{self, SnapshotCounters};
 use crate::record::{Space, encode, state};
+use crate::service::policy::GuardPolicy;
 use crate::view::{View, ViewError};
 
 pub use copy::SpaceCopy;
@@ -50,6 +51,8 @@ pub struct Plan {
     node: Node,
     partitions: Vec<Partition>,
     namespaces: Vec<Namespace>,
+    sites: Vec<Site>,
+    guard_policies: Vec<GuardPolicy>,
 }
 
 impl Plan {
@@ -81,6 +84,8 @@ impl Plan {
                 ..Node::default()
             },
             namespaces: map.namespaces,
+            sites: map.sites,
+            guard_policies: map.guard_policies,
             cluster: Cluster {
                 id: id.0,
                 restore_epoch: old.restore_epoch.saturating_add(1),
@@ -134,6 +139,8 @@ impl Plan {
             Kind::SnapshotPart,
             Kind::SnapshotTask,
             Kind::SnapshotLatest,
+            Kind::Site,
+            Kind::GuardPolicy,
         ];
         for kind in dropped {
             for (key, value) in family(view, kind)? {
@@ -158,6 +165,13 @@ impl Plan {
                 ..namespace.clone()
             };
             put(Kind::NamespaceEntry, u64::from(namespace.id), encode(&namespace))?;
+        }
+        let named = |kind, name: &str| key::named(Space::PARTITION, kind, name);
+        for site in &self.sites {
+            overlay.put(named(Kind::Site, &site.name), encode(site))?;
+        }
+        for policy in &self.guard_policies {
+            overlay.put(named(Kind::GuardPolicy, &policy.name), encode(policy))?;
         }
         let old = snapshot::counters(view)?;
         let counters = SnapshotCounters {

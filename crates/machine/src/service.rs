@@ -11,13 +11,16 @@
 //! The records match the messages in `proto/holdfast/v1/services.proto` tag for tag and use the same field
 //! names.
 
+pub mod change;
 pub mod command;
 pub mod defaults;
 mod derived;
 pub mod group;
+pub mod guard;
 pub mod job;
 pub mod load;
 pub mod operation;
+pub mod policy;
 pub mod read;
 pub mod record;
 mod records;

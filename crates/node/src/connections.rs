@@ -63,7 +63,7 @@ impl Connections {
         (id, evicted)
     }
 
-    /// Runs `handshake`, which owns a connection, and treats that connection as silent meanwhile. Returns `None`
+    /// Runs `handshake`, which owns a connection, and treats that connection as silent until then. Returns `None`
     /// if it timed out or was evicted.
     pub(crate) async fn while_silent<T>(&self, handshake: impl Future<Output = T>) -> Option<T> {
         let (id, evicted) = self.add_silent();

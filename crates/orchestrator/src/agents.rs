@@ -146,13 +146,18 @@ async fn receive_messages(
         if std::mem::take(&mut is_silent) {
             set_silent(None);
         }
+        let utilization = match &what {
+            Some(What::Hello(hello)) => hello.utilization,
+            _ => None,
+        };
+        services.hosts.record_message(host, utilization);
         let report = match what {
             Some(What::Facts(report)) => report,
             Some(What::Log(chunk)) => {
                 connection.complete_log_read(chunk);
                 continue;
             }
-            // Ignore a heartbeat or a repeated hello. An agent opens a new stream to change its labels or capacity.
+            // An agent opens a new stream to change its labels or capacity.
             Some(What::Hello(_)) | None => continue,
         };
         receive_report(&core, &services, host, &connection, report);
@@ -213,13 +218,14 @@ async fn describe(core: &Core, services: &ReconcilerState, hosts: &[Host]) -> Ve
             .filter(|report| report.hosts.contains(&host.id))
             .count()
     };
+    let map = core.map();
     let hosts = hosts.iter().map(|host| v1::Host {
         id: host.id,
         name: host.name.clone(),
         labels: host.labels.clone(),
         cpu_milli: host.cpu_milli,
         memory_bytes: host.memory_bytes,
-        leaving: host.leaving,
+        leaving: host.leaving || map.site(host.site()).is_some_and(|site| site.draining),
         controllers: controllers(host) as u32,
         instances: services.hosts.instances_on(host.id) as u32,
         devices: services.hosts.hello(host.id).unwrap_or_default().devices,
@@ -264,7 +270,10 @@ impl Agents for Service {
     async fn set_leaving(&self, request: Request<v1::SetHostLeavingRequest>) -> RpcResult<v1::Host> {
         let (api, request) = (self.api.for_request(&request), request.into_inner());
         let abandoned = match request.leaving {
-            true => api.abandoned_by_drain(request.host).await?,
+            true => {
+                api.check_drain(&[request.host]).await?;
+                api.abandoned_by_drain(&[request.host]).await?
+            }
             false => Vec::new(),
         };
         let change = Change::SetHostLeaving(SetHostLeaving {
@@ -285,7 +294,8 @@ impl Agents for Service {
     }
 
     async fn remove(&self, request: Request<v1::HostRequest>) -> RpcResult<v1::HostResponse> {
-        let request = request.into_inner();
+        let (api, request) = (self.api.for_request(&request), request.into_inner());
+        api.check_drain(&[request.host]).await?;
         let change = Change::RemoveHost(RemoveHost { host: request.host });
         let removed = self.meta.change(change, request.session).await;
         into_rpc_result(removed.map(|_| v1::HostResponse {}))

@@ -6,7 +6,7 @@ mod agents;
 mod reconciler;
 mod service;
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use auth::Authorizer;
 use machine::record::meta::service_of;
@@ -27,6 +27,7 @@ pub fn register(registry: &mut Registry<'_>, hub: &Arc<Hub>, authorizer: &Arc<Au
     registry.hooks(Arc::new(OrchestratorHooks {
         services: services.clone(),
         leaders: core.leaders().clone(),
+        authorizer: Arc::downgrade(authorizer),
     }));
     let store = authorizer.store().clone();
     // The core owns the hooks, so a strong reference would keep a stopped controller's storage open.
@@ -35,6 +36,8 @@ pub fn register(registry: &mut Registry<'_>, hub: &Arc<Hub>, authorizer: &Arc<Au
     registry.task(reconciler::rotation::watch_secrets(store, services.clone()));
     registry.grpc(agents::server(core.clone(), services.clone(), api.clone()));
     services.metrics.register(registry.metrics());
+    let state = services.clone();
+    registry.collector(move |core, page| state.metrics.collect(core, page));
     registry.task(reconciler::run(core.clone(), services));
     api
 }
@@ -42,15 +45,24 @@ pub fn register(registry: &mut Registry<'_>, hub: &Arc<Hub>, authorizer: &Arc<Au
 struct OrchestratorHooks {
     services: Arc<ReconcilerState>,
     leaders: Arc<Leaders>,
+    authorizer: Weak<Authorizer>,
 }
 
 impl Hooks for OrchestratorHooks {
     fn applied(&self, partition: PartitionId, outcome: &Arc<Outcome>) {
+        let is_leader = || self.leaders.get(partition).is_local;
         for effect in &outcome.effects {
-            if let Effect::ServiceChanged { namespace } = effect
-                && self.leaders.get(partition).is_local
-            {
-                self.services.requests.add_service(*namespace);
+            match effect {
+                Effect::ServiceChanged { namespace } if is_leader() => {
+                    self.services.requests.add_service(*namespace);
+                }
+                Effect::Guard { namespace, events } if is_leader() => {
+                    self.services.metrics.record_guard(events);
+                    if let Some(authorizer) = self.authorizer.upgrade() {
+                        reconciler::guard::audit(&authorizer, *namespace, events);
+                    }
+                }
+                _ => {}
             }
         }
     }

@@ -17,6 +17,7 @@
 //! - `pass`: reconciles one service, and fences off earlier leaders.
 //! - `assignments`, `cache`: what a pass sends to hosts, and what it keeps for the next one.
 //! - `rotation`: rolls out new versions of secrets.
+//! - `guard`: copies cluster policies to services, and audits the guard's events.
 //! - `hosts`: the agents' connections and status reports.
 //!
 //! Invariants:
@@ -30,6 +31,7 @@
 mod assignments;
 pub mod backup;
 mod cache;
+pub mod guard;
 pub mod hosts;
 mod metrics;
 mod pass;
@@ -42,7 +44,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use machine::record::meta::Host;
+use machine::record::meta::{Host, Site};
+use machine::service::policy::GuardPolicy;
 use node::Core;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -89,7 +92,10 @@ pub async fn run(core: Arc<Core>, services: Arc<ReconcilerState>) {
         let next = scheduler.next_wakeup();
         tokio::select! {
             () = services.requests.wait() => {}
-            Ok(()) = map.changed() => scheduler.sync_hosts(&core),
+            Ok(()) = map.changed() => {
+                scheduler.sync_hosts(&core);
+                scheduler.sync_policies(&core);
+            }
             () = tokio::time::sleep_until(next) => {}
             // A task that panicked has aborted the process.
             Some(Ok((service, wait, cache))) = scheduler.running.join_next() => scheduler.finish_pass(service, wait, cache),
@@ -105,6 +111,9 @@ struct Scheduler {
     services: Arc<ReconcilerState>,
     /// The hosts in the cluster map when it was last read.
     hosts: Vec<Host>,
+    sites: Vec<Site>,
+    /// The guard's policies in the cluster map when it was last read.
+    policies: Vec<GuardPolicy>,
     /// The services whose partitions this node leads.
     queue: ReconcileQueue,
     /// Each pass returns its service and the delay until the next pass, or `None` if none is needed.
@@ -114,7 +123,7 @@ struct Scheduler {
 }
 
 impl Scheduler {
-    /// Evicts removed hosts. If any host was added, removed or changed, requests a pass over every service.
+    /// Evicts removed hosts. If any host or site was added, removed or changed, requests a pass over every service.
     fn sync_hosts(&mut self, core: &Core) {
         let services = &self.services;
         // Read this before the map. A host is registered before it connects, so one that is known here but
@@ -129,6 +138,20 @@ impl Scheduler {
         if self.hosts != *hosts {
             self.hosts = hosts.clone();
             services.requests.add_all();
+        }
+        let sites = &core.map().sites;
+        if self.sites != *sites {
+            self.sites = sites.clone();
+            services.requests.add_all();
+        }
+    }
+
+    /// Requests a pass over every service if a policy has changed.
+    fn sync_policies(&mut self, core: &Core) {
+        let policies = &core.map().guard_policies;
+        if self.policies != *policies {
+            self.policies.clone_from(policies);
+            self.services.requests.add_all();
         }
     }
 

@@ -1,16 +1,21 @@
-//! The `holdfast.v1` gRPC services `Services`, `Instances`, `Operations`, `Jobs`, `Endpoints`, `Secrets` and those of
-//! `stateful.proto`, and Envoy's endpoint discovery. Any node can serve them. Module `write` deduplicates retries.
+//! The `holdfast.v1` gRPC services `Services`, `Instances`, `Operations`, `Jobs`, `Endpoints`, `Secrets`, `Changes`,
+//! `Guard` and those of `stateful.proto` and `sites.proto`, and Envoy's endpoint discovery. Any node can serve them.
+//! Module `write` deduplicates retries.
 //!
 //! Handlers only read and write records. Acting on them is left to `crate::reconciler`, on the leader of the
 //! service's partition.
 
 mod apply;
+mod change;
 mod endpoints;
 mod envoy;
 mod group;
+mod guard;
 mod job;
 mod operation;
+mod scheduling;
 mod secret;
+mod site;
 mod view;
 mod volume;
 mod write;
@@ -21,13 +26,16 @@ use futures::future::BoxFuture;
 use machine::outcome::{CommandResult, RefusalKind};
 use machine::record::meta::{DEFAULT_NAMESPACE, service_space};
 use machine::service::command as commands;
+use machine::service::guard::Initiator;
 use machine::service::{Change, Family, Instance, Spec};
 use node::Registry;
 use node::rpc::{RpcResult, RpcStream, into_rpc_result};
 use node::{Core, KeySpace, Proposed, ServerError};
 use proto::envoy::endpoint_discovery_service_server::EndpointDiscoveryServiceServer;
 use proto::v1;
+use proto::v1::changes_server::ChangesServer;
 use proto::v1::endpoints_server::{Endpoints, EndpointsServer};
+use proto::v1::guard_server::GuardServer;
 use proto::v1::instances_server::{Instances, InstancesServer};
 use proto::v1::jobs_server::{Jobs, JobsServer};
 use proto::v1::operations_server::{Operations, OperationsServer};
@@ -52,6 +60,8 @@ pub struct Service {
     store: Arc<auth::Store>,
     /// Whether the current request may abandon data. See [`Service::for_request`].
     force: bool,
+    /// Who has requested the current change, if that is not the caller of the current task.
+    initiator: Option<Initiator>,
 }
 
 /// Registers these services with the kernel.
@@ -68,10 +78,15 @@ pub(crate) fn register(
         services,
         store,
         force: false,
+        initiator: None,
     };
     registry.grpc(v1::volumes_server::VolumesServer::new(service.clone()));
     registry.grpc(v1::rollouts_server::RolloutsServer::new(service.clone()));
+    registry.grpc(v1::sites_server::SitesServer::new(service.clone()));
+    registry.grpc(v1::scheduling_server::SchedulingServer::new(service.clone()));
     registry.grpc(v1::groups_server::GroupsServer::new(service.clone()));
+    registry.grpc(ChangesServer::new(service.clone()).max_decoding_message_size(MAX_REQUEST_BYTES));
+    registry.grpc(GuardServer::new(service.clone()).max_decoding_message_size(MAX_REQUEST_BYTES));
     registry.grpc(SecretsServer::new(service.clone()).max_decoding_message_size(MAX_REQUEST_BYTES));
     registry.grpc(ServicesServer::new(service.clone()).max_decoding_message_size(MAX_REQUEST_BYTES));
     registry.grpc(InstancesServer::new(service.clone()).max_decoding_message_size(MAX_REQUEST_BYTES));
@@ -116,8 +131,12 @@ impl Service {
         name: String,
         spec: Spec,
         instances: Option<u32>,
+        initiator: Initiator,
     ) -> BoxFuture<'static, Result<(), ServerError>> {
-        let service = self.clone();
+        let service = Service {
+            initiator: Some(initiator),
+            ..self.clone()
+        };
         Box::pin(async move {
             let request = v1::ApplyServiceRequest {
                 namespace: namespace.clone(),

@@ -17,12 +17,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use machine::service::group::RolePhase;
+use machine::service::guard::Gate;
 use machine::service::{
     Desired, Group, GroupId, Instance, InstanceState, Service, ServiceRecords, Spec, Version, Volume,
 };
 
+use crate::change::{Changes, Holds};
+use crate::services::permits::{self, PermitQueue};
+use crate::services::sites::SiteCounts;
 use crate::services::volumes::plan_volumes;
 use crate::services::{ObservedHost, ServiceInput, ServiceLimits, ServicePlan, plan_group};
+pub(crate) use order::{groups_of, has_all_shards};
 
 /// Maximum number of groups planned in one pass.
 const GROUPS_PER_PASS: usize = 128;
@@ -54,6 +59,8 @@ pub(crate) struct Directive {
     pub(crate) restores: bool,
     /// The backup operation for which the group may upload its part.
     pub(crate) backup: Option<u64>,
+    /// What the service's change plans forbid.
+    pub(crate) holds: Holds,
 }
 
 /// Inputs to [`ComponentPlanner::plan`].
@@ -79,12 +86,13 @@ pub struct ComponentPlanner {
     planned: BTreeMap<GroupId, (Directive, u64)>,
     /// Groups whose records, reports or hosts have changed since they were planned. They go first.
     changed: BTreeSet<GroupId>,
+    waiting: PermitQueue,
 }
 
 impl ComponentPlanner {
     /// Plans the next step. Commit it with [`ServicePlan::take_reconcile`].
     pub fn plan(&mut self, input: ComponentInput<'_>, limits: &ServiceLimits) -> ServicePlan {
-        let (all, now_ms) = (input.records, input.now_ms);
+        let (all, now_ms, wall_ms) = (input.records, input.now_ms, input.wall_ms);
         let mut plan = ServicePlan::default();
         let Some(spec) = all.spec() else {
             return plan;
@@ -93,14 +101,64 @@ impl ComponentPlanner {
         self.detect_changes(all, &hosts);
         self.hosts.clone_from(&hosts);
         count_instances(all, &mut hosts);
-        let created = order::missing_groups(all, spec, input.wall_ms);
-        let directives = order::directives(all, spec, &created, input.wall_ms);
+        let changes = Changes::new(all);
+        let mut created = order::missing_groups(all, spec, wall_ms);
+        created.retain(|_| !changes.keeps_size);
+        let directives = order::directives(all, spec, &created, &changes, wall_ms);
         if self.planned.len() > directives.len() {
             self.planned.retain(|id, _| all.groups.contains_key(id));
         }
+        let mut gate = permits::gate(all, now_ms, wall_ms);
+        for id in self.waiting.take_unblocked(all, gate.clone(), now_ms, &mut plan) {
+            self.planned.remove(&id);
+        }
+        let due = self.due_groups(&directives, now_ms, &mut plan);
+        let (mut size, mut sites) = (0, SiteCounts::new(spec, &hosts, &all.instances));
+        for (n, (_, group, directive)) in due.into_iter().enumerate() {
+            if n >= GROUPS_PER_PASS || size >= INSTANCES_PER_STEP {
+                plan.wake(now_ms);
+                break;
+            }
+            let (clocks, shared) = ((now_ms, wall_ms), (spec, &mut gate, &sites));
+            let result = plan_one(all, group, directive, &mut hosts, clocks, limits, shared);
+            self.waiting.update(&group.id, result.denied, now_ms, &mut plan);
+            let resync_ms = match group.status.reason.is_empty() {
+                true => u64::MAX,
+                false => now_ms.saturating_add(RESYNC_INTERVAL_MS),
+            };
+            let at_ms = result.wake_ms.unwrap_or(u64::MAX).min(resync_ms);
+            self.planned.insert(group.id.clone(), (directive.clone(), at_ms));
+            plan.wake(at_ms);
+            match result.groups.first() {
+                Some(step) => {
+                    size += step.instances.len().max(1);
+                    sites.update(spec, &hosts, all, &step.instances);
+                    self.changed.insert(group.id.clone());
+                }
+                None => drop(self.changed.remove(&group.id)),
+            }
+            plan.groups.extend(result.groups);
+            plan.volumes.extend(result.volumes);
+            plan.removed_volumes.extend(result.removed_volumes);
+        }
+        self.changed
+            .retain(|id| all.groups.contains_key(id) || created.iter().any(|group| group.id == *id));
+        plan_volumes(all, &hosts, now_ms, &mut plan);
+        let step = summary::plan_service(all, spec, (now_ms, wall_ms), &mut plan);
+        changes.advance(&hosts, (now_ms, wall_ms), limits, true, &mut plan);
+        plan.with_step(all, step)
+    }
+
+    /// Returns the groups that have to be planned now, the most urgent first, and schedules a pass for the others.
+    fn due_groups<'a>(
+        &self,
+        directives: &'a [(&'a Group, Directive)],
+        now_ms: u64,
+        plan: &mut ServicePlan,
+    ) -> Vec<(u64, &'a Group, &'a Directive)> {
         let mut due = Vec::new();
         let mut in_order = self.planned.iter().peekable();
-        for (group, directive) in &directives {
+        for (group, directive) in directives {
             // Both are usually in the same order, which saves a search per group.
             let planned = in_order
                 .next_if(|(id, _)| **id == group.id)
@@ -116,39 +174,7 @@ impl ComponentPlanner {
             }
         }
         due.sort_by_key(|(priority, ..)| *priority);
-        let mut size = 0;
-        for (n, (_, group, directive)) in due.into_iter().enumerate() {
-            if n >= GROUPS_PER_PASS || size >= INSTANCES_PER_STEP {
-                plan.wake(now_ms);
-                break;
-            }
-            let result = plan_one(all, group, directive, &mut hosts, (now_ms, input.wall_ms), limits);
-            let resync_ms =
-                (!group.status.reason.is_empty()).then(|| now_ms.saturating_add(RESYNC_INTERVAL_MS));
-            let at_ms = result
-                .wake_ms
-                .into_iter()
-                .chain(resync_ms)
-                .min()
-                .unwrap_or(u64::MAX);
-            self.planned.insert(group.id.clone(), (directive.clone(), at_ms));
-            plan.wake(at_ms);
-            match result.groups.first() {
-                Some(step) => {
-                    size += step.instances.len().max(1);
-                    self.changed.insert(group.id.clone());
-                }
-                None => drop(self.changed.remove(&group.id)),
-            }
-            plan.groups.extend(result.groups);
-            plan.volumes.extend(result.volumes);
-            plan.removed_volumes.extend(result.removed_volumes);
-        }
-        self.changed
-            .retain(|id| all.groups.contains_key(id) || created.iter().any(|group| group.id == *id));
-        plan_volumes(all, &hosts, now_ms, &mut plan);
-        let step = summary::plan_service(all, spec, (now_ms, input.wall_ms), &mut plan);
-        plan.with_step(all, step)
+        due
     }
 
     /// Marks the groups whose hosts or reports differ from those of the previous pass.
@@ -230,6 +256,7 @@ fn plan_one(
     hosts: &mut BTreeMap<u64, ObservedHost>,
     (now_ms, wall_ms): (u64, u64),
     limits: &ServiceLimits,
+    service: (&Spec, &mut Gate, &SiteCounts),
 ) -> ServicePlan {
     let records = group_records(all, group, directive);
     let report = |instance: &Instance| {
@@ -243,7 +270,7 @@ fn plan_one(
         now_ms,
         wall_ms,
     };
-    let plan = plan_group(input, limits, group, directive);
+    let plan = plan_group(input, limits, group, directive, service);
     let starts = |next: &&Instance| {
         records
             .instance(next.id)

@@ -7,6 +7,7 @@
 //! This crate must not read a clock, generate random numbers, do I/O, log, or iterate over an unordered map.
 
 pub mod balance;
+pub mod change;
 pub mod components;
 pub mod input;
 pub mod membership;

@@ -10,9 +10,10 @@
 //! 1. `election` decides who is primary, in a group with roles.
 //! 2. `observe` turns host reports and timeouts into instance states.
 //! 3. `scale` decides the desired instance count.
-//! 4. `rollout` replaces instances of another version or from before a restart.
+//! 4. `permits` restarts instances whose disruption was admitted, and `rollout` replaces those of another
+//!    version or from before a restart.
 //! 5. `count` adds and removes instances to match the desired count, and `relocate` moves them between hosts.
-//! 6. `place` assigns pending instances to hosts.
+//! 6. `place` assigns pending instances to hosts, with the help of `sites`, `eligibility` and `rank`.
 //! 7. `lifecycle` runs the hooks of a group.
 //! 8. `status` derives the service's phase, health and reason.
 //!
@@ -31,14 +32,21 @@ mod count;
 mod disruption;
 mod election;
 mod eligibility;
+mod explain;
+mod holds;
 mod in_flight;
 mod lifecycle;
 mod observe;
 mod observed;
+pub(crate) mod permits;
 mod place;
+mod plan;
+mod rank;
+mod rebalance;
 mod relocate;
 mod rollout;
 mod scale;
+pub(crate) mod sites;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -46,19 +54,26 @@ pub(crate) mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use machine::service::guard::Gate;
 use machine::service::{
-    Cause, Change, Desired, Group, GroupStep, Instance, InstanceIntent, InstanceState, Load, Operation,
-    Reconcile, ServiceRecords, Spec, Status, Step, Volume, VolumeId, truncate_text,
+    Cause, Desired, Group, GroupStep, Instance, InstanceIntent, InstanceState, Load, Operation,
+    ServiceRecords, Spec, Status, Step, truncate_text,
 };
 
+use crate::change::{Changes, Holds};
 use crate::components::Directive;
 pub use assignments::{Assignment, GroupAssignment, assignments, erased_directories};
+pub use explain::{Explanation, HostVerdict, PlacedService};
 use in_flight::InFlightCounts;
 pub use observed::{
-    HostReport, ObservedDirectory, ObservedHost, ObservedInstance, ObservedRole, ObservedTask, ProcessStatus,
-    RoleAction,
+    HostReport, ObservedDirectory, ObservedHost, ObservedInstance, ObservedRole, ObservedSite, ObservedTask,
+    ProcessStatus, RoleAction, Utilization,
 };
-pub(crate) use rollout::{may_roll_back, rollout_operation};
+pub use plan::{ServiceLimits, ServicePlan};
+pub use rebalance::{Move, Rebalance, propose_moves};
+pub(crate) use rollout::{REPLACING, may_roll_back, rollout_operation};
+use sites::SiteCounts;
+pub use sites::{is_cut_off, join_sites};
 
 /// Delay before rechecking a host that is at its start or stop limit. Polling is needed because a service is
 /// not notified when other services' instances finish starting or stopping.
@@ -77,99 +92,6 @@ pub struct ServiceInput<'a> {
     pub now_ms: u64,
     /// The wall clock, used for downtime windows and scaling schedules.
     pub wall_ms: u64,
-}
-
-/// Concurrency limits and timeouts for starting and stopping instances.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ServiceLimits {
-    /// Maximum concurrent starts per service.
-    pub starting: usize,
-    /// Maximum concurrent starts per host, across all services.
-    pub starting_on_host: usize,
-    /// Maximum concurrent stops per service. Does not apply when all instances are stopping.
-    pub stopping: usize,
-    /// Maximum concurrent stops per host, across all services.
-    pub stopping_on_host: usize,
-    /// Time that a host has to launch an instance, in milliseconds. It must allow for large downloads.
-    pub launch_timeout_ms: u64,
-    /// Whether the cluster version allows volume records.
-    pub volumes: bool,
-}
-
-impl Default for ServiceLimits {
-    fn default() -> ServiceLimits {
-        ServiceLimits {
-            starting: 64,
-            starting_on_host: 16,
-            stopping: 64,
-            stopping_on_host: 16,
-            launch_timeout_ms: 10 * 60 * 1000,
-            volumes: true,
-        }
-    }
-}
-
-/// Result of [`plan_service`].
-#[derive(Debug, Clone, Default, PartialEq)]
-pub struct ServicePlan {
-    /// The step to propose, or `None` if there is nothing to do now. The caller sets its owner epoch.
-    pub step: Option<Step>,
-    /// Partition clock time at which to plan again, even if no report arrives.
-    pub wake_ms: Option<u64>,
-    /// Changes to groups. Like the following two fields, they are committed together with `step`.
-    pub groups: Vec<GroupStep>,
-    /// New and changed volume records.
-    pub volumes: Vec<Volume>,
-    /// Volume records to delete.
-    pub removed_volumes: Vec<VolumeId>,
-    /// Whether a scheduled backup is due.
-    pub starts_backup: bool,
-    /// The backup operation whose parts have all been uploaded, and that is waiting for its manifest.
-    pub finished_backup: Option<u64>,
-}
-
-impl ServicePlan {
-    /// Takes the command to propose, if there is one.
-    pub fn take_change(&mut self) -> Option<Change> {
-        let step = self.step.take()?;
-        Some(match self.has_extras() {
-            false => Change::Step(step),
-            true => Change::Reconcile(Box::new(self.reconcile(step))),
-        })
-    }
-
-    /// Like [`ServicePlan::take_change`], in the form that a service with components requires.
-    pub fn take_reconcile(&mut self) -> Option<Reconcile> {
-        self.step.take().map(|step| self.reconcile(step))
-    }
-
-    fn reconcile(&mut self, step: Step) -> Reconcile {
-        Reconcile {
-            step,
-            groups: std::mem::take(&mut self.groups),
-            volumes: std::mem::take(&mut self.volumes),
-            removed_volumes: std::mem::take(&mut self.removed_volumes),
-        }
-    }
-
-    fn has_extras(&self) -> bool {
-        !self.groups.is_empty() || !self.volumes.is_empty() || !self.removed_volumes.is_empty()
-    }
-
-    /// Schedules another pass no later than `at_ms`.
-    pub(crate) fn wake(&mut self, at_ms: u64) {
-        self.wake_ms = Some(self.wake_ms.map_or(at_ms, |existing| existing.min(at_ms)));
-    }
-
-    /// Sets the step, unless it and the rest of the plan change nothing.
-    pub(crate) fn with_step(mut self, all: &ServiceRecords, step: Step) -> ServicePlan {
-        self.step = (step != Step::default() || self.has_extras()).then(|| Step {
-            epoch: all.service.owner.as_ref().map_or(0, |owner| owner.epoch),
-            generation: all.service.generation,
-            ..step
-        });
-        self
-    }
 }
 
 /// Whether the built-in reconciler manages this service. It takes over an external service only once that is
@@ -193,28 +115,38 @@ pub fn plan_service(input: ServiceInput<'_>, limits: &ServiceLimits) -> ServiceP
         return ServicePlan::default();
     };
     let mut planner = ServicePlanner::new(input, limits, spec);
+    planner.gate = permits::gate(input.records, input.now_ms, input.wall_ms);
+    let changes = Changes::new(input.records);
+    planner.holds = changes.holds(None);
     planner.run();
     let (step, mut plan) = planner.finish();
     if limits.volumes {
         volumes::plan_volumes(input.records, input.hosts, input.now_ms, &mut plan);
     }
+    let (clocks, is_idle) = ((input.now_ms, input.wall_ms), step.instances.is_empty());
+    changes.advance(input.hosts, clocks, limits, is_idle, &mut plan);
     plan.with_step(input.records, step)
 }
 
 /// Plans one group. `input.records` presents it as a service of its own. The result has no step, and at most one
-/// entry in `groups`.
+/// entry in `groups`. `root` is the desired spec of the whole service, and `gate` is shared by the groups of a pass.
 pub(crate) fn plan_group(
     input: ServiceInput<'_>,
     limits: &ServiceLimits,
     group: &Group,
     directive: &Directive,
+    (root, gate, sites): (&Spec, &mut Gate, &SiteCounts),
 ) -> ServicePlan {
     let Some(spec) = input.records.spec() else {
         return ServicePlan::default();
     };
     let mut planner = ServicePlanner::new(input, limits, spec);
     (planner.group, planner.directive) = (group.clone(), Some(directive));
+    planner.holds = directive.holds.clone();
+    (planner.root, planner.gate) = (root, std::mem::take(gate));
+    planner.service_sites = Some(sites);
     planner.run();
+    *gate = std::mem::take(&mut planner.gate);
     let next = Group {
         status: planner.status.clone(),
         version: directive.version,
@@ -248,6 +180,16 @@ struct ServicePlanner<'a> {
     limits: &'a ServiceLimits,
     /// The desired version's specification.
     spec: &'a Spec,
+    /// The desired specification of the whole service. It differs from `spec` only in a group.
+    root: &'a Spec,
+    /// In a group, the whole service's instances by site, with those of this group as they are stored.
+    service_sites: Option<&'a SiteCounts>,
+    /// The guard, including what this pass has granted.
+    gate: Gate,
+    /// The instances that this pass has added to the guard's count of disrupted ones.
+    disrupted: BTreeSet<u64>,
+    /// The first change that the guard has denied in this pass, for the status.
+    denial: Option<String>,
     /// Working copy of the existing instances, by id.
     instances: BTreeMap<u64, Instance>,
     /// New instances. The state machine assigns their ids.
@@ -264,6 +206,8 @@ struct ServicePlanner<'a> {
     group: Group,
     /// What the rest of the service allows the group to do. `None` for a service without components.
     directive: Option<&'a Directive>,
+    /// What the service's change plans forbid.
+    holds: Holds,
     /// Instances whose removal is waiting only for their hooks.
     cleared: BTreeSet<u64>,
     /// What prevents progress, if that is more important than the state of any one instance.
@@ -280,6 +224,11 @@ impl<'a> ServicePlanner<'a> {
             input,
             limits,
             spec,
+            root: spec,
+            service_sites: None,
+            gate: Gate::default(),
+            disrupted: BTreeSet::new(),
+            denial: None,
             stopping: InFlightCounts::new(stopping, input.hosts, |host| host.stopping),
             instances: instances
                 .map(|existing| (existing.id, existing.clone()))
@@ -292,6 +241,7 @@ impl<'a> ServicePlanner<'a> {
             rollback_to: 0,
             group: Group::default(),
             directive: None,
+            holds: Holds::default(),
             cleared: BTreeSet::new(),
             blocked: None,
             plan: ServicePlan::default(),
@@ -301,9 +251,12 @@ impl<'a> ServicePlanner<'a> {
     fn run(&mut self) {
         self.elect();
         self.observe();
+        self.count_new_failures();
         self.scale();
+        self.restart_permit_holders();
         self.roll_out();
         self.reconcile_count();
+        self.hold_added();
         self.place();
         self.run_hooks();
         self.delete_finished();

@@ -51,8 +51,8 @@ fn register_backup(
 ) -> Option<Arc<Snapshotter>> {
     let (creator, starter) = (services.clone(), services.clone());
     let restore_service = Arc::new(
-        move |namespace, name, restored: backup::restore::DesiredService| {
-            creator.create(namespace, name, restored.spec, restored.scaled)
+        move |namespace, name, restored: backup::restore::DesiredService, initiator| {
+            creator.create(namespace, name, restored.spec, restored.scaled, initiator)
         },
     );
     let orchestrator = backup::Orchestrator {

@@ -37,6 +37,10 @@ pub fn templates(spec: &v1::Spec, document: &Document) -> Vec<FieldError> {
 /// Returns an error for each anti-affinity that needs more hosts or label values than there are.
 pub fn anti_affinity(spec: &v1::Spec, hosts: &[v1::Host]) -> Vec<FieldError> {
     let check = |(component, spec): (&str, &v1::Spec)| {
+        // A Kubernetes site is one host, and enforces the anti-affinity among its nodes.
+        if spec.launch.as_ref()?.kubernetes.is_some() {
+            return None;
+        }
         let placement = spec.placement.as_ref()?;
         let label = placement.anti_affinity.as_str();
         let needed = spec.scaling.as_ref().map_or(1, |scaling| scaling.min.max(1)) as usize;

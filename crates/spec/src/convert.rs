@@ -2,11 +2,14 @@
 //! specification, and the cluster fills in its default.
 
 mod launch;
+mod policy;
 mod stateful;
 
+pub use policy::wave_path;
+
 use super::file::{
-    Canary, File, Instances, Journal, Ordered, Placement, Preemptible, Restart, Scaled, Start, Target,
-    Traffic, Update,
+    Canary, File, Guard, Instances, Journal, Mode, Ordered, Placement, Preemptible, Restart, Scaled, Site,
+    Start, Target, Traffic, Update,
 };
 use super::units::{Millis, Size, Thousandths};
 use super::week::{Scheduled, Window};
@@ -45,6 +48,9 @@ fn convert_values<A: Into<B>, B>(table: BTreeMap<String, A>) -> BTreeMap<String,
 impl File {
     /// Converts to the API's specification.
     pub fn into_spec(mut self) -> Result<v1::Spec, FieldError> {
+        let has_components = self.components.as_ref().is_some_and(|table| !table.0.is_empty());
+        let plan = self.update.take_plan(has_components)?;
+        let sites = self.sites.take().unwrap_or_default().0;
         let components = self.take_components()?;
         let launch = self.take_launch()?;
         Ok(v1::Spec {
@@ -64,7 +70,7 @@ impl File {
                 self.traffic,
                 convert_all(self.listeners.unwrap_or_default()),
             )),
-            downtime: downtime(&self.downtime.unwrap_or_default())?,
+            downtime: windows("downtime", &self.downtime.unwrap_or_default())?,
             external: self.external.unwrap_or_default(),
             schedule: schedule(&self.schedule.unwrap_or_default())?,
             volume: self.volume.map(Into::into),
@@ -77,6 +83,9 @@ impl File {
             ordered_start: self.start == Some(Start::Ordered),
             backup: self.backup.map(Into::into),
             restore_from: self.restore_from.unwrap_or_default(),
+            sites: sites.into_iter().map(Site::into_api).collect(),
+            plan,
+            guard: self.guard.map(Guard::into_service_policy).transpose()?,
         })
     }
 
@@ -89,11 +98,14 @@ impl File {
             downtime: some(Window::from_api(&spec.downtime)),
             backup: spec.backup.map(Into::into),
             restore_from: some(spec.restore_from),
+            sites: some(Ordered(spec.sites.into_iter().map(Site::from_api).collect())),
+            guard: spec.guard.map(Into::into),
             components: some(Ordered(components.collect())),
             ..File::default()
         };
         if service.components.is_some() {
-            return service;
+            let update = Update::default().with_plan(spec.plan, true);
+            return File { update, ..service };
         }
         let restarts = spec.restarts.unwrap_or_default();
         let mut traffic = spec.traffic.unwrap_or_default();
@@ -108,7 +120,7 @@ impl File {
                 jitter: restarts.jitter_percent,
                 reset: time(restarts.reset_ms),
             },
-            update: Update::from_spec(&spec.update.unwrap_or_default()),
+            update: Update::from_spec(&spec.update.unwrap_or_default()).with_plan(spec.plan, false),
             listeners: some(convert_all(take(&mut traffic.listeners))),
             traffic: Traffic::from_spec(traffic),
             schedule: some(Scheduled::from_api(&spec.schedule)),
@@ -130,6 +142,9 @@ impl From<Placement> for v1::Placement {
         v1::Placement {
             labels: placement.labels.unwrap_or_default(),
             spread_by: placement.spread_by.unwrap_or_default(),
+            spread: placement.spread.unwrap_or_default(),
+            colocate_with: placement.colocate_with.unwrap_or_default(),
+            separate_from: placement.separate_from.unwrap_or_default(),
             host_grace_ms: ms(placement.host_grace),
             anti_affinity: placement.anti_affinity.unwrap_or_default(),
             preemptible: preemptible.map(|Preemptible { min_regular }| v1::Preemptible { min_regular }),
@@ -143,6 +158,9 @@ impl From<v1::Placement> for Placement {
         Placement {
             labels: some(placement.labels),
             spread_by: some(placement.spread_by),
+            spread: some(placement.spread),
+            colocate_with: some(placement.colocate_with),
+            separate_from: some(placement.separate_from),
             host_grace: time(placement.host_grace_ms),
             anti_affinity: some(placement.anti_affinity),
             preemptible: preemptible.map(|v1::Preemptible { min_regular }| Preemptible { min_regular }),
@@ -233,8 +251,12 @@ fn update(update: Update) -> Result<v1::Update, FieldError> {
         let text = "must be at least 1 if max_surge is 0, or no instance can be replaced";
         return Err(FieldError::new("update.max_unavailable", text));
     }
+    let mode = match update.mode {
+        None | Some(Mode::Rolling) => v1::Mode::Rolling,
+        Some(Mode::BlueGreen) => v1::Mode::BlueGreen,
+    };
     Ok(v1::Update {
-        mode: update.mode.into(),
+        mode: mode.into(),
         max_unavailable: update.max_unavailable.unwrap_or_default(),
         max_surge: update.max_surge.unwrap_or_default(),
         max_failures: update.max_failures,
@@ -253,7 +275,10 @@ fn update(update: Update) -> Result<v1::Update, FieldError> {
 impl Update {
     fn from_spec(update: &v1::Update) -> Update {
         Update {
-            mode: update.mode(),
+            mode: Some(match update.mode() {
+                v1::Mode::Rolling => Mode::Rolling,
+                v1::Mode::BlueGreen => Mode::BlueGreen,
+            }),
             max_unavailable: Some(update.max_unavailable),
             max_surge: Some(update.max_surge),
             max_failures: update.max_failures,
@@ -266,6 +291,7 @@ impl Update {
             }),
             rollback_data: some(update.rollback_data),
             max_shards: some(update.max_shards),
+            ..Update::default()
         }
     }
 }
@@ -312,11 +338,11 @@ impl Traffic {
     }
 }
 
-fn downtime(windows: &[Window]) -> Result<Vec<v1::Window>, FieldError> {
+fn windows(field: &str, windows: &[Window]) -> Result<Vec<v1::Window>, FieldError> {
     let mut all = Vec::new();
     for (index, window) in windows.iter().enumerate() {
         let minutes = window.minutes();
-        all.extend(minutes.map_err(|text| FieldError::new(&format!("downtime[{index}]"), text))?);
+        all.extend(minutes.map_err(|text| FieldError::new(&format!("{field}[{index}]"), text))?);
     }
     Ok(all)
 }

@@ -70,6 +70,11 @@ fn orders<'a>(path: &str, file: &'a File) -> BTreeMap<String, Vec<&'a str>> {
 fn fields(file: &File, spec: &v1::Spec) -> BTreeMap<String, Value> {
     let mut fields = BTreeMap::new();
     flatten("", serde_json::to_value(file).unwrap_or_default(), &mut fields);
+    // A site may have no fields.
+    if !spec.sites.is_empty() {
+        let names = spec.sites.iter().map(|site| site.name.as_str());
+        fields.insert("sites".to_owned(), names.collect());
+    }
     for (component, spec) in crate::parts(spec) {
         let secrets = spec.launch.iter().flat_map(|launch| &launch.secrets);
         for secret in secrets.filter(|secret| secret.version != 0) {

@@ -5,7 +5,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 /// Field names that other orchestrators use, each with Holdfast's equivalent.
-const SYNONYMS: [(&str, &str); 7] = [
+const SYNONYMS: [(&str, &str); 9] = [
     ("replicas", "instances"),
     ("count", "instances"),
     ("env", "environment"),
@@ -13,6 +13,8 @@ const SYNONYMS: [(&str, &str); 7] = [
     ("depends_on", "after"),
     ("gpus", "devices"),
     ("spot", "preemptible"),
+    ("clusters", "sites"),
+    ("window", "per"),
 ];
 
 /// Minimum Jaro similarity, from 0 to 1, for a known field to be suggested.

@@ -1,11 +1,13 @@
-//! The schema of a service file. `every-field.toml` and `components.toml` in `examples/services` document each
-//! field. Omitted fields take the cluster's defaults.
+//! The schema of a service file. `every-field.toml`, `components.toml` and `sites.toml` in `examples/services`
+//! document each field. Omitted fields take the cluster's defaults.
 
 mod forms;
+mod policy;
 mod secret;
 mod stateful;
 
 pub use forms::Ordered;
+pub use policy::{Concurrency, Freeze, Guard, Kubernetes, Ordinals, Quantity, Site, WindowLimit};
 pub use secret::Secret;
 pub use stateful::{Backup, Hook, Listener, Retention, Roles, Template, Volume};
 
@@ -13,6 +15,7 @@ use super::units::{Cpus, Millis, Size, Thousandths, memory, non_zero};
 use super::week::{Scheduled, Window};
 use forms::{command, feature, is_default, percentage, signal};
 use holdfast_api::v1;
+use policy::sites;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -63,6 +66,7 @@ pub struct File {
     pub resources: Option<Resources>,
     pub limits: Option<Resources>,
     pub devices: Option<BTreeMap<String, u32>>,
+    pub kubernetes: Option<Kubernetes>,
     pub readiness: Option<Readiness>,
     #[serde(deserialize_with = "feature")]
     pub volume: Option<Volume>,
@@ -82,6 +86,9 @@ pub struct File {
     pub hooks: Option<BTreeMap<String, Hook>>,
     pub files: Option<BTreeMap<String, Template>>,
     pub backup: Option<Backup>,
+    #[serde(deserialize_with = "sites")]
+    pub sites: Option<Ordered<Site>>,
+    pub guard: Option<Guard>,
     pub components: Option<Ordered<File>>,
 }
 
@@ -185,6 +192,9 @@ pub struct Readiness {
 pub struct Placement {
     pub labels: Option<BTreeMap<String, String>>,
     pub spread_by: Option<String>,
+    pub spread: Option<Vec<String>>,
+    pub colocate_with: Option<Vec<String>>,
+    pub separate_from: Option<Vec<String>>,
     #[serde(deserialize_with = "non_zero")]
     pub host_grace: Option<Millis>,
     pub anti_affinity: Option<String>,
@@ -216,8 +226,7 @@ pub struct Restart {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]
 pub struct Update {
-    #[serde(with = "Mode")]
-    pub mode: v1::Mode,
+    pub mode: Option<Mode>,
     pub max_unavailable: Option<u32>,
     pub max_surge: Option<u32>,
     pub max_failures: Option<u32>,
@@ -228,6 +237,9 @@ pub struct Update {
     pub max_shards: Option<u32>,
     #[serde(deserialize_with = "feature")]
     pub canary: Option<Canary>,
+    pub waves: Option<Vec<String>>,
+    pub min_healthy_time: Option<Millis>,
+    pub concurrency: Option<Concurrency>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -242,9 +254,9 @@ pub struct Canary {
 }
 
 /// The spelling of [`v1::Mode`] in service files.
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "v1::Mode", rename_all = "kebab-case")]
-enum Mode {
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Mode {
     Rolling,
     BlueGreen,
 }

@@ -11,6 +11,7 @@ mod error;
 mod file;
 mod node;
 mod parse;
+pub mod policy;
 pub mod skyserve;
 mod source;
 #[cfg(test)]
@@ -21,6 +22,7 @@ pub mod week;
 pub use diff::{Change, changes};
 pub use error::{Error, FieldError};
 pub use file::File;
+pub use machine::service::guard::{action, class};
 
 use holdfast_api::v1;
 use parse::Document;
@@ -33,6 +35,9 @@ pub const EXAMPLE: &str = include_str!("../../../examples/services/every-field.t
 
 /// An example service file that documents components and their fields.
 pub const COMPONENTS_EXAMPLE: &str = include_str!("../../../examples/services/components.toml");
+
+/// An example service file that documents sites, waves and the guard.
+pub const SITES_EXAMPLE: &str = include_str!("../../../examples/services/sites.toml");
 
 /// The syntax of a service file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -147,7 +152,10 @@ fn validate(document: &Document) -> Result<Definition, Vec<FieldError>> {
     let definition = definition.map_err(|error| vec![document.locate(error)])?;
     let errors = to_machine(&definition.spec).validate().into_iter();
     let errors: Vec<FieldError> = errors
-        .map(|error| document.locate(FieldError::new(&error.field, error.text)))
+        .map(|error| {
+            let field = convert::wave_path(&error.field, &definition.spec).unwrap_or(error.field);
+            document.locate(FieldError::new(&field, error.text))
+        })
         .chain(check::templates(&definition.spec, document))
         .collect();
     match errors.is_empty() {

@@ -1,6 +1,7 @@
 //! Tests of the example files, of error messages and of diffs.
 
 mod components;
+mod sites;
 mod spellings;
 
 use super::*;
@@ -52,7 +53,8 @@ fn reference_examples_have_every_field() {
         let file = Document::parse(text, Toml).and_then(|documents| documents[0].file());
         serde_json::to_value(file.expect("a service")).expect("JSON")
     };
-    let json = serde_json::json!({ "a": json(EXAMPLE), "b": json(COMPONENTS_EXAMPLE) });
+    let json =
+        serde_json::json!({ "a": json(EXAMPLE), "b": json(COMPONENTS_EXAMPLE), "c": json(SITES_EXAMPLE) });
     let mut omitted = Vec::new();
     names(&json, &mut omitted);
     omitted.retain(|name| field(&json, name).is_null());
@@ -64,7 +66,7 @@ fn reference_examples_have_every_field() {
 
 #[test]
 fn reference_examples_round_trip() {
-    for parsed in ["every-field.toml", "components.toml"].map(example) {
+    for parsed in ["every-field.toml", "components.toml", "sites.toml"].map(example) {
         let stored = with_defaults(&parsed.spec);
         let file = File {
             name: Some(parsed.name),

@@ -1,8 +1,9 @@
-//! Parsing and formatting of durations, sizes and CPU quantities, for service files and CLI flags.
+//! Parsing and formatting of durations, times, sizes and CPU quantities, for service files and CLI flags.
 //!
 //! The parsers are hand-written because the common libraries read the same text differently: humantime
 //! requires a unit, and size parsers take `64M` for 64,000,000 bytes.
 
+use chrono::{DateTime, NaiveDate, NaiveDateTime, NaiveTime, SecondsFormat};
 use serde::de::{self, Deserialize, Deserializer, Visitor};
 use serde::{Serialize, Serializer};
 use std::fmt;
@@ -11,6 +12,10 @@ use std::time::Duration;
 /// Milliseconds, written `500ms`, `10s`, `2m`, `1h30m` or `7d`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Millis(pub u64);
+
+/// Milliseconds since the Unix epoch, written `2026-12-24T18:00:00Z`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Timestamp(pub u64);
 
 /// Bytes, written `512MiB`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -62,6 +67,16 @@ impl fmt::Display for Size {
 impl Serialize for Millis {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         to.collect_str(self)
+    }
+}
+
+impl Serialize for Timestamp {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let time = i64::try_from(self.0)
+            .ok()
+            .and_then(DateTime::from_timestamp_millis);
+        let time = time.unwrap_or(DateTime::<chrono::Utc>::MAX_UTC);
+        to.serialize_str(&time.to_rfc3339_opts(SecondsFormat::AutoSi, true))
     }
 }
 
@@ -120,6 +135,18 @@ impl<'de> Deserialize<'de> for Millis {
             text: |text| duration(text).map(|time| Millis(time.as_millis() as u64)),
             number: |number| (number == 0.0).then_some(Millis(0)),
         })
+    }
+}
+
+impl<'de> Deserialize<'de> for Timestamp {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Timestamp, D::Error> {
+        let text = String::deserialize(from)?;
+        let hint = match text.parse::<crate::week::WeekTime>() {
+            Ok(_) => "; a window that repeats belongs in `weekly`",
+            Err(_) => "",
+        };
+        let wall_ms = timestamp(&text).map_err(|error| de::Error::custom(error + hint))?;
+        Ok(Timestamp(wall_ms))
     }
 }
 
@@ -254,6 +281,34 @@ pub fn bytes(text: &str) -> Result<u64, String> {
         }
     };
     size.ok_or_else(|| format!("{text:?} is out of range"))
+}
+
+/// Parses `2026-12-24`, `2026-12-24 18:00` or `2026-12-24T18:00:00+01:00` into Unix milliseconds. A time without an
+/// offset is in UTC, and a date alone is the start of that day.
+pub fn timestamp(text: &str) -> Result<u64, String> {
+    let upper = text.trim().to_ascii_uppercase().replace("UTC", "Z");
+    let time = upper.replacen(' ', "T", 1);
+    let with_time = ["%FT%T%.f", "%FT%R"].into_iter().find_map(|format| {
+        let zoned = DateTime::parse_from_str(&time, &format!("{format} %#z"));
+        let utc = zoned.map(|time| time.naive_utc());
+        utc.or_else(|_| NaiveDateTime::parse_from_str(&time, format)).ok()
+    });
+    let date = || {
+        Some(
+            NaiveDate::parse_from_str(&time, "%F")
+                .ok()?
+                .and_time(NaiveTime::MIN),
+        )
+    };
+    let wall_ms = with_time
+        .or_else(date)
+        .map(|time| time.and_utc().timestamp_millis());
+    match wall_ms {
+        Some(wall_ms @ 1..) => Ok(wall_ms.unsigned_abs()),
+        _ => Err(format!(
+            "{text:?} is not a time such as 2026-12-24 or 2026-12-24T18:00:00Z"
+        )),
+    }
 }
 
 /// Parses `2`, `0.5` or `500m` into thousandths of a CPU.

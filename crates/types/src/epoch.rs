@@ -45,7 +45,8 @@ epoch!(
 /// 8. History records that link to their predecessor.
 /// 9. Alarms, pinned leaders, sessions on service commands, imports of etcd snapshots, volumes and components.
 /// 10. Access control, secrets and the audit log.
-pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(10);
+/// 11. Sites, change plans and the guard.
+pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(11);
 
 /// The first version with snapshot jobs.
 pub const SNAPSHOT_JOBS_SINCE: ClusterVersion = ClusterVersion(2);
@@ -91,6 +92,9 @@ pub const VOLUMES_SINCE: ClusterVersion = ClusterVersion(9);
 
 /// The first version with access control, secrets and the audit log.
 pub const AUTH_SINCE: ClusterVersion = ClusterVersion(10);
+
+/// The first version with sites, change plans and the guard.
+pub const SITES_SINCE: ClusterVersion = ClusterVersion(11);
 
 /// The oldest cluster version that this build supports. Nodes from this version to [`CLUSTER_VERSION`] can
 /// share a cluster, as they do during a rolling upgrade.

@@ -102,6 +102,14 @@ injected_bugs! {
     LaggardPromoted = "laggard-promoted",
     /// A node keeps trusting its copy of the access policy although it cannot confirm it.
     StalePolicyTrusted = "stale-policy-trusted",
+    /// The permits of one step are not counted against each other.
+    PermitNotCounted = "permit-not-counted",
+    /// A permit ends when its instance stops, instead of when that is ready again.
+    PermitExpires = "permit-expires",
+    /// An instance that is unavailable without a permit does not count against the budgets of its zone, site or service.
+    FailuresNotCounted = "failures-not-counted",
+    /// A change plan starts a wave before the health gate and the approval that precede it.
+    WaveSkipped = "wave-skipped",
 }
 
 /// Enables the named bug in this process. Fails if the name is unknown or the build has no injected bugs.

@@ -275,6 +275,8 @@ pub const HOST_HEARTBEAT_MS: u64 = 1000;
 pub const SERVICE_VERSIONS: u64 = 20;
 /// Number of events retained per service.
 pub const SERVICE_EVENTS: u64 = 256;
+/// Number of change plans retained per service, including the open ones.
+pub const SERVICE_PLANS: usize = 16;
 /// Number of finished operations retained per service.
 pub const SERVICE_OPERATIONS: usize = 32;
 /// Maximum number of unfinished operations per service.
@@ -346,3 +348,41 @@ pub const SECRET_BYTES: usize = 64 * 1024;
 pub const SECRET_VERSIONS: usize = 3;
 /// Maximum number of secrets that a service or a component refers to.
 pub const SECRET_REFS: usize = 32;
+/// Maximum number of sites in a cluster.
+pub const SITES: usize = 256;
+/// Maximum number of sites that a service lists.
+pub const SERVICE_SITES: usize = 64;
+/// Maximum weight of a site.
+pub const SITE_WEIGHT: u32 = 10_000;
+/// Maximum number of labels of a site, and of a Kubernetes node selector.
+pub const SITE_LABELS: usize = 32;
+/// Maximum number of entries in each of a placement's `spread`, `colocate_with` and `separate_from`.
+pub const PLACEMENT_TERMS: usize = 8;
+/// Maximum length of a site's label, and of a pattern or a reason in a guard policy, in bytes.
+pub const POLICY_TEXT_BYTES: usize = 256;
+/// Maximum number of moves in one rebalance.
+pub const REBALANCE_MOVES: usize = 256;
+/// Maximum number of waves in a change plan.
+pub const PLAN_WAVES: usize = 32;
+/// Maximum number of the guard's cluster policies.
+pub const GUARD_POLICIES: usize = 64;
+/// Maximum size of a guard policy, in bytes.
+pub const GUARD_POLICY_BYTES: usize = 8 * 1024;
+/// Maximum number of patterns in each list of a guard policy.
+pub const GUARD_PATTERNS: usize = 64;
+/// Maximum number of freezes in a guard policy.
+pub const GUARD_FREEZES: usize = 32;
+/// Maximum length of a guard policy's window, and of a change plan's health gate, in milliseconds.
+pub const GUARD_WINDOW_MS: u64 = 30 * 24 * 60 * 60 * 1000;
+/// Maximum number of a service's overrides of the guard that have not expired.
+pub const OVERRIDES: usize = 16;
+/// Default lifetime of an override of the guard, in milliseconds.
+pub const OVERRIDE_TTL_MS: u64 = 60 * 60 * 1000;
+/// Maximum lifetime of an override of the guard, in milliseconds.
+pub const OVERRIDE_TTL_MAX_MS: u64 = 24 * OVERRIDE_TTL_MS;
+/// Maximum number of connections that the admission webhook serves. Further ones wait.
+pub const WEBHOOK_CONNECTIONS: usize = 512;
+/// Maximum number of admission reviews that the webhook handles concurrently. Further ones wait.
+pub const WEBHOOK_REVIEWS: usize = 32;
+/// Maximum size of an admission review, in bytes. It holds two versions of an object of up to 3 MiB.
+pub const WEBHOOK_REQUEST_BYTES: usize = 7 * 1024 * 1024;

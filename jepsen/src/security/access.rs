@@ -65,6 +65,11 @@ fn rules(workload: &str) -> Vec<v1::AccessRule> {
             rule("read apply operate", "services", workload),
             rule("read operate", "hosts", ""),
         ],
+        "sites" => vec![
+            rule("read apply operate", "services", workload),
+            rule("read write operate", "hosts", ""),
+            rule("write", "guard", ""),
+        ],
         "snapshots" => vec![
             rule("read write", "keys", "snapshots*"),
             rule("read write restore delete", "snapshots", ""),
@@ -109,7 +114,7 @@ pub struct ProbeResult {
     pub allowed: u64,
 }
 
-/// Reads and writes a forbidden key through random nodes, until the clients are told to stop.
+/// Reads and writes a forbidden key through random nodes, until the clients are stopped.
 pub async fn probe(client: workload::Client) -> ProbeResult {
     let mut result = ProbeResult::default();
     while client.is_running() {

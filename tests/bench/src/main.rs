@@ -80,9 +80,12 @@ pub struct Options {
     /// Puts per second in the sustained-write benchmark.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
     rate: u32,
-    /// Number of shards of the large service in `shards`.
+    /// Number of shards of the large service in `shards` and `fleet`.
     #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u32).range(1..))]
     shards: u32,
+    /// In `fleet`, the seconds that an instance needs to become ready.
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..))]
+    start_seconds: u32,
     /// Run only these parts, in this order.
     #[arg(long, value_enum, value_delimiter = ',')]
     only: Vec<Part>,
@@ -145,6 +148,8 @@ enum Part {
     Stateful,
     /// Failover in a service of --shards shards, compared with one shard.
     Shards,
+    /// Planning, rollout and admission in a service of --shards shards over ten sites.
+    Fleet,
 }
 
 impl Options {
@@ -220,6 +225,7 @@ impl Part {
             Part::Changes => measure::services::changes::run(options).await,
             Part::Stateful => measure::stateful::run(options).await,
             Part::Shards => measure::services::shards::run(options).await,
+            Part::Fleet => measure::services::fleet::run(options).await,
         };
         Ok(vec![section?])
     }

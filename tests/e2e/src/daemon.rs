@@ -70,6 +70,15 @@ impl Daemon {
         Ok(daemon)
     }
 
+    /// Starts the agent of a host in `site`.
+    pub fn site_agent(cluster: &Cluster, name: &str, site: &str) -> Result<Daemon> {
+        let data = cluster.dir.path().join(name).display().to_string();
+        let arguments = ["agent", "--name", name, "--site", site, "--data-dir", &data];
+        let mut daemon = Daemon::start(cluster, name, &arguments)?;
+        daemon.data = Some(data);
+        Ok(daemon)
+    }
+
     /// Starts a load balancer for a service.
     pub fn balancer(cluster: &Cluster, service: &str, listen: &str) -> Result<Daemon> {
         let name = format!("lb-{}", listen.replace(':', "-"));

@@ -171,7 +171,7 @@ fn pick_faults(seed: u64, names: &[&str]) -> Vec<String> {
 
 /// Workloads that are each selected by their own random stream. Add new workloads here, so that regression
 /// seeds keep their other choices.
-const INDEPENDENT_WORKLOADS: &[&str] = &["groups", "services", "snapshots", "unique"];
+const INDEPENDENT_WORKLOADS: &[&str] = &["groups", "services", "sites", "snapshots", "unique"];
 
 /// Picks one to three workloads, and occasionally all. Many lightly loaded seeds find more bugs than a few
 /// heavily loaded ones.

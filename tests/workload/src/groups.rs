@@ -63,6 +63,7 @@ impl Group {
             name: NAMESPACE,
             size: HOSTS,
             max_fault_gap_ms: 60_000,
+            sites: &[],
             program: Some(program.clone()),
         };
         Ok(Group {

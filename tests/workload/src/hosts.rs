@@ -1,5 +1,5 @@
 //! Simulated hosts that run real agents. Until they are healed, their agents are killed, their instances
-//! exit, and they lose their connections to controllers.
+//! exit, and they lose their connections to controllers, alone or with their whole site.
 
 mod directories;
 pub(crate) mod driver;
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use agent::{CommandRunner, Config, Drivers};
 use checker::starts::Start;
-use env::{Blocking, Env};
+use env::{Blocking, Env, Net};
 use parking_lot::Mutex;
 use proto::driver::LaunchRequest;
 use tempfile::TempDir;
@@ -31,6 +31,10 @@ const SCAN_INTERVAL: Duration = Duration::from_millis(250);
 pub const DRIVER: &str = "table";
 /// One in this many outages lasts long enough for instances to be rescheduled.
 const LONG_OUTAGE_ONE_IN: u64 = 4;
+/// The range of durations of a long outage, in milliseconds.
+const LONG_OUTAGE_MS: (u64, u64) = (5000, 20_000);
+/// The number of zones. Each spans all sites, so that neither kind of budget implies the other.
+const ZONES: u64 = 2;
 
 /// Numbers the temporary directories of this process. Random names would consume entropy and make a
 /// simulation nondeterministic.
@@ -48,6 +52,8 @@ pub struct Pool {
     pub size: u64,
     /// The longest interval between two faults of one kind on one host, in milliseconds.
     pub max_fault_gap_ms: u64,
+    /// The sites to which the hosts are assigned in turn. Without any, hosts have no site and no zone.
+    pub sites: &'static [&'static str],
     /// What the instances run. Without a program, they do nothing.
     pub program: Option<Arc<dyn Program>>,
 }
@@ -94,12 +100,33 @@ impl Hosts {
         let (effects, ended) = (Arc::<Effects>::default(), AgentExits::default());
         let healed = Arc::new(AtomicBool::new(client.context.fault_free));
         let (mut instances, mut tasks) = (Vec::new(), Vec::new());
+        let mut site_nets = Vec::new();
+        for _ in pool.sites {
+            let net = PartitionableNet::over(&client.context.env.net);
+            let outages = cut_off_site(net.clone(), client.clone(), pool.max_fault_gap_ms, healed.clone());
+            tasks.push(AbortOnDropHandle::new(tokio::spawn(outages)));
+            site_nets.push(net as Arc<dyn Net>);
+        }
+        let mut sites = pool.sites.iter().zip(&site_nets).cycle();
         for number in 1..=pool.size {
+            let (mut context, site) = (client.context.clone(), sites.next());
+            if let Some((_, net)) = site {
+                context.env.net = net.clone();
+            }
             let mut host = Host {
                 healed: healed.clone(),
                 agent_exits: ended.clone(),
-                ..Host::new(number, pool, &client.context, dir.path(), &effects)
+                ..Host::new(number, pool, &context, dir.path(), &effects)
             };
+            if let Some((site, _)) = site {
+                let labels = [
+                    ("site", (*site).to_owned()),
+                    ("zone", format!("zone-{}", number % ZONES)),
+                ];
+                host.config
+                    .labels
+                    .extend(labels.map(|(name, value)| (name.to_owned(), value)));
+            }
             if let Some(identity) = &client.context.identity {
                 host.config.credentials = (identity.agents)(&host.config.name)?;
             }
@@ -156,6 +183,22 @@ impl Hosts {
         for driver in &self.instances {
             driver.kill(Exit::Killed, |id| id == instance);
         }
+    }
+}
+
+/// Repeatedly partitions all hosts of a site from all controllers, until the hosts are healed.
+async fn cut_off_site(net: Arc<PartitionableNet>, client: Client, max_gap_ms: u64, healed: Arc<AtomicBool>) {
+    let ClientContext { env, endpoints, .. } = &client.context;
+    let sleep =
+        |(low_ms, high_ms)| tokio::time::sleep(Duration::from_millis(env.rng.between(low_ms, high_ms)));
+    loop {
+        sleep((1000, max_gap_ms)).await;
+        if healed.load(Ordering::Relaxed) {
+            return;
+        }
+        endpoints.iter().for_each(|address| net.disconnect(address));
+        sleep(LONG_OUTAGE_MS).await;
+        endpoints.iter().for_each(|address| net.reconnect(address));
     }
 }
 
@@ -232,7 +275,7 @@ impl Host {
     /// Sleeps for the duration of one outage.
     async fn outage(&self) {
         match self.env.rng.between(0, LONG_OUTAGE_ONE_IN) {
-            0 => self.sleep_between(5000, 20_000).await,
+            0 => self.sleep_between(LONG_OUTAGE_MS.0, LONG_OUTAGE_MS.1).await,
             _ => self.sleep_between(10, 2000).await,
         }
     }

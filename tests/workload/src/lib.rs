@@ -26,6 +26,7 @@ pub mod record;
 pub mod register;
 pub mod services;
 pub mod set;
+pub mod sites;
 pub mod snapshots;
 pub mod space;
 pub mod unique;
@@ -154,6 +155,7 @@ workloads! {
     register::Registers,
     services::Services,
     set::Set,
+    sites::Sites,
     snapshots::Snapshots,
     unique::Unique,
     watch::Watches,

@@ -34,6 +34,7 @@ const POOL: Pool = Pool {
     name: NAMESPACE,
     size: 3,
     max_fault_gap_ms: 20_000,
+    sites: &[],
     program: None,
 };
 

@@ -40,12 +40,15 @@ impl Agent {
             if launch.secrets.is_empty() && !self.secrets.get(key).values.references.is_empty() {
                 self.erase_secrets(key).await;
             }
-            if let Err(denial) = self.reserve(key, &launch).await {
+            // A prepared start already has its resources.
+            let is_prepared =
+                start.map(ObservedState::Prepared).as_ref() == Some(&self.runtime[&key].observed);
+            if !is_prepared && let Err(denial) = self.reserve(key, &launch).await {
                 self.deny(key, denial);
                 return false;
             }
         }
-        self.setups.is_done(key.0, &launch)
+        !self.needs_setup(key.0, &launch)
     }
 
     /// Ends the assigned start without calling its driver.
@@ -63,7 +66,10 @@ impl Agent {
         let live = self.runtime.get(&key);
         let observed = super::reconcile::observed_state(instance, live);
         live.is_some_and(|live| live.admitted.is_some())
-            || matches!(observed, ObservedState::Running(_) | ObservedState::Unknown)
+            || matches!(
+                observed,
+                ObservedState::Prepared(_) | ObservedState::Running(_) | ObservedState::Unknown
+            )
     }
 
     /// Returns whether the driver's state is still unknown, or the directory is not free yet.
@@ -99,9 +105,11 @@ impl Agent {
             )));
         }
         let net = self.env.net.clone();
-        ports::check_fixed(&*net, &self.config.address, &launch.ports)
-            .await
-            .map_err(Denial::Refused)?;
+        let is_sandboxed = self.sandboxed.contains(driver);
+        if !is_sandboxed {
+            let checked = ports::check_fixed(&*net, &self.config.address, &launch.ports).await;
+            checked.map_err(Denial::Refused)?;
+        }
         let all = self
             .services
             .values()
@@ -119,6 +127,10 @@ impl Agent {
         instance.driver = driver.clone();
         instance.devices = devices;
         instance.volume = instance.assignment.as_ref().map_or(0, |order| order.volume);
+        if is_sandboxed && instance.needs_volume() {
+            let directory = service.directories.entry(instance.directory(key.1)).or_default();
+            directory.driver = driver.clone();
+        }
         service.has_shared = true;
         self.unsaved.insert(key.0);
         let live = self.runtime.entry(key).or_default();
@@ -143,7 +155,9 @@ impl Agent {
                     cpu_milli = cpu_milli.saturating_add(launch.cpu_milli);
                     memory_bytes = memory_bytes.saturating_add(launch.memory_bytes);
                 }
-                ports.extend(instance.ports.values().map(|port| (*port, (service, id))));
+                if !self.sandboxed.contains(&instance.driver) && !self.sandboxed.contains(&launch.driver) {
+                    ports.extend(instance.ports.values().map(|port| (*port, (service, id))));
+                }
                 devices.extend(&instance.devices);
             }
         }

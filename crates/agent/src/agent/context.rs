@@ -1,5 +1,7 @@
 //! What an instance's process, probes and hooks are given: directories, environment, user and topology.
 
+use std::sync::Arc;
+
 use proto::v1::Peer;
 
 use super::{Agent, InstanceKey};
@@ -8,6 +10,7 @@ use crate::environment::{Environment, environment};
 use crate::exec::marker::{self, ProcessMarker};
 use crate::group::GroupInput;
 use crate::group::topology::Topology;
+use crate::sandbox::Sandbox;
 use crate::secrets::HeldSecrets;
 use crate::service::Instance;
 use crate::status::addresses;
@@ -17,7 +20,12 @@ use crate::store::InstancePaths;
 pub struct InstanceContext {
     /// Name of the instance in log messages.
     pub name: String,
+    /// The directories on the agent's host.
     pub paths: InstancePaths,
+    /// The directories as the instance sees them.
+    pub inner_paths: InstancePaths,
+    /// Where commands run, unless that is the agent's host.
+    pub sandbox: Option<Arc<Sandbox>>,
     pub environment: Environment,
     /// Working directory.
     pub directory: String,
@@ -46,30 +54,42 @@ impl Agent {
             secrets: (!launch.secrets.is_empty()).then(|| self.store.secrets(space, id)),
             ..self.store.paths(space, instance.directory(id))
         };
+        let sandbox = self
+            .sandbox((space, id), instance)
+            .map(|state| state.handle.clone());
+        let inner_paths = sandbox
+            .as_ref()
+            .map_or_else(|| paths.clone(), |sandbox| sandbox.paths());
+        let mut host = self.host_environment.clone();
+        host.address = self.address((space, id), instance).to_owned();
+        host.inherited.retain(|_, _| sandbox.is_none());
         let topology = order.group.as_ref().map(|assignment| {
             let own = Peer {
                 instance: id,
                 ordinal: order.ordinal,
-                addresses: addresses(&instance.ports, &self.config.address),
+                addresses: addresses(&instance.ports, &host.address),
             };
             let default_port = launch.ports.first().map_or("", |port| &port.name);
             Topology::new(assignment, own, default_port, &service.groups)
         });
-        let mut environment = environment(
-            &self.host_environment,
-            service,
-            instance,
-            &paths,
-            topology.as_ref(),
+        let mut environment = environment(&host, service, instance, &inner_paths, topology.as_ref());
+        environment.extend(
+            inner_paths
+                .secrets
+                .iter()
+                .flat_map(|dir| secrets.values.variables(dir)),
         );
-        environment.extend(paths.secrets.iter().flat_map(|dir| secrets.values.variables(dir)));
         // A container's user and working directory exist only in its image.
         let is_container = launch.driver == "docker";
-        let user = if is_container { String::new() } else { launch.user };
+        let user = if is_container || sandbox.is_some() {
+            String::new()
+        } else {
+            launch.user
+        };
         InstanceContext {
             name: format!("{}/{}/{id}", service.namespace, service.name),
             directory: match launch.directory.is_empty() || is_container {
-                true => paths.data().to_string_lossy().into_owned(),
+                true => inner_paths.data().to_string_lossy().into_owned(),
                 false => launch.directory,
             },
             group: order
@@ -85,6 +105,8 @@ impl Agent {
             secrets,
             environment,
             paths,
+            inner_paths,
+            sandbox,
         }
     }
 
@@ -107,7 +129,10 @@ impl Agent {
     /// Prepares to run commands with `tag`, whose output goes to the instance's log.
     pub(super) fn commands(&self, context: &InstanceContext, tag: u64) -> InstanceCommands {
         InstanceCommands {
-            runner: self.runner.clone(),
+            runner: match &context.sandbox {
+                Some(sandbox) => sandbox.clone(),
+                None => self.runner.clone(),
+            },
             directory: context.directory.clone(),
             user: context.user.clone(),
             tag,

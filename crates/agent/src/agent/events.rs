@@ -11,6 +11,7 @@ use types::limits::HOST_DELETED_SERVICES;
 use super::watchers::Watchers;
 use super::{Agent, Event, InstanceKey, RETRY_DELAY};
 use crate::drivers;
+use crate::sandbox::KUBERNETES;
 use crate::service::Instance;
 use crate::start::StartId;
 use crate::step::{ObservedState, Step};
@@ -34,6 +35,7 @@ impl Agent {
                 match listed {
                     Ok(listed) => {
                         *supports_options = Some(listed.supports_options);
+                        self.apply_sandboxes(&driver, poll_iteration, &listed);
                         self.apply_poll(&driver, poll_iteration, listed.processes);
                     }
                     Err(error) => tracing::warn!(
@@ -76,7 +78,16 @@ impl Agent {
         }
     }
 
-    fn apply_assignments(&mut self, cluster: u64, assignments: HostOrders) {
+    fn apply_assignments(&mut self, cluster: u64, mut assignments: HostOrders) {
+        if self.drivers.keys().eq([KUBERNETES]) {
+            // `launch.driver` names the driver for other hosts.
+            let launches = assignments
+                .orders
+                .iter_mut()
+                .filter_map(|order| order.launch.as_mut());
+            let launches = launches.filter(|launch| launch.kubernetes.is_some());
+            launches.for_each(|launch| launch.driver = KUBERNETES.to_owned());
+        }
         let space = assignments.space;
         let mut service = self.services.get(&space).cloned().unwrap_or_default();
         let (namespace, name) = (assignments.namespace.clone(), assignments.name.clone());
@@ -193,6 +204,11 @@ impl Agent {
         (live.is_busy, live.changed_iteration) = (false, self.iteration);
         (live.admitted, live.is_idle) = (None, false);
         match outcome {
+            Ok(observed @ ObservedState::Prepared(_)) => {
+                live.observed = observed;
+                // The sandbox's address comes with the next poll.
+                live.retry_at = Some(Instant::now() + self.config.poll_interval / 4);
+            }
             Ok(observed) => {
                 self.monitor.launches.inc_by(u64::from(step == Step::Launch));
                 live.launched = observed

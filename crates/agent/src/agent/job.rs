@@ -8,8 +8,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use proto::driver::driver_server::Driver;
-use proto::driver::{Call, LaunchRequest, Start as DriverStart, StopRequest};
-use tonic::{Request, Status};
+use proto::driver::{Call, LaunchRequest, Process, Start as DriverStart, StopRequest};
+use tonic::{Request, Response, Status};
 
 use super::admission::Denial;
 use super::context::InstanceContext;
@@ -30,7 +30,7 @@ const STOP_GRACE_MS: u64 = 10_000;
 pub type Job = Pin<Box<dyn Future<Output = Result<ObservedState, String>> + Send>>;
 
 impl Agent {
-    fn call(
+    pub(super) fn call(
         &self,
         (space, id): InstanceKey,
         start: StartId,
@@ -52,6 +52,9 @@ impl Agent {
     pub(super) fn launch(&self, key: InstanceKey, instance: &Instance) -> Job {
         let (context, start) = (self.context(key, instance), StartId(instance.start));
         let request = self.launch_request(key, instance, &context);
+        if let Some(driver) = self.sandbox_driver(&instance.driver) {
+            return self.launch_in_sandbox(driver, key, instance, context, request);
+        }
         let (driver, launches) = (self.driver(instance), self.launches.clone());
         let (blocking, leftovers) = (self.env.blocking, self.kill_commands(key, instance));
         Box::pin(async move {
@@ -68,10 +71,7 @@ impl Agent {
                 .launch(Request::new(request))
                 .await
                 .map_err(describe_status)?;
-            let parsed = drivers::parse_process(process.into_inner());
-            parsed
-                .map(|(_, observed)| observed)
-                .ok_or_else(|| "the driver's launch response has no start id".to_owned())
+            parse_response(process)
         })
     }
 
@@ -83,10 +83,10 @@ impl Agent {
     ) -> LaunchRequest {
         let launch = instance.launch().cloned().unwrap_or_default();
         let (call, start) = self.call(key, StartId(instance.start), "launch");
-        let (paths, limits) = (&context.paths, launch.limits.unwrap_or_default());
+        let (paths, limits) = (&context.inner_paths, launch.limits.unwrap_or_default());
         let text = |path: &Path| path.to_string_lossy().into_owned();
         let group = context.group.as_ref().map(|_| text(&paths.group()));
-        let secrets_dir = self.store.secrets(key.0, key.1);
+        let secrets_dir = paths.secrets.clone().unwrap_or_default();
         let secret_files = launch.secrets.iter().filter(|secret| secret.file);
         let secret_files: Vec<String> = secret_files
             .map(|secret| text(&secrets::file_path(&secrets_dir, secret)))
@@ -101,7 +101,7 @@ impl Agent {
                 true => text(&paths.data()),
                 false => launch.directory,
             },
-            home: text(&paths.home),
+            home: text(&context.paths.home),
             settings: launch.settings,
             cpu_milli: launch.cpu_milli,
             memory_bytes: launch.memory_bytes,
@@ -176,7 +176,7 @@ impl Agent {
 }
 
 /// Creates what a start expects on disk. An I/O error is retried. The inner error fails the start.
-fn prepare_files(context: &InstanceContext) -> io::Result<Result<(), String>> {
+pub fn prepare_files(context: &InstanceContext) -> io::Result<Result<(), String>> {
     fs::create_dir_all(context.paths.data())?;
     context.write_secrets()?;
     if let Some(input) = &context.group
@@ -190,6 +190,14 @@ fn prepare_files(context: &InstanceContext) -> io::Result<Result<(), String>> {
     Ok(Ok(()))
 }
 
-fn describe_status(status: Status) -> String {
+/// Returns the state in a driver's response to a launch.
+pub fn parse_response(response: Response<Process>) -> Result<ObservedState, String> {
+    let parsed = drivers::parse_process(response.into_inner());
+    parsed
+        .map(|(_, observed)| observed)
+        .ok_or_else(|| "the driver's launch response has no start id".to_owned())
+}
+
+pub fn describe_status(status: Status) -> String {
     format!("{:?}: {}", status.code(), status.message())
 }

@@ -26,6 +26,7 @@ impl Agent {
                     .for_each(|(id, step)| self.start_step((space, id), step));
                 self.sync_secrets(space);
                 self.sync_watchers(space, has_changed);
+                self.sync_sandboxes(space);
                 self.sync_setup(space);
                 self.sync_volumes(space);
             } else {

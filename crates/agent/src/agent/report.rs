@@ -60,9 +60,11 @@ impl Agent {
                 Some(launch) => launch.ports.iter().any(|port| port.port == *number),
                 None => !self.config.ports.contains(number),
             };
-            report
-                .ports
-                .extend(instance.ports.values().copied().filter(is_fixed));
+            if !self.sandboxed.contains(&instance.driver) {
+                report
+                    .ports
+                    .extend(instance.ports.values().copied().filter(is_fixed));
+            }
             for device in &instance.devices {
                 *report.devices.entry(device.kind.clone()).or_default() += 1;
             }
@@ -77,7 +79,20 @@ impl Agent {
         let ready = watchers.and_then(|watchers| watchers.ready.as_ref());
         let observed = observed_state(instance, live);
         let is_busy = live.is_some_and(|live| live.is_busy);
-        let mut status = instance_status(key.1, instance, observed, is_busy, ready, &self.config.address)?;
+        let mut status = instance_status(
+            key.1,
+            instance,
+            observed,
+            is_busy,
+            ready,
+            self.address(key, instance),
+        )?;
+        if let Some(sandbox) = self.sandbox(key, instance).map(|state| &state.listed) {
+            (status.node, status.zone) = (sandbox.node.clone(), sandbox.zone.clone());
+            if status.state() == ProcessState::ProcessRunning && !sandbox.problem.is_empty() {
+                (status.ready, status.text) = (false, sandbox.problem.clone());
+            }
+        }
         let redactor = self.secrets.get(key).redactor;
         if status.state() == ProcessState::ProcessEnded && !self.has_secrets(key, instance) {
             // The text can quote the log, and the values to mask were lost in a reboot.

@@ -19,6 +19,14 @@ pub struct FetchError {
     is_fatal: bool,
 }
 
+/// Returns whether a request failed only because no controller has responded.
+pub fn is_transient(error: &holdfast_client::Error) -> bool {
+    matches!(
+        error.kind,
+        ErrorKind::Retry | ErrorKind::Unavailable | ErrorKind::Unknown
+    )
+}
+
 impl Agent {
     /// Returns whether the agent has all the secrets of an instance's assigned start.
     pub(super) fn has_secrets(&self, key: InstanceKey, instance: &Instance) -> bool {
@@ -60,10 +68,7 @@ impl Agent {
             self.spawn_job(async move {
                 let fetched = store.fetch(request).await.map_err(|error| FetchError {
                     text: error.to_string(),
-                    is_fatal: !matches!(
-                        error.kind,
-                        ErrorKind::Retry | ErrorKind::Unavailable | ErrorKind::Unknown
-                    ),
+                    is_fatal: !is_transient(&error),
                 });
                 let outcome = fetched.and_then(|values| {
                     let values = SecretValues {

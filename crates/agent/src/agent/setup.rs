@@ -20,7 +20,7 @@ use crate::group::hooks::create_owned_directory;
 use crate::start::StartId;
 use crate::task::ScopedTask;
 
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// The setups of all services, identified by key space and by the digest of the launch spec.
 #[derive(Default)]
@@ -31,11 +31,6 @@ pub struct Setups {
 }
 
 impl Setups {
-    /// Returns whether the host is prepared for a launch.
-    pub fn is_done(&self, space: u32, launch: &Launch) -> bool {
-        launch.setup.is_none() || self.done.contains(&(space, digest(launch)))
-    }
-
     /// Records that a service's shared directory is being erased.
     pub fn reset(&mut self, space: u32) {
         self.running.remove(&space);
@@ -48,6 +43,13 @@ fn digest(launch: &Launch) -> u64 {
 }
 
 impl Agent {
+    /// Returns whether the host must be prepared for a launch. A sandbox runs `setup` as part of each launch.
+    pub(super) fn needs_setup(&self, space: u32, launch: &Launch) -> bool {
+        launch.setup.is_some()
+            && !self.sandboxed.contains(&launch.driver)
+            && !self.setups.done.contains(&(space, digest(launch)))
+    }
+
     /// Starts a setup that an instance waits for, and cancels one that none waits for.
     pub(super) fn sync_setup(&mut self, space: u32) {
         let waiting = self.awaiting_setup(space);
@@ -109,7 +111,7 @@ impl Agent {
             let (live, launch) = (self.runtime.get(&(space, *id))?, instance.launch()?);
             let is_waiting = live.admitted == Some(StartId(instance.start))
                 && !live.is_busy
-                && !self.setups.is_done(space, launch);
+                && self.needs_setup(space, launch);
             is_waiting.then(|| ((space, *id), digest(launch)))
         });
         waiting.collect()

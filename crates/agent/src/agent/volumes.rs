@@ -5,15 +5,20 @@
 //! - Data is erased only if the persisted state says so ([`Service::must_erase`]), and only while no instance
 //!   uses its directory. An instance is not launched while its directory is being erased.
 //! - A directory stays in the service's record, and so in its report, until it is gone from the disk.
+//! - If a driver's volume holds the data, the directory has only the log, and it stands for that volume.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use proto::driver::{EraseVolumeRequest, Volume};
 use proto::v1::DirectoryStatus;
 use tokio::time::Instant;
+use tonic::Request;
 
+use super::job::describe_status;
 use super::{Agent, Event};
 use crate::service::Service;
+use crate::start::StartId;
 use crate::volume;
 
 /// Delay before a new directory is first measured, and the time between later measurements.
@@ -46,6 +51,8 @@ pub struct Volumes {
     /// Services with a measurement in flight.
     measuring: BTreeSet<u32>,
     erasing: BTreeSet<(u32, Target)>,
+    /// The sizes of the volumes that each driver has last listed.
+    listed: BTreeMap<String, BTreeMap<(u32, u64), u64>>,
 }
 
 impl Volumes {
@@ -72,16 +79,68 @@ impl Volumes {
 }
 
 impl Agent {
+    /// Returns the driver whose volume holds a directory's data.
+    fn volume_driver(&self, space: u32, id: u64) -> Option<&String> {
+        let directory = self.services.get(&space)?.directories.get(&id)?;
+        Some(&directory.driver).filter(|driver| !driver.is_empty())
+    }
+
+    /// Records a driver's volumes, including those whose records were lost.
+    pub(super) fn apply_volumes(&mut self, driver: &str, poll_iteration: u64, volumes: &[Volume]) {
+        for Volume { space, id, .. } in volumes {
+            if self.removed_iteration <= poll_iteration && self.volume_driver(*space, *id).is_none() {
+                let service = self.services.entry(*space).or_default();
+                service.directories.entry(*id).or_default().driver = driver.to_owned();
+                self.unsaved.insert(*space);
+            }
+        }
+        let sizes = volumes
+            .iter()
+            .map(|volume| ((volume.space, volume.id), volume.bytes));
+        self.volumes.listed.insert(driver.to_owned(), sizes.collect());
+    }
+
+    /// Erases the volume that holds a directory's data, if there is one.
+    fn erase_volume(&self, space: u32, target: Target) -> impl Future<Output = Result<(), String>> + use<> {
+        let volume = match target {
+            Target::Data(id) => self.volume_driver(space, id).map(|name| {
+                let request = EraseVolumeRequest {
+                    call: self.call((space, id), StartId(0), "erase").0,
+                    volume: Some(Volume { space, id, bytes: 0 }),
+                };
+                (name.clone(), self.sandbox_driver(name), request)
+            }),
+            Target::Shared => None,
+        };
+        async move {
+            if let Some((name, driver, request)) = volume {
+                let driver = driver.ok_or_else(|| format!("driver {name:?} is not available"))?;
+                driver
+                    .erase_volume(Request::new(request))
+                    .await
+                    .map_err(describe_status)?;
+            }
+            Ok(())
+        }
+    }
+
     /// Removes a directory that an instance has left if it is empty, and otherwise retains it.
     pub(super) async fn release_directory(&mut self, space: u32, id: u64) {
         if self.services[&space].used_directories().contains(&id) {
             return;
         }
         let home = self.store.paths(space, id).home;
+        let is_local = self.volume_driver(space, id).is_none();
         match self
             .env
             .blocking
-            .run(move || volume::remove_if_empty(&home))
+            .run(move || {
+                if is_local {
+                    volume::remove_if_empty(&home)
+                } else {
+                    Ok(false)
+                }
+            })
             .await
             .flatten()
         {
@@ -132,6 +191,9 @@ impl Agent {
 
     pub(super) fn finish_erasure(&mut self, space: u32, target: Target, is_erased: bool) {
         self.volumes.erasing.remove(&(space, target));
+        if matches!(target, Target::Data(id) if self.volume_driver(space, id).is_some()) {
+            self.removed_iteration = self.iteration;
+        }
         self.dirty.insert(space);
         let Some(service) = self.services.get_mut(&space).filter(|_| is_erased) else {
             return;
@@ -192,6 +254,7 @@ impl Agent {
             }
         };
         let (blocking, runner) = (self.env.blocking, self.runner.clone());
+        let erase_volume = self.erase_volume(space, target);
         self.spawn_job(async move {
             let records = paths[0].clone();
             if let Some(tag) = setup_tag
@@ -200,7 +263,14 @@ impl Agent {
                 runner.kill_tagged(tag).await;
             }
             let erase = move || paths.iter().try_for_each(|path| volume::erase(path));
-            let erased = blocking.run(erase).await.flatten();
+            let erased = match erase_volume.await {
+                Ok(()) => blocking
+                    .run(erase)
+                    .await
+                    .flatten()
+                    .map_err(|error| error.to_string()),
+                failed => failed,
+            };
             match &erased {
                 Ok(()) => tracing::info!(space, directory = ?target, "erased a directory"),
                 Err(error) => {
@@ -217,12 +287,24 @@ impl Agent {
     }
 
     fn measure(&mut self, space: u32, due: Vec<(u64, bool)>) {
-        let mut homes = Vec::new();
+        let (mut homes, mut listed) = (Vec::new(), Vec::new());
         for (id, was_retained) in due {
             if let Some(size) = self.volumes.sizes.get_mut(&(space, id)) {
                 size.1 = Instant::now() + MEASUREMENT_INTERVAL;
             }
-            homes.push((id, was_retained, self.store.paths(space, id).home));
+            match self
+                .volume_driver(space, id)
+                .map(|driver| self.volumes.listed.get(driver))
+            {
+                None => homes.push((id, was_retained, self.store.paths(space, id).home)),
+                Some(Some(sizes)) => listed.push(Measurement {
+                    id,
+                    bytes: sizes.get(&(space, id)).copied(),
+                    was_retained,
+                }),
+                // The driver has not responded yet.
+                Some(None) => {}
+            }
         }
         let measure = move || {
             let each = homes.into_iter().map(|(id, was_retained, home)| Measurement {
@@ -230,7 +312,7 @@ impl Agent {
                 bytes: volume::disk_usage(&home),
                 was_retained,
             });
-            each.collect()
+            each.chain(listed).collect()
         };
         let blocking = self.env.blocking;
         self.spawn_job(async move {

@@ -7,7 +7,7 @@ use tokio::sync::watch;
 
 use super::context::InstanceContext;
 use super::{Agent, Event, InstanceKey};
-use crate::command_runner::InstanceCommands;
+use crate::command_runner::{InstanceCommands, ProcessRunner};
 use crate::exec::marker::{self, ProcessMarker};
 use crate::group::hooks::HookRunner;
 use crate::group::supervisor::supervise;
@@ -109,7 +109,11 @@ impl Agent {
         let target = ProbeTarget {
             name: context.name.clone(),
             tag: mark.probe_tag(&marker::owner(self.uid)),
-            address: self.config.address.clone(),
+            address: self.address(key, instance).to_owned(),
+            runner: match &context.sandbox {
+                Some(sandbox) => sandbox.clone(),
+                None => Arc::new(ProcessRunner(self.env.clone())),
+            },
             ports: instance.ports.clone(),
             default_port: launch
                 .ports
@@ -152,6 +156,7 @@ impl Agent {
             },
             name: context.name,
             paths: context.paths,
+            sandbox: context.sandbox,
             transfer: self.transfer.clone(),
             blocking: self.env.blocking,
             monitor: self.monitor.clone(),

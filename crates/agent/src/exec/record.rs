@@ -120,6 +120,7 @@ impl StartRecord {
             state: self.state,
             text: self.text.clone(),
             idle: None,
+            sandbox: None,
         }
     }
 }

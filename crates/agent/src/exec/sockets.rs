@@ -21,7 +21,12 @@ pub fn busy_ports(pid: &str) -> Option<BTreeSet<u32>> {
     let read = |table| fs::read_to_string(format!("/proc/{pid}/net/{table}"));
     // The second table is missing if IPv6 is disabled.
     let tables = read("tcp").ok()? + &read("tcp6").unwrap_or_default();
-    Some(tables.lines().filter_map(busy_port).collect())
+    Some(parse_busy_ports(&tables))
+}
+
+/// Returns the local ports with connections, given the text of `/proc/net/tcp` and `/proc/net/tcp6`.
+pub fn parse_busy_ports(tables: &str) -> BTreeSet<u32> {
+    tables.lines().filter_map(busy_port).collect()
 }
 
 /// Parses `SLOT LOCAL REMOTE STATE QUEUES TIMER RETRANSMITS UID TIMEOUT INODE ...`.

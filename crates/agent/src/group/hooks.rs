@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use proto::v1::{HookTask, RoleAction};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::files::RenderedFiles;
 use super::probe_output::{self, ProbeOutput};
 use super::role::Goal;
 use super::{GroupInput, files};
@@ -18,6 +19,7 @@ use crate::command_runner::{InstanceCommands, duration_or};
 use crate::environment::Environment;
 use crate::exec::user;
 use crate::monitor::Monitor;
+use crate::sandbox::Sandbox;
 use crate::start::StartId;
 use crate::store::InstancePaths;
 use crate::volume;
@@ -39,6 +41,7 @@ pub struct HookRunner {
     pub name: String,
     pub start: StartId,
     pub paths: InstancePaths,
+    pub sandbox: Option<Arc<Sandbox>>,
     pub hooks: InstanceCommands,
     pub probes: InstanceCommands,
     pub transfer: Transfer,
@@ -70,6 +73,17 @@ impl Invocation<'_> {
 }
 
 impl HookRunner {
+    /// Renders the instance's files, and copies them to its sandbox.
+    pub(super) async fn write_files(&self, input: Arc<GroupInput>) -> Result<RenderedFiles, String> {
+        let dir = self.paths.group();
+        let rendered = self.blocking.run(move || files::update(&dir, &input)).await;
+        let rendered = rendered.flatten().map_err(|error| error.to_string())?;
+        if let Some(sandbox) = &self.sandbox {
+            sandbox.copy_files(&self.paths).await?;
+        }
+        Ok(rendered)
+    }
+
     /// Runs the role probe.
     pub(super) async fn probe(&self, input: &GroupInput) -> Result<ProbeOutput, String> {
         let roles = input.assignment.roles.clone().unwrap_or_default();
@@ -133,8 +147,19 @@ impl HookRunner {
             return self.run(input, invocation).await;
         }
         let file = self.prepare_backup_file().await?;
-        set("HOLDFAST_BACKUP_FILE", file.to_string_lossy().into_owned());
-        let hook = self.run(input, invocation);
+        let inner = self
+            .sandbox
+            .as_ref()
+            .map_or_else(|| file.clone(), |sandbox| sandbox.backup_file());
+        set("HOLDFAST_BACKUP_FILE", inner.to_string_lossy().into_owned());
+        let hook = async {
+            let hook = self.run(input, invocation);
+            match &self.sandbox {
+                Some(sandbox) if task.hook == "dump" => sandbox.dump(&file, self.hooks.tag, hook).await,
+                Some(sandbox) => sandbox.load(&file, self.hooks.tag, hook).await,
+                None => hook.await,
+            }
+        };
         match task.hook.as_str() {
             "dump" => self.transfer.dump(&input.assignment, &file, hook).await,
             _ => self.transfer.load(&input.assignment, &file, hook).await,

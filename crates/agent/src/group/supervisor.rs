@@ -213,14 +213,7 @@ impl Supervisor {
     }
 
     async fn write_files(&mut self) {
-        let (dir, input) = (self.runner.paths.group(), self.input.clone());
-        match self
-            .runner
-            .blocking
-            .run(move || files::update(&dir, &input))
-            .await
-            .flatten()
-        {
+        match self.runner.write_files(self.input.clone()).await {
             Ok(rendered) => {
                 if self
                     .files

@@ -15,10 +15,12 @@ use proto::v1::{HttpOptions, Probe};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::Readiness;
-use crate::command::{self, CommandSpec, with_output};
+use crate::command::{CommandSpec, with_output};
+use crate::command_runner::CommandRunner;
 use crate::environment::Environment;
 use crate::expand::expand_command;
 use crate::redact::Redactor;
+use crate::status::join_address;
 
 /// How much of a response body is read, and for how long. Closing the connection earlier resets it, which
 /// servers log as an error. The status alone decides the result, so an endless body is not a failure.
@@ -28,16 +30,18 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(1);
 const QUOTED_BODY_BYTES: usize = 200;
 
 /// The instance to probe.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct ProbeTarget {
     /// Name used in log messages.
     pub name: String,
-    /// The host's address.
+    /// The address of the host or the sandbox.
     pub address: String,
     /// The instance's ports by name.
     pub ports: BTreeMap<String, u32>,
     /// Name of the first port, which is the default.
     pub default_port: String,
+    /// Runs exec probes.
+    pub runner: Arc<dyn CommandRunner>,
     /// Environment of exec probes, and the variables for HTTP headers.
     pub environment: Environment,
     /// Working directory of exec probes.
@@ -57,7 +61,7 @@ impl ProbeTarget {
             .ports
             .get(name)
             .ok_or_else(|| format!("instance has no port {name:?}"))?;
-        Ok(format!("{}:{port}", self.address))
+        Ok(join_address(&self.address, *port))
     }
 }
 
@@ -83,7 +87,7 @@ pub async fn run(env: &Env, probe: &Probe, target: &ProbeTarget, limit: Duration
                 tag: target.tag,
                 limit,
             };
-            command::run(spec, |_| {}).await.map(drop)
+            target.runner.run(spec, &mut |_| {}).await.map(drop)
         }
     }
 }

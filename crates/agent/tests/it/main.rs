@@ -12,5 +12,6 @@ mod processes;
 mod resources;
 mod restarts;
 mod roles;
+mod sandboxes;
 mod setup;
 mod volumes;

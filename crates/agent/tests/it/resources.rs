@@ -169,3 +169,12 @@ async fn options_are_not_passed_to_a_driver_that_would_ignore_them() {
     assert_eq!(status.text, "driver \"exec\" does not support `user`");
     agent.abort();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn utilization_follows_in_another_hello() {
+    let host = TestHost::start().await;
+    let reported = host.wait_for_state("the utilisation is reported", |state| {
+        state.hello.as_ref()?.utilization
+    });
+    assert!((1..=100).contains(&reported.await.memory_percent));
+}

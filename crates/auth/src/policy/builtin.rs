@@ -21,7 +21,7 @@ fn rule(verbs: &str, resources: &str) -> Rule {
 pub(crate) fn builtin_roles() -> BTreeMap<String, Role> {
     let view = rule(
         "read",
-        "keys services logs jobs backups secrets namespaces cluster hosts snapshots",
+        "keys services logs jobs backups guard secrets namespaces cluster hosts snapshots",
     );
     let operate = vec![
         view.clone(),

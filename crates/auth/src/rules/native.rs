@@ -2,7 +2,7 @@
 
 use proto::v1;
 
-use super::{Demand, Rule};
+use super::{Demand, Rule, sites};
 use crate::grants::Requirement;
 use crate::permission::Resource::{
     Access, Audit, Backups, Cluster, Hosts, Jobs, Logs, Namespaces, Secrets, Services, Snapshots,
@@ -10,7 +10,13 @@ use crate::permission::Resource::{
 use crate::permission::Verb::{Apply, Delete, Operate, Read, Report, Restore, Use, Write};
 use crate::permission::{Permission, Resource, Verb, namespace_or_default};
 
-fn on_service(verb: Verb, resource: Resource, namespace: &str, name: &str, detail: &str) -> Demand {
+pub(super) fn on_service(
+    verb: Verb,
+    resource: Resource,
+    namespace: &str,
+    name: &str,
+    detail: &str,
+) -> Demand {
     Demand::needs(
         Permission::on(verb, resource, namespace, name),
         format!("service {name}{detail}"),
@@ -18,7 +24,7 @@ fn on_service(verb: Verb, resource: Resource, namespace: &str, name: &str, detai
 }
 
 /// The demand of a listing, in which an empty namespace means all of them.
-fn on_all_services(namespace: &str) -> Demand {
+pub(super) fn on_all_services(namespace: &str) -> Demand {
     let permission = match namespace {
         "" => Permission::everywhere(Read, Services),
         namespace => Permission::within(Read, Services, namespace),
@@ -47,6 +53,8 @@ macro_rules! change {
         Rule::global($method, $verb, $resource).audited_as(|$field: v1::$request| Demand::about(format!($($target)*)))
     };
 }
+
+pub(super) use {change, service};
 
 fn reads(resource: Resource, methods: &[&'static str]) -> Vec<Rule> {
     methods
@@ -104,7 +112,7 @@ fn on_backup(verb: Verb, backup: &str) -> Permission {
 }
 
 /// A specification can read secrets and a backup, so applying it needs the permissions for those too.
-fn apply(request: v1::ApplyServiceRequest) -> Demand {
+pub(super) fn apply(request: v1::ApplyServiceRequest) -> Demand {
     let mut demand = on_service(Apply, Services, &request.namespace, &request.name, "");
     let mut specs: Vec<&v1::Spec> = request.spec.iter().collect();
     let mut permissions = std::collections::BTreeSet::new();
@@ -393,7 +401,8 @@ fn secrets() -> Vec<Rule> {
 }
 
 pub(super) fn services() -> impl Iterator<Item = (&'static str, Vec<Rule>)> {
-    let limited = workloads().map(|(service, rules)| {
+    let limited = workloads().into_iter().chain(sites::workloads());
+    let limited = limited.map(|(service, rules)| {
         let rules = rules.into_iter().map(|rule| Rule {
             is_rate_limited: true,
             ..rule
@@ -402,7 +411,7 @@ pub(super) fn services() -> impl Iterator<Item = (&'static str, Vec<Rule>)> {
     });
     // The handler requires `read services` for each cluster that Envoy subscribes to.
     let envoy = Rule::requiring("StreamEndpoints", Requirement::AnyRole).long_lived();
-    limited.into_iter().chain([
+    limited.chain(sites::services()).chain([
         ("holdfast.v1.Cluster", cluster()),
         ("holdfast.v1.Agents", agents()),
         ("holdfast.v1.Backups", backups()),

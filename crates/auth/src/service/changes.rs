@@ -12,7 +12,7 @@ use crate::records::{Binding, Changes, Class, Role, Rule, Token};
 
 type Decision = Result<Changes, Status>;
 
-/// Time after its expiry at which a token's record is removed, in milliseconds. Until then its holder is told
+/// Time after its expiry at which a token's record is removed, in milliseconds. Until then its holder learns
 /// that it has expired.
 const EXPIRED_TOKEN_RETENTION_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 

@@ -20,6 +20,7 @@ use machine::Reply;
 use machine::command::{Body, CompactStep, NamespaceSettings, Restore, RestoreStep};
 use machine::outcome::{CommandResult, Empty, RefusalKind};
 use machine::record::meta::{self, Change, Namespace, service_of};
+use machine::service::guard::Initiator;
 use node::command;
 use node::rpc::RpcStream;
 use node::{Core, KeySpace, ServerError};
@@ -47,6 +48,8 @@ struct RestoreCall {
     service: Service,
     snapshotter: Arc<Snapshotter>,
     request: v1::RestoreNamespaceRequest,
+    /// The caller. The stages run after the handler has returned.
+    initiator: Initiator,
     progress: v1::NamespaceRestore,
 }
 
@@ -68,6 +71,7 @@ struct Fetching {
 pub(super) fn restore(
     service: &Service,
     request: v1::RestoreNamespaceRequest,
+    initiator: Initiator,
 ) -> Result<RpcStream<v1::NamespaceRestore>, ServerError> {
     if let Some(text) = validate_names(&request.namespace, &request.new_name) {
         return Err(ServerError::Invalid { text });
@@ -76,6 +80,7 @@ pub(super) fn restore(
         service: service.clone(),
         snapshotter: service.require_snapshotter()?.clone(),
         request,
+        initiator,
         progress: v1::NamespaceRestore::default(),
     };
     let stages = futures::stream::try_unfold((call, Stage::Find), |(call, stage)| next(call, stage));
@@ -232,7 +237,8 @@ impl RestoreCall {
             );
             Status::not_found(text)
         })?;
-        Ok((self.service.create_service)(name.0.to_owned(), name.1.to_owned(), desired).await?)
+        let (namespace, name) = (name.0.to_owned(), name.1.to_owned());
+        Ok((self.service.create_service)(namespace, name, desired, self.initiator.clone()).await?)
     }
 
     /// Writes the next command. On failure, aborts the restore.

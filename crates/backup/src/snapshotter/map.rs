@@ -1,7 +1,8 @@
 //! Encoding of the cluster map that is stored in a snapshot set.
 
 use bytes::Bytes;
-use machine::record::meta::{Cluster, ClusterMap, Namespace, Node, Partition, SlotMap};
+use machine::record::meta::{Cluster, ClusterMap, Namespace, Node, Partition, Site, SlotMap};
+use machine::service::policy::GuardPolicy;
 use prost::{DecodeError, Message};
 
 /// The stored format. Fields may only be added, and tags must never be reused.
@@ -17,6 +18,10 @@ struct StoredMap {
     namespaces: Vec<Namespace>,
     #[prost(message, optional, tag = "5")]
     slots: Option<SlotMap>,
+    #[prost(message, repeated, tag = "6")]
+    sites: Vec<Site>,
+    #[prost(message, repeated, tag = "7")]
+    guard_policies: Vec<GuardPolicy>,
 }
 
 /// Encodes the map for a set's manifest.
@@ -28,6 +33,8 @@ pub(crate) fn encode_map(map: &ClusterMap) -> Bytes {
         partitions: map.partitions,
         namespaces: map.namespaces,
         slots: Some(map.slots),
+        sites: map.sites,
+        guard_policies: map.guard_policies,
     };
     Bytes::from(stored.encode_to_vec())
 }
@@ -41,6 +48,8 @@ pub(crate) fn decode_map(bytes: &Bytes) -> Result<ClusterMap, DecodeError> {
         partitions: stored.partitions,
         namespaces: stored.namespaces,
         slots: stored.slots.unwrap_or_default(),
+        sites: stored.sites,
+        guard_policies: stored.guard_policies,
         // Hosts are not stored, because a restore does not need them.
         hosts: Vec::new(),
     })
@@ -54,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slot_assignment_round_trips() {
+    fn map_round_trips() {
         let range = |first, partition| SlotRange { first, partition };
         let stored = StoredMap {
             cluster: Some(Cluster {
@@ -73,6 +82,8 @@ mod tests {
             slots: SlotMap {
                 ranges: vec![range(0, 2), range(4095, 1)],
             },
+            sites: vec![Site::default()],
+            guard_policies: vec![GuardPolicy::default()],
             ..before
         };
         assert_eq!(decode_map(&encode_map(&moved)), Ok(moved));

@@ -5,4 +5,5 @@ mod cluster;
 mod credentials;
 mod retry;
 mod services;
+mod sites;
 mod snapshots;

@@ -243,6 +243,19 @@ fn invalid_commands_are_rejected() {
         "auth token create ci --role admin --namespace=",
         "audit --limit 0",
         "namespaces rate-limit team-a",
+        "site add east --weight 0",
+        "change plan cache",
+        "change plan --restart",
+        "change plan cache --restart --scale 3",
+        "change abort cache 0",
+        "rebalance --threshold 0",
+        "rebalance cache --namespace a",
+        "guard check cache reboot",
+        "guard check cache update --group ops",
+        "guard freeze",
+        "guard freeze --reason a --for 0",
+        "guard freeze --reason a --namespace=",
+        "guard override request cache --reason a --ttl 0s",
     ] {
         let words = std::iter::once("holdfast").chain(line.split_whitespace());
         assert!(Args::try_parse_from(words).is_err(), "{line}");

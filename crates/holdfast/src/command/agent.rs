@@ -5,11 +5,16 @@ use super::monitoring::serve_during;
 use crate::args::{Global, bytes, label};
 use crate::failure::{Failure, Result};
 use env::Env;
+use kubernetes::{DriverConfig, KubernetesDriver};
 use spec::units::cpus;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 /// The label by which the controllers recognize a preemptible host.
 const PREEMPTIBLE_LABEL: &str = "holdfast.io/preemptible";
+/// The label that names a host's site.
+const SITE_LABEL: &str = "site";
 const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 /// Maximum number of devices of one kind.
 const MAX_DEVICES: u32 = 1024;
@@ -21,6 +26,7 @@ Examples:
   holdfast agent --name host-2 --label zone=b --capacity cpu=8,mem=16GiB --address 10.0.0.5 \\
       --controllers 10.0.0.1:2379,10.0.0.2:2379
   holdfast agent --name spot-1 --device gpu=4 --preemptible --docker
+  holdfast agent --name east-k8s --site east --kubernetes --kubeconfig east.yaml
 
 Instances keep running when the agent stops, and it adopts them when it restarts. Under systemd, its unit needs
 KillMode=process. To move the instances away first, run `holdfast host drain NAME`.")]
@@ -31,7 +37,11 @@ pub struct Args {
     /// Host label for placement constraints and spreading, such as zone=a; may be repeated
     #[arg(long = "label", value_parser = label, value_name = "NAME=VALUE")]
     pub labels: Vec<(String, String)>,
-    /// Total resources for instances, such as cpu=8,mem=16GiB [default: all of the machine's]
+    /// The site that the host belongs to; the same as --label site=NAME
+    #[arg(long, env = "HOLDFAST_AGENT_SITE", value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub site: Option<String>,
+    /// Total resources for instances, such as cpu=8,mem=16GiB [default: all of the machine's, or of the Kubernetes
+    /// cluster's nodes]
     #[arg(long, value_parser = capacity, value_name = "cpu=N,mem=SIZE", default_value = "", hide_default_value = true)]
     pub capacity: Capacity,
     /// Devices that instances can request, such as gpu=4; may be repeated
@@ -65,7 +75,63 @@ pub struct Args {
     #[arg(long)]
     pub no_cgroups: bool,
     #[command(flatten)]
+    cluster: KubernetesArgs,
+    #[command(flatten)]
     logs: Logs,
+}
+
+#[derive(clap::Args, Debug)]
+struct KubernetesArgs {
+    /// Run instances as Pods of a Kubernetes cluster instead of on this machine
+    #[arg(long, conflicts_with_all = ["docker", "drivers", "devices", "address", "no_cgroups"])]
+    kubernetes: bool,
+    /// Kubeconfig file, whose current context is used [default: the service account of the agent's Pod]
+    #[arg(long, requires = "kubernetes", value_name = "FILE")]
+    kubeconfig: Option<PathBuf>,
+    /// Kubernetes namespace of the Pods and claims [default: that of the context or of the agent's Pod]
+    #[arg(long, requires = "kubernetes", value_name = "NAME", value_parser = namespace)]
+    kubernetes_namespace: Option<String>,
+    /// Run the Pods in their nodes' network instead of giving each an address
+    #[arg(long, requires = "kubernetes")]
+    kubernetes_host_network: bool,
+    /// Storage class for services that name none [default: the cluster's]
+    #[arg(long, requires = "kubernetes", value_name = "NAME")]
+    kubernetes_storage_class: Option<String>,
+}
+
+impl KubernetesArgs {
+    /// Returns the driver's settings, if it is enabled, and fills in the capacity that was not given.
+    async fn connect(self, config: &mut agent::Config) -> Result<Option<DriverConfig>> {
+        if !self.kubernetes {
+            return Ok(None);
+        }
+        let failed = |error: kubernetes::ConnectError| Failure::failed(error.to_string());
+        let client = kubernetes::connect(self.kubeconfig.as_deref())
+            .await
+            .map_err(failed)?;
+        if config.cpu_milli == 0 || config.memory_bytes == 0 {
+            let (cpu_milli, memory_bytes) = kubernetes::allocatable(&client).await.map_err(failed)?;
+            let or = |given, detected| if given == 0 { detected } else { given };
+            config.cpu_milli = or(config.cpu_milli, cpu_milli);
+            config.memory_bytes = or(config.memory_bytes, memory_bytes);
+        }
+        Ok(Some(DriverConfig {
+            namespace: self
+                .kubernetes_namespace
+                .unwrap_or_else(|| client.default_namespace().to_owned()),
+            host_network: self.kubernetes_host_network,
+            storage_class: self.kubernetes_storage_class.unwrap_or_default(),
+            client,
+        }))
+    }
+}
+
+fn namespace(text: &str) -> std::result::Result<String, String> {
+    let is_valid =
+        (1..=63).contains(&text.len()) && text.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '-'));
+    is_valid
+        .then(|| text.to_owned())
+        .ok_or_else(|| "expected 1 to 63 lower-case letters, digits or dashes".to_owned())
 }
 
 /// Resources for instances. 0 means all of the machine's.
@@ -106,9 +172,19 @@ pub async fn run(args: Args, global: Global) -> Result {
     let preemptible = args
         .preemptible
         .then(|| (PREEMPTIBLE_LABEL.to_owned(), "true".to_owned()));
-    let config = agent::Config {
+    let mut labels: BTreeMap<_, _> = args.labels.into_iter().chain(preemptible).collect();
+    if let Some(site) = args.site
+        && let Some(other) = labels
+            .insert(SITE_LABEL.to_owned(), site.clone())
+            .filter(|other| *other != site)
+    {
+        return Err(Failure::usage(format!(
+            "--site {site} contradicts --label site={other}"
+        )));
+    }
+    let mut config = agent::Config {
         name: args.name.map_or_else(host_name, Ok)?,
-        labels: args.labels.into_iter().chain(preemptible).collect(),
+        labels,
         devices: args.devices.into_iter().collect(),
         docker: args.docker,
         cpu_milli: args.capacity.cpu_milli,
@@ -121,13 +197,24 @@ pub async fn run(args: Args, global: Global) -> Result {
         cgroups: !args.no_cgroups,
         ..agent::Config::default()
     };
+    let cluster = args.cluster.connect(&mut config).await?;
     let monitor = agent::Monitor::default();
+    let run = async |stop| {
+        let (env, monitor) = (Env::production(), monitor.clone());
+        match cluster {
+            Some(cluster) => {
+                let open = |host| Arc::new(KubernetesDriver::start(cluster, host)) as _;
+                agent::run_kubernetes(config, env, monitor, open, stop).await
+            }
+            None => agent::run_monitored(config, env, monitor, stop).await,
+        }
+    };
     let work = |stop| {
         serve_during(
             args.listen_http.as_deref(),
             || monitor.metrics(),
             || monitor.not_ready_reasons(),
-            agent::run_monitored(config, Env::production(), monitor.clone(), stop),
+            run(stop),
         )
     };
     let ended = until_signal(args.logs, work).await??;

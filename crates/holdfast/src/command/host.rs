@@ -4,6 +4,7 @@ use super::Session;
 use super::confirm::confirm;
 use super::service::change::Force;
 use super::service::display::or_dash;
+use super::site::view::age;
 use crate::failure::{Failure, Result};
 use crate::output::{Output, Severity, Text, cell, count, size};
 use clap::Subcommand;
@@ -70,6 +71,8 @@ Examples:
 #[derive(Serialize)]
 struct List {
     hosts: Vec<v1::Host>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    sites: Vec<v1::SiteInfo>,
 }
 
 #[derive(Serialize)]
@@ -84,8 +87,11 @@ pub async fn run(session: Session, args: Args) -> Result {
     let hosts = session.call(session.cluster.hosts()).await?;
     match args.command.unwrap_or(Command::List) {
         Command::List => {
-            let list = List { hosts };
-            session.output.show(&list, |output| table(output, &list.hosts))
+            let sites = sites_of(&session, &hosts).await;
+            let list = List { hosts, sites };
+            session
+                .output
+                .show(&list, |output| table(output, &list.hosts, &list.sites))
         }
         Command::Drain { host, force } => {
             set_draining(&force.apply(session), find(&hosts, &host)?, true).await
@@ -95,8 +101,16 @@ pub async fn run(session: Session, args: Args) -> Result {
     }
 }
 
+/// Fetches the registered sites if any host names one. There are none if they cannot be listed.
+pub async fn sites_of(session: &Session, hosts: &[v1::Host]) -> Vec<v1::SiteInfo> {
+    match hosts.iter().any(|host| host.labels.contains_key("site")) {
+        true => session.call(session.cluster.sites()).await.unwrap_or_default(),
+        false => Vec::new(),
+    }
+}
+
 /// Finds a host by name, or else by ID.
-fn find<'a>(hosts: &'a [v1::Host], query: &str) -> Result<&'a v1::Host> {
+pub fn find<'a>(hosts: &'a [v1::Host], query: &str) -> Result<&'a v1::Host> {
     let named: Vec<&v1::Host> = hosts.iter().filter(|host| host.name == query).collect();
     let numbered = || hosts.iter().find(|host| query.parse() == Ok(host.id));
     let found = match named.as_slice() {
@@ -154,7 +168,7 @@ async fn remove(session: &Session, host: &v1::Host, yes: bool) -> Result {
 }
 
 /// Formats a map as `NAME=VALUE` words.
-fn pairs<T: Display>(map: &BTreeMap<String, T>) -> String {
+pub fn pairs<T: Display>(map: &BTreeMap<String, T>) -> String {
     let pairs: Vec<String> = map
         .iter()
         .map(|(name, value)| format!("{name}={value}"))
@@ -162,11 +176,18 @@ fn pairs<T: Display>(map: &BTreeMap<String, T>) -> String {
     pairs.join(" ")
 }
 
-/// Renders the hosts. The DEVICES column appears only if a host has some.
-fn table(output: &Output, hosts: &[v1::Host]) -> String {
+/// Renders the hosts. The DEVICES column appears only if a host has some, and SITE and STATUS AGE only if a host is
+/// in a registered site.
+fn table(output: &Output, hosts: &[v1::Host], sites: &[v1::SiteInfo]) -> String {
+    let members = sites
+        .iter()
+        .flat_map(|site| site.hosts.iter().map(move |host| (host.id, (site, host))));
+    let members: BTreeMap<_, _> = members.collect();
     let has_devices = hosts.iter().any(|host| !host.devices.is_empty());
     let rows = hosts.iter().map(|host| {
-        let state = match (host.controllers, host.leaving) {
+        let member = members.get(&host.id);
+        let is_draining = host.leaving || member.is_some_and(|(site, _)| site.draining);
+        let state = match (host.controllers, is_draining) {
             (0, _) => Text::styled("unreachable", Severity::Bad),
             (_, true) => Text::styled("draining", Severity::Warn),
             (_, false) => Text::styled("ready", Severity::Good),
@@ -180,6 +201,10 @@ fn table(output: &Output, hosts: &[v1::Host]) -> String {
             cell(size(host.memory_bytes)),
         ];
         row.extend(has_devices.then(|| or_dash(&pairs(&host.devices))));
+        if !members.is_empty() {
+            row.push(or_dash(member.map_or("", |(site, _)| &site.name)));
+            row.push(age(member.and_then(|(_, host)| host.status_age_ms)));
+        }
         row.push(cell(pairs(&host.labels)));
         row
     });
@@ -191,9 +216,12 @@ fn table(output: &Output, hosts: &[v1::Host]) -> String {
         "CPU",
         "MEMORY",
         "DEVICES",
+        "SITE",
+        "STATUS AGE",
         "LABELS",
     ];
     header.retain(|column| has_devices || *column != "DEVICES");
+    header.retain(|column| !members.is_empty() || !["SITE", "STATUS AGE"].contains(column));
     output.table(&header, rows.collect())
 }
 
@@ -240,7 +268,7 @@ mod tests {
 
     #[test]
     fn table_shows_reachability() {
-        let text = table(&Output::new(Format::Table), &hosts()[..2]);
+        let text = table(&Output::new(Format::Table), &hosts()[..2], &[]);
         assert_eq!(
             text,
             "HOST   NAME   STATE         INSTANCES   CPU   MEMORY     LABELS\n\
@@ -249,7 +277,7 @@ mod tests {
         );
         let mut hosts = hosts();
         hosts[0].devices.insert("gpu".to_owned(), 4);
-        let text = table(&Output::new(Format::Table), &hosts);
+        let text = table(&Output::new(Format::Table), &hosts, &[]);
         assert!(
             text.contains("DEVICES") && text.contains("gpu=4     zone=a"),
             "{text}"

@@ -6,6 +6,7 @@ use super::service::display::state;
 use super::service::names::{InstanceRef, list_hint, name};
 use super::service::show::{find, with_service_hint};
 use super::service::table;
+use super::site::view::ServiceSites;
 use crate::failure::Result;
 use crate::output::{Output, cell, count, date, time};
 use clap::Subcommand;
@@ -112,11 +113,13 @@ pub async fn run(session: Session, args: Args) -> Result {
     match args.command {
         Command::List { service } => {
             let view = find(&session, &service).await?;
-            let text = table::instances(&session.output, &view);
+            let sites = ServiceSites::fetch(&session, &view).await;
+            let mut tables = vec![table::instances(&session.output, &view, &sites)];
+            tables.extend(sites.table(&session.output));
             let list = List {
                 instances: view.instances,
             };
-            session.output.show(&list, |_| text)
+            sites.show(&session.output, &list, |_| tables.join("\n\n"))
         }
         Command::Describe(target) => describe(&session, &target).await,
         Command::Offline(target) => {
@@ -177,6 +180,7 @@ async fn set_desired(
 async fn describe(session: &Session, target: &Target) -> Result {
     let view = find(session, &target.service).await?;
     let instance = target.instance.select(&target.service, &view.instances)?.clone();
+    let has_sites = !ServiceSites::fetch(session, &view).await.is_empty();
     let events = view
         .events
         .into_iter()
@@ -185,10 +189,10 @@ async fn describe(session: &Session, target: &Target) -> Result {
     let shown = Description { instance, events };
     session
         .output
-        .show(&shown, |output| text(output, &shown, view.now_ms))
+        .show(&shown, |output| text(output, &shown, has_sites, view.now_ms))
 }
 
-fn text(output: &Output, shown: &Description, now_ms: u64) -> String {
+fn text(output: &Output, shown: &Description, has_sites: bool, now_ms: u64) -> String {
     let instance = &shown.instance;
     let mut rows = vec![
         vec![cell("id"), cell(instance.id)],
@@ -205,6 +209,15 @@ fn text(output: &Output, shown: &Description, now_ms: u64) -> String {
     rows.extend(name(instance).map(|name| vec![cell("name"), cell(name)]));
     if !instance.role.is_empty() {
         rows.push(vec![cell("role"), cell(&instance.role)]);
+    }
+    for (name, value) in [("site", &instance.site), ("node", &instance.node)] {
+        rows.extend((has_sites && !value.is_empty()).then(|| vec![cell(name), cell(value)]));
+    }
+    if let Some(permit) = &instance.permit {
+        rows.push(vec![
+            cell("permit"),
+            cell(format!("{} by {}", permit.action, permit.principal)),
+        ]);
     }
     if instance.ran {
         let directory = if instance.volume == 0 {
@@ -263,7 +276,7 @@ mod tests {
             instance,
             events: vec![event],
         };
-        let text = text(&Output::new(Format::Table), &shown, 0);
+        let text = text(&Output::new(Format::Table), &shown, false, 0);
         for part in [
             "incarnation   3",
             "host          -",

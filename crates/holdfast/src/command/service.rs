@@ -5,6 +5,7 @@ mod backup;
 pub mod change;
 mod convert;
 pub mod display;
+mod explain;
 mod groups;
 mod logs;
 pub mod names;
@@ -52,11 +53,15 @@ Exit status with --wait: 0 the rollout completed; 1 it failed; 3 the outcome is 
     #[command(after_help = "\
 Examples:
   holdfast service example > web.toml
-  holdfast service example --components > db.toml")]
+  holdfast service example --components > db.toml
+  holdfast service example --sites > cache.toml")]
     Example {
         /// Print the example of components, shards, roles and hooks instead
         #[arg(long)]
         components: bool,
+        /// Print the example of sites, Kubernetes, waves and the guard instead
+        #[arg(long, conflicts_with = "components")]
+        sites: bool,
     },
     /// Print a service's specification as a file that can be applied
     #[command(after_help = "\
@@ -98,6 +103,8 @@ Examples:
 
 Positions and lag are in the unit of the role probe, usually bytes of the replication log.")]
     Topology(groups::Selection),
+    /// Explain why instances are on their hosts, or why they are pending
+    Explain(explain::Explain),
     /// List a service's retained versions and the fields that each one changed
     #[command(after_help = "\
 Examples:
@@ -230,8 +237,10 @@ pub async fn run(session: Session, args: Args) -> Result {
     let (target, action) = match command {
         Service::Apply(args) => return apply::run(session, args).await,
         Service::Convert(args) => return convert::run(&session.output, args),
-        Service::Example { components: false } => return print(spec::EXAMPLE.trim_end()),
-        Service::Example { components: true } => return print(spec::COMPONENTS_EXAMPLE.trim_end()),
+        Service::Example { components: true, .. } => return print(spec::COMPONENTS_EXAMPLE.trim_end()),
+        Service::Example { sites: true, .. } => return print(spec::SITES_EXAMPLE.trim_end()),
+        Service::Example { .. } => return print(spec::EXAMPLE.trim_end()),
+        Service::Explain(args) => return explain::run(&session, args).await,
         Service::Get { service, version } => return show::get(&session, &service, version).await,
         Service::List { namespace } => return show::list(&session, namespace.as_deref()).await,
         Service::Describe { service } => return show::describe(&session, &service).await,

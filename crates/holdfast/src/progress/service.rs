@@ -1,9 +1,11 @@
 //! Progress of a service towards its desired state, on stderr.
 
-use super::View;
+use super::plan::{self, Poller, Reporter};
 use crate::failure::{Failure, Result};
 use crate::output::word;
-use holdfast_client::{ServiceName, ServiceStream, ignore_not_found, v1};
+use futures::stream::{StreamExt, unfold};
+use holdfast_client::{Client, ServiceName, ServiceStream, ignore_not_found, v1};
+use std::pin::pin;
 
 /// The change to wait for. Status from before this change is ignored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -25,46 +27,84 @@ pub enum Convergence {
     Failed(String),
 }
 
-/// Follows a service until it converges and returns its state, or `None` if it was deleted. Ctrl-C stops
-/// watching but does not cancel the change.
+/// Follows a service until it converges and returns its state, or `None` if it was deleted. It also reports what the
+/// service's change plans are waiting for. Ctrl-C stops watching but does not cancel the change.
 pub async fn follow(
+    cluster: &Client,
     service: &ServiceName,
-    mut stream: ServiceStream,
+    stream: ServiceStream,
     goal: Goal,
     wall_ms: impl Fn() -> u64,
 ) -> Result<Option<v1::ServiceView>> {
-    let progress = View::new(&format!("service {service}"));
-    let mut reported = None;
-    let mut stop = std::pin::pin!(tokio::signal::ctrl_c());
-    let end = loop {
-        let next = tokio::select! {
-            next = stream.next() => next,
+    let mut reporter = Reporter::new(&format!("service {service}"));
+    let mut stop = pin!(tokio::signal::ctrl_c());
+    // As streams, the requests in flight survive the other branches of `select!`.
+    let mut views = pin!(unfold(stream, |mut stream| async {
+        Some((stream.next().await, stream))
+    }));
+    let poller = Poller::new(cluster, Some(service));
+    let mut polls = pin!(unfold(poller, |mut poller| async {
+        Some((poller.next().await, poller))
+    }));
+    let (mut view, mut plans) = (None, Plans::default());
+    loop {
+        tokio::select! {
+            Some(next) = views.next() => match ignore_not_found(next)?.flatten() {
+                Some(next) => view = Some(next),
+                None => return Ok(None),
+            },
+            Some(next) = polls.next() => plans.update(next),
             _ = &mut stop => {
-                break Err(Failure::unavailable(format!("stopped watching service {service}"))
+                return Err(Failure::unavailable(format!("stopped watching service {service}"))
                     .with_hint(format!("the change continues; follow it with: holdfast service watch {service}")));
             }
-        };
-        let view = match ignore_not_found(next) {
-            Ok(Some(Some(view))) => view,
-            Ok(_) => break Ok(None),
-            Err(error) => break Err(error.into()),
-        };
-        match convergence(&view, goal, wall_ms()) {
-            Convergence::Converging(step) => {
-                if reported.as_ref() != Some(&step) {
-                    progress.step(&step);
-                }
-                reported = Some(step);
+        }
+        match view
+            .as_ref()
+            .map(|view| plans.explain(convergence(view, goal, wall_ms())))
+        {
+            None => {}
+            Some(Convergence::Converging(step)) => {
+                reporter.step(step);
             }
-            Convergence::Converged => break Ok(Some(view)),
-            Convergence::Failed(reason) => {
-                break Err(Failure::failed(format!("service {service}: {reason}"))
+            Some(Convergence::Converged) => return Ok(view),
+            Some(Convergence::Failed(reason)) => {
+                return Err(Failure::failed(format!("service {service}: {reason}"))
                     .with_hint(format!("for details: holdfast service describe {service}")));
             }
         }
-    };
-    progress.end();
-    end
+    }
+}
+
+/// The change plans that have been open during a wait.
+#[derive(Default)]
+struct Plans(Vec<v1::ChangePlan>);
+
+impl Plans {
+    fn update(&mut self, mut plans: Vec<v1::ChangePlan>) {
+        plans.retain(|new| plan::is_open(new) || self.0.iter().any(|old| old.id == new.id));
+        if !plans.is_empty() {
+            self.0 = plans;
+        }
+    }
+
+    /// Adds what the plans are waiting for. An aborted restart ends the wait, because it leaves instances as they are.
+    fn explain(&self, convergence: Convergence) -> Convergence {
+        let Convergence::Converging(mut step) = convergence else {
+            return convergence;
+        };
+        for one in &self.0 {
+            if one.state == "aborted" && !["drain", "rebalance"].contains(&one.kind.as_str()) {
+                return Convergence::Failed(plan::summary(one));
+            }
+            if let Some(obstacle) = plan::obstacle(one) {
+                // The service's status may give the same reason.
+                let text = step.text.strip_suffix(&format!("; {}", one.reason));
+                step.text = format!("{}; {obstacle}", text.unwrap_or(&step.text));
+            }
+        }
+        Convergence::Converging(step)
+    }
 }
 
 /// Compares a service's reported state with the goal.

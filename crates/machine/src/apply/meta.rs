@@ -25,6 +25,7 @@ mod hosts;
 mod namespaces;
 mod nodes;
 mod replicas;
+mod sites;
 mod snapshots;
 
 pub(crate) use auth::remove_auth_entries;
@@ -76,6 +77,13 @@ pub(super) fn meta(context: &mut Context<'_>, command: &MetaCommand) -> Result<C
         Change::PinLeader(request) => edit.pin_leader(*request),
         Change::UpdateAuth(update) => edit.update_auth(update),
         Change::Audit(batch) => edit.audit(batch),
+        Change::PutSite(site) => edit.put_site(site),
+        Change::SetSiteDraining(request) => edit.set_site_draining(request),
+        Change::RemoveSite(request) => edit.remove_named(Kind::Site, "site", &request.name),
+        Change::PutGuardPolicy(policy) => edit.put_guard_policy(policy),
+        Change::DeleteGuardPolicy(request) => {
+            edit.remove_named(Kind::GuardPolicy, "guard policy", &request.name)
+        }
     }?;
     if cluster.map_revision != before {
         context

@@ -4,8 +4,10 @@
 //! Do not reword the event texts or the refusal messages here or in the submodules. The key space stores the
 //! former and sessions cache the latter, so both are replicated state (see [`mod@crate::apply`]).
 
+mod change;
 mod desired_state;
 mod group;
+mod guard;
 mod job;
 mod operation;
 mod step;
@@ -22,9 +24,11 @@ use super::{CommandError, Context, refusal, refusal_with_detail};
 use crate::command::{DeleteRangeRequest, PutRequest};
 use crate::outcome::{Allocated, CommandResult, Effect, Refusal, RefusalKind};
 use crate::record::{Space, encode, kv};
+use crate::service::guard::Initiator;
 use crate::service::record::SERVICE;
 use crate::service::{Change, Event, Family, Service, ServiceCommand, Spec, read, truncate_text};
 use crate::view::ViewError;
+use guard::GuardEdit;
 
 /// Rejects client writes to a service's key space, which only service commands may change.
 pub(super) fn check_not_service(metadata: &kv::Namespace) -> Result<(), Refusal> {
@@ -60,6 +64,8 @@ pub(super) fn service(
         (_, None) => return Err(refusal(RefusalKind::NotFound, "service not found").into()),
     };
     let mut edit = Edit {
+        guard: GuardEdit::new(read::guard(&context.overlay, space)?),
+        initiator: command.initiator.clone(),
         context,
         space,
         stored,
@@ -69,7 +75,19 @@ pub(super) fn service(
         specs: BTreeMap::new(),
         bumps_generation: !is_job_change(change),
     };
-    let result = match change {
+    let result = dispatch(&mut edit, change)?;
+    if let Some(policies) = command.policies.as_ref().filter(|_| edit.stored.is_none()) {
+        edit.set_policies(policies)?;
+    }
+    edit.enforce_guard(change)?;
+    edit.track_plans(change)?;
+    edit.write()?;
+    Ok(result)
+}
+
+/// Runs the handler of a change.
+fn dispatch(edit: &mut Edit<'_, '_>, change: &Change) -> Result<CommandResult, CommandError> {
+    match change {
         Change::Apply(request) => edit.apply(request),
         Change::SetDesired(request) => edit.set_desired(request),
         Change::Scale(request) => edit.scale(request),
@@ -96,9 +114,16 @@ pub(super) fn service(
         Change::Switchover(request) => edit.switchover(request),
         Change::SkipHook(id) => edit.skip_hook(id),
         Change::StartBackup(_) => edit.start_backup(),
-    }?;
-    edit.write()?;
-    Ok(result)
+        Change::SetPolicies(request) => edit.set_policies(request),
+        Change::CheckRequest(request) => edit.check_external_request(request),
+        Change::Admit(request) => edit.admit(request),
+        Change::Reset(_) => edit.reset_guard(),
+        Change::RequestOverride(request) => edit.request_override(request),
+        Change::ApproveOverride(id) => edit.approve_override(*id),
+        Change::RevokeOverride(id) => edit.revoke_override(*id),
+        Change::BeginRebalance(request) => edit.begin_rebalance(request),
+        Change::ControlPlan(request) => edit.control_plan_if_allowed(request),
+    }
 }
 
 fn is_job_change(change: &Change) -> bool {
@@ -132,6 +157,9 @@ struct Edit<'c, 'v> {
     force: bool,
     /// The specs decoded so far, by version.
     specs: BTreeMap<u64, Option<Rc<Spec>>>,
+    /// See [`ServiceCommand::initiator`].
+    initiator: Option<Initiator>,
+    guard: GuardEdit,
 }
 
 impl Edit<'_, '_> {
@@ -195,17 +223,21 @@ impl Edit<'_, '_> {
         Err(refusal_with_detail(RefusalKind::StaleEpoch, text, current as i64))
     }
 
+    fn has_changes(&self) -> bool {
+        self.stored.as_ref() != Some(&self.service) || !self.records.is_empty()
+    }
+
     /// Writes everything as one revision, if anything changed.
     fn write(mut self) -> Result<(), CommandError> {
-        if self.stored.as_ref() == Some(&self.service) && self.records.is_empty() {
+        self.write_guard()?;
+        if !self.has_changes() {
             return Ok(());
         }
         if self.bumps_generation {
             self.service.generation += 1;
         }
-        self.context.push_effect(Effect::ServiceChanged {
-            namespace: self.space.namespace.0,
-        });
+        let namespace = self.space.namespace.0;
+        self.context.push_effect(Effect::ServiceChanged { namespace });
         self.records
             .insert(Bytes::from_static(SERVICE), Some(encode(&self.service)));
         self.context.overlay.savepoint();
@@ -213,6 +245,11 @@ impl Edit<'_, '_> {
         match &written {
             Ok(()) => self.context.overlay.release_savepoint(),
             Err(_) => self.context.overlay.rollback(),
+        }
+        let events = self.guard.events;
+        if written.is_ok() && !events.is_empty() {
+            // Equal events of two commands are not duplicates.
+            self.context.effects.push(Effect::Guard { namespace, events });
         }
         written
     }

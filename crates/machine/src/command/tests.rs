@@ -19,7 +19,10 @@ fn meta(change: Change) -> Command {
 }
 
 fn service(change: Option<ServiceChange>) -> Command {
-    of(Body::Service(Box::new(ServiceCommand { change, force: false })))
+    of(Body::Service(Box::new(ServiceCommand {
+        change,
+        ..ServiceCommand::default()
+    })))
 }
 
 #[test]

@@ -1,11 +1,13 @@
-//! Checks a service's records: endpoints match the instances, every id was allocated, and ordinals are
-//! unique.
+//! Checks a service's records: endpoints match the instances, every id was allocated, ordinals are unique,
+//! and the guard's tallies equal a full count.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Violations;
 use crate::record::{Space, kv};
-use crate::service::{Endpoint, Event, Family, JobState, ServiceRecords, read};
+use crate::service::guard::Gate;
+use crate::service::policy::Permit;
+use crate::service::{Endpoint, Event, Family, InstanceState, JobState, ServiceRecords, read};
 use crate::view::{View, ViewError};
 
 pub(super) fn check(view: &dyn View, space: Space, violations: &mut Violations) -> Result<(), ViewError> {
@@ -60,11 +62,39 @@ pub(super) fn check(view: &dyn View, space: Space, violations: &mut Violations) 
         format!("{space:?}: an event is past its allocator")
     });
     check_jobs(view, space, &all, violations)?;
+    check_guard(space, &all, violations);
     let limit = types::limits::SERVICE_EVENTS as usize;
     violations.require(events.len() <= limit, || {
         format!("{space:?}: {} events exceed the retention limit", events.len())
     });
     Ok(())
+}
+
+fn check_guard(space: Space, all: &ServiceRecords, violations: &mut Violations) {
+    for instance in &all.instances {
+        let is_ready = instance.state() == InstanceState::Ready;
+        let is_valid = |permit: &Permit| permit.incarnation < instance.incarnation && !is_ready;
+        violations.require(
+            instance.has_permit() || instance.permit.as_ref().is_none_or(is_valid),
+            || {
+                format!(
+                    "{space:?}: instance {} has a permit for another incarnation",
+                    instance.id
+                )
+            },
+        );
+    }
+    let Some(stored) = &all.guard else {
+        let has_policy = !Gate::of(all, 0, 0).policies().is_empty();
+        return violations.require(!has_policy, || {
+            format!("{space:?} has a policy but no guard record")
+        });
+    };
+    let mut counted = stored.clone();
+    counted.recount(&all.instances);
+    violations.require(counted == *stored, || {
+        format!("{space:?}: the guard's record is {stored:?}, but the instances imply {counted:?}")
+    });
 }
 
 fn check_jobs(

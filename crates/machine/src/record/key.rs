@@ -75,6 +75,10 @@ pub enum Kind {
     AuditCounters = 0x6e,
     /// Ring and slot: an audit entry.
     AuditEntry = 0x6f,
+    /// Name: the site.
+    Site = 0x70,
+    /// Name: a cluster policy of the guard.
+    GuardPolicy = 0x71,
 }
 
 /// Length of the prefix that precedes the family key.
@@ -98,6 +102,13 @@ pub fn single(space: Space, kind: Kind) -> Bytes {
 pub fn number(space: Space, kind: Kind, number: u64) -> Bytes {
     let mut key = start(space, kind, 8);
     key.extend_from_slice(&number.to_be_bytes());
+    key.into()
+}
+
+/// A key whose family key is a name.
+pub fn named(space: Space, kind: Kind, name: &str) -> Bytes {
+    let mut key = start(space, kind, name.len());
+    key.extend_from_slice(name.as_bytes());
     key.into()
 }
 

@@ -1,21 +1,27 @@
-//! The cluster map, stored in partition 0: nodes, partitions, namespaces, hosts, policy and id allocators.
+//! The cluster map, stored in partition 0: nodes, partitions, namespaces, hosts, sites, policy and id allocators.
 //! Also defines the commands that change it.
 
 mod alarm;
 mod host;
 mod namespace_ids;
 mod read;
+mod site;
 mod slots;
 
 use types::epoch::ClusterVersion;
 use types::limits;
 
 use crate::command::NamespaceSettings;
+use crate::service::policy::GuardPolicy;
 
 pub use alarm::{Alarm, AlarmKind, SetAlarm};
 pub use host::{Host, PutHost, RemoveHost, SetHostLeaving};
 pub use namespace_ids::NamespaceIds;
-pub use read::{cluster, host, hosts, namespace, namespaces, node, nodes, partition, partitions, read};
+pub use read::{
+    cluster, guard_policies, host, hosts, namespace, namespaces, node, nodes, partition, partitions, read,
+    sites,
+};
+pub use site::{DeleteGuardPolicy, RemoveSite, SetSiteDraining, Site};
 pub use slots::{SlotMap, SlotRange};
 
 /// A node of the cluster.
@@ -203,7 +209,7 @@ pub struct LeaderPin {
 pub struct MetaCommand {
     #[prost(
         oneof = "Change",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27"
     )]
     pub change: Option<Change>,
 }
@@ -306,6 +312,22 @@ pub enum Change {
     /// Requires cluster version 10.
     #[prost(message, tag = "22")]
     Audit(super::audit::AuditBatch),
+    /// Creates a site, or replaces its labels, weight and capacity. This and the following changes require cluster
+    /// version 11.
+    #[prost(message, tag = "23")]
+    PutSite(Site),
+    /// Starts or stops draining all hosts of a site.
+    #[prost(message, tag = "24")]
+    SetSiteDraining(SetSiteDraining),
+    /// Removes a site, but not its hosts. Fails with `NotFound` if there is none.
+    #[prost(message, tag = "25")]
+    RemoveSite(RemoveSite),
+    /// Creates or replaces a cluster policy of the guard.
+    #[prost(message, tag = "26")]
+    PutGuardPolicy(Box<GuardPolicy>),
+    /// Deletes a cluster policy of the guard. Fails with `NotFound` if there is none.
+    #[prost(message, tag = "27")]
+    DeleteGuardPolicy(DeleteGuardPolicy),
 }
 
 /// See [`Change::DeleteNamespace`].
@@ -433,6 +455,10 @@ pub struct ClusterMap {
     pub slots: SlotMap,
     /// Sorted by id.
     pub hosts: Vec<Host>,
+    /// Sorted by name.
+    pub sites: Vec<Site>,
+    /// The guard's cluster policies, sorted by name.
+    pub guard_policies: Vec<GuardPolicy>,
 }
 
 impl ClusterMap {

@@ -1,38 +1,53 @@
 //! Commands for services. Users set the desired state, and only the service's owner writes the steps that
 //! implement it.
 
-use types::ClusterVersion;
-use types::epoch::{AUTH_SINCE, SERVICES_SINCE, VOLUMES_SINCE};
+mod guard;
+mod job;
+mod operation;
 
+use types::ClusterVersion;
+use types::epoch::{AUTH_SINCE, SERVICES_SINCE, SITES_SINCE, VOLUMES_SINCE};
+
+use super::change::{BeginRebalance, ControlPlan, PlanUpdate};
 use super::group::{Group, GroupId, SwitchoverRequest};
-use super::job::JobState;
+use super::guard::Initiator;
 use super::load::{Load, Report};
-use super::operation::{Operation, OperationState};
+use super::operation::Operation;
 use super::record::{Instance, InstanceIntent, Rollout, Status};
 use super::spec::Spec;
 use super::state::Desired;
 use super::volume::{Volume, VolumeId};
 use crate::apply::refusal_with_detail;
 use crate::outcome::{Empty, Refusal, RefusalKind};
+pub use guard::{Admit, CheckRequest, OverrideId, RequestOverride, SetPolicies};
+pub use job::{CancelJob, ClaimJob, ReportJob, SubmitJob};
+pub use operation::{Advance, Begin, Cancel, Expire};
 
 /// A change to the service whose key space the command addresses.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ServiceCommand {
     #[prost(
         oneof = "Change",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, \
+                27, 28, 29, 30, 31, 32, 33, 34, 35"
     )]
     pub change: Option<Change>,
     /// Applies the change even if it abandons the only copy of an instance's data.
     #[prost(bool, tag = "100")]
     pub force: bool,
+    /// Who has requested the change. The guard treats `None` as anonymous.
+    #[prost(message, optional, tag = "101")]
+    pub initiator: Option<Initiator>,
+    /// If the command creates the service, its first copy of the cluster policies.
+    #[prost(message, optional, tag = "102")]
+    pub policies: Option<SetPolicies>,
 }
 
 impl From<Change> for ServiceCommand {
     fn from(change: Change) -> ServiceCommand {
         ServiceCommand {
             change: Some(change),
-            force: false,
+            ..ServiceCommand::default()
         }
     }
 }
@@ -125,6 +140,35 @@ pub enum Change {
     /// Starts a backup, unless one is in progress. Replies `Allocated` with the id of its operation.
     #[prost(message, tag = "26")]
     StartBackup(Empty),
+    /// Replaces the service's copy of the cluster policies, unless that copy is newer.
+    #[prost(message, tag = "27")]
+    SetPolicies(SetPolicies),
+    /// Checks a request that is recorded elsewhere, such as the drain of a host, and attributes the permits for that
+    /// action to its initiator.
+    #[prost(message, tag = "28")]
+    CheckRequest(CheckRequest),
+    /// Decides on a disruption by the infrastructure, and takes a permit or requests a switchover. Replies
+    /// `Decision`, also for a denial.
+    #[prost(message, tag = "29")]
+    Admit(Admit),
+    /// Ends a halt, and clears the history of permits.
+    #[prost(message, tag = "30")]
+    Reset(Empty),
+    /// Adds an override that awaits approval. Replies `Allocated` with its id.
+    #[prost(message, tag = "31")]
+    RequestOverride(RequestOverride),
+    /// Puts an override into effect.
+    #[prost(message, tag = "32")]
+    ApproveOverride(OverrideId),
+    /// Removes an override.
+    #[prost(message, tag = "33")]
+    RevokeOverride(OverrideId),
+    /// Opens a plan that moves instances. Replies `Allocated` with its id.
+    #[prost(message, tag = "34")]
+    BeginRebalance(BeginRebalance),
+    /// Pauses, resumes, approves or aborts a plan. Replies `Allocated` with its id.
+    #[prost(message, tag = "35")]
+    ControlPlan(ControlPlan),
 }
 
 impl ServiceCommand {
@@ -137,7 +181,10 @@ impl ServiceCommand {
             | None => false,
             Some(Change::AttachVolume(_) | Change::DeleteVolume(_) | Change::Promote(_)) => false,
             Some(Change::Switchover(_) | Change::SkipHook(_) | Change::StartBackup(_)) => false,
-            Some(Change::Reconcile(_)) => true,
+            Some(Change::Reset(_) | Change::RequestOverride(_) | Change::RevokeOverride(_)) => false,
+            Some(Change::BeginRebalance(_) | Change::ControlPlan(_)) => false,
+            Some(Change::SetPolicies(_) | Change::CheckRequest(_) | Change::Admit(_)) => true,
+            Some(Change::Reconcile(_) | Change::ApproveOverride(_)) => true,
             Some(Change::SubmitJob(submit)) => !submit.token.is_empty(),
             Some(Change::Restart(_) | Change::Claim(_) | Change::Step(_) | Change::Begin(_)) => true,
             Some(Change::Cancel(_) | Change::Expire(_) | Change::Report(_)) => true,
@@ -147,6 +194,10 @@ impl ServiceCommand {
 
     /// See [`crate::Command::min_cluster_version`].
     pub(crate) fn min_cluster_version(&self) -> ClusterVersion {
+        let has_site_fields = self.change.as_ref().is_some_and(Change::has_site_fields);
+        if has_site_fields || self.initiator.is_some() || self.policies.is_some() {
+            return SITES_SINCE;
+        }
         let is_newer = match &self.change {
             Some(Change::Apply(apply)) if apply.has_security_fields() => return AUTH_SINCE,
             Some(Change::Apply(apply)) => apply.spec.has_newer_fields(),
@@ -164,6 +215,25 @@ impl ServiceCommand {
             _ => false,
         };
         if is_newer { VOLUMES_SINCE } else { SERVICES_SINCE }
+    }
+}
+
+impl Change {
+    /// Whether controllers before [`SITES_SINCE`] would not know the change, or would drop one of its fields.
+    fn has_site_fields(&self) -> bool {
+        match self {
+            Change::Apply(apply) => apply.spec.has_site_fields(),
+            Change::Step(step) => step.instances.iter().any(Instance::has_site_fields),
+            Change::Reconcile(request) => {
+                let grouped = request.groups.iter().flat_map(|group| &group.instances);
+                let mut instances = request.step.instances.iter().chain(grouped);
+                !request.plans.is_empty() || instances.any(Instance::has_site_fields)
+            }
+            Change::SetPolicies(_) | Change::CheckRequest(_) | Change::Admit(_) | Change::Reset(_) => true,
+            Change::RequestOverride(_) | Change::ApproveOverride(_) | Change::RevokeOverride(_) => true,
+            Change::BeginRebalance(_) | Change::ControlPlan(_) => true,
+            _ => false,
+        }
     }
 }
 
@@ -320,6 +390,9 @@ pub struct Reconcile {
     /// Volumes that have been erased, or that an instance uses again.
     #[prost(message, repeated, tag = "4")]
     pub removed_volumes: Vec<VolumeId>,
+    /// The progress of change plans.
+    #[prost(message, repeated, tag = "5")]
+    pub plans: Vec<PlanUpdate>,
 }
 
 /// The changes to one group. A terminated group without instances is deleted.
@@ -352,105 +425,6 @@ pub struct Switchover {
     pub group: GroupId,
     #[prost(message, required, tag = "2")]
     pub request: SwitchoverRequest,
-}
-
-/// See [`Change::Begin`].
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct Begin {
-    #[prost(uint64, tag = "1")]
-    pub epoch: u64,
-    #[prost(string, tag = "2")]
-    pub kind: String,
-    #[prost(string, tag = "3")]
-    pub token: String,
-    #[prost(string, tag = "4")]
-    pub target: String,
-    #[prost(bytes = "bytes", tag = "5")]
-    pub data: bytes::Bytes,
-    /// The operation fails unless it ends within this time. 0 means no timeout.
-    #[prost(uint64, tag = "6")]
-    pub timeout_ms: u64,
-}
-
-/// See [`Change::Advance`].
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct Advance {
-    #[prost(uint64, tag = "1")]
-    pub epoch: u64,
-    #[prost(uint64, tag = "2")]
-    pub operation: u64,
-    /// The current step number for another attempt at it, or the next number to advance.
-    #[prost(uint64, tag = "3")]
-    pub step: u64,
-    #[prost(enumeration = "OperationState", tag = "4")]
-    pub state: i32,
-    #[prost(bytes = "bytes", tag = "5")]
-    pub data: bytes::Bytes,
-    #[prost(string, tag = "6")]
-    pub text: String,
-}
-
-/// See [`Change::Cancel`].
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-pub struct Cancel {
-    #[prost(uint64, tag = "1")]
-    pub operation: u64,
-}
-
-/// See [`Change::Expire`].
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-pub struct Expire {
-    #[prost(uint64, tag = "1")]
-    pub operation: u64,
-}
-
-/// See [`Change::SubmitJob`].
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct SubmitJob {
-    #[prost(string, tag = "1")]
-    pub token: String,
-    #[prost(string, tag = "2")]
-    pub data: String,
-}
-
-/// See [`Change::ClaimJob`].
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct ClaimJob {
-    /// The worker's name. A worker holds one job at a time, and claiming again returns that job.
-    #[prost(string, tag = "1")]
-    pub worker: String,
-    /// The instance in which the worker runs; 0 for none.
-    #[prost(uint64, tag = "2")]
-    pub instance: u64,
-    /// How long the claim lasts without renewal.
-    #[prost(uint64, tag = "3")]
-    pub ttl_ms: u64,
-}
-
-/// See [`Change::ReportJob`].
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct ReportJob {
-    #[prost(uint64, tag = "1")]
-    pub job: u64,
-    #[prost(string, tag = "2")]
-    pub worker: String,
-    /// `Claimed` renews the claim. `Done` or `Failed` ends the job.
-    #[prost(enumeration = "JobState", tag = "3")]
-    pub state: i32,
-    /// For a renewal, the claim's new duration from now.
-    #[prost(uint64, tag = "4")]
-    pub ttl_ms: u64,
-    #[prost(string, tag = "5")]
-    pub result: String,
-    #[prost(string, tag = "6")]
-    pub text: String,
-}
-
-/// See [`Change::CancelJob`].
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-pub struct CancelJob {
-    #[prost(uint64, tag = "1")]
-    pub job: u64,
 }
 
 /// See [`Change::PutState`].

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
+use super::policy::OrdinalRange;
 use super::spec::{Launch, Spec, Traffic};
 use super::workload::{Component, InstanceOverride, Listener, hook};
 
@@ -124,6 +125,34 @@ impl Spec {
             || (!placement.anti_affinity.is_empty() || placement.preemptible.is_some())
             || (update.canary.is_some() || update.rollback_data || update.max_shards != 0)
             || (!traffic.listeners.is_empty() || !traffic.component.is_empty())
+    }
+
+    /// Whether the spec or a component has a field that controllers before [`types::epoch::SITES_SINCE`] would drop.
+    pub fn has_site_fields(&self) -> bool {
+        let placement = &self.placement;
+        (!self.sites.is_empty() || self.plan.is_some() || self.guard.is_some())
+            || (self.launch.kubernetes.is_some() || !placement.spread.is_empty())
+            || (!placement.colocate_with.is_empty() || !placement.separate_from.is_empty())
+            || self.components.iter().any(|part| part.spec.has_site_fields())
+    }
+
+    /// Whether each of the service's sites has its own range of ordinals.
+    pub fn has_ordinal_ranges(&self) -> bool {
+        self.sites.iter().any(|share| share.ordinals.is_some())
+    }
+
+    /// The site whose range contains an ordinal.
+    pub fn site_of_ordinal(&self, ordinal: u32) -> Option<&str> {
+        let contains = |range: OrdinalRange| (range.first..=range.last).contains(&ordinal);
+        let mut shares = self.sites.iter();
+        Some(&shares.find(|share| share.ordinals.is_some_and(contains))?.name)
+    }
+}
+
+impl OrdinalRange {
+    /// The number of ordinals in the range.
+    pub fn size(self) -> u64 {
+        (u64::from(self.last) + 1).saturating_sub(self.first.into())
     }
 }
 

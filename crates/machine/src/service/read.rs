@@ -6,8 +6,10 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use prost::Message;
 
+use super::change::{ChangePlan, PLANS};
 use super::command::Reconcile;
 use super::group::{GROUPS, Group, GroupId};
+use super::guard::{GUARD, Gate, GuardState, Tally};
 use super::job::Job;
 use super::load::Load;
 use super::operation::Operation;
@@ -97,6 +99,8 @@ pub fn service_records(view: &dyn View, space: Space) -> Result<Option<ServiceRe
             .into_iter()
             .map(|group| (group.id.clone(), group))
             .collect(),
+        guard: guard(view, space)?,
+        plans: plans(view, space)?,
     }))
 }
 
@@ -109,6 +113,12 @@ pub fn refresh(
     step: &Reconcile,
 ) -> Result<(), ViewError> {
     records.service = service(view, space)?.unwrap_or_default();
+    if records.guard.is_some() {
+        records.guard = guard(view, space)?;
+    }
+    if !step.plans.is_empty() || step.step.version != 0 {
+        records.plans = plans(view, space)?;
+    }
     if !step.step.operations.is_empty() {
         records.operations = operations(view, space)?;
     }
@@ -142,6 +152,40 @@ pub fn group(view: &dyn View, space: Space, id: &GroupId) -> Result<Option<Group
 /// Reads all groups.
 pub fn groups(view: &dyn View, space: Space) -> Result<Vec<Group>, ViewError> {
     range(view, space, GROUPS)
+}
+
+/// Reads the instances of a group.
+pub fn members(view: &dyn View, space: Space, group: &Group) -> Result<Vec<Instance>, ViewError> {
+    let ids = group.instances.iter();
+    ids.filter_map(|id| instance(view, space, *id).transpose())
+        .collect()
+}
+
+/// Counts the instances of a group; `None` if no per-shard budget applies to it.
+pub(crate) fn shard_tally(view: &dyn View, space: Space, id: &GroupId) -> Result<Option<Tally>, ViewError> {
+    let group = group(view, space, id)?.filter(|group| !group.is_removed());
+    group
+        .map(|group| Ok(Tally::of(&members(view, space, &group)?)))
+        .transpose()
+}
+
+/// Reads the guard's record.
+pub fn guard(view: &dyn View, space: Space) -> Result<Option<GuardState>, ViewError> {
+    one(view, space, GUARD)
+}
+
+/// Reads what the guard decides from, without any instance; `None` if the key space holds no service.
+pub fn gate(view: &dyn View, space: Space, now_ms: u64, wall_ms: u64) -> Result<Option<Gate>, ViewError> {
+    let Some(service) = service(view, space)? else {
+        return Ok(None);
+    };
+    let (desired, state) = (version(view, space, service.version)?, guard(view, space)?);
+    Ok(desired.map(|desired| Gate::new(&service, &desired.spec, state.as_ref(), now_ms, wall_ms)))
+}
+
+/// Reads the open and recent change plans, sorted by id.
+pub fn plans(view: &dyn View, space: Space) -> Result<Vec<ChangePlan>, ViewError> {
+    range(view, space, PLANS)
 }
 
 /// Reads the record of a volume that no instance uses.

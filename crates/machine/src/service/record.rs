@@ -15,6 +15,7 @@
 //! token/TOKEN             Token        the job submitted with this idempotency key
 //! group/COMPONENT/SHARD   Group        one shard of one component
 //! volume/HOST/NUMBER      Volume       a data directory that no instance uses
+//! guard                   GuardState   policies, budgets and overrides
 //! load                    Load         autoscaler state
 //! ```
 //!
@@ -25,6 +26,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::job::Jobs;
+use super::policy::Permit;
 use super::spec::{Mode, Spec};
 use super::state::{Cause, Desired, Health, InstanceState, Phase};
 
@@ -366,6 +368,21 @@ pub struct Instance {
     /// Those of the hooks `member_join`, `member_leave` and `pre_terminate` that have succeeded for it.
     #[prost(string, repeated, tag = "27")]
     pub completed_hooks: Vec<String>,
+    /// The `site` label of its host, or the site that it is bound to before it has one.
+    #[prost(string, tag = "28")]
+    pub site: String,
+    /// Set while the guard allows it to be disrupted.
+    #[prost(message, optional, tag = "29")]
+    pub permit: Option<Permit>,
+    /// The host that a rebalance has chosen for it or for its replacement. Otherwise 0.
+    #[prost(uint64, tag = "30")]
+    pub destination: u64,
+    /// Why its host was chosen.
+    #[prost(string, tag = "31")]
+    pub placement_reason: String,
+    /// In a Kubernetes site, the node of its Pod.
+    #[prost(string, tag = "32")]
+    pub node: String,
 }
 
 /// The desired state of one instance.

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use super::change::ChangePlan;
 use super::group::{Group, GroupId};
+use super::guard::GuardState;
 use super::load::Load;
 use super::record::{Endpoint, Instance, InstanceIntent, Rollout, Service, Status, Version};
 use super::spec::{Mode, Spec};
@@ -26,6 +28,10 @@ pub struct ServiceRecords {
     pub volumes: Vec<Volume>,
     /// Empty unless the service has components.
     pub groups: BTreeMap<GroupId, Group>,
+    /// `None` if the service has never had a policy or an override.
+    pub guard: Option<GuardState>,
+    /// The open and recent change plans, sorted by id.
+    pub plans: Vec<ChangePlan>,
 }
 
 impl ServiceRecords {

@@ -37,6 +37,13 @@ impl Window {
         let since = minutes_between(self.from_minute, minute_of_week(wall_ms));
         since < minutes_between(self.from_minute, self.until_minute)
     }
+
+    /// If the window contains the time `wall_ms`, returns when it ends.
+    pub fn end_ms(&self, wall_ms: u64) -> Option<u64> {
+        let minutes = minutes_between(minute_of_week(wall_ms), self.until_minute);
+        self.contains(wall_ms)
+            .then(|| wall_ms - wall_ms % MINUTE_MS + u64::from(minutes) * MINUTE_MS)
+    }
 }
 
 impl Spec {

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use super::policy::{GuardPolicy, KubernetesOptions, PlanRules, SiteShare};
 use super::schedule::{ScalingSchedule, Window};
 use super::secret::SecretRef;
 use super::workload::{
@@ -48,7 +49,7 @@ pub struct Spec {
     #[prost(message, repeated, tag = "12")]
     pub overrides: Vec<InstanceOverride>,
     /// The parts of the service, at most 32. If there are any, the service itself has no program, and only
-    /// `downtime`, `backup` and `restore_from` apply besides.
+    /// `downtime`, `backup`, `restore_from`, `sites`, `plan` and `guard` apply besides.
     #[prost(message, repeated, tag = "13")]
     pub components: Vec<Component>,
     /// Gives each group a primary. Only in a component.
@@ -71,6 +72,15 @@ pub struct Spec {
     /// A backup, as `NAMESPACE/SERVICE/ID`, that the first groups load instead of bootstrapping.
     #[prost(string, tag = "19")]
     pub restore_from: String,
+    /// The sites over which the instances of all components are spread. Empty allows any host.
+    #[prost(message, repeated, tag = "20")]
+    pub sites: Vec<SiteShare>,
+    /// Waves and concurrency limits of changes. Not in a component.
+    #[prost(message, optional, tag = "21")]
+    pub plan: Option<PlanRules>,
+    /// The service's own guard policy. Not in a component.
+    #[prost(message, optional, tag = "22")]
+    pub guard: Option<GuardPolicy>,
 }
 
 /// How an agent starts an instance.
@@ -122,6 +132,9 @@ pub struct Launch {
     /// The secrets that the instance, its probes and its hooks receive.
     #[prost(message, repeated, tag = "16")]
     pub secrets: Vec<SecretRef>,
+    /// Lets the instance run in a Kubernetes site.
+    #[prost(message, optional, tag = "17")]
+    pub kubernetes: Option<KubernetesOptions>,
 }
 
 /// A port that the instance listens on. It is passed in the variable `PORT_NAME`, and the first one also in
@@ -265,6 +278,15 @@ pub struct Placement {
     /// Prefers preemptible hosts. If unset, they are not used.
     #[prost(message, optional, tag = "5")]
     pub preemptible: Option<Preemptible>,
+    /// Host labels across whose values a group's instances are spread, the most important first.
+    #[prost(string, repeated, tag = "6")]
+    pub spread: Vec<String>,
+    /// Services in the same namespace whose hosts are preferred.
+    #[prost(string, repeated, tag = "7")]
+    pub colocate_with: Vec<String>,
+    /// Services in the same namespace with which no host is shared.
+    #[prost(string, repeated, tag = "8")]
+    pub separate_from: Vec<String>,
 }
 
 /// The restart policy for an instance that exits on its own.

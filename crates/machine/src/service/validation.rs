@@ -1,9 +1,11 @@
 //! Validation of a service spec.
 //!
 //! Each error names a field by its path in a service file, which the CLI uses to find the offending line.
-//! `apply` validates the spec too, so the rules must be the same on every replica. The messages are never
-//! stored.
+//! `apply` validates the spec too, so the rules must be the same on every replica. The messages about a spec are
+//! never stored.
 
+mod policy;
+mod sites;
 mod workload;
 
 use std::collections::BTreeSet;
@@ -45,6 +47,30 @@ impl ValidationErrors {
         let text = format!("must be at most {limit}, got {value}");
         self.require(value <= limit, field, text);
     }
+
+    fn name(&mut self, name: &str, field: &str) {
+        let text = "name must be 1 to 128 letters, digits, dots, dashes or underscores";
+        self.require(is_plain_name(name), field, text);
+    }
+
+    fn text(&mut self, text: &str, field: &str) {
+        let limit = limits::POLICY_TEXT_BYTES;
+        let is_valid = (1..=limit).contains(&text.len()) && !text.contains(char::is_control);
+        let message = format!("must be 1 to {limit} bytes without control characters");
+        self.require(is_valid, field, message);
+    }
+
+    /// Checks the length of a list, and each of its texts.
+    fn list<'a>(&mut self, texts: impl IntoIterator<Item = &'a String>, limit: usize, field: &str) {
+        let mut texts = texts.into_iter();
+        texts.by_ref().take(limit).for_each(|text| self.text(text, field));
+        let text = format!("must have at most {limit} entries");
+        self.require(texts.next().is_none(), field, text);
+    }
+}
+
+fn is_plain_name(name: &str) -> bool {
+    crate::record::meta::name_error(name).is_none()
 }
 
 impl Spec {
@@ -62,6 +88,8 @@ impl Spec {
             false => self.validate_components(&mut errors),
         }
         self.validate_top_level(&mut errors);
+        self.validate_sites(&mut errors);
+        self.validate_policies(&mut errors);
         for (n, window) in self.downtime.iter().enumerate() {
             validate_window(window, &format!("downtime[{n}]"), &mut errors);
         }
@@ -90,6 +118,7 @@ impl Spec {
         errors.require(mode.is_ok(), "update.mode", "must be rolling or blue-green");
         validate_traffic(&self.traffic, &self.launch, errors);
         self.validate_options(errors);
+        self.validate_placement(errors);
     }
 
     fn validate_scaling(&self, errors: &mut ValidationErrors) {
@@ -158,7 +187,7 @@ fn validate_window(window: &Window, field: &str, errors: &mut ValidationErrors) 
 }
 
 fn validate_launch(launch: &Launch, errors: &mut ValidationErrors) {
-    let runs = !launch.command.is_empty() || launch.driver != "exec";
+    let runs = !launch.command.is_empty() || launch.driver != "exec" || launch.kubernetes.is_some();
     errors.require(runs, "command", "is required");
     let mut names = BTreeSet::new();
     for port in &launch.ports {

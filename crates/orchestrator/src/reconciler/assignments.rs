@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use machine::service::group::{BACKUP_OPERATION, RolePhase, Stage, Task};
+use machine::service::policy::KUBERNETES_DRIVER;
 use machine::service::workload::{Election, hook};
 use machine::service::{Group, GroupId, InstanceState, Reconcile, ServiceRecords, Spec};
 use node::KeySpace;
@@ -29,8 +30,7 @@ pub(super) fn send(
             continue;
         };
         if changed.is_none_or(|changed| changed.contains(&host)) || !connection.has_assignment(space.id.0) {
-            let is_legacy = hosts.hello(host).is_some_and(|hello| hello.protocol == 0);
-            connection.send_assignment(for_host(space, records, host, is_legacy));
+            connection.send_assignment(for_host(space, records, host, hosts.hello(host).as_ref()));
         }
     }
 }
@@ -70,14 +70,20 @@ pub(super) fn affected_hosts(records: &ServiceRecords, step: &Reconcile) -> BTre
         .collect()
 }
 
-fn for_host(space: &KeySpace, records: &ServiceRecords, host: u64, is_legacy: bool) -> v1::HostOrders {
+fn for_host(
+    space: &KeySpace,
+    records: &ServiceRecords,
+    host: u64,
+    hello: Option<&v1::HostHello>,
+) -> v1::HostOrders {
+    let is_kubernetes = hello.is_some_and(|hello| hello.drivers == [KUBERNETES_DRIVER]);
     let (namespace, name) = service_name(space);
     let assigned = assignments(records, host);
     let mut orders: Vec<v1::Order> = assigned
         .iter()
-        .map(|assignment| order(space, records, assignment))
+        .map(|assignment| order(space, records, assignment, is_kubernetes))
         .collect();
-    if is_legacy {
+    if hello.is_some_and(|hello| hello.protocol == 0) {
         orders.extend(retaining_orders(records, host));
     }
     let groups = || orders.iter().filter_map(|order| order.group.as_ref());
@@ -130,7 +136,12 @@ fn retaining_orders(records: &ServiceRecords, host: u64) -> impl Iterator<Item =
     })
 }
 
-fn order(space: &KeySpace, records: &ServiceRecords, assignment: &Assignment<'_>) -> v1::Order {
+fn order(
+    space: &KeySpace,
+    records: &ServiceRecords,
+    assignment: &Assignment<'_>,
+    is_kubernetes: bool,
+) -> v1::Order {
     let (instance, spec) = (assignment.instance, assignment.spec);
     v1::Order {
         instance: instance.id,
@@ -148,6 +159,11 @@ fn order(space: &KeySpace, records: &ServiceRecords, assignment: &Assignment<'_>
         group: assignment
             .group
             .map(|group| group_assignment(space, records, assignment, group)),
+        stateful: is_kubernetes && spec.volume.is_some(),
+        anti_affinity: match is_kubernetes {
+            true => spec.placement.anti_affinity.clone(),
+            false => String::new(),
+        },
     }
 }
 

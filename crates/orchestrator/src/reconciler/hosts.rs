@@ -21,10 +21,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use machine::record::meta::Host;
-use machine::service::Instance;
+use machine::record::meta::{ClusterMap, Host, service_space};
+use machine::service::policy::KUBERNETES_DRIVER;
+use machine::service::{Instance, Spec};
+use node::{Core, KeySpace};
 use parking_lot::Mutex;
-use planner::services::{HostReport, ObservedHost, ObservedInstance};
+use planner::services::{HostReport, ObservedHost, ObservedInstance, Utilization, join_sites};
 use proto::v1;
 use tokio::time::Instant;
 
@@ -34,6 +36,8 @@ use report::{ServiceReport, Usage};
 
 /// How long a host may be disconnected before it counts as unreachable. Broken streams reconnect sooner.
 pub const RECONNECT_GRACE: Duration = Duration::from_secs(5);
+/// How long the other hosts of a site that was cut off have to follow the first one that returns.
+const SITE_RETURN_GRACE: Duration = Duration::from_secs(10);
 
 /// This controller's view of the hosts.
 pub struct Hosts {
@@ -47,7 +51,10 @@ pub struct Hosts {
 struct HostState {
     /// The open connection, or the time when the host disconnected.
     connection: Result<Arc<HostConnection>, Instant>,
+    /// The first hello of the connection, with the latest utilisation.
     hello: v1::HostHello,
+    connected_at: Instant,
+    last_message_at: Instant,
     /// Since when nothing has arrived, if a heartbeat is overdue or the stream has ended.
     silent_since: Option<Instant>,
     /// Whether the stream ended while heartbeats were arriving.
@@ -75,6 +82,8 @@ impl Hosts {
         let state = HostState {
             connection: Ok(connection.clone()),
             hello,
+            connected_at: Instant::now(),
+            last_message_at: Instant::now(),
             silent_since: None,
             has_exited: false,
             // The agent sends all its reports again.
@@ -158,6 +167,29 @@ impl Hosts {
         both.is_some_and(|(after, before)| after != before && after.has_only_advanced(&before))
     }
 
+    /// Records that a message has arrived from a host, with the utilisation that it carries.
+    pub fn record_message(&self, host: u64, utilization: Option<v1::Utilization>) {
+        if let Some(state) = self.known.lock().get_mut(&host) {
+            state.last_message_at = Instant::now();
+            state.hello.utilization = utilization.or(state.hello.utilization);
+        }
+    }
+
+    /// Returns a host's status for `Sites.List`.
+    pub fn describe(&self, host: &Host) -> v1::SiteHost {
+        let (reachable, hosts) = (!self.is_unreachable(host.id), self.known.lock());
+        let state = hosts.get(&host.id);
+        v1::SiteHost {
+            id: host.id,
+            name: host.name.clone(),
+            reachable: reachable && state.is_some(),
+            status_age_ms: state.map(|state| state.last_message_at.elapsed().as_millis() as u64),
+            instances: state.map_or(0, |state| state.total.running as u32),
+            utilization: state.and_then(|state| state.hello.utilization),
+            kubernetes: state.is_some_and(|state| state.hello.drivers == [KUBERNETES_DRIVER]),
+        }
+    }
+
     /// Returns the number of instances that a host reports, across all services.
     pub fn instances_on(&self, host: u64) -> usize {
         let hosts = self.known.lock();
@@ -174,9 +206,48 @@ impl Hosts {
         hosts.collect()
     }
 
+    /// Like [`Hosts::observe`], with what the hosts inherit from their sites.
+    pub fn observe_sites(&self, map: &ClusterMap, service: u32) -> BTreeMap<u64, ObservedHost> {
+        let mut hosts = self.observe(&map.hosts, service);
+        join_sites(&map.sites, &mut hosts);
+        hosts
+    }
+
+    /// Like [`Hosts::observe_sites`], and finds the services that the placement rules of `spec` name.
+    pub fn observe_service(
+        &self,
+        core: &Core,
+        space: &KeySpace,
+        spec: Option<&Spec>,
+    ) -> BTreeMap<u64, ObservedHost> {
+        let mut hosts = self.observe_sites(&core.map(), space.id.0);
+        let components = spec.iter().flat_map(|spec| &spec.components);
+        let rules = components
+            .map(|component| &component.spec)
+            .chain(spec)
+            .map(|part| &part.placement);
+        let names: BTreeSet<&String> = rules
+            .flat_map(|rule| rule.colocate_with.iter().chain(&rule.separate_from))
+            .collect();
+        for name in names {
+            let Ok(neighbor) = core.key_space(&service_space(crate::service_name(space).0, name)) else {
+                continue;
+            };
+            let known = self.known.lock();
+            for (id, host) in &mut hosts {
+                let report = known.get(id).and_then(|state| state.reports.get(&neighbor.id.0));
+                if report.is_some_and(|report| report.usage.running > 0) {
+                    host.neighbors.insert(name.clone());
+                }
+            }
+        }
+        hosts
+    }
+
     fn observe_host(&self, host: &Host, service: u32) -> ObservedHost {
         let unreachable = self.is_unreachable(host.id);
         let registered = ObservedHost {
+            name: host.name.clone(),
             labels: host.labels.clone(),
             free_cpu_milli: host.cpu_milli,
             free_memory_bytes: host.memory_bytes,
@@ -215,6 +286,13 @@ impl Hosts {
             report: report
                 .map_or(&self.empty_report, |report| &report.content)
                 .clone(),
+            other_instances: used.running - report.map_or(0, |report| report.usage.running),
+            utilization: state.hello.utilization.map(|used| Utilization {
+                cpu: used.cpu_percent,
+                memory: used.memory_percent,
+                disk: used.disk_percent,
+            }),
+            just_connected: state.connected_at.elapsed() < SITE_RETURN_GRACE,
             ..registered
         }
     }

@@ -1,14 +1,34 @@
-//! Counts the events of stateful services that operators alert on.
+//! The metrics of stateful services, change plans and the guard that operators alert on.
 
-use machine::service::{Reconcile, ServiceRecords};
+use std::collections::BTreeMap;
+
+use machine::service::guard::{GuardEvent, GuardEventKind};
+use machine::service::{Desired, Reconcile, ServiceRecords};
+use node::{Core, MetricsPage};
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 
-/// Counters of the steps that this node has committed as a leader.
+/// What the gauges count in one service.
+#[derive(Default, PartialEq)]
+struct Summary {
+    is_halted: bool,
+    /// The state of each open plan.
+    plans: Vec<&'static str>,
+}
+
+/// Metrics of the services that this node leads, and of the requests that it has served.
 #[derive(Default)]
 pub struct ServiceMetrics {
     primary_changes: Counter,
     hook_failures: Counter,
+    /// Counted by the node that has received the request.
+    pub guard_denials: Counter,
+    guard_permits: Counter,
+    guard_waivers: Counter,
+    guard_bypasses: Counter,
+    /// By key space id, for the services that are halted or have an open plan.
+    summaries: Mutex<BTreeMap<u32, Summary>>,
 }
 
 impl ServiceMetrics {
@@ -18,6 +38,61 @@ impl ServiceMetrics {
         registry.register("service_primary_changes", help, self.primary_changes.clone());
         let help = "Failed attempts of lifecycle hooks in the services that this node leads";
         registry.register("service_hook_failures", help, self.hook_failures.clone());
+        let help = "Requests and admissions on this node that the guard has denied";
+        registry.register("guard_denials", help, self.guard_denials.clone());
+        let help = "Permits for voluntary disruptions in the services that this node leads";
+        registry.register("guard_permits", help, self.guard_permits.clone());
+        let help = "Violations that an audit-only policy or an override has let pass in the services that this node leads";
+        registry.register("guard_waivers", help, self.guard_waivers.clone());
+        let help = "Disruptions without admission in the services that this node leads";
+        registry.register("guard_bypasses", help, self.guard_bypasses.clone());
+    }
+
+    /// Writes the gauges of the services that this node still leads.
+    pub fn collect(&self, core: &Core, page: &mut MetricsPage) {
+        let mut summaries = self.summaries.lock();
+        summaries.retain(|id, _| {
+            core.key_space_by_id(*id)
+                .is_some_and(|space| core.leads(space.partition))
+        });
+        let halted = summaries.values().filter(|summary| summary.is_halted).count();
+        let help = "Services that this node leads and that a blast radius has halted";
+        page.gauge("holdfast_guard_halted_services", help, halted as f64);
+        let help = "Open change plans of the services that this node leads";
+        page.describe("holdfast_change_plans", "gauge", help);
+        for state in ["running", "paused", "blocked"] {
+            let plans = summaries.values().flat_map(|summary| &summary.plans);
+            let count = plans.filter(|found| **found == state).count();
+            page.sample("holdfast_change_plans", &[("state", state)], count as f64);
+        }
+    }
+
+    /// Updates the gauges from a service's current records.
+    pub(super) fn observe(&self, space: u32, records: &ServiceRecords) {
+        let open = records.plans.iter().filter(|plan| plan.is_open());
+        let summary = Summary {
+            is_halted: records
+                .guard
+                .as_ref()
+                .is_some_and(|guard| !guard.halted.is_empty()),
+            plans: open.map(|plan| plan.state_name()).collect(),
+        };
+        match summary == Summary::default() || records.service.desired() == Desired::Deleted {
+            true => self.summaries.lock().remove(&space),
+            false => self.summaries.lock().insert(space, summary),
+        };
+    }
+
+    /// Counts what the guard has done in one command.
+    pub fn record_guard(&self, events: &[GuardEvent]) {
+        for event in events {
+            match event.kind {
+                GuardEventKind::Permit => self.guard_permits.inc(),
+                GuardEventKind::AuditOnly | GuardEventKind::Override => self.guard_waivers.inc(),
+                GuardEventKind::Bypassed => self.guard_bypasses.inc(),
+                GuardEventKind::Halted => continue,
+            };
+        }
     }
 
     /// Counts what a committed step changed in `before`.

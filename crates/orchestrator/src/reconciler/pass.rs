@@ -1,7 +1,8 @@
 //! One reconcile pass over one service.
 //!
 //! A pass reads the service's records from the local replica. If the service has terminated, it deletes the
-//! key space, and if an operation has timed out, it records that. Otherwise, for a managed service, it:
+//! key space, and if an operation has timed out or a cluster policy has changed, it records that. Otherwise, for a
+//! managed service, it:
 //!
 //! 1. Claims the service, unless this leader has done so in the current term. The pass ends there.
 //! 2. Applies a new version if a secret has changed. The pass ends there too.
@@ -28,20 +29,21 @@ use machine::outcome::{CommandResult, Empty, Refusal, RefusalKind};
 use machine::record::Space;
 use machine::record::meta::{Change as MetaChange, DeleteNamespace};
 use machine::service::command::{Change, Claim, Expire};
-use machine::service::{Phase, ServiceRecords, Step, Version};
+use machine::service::guard::{Initiator, class};
+use machine::service::{Phase, ServiceCommand, ServiceRecords, Step, Version};
 use machine::{Command, ViewError};
 use node::{Core, KeySpace, ServerError, meta_command};
 use planner::components::ComponentInput;
 use planner::services::{ServiceInput, ServiceLimits, is_managed, plan_service};
 use tokio::task::JoinHandle;
 use types::PartitionId;
-use types::epoch::VOLUMES_SINCE;
+use types::epoch::{SITES_SINCE, VOLUMES_SINCE};
 use types::id::journal_namespace;
 use types::injected_bug::{self, InjectedBug};
 
 use super::cache::ServiceCache;
 use super::hosts::RECONNECT_GRACE;
-use super::{RESYNC_INTERVAL, ReconcilerState, assignments, backup, rotation};
+use super::{RESYNC_INTERVAL, ReconcilerState, assignments, backup, guard, rotation};
 use crate::service_name;
 
 /// Timeout for committing a change. After it, the next pass plans again.
@@ -117,6 +119,7 @@ impl ReconcilePass<'_> {
         };
         *cache = current;
         let records = &cache.records;
+        self.state.metrics.observe(self.space.id.0, records);
         if records.service.status.phase() == Phase::Terminated {
             return self.remove(records).await;
         }
@@ -128,9 +131,22 @@ impl ReconcilePass<'_> {
             self.write(Change::Expire(Expire { operation })).await?;
             return Ok(Some(RETRY_DELAY));
         }
+        let copy = guard::policy_copy(&self.core.map(), self.space);
+        let mut retry = None;
+        if guard::is_outdated(records.guard.as_ref(), &copy) {
+            // A failure must not hold up a failover.
+            match self.write(Change::SetPolicies(copy)).await {
+                Ok(()) => return Ok(Some(RETRY_DELAY)),
+                Err(error) => {
+                    tracing::warn!(service = %self.space.name, %error, "failed to copy policies; retrying")
+                }
+            }
+            retry = Some(RETRY_DELAY);
+        }
         let next = self.manage(cache).await?;
         Ok(next
             .into_iter()
+            .chain(retry)
             .chain(remaining.map(|(_, remaining)| remaining))
             .min())
     }
@@ -168,7 +184,20 @@ impl ReconcilePass<'_> {
         else {
             return false;
         };
-        let written = self.write(Change::Apply(Box::new(apply))).await;
+        // With an initiator, the rollout is a change plan and follows its waves.
+        let initiator = self.limits().sites.then(|| match apply.principal.as_str() {
+            "" => Initiator::anonymous(),
+            subject => Initiator {
+                subject: subject.to_owned(),
+                groups: Vec::new(),
+                class: class::INFRASTRUCTURE.to_owned(),
+            },
+        });
+        let command = ServiceCommand {
+            initiator,
+            ..Change::Apply(Box::new(apply)).into()
+        };
+        let written = self.write(command).await;
         let warn = |error: &ReconcileError| tracing::warn!(service = %self.space.name, %error, "failed to rotate secrets; retrying");
         written.inspect_err(warn).is_ok()
     }
@@ -213,7 +242,7 @@ impl ReconcilePass<'_> {
         let now_ms = self.replica.clock_ms();
         let input = ServiceInput {
             records,
-            hosts: &hosts.observe(&self.core.map().hosts, service),
+            hosts: &hosts.observe_service(self.core, self.space, records.spec()),
             reports: &hosts.instances(service, &records.instances),
             now_ms,
             wall_ms: self.core.env().clock.wall_ms(),
@@ -242,7 +271,9 @@ impl ReconcilePass<'_> {
             self.core.env().clock.wall_ms(),
             self.limits(),
         );
-        let hosts = state.hosts.observe(&self.core.map().hosts, space.id.0);
+        let hosts = state
+            .hosts
+            .observe_service(self.core, &space, cache.records.spec());
         let planning = self.core.env().blocking.run(move || {
             let changed = cache.changed_hosts.replace(BTreeSet::new());
             assignments::send(&state.hosts, &space, &cache.records, changed.as_ref());
@@ -279,6 +310,7 @@ impl ReconcilePass<'_> {
     fn limits(&self) -> ServiceLimits {
         ServiceLimits {
             volumes: self.core.map().version() >= VOLUMES_SINCE,
+            sites: self.core.map().version() >= SITES_SINCE,
             ..ServiceLimits::default()
         }
     }
@@ -303,7 +335,7 @@ impl ReconcilePass<'_> {
         planned.map_or(max_delay, |planned| planned.min(max_delay))
     }
 
-    async fn write(&self, change: Change) -> Result<(), ReconcileError> {
+    async fn write(&self, change: impl Into<ServiceCommand>) -> Result<(), ReconcileError> {
         let command = Command {
             principal: "root".to_owned(),
             slot: u32::from(self.space.slot.0),

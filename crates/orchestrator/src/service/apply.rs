@@ -4,7 +4,7 @@ use machine::outcome::RefusalKind;
 use machine::record::meta::{Change as MetaChange, Namespace, service_space};
 use machine::service::command::Apply;
 use machine::service::volume::DesiredChange;
-use machine::service::{Change, Spec};
+use machine::service::{Change, ServiceCommand, ServiceRecords, Spec};
 use node::{KeySpace, ServerError, meta_command};
 use proto::v1;
 use types::PartitionId;
@@ -12,7 +12,8 @@ use types::epoch::AUTH_SINCE;
 
 use super::secret::recorded_principal;
 use super::write::{FirstAttempt, deleted_since};
-use super::{Service, allocated, namespace_or_default, view};
+use super::{Service, allocated, guard, namespace_or_default, view};
+use crate::reconciler::guard::policy_copy;
 use crate::reconciler::wire::transcode;
 
 /// See `Services.Apply`.
@@ -75,11 +76,29 @@ pub(super) async fn apply(
         response.before = view::read_spec(&service.core, &space, first.version.into()).await?;
         response.replaces = replaces(response.before.as_ref(), response.spec.as_ref());
     }
-    let applied = service
-        .write_in(&space, Change::Apply(Box::new(apply)), session)
-        .await?;
-    response.version = allocated(&applied);
+    response.version = commit(service, &space, apply, first.version == 0, session).await?;
     Ok(response)
+}
+
+/// Commits the change and returns its version. A new service is guarded from its first revision on.
+async fn commit(
+    service: &Service,
+    space: &KeySpace,
+    apply: Apply,
+    is_new: bool,
+    session: Option<v1::Session>,
+) -> Result<u64, ServerError> {
+    let copy = (is_new && service.has_sites()).then(|| policy_copy(&service.core.map(), space));
+    let command = ServiceCommand {
+        policies: copy.clone(),
+        ..Change::Apply(Box::new(apply)).into()
+    };
+    let applied = service.propose(space, command, session).await?;
+    if let Some(copy) = copy {
+        let confirmed = service.confirm_policies(space, &copy).await;
+        confirmed.map_err(ServerError::after_write)?;
+    }
+    Ok(allocated(&applied))
 }
 
 /// The response if `spec` replaces the `current` one.
@@ -97,7 +116,7 @@ fn predicted_response(current: Option<&(v1::Service, v1::Spec)>, spec: v1::Spec)
     }
 }
 
-/// Fails if the state machine would reject the change for its preconditions or for abandoning data.
+/// Fails if the state machine would reject the change for its preconditions, its guard or abandoning data.
 async fn check_dry_run(
     service: &Service,
     space: Option<&KeySpace>,
@@ -107,26 +126,40 @@ async fn check_dry_run(
     if let Some(refusal) = apply.check_preconditions(desired) {
         return Err(ServerError::Refused(refusal));
     }
-    let (Some(space), new) = (space.filter(|_| !service.force), &apply.spec) else {
-        return Ok(());
-    };
+    let Some(space) = space else { return Ok(()) };
     let records = view::read_records(&service.core, space).await?;
-    let abandonment = records.spec().and_then(|old| {
-        let (scaled, restarts) = (records.service.scaled, false);
-        DesiredChange {
-            old,
-            new,
-            scaled,
-            restarts,
-        }
-        .abandonment(&records.instances)
-    });
-    abandonment.map_or(Ok(()), |text| {
-        Err(super::refused(
-            RefusalKind::Stale,
-            format!("{text}; pass --force to proceed"),
-        ))
-    })
+    if let Some(old) = records.spec() {
+        let gate = service.gate(space, &records);
+        guard::enforce(&gate.request_spec(old, &apply.spec, &service.initiator()))?;
+    }
+    service.check_change(&records, &apply.spec, records.service.scaled, false)
+}
+
+impl Service {
+    /// Fails if a new desired state would abandon data, unless the request is forced.
+    pub(super) fn check_change(
+        &self,
+        records: &ServiceRecords,
+        new: &Spec,
+        scaled: Option<u32>,
+        restarts: bool,
+    ) -> Result<(), ServerError> {
+        let abandonment = records.spec().filter(|_| !self.force).and_then(|old| {
+            DesiredChange {
+                old,
+                new,
+                scaled,
+                restarts,
+            }
+            .abandonment(&records.instances)
+        });
+        abandonment.map_or(Ok(()), |text| {
+            Err(super::refused(
+                RefusalKind::Stale,
+                format!("{text}; pass --force to proceed"),
+            ))
+        })
+    }
 }
 
 /// Whether the change from `before` to `after` replaces the instances.
@@ -137,7 +170,7 @@ fn replaces(before: Option<&v1::Spec>, after: Option<&v1::Spec>) -> bool {
 }
 
 /// Fills in the defaults and validates the specification.
-fn validated_spec(api_spec: v1::Spec) -> Result<Spec, ServerError> {
+pub(super) fn validated_spec(api_spec: v1::Spec) -> Result<Spec, ServerError> {
     let spec = transcode::<v1::Spec, Spec>(&api_spec).with_defaults();
     let errors = spec.validate();
     if errors.is_empty() {

@@ -8,6 +8,7 @@ use futures::StreamExt;
 use machine::Query;
 use machine::command::{KeyValue, RangeRequest};
 use machine::query::{QueryKind, QueryResult};
+use machine::service::guard::GUARD;
 use machine::service::record::{LOAD, SERVICE};
 use machine::service::{Family, Group, ServiceRecords};
 use node::require_leader::end_without_leader;
@@ -83,7 +84,16 @@ pub(super) async fn read_family<M: Message + Default>(
     space: &KeySpace,
     family: Family,
 ) -> Result<Vec<M>, ServerError> {
-    let (_, found) = read(core, space, family.range()).await?;
+    read_range(core, space, family.range()).await
+}
+
+/// Reads the records in a key range.
+pub(super) async fn read_range<M: Message + Default>(
+    core: &Core,
+    space: &KeySpace,
+    range: (Bytes, Bytes),
+) -> Result<Vec<M>, ServerError> {
+    let (_, found) = read(core, space, range).await?;
     let records = found.into_iter().map(|kv| decode(space, kv.value));
     records.collect()
 }
@@ -94,7 +104,7 @@ pub(super) async fn read_service(core: &Core, space: &KeySpace) -> Result<v1::Se
     found.ok_or_else(|| not_found(space))
 }
 
-fn not_found(space: &KeySpace) -> ServerError {
+pub(super) fn not_found(space: &KeySpace) -> ServerError {
     let (namespace, name) = service_name(space);
     service_not_found(namespace, name)
 }
@@ -145,6 +155,8 @@ pub(super) async fn read_records(core: &Core, space: &KeySpace) -> Result<Servic
             b"version" => records.versions.push(decode(space, kv.value)?),
             b"instance" => records.instances.push(decode(space, kv.value)?),
             b"volume" => records.volumes.push(decode(space, kv.value)?),
+            GUARD => records.guard = Some(decode(space, kv.value)?),
+            b"change" => records.plans.push(decode(space, kv.value)?),
             b"group" => {
                 let group: Group = decode(space, kv.value)?;
                 records.groups.insert(group.id.clone(), group);

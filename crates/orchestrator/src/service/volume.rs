@@ -72,7 +72,7 @@ fn parse_id(text: &str) -> Result<VolumeId, ServerError> {
 
 impl Service {
     /// Reads each service and concatenates what `select` finds in it.
-    async fn collect<T: Send>(
+    pub(super) async fn collect<T: Send>(
         &self,
         spaces: Vec<KeySpace>,
         select: impl Fn(&KeySpace, &ServiceRecords) -> Vec<T> + Sync,
@@ -134,16 +134,16 @@ impl Service {
         attached.chain(unattached).collect()
     }
 
-    /// Returns the instances on a host that have the only copy of their data. Fails if there are any, unless the
+    /// Returns the instances on these hosts that have the only copy of their data. Fails if there are any, unless the
     /// request is forced.
     pub(crate) async fn abandoned_by_drain(
         &self,
-        host: u64,
+        hosts: &[u64],
     ) -> Result<Vec<(KeySpace, Instance)>, ServerError> {
         let select = |space: &KeySpace, records: &ServiceRecords| {
             let is_abandoned = |instance: &&Instance| {
                 let spec = records.part(records.service.version, &instance.component);
-                instance.host == host
+                hosts.contains(&instance.host)
                     && instance.holds_ordinal()
                     && spec.is_some_and(|spec| instance.has_only_copy(spec, &records.instances))
             };
@@ -160,10 +160,15 @@ impl Service {
         match found.first().filter(|_| !self.force) {
             Some((space, instance)) => {
                 let text = format!(
-                    "{} of service {} has the only copy of its data on this host; pass --force to replace it with \
+                    "{} of service {} has the only copy of its data on {}; pass --force to replace it with \
                      an empty instance and leave the data behind as a retained volume (instances affected: {})",
                     instance_name(instance),
                     space.name,
+                    if hosts.len() == 1 {
+                        "this host"
+                    } else {
+                        "these hosts"
+                    },
                     found.len()
                 );
                 Err(refused(RefusalKind::Stale, text))

@@ -70,17 +70,29 @@ impl Service {
         change: Change,
         session: Option<v1::Session>,
     ) -> Result<Proposed, ServerError> {
+        self.propose(space, change.into(), session).await
+    }
+
+    /// Commits a command on behalf of the request's initiator. A denial by the guard is audited.
+    pub(super) async fn propose(
+        &self,
+        space: &KeySpace,
+        request: ServiceCommand,
+        session: Option<v1::Session>,
+    ) -> Result<Proposed, ServerError> {
         let v1::Session { client_id, seq } = session.unwrap_or_default();
         let body = Body::Service(Box::new(ServiceCommand {
-            change: Some(change),
             force: self.force,
+            initiator: self.has_sites().then(|| self.initiator()),
+            ..request
         }));
         let command = Command {
             client_id,
             seq,
             ..command(space, body)
         };
-        self.core.propose(space.partition, command).await
+        let proposed = self.core.propose(space.partition, command).await;
+        proposed.inspect_err(|error| self.audit_denial(error))
     }
 
     /// Like [`Service::change_in`], for a request without a session field.
@@ -143,6 +155,6 @@ impl Service {
     }
 }
 
-fn is_not_found(error: &ServerError) -> bool {
+pub(super) fn is_not_found(error: &ServerError) -> bool {
     matches!(error, ServerError::Refused(refusal) if refusal.kind() == RefusalKind::NotFound)
 }

@@ -7,6 +7,8 @@
 //! | Update | In the same order, `max_shards` shards at a time. A change that restarts nothing applies everywhere |
 //! | Stop and delete | The reverse of the start order |
 //! | Resharding | One shard per component at a time: new ones from the lowest, then old ones from the highest |
+//!
+//! While an update or a restart has a change plan, [`crate::change`] decides whose turn it is.
 
 use std::collections::BTreeMap;
 
@@ -15,6 +17,7 @@ use machine::service::workload::hook;
 use machine::service::{Desired, Group, GroupId, Operation, OperationState, Phase, ServiceRecords, Spec};
 
 use super::Directive;
+use crate::change::Changes;
 
 /// Maximum number of groups that one step creates.
 const NEW_GROUPS_PER_STEP: usize = 64;
@@ -31,7 +34,7 @@ pub(super) fn desired(all: &ServiceRecords, spec: &Spec, wall_ms: u64) -> Desire
 }
 
 /// The groups of one component, by shard.
-fn groups_of<'a>(
+pub(crate) fn groups_of<'a>(
     all: &'a ServiceRecords,
     component: &str,
 ) -> impl DoubleEndedIterator<Item = &'a Group> + Clone + use<'a> {
@@ -49,7 +52,7 @@ pub(super) fn is_wanted(spec: &Spec, group: &Group) -> bool {
 }
 
 /// Whether exactly the spec's shards exist, and all of them are in service.
-pub(super) fn has_all_shards(all: &ServiceRecords, spec: &Spec) -> bool {
+pub(crate) fn has_all_shards(all: &ServiceRecords, spec: &Spec) -> bool {
     let shards: usize = spec
         .components
         .iter()
@@ -114,7 +117,7 @@ struct Progress {
     resharding: Option<u32>,
 }
 
-fn progress(all: &ServiceRecords, spec: &Spec, name: &str) -> Progress {
+fn progress(all: &ServiceRecords, spec: &Spec, name: &str, is_paused: bool) -> Progress {
     let (groups, service) = (groups_of(all, name), &all.service);
     let shards = spec.component(name).map_or(0, |component| component.shards);
     let wanted = groups.clone().filter(|group| group.id.shard < shards);
@@ -146,8 +149,7 @@ fn progress(all: &ServiceRecords, spec: &Spec, name: &str) -> Progress {
         resharding: groups
             .clone()
             .find(is_resharding)
-            .or(next_added)
-            .or(next_removed)
+            .or(next_added.or(next_removed).filter(|_| !is_paused))
             .map(|group| group.id.shard),
     }
 }
@@ -157,6 +159,7 @@ pub(super) fn directives<'a>(
     all: &'a ServiceRecords,
     spec: &Spec,
     created: &'a [Group],
+    changes: &Changes,
     wall_ms: u64,
 ) -> Vec<(&'a Group, Directive)> {
     let mut names: Vec<&str> = all.groups.keys().map(|id| id.component.as_str()).collect();
@@ -166,7 +169,7 @@ pub(super) fn directives<'a>(
     for name in names {
         components
             .entry(name)
-            .or_insert_with(|| progress(all, spec, name));
+            .or_insert_with(|| progress(all, spec, name, changes.keeps_size));
     }
     let backup = open_backup(all)
         .filter(|backup| backup.state() == OperationState::Running && has_all_shards(all, spec));
@@ -180,7 +183,7 @@ pub(super) fn directives<'a>(
             .part(name)
             .is_some_and(|part| part.hooks.contains_key(hook::DUMP));
         for group in groups_of(all, name).chain(created.iter().filter(|group| group.id.component == *name)) {
-            let mut directive = coordinator.directive(group);
+            let mut directive = coordinator.directive(group, changes);
             let backup = backup
                 .map(|backup| backup.id)
                 .filter(|id| has_dump && *id != group.backup);
@@ -240,7 +243,7 @@ impl<'a> Coordinator<'a> {
         }
     }
 
-    fn directive(&mut self, group: &Group) -> Directive {
+    fn directive(&mut self, group: &Group, changes: &Changes) -> Directive {
         let (service, retires) = (&self.all.service, !is_wanted(self.spec, group));
         let is_stopping = matches!(group.status.phase(), Phase::Stopping | Phase::Stopped);
         let desired = match self.desired {
@@ -252,7 +255,7 @@ impl<'a> Coordinator<'a> {
             _ if is_stopping || !group.started => Desired::Paused,
             _ => Desired::Running,
         };
-        let (version, restarts) = match self.may_update(group, retires) {
+        let (version, restarts) = match self.may_update(group, retires, changes) {
             true => (service.version, service.restarts),
             false => (group.version, group.restarts),
         };
@@ -261,16 +264,17 @@ impl<'a> Coordinator<'a> {
             restarts,
             desired,
             waits_for: self.waits_for.filter(|_| !group.started).map(str::to_owned),
-            retires,
+            retires: retires && (!changes.keeps_size || group.stage() >= Stage::Removing),
             abandons: self.part.is_none(),
             erases: self.desired == Desired::Deleted,
             may_reshard: self.resharding == Some(group.id.shard),
             restores: !self.spec.restore_from.is_empty(),
             backup: None,
+            holds: changes.holds(Some(group)),
         }
     }
 
-    fn may_update(&mut self, group: &Group, retires: bool) -> bool {
+    fn may_update(&mut self, group: &Group, retires: bool, changes: &Changes) -> bool {
         let (all, service) = (self.all, &self.all.service);
         let Some(part) = self
             .part
@@ -283,13 +287,15 @@ impl<'a> Coordinator<'a> {
                 .is_none_or(|old| part.restarts_any(old))
         };
         let restarts = *self.restarts.entry(group.version).or_insert_with(changes_launch)
-            || group.restarts != service.restarts;
+            || (group.restarts != service.restarts && !changes.waives_restart);
         // A group that has never been ready, or is already in a rollout, has nothing more to lose.
-        if !restarts || !group.started || group.status.rollout.is_some() {
+        let may_begin = changes.may_begin(group);
+        if !restarts || group.status.rollout.is_some() || (!group.started && may_begin != Some(false)) {
             return true;
         }
-        let has_slot = self.update_slots > 0 && !retires && self.desired == Desired::Running;
-        self.update_slots -= usize::from(has_slot);
+        let has_slot =
+            may_begin.unwrap_or(self.update_slots > 0) && !retires && self.desired == Desired::Running;
+        self.update_slots = self.update_slots.saturating_sub(usize::from(has_slot));
         has_slot
     }
 }

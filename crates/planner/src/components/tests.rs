@@ -1,8 +1,10 @@
 //! Tests of services with components, against the real state machine, model agents and a model database.
 
 mod agent;
+mod change;
 mod double_faults;
 mod failover;
+mod guard;
 mod lifecycle;
 mod random;
 mod world;

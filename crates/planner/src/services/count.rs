@@ -1,8 +1,8 @@
 //! Adds and removes instances to match the desired count, and handles host drains and per-instance requests.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
 
+use machine::service::guard::action;
 use machine::service::spec::Mode;
 use machine::service::{Cause, Instance, InstanceIntent, InstanceState};
 
@@ -90,9 +90,10 @@ impl ServicePlanner<'_> {
 
     /// Adds missing instances and removes surplus ones. Rollouts and drains may exceed the desired count.
     fn resize(&mut self, desired: usize) {
-        let drain_surge = self.drain_hosts(desired);
+        let needed = desired.saturating_sub(self.awaited_ordinals().len());
+        let drain_surge = self.drain_hosts(needed);
         let active = self.ids(Instance::holds_ordinal);
-        let missing = (desired + drain_surge).saturating_sub(active.len() + self.added.len());
+        let missing = (needed + drain_surge).saturating_sub(active.len() + self.added.len());
         let surge = match &self.status.rollout {
             Some(_) if self.is_canary_waiting() => 0,
             Some(rollout) if rollout.mode() == Mode::Rolling => self.spec.update.max_surge as usize,
@@ -104,9 +105,7 @@ impl ServicePlanner<'_> {
             _ if self.spec.is_replicated() && surge == 0 => missing,
             _ => (desired + surge + drain_surge).saturating_sub(self.count_for_surge()),
         };
-        for _ in 0..missing.min(headroom) {
-            self.add();
-        }
+        self.add_many(missing.min(headroom));
         // In a blue-green rollout, old and new instances are trimmed separately. Counted together, they would
         // be created and removed forever.
         let is_green = |id: &u64| {
@@ -140,35 +139,46 @@ impl ServicePlanner<'_> {
             .saturating_sub(self.ids(is_retained).len());
         draining.sort_by_key(|id| Reverse(scale_down_rank(self.instances[id].state())));
         let unneeded = draining.split_off(needed.min(draining.len()));
+        let mut denied = 0;
         for id in unneeded {
-            let is_moving = self.instances[&id].moving;
-            self.remove(
-                id,
-                if is_moving {
-                    "replaced on a more suitable host"
-                } else {
-                    "host is draining"
-                },
-            );
+            let (action, text) = match self.instances[&id].moving {
+                true => (action::REBALANCE, "replaced on a more suitable host"),
+                false => (action::DRAIN, "host is draining"),
+            };
+            match self.take_permit(id, action) {
+                true => self.remove(id, text),
+                false => denied += 1,
+            }
         }
         let step = (self.spec.update.max_surge as usize).max(1);
-        draining.len().min(step)
+        let extra = (draining.len() + denied).min(step).max(denied);
+        // A paused plan keeps the replacements that exist, and starts no others.
+        match draining.iter().any(|id| self.may_move(*id)) {
+            true => extra,
+            false => extra.min(self.holders().count().saturating_sub(desired)),
+        }
     }
 
     /// Scales `ids` down to `desired` instances, removing the least valuable first.
     fn trim(&mut self, mut ids: Vec<u64>, desired: usize) {
         let surplus = ids.len().saturating_sub(desired);
+        if surplus == 0 || !self.may_scale_down() {
+            return;
+        }
+        let (site_ranks, has_ranges) = (self.surplus_ranks(&ids), self.root.has_ordinal_ranges());
         ids.sort_by_key(|id| {
             let instance = &self.instances[id];
             // Without copies, each ordinal has data of its own, so the highest goes whatever its state.
             let is_unique = instance.pinned && !self.spec.is_replicated();
             (
                 instance.id == self.group.replication.primary,
+                Reverse(site_ranks.get(id).filter(|_| is_unique && has_ranges)),
                 Reverse(if is_unique { instance.ordinal } else { 0 }),
                 scale_down_rank(instance.state()),
                 // Idle instances are removed before those working on a job.
                 instance.job != 0,
                 instance.version,
+                Reverse(site_ranks.get(id)),
                 Reverse(instance.ordinal),
             )
         });
@@ -211,18 +221,34 @@ impl ServicePlanner<'_> {
 
     /// Adds an instance of the desired version with the lowest free ordinal.
     pub(super) fn add(&mut self) {
-        let active = self
-            .instances
-            .values()
-            .filter(|instance| instance.holds_ordinal());
-        let taken: BTreeSet<u32> = active
-            .chain(&self.added)
-            .map(|instance| instance.ordinal)
-            .collect();
-        let ordinal = (0..).find(|ordinal| !taken.contains(ordinal));
+        self.add_many(1);
+    }
+
+    fn add_many(&mut self, count: usize) {
+        let Some(mut choice) = (count > 0).then(|| self.ordinal_choice()).flatten() else {
+            return;
+        };
+        let mut moved = self.ids(|old| old.destination != 0 && (old.moving || !old.holds_ordinal()));
+        for _ in 0..count {
+            let replaced = moved.pop();
+            let destination = replaced.map_or(0, |id| self.instances[&id].destination);
+            let ordinal = self.choose_ordinal(&mut choice, destination);
+            if !ordinal.is_some_and(|ordinal| self.add_at(ordinal, destination)) {
+                return;
+            }
+            if let Some(id) = replaced {
+                self.edit(id, |old| old.destination = 0);
+            }
+        }
+    }
+
+    /// Returns false if the instance has to wait for its predecessor.
+    fn add_at(&mut self, ordinal: u32, destination: u64) -> bool {
         let service = &self.input.records.service;
         let mut new = Instance {
-            ordinal: ordinal.unwrap_or(u32::MAX),
+            ordinal,
+            destination,
+            site: self.root.site_of_ordinal(ordinal).unwrap_or_default().to_owned(),
             version: service.version,
             restarts: service.restarts,
             pinned: self.spec.volume.is_some(),
@@ -237,9 +263,9 @@ impl ServicePlanner<'_> {
                 .as_ref()
                 .map_or(new.version, |rollout| rollout.from);
         }
-        if self.reuse_volume(&mut new) {
-            self.added.push(new);
-        }
+        let may_add = self.reuse_volume(&mut new);
+        self.added.extend(may_add.then_some(new));
+        may_add
     }
 }
 

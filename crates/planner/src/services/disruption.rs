@@ -1,5 +1,6 @@
 //! Decides whether a running instance may be stopped voluntarily: for an update, a restart, a drain or a smaller
-//! count. Every such stop passes this gate, so none of them can take a group's last spare copy or its primary.
+//! count. Every such stop passes this gate, so none of them can take a group's last spare copy or its primary,
+//! and none happens without the guard's permit.
 
 use machine::service::group::RolePhase;
 use machine::service::workload::{Election, hook};
@@ -8,7 +9,7 @@ use machine::service::{Instance, InstanceIntent, InstanceState};
 use super::{Goal, ServicePlanner};
 
 /// An instance that has not been ready for this long is no longer protected, so that an update can repair it.
-const BROKEN_AFTER_MS: u64 = 30_000;
+pub(super) const BROKEN_AFTER_MS: u64 = 30_000;
 
 impl ServicePlanner<'_> {
     /// Returns whether the instance may be stopped now. If it is the primary, this starts a switchover instead.
@@ -16,12 +17,15 @@ impl ServicePlanner<'_> {
         let instance = self.instances[&id].clone();
         // A failover can still choose a member that has been expelled.
         let has_left = instance.has_completed(hook::MEMBER_LEAVE) && self.group.replication.primary != id;
+        let action = self.stop_action(&instance);
         let is_safe = match self.goal() {
             Goal::Run(desired) if self.spec.is_replicated() && !has_left => {
-                self.is_dispensable(&instance, desired) && self.hand_over(&instance)
+                self.is_dispensable(&instance, desired) && self.hand_over_if_permitted(&instance, action)
             }
             _ => true,
         };
+        // The permit comes before the hooks, because leaving the group is already a disruption.
+        let is_safe = is_safe && self.take_permit(id, action);
         if is_safe {
             self.cleared.insert(id);
         }
@@ -53,6 +57,22 @@ impl ServicePlanner<'_> {
                 healthy + waiting >= expected && (healthy > 0 || expected == 0)
             }
         }
+    }
+
+    /// Starts a switchover only if the stop would get a permit. The permit itself is taken with the stop, so that a
+    /// failed switchover holds no budget.
+    fn hand_over_if_permitted(&mut self, instance: &Instance, action: &'static str) -> bool {
+        let replication = &self.group.replication;
+        let (is_primary, term) = (replication.primary == instance.id, replication.term);
+        if is_primary && replication.phase() != RolePhase::Demoting && !self.would_permit(instance.id, action)
+        {
+            return false;
+        }
+        let has_handed_over = self.hand_over(instance);
+        if self.group.replication.term != term {
+            self.reserve(instance.id);
+        }
+        has_handed_over
     }
 
     /// Returns true unless the instance is a primary that has to hand over its role first.

@@ -1,28 +1,36 @@
 //! Decides whether a host can take an instance, and explains why not.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
+use machine::service::policy::{KUBERNETES_DRIVER, SiteShare};
 use machine::service::spec::Launch;
 use machine::service::workload::BY_HOST;
-use machine::service::{Cause, Instance, InstanceState};
+use machine::service::{Cause, Instance, InstanceState, Spec};
 
+use super::sites::SiteCounts;
 use super::{ObservedHost, ServicePlanner};
 
 /// Why a host cannot take an instance. A later variant means that the host came closer to being suitable.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Obstacle {
+pub(super) enum Obstacle<'a> {
     Unavailable,
+    /// With the site that the instance's ordinal belongs to, if any.
+    Site(Option<&'a str>),
     Preemptible,
     Labels,
     LegacyAgent,
-    Driver(String),
-    AntiAffinity(String),
+    Driver(&'a str),
+    Neighbor(&'a str),
+    AntiAffinity(&'a str),
+    SiteMaximum,
+    SiteCapacity,
     Capacity,
-    Devices(String),
+    Devices(&'a str),
     Port(u32),
 }
 
-impl Obstacle {
+impl Obstacle<'_> {
     /// The reason why an instance is pending, if no host came closer. It is the same in every pass, so that
     /// later passes write nothing.
     pub(super) fn reason(&self) -> String {
@@ -30,6 +38,15 @@ impl Obstacle {
             Obstacle::Unavailable | Obstacle::Labels | Obstacle::Capacity => {
                 "no host has enough free CPU and memory and the required labels".to_owned()
             }
+            Obstacle::Site(Some(site)) => {
+                format!("no host is available in site {site}, which has its ordinal")
+            }
+            Obstacle::Site(None) => "no host is available in the service's sites".to_owned(),
+            Obstacle::Neighbor(name) => {
+                format!("every suitable host runs service {name}, which is in `separate_from`")
+            }
+            Obstacle::SiteMaximum => "every site with a suitable host has the service's maximum".to_owned(),
+            Obstacle::SiteCapacity => "every site with a suitable host is full".to_owned(),
             Obstacle::Preemptible => {
                 "only preemptible hosts are available, and `placement.preemptible` is not set".to_owned()
             }
@@ -44,6 +61,35 @@ impl Obstacle {
             Obstacle::Port(port) => format!("port {port} is in use on every suitable host"),
         }
     }
+
+    /// Why one host is ruled out.
+    pub(super) fn on_host(&self, host: &ObservedHost) -> String {
+        let site = host.site_name();
+        match self {
+            Obstacle::Unavailable if !host.is_reachable() => "unreachable".to_owned(),
+            Obstacle::Unavailable if host.draining => "draining".to_owned(),
+            Obstacle::Unavailable => "a launch has timed out there".to_owned(),
+            Obstacle::Site(Some(site)) => format!("not in site {site}, which has the instance's ordinal"),
+            Obstacle::Site(None) => "not in one of the service's sites".to_owned(),
+            Obstacle::Preemptible => "preemptible, and `placement.preemptible` is not set".to_owned(),
+            Obstacle::Labels => "lacks a required label".to_owned(),
+            Obstacle::LegacyAgent => "its agent is too old for this service".to_owned(),
+            Obstacle::Driver(_) if host.is_kubernetes() => {
+                "a Kubernetes cluster, and the service has no `kubernetes.image`".to_owned()
+            }
+            Obstacle::Driver(name) => format!("lacks the driver {name:?}"),
+            Obstacle::Neighbor(name) => format!("runs service {name}, which is in `separate_from`"),
+            Obstacle::AntiAffinity(label) if *label != BY_HOST && !host.labels.contains_key(*label) => {
+                format!("anti-affinity: lacks the label {label:?}")
+            }
+            Obstacle::AntiAffinity(label) => format!("anti-affinity: its {label} has another instance"),
+            Obstacle::SiteMaximum => format!("site {site} has the service's maximum"),
+            Obstacle::SiteCapacity => format!("site {site} is full"),
+            Obstacle::Capacity => "not enough free CPU or memory".to_owned(),
+            Obstacle::Devices(kind) => format!("not enough free devices of kind {kind:?}"),
+            Obstacle::Port(port) => format!("port {port} is in use"),
+        }
+    }
 }
 
 /// Resources that are spoken for on a host, but that its reports do not show yet.
@@ -56,6 +102,13 @@ pub(super) struct Reserved {
 }
 
 impl Reserved {
+    /// Reserves all that a start needs.
+    pub(super) fn add(&mut self, launch: &Launch) {
+        self.cpu_milli = self.cpu_milli.saturating_add(launch.cpu_milli);
+        self.memory_bytes = self.memory_bytes.saturating_add(launch.memory_bytes);
+        self.add_exclusive(launch);
+    }
+
     /// Reserves the fixed ports and the devices of a start.
     pub(super) fn add_exclusive(&mut self, launch: &Launch) {
         self.ports.extend(launch.ports.iter().map(|port| port.port));
@@ -66,7 +119,7 @@ impl Reserved {
     }
 
     /// Returns what the host lacks for a start, if anything.
-    pub(super) fn shortage(&self, host: &ObservedHost, launch: &Launch) -> Option<Obstacle> {
+    pub(super) fn shortage<'a>(&self, host: &ObservedHost, launch: &'a Launch) -> Option<Obstacle<'a>> {
         if host.free_cpu_milli.saturating_sub(self.cpu_milli) < launch.cpu_milli
             || host.free_memory_bytes.saturating_sub(self.memory_bytes) < launch.memory_bytes
         {
@@ -81,10 +134,11 @@ impl Reserved {
             .ports
             .iter()
             .map(|port| port.port)
-            .filter(|port| *port != 0);
+            // Each Pod has its own address.
+            .filter(|port| *port != 0 && !host.is_kubernetes());
         let taken = fixed.find(|port| host.ports.contains(port) || self.ports.contains(port));
         lacking
-            .map(|(kind, _)| Obstacle::Devices(kind.clone()))
+            .map(|(kind, _)| Obstacle::Devices(kind))
             .or(taken.map(Obstacle::Port))
     }
 }
@@ -96,58 +150,154 @@ impl ObservedHost {
     }
 }
 
+/// What a host must satisfy for one instance. Building it visits each instance once, so that checking a host visits
+/// none.
+pub(super) struct Constraints<'a> {
+    pub(super) instance: &'a Instance,
+    pub(super) spec: &'a Spec,
+    pub(super) launch: Cow<'a, Launch>,
+    /// The service's other instances.
+    pub(super) counts: SiteCounts,
+    shares: BTreeMap<&'a str, &'a SiteShare>,
+    /// The only site that is allowed.
+    site: Option<&'a str>,
+    labels: BTreeMap<&'a String, &'a String>,
+    needs_newer_agent: bool,
+    /// Hosts that let one of the group's launches time out and have not reported the outcome yet.
+    stuck: BTreeSet<u64>,
+    /// The hosts of the instances that anti-affinity keeps this one from, and their values of its label.
+    occupied: (BTreeSet<u64>, BTreeSet<&'a String>),
+}
+
 impl ServicePlanner<'_> {
-    /// Returns what rules a host out for an instance, whatever its free capacity.
-    pub(super) fn obstacle(&self, instance: &Instance, id: u64, host: &ObservedHost) -> Option<Obstacle> {
-        let (spec, placement) = (self.spec, &self.spec.placement);
+    /// Returns the constraints for an instance, which with `site` may run only there.
+    pub(super) fn constraints<'c>(
+        &'c self,
+        instance: &'c Instance,
+        site: Option<&'c str>,
+    ) -> Constraints<'c> {
+        let (spec, label) = (self.spec, &self.spec.placement.anti_affinity);
         let overridden = spec
             .overrides_for(instance.ordinal)
             .flat_map(|entry| &entry.labels);
-        let required: BTreeMap<&String, &String> = placement.labels.iter().chain(overridden).collect();
-        if !host.is_reachable() || host.draining || self.has_stuck_launch(id) {
-            Some(Obstacle::Unavailable)
-        } else if host.is_preemptible() && placement.preemptible.is_none() {
-            Some(Obstacle::Preemptible)
-        } else if required
-            .into_iter()
-            .any(|(name, value)| host.labels.get(name) != Some(value))
-        {
-            Some(Obstacle::Labels)
-        } else if host.is_too_old_for(&spec.launch)
-            || (host.legacy && (instance.pinned || self.directive.is_some()))
-        {
-            Some(Obstacle::LegacyAgent)
-        } else if !host.drivers.is_empty() && !host.drivers.contains(&spec.launch.driver) {
-            Some(Obstacle::Driver(spec.launch.driver.clone()))
-        } else {
-            let violates = self.violates_anti_affinity(instance, id, host);
-            violates.then(|| Obstacle::AntiAffinity(placement.anti_affinity.clone()))
-        }
-    }
-
-    /// An instance that is being replaced does not count, or its replacement could not stay in its zone.
-    fn violates_anti_affinity(&self, instance: &Instance, id: u64, host: &ObservedHost) -> bool {
-        let label = &self.spec.placement.anti_affinity;
-        if label.is_empty() {
-            return false;
-        }
+        let is_stuck =
+            |other: &&Instance| other.state() == InstanceState::Terminating && other.cause() == Cause::Launch;
+        // An instance that is being replaced does not count, or its replacement could not stay in its zone.
         let stays = |other: &&Instance| {
             let is_placed = other.state() != InstanceState::Pending || other.has_pinned_data();
             other.id != instance.id && is_placed && !self.is_leaving_host(other)
         };
-        let mut others = self.holders().filter(stays);
-        if label == BY_HOST {
-            return others.any(|other| other.host == id);
+        let hosts: BTreeSet<u64> = match label.is_empty() {
+            true => BTreeSet::new(),
+            false => self.holders().filter(stays).map(|other| other.host).collect(),
+        };
+        let values = hosts
+            .iter()
+            .filter_map(|id| self.input.hosts.get(id)?.labels.get(label))
+            .collect();
+        Constraints {
+            instance,
+            spec,
+            launch: spec.launch_for(instance.ordinal),
+            counts: self.site_counts(Some(instance.id).filter(|id| *id != 0)),
+            shares: self
+                .root
+                .sites
+                .iter()
+                .map(|share| (share.name.as_str(), share))
+                .collect(),
+            site,
+            labels: spec.placement.labels.iter().chain(overridden).collect(),
+            needs_newer_agent: instance.pinned || self.is_shard(),
+            stuck: self
+                .instances
+                .values()
+                .filter(is_stuck)
+                .map(|other| other.host)
+                .collect(),
+            occupied: (hosts, values),
         }
-        let value_of = |other: &Instance| self.input.hosts.get(&other.host)?.labels.get(label);
-        host.labels
-            .get(label)
-            .is_none_or(|value| others.any(|other| value_of(other) == Some(value)))
+    }
+}
+
+impl Constraints<'_> {
+    /// The service's share of the host's site.
+    pub(super) fn share(&self, host: &ObservedHost) -> Option<&SiteShare> {
+        match self.shares.is_empty() {
+            true => None,
+            false => self.shares.get(host.site_name()).copied(),
+        }
     }
 
-    /// Whether the host let one of this service's launches time out and has not reported the outcome yet.
-    fn has_stuck_launch(&self, host: u64) -> bool {
-        let mut instances = self.instances.values().filter(|instance| instance.host == host);
-        instances.any(|other| other.state() == InstanceState::Terminating && other.cause() == Cause::Launch)
+    /// The obstacle to report if there is no host that comes closer.
+    pub(super) fn no_host(&self) -> Obstacle<'_> {
+        match self.shares.is_empty() {
+            true => Obstacle::Unavailable,
+            false => Obstacle::Site(self.site),
+        }
+    }
+
+    /// Returns what keeps a host from taking the instance in addition to those that it has.
+    pub(super) fn check(&self, id: u64, host: &ObservedHost, reserved: &Reserved) -> Option<Obstacle<'_>> {
+        let has =
+            |limit: Option<usize>| limit.is_some_and(|limit| self.counts.placed(host.site_name()) >= limit);
+        self.obstacle(id, host)
+            .or_else(|| has(self.share(host)?.max.map(|max| max as usize)).then_some(Obstacle::SiteMaximum))
+            .or_else(|| has(host.site?.room).then_some(Obstacle::SiteCapacity))
+            .or_else(|| reserved.shortage(host, &self.launch))
+    }
+
+    /// Returns what rules a host out, whatever its free capacity.
+    pub(super) fn obstacle(&self, id: u64, host: &ObservedHost) -> Option<Obstacle<'_>> {
+        let placement = &self.spec.placement;
+        let is_in_site = match self.site {
+            Some(site) => host.site_name() == site,
+            None => self.shares.is_empty() || self.share(host).is_some(),
+        };
+        let mut separate = placement.separate_from.iter();
+        if !host.is_reachable() || host.draining || self.stuck.contains(&id) {
+            Some(Obstacle::Unavailable)
+        } else if !is_in_site {
+            Some(Obstacle::Site(self.site))
+        } else if host.is_preemptible() && placement.preemptible.is_none() {
+            Some(Obstacle::Preemptible)
+        } else if self
+            .labels
+            .iter()
+            .any(|(name, value)| host.labels.get(*name) != Some(*value))
+        {
+            Some(Obstacle::Labels)
+        } else if host.is_too_old_for(&self.spec.launch) || (host.legacy && self.needs_newer_agent) {
+            Some(Obstacle::LegacyAgent)
+        } else if let Some(driver) = self.missing_driver(host) {
+            Some(Obstacle::Driver(driver))
+        } else if let Some(name) = separate.find(|name| host.neighbors.contains(*name)) {
+            Some(Obstacle::Neighbor(name))
+        } else {
+            let violates = self.violates_anti_affinity(id, host);
+            violates.then_some(Obstacle::AntiAffinity(&placement.anti_affinity))
+        }
+    }
+
+    fn missing_driver(&self, host: &ObservedHost) -> Option<&str> {
+        let launch = &self.launch;
+        let has_image = launch.kubernetes.is_some();
+        if host.is_kubernetes() {
+            (!has_image).then_some(&launch.driver)
+        } else if has_image && launch.command.is_empty() && launch.driver == "exec" {
+            Some(KUBERNETES_DRIVER)
+        } else {
+            (!host.drivers.is_empty() && !host.drivers.contains(&launch.driver)).then_some(&launch.driver)
+        }
+    }
+
+    fn violates_anti_affinity(&self, id: u64, host: &ObservedHost) -> bool {
+        let (hosts, values) = &self.occupied;
+        match self.spec.placement.anti_affinity.as_str() {
+            "" => false,
+            label if host.delegates(label) => false,
+            BY_HOST => hosts.contains(&id),
+            label => host.labels.get(label).is_none_or(|value| values.contains(value)),
+        }
     }
 }

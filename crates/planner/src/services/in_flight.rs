@@ -29,7 +29,7 @@ impl InFlightCounts {
         for instance in instances {
             in_flight.add(instance.host);
         }
-        for (id, host) in hosts {
+        for (id, host) in hosts.iter().filter(|(_, host)| reported(host) > 0) {
             let count = in_flight.on_host.entry(*id).or_default();
             *count = (*count).max(reported(host));
         }

@@ -23,6 +23,7 @@ impl ServicePlanner<'_> {
                 }
             });
             self.observe_host(id);
+            self.observe_location(id);
             self.observe_instance(id);
         }
     }
@@ -77,6 +78,32 @@ impl ServicePlanner<'_> {
                 self.record_host_failure(id);
             }
         }
+    }
+
+    /// Keeps an instance's site, node and zone current. A host can join a site, and a Pod gets its node after its start.
+    fn observe_location(&mut self, id: u64) {
+        let Some(host) = self
+            .input
+            .hosts
+            .get(&self.instances[&id].host)
+            .filter(|_| self.limits.sites)
+        else {
+            return;
+        };
+        let report = self
+            .input
+            .reports
+            .get(&id)
+            .filter(|report| !report.node.is_empty());
+        self.edit(id, |instance| {
+            host.site_name().clone_into(&mut instance.site);
+            if let Some(report) = report.filter(|report| report.incarnation == instance.incarnation) {
+                instance.node = truncate_text(&report.node);
+                if !report.zone.is_empty() {
+                    instance.zone = truncate_text(&report.zone);
+                }
+            }
+        });
     }
 
     fn observe_instance(&mut self, id: u64) {
@@ -316,7 +343,7 @@ impl ServicePlanner<'_> {
             }
             _ => {
                 self.transition(id, InstanceState::Pending, Cause::Requested, &instance.text);
-                if self.is_current(instance) {
+                if self.is_current(instance) || self.is_held(id) {
                     // The stop was revoked, for example by a resume. Earlier failures still count.
                     let entry = self.instances.entry(id);
                     entry.and_modify(|restarted| (restarted.start_ms, restarted.was_ready) = (0, false));

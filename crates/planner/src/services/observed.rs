@@ -3,12 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use machine::service::workload::PREEMPTIBLE_LABEL;
+use machine::service::policy::{KUBERNETES_DRIVER, SITE_LABEL};
+use machine::service::workload::{BY_HOST, PREEMPTIBLE_LABEL};
 
 /// A host's latest status.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ObservedHost {
-    /// The labels that the host's agent was started with.
+    /// The host's name.
+    pub name: String,
+    /// The labels that the host's agent was started with, and those of its site.
     pub labels: BTreeMap<String, String>,
     /// Unreserved CPU, in millicores.
     pub free_cpu_milli: u64,
@@ -42,6 +45,38 @@ pub struct ObservedHost {
     pub load: usize,
     /// The host's report on the service that is being planned.
     pub report: Arc<HostReport>,
+    /// Running instances of all other services.
+    pub other_instances: usize,
+    /// Those of the services in `colocate_with` and `separate_from` that run an instance on this host.
+    pub neighbors: BTreeSet<String>,
+    /// The measured utilisation, if the agent reports it.
+    pub utilization: Option<Utilization>,
+    /// The host has connected only a few seconds ago.
+    pub just_connected: bool,
+    /// The status of its site, if that is registered. [`super::join_sites`] fills this in.
+    pub site: Option<ObservedSite>,
+}
+
+/// The smoothed use of a host's resources by all of its processes, in percent.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Utilization {
+    /// CPU time.
+    pub cpu: u32,
+    /// Memory.
+    pub memory: u32,
+    /// Space on the file system of the agent's data directory.
+    pub disk: u32,
+}
+
+/// A registered site, as one service sees it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ObservedSite {
+    /// Its default weight.
+    pub weight: u32,
+    /// The number of instances that its capacity leaves to this service, or `None` without a limit.
+    pub room: Option<usize>,
+    /// Most of its hosts are unreachable, or were until a moment ago.
+    pub cut_off: bool,
 }
 
 /// A host's report on one instance, made after the host received its latest assignments.
@@ -65,6 +100,10 @@ pub struct ObservedInstance {
     pub needs_restart: bool,
     /// Why the role probe, a role hook or a template is failing; empty if none is.
     pub hook_error: String,
+    /// In a Kubernetes site, the node of its Pod.
+    pub node: String,
+    /// The zone of that node; empty if unknown.
+    pub zone: String,
 }
 
 /// State of an instance's process on its host.
@@ -181,6 +220,8 @@ impl ObservedInstance {
             task,
             needs_restart,
             hook_error,
+            node,
+            zone,
         } = previous;
         let mut role = role.clone();
         if let Some((old, new)) = role.as_mut().zip(self.role.as_ref())
@@ -194,6 +235,7 @@ impl ObservedInstance {
         (incarnation, process, idle, &role) == (&self.incarnation, &self.process, &self.idle, &self.role)
             && (addresses, task, needs_restart) == (&self.addresses, &self.task, &self.needs_restart)
             && (probe_error, hook_error) == (&self.probe_error, &self.hook_error)
+            && (node, zone) == (&self.node, &self.zone)
     }
 }
 
@@ -211,6 +253,32 @@ impl ObservedHost {
     /// Whether the host is known to be reachable.
     pub fn is_reachable(&self) -> bool {
         !self.unreachable && !self.reachability_unknown
+    }
+
+    /// The name of its site, which need not be registered. Empty if it has none.
+    pub fn site_name(&self) -> &str {
+        self.labels.get(SITE_LABEL).map_or("", String::as_str)
+    }
+
+    /// The utilisation of its busiest resource, in percent.
+    pub fn peak_utilization(&self) -> Option<u32> {
+        self.utilization
+            .map(|used| used.cpu.max(used.memory).max(used.disk).min(100))
+    }
+
+    /// Whether it stands for a whole Kubernetes cluster.
+    pub fn is_kubernetes(&self) -> bool {
+        self.drivers == [KUBERNETES_DRIVER]
+    }
+
+    /// Whether separating instances by `label` is left to the Kubernetes scheduler, which knows the nodes.
+    pub(super) fn delegates(&self, label: &str) -> bool {
+        self.is_kubernetes() && (label == BY_HOST || !self.labels.contains_key(label))
+    }
+
+    /// Whether its lost instances are awaited instead of replaced.
+    pub(super) fn is_cut_off(&self) -> bool {
+        !self.draining && self.site.is_some_and(|site| site.cut_off)
     }
 
     pub(super) fn is_preemptible(&self) -> bool {

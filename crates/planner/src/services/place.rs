@@ -1,9 +1,8 @@
 //! Assigns pending instances to hosts.
 //!
 //! A stateful instance waits for the host of its volume. Another returns to its previous host unless that is
-//! unavailable or has rejected it. Otherwise the candidates are the hosts that `eligibility` allows. They are
-//! ranked by whether they are preemptible, by the service's instance count in their zone, then on the host, then
-//! by free capacity. Recent host losses and launch failures count as extra instances.
+//! unavailable or has rejected it. Otherwise the candidates are the hosts that `eligibility` allows, and `rank`
+//! chooses among them. Each choice visits every host and every instance of the group a constant number of times.
 //!
 //! Services are planned independently and can pick the same free capacity, so the host makes the final
 //! admission check and may reject a start. A plan never exceeds the per-service and per-host limits on
@@ -11,40 +10,28 @@
 
 use std::collections::BTreeMap;
 
-use machine::service::{Cause, HostFailure, Instance, InstanceIntent, InstanceState};
-use types::limits::HOST_FAILURE_TTL_MS;
+use machine::service::{Cause, Instance, InstanceIntent, InstanceState, truncate_text};
 
-use super::eligibility::{Obstacle, Reserved};
+use super::eligibility::{Constraints, Obstacle, Reserved};
+use super::rank::Rank;
 use super::{Goal, HOST_LIMIT_RECHECK_MS, InFlightCounts, ObservedHost, ProcessStatus, ServicePlanner};
 
+/// A Kubernetes cluster may start as many instances concurrently as this many hosts.
+const KUBERNETES_START_FACTOR: usize = 8;
+
 /// Outcome of choosing a host for an instance.
+#[derive(Clone)]
 enum HostChoice {
-    On(u64),
+    /// With the reason, unless the instance returns to its previous host.
+    On(u64, Option<String>),
     /// Retry later: the suitable hosts are at their start limit, or a host's reachability is still unknown.
     Later,
     /// With the reason.
     Nowhere(String),
 }
 
-/// The service's weight in a zone or on a host. Lower is better, and ties go to fewer actual instances.
-#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct SpreadWeight {
-    /// Instances plus recent host failures.
-    weight: usize,
-    instances: usize,
-}
-
-impl SpreadWeight {
-    fn add(&mut self, instances: usize) {
-        self.weight += instances;
-        self.instances += instances;
-    }
-}
-
-/// Per-host usage and free capacity, updated as instances are placed during a pass.
+/// What is spoken for on the hosts, updated as instances are placed during a pass.
 struct HostCapacity {
-    /// Instances of the service by host.
-    instance_counts: BTreeMap<u64, usize>,
     /// By host.
     reserved: BTreeMap<u64, Reserved>,
     starting: InFlightCounts,
@@ -67,7 +54,15 @@ impl ServicePlanner<'_> {
         if waiting.is_empty() {
             return;
         }
-        let mut capacity = self.host_capacity();
+        let (root, mut capacity) = (self.root, self.host_capacity());
+        // Other services release ports, devices and room in a site without notifying this one.
+        let polls = self.directive.is_some()
+            || self.spec.launch.has_newer_fields()
+            || self.spec.launch.ports.iter().any(|port| port.port != 0)
+            || !self.spec.placement.separate_from.is_empty()
+            || self.input.hosts.values().any(|host| host.site.is_some());
+        // Why a new instance found no host, by its site. That holds for the next one too.
+        let mut failed: BTreeMap<Option<&str>, HostChoice> = BTreeMap::new();
         for (id, start_ms) in waiting {
             if capacity.starting.in_service >= self.limits.starting {
                 break;
@@ -76,17 +71,24 @@ impl ServicePlanner<'_> {
                 continue;
             }
             let instance = &self.instances[&id];
-            let choice = self.start_blocker(instance).map(HostChoice::Nowhere);
-            match choice.unwrap_or_else(|| self.choose_host(instance, &capacity)) {
-                HostChoice::On(host) => self.start(id, host, &mut capacity),
+            let site = root.site_of_ordinal(instance.ordinal);
+            let is_typical = (instance.host, instance.destination) == (0, 0)
+                && self.spec.overrides_for(instance.ordinal).next().is_none();
+            let known = self.start_blocker(instance).map(HostChoice::Nowhere);
+            let known = known.or_else(|| failed.get(&site).filter(|_| is_typical).cloned());
+            let choice = known.unwrap_or_else(|| {
+                let choice = self.choose_host(&self.constraints(instance, site), &capacity);
+                if is_typical && !matches!(choice, HostChoice::On(..)) {
+                    failed.insert(site, choice.clone());
+                }
+                choice
+            });
+            match choice {
+                HostChoice::On(host, reason) => self.start(id, host, reason, &mut capacity),
                 HostChoice::Later => self.wake(self.input.now_ms.saturating_add(HOST_LIMIT_RECHECK_MS)),
                 HostChoice::Nowhere(reason) => {
                     self.edit(id, |waiting| waiting.text = reason);
-                    // Other services release ports and devices without notifying this one.
-                    if self.directive.is_some()
-                        || self.spec.launch.has_newer_fields()
-                        || self.spec.launch.ports.iter().any(|port| port.port != 0)
-                    {
+                    if polls {
                         self.wake(self.input.now_ms.saturating_add(5 * HOST_LIMIT_RECHECK_MS));
                     }
                 }
@@ -109,6 +111,9 @@ impl ServicePlanner<'_> {
         if instance.pinned && !self.spec.is_replicated() && self.instances.values().any(is_predecessor) {
             return Some("waiting for the instance that it replaces to stop".to_owned());
         }
+        if !self.spec.ordered_start {
+            return None;
+        }
         // Readiness can depend on a primary with a higher ordinal, so only the probe counts.
         let is_up = |other: &&Instance| {
             self.live(other.id)
@@ -116,11 +121,7 @@ impl ServicePlanner<'_> {
         };
         let is_earlier =
             |other: &&Instance| other.ordinal < instance.ordinal && other.intent() == InstanceIntent::Same;
-        let first = self
-            .holders()
-            .filter(|_| self.spec.ordered_start)
-            .filter(is_earlier)
-            .find(|other| !is_up(other));
+        let first = self.holders().filter(is_earlier).find(|other| !is_up(other));
         first.map(|other| format!("waiting for ordinal {} to start", other.ordinal))
     }
 
@@ -135,13 +136,6 @@ impl ServicePlanner<'_> {
     }
 
     fn host_capacity(&self) -> HostCapacity {
-        let mut instance_counts: BTreeMap<u64, usize> = BTreeMap::new();
-        let is_placed = |instance: &&Instance| instance.host != 0 && instance.holds_ordinal();
-        for instance in self.instances.values().filter(is_placed) {
-            if instance.state() != InstanceState::Pending {
-                *instance_counts.entry(instance.host).or_default() += 1;
-            }
-        }
         let being_started = |instance: &&Instance| {
             matches!(
                 instance.state(),
@@ -158,122 +152,114 @@ impl ServicePlanner<'_> {
                 .add_exclusive(&self.spec.launch);
         }
         HostCapacity {
-            instance_counts,
             reserved,
             starting: InFlightCounts::new(starting, self.input.hosts, |host| host.starting),
         }
     }
 
-    fn choose_host(&self, instance: &Instance, capacity: &HostCapacity) -> HostChoice {
-        let (hosts, launch, nothing) = (
-            self.input.hosts,
-            self.spec.launch_for(instance.ordinal),
-            Reserved::default(),
-        );
-        let reserved = |id: u64| capacity.reserved.get(&id).unwrap_or(&nothing);
-        let shortage = |id: u64, host: &ObservedHost| reserved(id).shortage(host, &launch);
-        let below_start_limit = |id: u64| capacity.starting.on_host(id) < self.limits.starting_on_host;
-        // The previous host checks capacity itself, because its last report may still count this instance.
-        let launch_failed = instance.cause() == Cause::Launch;
+    fn is_below_start_limit(&self, id: u64, host: &ObservedHost, capacity: &HostCapacity) -> bool {
+        let factor = if host.is_kubernetes() {
+            KUBERNETES_START_FACTOR
+        } else {
+            1
+        };
+        capacity.starting.on_host(id) < self.limits.starting_on_host.saturating_mul(factor)
+    }
+
+    /// Decides for an instance that has to, or is able to, return to its previous host.
+    fn keep_host(&self, constraints: &Constraints<'_>, capacity: &HostCapacity) -> Option<HostChoice> {
+        let (instance, launch) = (constraints.instance, &constraints.launch);
         let is_bound = instance.has_pinned_data() || (instance.incarnation == 0 && instance.volume != 0);
-        let previous = hosts
-            .get(&instance.host)
-            .filter(|_| instance.incarnation > 0 || is_bound);
-        if previous.is_some_and(|previous| previous.reachability_unknown) {
-            return HostChoice::Later;
-        }
+        let previous = self.input.hosts.get(&instance.host);
+        let previous = previous.filter(|_| instance.incarnation > 0 || is_bound);
         let is_reusable = |host: &ObservedHost| match is_bound {
             true => {
-                host.is_reachable() && !host.is_too_old_for(&launch) && (!host.legacy || instance.volume == 0)
+                host.is_reachable() && !host.is_too_old_for(launch) && (!host.legacy || instance.volume == 0)
             }
+            // The previous host checks capacity itself, because its last report may still count this instance.
             false => {
-                let may_retry = || instance.has_run && shortage(instance.host, host).is_none();
-                self.obstacle(instance, instance.host, host).is_none() && (!launch_failed || may_retry())
+                let reserved = capacity.reserved.get(&instance.host).cloned().unwrap_or_default();
+                let may_retry = || instance.has_run && reserved.shortage(host, launch).is_none();
+                constraints.obstacle(instance.host, host).is_none()
+                    && (instance.cause() != Cause::Launch || may_retry())
             }
         };
-        match previous {
-            Some(host) if is_reusable(host) && below_start_limit(instance.host) => {
-                return HostChoice::On(instance.host);
+        Some(match previous {
+            Some(host) if host.reachability_unknown => HostChoice::Later,
+            Some(host) if is_reusable(host) && self.is_below_start_limit(instance.host, host, capacity) => {
+                let reason = (instance.incarnation == 0)
+                    .then(|| "the host has the volume that it took over".to_owned());
+                HostChoice::On(instance.host, reason)
             }
-            Some(host) if is_reusable(host) => return HostChoice::Later,
+            Some(host) if is_reusable(host) => HostChoice::Later,
             Some(host) if is_bound && host.is_reachable() => {
-                return HostChoice::Nowhere(Obstacle::LegacyAgent.reason());
+                HostChoice::Nowhere(Obstacle::LegacyAgent.reason())
             }
-            _ if is_bound => return HostChoice::Nowhere(self.waiting_for_volume(instance.host)),
-            _ => {}
+            _ if is_bound => HostChoice::Nowhere(self.waiting_for_volume(instance.host)),
+            _ => return None,
+        })
+    }
+
+    fn choose_host(&self, constraints: &Constraints<'_>, capacity: &HostCapacity) -> HostChoice {
+        if let Some(choice) = self.keep_host(constraints, capacity) {
+            return choice;
         }
-        let (by_zone, by_host) = self.spread_weights(capacity);
-        let (prefers_preemptible, mut closest) = (self.prefers_preemptible(), Obstacle::Unavailable);
-        let mut eligible = Vec::new();
+        let (hosts, placement, nothing) = (self.input.hosts, &self.spec.placement, Reserved::default());
+        let reserved = |id: u64| capacity.reserved.get(&id).unwrap_or(&nothing);
+        // A host that is only busy or late is waited for if another would not give what the spec asks for.
+        let is_strict = !self.root.sites.is_empty()
+            || !placement.spread.is_empty()
+            || !placement.colocate_with.is_empty()
+            || constraints.instance.destination != 0;
+        let (mut closest, mut eligible) = (constraints.no_host(), Vec::new());
         for (id, host) in hosts {
-            match self.obstacle(instance, *id, host).or_else(|| shortage(*id, host)) {
+            match constraints.check(*id, host, reserved(*id)) {
                 Some(obstacle) => closest = closest.max(obstacle),
                 None => eligible.push((*id, host)),
             }
         }
-        let free = eligible.iter().filter(|(id, _)| below_start_limit(*id));
-        let best = free.min_by_key(|(id, host)| {
-            let cpu_milli = host.free_cpu_milli.saturating_sub(reserved(*id).cpu_milli);
-            let memory_bytes = host.free_memory_bytes.saturating_sub(reserved(*id).memory_bytes);
-            (
-                launch_failed && *id == instance.host,
-                host.is_preemptible() != prefers_preemptible,
-                by_zone.get(&self.zone(host)).copied().unwrap_or_default(),
-                by_host.get(id).copied().unwrap_or_default(),
-                host.load,
-                std::cmp::Reverse((cpu_milli, memory_bytes)),
-                *id,
-            )
-        });
-        match best {
-            Some((id, _)) => HostChoice::On(*id),
-            None if !eligible.is_empty() || hosts.values().any(|host| host.reachability_unknown) => {
-                HostChoice::Later
-            }
-            None => HostChoice::Nowhere(closest.reason()),
+        if (is_strict || eligible.is_empty()) && hosts.values().any(|host| host.reachability_unknown) {
+            return HostChoice::Later;
         }
-    }
-
-    /// Returns the host's value of the `spread_by` label.
-    fn zone<'h>(&self, host: &'h ObservedHost) -> Option<&'h str> {
-        host.labels
-            .get(&self.spec.placement.spread_by)
-            .map(String::as_str)
-    }
-
-    /// Returns the service's weight per zone and per host. Each recent host failure counts as one more
-    /// instance, so unreliable locations get fewer instances but are never excluded.
-    fn spread_weights(
-        &self,
-        capacity: &HostCapacity,
-    ) -> (BTreeMap<Option<&str>, SpreadWeight>, BTreeMap<u64, SpreadWeight>) {
-        let mut by_zone: BTreeMap<Option<&str>, SpreadWeight> = BTreeMap::new();
-        let mut by_host: BTreeMap<u64, SpreadWeight> = BTreeMap::new();
-        for (id, instances) in &capacity.instance_counts {
-            by_host.entry(*id).or_default().add(*instances);
-            if let Some(host) = self.input.hosts.get(id) {
-                by_zone.entry(self.zone(host)).or_default().add(*instances);
+        let ranking = self.ranking(constraints, &eligible);
+        let (mut ideal, mut best, mut second): (Option<Rank>, Option<Rank>, Option<Rank>) =
+            (None, None, None);
+        for (id, host) in &eligible {
+            let rank = ranking.rank(*id, host, reserved(*id));
+            if ideal.is_none_or(|ideal| rank < ideal) {
+                ideal = Some(rank);
+            }
+            if second.is_none_or(|second| rank < second) && self.is_below_start_limit(*id, host, capacity) {
+                second = match best.is_none_or(|best| rank < best) {
+                    true => best.replace(rank),
+                    false => Some(rank),
+                };
             }
         }
-        let now_ms = self.input.now_ms;
-        let is_recent = |failure: &&HostFailure| failure.at_ms.saturating_add(HOST_FAILURE_TTL_MS) > now_ms;
-        for failure in self.status.host_failures.iter().filter(is_recent) {
-            let zone = Some(failure.zone.as_str()).filter(|zone| !zone.is_empty());
-            by_zone.entry(zone).or_default().weight += 1;
-            by_host.entry(failure.host).or_default().weight += 1;
+        match (best, ideal) {
+            (Some(best), Some(ideal)) if !is_strict || best.priority == ideal.priority => {
+                let why = match second {
+                    Some(second) => format!(
+                        "best of {} suitable hosts, by {}",
+                        eligible.len(),
+                        best.advantage_over(&second)
+                    ),
+                    None if eligible.len() == 1 => "the only suitable host".to_owned(),
+                    None => "the only suitable host below its start limit".to_owned(),
+                };
+                let figures = ranking.describe(&hosts[&best.host], &best);
+                HostChoice::On(best.host, Some(format!("{why}; {figures}")))
+            }
+            (_, Some(_)) => HostChoice::Later,
+            (_, None) => HostChoice::Nowhere(closest.reason()),
         }
-        (by_zone, by_host)
     }
 
-    fn start(&mut self, id: u64, host: u64, capacity: &mut HostCapacity) {
-        let spread_by = &self.spec.placement.spread_by;
-        let name = if spread_by.is_empty() { "zone" } else { spread_by };
-        let zone = self
-            .input
-            .hosts
-            .get(&host)
-            .and_then(|host| host.labels.get(name))
-            .cloned();
+    fn start(&mut self, id: u64, host: u64, reason: Option<String>, capacity: &mut HostCapacity) {
+        let (spread_by, observed) = (&self.spec.placement.spread_by, &self.input.hosts[&host]);
+        let zone = observed
+            .labels
+            .get(if spread_by.is_empty() { "zone" } else { spread_by });
         if let Some(moved) = self
             .instances
             .get(&id)
@@ -291,9 +277,19 @@ impl ServicePlanner<'_> {
             instance.addresses.clear();
             (instance.has_run, instance.volume, instance.moving) = (false, 0, false);
             instance.completed_hooks.clear();
+            instance.node.clear();
         }
         instance.host = host;
-        instance.zone = zone.unwrap_or_default();
+        // A Pod's zone is that of its node, which the agent reports.
+        if instance.node.is_empty() {
+            instance.zone = zone.cloned().unwrap_or_default();
+        }
+        if self.limits.sites {
+            (instance.site, instance.destination) = (observed.site_name().to_owned(), 0);
+            if let Some(reason) = reason {
+                instance.placement_reason = truncate_text(&reason);
+            }
+        }
         let reported = self
             .input
             .reports
@@ -302,11 +298,7 @@ impl ServicePlanner<'_> {
         instance.incarnation = instance.incarnation.max(reported) + 1;
         instance.was_ready = false;
         self.transition(id, InstanceState::Provisioning, Cause::None, "");
-        *capacity.instance_counts.entry(host).or_default() += 1;
         capacity.starting.add(host);
-        let reserved = capacity.reserved.entry(host).or_default();
-        reserved.cpu_milli = reserved.cpu_milli.saturating_add(launch.cpu_milli);
-        reserved.memory_bytes = reserved.memory_bytes.saturating_add(launch.memory_bytes);
-        reserved.add_exclusive(&launch);
+        capacity.reserved.entry(host).or_default().add(&launch);
     }
 }

@@ -1,8 +1,9 @@
-//! Moves instances to other hosts: off draining hosts, off hosts that stay unreachable, and between regular and
-//! preemptible hosts.
+//! Moves instances to other hosts: off draining hosts, off hosts that stay unreachable, between regular and
+//! preemptible hosts, and to the hosts that a rebalance has chosen.
 //!
 //! An instance never moves. It is replaced, and stops once its replacement is ready.
 
+use machine::service::guard::action;
 use machine::service::{Instance, InstanceIntent, InstanceState, instance_name};
 
 use super::eligibility::Reserved;
@@ -46,10 +47,14 @@ impl ServicePlanner<'_> {
         match self.spec.volume.is_some() {
             true => {
                 self.replace_unreachable();
-                self.drain_stateful();
+                self.move_stateful();
             }
-            false => self.balance_preemptible(desired),
+            false => {
+                self.balance_preemptible(desired);
+                self.move_stateless(desired);
+            }
         }
+        self.release_bound_instances();
     }
 
     fn may_have_only_copy(&self, instance: &Instance) -> bool {
@@ -73,44 +78,90 @@ impl ServicePlanner<'_> {
             if may_replace
                 && (never_ran || (after_ms != 0 && self.has_elapsed(instance.unreachable_since_ms, after_ms)))
             {
-                self.edit(id, |lost| lost.set_intent(InstanceIntent::Gone));
+                match self
+                    .input
+                    .hosts
+                    .get(&instance.host)
+                    .filter(|host| host.is_cut_off())
+                {
+                    Some(host) => self.wait_for_site(host.site_name()),
+                    None => self.edit(id, |lost| lost.set_intent(InstanceIntent::Gone)),
+                }
             }
         }
     }
 
-    /// Replaces one stateful instance of a draining host at a time, the primary last.
-    fn drain_stateful(&mut self) {
+    /// Replaces one stateful instance at a time, for a drain or a rebalance, and the primary last.
+    fn move_stateful(&mut self) {
         let is_leaving = |instance: &Instance| {
             instance.intent() == InstanceIntent::Gone && instance.state() != InstanceState::Lost
         };
-        let is_draining = |instance: &&Instance| {
-            instance.intent() == InstanceIntent::Same && self.is_on_draining_host(instance)
+        let is_due = |instance: &&Instance| {
+            let has_reason = self.is_on_draining_host(instance) || self.planned_move(instance.id).is_some();
+            instance.intent() == InstanceIntent::Same && has_reason && self.may_move(instance.id)
         };
-        let draining = self.holders().filter(is_draining);
-        let Some(instance) = draining
-            .min_by_key(|instance| instance.id == self.group.replication.primary)
-            .cloned()
-        else {
+        let due = self.holders().filter(is_due);
+        let next = due.min_by_key(|instance| instance.id == self.group.replication.primary);
+        let Some(instance) = next.cloned() else {
             return;
         };
-        let name = instance_name(&instance);
         if self.status.rollout.is_some() || self.instances.values().any(is_leaving) {
             return;
         }
+        let destination = self
+            .planned_move(instance.id)
+            .filter(|_| !self.is_on_draining_host(&instance));
+        let (host, action) = match destination {
+            Some(_) => ("host", action::REBALANCE),
+            None => ("draining host", action::DRAIN),
+        };
+        let stays = format!("{} stays on its {host}", instance_name(&instance));
         if instance.has_only_copy(self.spec, self.instances.values()) {
-            self.blocked = Some(format!(
-                "{name} stays on its draining host, because it has the only copy of its data"
-            ));
+            self.blocked = Some(format!("{stays}, because it has the only copy of its data"));
         } else if self.may_have_only_copy(&instance) {
-            let text = format!("{name} stays on its draining host until its group has a primary");
-            self.blocked.get_or_insert(text);
-        } else if !self.has_host_for(&instance, |_, _| true) {
-            self.blocked = Some(format!(
-                "{name} stays on its draining host, because no other host is suitable"
-            ));
-        } else {
-            self.edit(instance.id, |drained| drained.set_intent(InstanceIntent::Gone));
+            self.blocked
+                .get_or_insert(format!("{stays} until its group has a primary"));
+        } else if !self.has_host_for(&instance, |id, _| destination.is_none_or(|chosen| chosen == id)) {
+            self.wait_for_host(&instance, destination);
+        } else if self.take_permit(instance.id, action) {
+            self.edit(instance.id, |moved| {
+                moved.set_intent(InstanceIntent::Gone);
+                moved.destination = destination.unwrap_or(0);
+            });
         }
+    }
+
+    /// Marks the next stateless instance of a rebalance as moving, once the previous one has been replaced.
+    fn move_stateless(&mut self, desired: usize) {
+        let online = |instance: &&Instance| instance.intent() == InstanceIntent::Same;
+        let next = self.holders().filter(online).find_map(|instance| {
+            let destination = self
+                .planned_move(instance.id)
+                .filter(|_| self.may_move(instance.id))?;
+            Some((instance.clone(), destination))
+        });
+        let Some((instance, destination)) = next else {
+            return;
+        };
+        let is_busy = |other: &Instance| self.is_leaving_host(other) || self.is_unplaceable(other);
+        if self.status.rollout.is_some() || self.holders().count() > desired || self.holders().any(is_busy) {
+            return;
+        }
+        match self.has_host_for(&instance, |id, _| id == destination) {
+            true => self.edit(instance.id, |moved| {
+                (moved.moving, moved.destination) = (true, destination)
+            }),
+            false => self.wait_for_host(&instance, Some(destination)),
+        }
+    }
+
+    fn wait_for_host(&mut self, instance: &Instance, destination: Option<u64>) {
+        let name = instance_name(instance);
+        self.blocked = Some(match destination {
+            Some(host) => format!("{name} stays on its host, because host {host} is no longer suitable"),
+            None => format!("{name} stays on its draining host, because no other host is suitable"),
+        });
+        self.wake(self.input.now_ms.saturating_add(RETURN_DELAY_MS));
     }
 
     /// Marks one instance as moving if the service has too many or too few on regular hosts.
@@ -172,13 +223,10 @@ impl ServicePlanner<'_> {
 
     /// Whether another host that meets `condition` could take a replacement for `instance`.
     fn has_host_for(&self, instance: &Instance, condition: impl Fn(u64, &ObservedHost) -> bool) -> bool {
-        let launch = self.spec.launch_for(instance.ordinal);
+        // The replacement gets an ordinal of whichever site takes it.
+        let (constraints, nothing) = (self.constraints(instance, None), Reserved::default());
         self.input.hosts.iter().any(|(id, host)| {
-            let fits = || Reserved::default().shortage(host, &launch).is_none();
-            *id != instance.host
-                && condition(*id, host)
-                && self.obstacle(instance, *id, host).is_none()
-                && fits()
+            *id != instance.host && condition(*id, host) && constraints.check(*id, host, &nothing).is_none()
         })
     }
 

@@ -11,7 +11,7 @@
 //! supersedes the rollout in progress.
 //!
 //! The mode is recorded when the rollout starts, and progress is derived from the instances that exist. A new
-//! leader therefore resumes the rollout in the same mode.
+//! leader therefore resumes the rollout in the same mode. A change plan restrains a rollout by holding instances.
 
 use machine::service::spec::Mode;
 use machine::service::{
@@ -19,6 +19,9 @@ use machine::service::{
 };
 
 use super::{Goal, ServicePlanner};
+
+/// The text of an instance that is being stopped for a rollout. A change plan lets such a stop finish.
+pub(crate) const REPLACING: &str = "being replaced by a rollout";
 
 impl ServicePlanner<'_> {
     pub(super) fn roll_out(&mut self) {
@@ -41,6 +44,7 @@ impl ServicePlanner<'_> {
                 }
                 self.end_rollout(self.expected_ready(desired));
             }
+            Mode::BlueGreen if !self.holds.versions.is_empty() => {}
             Mode::BlueGreen => {
                 self.update_offline();
                 let desired = self.expected_ready(desired);
@@ -50,7 +54,8 @@ impl ServicePlanner<'_> {
         }
     }
 
-    /// Moves instances to the desired version without a restart if its launch specification is identical.
+    /// Moves instances to the desired version without a restart if its launch specification is identical,
+    /// and to the desired restart count if that restart has been aborted.
     fn adopt_equivalent_version(&mut self) {
         let desired = self.input.records.service.version;
         let all = self.input.records;
@@ -60,6 +65,9 @@ impl ServicePlanner<'_> {
                 .is_some_and(|version| !self.spec.restarts_instance(&version.spec, instance.ordinal));
             if instance.version != desired && is_same {
                 instance.version = desired;
+            }
+            if self.holds.waives_restart {
+                instance.restarts = all.service.restarts;
             }
         }
     }
@@ -208,13 +216,14 @@ impl ServicePlanner<'_> {
     fn advance_rolling(&mut self, desired: usize) {
         let update = &self.spec.update;
         let (mut budget, surge) = (self.canary_budget(), update.max_surge as usize);
-        // An old instance that a canary removed early would be replaced by another old one, without end.
-        let max_unavailable = if budget != usize::MAX && surge > 0 {
+        // An old instance that a canary or a wave removed early would be replaced by another old one, without end.
+        let max_unavailable = if (budget != usize::MAX || self.holds.is_partial) && surge > 0 {
             0
         } else {
             update.max_unavailable as usize
         };
         let mut stale = self.stale();
+        stale.retain(|id| !self.is_held(*id));
         // Replace instances that are not ready first, then from the highest ordinal down, and the primary last.
         stale.sort_by_key(|id| {
             let instance = &self.instances[id];
@@ -231,9 +240,15 @@ impl ServicePlanner<'_> {
                 .count()
         };
         if surge > 0 {
+            // A wave must not start more replacements than it has instances.
+            let surplus = self.holders().count().saturating_sub(desired);
             let to_add = (desired + surge)
                 .saturating_sub(self.count_for_surge())
-                .min(stale.len())
+                .min(
+                    stale
+                        .len()
+                        .saturating_sub(if self.holds.is_partial { surplus } else { 0 }),
+                )
                 .min(budget);
             budget -= to_add;
             for _ in 0..to_add {
@@ -264,7 +279,7 @@ impl ServicePlanner<'_> {
                     self.transition(id, InstanceState::Pending, Cause::Requested, text);
                 }
             } else {
-                self.stop(id, "being replaced by a rollout");
+                self.stop(id, REPLACING);
                 // The primary's turn must not come before that of a replica that had to wait.
                 if self.spec.roles.is_some() && !self.has_transitioned(id) {
                     break;

@@ -4,11 +4,12 @@
 //! current schedule window. Within them, each scaling target recommends a count from the load in the recent
 //! window, and the highest recommendation wins. To avoid flapping, the count changes only after the
 //! recommendation has stayed above it for `up_delay_ms` or below it for `down_delay_ms`. Scaling up from zero
-//! and moving into changed bounds are immediate.
+//! and moving into changed bounds are immediate. The guard can keep the autoscaler from scaling down, but not up.
 //!
 //! Load samples and the delay timers are replicated records, so a new leader continues with the same windows
 //! and delays.
 
+use machine::service::guard::{Initiator, NO_PERMIT, action};
 use machine::service::load::{Bucket, Decision};
 use machine::service::spec::{Measure, Target};
 use types::limits;
@@ -52,11 +53,17 @@ impl ServicePlanner<'_> {
         let from_zero = current == 0 && desired > 0;
         let grows = desired > current
             && (from_zero || self.has_elapsed(self.load.scale_up_since_ms, scaling.up_delay_ms));
-        if grows
-            || (desired < current && self.has_elapsed(self.load.scale_down_since_ms, scaling.down_delay_ms))
-        {
+        let shrinks =
+            desired < current && self.has_elapsed(self.load.scale_down_since_ms, scaling.down_delay_ms);
+        if grows || (shrinks && self.may_autoscale_down()) {
             self.record_decision(desired, measure, text);
         }
+    }
+
+    fn may_autoscale_down(&mut self) -> bool {
+        let denial = self.gate.request(action::SCALE, &Initiator::autoscaler()).denial;
+        self.denial = denial.map(|denial| format!("autoscaler: {NO_PERMIT}; {}", denial.summary()));
+        self.denial.is_none()
     }
 
     fn record_decision(&mut self, to: u32, measure: Measure, text: String) {

@@ -1,5 +1,6 @@
 //! Derives the service's health, phase and reason, for operators and for clients that wait for a change.
 
+use machine::service::guard::NO_PERMIT;
 use machine::service::{Cause, Health, Instance, InstanceState, Phase, instance_name, truncate_text};
 
 use super::{Goal, ProcessStatus, ServicePlanner};
@@ -95,9 +96,14 @@ impl ServicePlanner<'_> {
         let problem = first.map(|instance| format!("{}: {}", instance_name(instance), instance.text));
         let urgent: Vec<String> = hook_error.into_iter().chain(self.blocked.clone()).collect();
         let problem = (!urgent.is_empty()).then(|| urgent.join("; ")).or(problem);
+        // The cause of an unavailable instance says more than the budget that it uses up.
+        let problems: Vec<String> = problem.into_iter().chain(self.denial.clone()).collect();
+        let problem = (!problems.is_empty()).then(|| problems.join("; "));
         match (problem, self.status.health()) {
             (Some(problem), _) => Some(problem),
-            (None, _) if self.directive.is_some() => Some(String::new()),
+            (None, _) if self.directive.is_some() || self.status.reason.contains(NO_PERMIT) => {
+                Some(String::new())
+            }
             (None, Health::Ready) if self.status.rollout.is_none() => Some(String::new()),
             (None, Health::Ready) if self.status.reason.starts_with("instance ") => Some(String::new()),
             (None, _) => None,

@@ -41,6 +41,10 @@ async fn the_health_service_knows_every_registered_service() {
         "Jobs",
         "Endpoints",
         "Agents",
+        "Sites",
+        "Scheduling",
+        "Changes",
+        "Guard",
     ] {
         assert_eq!(
             health_code(address, &format!("holdfast.v1.{name}")).await,

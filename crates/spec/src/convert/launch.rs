@@ -43,6 +43,7 @@ impl File {
                 memory_bytes,
             }),
             devices: self.devices.take().unwrap_or_default(),
+            kubernetes: self.kubernetes.take().map(Into::into),
             secrets: secrets
                 .map(|(variable, secret)| secret.into_api(variable))
                 .collect(),
@@ -90,6 +91,7 @@ impl File {
             resources: resources(launch.cpu_milli, launch.memory_bytes),
             limits: resources(limits.cpu_milli, limits.memory_bytes),
             devices: some(launch.devices),
+            kubernetes: launch.kubernetes.map(Into::into),
             readiness: launch.probe.map(Readiness::from_spec),
             ..self
         }

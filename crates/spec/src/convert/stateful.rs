@@ -8,13 +8,15 @@ use crate::units::Millis;
 use holdfast_api::v1;
 
 /// The fields that apply to a service as a whole, and never to a component.
-const SERVICE_FIELDS: [&str; 7] = [
+const SERVICE_FIELDS: [&str; 9] = [
     "name",
     "namespace",
     "external",
     "downtime",
     "backup",
     "restore_from",
+    "sites",
+    "guard",
     "components",
 ];
 
@@ -28,6 +30,10 @@ impl File {
         let secrets = self.secrets.take().unwrap_or_default();
         if let Some(field) = self.find_field(|name| !SERVICE_FIELDS.contains(&name)) {
             let text = "belongs under [components.NAME], because the service has components";
+            let text = match field.as_str() {
+                "update" => format!("{text}; only `waves`, `min_healthy_time` and `concurrency` stay here"),
+                _ => text.to_owned(),
+            };
             return Err(FieldError::new(&field, text));
         }
         let convert = |(name, mut file): (String, File)| {
@@ -43,7 +49,14 @@ impl File {
     }
 
     fn into_component(mut self, name: String) -> Result<v1::Component, FieldError> {
-        if let Some(field) = self.find_field(|name| SERVICE_FIELDS.contains(&name)) {
+        let plan_fields = [
+            ("update.waves", self.update.waves.is_some()),
+            ("update.min_healthy_time", self.update.min_healthy_time.is_some()),
+            ("update.concurrency", self.update.concurrency.is_some()),
+        ];
+        let plan_field = plan_fields.iter().find(|(_, is_set)| *is_set);
+        let field = self.find_field(|name| SERVICE_FIELDS.contains(&name));
+        if let Some(field) = field.or_else(|| Some(plan_field?.0.to_owned())) {
             let text = "applies to the whole service; move it above the components";
             return Err(FieldError::new(&field, text));
         }

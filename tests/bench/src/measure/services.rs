@@ -4,6 +4,7 @@
 pub mod balancer;
 pub mod changes;
 pub mod endpoints;
+pub mod fleet;
 mod hosts;
 pub mod shards;
 

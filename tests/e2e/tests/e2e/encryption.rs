@@ -28,7 +28,7 @@ fn files(directory: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
     for entry in fs::read_dir(directory)? {
         match entry?.path() {
             path if path.is_dir() => found.extend(files(&path)?),
-            // An intent or a temporary file may have been deleted meanwhile.
+            // An intent or a temporary file may have been deleted concurrently.
             path => found.extend(fs::read(&path).ok().map(|content| (path, content))),
         }
     }

@@ -2,6 +2,7 @@
 
 mod bad_input;
 mod canary;
+mod changes;
 mod clients;
 mod connections;
 mod costs;
@@ -20,6 +21,7 @@ mod etcd_operations;
 mod etcd_parity;
 mod external;
 mod faults;
+mod guard;
 mod hosts;
 mod identity;
 mod isolation;
@@ -51,6 +53,8 @@ mod service_commands;
 mod service_lifecycle;
 mod service_retries;
 mod services;
+mod site_commands;
+mod sites;
 mod snapshot_commands;
 mod snapshots;
 mod tls;

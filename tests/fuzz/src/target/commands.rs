@@ -1,6 +1,8 @@
 //! Fuzzes decoding and applying the batch in a log entry. Applying may fail only for a batch from a newer
 //! version, must be deterministic, and must leave the records consistent.
 
+mod services;
+
 use machine::command::{
     Batch, Body, CompactStep, Compare, KeyRanges, KeyValue, LeaseExpire, LeaseId, Operation, RequestOp,
     Restore, RestoreBegin, RestoreFill, RestoreStep, RestoredLease, SessionExpire, Tick, TxnRequest,
@@ -20,7 +22,7 @@ use machine::{ApplyError, Command, LogPosition, MemView};
 use super::fixture::{self, batch, change, command, partition_command, put};
 use crate::input::{decode, seed};
 
-/// The first byte selects an empty or a populated state. The rest is the batch.
+/// The first byte selects an empty state, a populated one, or one with a service. The rest is the batch.
 pub fn run(bytes: &[u8]) {
     let Some((selector, rest)) = bytes.split_first() else {
         return;
@@ -30,6 +32,7 @@ pub fn run(bytes: &[u8]) {
     };
     let mut view = match selector % 8 {
         0 => MemView::default(),
+        services::SELECTOR => services::view().clone(),
         _ => fixture::view().clone(),
     };
     let stamp = LogPosition {
@@ -233,6 +236,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         .into_iter()
         .chain(cluster_changes().into_iter().map(change))
         .chain(access_changes().map(change))
+        .chain(services::site_changes().map(change))
         .collect();
     let singles = all.iter().map(|command| seed(1, &batch(vec![command.clone()])));
     let mut seeds: Vec<Vec<u8>> = singles.collect();
@@ -240,5 +244,6 @@ pub fn seeds() -> Vec<Vec<u8>> {
     seeds.push(seed(1, &batch(restore_commands())));
     seeds.push(seed(1, &batch(delete_commands())));
     seeds.extend(fixture::history().iter().map(|batch| seed(0, batch)));
+    seeds.extend(services::seeds());
     seeds
 }

@@ -125,6 +125,7 @@ impl FakeDriver {
             state: state.into(),
             text: format!("instance state: {state:?}"),
             idle: None,
+            sandbox: None,
         }
     }
 
@@ -244,6 +245,7 @@ impl Driver for FakeDriver {
         Ok(Response::new(ListResponse {
             processes: processes.collect(),
             supports_options: false,
+            ..ListResponse::default()
         }))
     }
 }

@@ -2,6 +2,7 @@
 
 use super::super::Session;
 use super::change::Wait;
+use crate::command::host::sites_of;
 use crate::failure::{Failure, Result};
 use crate::output::{Output, Severity, Text, cell, count};
 use crate::progress::service::Goal;
@@ -9,6 +10,7 @@ use holdfast_client::{ErrorKind, ServiceName, v1};
 use serde::Serialize;
 use serde_json::Value;
 use spec::Change;
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 /// Maximum number of characters of a value in the table of changes. Scripts and templates are longer.
@@ -128,6 +130,7 @@ fn strategy(spec: &v1::Spec) -> &'static str {
     let update = spec.update.unwrap_or_default();
     match update.mode() {
         _ if !spec.components.is_empty() => "the affected components are updated in order",
+        _ if spec.plan.iter().any(|plan| !plan.waves.is_empty()) => "its instances are replaced in waves",
         _ if update.canary.is_some() => "its instances are replaced by a rolling update, after a canary",
         v1::Mode::Rolling => "its instances are replaced by a rolling update",
         v1::Mode::BlueGreen => "its instances are replaced by a blue-green update",
@@ -190,6 +193,7 @@ pub async fn run(session: Session, args: Apply) -> Result {
     if !args.force {
         check_placement(session, &file).await?;
     }
+    warn_of_unknown_sites(session, &file).await;
     let mut plans = Vec::new();
     for definition in file.definitions {
         let request = v1::ApplyServiceRequest {
@@ -235,10 +239,37 @@ async fn check_placement(session: &Session, file: &spec::Loaded) -> Result {
     if placements.all(|placement| placement.anti_affinity.is_empty()) {
         return Ok(());
     }
-    let hosts = session.call(session.cluster.hosts()).await?;
+    let mut hosts = session.call(session.cluster.hosts()).await?;
+    for site in sites_of(session, &hosts).await {
+        let members = hosts
+            .iter_mut()
+            .filter(|host| site.hosts.iter().any(|one| one.id == host.id));
+        for host in members {
+            host.labels = site
+                .labels
+                .clone()
+                .into_iter()
+                .chain(host.labels.clone())
+                .collect();
+        }
+    }
     file.check_placement(&hosts).map_err(|error| {
         Failure::from(error).with_hint("add hosts, or add --force to let the surplus instances wait for them")
     })
+}
+
+/// A misspelt site would silently get no instances. The cluster accepts it, because it may be added later.
+async fn warn_of_unknown_sites(session: &Session, file: &spec::Loaded) {
+    let shares = file.definitions.iter().flat_map(|one| &one.spec.sites);
+    let mut names: BTreeSet<&str> = shares.map(|share| share.name.as_str()).collect();
+    if !names.is_empty()
+        && let Ok(sites) = session.call(session.cluster.sites()).await
+    {
+        names.retain(|name| sites.iter().all(|site| site.name != *name));
+        for name in names {
+            eprintln!("warning: site {name} is not registered; see: holdfast site list");
+        }
+    }
 }
 
 async fn dry_run(session: &Session, request: &v1::ApplyServiceRequest) -> Result<Plan> {
@@ -284,14 +315,16 @@ async fn finish(session: &Session, plan: &Plan, wait: Wait, has_several: bool) -
 }
 
 fn apply_failure(error: holdfast_client::Error, service: &ServiceName) -> Failure {
-    let kind = error.kind;
+    let (kind, is_guard_denial) = (error.kind, error.is_guard_denial());
     let failure = Failure::from(error);
     match kind {
         ErrorKind::NotFound => failure.with_hint(format!(
             "create it: holdfast namespaces create {}",
             service.namespace
         )),
-        ErrorKind::Refused => failure.with_hint(format!("for details: holdfast service describe {service}")),
+        ErrorKind::Refused if !is_guard_denial => {
+            failure.with_hint(format!("for details: holdfast service describe {service}"))
+        }
         _ => failure,
     }
 }

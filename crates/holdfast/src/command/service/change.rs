@@ -42,7 +42,7 @@ impl Wait {
         }
         let end = match ignore_not_found(session.cluster.watch_service(service).await)? {
             None => None,
-            Some(stream) => follow(service, stream, goal, now_ms).await?,
+            Some(stream) => follow(&session.cluster, service, stream, goal, now_ms).await?,
         };
         if end.as_ref().is_some_and(awaits_promotion) {
             return Ok(Some(format!(

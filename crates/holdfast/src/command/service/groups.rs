@@ -7,6 +7,8 @@ mod tests;
 use super::super::Session;
 use super::display::missing;
 use super::names::InstanceRef;
+use super::show::find;
+use crate::command::site::view::ServiceSites;
 use crate::failure::{Failure, Result};
 use crate::progress::WaitNotice;
 use holdfast_client::{ServiceName, v1};
@@ -113,12 +115,21 @@ pub async fn topology(session: &Session, selection: Selection) -> Result {
         groups: selection.groups(session).await?,
     };
     let service = &selection.service;
-    session
-        .output
-        .show(&topology, |output| match topology.groups.is_empty() {
+    let sites = match topology
+        .groups
+        .iter()
+        .flat_map(instances)
+        .any(|one| !one.site.is_empty())
+    {
+        true => ServiceSites::fetch(session, &find(session, service).await?).await,
+        false => ServiceSites::default(),
+    };
+    sites.show(&session.output, &topology, |output| {
+        match topology.groups.is_empty() {
             true => format!("service {service} has no groups; see: holdfast service describe {service}"),
-            false => table::topology(output, &topology.groups),
-        })
+            false => table::topology(output, &topology.groups, &sites),
+        }
+    })
 }
 
 /// `holdfast service skip-hook`.
@@ -161,7 +172,10 @@ pub async fn switchover(session: Session, args: Switchover) -> Result {
         .call(session.cluster.switchover(service, component, shard, to))
         .await;
     let term = response
-        .map_err(|error| Failure::from(error).with_hint(selection.hint()))?
+        .map_err(|error| match error.is_guard_denial() {
+            true => Failure::from(error),
+            false => Failure::from(error).with_hint(selection.hint()),
+        })?
         .id;
     // Forcing completes a blocked failover, whose term has already begun.
     let term = match args.force {

@@ -3,6 +3,7 @@
 use super::super::Session;
 use super::names::{InstanceRef, name};
 use super::show::find;
+use crate::command::site::view::ServiceSites;
 use crate::failure::{Failure, Result};
 use holdfast_client::{ErrorKind, ServiceName, v1};
 use serde::Serialize;
@@ -34,19 +35,53 @@ pub struct Logs {
     follow: bool,
 }
 
-#[derive(Debug, PartialEq, Eq, Serialize)]
-struct Line {
+#[derive(Serialize)]
+struct Line<'a> {
+    #[serde(flatten)]
+    source: &'a Source,
+    text: &'a str,
+}
+
+/// The instance that wrote a line.
+#[derive(Debug, Default, Serialize)]
+struct Source {
     instance: u64,
+    /// Only in a service with components.
     #[serde(skip_serializing_if = "Option::is_none")]
     name: Option<String>,
-    text: String,
+    /// Only in a service that uses sites.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    site: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    node: String,
+}
+
+impl Source {
+    fn new(instance: v1::Instance, has_sites: bool) -> Source {
+        Source {
+            instance: instance.id,
+            name: name(&instance),
+            site: if has_sites { instance.site } else { String::new() },
+            node: instance.node,
+        }
+    }
+
+    /// `redis-0-1@east/node-7`.
+    fn prefix(&self) -> String {
+        let mut prefix = self.name.clone().unwrap_or_else(|| self.instance.to_string());
+        for (separator, part) in [('@', &self.site), ('/', &self.node)] {
+            if !part.is_empty() {
+                prefix = format!("{prefix}{separator}{part}");
+            }
+        }
+        prefix
+    }
 }
 
 /// The read position in one instance's log.
 #[derive(Debug, Default)]
 struct Log {
-    /// The instance's name, in a service with components.
-    name: Option<String>,
+    source: Source,
     /// Offset of the next chunk. `None` before the first read.
     next: Option<u64>,
     /// An incomplete last line.
@@ -101,11 +136,20 @@ impl Log {
 /// Runs the command.
 pub async fn run(session: &Session, args: Logs) -> Result {
     let mut logs = BTreeMap::new();
-    let mut polls = 0;
+    let (mut polls, mut sites) = (0, None);
     loop {
         if polls % POLLS_PER_REFRESH == 0 {
-            for instance in instances(session, &args).await? {
-                logs.entry(instance.id).or_insert_with(Log::default).name = name(&instance);
+            let view = find(session, &args.service).await?;
+            if sites.is_none() && view.instances.iter().any(|instance| instance.host != 0) {
+                let fetched = sites.insert(ServiceSites::fetch(session, &view).await);
+                for warning in fetched.warnings() {
+                    eprintln!("warning: {warning}");
+                }
+            }
+            let has_sites = sites.as_ref().is_some_and(|sites| !sites.is_empty());
+            for instance in select(view.instances, &args)? {
+                let log: &mut Log = logs.entry(instance.id).or_default();
+                log.source = Source::new(instance, has_sites);
             }
         }
         polls += 1;
@@ -130,14 +174,12 @@ pub async fn run(session: &Session, args: Logs) -> Result {
             };
             for text in lines.into_iter().skip(surplus) {
                 let line = Line {
-                    instance: *instance,
-                    name: log.name.clone(),
-                    text,
+                    source: &log.source,
+                    text: &text,
                 };
-                session.output.show(&line, |_| match (is_single, &line.name) {
-                    (true, _) => line.text.clone(),
-                    (false, Some(name)) => format!("{name} | {}", line.text),
-                    (false, None) => format!("{} | {}", line.instance, line.text),
+                session.output.show(&line, |_| match is_single {
+                    true => text.clone(),
+                    false => format!("{} | {text}", log.source.prefix()),
                 })?;
             }
         }
@@ -149,9 +191,8 @@ pub async fn run(session: &Session, args: Logs) -> Result {
 }
 
 /// The existing instances that the arguments select.
-async fn instances(session: &Session, args: &Logs) -> Result<Vec<v1::Instance>> {
+fn select(mut selected: Vec<v1::Instance>, args: &Logs) -> Result<Vec<v1::Instance>> {
     let service = &args.service;
-    let mut selected = find(session, service).await?.instances;
     selected.retain(|one| {
         args.instance.as_ref().is_none_or(|wanted| wanted.matches(one))
             && args

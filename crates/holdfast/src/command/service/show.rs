@@ -3,6 +3,7 @@
 use super::super::{Session, now_ms};
 use super::display::{missing, or_dash};
 use super::{apply, table};
+use crate::command::site::view::ServiceSites;
 use crate::failure::{Failure, Result};
 use crate::output::{Output, Text, cell, date};
 use crate::progress::service::ready_count;
@@ -123,9 +124,10 @@ pub async fn get(session: &Session, service: &ServiceName, version: Option<u64>)
 /// `holdfast service describe`.
 pub async fn describe(session: &Session, service: &ServiceName) -> Result {
     let view = find(session, service).await?;
-    session
-        .output
-        .show(&view, |output| table::service(output, &view, now_ms()))
+    let sites = ServiceSites::fetch(session, &view).await;
+    sites.show(&session.output, &view, |output| {
+        table::service(output, &view, &sites, now_ms())
+    })
 }
 
 /// `holdfast service history`.

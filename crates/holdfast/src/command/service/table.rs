@@ -2,6 +2,7 @@
 
 use super::display::{component_size, desired, health, or_dash, state};
 use super::names::name;
+use crate::command::site::view::ServiceSites;
 use crate::output::{Output, Severity, Text, cell, count, date, time, word};
 use crate::progress::service::awaits_promotion;
 use holdfast_client::{ServiceName, v1};
@@ -32,10 +33,11 @@ pub fn services(output: &Output, services: &[v1::ServiceView], ready: &[usize]) 
 }
 
 /// Renders `service describe`. `wall_ms` selects the active schedule window.
-pub fn service(output: &Output, view: &v1::ServiceView, wall_ms: u64) -> String {
+pub fn service(output: &Output, view: &v1::ServiceView, sites: &ServiceSites, wall_ms: u64) -> String {
     let mut parts = vec![output.table(&["SERVICE", ""], summary(view, wall_ms))];
+    parts.extend(sites.table(output));
     if !view.instances.is_empty() {
-        parts.push(instances(output, view));
+        parts.push(instances(output, view, sites));
     }
     if !view.operations.is_empty() {
         parts.push(operations(output, &view.operations));
@@ -221,7 +223,7 @@ pub fn number_or(number: u64, none: &str) -> String {
 }
 
 /// Instances of a service. Those of components have a name and a role in place of their ordinal.
-pub fn instances(output: &Output, view: &v1::ServiceView) -> String {
+pub fn instances(output: &Output, view: &v1::ServiceView, sites: &ServiceSites) -> String {
     let mut instances: Vec<&v1::Instance> = view.instances.iter().collect();
     let has_names = instances.iter().any(|instance| !instance.component.is_empty());
     if has_names {
@@ -241,9 +243,9 @@ pub fn instances(output: &Output, view: &v1::ServiceView) -> String {
             cell(time(view.now_ms.saturating_sub(instance.since_ms))),
             cell(instance.version),
             cell(number_or(instance.host, "-")),
-            cell(addresses(instance)),
-            cell(note(instance)),
         ]);
+        row.extend(sites.cells(instance));
+        row.extend([cell(addresses(instance)), cell(note(instance))]);
         row
     });
     let identity: &[&str] = if has_names {
@@ -251,8 +253,15 @@ pub fn instances(output: &Output, view: &v1::ServiceView) -> String {
     } else {
         &["ORDINAL"]
     };
-    let details = ["STATE", "SINCE", "VERSION", "HOST", "ADDRESSES", "NOTE"];
-    output.table(&[&["INSTANCE"], identity, &details].concat(), rows.collect())
+    let details = ["STATE", "SINCE", "VERSION", "HOST"];
+    let header = [
+        &["INSTANCE"],
+        identity,
+        &details,
+        sites.header(),
+        &["ADDRESSES", "NOTE"],
+    ];
+    output.table(&header.concat(), rows.collect())
 }
 
 /// The ADDRESSES column of an instance.

@@ -13,6 +13,7 @@ mod auth;
 mod hosts;
 mod maintenance;
 mod nodes;
+mod sites;
 
 fn change(replica: &mut Replica, change: Change) -> Result<Option<Allocated>, RefusalKind> {
     let body = Body::Meta(MetaCommand { change: Some(change) });

@@ -4,6 +4,7 @@
 //! Do not reword the event texts: they are replicated state (see [`mod@crate::apply`]).
 
 use std::collections::BTreeSet;
+use std::rc::Rc;
 
 use types::limits;
 
@@ -11,6 +12,7 @@ use super::{Edit, allocated, require_found};
 use crate::apply::{CommandError, kv_write, refusal, refusal_with_detail};
 use crate::outcome::{CommandResult, Empty, Refusal, RefusalKind};
 use crate::service::command::{Apply, Remove, Restart, Rollback, Scale, SetDesired, SetInstanceIntent};
+use crate::service::guard::action;
 use crate::service::record::TRAFFIC;
 use crate::service::secret::rejected_rotation;
 use crate::service::{Desired, Family, InstanceIntent, InstanceState, Spec, Version, read};
@@ -62,6 +64,7 @@ impl Edit<'_, '_> {
             principal: request.principal.clone(),
         };
         self.put(Family::Version.key(number), &version);
+        self.specs.insert(number, Some(Rc::new(request.spec.clone())));
         let reason = match request.rotation.as_str() {
             "" => "applied".to_owned(),
             rotation => format!("applied for {rotation}"),
@@ -199,8 +202,13 @@ impl Edit<'_, '_> {
         }
         let failed = instance.state() == InstanceState::Failed;
         if old != intent || (failed && intent == InstanceIntent::Same) {
-            if intent == InstanceIntent::Gone {
-                self.check_removal(&instance)?;
+            match intent {
+                InstanceIntent::Same => {}
+                InstanceIntent::Offline => self.require_permit(&instance, action::PAUSE),
+                InstanceIntent::Gone => {
+                    self.check_removal(&instance)?;
+                    self.require_permit(&instance, action::REMOVE);
+                }
             }
             instance.set_intent(intent);
             // An explicit request resets the instance's restart budget.
@@ -240,6 +248,7 @@ impl Edit<'_, '_> {
             self.check_no_components("`instance remove`")?;
             self.check_removal(&instance)?;
             self.scale_down_by_one(id)?;
+            self.require_permit(&instance, action::REMOVE);
             instance.set_intent(InstanceIntent::Gone);
             instance.removed_permanently = true;
             self.put(Family::Instance.key(id), &instance);

@@ -33,6 +33,7 @@ impl Edit<'_, '_> {
             self.change_service(step, is_empty && request.groups.is_empty())?;
         }
         self.change_volumes(&request.volumes, &request.removed_volumes);
+        self.update_plans(&request.plans)?;
         // The owner relies on exactly one new generation per step to keep its copy of the records current.
         self.records.insert(SERVICE.into(), Some(encode(&self.service)));
         Ok(CommandResult::Empty(Empty {}))

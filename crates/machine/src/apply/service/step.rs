@@ -175,12 +175,13 @@ impl Edit<'_, '_> {
             }
             self.service.last.instance += 1;
             next.id = self.service.last.instance;
-            next.since_ms = now_ms;
+            (next.since_ms, next.permit) = (now_ms, None);
             self.record_event(next.id, "", &format!("{state:?}"), &next.text);
         } else {
             let existing = require_found("instance", next.id, Ok(instances.get(&next.id)))?;
             let old = existing.state();
             check_transition(existing, &next)?;
+            self.carry_permit(existing, &mut next);
             next.job = existing.job;
             next.since_ms = if old == state { existing.since_ms } else { now_ms };
             if old != state {

@@ -1,6 +1,7 @@
 //! Tests of service commands. `testing` checks the invariants after each command.
 
 mod desired_state;
+mod guard;
 mod jobs;
 mod operations;
 mod owner;

@@ -6,6 +6,7 @@ use super::{Edit, allocated};
 use crate::apply::{CommandError, refusal};
 use crate::outcome::{CommandResult, Empty, RefusalKind};
 use crate::service::command::AttachVolume;
+use crate::service::guard::action;
 use crate::service::volume::DesiredChange;
 use crate::service::{Family, Instance, InstanceIntent, Spec, Volume, VolumeId, instance_name, read};
 
@@ -101,6 +102,7 @@ impl Edit<'_, '_> {
             text: format!("takes over volume {id}"),
             ..Instance::default()
         };
+        self.require_permit(&old, action::REMOVE);
         old.set_intent(InstanceIntent::Gone);
         self.put(Family::Instance.key(old.id), &old);
         self.update_instance(&mut peers, &new)?;

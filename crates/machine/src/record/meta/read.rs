@@ -1,8 +1,9 @@
 //! Functions that read the cluster map.
 
-use super::{Cluster, ClusterMap, Host, Namespace, Node, Partition, SlotMap};
+use super::{Cluster, ClusterMap, Host, Namespace, Node, Partition, Site, SlotMap};
 use crate::record::key::{self, Kind};
 use crate::record::{Space, read_all, read_one};
+use crate::service::policy::GuardPolicy;
 use crate::view::{View, ViewError};
 
 /// Reads the entire cluster map.
@@ -18,6 +19,8 @@ pub fn read(view: &dyn View) -> Result<ClusterMap, ViewError> {
         },
         slots: slots(view)?,
         hosts: hosts(view)?,
+        sites: sites(view)?,
+        guard_policies: guard_policies(view)?,
     })
 }
 
@@ -39,6 +42,16 @@ pub fn host(view: &dyn View, id: u64) -> Result<Option<Host>, ViewError> {
 /// Reads all hosts, sorted by id.
 pub fn hosts(view: &dyn View) -> Result<Vec<Host>, ViewError> {
     read_all(view, key::family(Space::PARTITION, Kind::Host))
+}
+
+/// Reads all sites, sorted by name.
+pub fn sites(view: &dyn View) -> Result<Vec<Site>, ViewError> {
+    read_all(view, key::family(Space::PARTITION, Kind::Site))
+}
+
+/// Reads the guard's cluster policies, sorted by name.
+pub fn guard_policies(view: &dyn View) -> Result<Vec<GuardPolicy>, ViewError> {
+    read_all(view, key::family(Space::PARTITION, Kind::GuardPolicy))
 }
 
 /// Reads a node by id.

@@ -1,5 +1,7 @@
 //! Tests that invalid specs are rejected and that each error names the right field.
 
+mod sites;
+
 use super::*;
 use crate::service::spec::{ExecProbe, HttpProbe, Journal, Port, Scaling, Target};
 

@@ -178,6 +178,9 @@ impl Spec {
             ("schedule", spec.schedule.is_empty()),
             ("backup", spec.backup.is_none()),
             ("restore_from", spec.restore_from.is_empty()),
+            ("sites", spec.sites.is_empty()),
+            ("update.waves", spec.plan.is_none()),
+            ("guard", spec.guard.is_none()),
             ("update.canary", spec.update.canary.is_none()),
             ("traffic.journal", spec.traffic.journal.is_none()),
         ] {

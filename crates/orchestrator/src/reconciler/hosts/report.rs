@@ -35,6 +35,7 @@ pub(super) struct ServiceReport {
 pub(super) struct Usage {
     pub(super) cpu_milli: u64,
     pub(super) memory_bytes: u64,
+    pub(super) running: usize,
     /// Instances that are running but not ready yet.
     pub(super) starting: usize,
     pub(super) stopping: usize,
@@ -47,6 +48,7 @@ impl Usage {
     pub(super) fn add(&mut self, other: &Usage) {
         self.cpu_milli = self.cpu_milli.saturating_add(other.cpu_milli);
         self.memory_bytes = self.memory_bytes.saturating_add(other.memory_bytes);
+        self.running += other.running;
         self.starting += other.starting;
         self.stopping += other.stopping;
         combine(&mut self.ports, &other.ports, u32::saturating_add);
@@ -56,6 +58,7 @@ impl Usage {
     pub(super) fn subtract(&mut self, other: &Usage) {
         self.cpu_milli = self.cpu_milli.saturating_sub(other.cpu_milli);
         self.memory_bytes = self.memory_bytes.saturating_sub(other.memory_bytes);
+        self.running -= other.running;
         self.starting -= other.starting;
         self.stopping -= other.stopping;
         combine(&mut self.ports, &other.ports, u32::saturating_sub);
@@ -79,13 +82,12 @@ fn combine<K: Ord + Clone>(
 impl ServiceReport {
     pub(super) fn new(report: v1::HostFacts) -> ServiceReport {
         let stops = |status: &&v1::InstanceFact| status.stopping;
-        let starts = |status: &&v1::InstanceFact| {
-            let runs = status.state() == v1::ProcessState::ProcessRunning;
-            runs && !status.ready && !status.stopping
-        };
+        let runs = |status: &&v1::InstanceFact| status.state() == v1::ProcessState::ProcessRunning;
+        let starts = |status: &&v1::InstanceFact| runs(status) && !status.ready && !status.stopping;
         let usage = Usage {
             cpu_milli: report.cpu_milli,
             memory_bytes: report.memory_bytes,
+            running: report.instances.iter().filter(runs).count(),
             starting: report.instances.iter().filter(starts).count(),
             stopping: report.instances.iter().filter(stops).count(),
             ports: report.ports.iter().map(|port| (*port, 1)).collect(),
@@ -139,6 +141,8 @@ fn observe(status: v1::InstanceFact) -> ObservedInstance {
         }),
         needs_restart: status.needs_restart,
         hook_error: status.hook_error,
+        node: status.node,
+        zone: status.zone,
     }
 }
 

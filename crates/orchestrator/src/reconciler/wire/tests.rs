@@ -100,4 +100,7 @@ fn api_messages_match_machine_records() {
     check::<v1::Load, records::Load>("Load");
     check::<v1::PrimaryChange, records::group::PrimaryChange>("PrimaryChange");
     check::<v1::Step, records::Step>("Step");
+    check::<v1::GuardPolicy, records::policy::GuardPolicy>("GuardPolicy");
+    check::<v1::GuardOverride, records::guard::Override>("GuardOverride");
+    check::<v1::GuardDecision, records::guard::Decision>("GuardDecision");
 }

@@ -30,13 +30,13 @@ const SHAPES: [(u32, u32); 10] = [
 const LOSSES: [Loss; 4] = [Loss::Nothing, Loss::Position, Loss::Everything, Loss::Tail];
 
 /// Runs a scenario for each seed, and then fails with the list of those that failed.
-fn for_each_seed(default: Range<u64>, scenario: fn(&mut Run)) {
+pub(super) fn check_seeds(default: Range<u64>, scenario: impl Fn(u64) + std::panic::RefUnwindSafe) {
     let seeds = std::env::var("HOLDFAST_SEEDS").map_or(default, |seeds| {
         let (from, to) = seeds.split_once("..").expect("HOLDFAST_SEEDS is FROM..TO");
         from.parse().expect("a seed")..to.parse().expect("a seed")
     });
     let fails = |seed: &u64| {
-        let result = std::panic::catch_unwind(|| scenario(&mut Run::new(*seed)));
+        let result = std::panic::catch_unwind(|| scenario(*seed));
         result.inspect_err(|_| println!("seed {seed} failed\n")).is_err()
     };
     assert_eq!(
@@ -46,11 +46,15 @@ fn for_each_seed(default: Range<u64>, scenario: fn(&mut Run)) {
     );
 }
 
-struct Run {
-    world: World,
-    random: Random,
+pub(super) fn for_each_seed(default: Range<u64>, scenario: fn(&mut Run)) {
+    check_seeds(default, |seed| scenario(&mut Run::new(seed)));
+}
+
+pub(super) struct Run {
+    pub(super) world: World,
+    pub(super) random: Random,
     /// The desired components. The first is the database.
-    components: Vec<Component>,
+    pub(super) components: Vec<Component>,
     acks: u32,
 }
 
@@ -96,7 +100,7 @@ impl Run {
     }
 
     /// Picks an instance that has a host, and prefers a primary.
-    fn victim(&mut self) -> Option<(u64, u64, String)> {
+    pub(super) fn victim(&mut self) -> Option<(u64, u64, String)> {
         let (all, only_primaries) = (self.world.records.clone(), self.random.once_in(3));
         let is_primary = |id: u64| all.groups.values().any(|group| group.replication.primary == id);
         let placed = all
@@ -112,7 +116,7 @@ impl Run {
 
     /// Injects one fault. A last primary may resume without a quorum, so only when it is the `only` fault may a
     /// member other than a streaming replica lose part of its log.
-    fn fault(&mut self, only: bool) {
+    pub(super) fn fault(&mut self, only: bool) {
         let Some((id, host, name)) = self.victim() else {
             return;
         };
@@ -173,7 +177,7 @@ impl Run {
     }
 
     /// Makes one of an operator's changes. It may be rejected.
-    fn change(&mut self) {
+    pub(super) fn change(&mut self) {
         let Some((id, host, name)) = self.victim() else {
             return;
         };
@@ -250,7 +254,7 @@ impl Run {
         self.note(action, format!("{name} ({id} on host {host})"));
     }
 
-    fn heal(&mut self) {
+    pub(super) fn heal(&mut self) {
         self.note("heal", String::new());
         self.world.heal();
         if self.world.records.service.desired() == Desired::Paused {
@@ -264,7 +268,7 @@ impl Run {
     }
 
     /// Heals everything, and does what the service's status asks an operator to do until it has converged.
-    fn recover(&mut self) {
+    pub(super) fn recover(&mut self) {
         self.heal();
         self.world
             .hosts

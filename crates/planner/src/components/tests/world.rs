@@ -4,9 +4,10 @@
 //! one step. A host sees the records, and the controller sees the host's reports, as of some earlier time. Both
 //! carry full state, so that one delay also models lost messages and one-way partitions.
 //!
-//! Every tick checks that no acknowledged write is lost, that the state machine accepts the step, and that the
-//! planner's caches do not change its decisions.
+//! Every tick checks that no acknowledged write is lost, that the state machine accepts the step, that the
+//! planner's caches do not change its decisions, and that a change plan's steps start in the order of its graph.
 
+mod guard;
 mod inspect;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -50,6 +51,7 @@ const HISTORY: usize = 64;
 pub struct Host {
     pub is_off: bool,
     pub draining: bool,
+    pub labels: BTreeMap<String, String>,
     /// Whether its instances are cut off from those on other hosts.
     pub is_isolated: bool,
     pub assignment_delay_ms: u64,
@@ -163,7 +165,11 @@ impl World {
             instance,
             intent: InstanceIntent::Gone.into(),
         }));
-        self.commit(ServiceCommand { change, force: true });
+        self.commit(ServiceCommand {
+            change,
+            force: true,
+            ..ServiceCommand::default()
+        });
     }
 
     pub fn switchover(&mut self, group: GroupId, to: u64, force: bool) -> Option<Refusal> {
@@ -292,6 +298,7 @@ impl World {
         let silent_ms = (self.programs.now_ms - heard_ms).saturating_sub(delay_ms);
         ObservedHost {
             draining: host.draining,
+            labels: host.labels.clone(),
             silent_ms: if silent_ms >= SILENCE_MS.0 { silent_ms } else { 0 },
             unreachable: silent_ms >= SILENCE_MS.1,
             reachability_unknown: host.received.is_none() && silent_ms < SILENCE_MS.1,
@@ -317,11 +324,21 @@ impl World {
             .take_reconcile();
         self.plan = self.planner.plan(input, &limits);
         let step = self.plan.take_reconcile();
-        assert_eq!(
-            comparable(&step),
-            comparable(&expected),
-            "the cache changed the plan"
-        );
+        if self.records.guard.is_none() {
+            assert_eq!(
+                comparable(&step),
+                comparable(&expected),
+                "the cache changed the plan"
+            );
+        } else if step.is_none() {
+            // Which group gets a permit depends on the order in which they are planned, but none may be forgotten.
+            let mut groups = expected.iter().flat_map(|expected| &expected.groups);
+            assert_eq!(
+                groups.find(|group| !group.instances.is_empty()),
+                None,
+                "the cache delayed a change"
+            );
+        }
         let Some(step) = step else { return };
         let refusal = self.execute(Change::Reconcile(Box::new(step.clone())).into());
         assert_eq!(refusal, None, "{step:#?}");
@@ -329,6 +346,8 @@ impl World {
         let (mut refreshed, records) = (ServiceRecords::clone(&self.records), self.read());
         read::refresh(&self.state.view, SPACE, &mut refreshed, &step).expect("an in-memory view cannot fail");
         assert_eq!(refreshed, records, "the refreshed records are outdated");
+        guard::check_permits(&self.records, &records);
+        crate::change::tests::check_order(&self.records, &records);
         self.records = Rc::new(records);
         if self.changes_owner {
             self.change_owner();

@@ -28,6 +28,7 @@ impl ServicePlanner<'_> {
                 .get(&instance.host)
                 .is_some_and(|host| !host.draining);
             (
+                instance.permit.is_none(),
                 self.is_current(instance),
                 stays,
                 self.probed(instance.id).map(|role| role.position),

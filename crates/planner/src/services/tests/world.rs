@@ -108,7 +108,10 @@ impl World {
 
     pub fn propose(&mut self, change: Change) -> Option<Refusal> {
         let change = Some(change);
-        match self.apply_body(Body::Service(Box::new(ServiceCommand { change, force: false }))) {
+        match self.apply_body(Body::Service(Box::new(ServiceCommand {
+            change,
+            ..ServiceCommand::default()
+        }))) {
             Some(CommandResult::Refused(rejection)) => Some(rejection),
             _ => None,
         }
@@ -271,6 +274,9 @@ impl World {
                 rejection.text
             );
         }
+        if !all.plans.is_empty() {
+            crate::change::tests::check_order(&all, &self.records());
+        }
         Some(())
     }
 
@@ -338,6 +344,7 @@ impl World {
         let command = ServiceCommand {
             change: Some(change),
             force: true,
+            ..ServiceCommand::default()
         };
         let result = self.apply_body(Body::Service(Box::new(command)));
         assert!(!matches!(result, Some(CommandResult::Refused(_))), "{result:?}");

@@ -1,5 +1,6 @@
 //! Simulated hosts. They speak the agent protocol to every controller and report each assigned instance as
 //! running and ready, without running anything. An instance with a role takes it immediately.
+//! [`Hosts::set_start_time`] delays both.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,6 +33,7 @@ pub struct Hosts {
 #[derive(Default)]
 struct Host {
     number: u64,
+    labels: BTreeMap<String, String>,
     table: Mutex<HostState>,
 }
 
@@ -46,11 +48,24 @@ struct HostState {
     controllers: Vec<UnboundedSender<FromHost>>,
     /// Whether running instances are reported as not ready.
     unready: bool,
+    /// How long a new incarnation needs to become ready.
+    start_time: Duration,
+    /// The incarnations that are not ready yet, each with the status that it will report.
+    starting: BTreeMap<InstanceKey, InstanceFact>,
 }
 
 impl Hosts {
     /// Starts `count` hosts, each with a stream to every controller.
     pub async fn start(endpoints: &[String], count: u64) -> anyhow::Result<Hosts> {
+        Hosts::start_labelled(endpoints, count, |_| BTreeMap::new()).await
+    }
+
+    /// Like [`Hosts::start`], with the labels for each host number.
+    pub async fn start_labelled(
+        endpoints: &[String],
+        count: u64,
+        labels: impl Fn(u64) -> BTreeMap<String, String>,
+    ) -> anyhow::Result<Hosts> {
         let mut all = Hosts {
             hosts: Vec::new(),
             streams: JoinSet::new(),
@@ -58,6 +73,7 @@ impl Hosts {
         for number in 1..=count {
             let host = Arc::new(Host {
                 number,
+                labels: labels(number),
                 table: Mutex::default(),
             });
             for endpoint in endpoints {
@@ -87,6 +103,24 @@ impl Hosts {
     /// Waits until at least `count` instances are ready.
     pub async fn wait_ready(&self, count: usize) -> anyhow::Result<()> {
         wait_until(&format!("{count} instances are ready"), || self.ready() >= count).await
+    }
+
+    /// Sets the time from each future start until the instance is ready and has a role.
+    pub fn set_start_time(&self, start_time: Duration) {
+        for host in &self.hosts {
+            host.table.lock().start_time = start_time;
+        }
+    }
+
+    /// The incarnation of each instance, by instance id. The hosts must run a single service.
+    pub fn incarnations(&self) -> BTreeMap<u64, u64> {
+        let mut incarnations = BTreeMap::new();
+        for host in &self.hosts {
+            let table = host.table.lock();
+            let facts = table.statuses.values().flat_map(|facts| &facts.instances);
+            incarnations.extend(facts.map(|fact| (fact.instance, fact.incarnation)));
+        }
+        incarnations
     }
 
     /// Sets the readiness of all current and future running instances.
@@ -146,6 +180,7 @@ impl Host {
         let hello = HostHello {
             name: format!("bench-{}", self.number),
             uid: self.number,
+            labels: self.labels.clone().into_iter().collect(),
             cpu_milli: 1_000_000,
             memory_bytes: 1 << 40,
             protocol: 1,
@@ -181,11 +216,42 @@ impl Host {
         }
     }
 
+    /// Reports an incarnation as ready after the start time, unless it has been stopped by then.
+    async fn finish_start(self: Arc<Host>, (key, incarnation): (InstanceKey, u64)) {
+        let start_time = self.table.lock().start_time;
+        tokio::time::sleep(start_time).await;
+        let mut table = self.table.lock();
+        let mut started = table
+            .starting
+            .extract_if(key..=key, |_, fact| fact.incarnation == incarnation);
+        let Some((_, mut ready)) = started.next() else {
+            return;
+        };
+        drop(started);
+        if let Some(role) = &mut ready.role {
+            role.position = position();
+        }
+        let (space, instance) = key;
+        let mut facts = table
+            .statuses
+            .get_mut(&space)
+            .into_iter()
+            .flat_map(|facts| &mut facts.instances);
+        if let Some(fact) = facts.find(|fact| fact.instance == instance) {
+            *fact = ready;
+            table.report(space);
+        }
+    }
+
     /// Handles a controller's messages until its stream ends.
     async fn listen(self: Arc<Host>, mut stream: holdfast_client::HostStream) {
         while let Ok(Some(message)) = stream.next().await {
             match message.what {
-                Some(Inbound::Orders(orders)) => self.table.lock().apply_assignments(orders),
+                Some(Inbound::Orders(orders)) => {
+                    for start in self.table.lock().apply_assignments(orders) {
+                        tokio::spawn(self.clone().finish_start(start));
+                    }
+                }
                 Some(Inbound::Forget(forget)) => {
                     let mut table = self.table.lock();
                     forget
@@ -200,13 +266,14 @@ impl Host {
 }
 
 impl HostState {
-    fn apply_assignments(&mut self, orders: HostOrders) {
+    /// Returns the incarnations that have started but are not ready yet.
+    fn apply_assignments(&mut self, orders: HostOrders) -> Vec<(InstanceKey, u64)> {
         let space = orders.space;
         let fence = orders.fence.unwrap_or_default();
         let fence = (fence.owner_epoch, fence.generation);
         let newest = self.fences.entry(space).or_default();
         if *newest > fence {
-            return;
+            return Vec::new();
         }
         *newest = fence;
         let mut facts = HostFacts {
@@ -247,10 +314,41 @@ impl HostState {
                 ..InstanceFact::default()
             });
         }
+        let started = self.delay_starts(&mut facts);
         if self.statuses.get(&space) != Some(&facts) {
             self.statuses.insert(space, facts);
             self.report(space);
         }
+        started
+    }
+
+    /// Withholds the readiness and role of the incarnations that are starting. Returns the new ones.
+    fn delay_starts(&mut self, facts: &mut HostFacts) -> Vec<(InstanceKey, u64)> {
+        let mut started = Vec::new();
+        if self.start_time.is_zero() {
+            return started;
+        }
+        let is_running = |fact: &&InstanceFact| fact.state() == ProcessState::ProcessRunning;
+        let previous = self
+            .statuses
+            .get(&facts.space)
+            .into_iter()
+            .flat_map(|facts| &facts.instances);
+        let running: BTreeSet<(u64, u64)> = previous
+            .filter(is_running)
+            .map(|fact| (fact.instance, fact.incarnation))
+            .collect();
+        for fact in &mut facts.instances {
+            let key = (facts.space, fact.instance);
+            let was_starting = self.starting.remove(&key).is_some();
+            let is_new = !running.contains(&(fact.instance, fact.incarnation));
+            if fact.ready && (is_new || was_starting) {
+                started.extend(is_new.then_some((key, fact.incarnation)));
+                self.starting.insert(key, fact.clone());
+                (fact.ready, fact.role) = (false, None);
+            }
+        }
+        started
     }
 
     fn remove_service(&mut self, space: u32) {

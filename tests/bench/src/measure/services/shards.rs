@@ -14,9 +14,9 @@ use crate::report::{Section, Target, medians, row};
 use crate::system::{Kind, System};
 use crate::{Options, process, progress};
 
-const HOSTS: u64 = 100;
+pub(super) const HOSTS: u64 = 100;
 /// Instances per shard.
-const INSTANCES: u32 = 5;
+pub(super) const INSTANCES: u32 = 5;
 const FAILOVERS_PER_ROUND: usize = 7;
 /// Pause before each failover. It is no multiple of the heartbeat period, so that all phases occur.
 const PAUSE: Duration = Duration::from_millis(370);
@@ -131,14 +131,15 @@ async fn fail_over(hosts: &Hosts, endpoints: &mut Subscriber, shard: u32) -> any
     Ok(start.elapsed().as_secs_f64() * 1000.0)
 }
 
-fn request(shards: u32) -> v1::ApplyServiceRequest {
+/// The specification of a replicated, stateful component.
+pub(super) fn component_spec() -> v1::Spec {
     let command = || vec!["true".to_owned()];
     let hook = v1::Hook {
         command: command(),
         ..v1::Hook::default()
     };
     let hooks = ["fence", "promote", "follow"].map(|name| (name.to_owned(), hook.clone()));
-    let spec = v1::Spec {
+    v1::Spec {
         launch: Some(v1::Launch {
             command: command(),
             ports: vec![v1::Port {
@@ -170,11 +171,14 @@ fn request(shards: u32) -> v1::ApplyServiceRequest {
         }),
         hooks: hooks.into_iter().collect(),
         ..v1::Spec::default()
-    };
+    }
+}
+
+fn request(shards: u32) -> v1::ApplyServiceRequest {
     let component = v1::Component {
         name: "data".to_owned(),
         shards,
-        spec: Some(spec),
+        spec: Some(component_spec()),
         ..v1::Component::default()
     };
     v1::ApplyServiceRequest {

@@ -2,6 +2,7 @@
 
 use crate::command::service::display::{health, or_dash, state};
 use crate::command::service::table::{addresses, note, number_or};
+use crate::command::site::view::ServiceSites;
 use crate::output::{Output, Severity, Text, cell, date};
 use holdfast_client::v1;
 
@@ -9,13 +10,19 @@ use holdfast_client::v1;
 const CHANGES: usize = 10;
 
 /// Renders the groups, their instances, pending hooks and recent changes of primary. Omits empty tables.
-pub fn topology(output: &Output, groups: &[v1::GroupInfo]) -> String {
+pub fn topology(output: &Output, groups: &[v1::GroupInfo], sites: &ServiceSites) -> String {
     let mut changes: Vec<_> = groups
         .iter()
         .flat_map(|group| group.changes.iter().map(move |change| (group, change)))
         .collect();
     changes.sort_by_key(|(_, change)| change.wall_ms);
     let recent = changes.iter().skip(changes.len().saturating_sub(CHANGES));
+    let member_header = [
+        &["NAME", "INSTANCE", "ROLE", "STATE", "HOST"],
+        sites.header(),
+        &["ADDRESSES", "POSITION", "LAG", "NOTE"],
+    ]
+    .concat();
     let tables: [(&[&str], Vec<Vec<Text>>); 4] = [
         (
             &[
@@ -31,21 +38,11 @@ pub fn topology(output: &Output, groups: &[v1::GroupInfo]) -> String {
             groups.iter().map(group_row).collect(),
         ),
         (
-            &[
-                "NAME",
-                "INSTANCE",
-                "ROLE",
-                "STATE",
-                "HOST",
-                "ADDRESSES",
-                "POSITION",
-                "LAG",
-                "NOTE",
-            ],
+            &member_header,
             groups
                 .iter()
                 .flat_map(|group| &group.members)
-                .map(member_row)
+                .map(|member| member_row(member, sites))
                 .collect(),
         ),
         (
@@ -66,7 +63,8 @@ pub fn topology(output: &Output, groups: &[v1::GroupInfo]) -> String {
         ),
     ];
     let tables = tables.into_iter().filter(|(_, rows)| !rows.is_empty());
-    let tables: Vec<String> = tables.map(|(header, rows)| output.table(header, rows)).collect();
+    let tables = tables.map(|(header, rows)| output.table(header, rows));
+    let tables: Vec<String> = sites.table(output).into_iter().chain(tables).collect();
     tables.join("\n\n")
 }
 
@@ -93,20 +91,24 @@ fn group_row(group: &v1::GroupInfo) -> Vec<Text> {
     ]
 }
 
-fn member_row(member: &v1::MemberInfo) -> Vec<Text> {
+fn member_row(member: &v1::MemberInfo, sites: &ServiceSites) -> Vec<Text> {
     let instance = member.instance.clone().unwrap_or_default();
     let number = |number: Option<u64>| or_dash(&number.map(|number| number.to_string()).unwrap_or_default());
-    vec![
+    let mut row = vec![
         cell(&member.name),
         cell(instance.id),
         or_dash(&instance.role),
         state(&instance),
         or_dash(&member.host_name),
+    ];
+    row.extend(sites.cells(&instance));
+    row.extend([
         or_dash(&addresses(&instance)),
         number(member.position),
         number(member.lag),
         cell(note(&instance)),
-    ]
+    ]);
+    row
 }
 
 fn hook_row(group: &v1::GroupInfo) -> Option<Vec<Text>> {

@@ -45,7 +45,7 @@ fn group(role: &str) -> v1::GroupInfo {
 #[test]
 fn topology_shows_members_hooks_and_failovers() {
     let render = |group| {
-        let text = table::topology(&Output::new(Format::Table), &[group]);
+        let text = table::topology(&Output::new(Format::Table), &[group], &ServiceSites::default());
         text.split_whitespace().collect::<Vec<_>>().join(" ")
     };
     let mut group = group("primary");

@@ -102,7 +102,12 @@ fn describe_shows_all_sections() {
     let known = view.service.as_mut().and_then(|service| service.status.as_mut());
     known.expect("set").troubles = vec![failure.clone(), failure];
     // A Monday.
-    let text = service(&output(), &view, 4 * 24 * 60 * 60 * 1000);
+    let text = service(
+        &output(),
+        &view,
+        &ServiceSites::default(),
+        4 * 24 * 60 * 60 * 1000,
+    );
     for part in [
         "instances           2 (manual)",
         "last good version   3",

@@ -342,7 +342,10 @@ fn service_history_has_a_short_retention() {
         let change = Some(scale(Some(2 + number % 2)));
         command(
             SPACE,
-            Body::Service(Box::new(ServiceCommand { change, force: false })),
+            Body::Service(Box::new(ServiceCommand {
+                change,
+                ..ServiceCommand::default()
+            })),
         )
     };
     let kept = limits::RETAIN_SERVICE_REVISIONS;

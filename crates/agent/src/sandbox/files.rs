@@ -1,0 +1,169 @@
+//! Copies files between the agent's data directory and a sandbox.
+
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use proto::driver::{ExecOutput, WriteFileRequest};
+use tonic::Request;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::Sandbox;
+use crate::command::{CommandSpec, with_output};
+use crate::command_runner::CommandRunner;
+use crate::environment::Environment;
+use crate::group::files::{FILES, TOPOLOGY};
+use crate::secrets::VALUES;
+use crate::store::InstancePaths;
+
+/// Size of the parts in which a backup is copied in. It is below gRPC's default limit on messages.
+const PART_BYTES: u64 = 3 * 1024 * 1024;
+/// Time limit for copying a backup out.
+const COPY_TIMEOUT: Duration = Duration::from_secs(6 * 60 * 60);
+
+impl Sandbox {
+    /// Copies in the secrets, the topology and the rendered files that have changed since the last call.
+    pub async fn copy_files(&self, local: &InstancePaths) -> Result<(), String> {
+        let (local, inner) = (local.clone(), self.paths());
+        for (path, content) in self.on_host(move || read_files(&local, &inner)).await? {
+            let digest = xxh3_64(&content);
+            if self.copied.lock().get(&path) != Some(&digest) {
+                // A write that fails may have taken effect.
+                self.copied.lock().remove(&path);
+                self.write(&path, content, false).await?;
+                self.copied.lock().insert(path, digest);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the path of the file that `dump` writes and `load` reads.
+    pub fn backup_file(&self) -> PathBuf {
+        self.root.join("backup")
+    }
+
+    /// Runs a `dump` hook, and moves its file to `local`.
+    pub async fn dump(
+        &self,
+        local: &Path,
+        tag: u64,
+        hook: impl Future<Output = Result<(), String>>,
+    ) -> Result<(), String> {
+        self.remove_backup(tag).await?;
+        let copied = async {
+            hook.await?;
+            self.copy_out(local.to_owned(), tag).await
+        };
+        copied.await.and(self.remove_backup(tag).await)
+    }
+
+    /// Copies `local` in, and runs a `load` hook on it.
+    pub async fn load(
+        &self,
+        local: &Path,
+        tag: u64,
+        hook: impl Future<Output = Result<(), String>>,
+    ) -> Result<(), String> {
+        let local = local.to_owned();
+        let file = Arc::new(self.on_host(move || File::open(local)).await?);
+        for index in 0_u64.. {
+            let (file, mut part) = (file.clone(), Vec::new());
+            let read = move || (&*file).take(PART_BYTES).read_to_end(&mut part).map(|_| part);
+            let part = self.on_host(read).await?;
+            if part.is_empty() && index > 0 {
+                break;
+            }
+            self.write(&self.backup_file(), part, index > 0).await?;
+        }
+        hook.await.and(self.remove_backup(tag).await)
+    }
+
+    async fn copy_out(&self, local: PathBuf, tag: u64) -> Result<(), String> {
+        let file = Arc::new(self.on_host(move || File::create(local)).await?);
+        let (command, environment) = (self.on_backup(&["cat"]), Environment::new());
+        let failed = |status: tonic::Status| format!("cannot copy the dump: {}", status.message());
+        let outputs = self.exec(own_command(&command, &environment, tag)).await;
+        let (mut outputs, mut complaint) = (outputs.map_err(failed)?, Vec::new());
+        while let Some(output) = outputs.next().await {
+            let ExecOutput { data, is_stderr } =
+                output.map_err(|status| with_output(failed(status), &complaint))?;
+            if is_stderr {
+                complaint = data;
+            } else {
+                let file = file.clone();
+                self.on_host(move || (&*file).write_all(&data)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn remove_backup(&self, tag: u64) -> Result<(), String> {
+        let (command, environment) = (self.on_backup(&["rm", "-f"]), Environment::new());
+        let removed = self
+            .run(own_command(&command, &environment, tag), &mut |_| {})
+            .await;
+        removed
+            .map(drop)
+            .map_err(|error| format!("cannot remove the dump: {error}"))
+    }
+
+    fn on_backup(&self, command: &[&str]) -> Vec<String> {
+        let parts = command.iter().map(|part| (*part).to_owned());
+        parts
+            .chain([self.backup_file().to_string_lossy().into_owned()])
+            .collect()
+    }
+
+    async fn write(&self, path: &Path, content: Vec<u8>, append: bool) -> Result<(), String> {
+        let request = WriteFileRequest {
+            call: self.call.clone(),
+            start: self.start,
+            path: path.to_string_lossy().into_owned(),
+            content,
+            append,
+        };
+        let written = self.driver.write_file(Request::new(request)).await;
+        written
+            .map(drop)
+            .map_err(|status| format!("cannot write {}: {}", path.display(), status.message()))
+    }
+
+    /// Runs blocking work on the agent's own files.
+    pub(super) async fn on_host<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> Result<T, String> {
+        let done = self.blocking.run(work).await.flatten();
+        done.map_err(|error| format!("cannot access the agent's data directory: {error}"))
+    }
+}
+
+fn own_command<'a>(command: &'a [String], environment: &'a Environment, tag: u64) -> CommandSpec<'a> {
+    CommandSpec {
+        command,
+        environment,
+        directory: "/",
+        user: "",
+        tag,
+        limit: COPY_TIMEOUT,
+    }
+}
+
+/// Returns the content of an instance's files, each with its path in the sandbox.
+fn read_files(local: &InstancePaths, inner: &InstancePaths) -> io::Result<Vec<(PathBuf, Vec<u8>)>> {
+    let mut paths = vec![(local.group().join(TOPOLOGY), inner.group().join(TOPOLOGY))];
+    let mut directories = vec![(local.group().join(FILES), inner.group().join(FILES))];
+    let secrets = local.secrets.iter().zip(&inner.secrets);
+    directories.extend(secrets.map(|(from, to)| (from.join(VALUES), to.join(VALUES))));
+    for (from, to) in directories.into_iter().filter(|(from, _)| from.exists()) {
+        for entry in fs::read_dir(from)? {
+            let entry = entry?;
+            paths.push((entry.path(), to.join(entry.file_name())));
+        }
+    }
+    let existing = paths.into_iter().filter(|(from, _)| from.exists());
+    existing.map(|(from, to)| Ok((to, fs::read(from)?))).collect()
+}

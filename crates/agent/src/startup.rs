@@ -1,0 +1,75 @@
+//! The ways to start an agent, which differ in its drivers.
+
+use std::sync::Arc;
+
+use env::Env;
+
+use crate::command_runner::CommandRunner;
+use crate::config::Config;
+use crate::drivers::{self, Backends, Drivers};
+use crate::error::Error;
+use crate::monitor::Monitor;
+use crate::sandbox::{KUBERNETES, SandboxDriver};
+use crate::store::Store;
+
+/// Runs an agent until `stop` completes. Instances keep running afterwards.
+pub async fn run(config: Config, env: Env, stop: impl Future<Output = ()>) -> Result<(), Error> {
+    run_monitored(config, env, Monitor::default(), stop).await
+}
+
+/// Like [`run`], and makes metrics and readiness available through `monitor`, which must be unused.
+pub async fn run_monitored(
+    config: Config,
+    env: Env,
+    monitor: Monitor,
+    stop: impl Future<Output = ()>,
+) -> Result<(), Error> {
+    let open =
+        |config: &Config, store: &Store, uid, env: &Env| drivers::builtin(config, &store.exec(), uid, env);
+    crate::agent::run(config, env, monitor, open, stop).await
+}
+
+/// Like [`run_monitored`] for a Kubernetes cluster. `open` creates its only driver from the host's ID.
+pub async fn run_kubernetes(
+    config: Config,
+    env: Env,
+    monitor: Monitor,
+    open: impl FnOnce(u64) -> Arc<dyn SandboxDriver>,
+    stop: impl Future<Output = ()>,
+) -> Result<(), Error> {
+    let open = |_: &Config, _: &Store, uid, env: &Env| {
+        let mut backends = Backends::new(Drivers::new(), env);
+        backends.add_extended(KUBERNETES, open(uid));
+        backends.sandboxed.insert(KUBERNETES.to_owned());
+        Ok(backends)
+    };
+    crate::agent::run(config, env, monitor, open, stop).await
+}
+
+/// Like [`run`], but uses only the given drivers, and does not measure the host's utilisation.
+pub async fn run_with(
+    config: Config,
+    env: Env,
+    drivers: Drivers,
+    stop: impl Future<Output = ()>,
+) -> Result<(), Error> {
+    let runner = Arc::new(crate::command_runner::ProcessRunner(env.clone()));
+    run_with_runner(config, env, drivers, runner, stop).await
+}
+
+/// Like [`run_with`], and runs role probes, hooks and `setup` through `runner`.
+pub async fn run_with_runner(
+    config: Config,
+    env: Env,
+    drivers: Drivers,
+    runner: Arc<dyn CommandRunner>,
+    stop: impl Future<Output = ()>,
+) -> Result<(), Error> {
+    let open = |_: &Config, _: &Store, _, env: &Env| {
+        Ok(Backends {
+            runner,
+            ..Backends::new(drivers, env)
+        })
+    };
+    crate::agent::run(config, env, Monitor::default(), open, stop).await
+}

@@ -1,0 +1,223 @@
+//! The `Changes` gRPC service. Plans are read from the records, and their steps are derived for each request.
+
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt};
+use machine::outcome::RefusalKind;
+use machine::service::change::{ChangePlan, ControlPlan, PLANS, PlanControl};
+use machine::service::guard::{Verdict, action};
+use machine::service::{Change, ServiceRecords};
+use node::rpc::{RpcResult, into_rpc_result};
+use node::{KeySpace, ServerError};
+use planner::change::{Dag, PlanStep, Proposal};
+use proto::v1;
+use proto::v1::changes_server::Changes;
+use tonic::{Request, Response};
+use types::limits::SERVICE_INSTANCES;
+
+use super::{Service, apply, namespace_or_default, refused, view};
+use crate::reconciler::wire::transcode;
+use crate::service_name;
+
+fn describe_step(step: PlanStep) -> v1::ChangeStep {
+    v1::ChangeStep {
+        id: step.id,
+        action: step.action.to_owned(),
+        target: step.target,
+        component: step.component,
+        shard: step.shard,
+        instance: step.instance,
+        site: step.site,
+        wave: step.wave,
+        after: step.after,
+        state: step.state.name().to_owned(),
+    }
+}
+
+fn describe(space: &KeySpace, plan: &ChangePlan, dag: Dag) -> v1::ChangePlan {
+    let (namespace, service) = service_name(space);
+    v1::ChangePlan {
+        namespace: namespace.to_owned(),
+        service: service.to_owned(),
+        id: plan.id,
+        kind: plan.kind().name().to_owned(),
+        state: plan.state_name().to_owned(),
+        reason: plan.progress.reason.clone(),
+        initiator: plan.initiator.subject.clone(),
+        target: plan.target.clone(),
+        started_wall_ms: plan.started_wall_ms,
+        ended_wall_ms: plan.ended_wall_ms,
+        steps_done: dag.steps_done(),
+        steps: dag.steps.into_iter().map(describe_step).collect(),
+        limits: dag.limits,
+    }
+}
+
+impl Service {
+    /// Derives steps off the runtime's threads, because a service can have thousands.
+    async fn derive(
+        &self,
+        work: impl FnOnce() -> v1::ChangePlan + Send + 'static,
+    ) -> Result<v1::ChangePlan, ServerError> {
+        let derived = self.core.env().blocking.run(work).await;
+        derived.map_err(|error| ServerError::Unavailable {
+            text: format!("the task that derives the plan failed: {error}"),
+        })
+    }
+
+    /// The hosts that a preview drains.
+    async fn drained_hosts(&self, request: &v1::PreviewChangeRequest) -> Result<Vec<u64>, ServerError> {
+        self.core.read_map().await?;
+        let (map, site) = (self.core.map(), request.drain_site.as_str());
+        let hosts = map.hosts.iter().filter(|host| match site {
+            "" => host.id == request.drain_host,
+            site => host.site() == site,
+        });
+        let hosts: Vec<u64> = hosts.map(|host| host.id).collect();
+        let missing = match site {
+            "" if hosts.is_empty() => format!("host {}", request.drain_host),
+            site if !site.is_empty() && map.site(site).is_none() => format!("site {site}"),
+            _ => return Ok(hosts),
+        };
+        Err(refused(RefusalKind::NotFound, format!("{missing} not found")))
+    }
+
+    /// Validates the change that a preview describes, and checks it with the guard.
+    async fn proposal(
+        &self,
+        request: v1::PreviewChangeRequest,
+        space: &KeySpace,
+        records: &ServiceRecords,
+    ) -> Result<(Proposal, Verdict), ServerError> {
+        let (gate, initiator) = (self.gate(space, records), self.initiator());
+        let old = records.spec().ok_or_else(|| view::not_found(space))?;
+        let scaled = records.service.scaled;
+        if let Some(spec) = request.spec {
+            let mut new = apply::validated_spec(spec)?;
+            let namespace = namespace_or_default(&request.namespace);
+            self.pin_secrets(namespace, &mut new, Some(&transcode(old)))
+                .await?;
+            self.check_change(records, &new, scaled, false)?;
+            let verdict = gate.request_spec(old, &new, &initiator);
+            Ok((Proposal::Apply(Box::new(new)), verdict))
+        } else if request.restart {
+            self.check_change(records, old, scaled, true)?;
+            Ok((Proposal::Restart, gate.request(action::RESTART, &initiator)))
+        } else if let Some(instances) = request.instances {
+            if instances > SERVICE_INSTANCES || !old.components.is_empty() {
+                let text = format!(
+                    "`instances` must be at most {SERVICE_INSTANCES}, and requires a service without components; \
+                     to resize a component, preview its changed specification"
+                );
+                return Err(ServerError::Invalid { text });
+            }
+            self.check_change(records, old, Some(instances), false)?;
+            Ok((
+                Proposal::Scale(instances),
+                gate.request(action::SCALE, &initiator),
+            ))
+        } else {
+            let hosts = self.drained_hosts(&request).await?;
+            Ok((Proposal::Drain(hosts), gate.request(action::DRAIN, &initiator)))
+        }
+    }
+
+    async fn read_plans(&self, space: &KeySpace) -> Result<Vec<v1::ChangePlan>, ServerError> {
+        let range = (Bytes::from_static(PLANS.0), Bytes::from_static(PLANS.1));
+        match view::read_range::<ChangePlan>(&self.core, space, range).await {
+            Ok(plans) => Ok(plans
+                .iter()
+                .map(|plan| describe(space, plan, Dag::default()))
+                .collect()),
+            Err(_) if self.core.is_key_space_deleted(space.id.0) => Ok(Vec::new()),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn control(
+        &self,
+        request: Request<v1::ChangeRequest>,
+        control: PlanControl,
+    ) -> RpcResult<v1::ServiceResponse> {
+        let (service, request) = (self.for_request(&request), request.into_inner());
+        let change = Change::ControlPlan(ControlPlan {
+            id: request.id,
+            control: control.into(),
+        });
+        service.change(&request.namespace, &request.name, change).await
+    }
+}
+
+#[tonic::async_trait]
+impl Changes for Service {
+    async fn preview(&self, request: Request<v1::PreviewChangeRequest>) -> RpcResult<v1::ChangePlan> {
+        let (service, request) = (self.for_request(&request), request.into_inner());
+        let given = [
+            request.spec.is_some(),
+            request.restart,
+            request.instances.is_some(),
+            request.drain_host != 0,
+            !request.drain_site.is_empty(),
+        ];
+        if given.into_iter().filter(|is_given| *is_given).count() != 1 {
+            let text = "set exactly one of `spec`, `restart`, `instances`, `drain_host` and `drain_site`";
+            return Err(tonic::Status::invalid_argument(text));
+        }
+        let space = self.space(&request.namespace, &request.name).await?;
+        let records = view::read_records(&self.core, &space).await?;
+        let (proposal, verdict) = service.proposal(request, &space, &records).await?;
+        let derived = self.derive(move || {
+            let (plan, dag) = planner::change::preview(&records, proposal);
+            describe(&space, &plan, dag)
+        });
+        let mut plan = derived.await?;
+        (plan.state, plan.initiator) = ("preview".to_owned(), self.initiator().subject);
+        if verdict != Verdict::default() {
+            plan.reason = verdict.decision().message;
+        }
+        Ok(Response::new(plan))
+    }
+
+    async fn list(&self, request: Request<v1::ServiceRequest>) -> RpcResult<v1::ListChangesResponse> {
+        let request = request.into_inner();
+        let spaces = match request.name.as_str() {
+            "" => view::service_spaces(&self.core, &request.namespace).await?,
+            name => vec![self.space(&request.namespace, name).await?],
+        };
+        let plans = futures::stream::iter(spaces).map(|space| async move { self.read_plans(&space).await });
+        let plans = plans.buffered(view::LIST_CONCURRENCY).try_concat().await;
+        into_rpc_result(plans.map(|plans| v1::ListChangesResponse { plans }))
+    }
+
+    async fn get(&self, request: Request<v1::ChangeRequest>) -> RpcResult<v1::ChangePlan> {
+        let v1::ChangeRequest { namespace, name, id } = request.into_inner();
+        let space = self.space(&namespace, &name).await?;
+        let records = view::read_records(&self.core, &space).await?;
+        let plans = records.plans.iter().filter(|plan| id == 0 || id == plan.id);
+        let plan = plans.max_by_key(|plan| (plan.is_open(), plan.id)).cloned();
+        let plan = plan.ok_or_else(|| {
+            let text = match id {
+                0 => format!("service {name} has no change plans"),
+                id => format!("service {name} has no change plan {id}; it may have been garbage-collected"),
+            };
+            refused(RefusalKind::NotFound, text)
+        })?;
+        let derived = self.derive(move || describe(&space, &plan, planner::change::dag(&records, &plan)));
+        into_rpc_result(derived.await)
+    }
+
+    async fn pause(&self, request: Request<v1::ChangeRequest>) -> RpcResult<v1::ServiceResponse> {
+        self.control(request, PlanControl::Pause).await
+    }
+
+    async fn resume(&self, request: Request<v1::ChangeRequest>) -> RpcResult<v1::ServiceResponse> {
+        self.control(request, PlanControl::Resume).await
+    }
+
+    async fn approve(&self, request: Request<v1::ChangeRequest>) -> RpcResult<v1::ServiceResponse> {
+        self.control(request, PlanControl::Approve).await
+    }
+
+    async fn abort(&self, request: Request<v1::ChangeRequest>) -> RpcResult<v1::ServiceResponse> {
+        self.control(request, PlanControl::Abort).await
+    }
+}

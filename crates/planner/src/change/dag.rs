@@ -1,0 +1,424 @@
+//! Derives the steps of a plan as a directed acyclic graph, for a stored plan or a proposed change.
+//!
+//! An edge is an order that execution guarantees. Steps without a path between them may run concurrently, within
+//! the limits. Gates join the waves, so the number of edges is linear in the number of steps.
+
+mod restarts;
+
+use std::collections::BTreeMap;
+
+use machine::service::change::{ChangePlan, DesiredState, PlanKind};
+use machine::service::group::Stage;
+use machine::service::policy::Budgets;
+use machine::service::workload::hook;
+use machine::service::{
+    Group, GroupId, Instance, InstanceIntent, ServiceRecords, Spec, Version, instance_name,
+};
+
+use super::waves::{self, Waves};
+use super::{instances_of, is_leaving, is_up, needs_move, parts};
+use crate::components::groups_of;
+
+/// The steps of a plan.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Dag {
+    /// Each comes after its predecessors.
+    pub steps: Vec<PlanStep>,
+    /// The limits on concurrent steps, in words.
+    pub limits: Vec<String>,
+}
+
+/// A node of the graph. See `holdfast.v1.ChangeStep`.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct PlanStep {
+    /// Position in [`Dag::steps`], starting at 1.
+    pub id: u32,
+    /// What it does, such as `restart` or `health-gate`.
+    pub action: &'static str,
+    /// The instance, shard or wave that it acts on.
+    pub target: String,
+    /// Empty for a service without components.
+    pub component: String,
+    /// Number of the shard.
+    pub shard: u32,
+    /// 0 if it concerns no existing instance.
+    pub instance: u64,
+    /// Site of the instance.
+    pub site: String,
+    /// Number of its wave, starting at 1.
+    pub wave: u32,
+    /// The steps that must be done before it starts. Once it has started, only those that are still done.
+    pub after: Vec<u32>,
+    /// How far it is.
+    pub state: StepState,
+}
+
+/// How far a step is.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum StepState {
+    /// It has not started.
+    #[default]
+    Waiting,
+    /// It has started.
+    Running,
+    /// It has finished.
+    Done,
+}
+
+/// A change that has not been made.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Proposal {
+    /// A new version, with its defaults applied.
+    Apply(Box<Spec>),
+    /// A restart of all instances.
+    Restart,
+    /// Another number of instances.
+    Scale(u32),
+    /// A drain of the hosts with these ids.
+    Drain(Vec<u64>),
+    /// Moves: the destination host by instance id.
+    Rebalance(BTreeMap<u64, u64>),
+}
+
+impl StepState {
+    /// The name that users see.
+    pub fn name(self) -> &'static str {
+        match self {
+            StepState::Waiting => "waiting",
+            StepState::Running => "running",
+            StepState::Done => "done",
+        }
+    }
+
+    fn new(has_started: bool, is_done: bool) -> StepState {
+        match (has_started, is_done) {
+            (_, true) => StepState::Done,
+            (true, false) => StepState::Running,
+            (false, false) => StepState::Waiting,
+        }
+    }
+}
+
+/// Returns the plan that a change would open, and its steps. It does not validate the change.
+pub fn preview(all: &ServiceRecords, proposal: Proposal) -> (ChangePlan, Dag) {
+    let (mut next, mut details) = (all.clone(), ChangePlan::default());
+    let kind = match proposal {
+        Proposal::Apply(spec) => {
+            let kind = all.spec().and_then(|old| PlanKind::between(old, &spec));
+            if all.spec() != Some(&spec) {
+                next.service.version = all.service.last.version + 1;
+                next.versions.push(Version {
+                    number: next.service.version,
+                    spec: *spec,
+                    ..Version::default()
+                });
+            }
+            kind.unwrap_or(PlanKind::Update)
+        }
+        Proposal::Restart => {
+            next.service.restarts += 1;
+            PlanKind::Restart
+        }
+        Proposal::Scale(instances) => {
+            next.service.scaled = Some(instances);
+            PlanKind::Scale
+        }
+        Proposal::Drain(mut hosts) => {
+            hosts.sort_unstable();
+            details.progress.hosts = hosts;
+            PlanKind::Drain
+        }
+        Proposal::Rebalance(moves) => {
+            details.moves = moves;
+            PlanKind::Rebalance
+        }
+    };
+    let plan = ChangePlan {
+        progress: details.progress,
+        moves: details.moves,
+        ..ChangePlan::new(
+            kind,
+            DesiredState::of(&all.service),
+            DesiredState::of(&next.service),
+        )
+    };
+    let dag = dag(&next, &plan);
+    (plan, dag)
+}
+
+/// Returns the steps of a plan as they follow from the records. An ended plan has none.
+pub fn dag(all: &ServiceRecords, plan: &ChangePlan) -> Dag {
+    let Some(spec) = all.spec().filter(|_| plan.is_open()) else {
+        return Dag::default();
+    };
+    let mut dag = Dag {
+        steps: Vec::new(),
+        limits: limits(all, spec, plan.kind()),
+    };
+    match plan.kind() {
+        PlanKind::Drain | PlanKind::Rebalance => dag.add_moves(all, plan),
+        kind => {
+            if kind.is_rollout() {
+                dag.add_components(spec, &waves::derive(all, plan));
+            }
+            dag.add_sizes(all, spec, plan);
+            dag.add_shards(all, spec, plan);
+        }
+    }
+    dag
+}
+
+impl PlanStep {
+    fn of_instance(action: &'static str, instance: &Instance, state: StepState) -> PlanStep {
+        PlanStep {
+            target: instance_name(instance),
+            instance: instance.id,
+            site: instance.site.clone(),
+            ..PlanStep::of_shard(action, &instance.component, instance.shard, state)
+        }
+    }
+
+    fn of_shard(action: &'static str, component: &str, shard: u32, state: StepState) -> PlanStep {
+        let id = GroupId {
+            component: component.to_owned(),
+            shard,
+        };
+        let target = if component.is_empty() {
+            "an instance".to_owned()
+        } else {
+            id.to_string()
+        };
+        PlanStep {
+            action,
+            target,
+            component: id.component,
+            shard,
+            wave: 1,
+            state,
+            ..PlanStep::default()
+        }
+    }
+
+    fn of_wave(action: &'static str, waves: &Waves, index: usize, state: StepState) -> PlanStep {
+        PlanStep {
+            target: waves.wave_name(index),
+            wave: index as u32 + 1,
+            ..PlanStep::of_shard(action, waves.name, 0, state)
+        }
+    }
+}
+
+impl Dag {
+    /// The number of steps that are done.
+    pub fn steps_done(&self) -> u32 {
+        self.steps
+            .iter()
+            .filter(|step| step.state == StepState::Done)
+            .count() as u32
+    }
+
+    fn are_done(&self, ids: &[u32]) -> bool {
+        ids.iter()
+            .all(|id| self.steps[*id as usize - 1].state == StepState::Done)
+    }
+
+    /// Appends a step and returns its id.
+    fn push(&mut self, mut step: PlanStep, after: &[u32]) -> u32 {
+        // A predecessor can be undone later, when its instance fails.
+        let is_kept = |id: &u32| step.state == StepState::Waiting || self.are_done(&[*id]);
+        step.after = after.iter().copied().filter(is_kept).collect();
+        step.id = self.steps.len() as u32 + 1;
+        self.steps.push(step);
+        self.steps.len() as u32
+    }
+
+    /// Adds the steps that change the number of instances in existing groups.
+    fn add_sizes(&mut self, all: &ServiceRecords, spec: &Spec, plan: &ChangePlan) {
+        let size = |part: &Spec, scaled: Option<u32>| {
+            let (scaling, current) = (&part.scaling, all.service.status.instances);
+            let bounded = current.min(scaling.max).max(scaling.min);
+            scaled.unwrap_or(if part.schedule.is_empty() {
+                bounded
+            } else {
+                current
+            }) as usize
+        };
+        for (name, shards, part) in parts(spec) {
+            let old = all
+                .part(plan.from.version, name)
+                .map_or(0, |old| size(old, plan.from.scaled));
+            let new = size(part, plan.to.scaled);
+            let groups = groups_of(all, name).filter(|group| group.id.shard < shards);
+            for group in groups.map(Some).chain(name.is_empty().then_some(None)) {
+                if old != new && (old != 0 || name.is_empty()) {
+                    self.add_size(all, group, (old, new));
+                }
+            }
+        }
+    }
+
+    fn add_size(&mut self, all: &ServiceRecords, group: Option<&Group>, (old, new): (usize, usize)) {
+        let (name, shard) = group.map_or(("", 0), |group| (group.id.component.as_str(), group.id.shard));
+        let holders = instances_of(all, group).filter(|instance| instance.holds_ordinal());
+        let (existing, up) = (
+            holders.clone().count(),
+            holders.filter(|instance| is_up(instance)).count(),
+        );
+        let leaving = instances_of(all, group)
+            .filter(|instance| is_leaving(instance))
+            .count();
+        for size in old..new {
+            self.push(
+                PlanStep::of_shard("add", name, shard, StepState::new(existing > size, up > size)),
+                &[],
+            );
+        }
+        // Which instances go is decided when they do, from their states at that time.
+        for size in (new..old).rev() {
+            let state = StepState::new(existing <= size, existing + leaving <= size);
+            self.push(PlanStep::of_shard("remove", name, shard, state), &[]);
+        }
+    }
+
+    /// Adds the steps that add and remove shards. Those with a hook run one at a time in each component.
+    fn add_shards(&mut self, all: &ServiceRecords, spec: &Spec, plan: &ChangePlan) {
+        let from = all.version(plan.from.version).map(|version| &version.spec);
+        let both = spec
+            .components
+            .iter()
+            .chain(from.into_iter().flat_map(|from| &from.components));
+        let mut names: Vec<&str> = both.map(|component| component.name.as_str()).collect();
+        names.sort_unstable();
+        names.dedup();
+        for name in names {
+            let shards = |spec: Option<&Spec>| {
+                spec.and_then(|spec| spec.component(name))
+                    .map_or(0, |part| part.shards)
+            };
+            let (old, new, mut previous) = (shards(from), shards(Some(spec)), Vec::new());
+            for shard in (old..new).chain((new..old).rev()) {
+                let group = all.groups.get(&GroupId {
+                    component: name.to_owned(),
+                    shard,
+                });
+                let stage = group.map(Group::stage);
+                let (action, hook, is_done) = match shard < new {
+                    true => ("add-shard", hook::SHARD_ADD, stage == Some(Stage::Active)),
+                    false => (
+                        "remove-shard",
+                        hook::SHARD_REMOVE,
+                        stage.is_none_or(|stage| stage == Stage::Removed),
+                    ),
+                };
+                let has_hook = spec.part(name).is_some_and(|part| part.hooks.contains_key(hook));
+                let has_started = group.is_some_and(|group| match has_hook {
+                    true => group.task.as_ref().is_some_and(|task| task.hook == hook),
+                    false => shard < new,
+                });
+                let step = PlanStep::of_shard(action, name, shard, StepState::new(has_started, is_done));
+                let id = self.push(step, &previous);
+                previous = Vec::from_iter(has_hook.then_some(id));
+            }
+        }
+    }
+
+    /// Adds the moves of a drain or a rebalance. A primary moves after its replicas.
+    fn add_moves(&mut self, all: &ServiceRecords, plan: &ChangePlan) {
+        for id in plan
+            .moves
+            .keys()
+            .filter(|id| !all.instance(**id).is_some_and(needs_move))
+        {
+            let step = PlanStep::of_shard("move", "", 0, StepState::Done);
+            self.push(
+                PlanStep {
+                    target: format!("instance {id}"),
+                    ..step
+                },
+                &[],
+            );
+        }
+        let is_moved = |instance: &&Instance| {
+            needs_move(instance)
+                && (plan.moves.contains_key(&instance.id)
+                    || plan.progress.hosts.binary_search(&instance.host).is_ok())
+        };
+        for group in all
+            .groups
+            .values()
+            .map(Some)
+            .chain(all.groups.is_empty().then_some(None))
+        {
+            let is_primary =
+                |instance: &Instance| group.is_some_and(|group| group.replication.primary == instance.id);
+            let mut moved: Vec<&Instance> = instances_of(all, group).filter(is_moved).collect();
+            moved.sort_by_key(|instance| is_primary(instance));
+            let mut replicas = Vec::new();
+            for instance in moved {
+                let has_started = instance.intent() == InstanceIntent::Gone || instance.moving;
+                let mut step = PlanStep::of_instance("move", instance, StepState::new(has_started, false));
+                if let Some(host) = plan.moves.get(&instance.id) {
+                    step.target = format!("{} to host {host}", step.target);
+                }
+                let id = self.push(step, if is_primary(instance) { &replicas } else { &[] });
+                replicas.push(id);
+            }
+        }
+    }
+}
+
+fn limits(all: &ServiceRecords, spec: &Spec, kind: PlanKind) -> Vec<String> {
+    let mut limits = Vec::new();
+    for (name, _, part) in parts(spec).into_iter().filter(|_| kind.is_rollout()) {
+        let (update, surge) = (&part.update, part.update.max_surge);
+        let unavailable = if part.roles.is_some() {
+            1
+        } else {
+            update.max_unavailable
+        };
+        limits.push(match name {
+            "" => format!("update: max_unavailable {unavailable}, max_surge {surge}"),
+            _ => format!(
+                "{name}: max_shards {}, in each max_unavailable {unavailable}",
+                update.max_shards
+            ),
+        });
+    }
+    let mut describe = |source: &str, budgets: Option<Budgets>| {
+        let Budgets {
+            shard,
+            zone,
+            site,
+            total,
+        } = budgets.unwrap_or_default();
+        for (scope, limit) in [
+            ("per shard", shard),
+            ("per zone", zone),
+            ("per site", site),
+            ("in total", total),
+        ] {
+            limits.extend(limit.map(|limit| {
+                format!(
+                    "{source}: at most {}{} unavailable {scope}",
+                    limit.value,
+                    if limit.percent { "%" } else { "" }
+                )
+            }));
+        }
+    };
+    describe(
+        "concurrency",
+        spec.plan.as_ref().and_then(|rules| rules.concurrency),
+    );
+    let policies = spec
+        .guard
+        .iter()
+        .chain(all.guard.iter().flat_map(|guard| &guard.policies));
+    for policy in policies.filter(|policy| !policy.audit_only) {
+        describe(
+            format!("guard {}", policy.name).trim_end(),
+            policy.max_unavailable,
+        );
+    }
+    limits
+}

@@ -1,0 +1,105 @@
+//! The steps of an update or a restart: restarts, switchovers, and the gates between waves and components.
+
+use machine::service::group::RolePhase;
+use machine::service::workload::{Election, hook};
+use machine::service::{Group, Spec};
+
+use super::{Dag, PlanStep, StepState};
+use crate::change::waves::{Shard, Waves};
+
+impl Dag {
+    pub(super) fn add_components(&mut self, spec: &Spec, components: &[Waves]) {
+        let has_steps = |waves: &&Waves| waves.members().next().is_some();
+        let mut ends: Vec<(&str, u32)> = Vec::new();
+        for waves in components.iter().filter(has_steps) {
+            let earlier = spec.predecessors(waves.name);
+            let start = ends.iter().filter(|(name, _)| earlier.contains(name));
+            let (last, steps) = self.add_waves(waves, start.map(|(_, gate)| *gate).collect());
+            let mut others = components.iter().filter(has_steps);
+            if others.any(|other| spec.predecessors(other.name).contains(waves.name)) {
+                let state = StepState::new(self.are_done(&steps), waves.is_updated);
+                ends.push((
+                    waves.name,
+                    self.push(PlanStep::of_wave("health-gate", waves, last, state), &steps),
+                ));
+            }
+        }
+    }
+
+    /// Adds the waves of a component after the steps `gates`. Returns the index and the steps of the last wave.
+    fn add_waves(&mut self, waves: &Waves, mut gates: Vec<u32>) -> (usize, Vec<u32>) {
+        let last = waves.members().map(|member| member.wave).max().unwrap_or(0);
+        let (mut steps, mut is_gated) = (Vec::new(), false);
+        for index in 0..=last {
+            if waves.rules.get(index).is_some_and(|wave| wave.needs_approval) {
+                let is_done = index < waves.current || (index == waves.current && waves.is_approved);
+                let state = StepState::new(index == waves.current && waves.is_due, is_done);
+                gates = vec![self.push(PlanStep::of_wave("approval", waves, index, state), &gates)];
+                is_gated = true;
+            }
+            steps.clear();
+            for shard in &waves.shards {
+                self.add_restarts((waves, shard), index, (&gates, is_gated), &mut steps);
+            }
+            if index < last && !steps.is_empty() {
+                let state = StepState::new(self.are_done(&steps), index < waves.current);
+                gates = vec![self.push(PlanStep::of_wave("health-gate", waves, index, state), &steps)];
+                is_gated = true;
+            }
+        }
+        (last, steps)
+    }
+
+    /// Adds the steps of one shard in one wave, and appends them to `steps`. Unless `is_gated`, the `gates` only stand
+    /// for earlier components.
+    fn add_restarts(
+        &mut self,
+        (waves, shard): (&Waves, &Shard),
+        index: usize,
+        (gates, is_gated): (&[u32], bool),
+        steps: &mut Vec<u32>,
+    ) {
+        let (first, wave) = (steps.len(), index as u32 + 1);
+        let is_demoting = shard
+            .group
+            .is_some_and(|group| group.replication.phase() == RolePhase::Demoting);
+        let has_ended = shard
+            .group
+            .is_some_and(|group| group.status.rollout.is_none() && group.started);
+        for member in shard.members.iter().filter(|member| member.wave == index) {
+            let waits =
+                member.is_ready() || ((is_gated || shard.waits_as_a_whole()) && !shard.is_bootstrapping());
+            let mut after = gates[..if waits { gates.len() } else { 0 }].to_vec();
+            if member.is_primary && (member.is_ready() || is_demoting) && !member.has_started() {
+                after.extend(&steps[first..]);
+                if shard.group.is_some_and(|group| switches_over(waves.part, group)) {
+                    // An operator may have requested it.
+                    let is_running = is_demoting && !member.is_held && self.are_done(&after);
+                    let step = PlanStep::of_instance(
+                        "switchover",
+                        member.instance,
+                        StepState::new(is_running, false),
+                    );
+                    after = vec![self.push(PlanStep { wave, ..step }, &after)];
+                }
+            }
+            let is_done = member.has_finished() || (has_ended && !member.is_stale);
+            let step = PlanStep::of_instance(
+                "restart",
+                member.instance,
+                StepState::new(member.has_started(), is_done),
+            );
+            steps.push(self.push(PlanStep { wave, ..step }, &after));
+        }
+    }
+}
+
+/// Whether the primary hands over its role before it is restarted.
+fn switches_over(part: &Spec, group: &Group) -> bool {
+    let can_switch = |election| election == Election::Holdfast || part.hooks.contains_key(hook::SWITCHOVER);
+    group.instances.len() > 1
+        && part
+            .roles
+            .as_ref()
+            .is_some_and(|roles| can_switch(roles.election()))
+}

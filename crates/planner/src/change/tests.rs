@@ -1,0 +1,187 @@
+//! What the scenario tests of change plans share, and a test of the graph at full size.
+
+use machine::service::change::{ChangePlan, ControlPlan, PlanControl};
+use machine::service::group::{RolePhase, Stage};
+use machine::service::policy::{PlanRules, Quantity, Wave};
+use machine::service::workload::{Component, Roles, hook};
+use machine::service::{
+    Change, Group, GroupId, Instance, InstanceIntent, InstanceState, ServiceRecords, Spec, Version,
+};
+
+use super::{Dag, PlanStep, Proposal, StepState, dag, preview};
+use crate::services::REPLACING;
+
+/// Parses waves such as `2 instances`, `50% shards`, `site west` and `approve rest`.
+pub(crate) fn rules(waves: &[&str], min_healthy_ms: u64) -> Option<PlanRules> {
+    let parse = |text: &&str| {
+        let rest = text.strip_prefix("approve ");
+        let (first, second) = rest.unwrap_or(text).split_once(' ').unwrap_or(("rest", ""));
+        let size = first.trim_end_matches('%').parse().ok();
+        let (kind, value) = if size.is_some() {
+            (second, "")
+        } else {
+            (first, second)
+        };
+        Wave {
+            kind: kind.to_owned(),
+            size: size.map(|value| Quantity {
+                value,
+                percent: first.ends_with('%'),
+            }),
+            value: value.to_owned(),
+            needs_approval: rest.is_some(),
+        }
+    };
+    Some(PlanRules {
+        waves: waves.iter().map(parse).collect(),
+        min_healthy_ms,
+        concurrency: None,
+    })
+}
+
+/// The command for the newest open plan.
+pub(crate) fn control(control: PlanControl) -> Change {
+    Change::ControlPlan(ControlPlan {
+        id: 0,
+        control: control.into(),
+    })
+}
+
+pub(crate) fn last_plan(all: &ServiceRecords) -> ChangePlan {
+    all.plans.last().cloned().unwrap_or_default()
+}
+
+/// Each plan as `KIND STATE`.
+pub(crate) fn history(all: &ServiceRecords) -> Vec<String> {
+    all.plans
+        .iter()
+        .map(|plan| format!("{} {}", plan.kind().name(), plan.state_name()))
+        .collect()
+}
+
+/// Each step as `ACTION TARGET`, followed by its predecessors.
+pub(crate) fn outline(dag: &Dag) -> Vec<String> {
+    dag.steps
+        .iter()
+        .map(|step| format!("{} {} {:?}", step.action, step.target, step.after))
+        .collect()
+}
+
+/// Asserts that the planner's step from `before` to `after` has started nothing whose predecessors were not done.
+pub(crate) fn check_order(before: &ServiceRecords, after: &ServiceRecords) {
+    for (plan, next) in before
+        .plans
+        .iter()
+        .zip(&after.plans)
+        .filter(|(plan, next)| plan.id == next.id)
+    {
+        let steps = dag(before, plan).steps;
+        for step in steps.iter().filter(|step| step.state != StepState::Done) {
+            let pending = step
+                .after
+                .iter()
+                .map(|id| &steps[*id as usize - 1])
+                .find(|other| other.state != StepState::Done);
+            assert!(
+                pending.is_none() || !has_started(step, before, after),
+                "{step:?} started before {pending:?}"
+            );
+            let wave = |plan: &ChangePlan| plan.progress.waves.get(&step.component).copied().unwrap_or(0);
+            let is_left_behind =
+                step.action == "restart" && wave(next) > wave(plan) && step.wave <= wave(next);
+            assert!(!is_left_behind, "the next wave began before {step:?}");
+        }
+    }
+}
+
+/// Judges from the records alone, without the code that derives the steps.
+fn has_started(step: &PlanStep, before: &ServiceRecords, after: &ServiceRecords) -> bool {
+    let group = after.groups.get(&GroupId {
+        component: step.component.clone(),
+        shard: step.shard,
+    });
+    let runs = |name: &str| {
+        group
+            .and_then(|group| group.task.as_ref())
+            .is_some_and(|task| task.hook == name)
+    };
+    let instances = before.instance(step.instance).zip(after.instance(step.instance));
+    match (step.action, instances) {
+        ("restart", Some((old, new))) => {
+            (new.version, new.restarts) == (before.service.version, before.service.restarts)
+                || (new.text == REPLACING
+                    && new.state() != old.state()
+                    && old.state() == InstanceState::Ready)
+        }
+        ("switchover", _) => group.is_some_and(|group| {
+            let (old, new) = (&before.groups[&group.id].replication, &group.replication);
+            new.term > old.term && new.reason.contains("is restarted")
+        }),
+        ("move", Some((_, new))) => new.intent() == InstanceIntent::Gone,
+        ("add-shard", _) => runs(hook::SHARD_ADD),
+        ("remove-shard", _) => runs(hook::SHARD_REMOVE),
+        _ => false,
+    }
+}
+
+#[test]
+fn graph_of_ten_thousand_instances_has_a_linear_number_of_edges() {
+    let mut component = Component {
+        name: "db".to_owned(),
+        shards: 2000,
+        ..Component::default()
+    };
+    (component.spec.scaling.min, component.spec.roles) = (5, Some(Roles::default()));
+    let plan = rules(&["1 shards", "10% shards", "site west", "approve rest"], 0);
+    let spec = Spec {
+        components: vec![component],
+        plan,
+        ..Spec::default()
+    }
+    .with_defaults();
+    let mut all = ServiceRecords::default();
+    all.versions.push(Version {
+        spec,
+        ..Version::default()
+    });
+    for shard in 0..2000 {
+        let mut group = Group {
+            id: GroupId {
+                component: "db".to_owned(),
+                shard,
+            },
+            started: true,
+            ..Group::default()
+        };
+        group.set_stage(Stage::Active);
+        for ordinal in 0..5 {
+            let id = all.instances.len() as u64 + 1;
+            let site = if ordinal == 4 { "west" } else { "east" }.to_owned();
+            let (component, state) = ("db".to_owned(), InstanceState::Ready.into());
+            all.instances.push(Instance {
+                id,
+                ordinal,
+                component,
+                shard,
+                state,
+                site,
+                ..Instance::default()
+            });
+            group.instances.push(id);
+        }
+        (group.replication.primary, group.status.instances) = (group.instances[0], 5);
+        group.replication.set_phase(RolePhase::Serving);
+        all.groups.insert(group.id.clone(), group);
+    }
+    let steps = preview(&all, Proposal::Restart).1.steps;
+    let restarts = |wave| {
+        steps
+            .iter()
+            .filter(|step| step.action == "restart" && step.wave == wave)
+            .count()
+    };
+    assert_eq!([1, 2, 3, 4].map(restarts), [5, 1000, 1799, 7196]);
+    assert_eq!(steps.len(), 10_000 + 2000 + 3 + 1);
+    assert!(steps.iter().map(|step| step.after.len()).sum::<usize>() < 3 * steps.len());
+    assert!(steps.iter().all(|step| step.after.iter().all(|id| *id < step.id)));
+}

@@ -1,0 +1,455 @@
+//! Change plans of services with components. The fixture checks every step against the plan's graph.
+
+use std::collections::BTreeSet;
+
+use checker::database::Loss;
+use machine::service::change::{ControlPlan, PlanControl, PlanState};
+use machine::service::command::Restart;
+use machine::service::guard::Initiator;
+use machine::service::policy::{Budgets, Quantity, SITE_LABEL};
+use machine::service::workload::{Component, hook};
+use machine::service::{Change, InstanceState, ServiceCommand, Spec, instance_name};
+
+use super::agent::Random;
+use super::random::check_seeds;
+use super::world::{CUT, HOSTS, World, apply};
+use super::{DB, component, database, shard};
+use crate::change::tests::{control, history, last_plan, outline, rules};
+use crate::change::{Proposal, StepState, dag, preview};
+
+/// A database that runs `command`, with a health gate of 3 s between the waves.
+fn waved(shards: u32, instances: u32, command: &str, waves: &[&str]) -> Spec {
+    let mut db = Component {
+        shards,
+        ..database(instances, 1, &[hook::SHARD_ADD, hook::SHARD_REMOVE])
+    };
+    db.spec.launch.command = vec![command.to_owned()];
+    Spec {
+        components: vec![db],
+        plan: rules(waves, 3000),
+        ..Spec::default()
+    }
+}
+
+fn with_proxy(mut spec: Spec) -> Spec {
+    let mut proxy = Component {
+        after: vec![DB.to_owned()],
+        ..component("api", 1, &[])
+    };
+    proxy.spec.launch.command = spec.components[0].spec.launch.command.clone();
+    spec.components.push(proxy);
+    spec
+}
+
+/// Runs the components of `spec` with the command `first`. Hosts 5 and 6 are in the site `west`.
+fn running(spec: &Spec) -> World {
+    let mut components = spec.components.clone();
+    components
+        .iter_mut()
+        .for_each(|part| part.spec.launch.command = vec!["first".to_owned()]);
+    let mut world = World::new(&components);
+    for (id, host) in &mut world.hosts {
+        host.labels.insert(
+            SITE_LABEL.to_owned(),
+            if *id > 4 { "west" } else { "east" }.to_owned(),
+        );
+    }
+    world.settle();
+    world.programs.journal.clear();
+    world
+}
+
+fn updating(spec: Spec) -> World {
+    let mut world = running(&spec);
+    world.commit(apply(spec));
+    world
+}
+
+fn updated(world: &World) -> BTreeSet<String> {
+    let instances = world.records.instances.iter();
+    instances
+        .filter(|instance| instance.version == 2)
+        .map(instance_name)
+        .collect()
+}
+
+#[track_caller]
+fn until_approval(world: &mut World) {
+    world.until(|world| !last_plan(&world.records).progress.unapproved.is_empty());
+    world.run_for(5000);
+    assert_eq!(last_plan(&world.records).state_name(), "blocked");
+}
+
+#[track_caller]
+fn finish(world: &mut World) {
+    world.settle();
+    assert_eq!(last_plan(&world.records).state(), PlanState::Done);
+}
+
+#[test]
+fn preview_shows_components_waves_and_switchovers_in_order() {
+    let spec = with_proxy(waved(2, 2, "second", &["1 shards", "approve rest"]));
+    let mut world = running(&spec);
+    let (plan, graph) = preview(
+        &world.records,
+        Proposal::Apply(Box::new(spec.clone().with_defaults())),
+    );
+    let expected = [
+        "restart db-0-1 []",
+        "switchover db-0-0 [1]",
+        "restart db-0-0 [2]",
+        "health-gate wave 1 of db [1, 3]",
+        "approval wave 2 of db [4]",
+        "restart db-1-1 [5]",
+        "switchover db-1-0 [5, 6]",
+        "restart db-1-0 [7]",
+        "health-gate wave 2 of db [6, 8]",
+        "restart api-0-0 [9]",
+    ];
+    assert_eq!(outline(&graph), expected);
+    assert_eq!((plan.kind().name(), &*plan.target), ("update", "version 2"));
+    world.commit(apply(spec));
+    assert_eq!(dag(&world.records, &last_plan(&world.records)), graph);
+    until_approval(&mut world);
+    assert_eq!(dag(&world.records, &last_plan(&world.records)).steps_done(), 3);
+    world.commit(control(PlanControl::Approve));
+    finish(&mut world);
+    let order = ["db-0-1", "db-0-0", "db-1-1", "db-1-0", "api-0-0"];
+    assert_eq!(world.journal(&["stop"]), order.map(|name| format!("stop {name}")));
+}
+
+#[test]
+fn each_kind_of_wave_selects_its_instances() {
+    let cases: [(&str, &[&str]); 5] = [
+        ("1 shards", &["db-0-0", "db-0-1"]),
+        ("70% shards", &["db-0-0", "db-0-1", "db-1-0", "db-1-1"]),
+        ("3 instances", &["db-0-0", "db-0-1", "db-1-1"]),
+        ("role replica", &["db-0-1", "db-1-1", "db-2-1"]),
+        // A primary never goes before its replicas.
+        ("role primary", &[]),
+    ];
+    for (wave, expected) in cases {
+        let mut world = updating(waved(3, 2, "second", &[wave, "approve rest"]));
+        until_approval(&mut world);
+        assert_eq!(Vec::from_iter(updated(&world)), expected, "{wave}");
+        world.commit(control(PlanControl::Approve));
+        world.until(|world| {
+            let down = world
+                .records
+                .instances
+                .iter()
+                .filter(|instance| instance.state() != InstanceState::Ready);
+            let shards: BTreeSet<u32> = down.map(|instance| instance.shard).collect();
+            assert!(shards.len() <= 1, "max_shards is exceeded after {wave}");
+            !last_plan(&world.records).is_open()
+        });
+        assert_eq!(world.journal(&["stop"]).len(), 6);
+    }
+}
+
+#[test]
+fn site_wave_takes_the_replicas_of_that_site() {
+    let mut world = updating(waved(3, 4, "second", &["site west", "approve rest"]));
+    let instances = world.records.instances.iter();
+    let west = instances.filter(|instance| instance.host > 4 && instance.ordinal != 0);
+    let expected: BTreeSet<String> = west.map(instance_name).collect();
+    until_approval(&mut world);
+    assert!(!expected.is_empty());
+    assert_eq!(updated(&world), expected);
+}
+
+#[test]
+fn failure_during_the_health_gate_starts_it_again() {
+    let mut spec = waved(2, 2, "second", &["1 instances"]);
+    spec.plan = rules(&["1 instances"], 20_000);
+    let mut world = updating(spec);
+    world.until(|world| last_plan(&world.records).progress.reason.contains("stay healthy"));
+    world.run_for(15_000);
+    let [_, canary] = world.members();
+    world.kill(canary, Loss::Nothing);
+    assert!(world.until(|world| updated(world).len() > 1) > 20_000);
+    finish(&mut world);
+}
+
+#[test]
+fn new_leader_resumes_at_the_same_step() {
+    let journals = [false, true].map(|changes_owner| {
+        let mut world = updating(waved(
+            3,
+            2,
+            "second",
+            &["1 instances", "role replica", "approve rest"],
+        ));
+        world.changes_owner = changes_owner;
+        until_approval(&mut world);
+        world.crash_controller();
+        world.commit(control(PlanControl::Approve));
+        finish(&mut world);
+        world.journal(&["stop", hook::PROMOTE])
+    });
+    assert_eq!(journals[0], journals[1]);
+    assert_eq!(journals[0].len(), 9);
+}
+
+#[test]
+fn pause_lets_the_running_step_finish_and_starts_no_other() {
+    let mut world = updating(waved(2, 3, "second", &[]));
+    world.until(|world| {
+        world
+            .records
+            .instances
+            .iter()
+            .any(|instance| instance.state() != InstanceState::Ready)
+    });
+    world.commit(control(PlanControl::Pause));
+    world.run_for(10_000);
+    let [_, held, _] = world.members();
+    world.kill(held, Loss::Nothing);
+    world.run_for(10_000);
+    assert_eq!(Vec::from_iter(updated(&world)), ["db-0-2"]);
+    let steps = dag(&world.records, &last_plan(&world.records)).steps;
+    assert!(steps.iter().all(|step| step.state != StepState::Running));
+    world.commit(control(PlanControl::Resume));
+    finish(&mut world);
+}
+
+#[test]
+fn abort_returns_only_the_updated_instances() {
+    let mut world = updating(waved(3, 2, "second", &["role replica", "approve rest"]));
+    until_approval(&mut world);
+    world.programs.journal.clear();
+    world.commit(control(PlanControl::Abort));
+    finish(&mut world);
+    assert_eq!(
+        world.journal(&["stop", hook::PROMOTE]),
+        ["stop db-0-1", "stop db-1-1", "stop db-2-1"]
+    );
+    assert_eq!(history(&world.records), ["update aborted", "update done"]);
+}
+
+#[test]
+fn restart_with_an_initiator_is_a_plan_that_can_be_aborted() {
+    let mut world = running(&waved(2, 2, "first", &[]));
+    let initiator = Some(Initiator {
+        subject: "user:ada".to_owned(),
+        ..Initiator::default()
+    });
+    world.commit(ServiceCommand {
+        initiator,
+        ..Change::Restart(Restart { restarts: 1 }).into()
+    });
+    world.until(|world| !world.journal(&["stop"]).is_empty());
+    world.commit(control(PlanControl::Abort));
+    world.settle();
+    assert_eq!(world.journal(&["stop"]), ["stop db-0-1"]);
+    assert_eq!(last_plan(&world.records).initiator.subject, "user:ada");
+    assert_eq!(history(&world.records), ["restart aborted"]);
+}
+
+#[test]
+fn remainder_is_planned_again_after_a_failover() {
+    let mut world = updating(waved(1, 3, "second", &["approve rest"]));
+    let switchovers = |world: &World| -> Vec<u64> {
+        let steps = dag(&world.records, &last_plan(&world.records)).steps.into_iter();
+        steps
+            .filter(|step| step.action == "switchover")
+            .map(|step| step.instance)
+            .collect()
+    };
+    let old = world.primary();
+    assert_eq!(switchovers(&world), [old]);
+    world.delay(old, CUT);
+    world.until(|world| ![0, old].contains(&world.primary()));
+    world.heal();
+    until_approval(&mut world);
+    let new = world.primary();
+    assert_eq!(switchovers(&world), [new]);
+    world.commit(control(PlanControl::Approve));
+    finish(&mut world);
+    assert_eq!(
+        world.journal(&["stop"]).last(),
+        Some(&format!("stop {}", world.name(new)))
+    );
+}
+
+#[test]
+fn failed_switchover_blocks_the_plan_until_it_succeeds() {
+    let mut spec = waved(3, 2, "second", &["role replica", "approve rest"]);
+    spec.components[0].spec.update.max_shards = 2;
+    let mut world = updating(spec);
+    until_approval(&mut world);
+    let [primary, replica] = world.members();
+    world.stalled.insert(replica);
+    world.run_for(1000);
+    // The second shard keeps the other turn until the switchover has failed.
+    world.programs.hanging.insert(("db-1-0".to_owned(), hook::FOLLOW));
+    world.commit(control(PlanControl::Approve));
+    world.until(|world| {
+        last_plan(&world.records)
+            .progress
+            .reason
+            .contains("switchover failed")
+    });
+    world.programs.hanging.clear();
+    for _ in 0..6 {
+        world.run_for(10_000);
+        assert_eq!(last_plan(&world.records).state_name(), "blocked");
+    }
+    assert!(world.instance(primary).version == 1 && !updated(&world).contains("db-2-0"));
+    world.heal();
+    finish(&mut world);
+}
+
+#[test]
+fn concurrency_limit_that_a_failure_uses_up_blocks_the_plan() {
+    let mut spec = waved(3, 3, "second", &[]);
+    let total = Some(Quantity {
+        value: 1,
+        percent: false,
+    });
+    spec.plan.iter_mut().for_each(|rules| {
+        rules.concurrency = Some(Budgets {
+            total,
+            ..Budgets::default()
+        })
+    });
+    let mut world = running(&spec);
+    world.programs.hanging.insert(("db-2-2".to_owned(), hook::FOLLOW));
+    world.kill(world.records.groups[&shard(2)].instances[2], Loss::Nothing);
+    world.run_for(2000);
+    world.commit(apply(spec));
+    world.until(|world| last_plan(&world.records).progress.is_blocked);
+    let reason = last_plan(&world.records).progress.reason;
+    assert!(
+        reason.contains("waiting for a permit") && updated(&world).is_empty(),
+        "{reason}"
+    );
+    world.heal();
+    finish(&mut world);
+}
+
+#[test]
+fn reshard_adds_and_removes_one_shard_at_a_time_and_can_be_paused() {
+    let mut world = running(&waved(1, 2, "first", &[]));
+    let cases = [
+        (3, ["add-shard db-1 []", "add-shard db-2 [1]"]),
+        (1, ["remove-shard db-2 []", "remove-shard db-1 [1]"]),
+    ];
+    for (shards, expected) in cases {
+        world.programs.journal.clear();
+        world.commit(apply(waved(shards, 2, "first", &[])));
+        world.commit(control(PlanControl::Pause));
+        world.run_for(10_000);
+        assert_eq!(world.journal(&["start", "stop", hook::SHARD_REMOVE]), [""; 0]);
+        assert_eq!(
+            outline(&dag(&world.records, &last_plan(&world.records))),
+            expected
+        );
+        world.commit(control(PlanControl::Resume));
+        finish(&mut world);
+    }
+    assert_eq!(history(&world.records), ["reshard done"; 2]);
+}
+
+#[test]
+fn drain_is_a_plan_and_stays_aborted_until_the_host_is_drained_again() {
+    let mut world = running(&waved(1, 2, "first", &[]));
+    let [primary, replica] = world.members();
+    let hosts = [primary, replica].map(|id| world.instance(id).host);
+    let (_, graph) = preview(&world.records, Proposal::Drain(hosts.to_vec()));
+    assert_eq!(outline(&graph), ["move db-0-1 []", "move db-0-0 [1]"]);
+    hosts.iter().for_each(|id| world.host(*id).draining = true);
+    world.until(|world| !world.records.plans.is_empty());
+    world.commit(control(PlanControl::Abort));
+    world.settle();
+    assert_eq!(
+        (world.primary(), world.records.instance(replica)),
+        (primary, None)
+    );
+    for draining in [false, true] {
+        world.host(hosts[0]).draining = draining;
+        world.settle();
+    }
+    assert_eq!(world.records.instance(primary), None);
+    assert_eq!(history(&world.records), ["drain aborted", "drain done"]);
+}
+
+const RANDOM_WAVES: [&str; 9] = [
+    "1 shards",
+    "50% shards",
+    "1 instances",
+    "4 instances",
+    "site west",
+    "role replica",
+    "role primary",
+    "approve 1 shards",
+    "approve site east",
+];
+
+fn random_event(world: &mut World, random: &mut Random, spec: &mut Spec) {
+    let ids: Vec<u64> = world
+        .records
+        .instances
+        .iter()
+        .map(|instance| instance.id)
+        .collect();
+    let (id, host) = (random.pick(&ids), 1 + random.below(HOSTS));
+    match random.below(16) {
+        0 | 1 => world.kill(id, Loss::Nothing),
+        2 => world.power_off(host, Loss::Nothing),
+        3 => world.host(host).report_delay_ms = random.pick(&[1000, CUT]),
+        4 => world.crash_controller(),
+        5 => drop(world.switchover(world.instance(id).group_id(), 0, false)),
+        6 => drop(world.propose(control(PlanControl::Pause))),
+        7 => drop(world.propose(control(PlanControl::Resume))),
+        8 => drop(world.propose(control(PlanControl::Approve))),
+        9 if random.once_in(3) => drop(world.propose(control(PlanControl::Abort))),
+        10 if random.once_in(3) => {
+            spec.components[0].spec.launch.command = vec![format!("program {}", random.below(3))];
+            world.commit(apply(spec.clone()));
+        }
+        11 if random.once_in(3) => world.commit(Change::Restart(Restart {
+            restarts: world.records.service.restarts + 1,
+        })),
+        12 => world.host(1).draining = true,
+        _ => world.heal(),
+    }
+}
+
+#[test]
+fn steps_start_in_order_and_every_plan_ends_after_random_events() {
+    check_seeds(0..16, |seed| {
+        let mut random = Random(seed);
+        let waves: Vec<&str> = (0..random.below(4)).map(|_| random.pick(&RANDOM_WAVES)).collect();
+        let mut spec = waved(random.pick(&[2, 3]), 3, "second", &waves);
+        spec.components[0].spec.update.max_shards = random.pick(&[1, 2]);
+        if random.once_in(2) {
+            spec = with_proxy(spec);
+        }
+        let mut world = updating(spec.clone());
+        (world.programs.random, world.programs.is_noisy) = (Random(!seed), true);
+        for _ in 0..20 {
+            world.run_for(random.pick(&[100, 300, 1000, 3000]));
+            random_event(&mut world, &mut random, &mut spec);
+        }
+        world.heal();
+        world.until(|world| {
+            for plan in world.records.clone().plans.iter().filter(|plan| plan.is_open()) {
+                let is_paused = plan.state() == PlanState::Paused;
+                let verb = if is_paused {
+                    PlanControl::Resume
+                } else {
+                    PlanControl::Approve
+                };
+                if is_paused || !plan.progress.unapproved.is_empty() {
+                    world.commit(Change::ControlPlan(ControlPlan {
+                        id: plan.id,
+                        control: verb.into(),
+                    }));
+                }
+            }
+            world.records.plans.iter().all(|plan| !plan.is_open())
+        });
+        world.settle();
+    });
+}

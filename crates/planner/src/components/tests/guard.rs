@@ -1,0 +1,331 @@
+//! Scenarios for the guard. The fixture checks every permit against the budgets.
+
+use checker::database::Loss;
+use machine::outcome::Empty;
+use machine::service::command::{Change, Restart};
+use machine::service::guard::{NO_PERMIT, action};
+use machine::service::policy::{Budgets, Freeze, GuardPolicy, Quantity, WindowLimit};
+use machine::service::workload::{Component, hook};
+use machine::service::{Desired, InstanceState, Phase};
+
+use super::random::for_each_seed;
+use super::world::{CUT, World};
+use super::{component, database};
+
+fn number(value: u32) -> Option<Quantity> {
+    Some(Quantity {
+        value,
+        percent: false,
+    })
+}
+
+fn budget(shard: Option<Quantity>, total: Option<Quantity>) -> GuardPolicy {
+    GuardPolicy {
+        max_unavailable: Some(Budgets {
+            shard,
+            total,
+            ..Budgets::default()
+        }),
+        ..GuardPolicy::default()
+    }
+}
+
+fn freeze(until_wall_ms: u64) -> GuardPolicy {
+    GuardPolicy {
+        freezes: vec![Freeze {
+            until_wall_ms,
+            ..Freeze::default()
+        }],
+        ..GuardPolicy::default()
+    }
+}
+
+/// Lets all shards of a component be updated concurrently.
+fn sharded(shards: u32, mut component: Component) -> Component {
+    (component.shards, component.spec.update.max_shards) = (shards, shards);
+    component
+}
+
+fn restart(world: &mut World) {
+    let restarts = world.records.service.restarts + 1;
+    world.commit(Change::Restart(Restart { restarts }));
+}
+
+fn permits(world: &World) -> Vec<String> {
+    let instances = world.records.instances.iter().filter(|one| one.is_disrupted());
+    instances
+        .filter_map(|one| Some(one.permit.clone()?.action))
+        .collect()
+}
+
+fn restarted(world: &World) -> usize {
+    world
+        .records
+        .instances
+        .iter()
+        .filter(|one| one.restarts != 0)
+        .count()
+}
+
+fn reason(world: &World) -> &str {
+    &world.records.service.status.reason
+}
+
+/// Runs until the service has converged, and returns the most permits that were held concurrently.
+fn peak_permits(world: &mut World) -> usize {
+    let mut peak = 0;
+    world.until(|world| {
+        peak = peak.max(permits(world).len());
+        peak > 0 && world.gap().is_none()
+    });
+    peak
+}
+
+#[test]
+fn shards_share_the_total_budget_and_use_all_of_it() {
+    let mut world = World::running(&[sharded(5, database(3, 1, &[]))]);
+    world.set_policy(budget(number(1), number(2)));
+    restart(&mut world);
+    assert_eq!(peak_permits(&mut world), 2);
+    assert_eq!((restarted(&world), reason(&world)), (15, ""));
+    assert_eq!(permits(&world), [""; 0]);
+}
+
+#[test]
+fn drain_and_rollout_share_one_budget() {
+    let mut world = World::running(&[database(2, 1, &[])]);
+    world.set_policy(budget(number(1), None));
+    let [primary, replica] = world.members();
+    world.host(world.instance(primary).host).draining = true;
+    // The primary's replacement copies nothing, so the drain keeps the budget.
+    world.stalled.insert(world.records.service.last.instance + 1);
+    world.until(|world| permits(world) == [action::DRAIN]);
+    restart(&mut world);
+    world.run_for(20_000);
+    let untouched = world.instance(replica);
+    assert_eq!(
+        (untouched.state(), untouched.incarnation),
+        (InstanceState::Ready, 1)
+    );
+    world.heal();
+    assert_eq!(peak_permits(&mut world), 1);
+    assert_eq!((restarted(&world), world.records.instance(primary)), (2, None));
+}
+
+#[test]
+fn drain_waits_for_a_rollout_in_another_component() {
+    let mut components = [component("api", 2, &[]), database(2, 1, &[])];
+    let mut world = World::running(&components);
+    world.set_policy(budget(None, number(1)));
+    let api = world.records.instances.iter().rfind(|one| one.component == "api");
+    let api = api.expect("the component has instances").id;
+    let (stuck, host) = (world.instance(api).host, |world: &World, id| {
+        world.instance(id).host
+    });
+    let drained = world
+        .members::<2>()
+        .into_iter()
+        .find(|id| host(&world, *id) != stuck);
+    let drained = drained.expect("the members share no host");
+    world.host(stuck).assignment_delay_ms = CUT;
+    components[0].spec.launch.command = vec!["second".to_owned()];
+    (
+        components[0].spec.update.max_surge,
+        components[0].spec.update.max_unavailable,
+    ) = (0, 1);
+    world.apply(&components);
+    world.until(|world| world.instance(api).has_permit());
+    world.host(host(&world, drained)).draining = true;
+    world.run_for(10_000);
+    assert_eq!(permits(&world), [action::UPDATE]);
+    assert!(
+        world.group().status.reason.contains(NO_PERMIT),
+        "{:?}",
+        world.group()
+    );
+    world.heal();
+    world.until(|world| world.records.instance(drained).is_none());
+    world.settle();
+}
+
+#[test]
+fn admitted_deletion_counts_until_the_instance_is_ready_again() {
+    let mut world = World::running(&[database(3, 1, &[])]);
+    world.set_policy(budget(number(1), None));
+    let [_, first, second] = world.members();
+    // The deletion is late, and so is the planner's own stop.
+    world.host(world.instance(first).host).assignment_delay_ms = CUT;
+    assert!(world.admit(first).allowed);
+    for _ in 0..10 {
+        assert_eq!(world.admit(second).rule, "max_unavailable");
+        world.run_for(60_000);
+    }
+    assert_eq!(permits(&world), [action::EVICT]);
+    world.kill(first, Loss::Nothing);
+    world.heal();
+    world.settle();
+    assert_eq!((world.instance(first).incarnation, permits(&world).len()), (2, 0));
+    assert!(world.admit(second).allowed);
+}
+
+#[test]
+fn eviction_of_a_primary_is_admitted_after_a_switchover() {
+    let mut world = World::running(&[database(3, 1, &[])]);
+    let [primary, ..] = world.members::<3>();
+    let decision = world.admit(primary);
+    assert_eq!(
+        (decision.allowed, decision.rule.as_str(), decision.retryable),
+        (false, "primary", true)
+    );
+    world.until(|world| world.admit(primary).allowed);
+    assert_ne!(world.group().replication.primary, primary);
+    world.settle();
+    assert_eq!(
+        world.instance(primary).incarnation,
+        2,
+        "restarted although nothing deleted it"
+    );
+}
+
+#[test]
+fn failures_use_up_the_budget_but_failover_needs_none() {
+    let failover_ms = |policy: Option<GuardPolicy>| {
+        let mut world = World::running(&[sharded(2, database(3, 1, &[]))]);
+        if let Some(policy) = policy {
+            restart(&mut world);
+            world.set_policy(policy);
+            world.until(|world| reason(world).contains(NO_PERMIT));
+        }
+        let primary = world.primary();
+        world.kill(primary, Loss::Nothing);
+        world.until(|world| ![0, primary].contains(&world.primary()))
+    };
+    let unguarded_ms = failover_ms(None);
+    assert_eq!(failover_ms(Some(freeze(0))), unguarded_ms);
+    assert_eq!(failover_ms(Some(budget(number(0), number(0)))), unguarded_ms);
+
+    let mut world = World::running(&[sharded(2, database(2, 0, &[]))]);
+    world.set_policy(budget(None, number(1)));
+    let [_, replica] = world.members();
+    world.power_off(world.instance(replica).host, Loss::Nothing);
+    world.until(|world| world.instance(replica).state() == InstanceState::Lost);
+    restart(&mut world);
+    world.run_for(20_000);
+    assert_eq!(permits(&world), [""; 0]);
+    world.heal();
+    world.settle();
+    assert_eq!(restarted(&world), 4);
+}
+
+#[test]
+fn freeze_holds_a_rollout_and_its_switchover_until_it_ends() {
+    let mut world = World::running(&[database(2, 1, &[])]);
+    restart(&mut world);
+    world.until(|world| restarted(world) == 1);
+    let (until_ms, term) = (world.programs.now_ms + 20_000, world.group().replication.term);
+    world.set_policy(freeze(until_ms));
+    world.run_for(19_000);
+    assert_eq!((restarted(&world), world.group().replication.term), (1, term));
+    assert!(
+        reason(&world).contains("rule freeze of policy test"),
+        "{}",
+        reason(&world)
+    );
+    assert!(world.plan.wake_ms.is_some_and(|at_ms| at_ms <= until_ms));
+    assert!(world.until(|world| restarted(world) == 2) < 5000);
+}
+
+#[test]
+fn rate_spaces_disruptions_and_blast_radius_halts_them() {
+    let limit = |instances, window_ms| {
+        Some(WindowLimit {
+            instances: number(instances),
+            window_ms,
+        })
+    };
+    let mut world = World::running(&[sharded(3, database(2, 1, &[]))]);
+    world.set_policy(GuardPolicy {
+        rate: limit(2, 20_000),
+        blast_radius: limit(5, 600_000),
+        ..GuardPolicy::default()
+    });
+    restart(&mut world);
+    for expected in [2, 4, 5, 5] {
+        world.run_for(18_000);
+        assert_eq!(restarted(&world), expected);
+    }
+    assert!(
+        reason(&world).contains("changes are halted"),
+        "{}",
+        reason(&world)
+    );
+    world.commit(Change::Reset(Empty {}));
+    world.settle();
+    assert_eq!(restarted(&world), 6);
+}
+
+#[test]
+fn removed_shard_needs_no_shard_budget_and_pause_no_permit() {
+    let mut components = [sharded(2, database(2, 1, &[hook::SHARD_REMOVE]))];
+    let mut world = World::running(&components);
+    world.set_policy(budget(number(0), number(1)));
+    components[0].shards = 1;
+    world.apply(&components);
+    assert_eq!(peak_permits(&mut world), 1);
+    world.set_desired(Desired::Paused);
+    world.until(|world| world.records.service.status.phase() == Phase::Stopped);
+    assert!(world.records.instances.iter().all(|one| one.permit.is_none()));
+}
+
+#[test]
+fn random_events_exceed_no_budget_and_no_step_is_rejected() {
+    for_each_seed(0..40, |run| {
+        run.world.label_hosts();
+        run.components[0] = sharded(2, run.components[0].clone());
+        run.world.apply(&run.components);
+        run.world.settle();
+        for _ in 0..3 {
+            let mut limit = || run.random.pick(&[None, number(1), number(1), number(2)]);
+            let (shard, zone, site, total) = (limit(), limit(), limit(), limit());
+            let (now_ms, window_ms) = (run.world.programs.now_ms, run.random.pick(&[2000, 10_000]));
+            let (rate, blast_radius) = (number(2), number(run.random.pick(&[3, 100])));
+            run.world.set_policy(GuardPolicy {
+                max_unavailable: Some(Budgets {
+                    shard,
+                    zone,
+                    site,
+                    total,
+                }),
+                rate: Some(WindowLimit {
+                    instances: rate,
+                    window_ms,
+                }),
+                blast_radius: Some(WindowLimit {
+                    instances: blast_radius,
+                    window_ms: 60_000,
+                }),
+                freezes: vec![Freeze {
+                    from_wall_ms: now_ms + 10_000,
+                    until_wall_ms: now_ms + 12_000,
+                    ..Freeze::default()
+                }],
+                ..GuardPolicy::default()
+            });
+            for _ in 0..4 + run.random.below(6) {
+                match (run.random.below(10), run.victim()) {
+                    (0 | 1, _) => run.fault(false),
+                    (2..=5, _) => run.change(),
+                    (6..=8, Some((id, ..))) => drop(run.world.admit(id)),
+                    _ => run.heal(),
+                }
+                let pause_ms = run.random.pick(&[0, 100, 400, 1500, 4000]);
+                run.world.run_for(pause_ms);
+            }
+            run.world.heal();
+            run.world.run_for(20_000);
+            run.world.set_policy(GuardPolicy::default());
+            run.recover();
+            assert_eq!(permits(&run.world), [""; 0]);
+        }
+    });
+}

@@ -1,0 +1,109 @@
+//! The fixture's support for the guard, and its own count of the budgets.
+
+use std::rc::Rc;
+
+use machine::command::Body;
+use machine::outcome::CommandResult;
+use machine::service::command::{Admit, Change, SetPolicies};
+use machine::service::guard::{Decision, action};
+use machine::service::policy::{Budgets, GuardPolicy, SITE_LABEL};
+use machine::service::{Desired, Instance, InstanceState, ServiceRecords};
+
+use super::{SPACE, World};
+use crate::components::ComponentPlanner;
+
+impl World {
+    /// Puts the hosts into two sites and three zones.
+    pub fn label_hosts(&mut self) {
+        for (id, host) in &mut self.hosts {
+            host.labels
+                .insert(SITE_LABEL.to_owned(), format!("site-{}", id % 2));
+            host.labels.insert("zone".to_owned(), format!("zone-{}", id % 3));
+        }
+    }
+
+    /// Replaces the cluster policies.
+    pub fn set_policy(&mut self, policy: GuardPolicy) {
+        self.commit(Change::SetPolicies(SetPolicies {
+            policies: vec![GuardPolicy {
+                name: "test".to_owned(),
+                ..policy
+            }],
+            ..SetPolicies::default()
+        }));
+    }
+
+    /// Asks to evict the current incarnation of an instance.
+    pub fn admit(&mut self, instance: u64) -> Decision {
+        let admit = Change::Admit(Admit {
+            instance,
+            incarnation: self.instance(instance).incarnation,
+            action: action::EVICT.to_owned(),
+            bypassed: false,
+        });
+        let command = machine::Command {
+            slot: u32::from(SPACE.slot.0),
+            namespace: SPACE.namespace.0,
+            body: Some(Body::Service(Box::new(admit.into()))),
+            ..machine::Command::default()
+        };
+        let result = self.state.apply(self.programs.now_ms, command);
+        let Some(CommandResult::Decision(decision)) = result else {
+            panic!("expected a decision, got {result:?}");
+        };
+        let records = self.read();
+        check_permits(&self.records, &records);
+        (self.records, self.planner) = (Rc::new(records), ComponentPlanner::default());
+        decision
+    }
+}
+
+/// Checks the permits of one command against the cluster policies, without the guard's tallies.
+pub fn check_permits(before: &ServiceRecords, after: &ServiceRecords) {
+    let policies = before.guard.iter().flat_map(|guard| &guard.policies);
+    let budgets: Vec<Budgets> = policies.filter_map(|policy| policy.max_unavailable).collect();
+    let is_granted =
+        |old: &Instance| !old.has_permit() && after.instance(old.id).is_some_and(Instance::has_permit);
+    for (old, new) in before
+        .instances
+        .iter()
+        .filter_map(|old| Some((old, after.instance(old.id)?)))
+    {
+        let is_stopped = old.state() == InstanceState::Ready && new.state() == InstanceState::Draining;
+        if is_stopped && !budgets.is_empty() && before.service.desired() == Desired::Running {
+            assert!(new.has_permit(), "instance {} stops without a permit", old.id);
+        }
+        if let Some(permit) = old.permit.as_ref().filter(|_| new.permit.is_none()) {
+            let has_recovered = new.state() == InstanceState::Ready && new.incarnation > permit.incarnation;
+            assert!(has_recovered, "instance {} has lost its permit", old.id);
+        }
+        for budgets in budgets.iter().filter(|_| is_granted(old)) {
+            let has_shard = !before.groups[&old.group_id()].is_removed();
+            let same = |scope: fn(&Instance) -> String| -> Vec<&Instance> {
+                let is_same = |other: &&Instance| !scope(old).is_empty() && scope(other) == scope(old);
+                before.instances.iter().filter(is_same).collect()
+            };
+            for (limit, scope) in [
+                (
+                    budgets.shard.filter(|_| has_shard),
+                    same(|one| one.group_id().to_string()),
+                ),
+                (budgets.zone, same(|one| one.zone.clone())),
+                (budgets.site, same(|one| one.site.clone())),
+                (budgets.total, before.instances.iter().collect()),
+            ] {
+                let scope = scope.into_iter();
+                let size = scope.clone().filter(|other| other.holds_ordinal()).count() as u32;
+                let used = scope
+                    .filter(|other| other.is_disrupted() || is_granted(other))
+                    .count() as u32;
+                let limit = limit.map_or(u32::MAX, |limit| limit.of(size));
+                assert!(
+                    used <= limit,
+                    "the permit of instance {} makes {used} of {limit}",
+                    old.id
+                );
+            }
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! Explains the placement of instances, with the same constraints and ranking that place them.
+
+use std::collections::BTreeMap;
+
+use machine::service::{GroupId, Instance, InstanceIntent, InstanceState, Service, ServiceRecords, Version};
+
+use super::eligibility::Reserved;
+use super::sites::SiteCounts;
+use super::{ObservedHost, ServiceInput, ServiceLimits, ServicePlanner};
+
+/// Maximum number of instances that are explained if none is named.
+const INSTANCES: usize = 100;
+/// Maximum number of hosts that are listed for one instance.
+const HOSTS: usize = 50;
+
+/// The placement of one instance.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Explanation<'a> {
+    /// The instance.
+    pub instance: &'a Instance,
+    /// Why its host was chosen, or why it is pending.
+    pub reason: String,
+    /// How the hosts compare now, the best first. Empty unless the instance was named or is pending.
+    pub hosts: Vec<HostVerdict>,
+}
+
+/// How suitable a host is for an instance.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HostVerdict {
+    /// The host's id.
+    pub host: u64,
+    /// Whether it could take the instance.
+    pub eligible: bool,
+    /// The figures by which it is ranked, or what rules it out.
+    pub reason: String,
+}
+
+/// A service with the hosts as it sees them.
+#[derive(Debug, Clone)]
+pub struct PlacedService {
+    /// All records of the service.
+    pub records: ServiceRecords,
+    /// The registered hosts, by id.
+    pub hosts: BTreeMap<u64, ObservedHost>,
+    /// The partition clock.
+    pub now_ms: u64,
+}
+
+impl PlacedService {
+    /// Explains one instance, or with `None` the first ones, starting with those that are pending.
+    pub fn explain(&self, only: Option<u64>) -> Vec<Explanation<'_>> {
+        let is_pending = |instance: &Instance| instance.state() == InstanceState::Pending;
+        let instances = self.records.instances.iter();
+        let mut selected: Vec<&Instance> = instances
+            .filter(|one| only.is_none_or(|id| id == one.id))
+            .collect();
+        selected.sort_by_key(|one| (!is_pending(one), &one.component, one.shard, one.ordinal));
+        let counts = self.site_counts();
+        let explain = |instance| {
+            let compare = |planner: &ServicePlanner<'_>| planner.verdicts(instance);
+            let hosts = (only.is_some() || is_pending(instance))
+                .then(|| self.in_group(&instance.group_id(), &counts, compare));
+            Explanation {
+                instance,
+                reason: reason(instance),
+                hosts: hosts.flatten().unwrap_or_default(),
+            }
+        };
+        selected.into_iter().take(INSTANCES).map(explain).collect()
+    }
+
+    pub(super) fn site_counts(&self) -> SiteCounts {
+        let counts = |root| SiteCounts::new(root, &self.hosts, &self.records.instances);
+        self.records.spec().map(counts).unwrap_or_default()
+    }
+
+    /// Calls `inspect` with a planner for one group, or for the whole service if it has no components. Returns `None`
+    /// if the desired version lacks the component.
+    pub(super) fn in_group<T>(
+        &self,
+        id: &GroupId,
+        counts: &SiteCounts,
+        inspect: impl FnOnce(&ServicePlanner<'_>) -> T,
+    ) -> Option<T> {
+        let (all, root) = (&self.records, self.records.spec()?);
+        let (spec, group) = (root.part(&id.component)?, all.groups.get(id));
+        let is_member =
+            |instance: &&Instance| instance.shard == id.shard && instance.component == id.component;
+        let records = ServiceRecords {
+            service: Service {
+                status: group.map_or(&all.service.status, |group| &group.status).clone(),
+                ..all.service.clone()
+            },
+            versions: vec![Version {
+                number: all.service.version,
+                spec: spec.clone(),
+                ..Version::default()
+            }],
+            instances: all.instances.iter().filter(is_member).cloned().collect(),
+            ..ServiceRecords::default()
+        };
+        let input = ServiceInput {
+            records: &records,
+            hosts: &self.hosts,
+            reports: &BTreeMap::new(),
+            now_ms: self.now_ms,
+            wall_ms: 0,
+        };
+        let limits = ServiceLimits::default();
+        let mut planner = ServicePlanner::new(input, &limits, spec);
+        (planner.root, planner.service_sites) = (root, Some(counts));
+        planner.group = group.cloned().unwrap_or_default();
+        Some(inspect(&planner))
+    }
+}
+
+fn reason(instance: &Instance) -> String {
+    let or = |text: &str, default: &str| if text.is_empty() { default } else { text }.to_owned();
+    if instance.state() == InstanceState::Pending {
+        return or(&instance.text, "waiting for its turn to start");
+    }
+    let reason = match instance.host {
+        0 => "has never had a host".to_owned(),
+        _ => or(&instance.placement_reason, "no reason was recorded for its host"),
+    };
+    match instance.intent() {
+        InstanceIntent::Gone => format!("{reason}; it is being removed"),
+        _ if instance.moving => format!("{reason}; it is being replaced on another host"),
+        _ if instance.has_pinned_data() => format!("{reason}; it stays with its volume"),
+        _ => reason,
+    }
+}
+
+impl ServicePlanner<'_> {
+    fn verdicts(&self, instance: &Instance) -> Vec<HostVerdict> {
+        let constraints = self.constraints(instance, self.root.site_of_ordinal(instance.ordinal));
+        let (nothing, mut eligible, mut excluded) = (Reserved::default(), Vec::new(), Vec::new());
+        for (id, host) in self.input.hosts {
+            let obstacle = match *id == instance.host && instance.state().should_run() {
+                // Its own use of the host is not held against it.
+                true => constraints.obstacle(*id, host),
+                false => constraints.check(*id, host, &nothing),
+            };
+            match obstacle {
+                Some(obstacle) => excluded.push((obstacle, *id, host)),
+                None => eligible.push((*id, host)),
+            }
+        }
+        let ranking = self.ranking(&constraints, &eligible);
+        eligible.sort_by_cached_key(|(id, host)| ranking.rank(*id, host, &nothing));
+        excluded.sort_by(|a, b| b.0.cmp(&a.0));
+        let eligible = eligible.into_iter().map(|(id, host)| HostVerdict {
+            host: id,
+            eligible: true,
+            reason: ranking.describe(host, &ranking.rank(id, host, &nothing)),
+        });
+        let excluded = excluded.into_iter().map(|(obstacle, id, host)| HostVerdict {
+            host: id,
+            eligible: false,
+            reason: obstacle.on_host(host),
+        });
+        eligible.chain(excluded).take(HOSTS).collect()
+    }
+}

@@ -1,0 +1,217 @@
+//! Takes the guard's permits for voluntary stops. See docs/design/guard.md.
+//!
+//! `apply` rejects a whole step if it denies one permit, and the step may also hold a failover. The planner is
+//! therefore never more lenient than `apply`: it asks the same [`Gate`] about the same stored records, and also counts
+//! the failures that it has just observed. All groups of a pass share one gate.
+
+use std::collections::BTreeMap;
+
+use machine::service::guard::{Gate, NO_PERMIT, Tally, action};
+use machine::service::{GroupId, Instance, InstanceIntent, InstanceState, ServiceRecords, instance_name};
+
+use super::disruption::BROKEN_AFTER_MS;
+use super::{Goal, ServicePlan, ServicePlanner};
+
+/// The time that a step may take to commit without being overtaken by a freeze or by the end of an override.
+const COMMIT_MARGIN_MS: u64 = 5000;
+
+/// The gate for one pass.
+pub(crate) fn gate(all: &ServiceRecords, now_ms: u64, wall_ms: u64) -> Gate {
+    Gate::of(all, now_ms, wall_ms).with_margin(COMMIT_MARGIN_MS)
+}
+
+/// A stop that is waiting for something outside its own group.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) struct DeniedStop {
+    instance: u64,
+    action: &'static str,
+    /// The time until a retry can succeed, if that is known.
+    retry_ms: Option<u64>,
+}
+
+/// The groups that are waiting for a permit. When capacity frees up, only as many are planned again as can use it.
+#[derive(Debug, Default)]
+pub(crate) struct PermitQueue(BTreeMap<GroupId, Vec<DeniedStop>>);
+
+impl PermitQueue {
+    /// Replaces what a group is waiting for by what its latest plan was denied.
+    pub(crate) fn update(
+        &mut self,
+        id: &GroupId,
+        denied: Vec<DeniedStop>,
+        now_ms: u64,
+        plan: &mut ServicePlan,
+    ) {
+        for retry_ms in denied.iter().filter_map(|stop| stop.retry_ms) {
+            plan.wake(now_ms.saturating_add(retry_ms));
+        }
+        match denied.is_empty() {
+            true => self.0.remove(id),
+            false => self.0.insert(id.clone(), denied),
+        };
+    }
+
+    /// Removes and returns the groups that would now get a permit.
+    pub(crate) fn take_unblocked(
+        &mut self,
+        all: &ServiceRecords,
+        mut gate: Gate,
+        now_ms: u64,
+        plan: &mut ServicePlan,
+    ) -> Vec<GroupId> {
+        let mut is_unblocked = |stop: &DeniedStop| {
+            let Some(instance) = all.instance(stop.instance).filter(|_| gate.requires_permits()) else {
+                return true;
+            };
+            let subject = gate.principal(stop.action).to_owned();
+            let denial = gate.permit(stop.action, &subject, instance, None).denial;
+            // A group that turns out not to need its permit leaves it to another in the next pass.
+            let retry_ms = match &denial {
+                Some(denial) => denial.retry_ms().filter(|retry_ms| *retry_ms != 0),
+                None => Some(0),
+            };
+            if let Some(retry_ms) = retry_ms {
+                plan.wake(now_ms.saturating_add(retry_ms));
+            }
+            denial
+                .is_none()
+                .then(|| gate.grant(stop.action, &subject, instance))
+                .is_some()
+        };
+        let mut unblocked = Vec::new();
+        self.0.retain(|id, stops| {
+            let is_next = stops.iter().any(&mut is_unblocked);
+            unblocked.extend(is_next.then(|| id.clone()));
+            !is_next
+        });
+        unblocked
+    }
+}
+
+impl ServicePlanner<'_> {
+    /// Counts the instances that this pass has found unavailable against the budgets.
+    pub(super) fn count_new_failures(&mut self) {
+        if !self.gate.requires_permits() {
+            return;
+        }
+        for stored in &self.input.records.instances {
+            if stored.holds_ordinal() && self.instances[&stored.id].state() != InstanceState::Ready {
+                self.reserve(stored.id);
+            }
+        }
+    }
+
+    /// Counts an instance as disrupted for the rest of this pass.
+    pub(super) fn reserve(&mut self, id: u64) {
+        let stored = self.input.records.instance(id);
+        if let Some(stored) = stored.filter(|stored| !stored.is_disrupted() && self.disrupted.insert(id)) {
+            self.gate.reserve(stored);
+        }
+    }
+
+    /// Returns whether the instance may be disrupted, and records its permit if it needs one.
+    pub(super) fn take_permit(&mut self, id: u64, action: &'static str) -> bool {
+        if !self.needs_permit(id) {
+            return true;
+        }
+        let Some(stored) = self
+            .input
+            .records
+            .instance(id)
+            .filter(|_| self.would_permit(id, action))
+        else {
+            return false;
+        };
+        let subject = self.gate.principal(action).to_owned();
+        let permit = self.gate.grant(action, &subject, stored);
+        self.disrupted.extend((!stored.is_disrupted()).then_some(id));
+        self.edit(id, |instance| instance.permit = Some(permit));
+        true
+    }
+
+    /// Whether [`ServicePlanner::take_permit`] would succeed. If not, the status says why.
+    pub(super) fn would_permit(&mut self, id: u64, action: &'static str) -> bool {
+        if !self.needs_permit(id) {
+            return true;
+        }
+        let stored = self.input.records.instance(id);
+        // What has changed in this pass is decided in the next one, from the committed record.
+        let Some(stored) = stored.filter(|_| !self.has_transitioned(id) && !self.disrupted.contains(&id))
+        else {
+            return false;
+        };
+        let shard = (self.directive.is_some() && self.goal() != Goal::Delete).then(|| {
+            let mut tally = Tally::of(&self.input.records.instances);
+            tally.disrupted += self.disrupted.len() as u32;
+            tally
+        });
+        let subject = self.gate.principal(action);
+        let Some(denial) = self.gate.permit(action, subject, stored, shard).denial else {
+            return true;
+        };
+        let retry_ms = denial.retry_ms().filter(|retry_ms| *retry_ms != 0);
+        match (self.directive, retry_ms) {
+            (None, Some(retry_ms)) => self.plan.wake(self.input.now_ms.saturating_add(retry_ms)),
+            (None, None) => {}
+            // The group is planned again anyway when its own instances change.
+            _ if self.gate.permit(action, subject, stored, None).denial.is_none() => {}
+            _ => self.plan.denied.push(DeniedStop {
+                instance: id,
+                action,
+                retry_ms,
+            }),
+        }
+        self.denial
+            .get_or_insert_with(|| format!("{}: {NO_PERMIT}; {}", instance_name(stored), denial.summary()));
+        false
+    }
+
+    /// A member with a full copy needs a permit even while it is briefly not ready, as it is after a switchover.
+    fn needs_permit(&mut self, id: u64) -> bool {
+        let instance = &self.instances[&id];
+        if !self.gate.requires_permits() || instance.has_permit() {
+            return false;
+        }
+        let has_copy = self
+            .group
+            .replication
+            .member(id)
+            .is_some_and(|member| member.in_sync);
+        match (instance.state(), instance.since_ms) {
+            (InstanceState::NotReady, since_ms) => has_copy && !self.has_elapsed(since_ms, BROKEN_AFTER_MS),
+            (state, _) => state == InstanceState::Ready,
+        }
+    }
+
+    /// Why the planner stops an instance that has no permit yet.
+    pub(super) fn stop_action(&self, instance: &Instance) -> &'static str {
+        let service = &self.input.records.service;
+        let is_draining = self
+            .input
+            .hosts
+            .get(&instance.host)
+            .is_some_and(|host| host.draining);
+        match instance.intent() {
+            _ if self.goal() == Goal::Delete || instance.removed_permanently => action::SCALE,
+            InstanceIntent::Offline => action::PAUSE,
+            _ if instance.version != service.version => action::UPDATE,
+            InstanceIntent::Same => action::RESTART,
+            InstanceIntent::Gone if instance.restarts != service.restarts => action::RESTART,
+            InstanceIntent::Gone if is_draining => action::DRAIN,
+            InstanceIntent::Gone => action::SCALE,
+        }
+    }
+
+    /// Restarts the instances whose disruption was admitted. The disruption may be late or may never come, and only
+    /// a later incarnation shows that it can do no more harm.
+    pub(super) fn restart_permit_holders(&mut self) {
+        let is_admitted = |instance: &Instance| {
+            instance.has_permit() && instance.holds_ordinal() && instance.intent() == InstanceIntent::Same
+        };
+        if matches!(self.goal(), Goal::Run(_)) {
+            for id in self.ids(|instance| is_admitted(instance) && instance.state() != InstanceState::Lost) {
+                self.stop(id, "restarting because its disruption was permitted");
+            }
+        }
+    }
+}

@@ -1,0 +1,413 @@
+//! Divides a service's instances among its sites, and holds back replacements for a site that is cut off.
+//!
+//! The next instance goes to a site that is below its minimum, or else to the one that is furthest below its
+//! weighted share (the Sainte-Laguë method). Only counts are compared, so the result does not depend on the order
+//! in which instances were placed, and a scale-down removes them in the reverse order.
+//!
+//! With ordinal ranges, an instance's site follows from its ordinal, so it is chosen when the instance is added.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use machine::record::meta::Site;
+use machine::service::policy::{SITE_LABEL, SiteShare};
+use machine::service::spec::Mode;
+use machine::service::{Instance, InstanceIntent, InstanceState, ServiceRecords, Spec};
+
+use super::eligibility::Reserved;
+use super::{HOST_LIMIT_RECHECK_MS, ObservedHost, ObservedSite, ServicePlanner};
+
+/// Interval at which a service checks whether a site is still cut off, which may concern none of its own hosts.
+const CUT_OFF_RECHECK_MS: u64 = 10_000;
+/// Scales the quotients of a [`ShareRank`], so that they can be compared as integers.
+const QUOTIENT_SCALE: u64 = 1 << 28;
+
+/// Whether so many of a site's hosts are absent that a network partition is likelier than their failure.
+pub fn is_cut_off(absent: usize, hosts: usize) -> bool {
+    2 * absent > hosts
+}
+
+/// Gives each host of a registered site what it inherits from the site, and the site's status.
+pub fn join_sites(sites: &[Site], hosts: &mut BTreeMap<u64, ObservedHost>) {
+    if sites.is_empty() {
+        return;
+    }
+    let mut members: Vec<Vec<&mut ObservedHost>> = sites.iter().map(|_| Vec::new()).collect();
+    for host in hosts.values_mut() {
+        if let Ok(index) = sites.binary_search_by(|site| site.name.as_str().cmp(host.site_name())) {
+            members[index].push(host);
+        }
+    }
+    for (site, members) in sites.iter().zip(members) {
+        // Hosts return one by one. Were the first to count at once, the instances of the last would be replaced.
+        let absent = members
+            .iter()
+            .filter(|host| !host.is_reachable() || host.just_connected);
+        let others: usize = members.iter().map(|host| host.other_instances).sum();
+        let observed = ObservedSite {
+            weight: site.weight,
+            room: (site.capacity != 0).then(|| (site.capacity as usize).saturating_sub(others)),
+            cut_off: is_cut_off(absent.count(), members.len()),
+        };
+        for host in members {
+            for (name, value) in &site.labels {
+                host.labels.entry(name.clone()).or_insert_with(|| value.clone());
+            }
+            host.draining |= site.draining;
+            host.site = Some(observed);
+        }
+    }
+}
+
+/// A service's instances in each site, without those that are leaving their host.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct SiteCounts(BTreeMap<String, SiteCount>);
+
+#[derive(Debug, Clone, Copy, Default)]
+struct SiteCount {
+    placed: usize,
+    /// Instances that have an ordinal of the site, but no host yet.
+    bound: usize,
+}
+
+impl SiteCounts {
+    /// Counts the instances of a service with the spec `root`. The result is empty if no count can matter.
+    pub(crate) fn new(
+        root: &Spec,
+        hosts: &BTreeMap<u64, ObservedHost>,
+        instances: &[Instance],
+    ) -> SiteCounts {
+        let mut counts = SiteCounts::default();
+        if uses_sites(root, hosts) {
+            counts.adjust(root, hosts, instances, 1);
+        }
+        counts
+    }
+
+    /// Accounts for a group's step, whose earlier records are in `stored`.
+    pub(crate) fn update(
+        &mut self,
+        root: &Spec,
+        hosts: &BTreeMap<u64, ObservedHost>,
+        stored: &ServiceRecords,
+        changed: &[Instance],
+    ) {
+        self.adjust(
+            root,
+            hosts,
+            changed.iter().filter_map(|next| stored.instance(next.id)),
+            -1,
+        );
+        self.adjust(root, hosts, changed, 1);
+    }
+
+    /// Adds or, with a negative `change`, subtracts instances.
+    fn adjust<'i>(
+        &mut self,
+        root: &Spec,
+        hosts: &BTreeMap<u64, ObservedHost>,
+        instances: impl IntoIterator<Item = &'i Instance>,
+        change: isize,
+    ) {
+        for instance in instances {
+            let host = hosts.get(&instance.host);
+            let stays = match host {
+                Some(host) if instance.holds_ordinal() => {
+                    instance.pinned || !(instance.moving || host.draining)
+                }
+                Some(host) => is_awaited(instance, host),
+                None => instance.holds_ordinal() && instance.host == 0,
+            };
+            let site = host.map_or_else(
+                || root.site_of_ordinal(instance.ordinal),
+                |host| Some(host.site_name()),
+            );
+            let Some(site) = site.filter(|site| stays && !site.is_empty()) else {
+                continue;
+            };
+            if !self.0.contains_key(site) {
+                self.0.insert(site.to_owned(), SiteCount::default());
+            }
+            if let Some(count) = self.0.get_mut(site) {
+                let count = if host.is_some() {
+                    &mut count.placed
+                } else {
+                    &mut count.bound
+                };
+                *count = count.saturating_add_signed(change);
+            }
+        }
+    }
+
+    /// The instances that have a host in the site.
+    pub(super) fn placed(&self, site: &str) -> usize {
+        self.0.get(site).map_or(0, |count| count.placed)
+    }
+
+    fn total(&self, site: &str) -> usize {
+        self.0.get(site).map_or(0, |count| count.placed + count.bound)
+    }
+}
+
+fn uses_sites(root: &Spec, hosts: &BTreeMap<u64, ObservedHost>) -> bool {
+    !root.sites.is_empty() || hosts.values().any(|host| host.site.is_some())
+}
+
+/// Whether a stateless instance is lost only because its site is cut off.
+fn is_awaited(instance: &Instance, host: &ObservedHost) -> bool {
+    instance.state() == InstanceState::Lost
+        && !instance.pinned
+        && instance.intent() != InstanceIntent::Gone
+        && host.is_cut_off()
+}
+
+/// How much a site needs one more instance. The lowest rank gets it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ShareRank {
+    has_minimum: bool,
+    quotient: u64,
+}
+
+impl ShareRank {
+    /// The rank of a site that has `count` instances.
+    pub(super) fn new(share: &SiteShare, site: Option<ObservedSite>, count: usize) -> ShareRank {
+        let has_minimum = count >= share.min as usize;
+        let divisor = if has_minimum {
+            weight(share, site)
+        } else {
+            share.min
+        };
+        ShareRank {
+            has_minimum,
+            quotient: (2 * count as u64 + 1) * QUOTIENT_SCALE / u64::from(divisor),
+        }
+    }
+}
+
+/// The weight that applies to a share.
+pub(super) fn weight(share: &SiteShare, site: Option<ObservedSite>) -> u32 {
+    match share.weight {
+        0 => site.map_or(1, |site| site.weight.max(1)),
+        weight => weight,
+    }
+}
+
+/// What [`ServicePlanner::choose_ordinal`] needs, so that many instances can be added in one pass.
+pub(super) struct OrdinalChoice<'a> {
+    /// Over the whole service.
+    counts: SiteCounts,
+    /// Over the group, if it is spread over sites regardless of their weights.
+    spread: Option<SiteCounts>,
+    sites: BTreeMap<&'a str, ObservedSite>,
+    /// The sites with a host that could take an instance.
+    open: BTreeSet<&'a str>,
+    /// For each of the service's sites, the lowest ordinal that may be free.
+    next: Vec<u64>,
+    taken: BTreeSet<u32>,
+}
+
+impl<'a> ServicePlanner<'a> {
+    /// The service's instances by site as of now, without the instance `except`.
+    pub(super) fn site_counts(&self, except: Option<u64>) -> SiteCounts {
+        let (root, hosts) = (self.root, self.input.hosts);
+        if !uses_sites(root, hosts) {
+            return SiteCounts::default();
+        }
+        let mut counts = self.service_sites.cloned().unwrap_or_default();
+        counts.adjust(root, hosts, &self.input.records.instances, -1);
+        // Instances that a rollout replaces by new ones do not count, or those could not stay in a full site.
+        let rollout = self.status.rollout.as_ref();
+        let surges = rollout
+            .is_some_and(|rollout| rollout.mode() == Mode::BlueGreen || self.spec.update.max_surge > 0);
+        let own = self.instances.values().chain(&self.added);
+        let own = own.filter(|other| Some(other.id) != except && (!surges || self.is_current(other)));
+        counts.adjust(root, hosts, own, 1);
+        counts
+    }
+
+    /// The status of the registered sites that have a host.
+    fn observed_sites(&self) -> BTreeMap<&'a str, ObservedSite> {
+        let hosts = self.input.hosts.values();
+        hosts
+            .filter_map(|host| Some((host.site_name(), host.site?)))
+            .collect()
+    }
+
+    /// Returns the ordinals of lost instances that are not replaced, because their site is cut off.
+    pub(super) fn awaited_ordinals(&mut self) -> BTreeSet<u32> {
+        let awaited = self.instances.values().filter_map(|instance| {
+            let host = self.input.hosts.get(&instance.host)?;
+            is_awaited(instance, host).then(|| (instance.ordinal, host.site_name()))
+        });
+        let mut awaited: BTreeMap<u32, &str> = awaited.collect();
+        for holder in self.holders().chain(&self.added) {
+            awaited.remove(&holder.ordinal);
+        }
+        if let Some(site) = awaited.values().next() {
+            self.wait_for_site(site);
+        }
+        awaited.into_keys().collect()
+    }
+
+    pub(super) fn wait_for_site(&mut self, site: &str) {
+        self.blocked.get_or_insert_with(|| {
+            format!("site {site} is cut off; its instances are replaced only if you run `holdfast site drain {site}`")
+        });
+        self.wake(self.input.now_ms.saturating_add(CUT_OFF_RECHECK_MS));
+    }
+
+    /// Prepares the choice of ordinals. Returns `None` while it is unknown which sites are reachable.
+    pub(super) fn ordinal_choice(&mut self) -> Option<OrdinalChoice<'a>> {
+        let (root, hosts) = (self.root, self.input.hosts);
+        let mut taken = self.awaited_ordinals();
+        taken.extend(self.holders().chain(&self.added).map(|holder| holder.ordinal));
+        let mut choice = OrdinalChoice {
+            counts: SiteCounts::default(),
+            spread: None,
+            sites: BTreeMap::new(),
+            open: BTreeSet::new(),
+            next: vec![0; root.sites.len().max(1)],
+            taken,
+        };
+        if !root.has_ordinal_ranges() {
+            return Some(choice);
+        }
+        if hosts.values().any(|host| host.reachability_unknown) {
+            self.wake(self.input.now_ms.saturating_add(HOST_LIMIT_RECHECK_MS));
+            return None;
+        }
+        let placement = &self.spec.placement;
+        let spreads =
+            placement.spread_by == SITE_LABEL || placement.spread.iter().any(|label| label == SITE_LABEL);
+        if placement.anti_affinity == SITE_LABEL || (spreads && self.is_shard()) {
+            let own = self.instances.values().chain(&self.added);
+            choice
+                .spread
+                .insert(SiteCounts::default())
+                .adjust(root, hosts, own, 1);
+        }
+        let probe = Instance {
+            ordinal: u32::MAX,
+            pinned: self.spec.volume.is_some(),
+            ..Instance::default()
+        };
+        let constraints = self.constraints(&probe, None);
+        let suitable = hosts
+            .iter()
+            .filter(|(id, host)| constraints.check(**id, host, &Reserved::default()).is_none());
+        choice.open = suitable.map(|(_, host)| host.site_name()).collect();
+        (choice.counts, choice.sites) = (self.site_counts(None), self.observed_sites());
+        Some(choice)
+    }
+
+    /// Takes the lowest free ordinal, with ranges that of the site that is next. `destination` is a host that the
+    /// instance prefers, or 0.
+    pub(super) fn choose_ordinal(&mut self, choice: &mut OrdinalChoice<'_>, destination: u64) -> Option<u32> {
+        let index = match self.root.has_ordinal_ranges() {
+            true => self.choose_site(choice, destination).map(|(index, _)| index),
+            false => choice.advance(0, 0, u32::MAX).then_some(0),
+        };
+        let Some(index) = index else {
+            let text =
+                "no instance can be added: every site has reached its maximum or the end of its ordinals";
+            self.blocked.get_or_insert_with(|| text.to_owned());
+            return None;
+        };
+        let ordinal = u32::try_from(choice.next[index]).ok()?;
+        choice.taken.insert(ordinal);
+        let new = Instance {
+            ordinal,
+            ..Instance::default()
+        };
+        for counts in std::iter::once(&mut choice.counts).chain(&mut choice.spread) {
+            counts.adjust(self.root, self.input.hosts, [&new], 1);
+        }
+        Some(ordinal)
+    }
+
+    /// Returns the index of the site for the next instance, and whether it could be placed there now.
+    fn choose_site(&self, choice: &mut OrdinalChoice<'_>, destination: u64) -> Option<(usize, bool)> {
+        let preferred = self.input.hosts.get(&destination).map(ObservedHost::site_name);
+        let ranks = self.root.sites.iter().enumerate().filter_map(|(index, share)| {
+            let (name, range) = (share.name.as_str(), share.ordinals?);
+            let (count, site) = (choice.counts.total(name), choice.sites.get(name).copied());
+            let is_allowed = share.max.is_none_or(|max| count < max as usize);
+            let has_room = site.and_then(|site| site.room).is_none_or(|room| count < room);
+            let rank = (
+                !(has_room && choice.open.contains(name)),
+                preferred != Some(name),
+                choice.spread.as_ref().map(|group| group.total(name)),
+                ShareRank::new(share, site, count),
+                index,
+            );
+            (is_allowed && choice.advance(index, range.first, range.last)).then_some(rank)
+        });
+        ranks.min().map(|(is_closed, .., index)| (index, !is_closed))
+    }
+
+    /// Removes instances without data that wait for their ordinal's site while another could take a replacement.
+    pub(super) fn release_bound_instances(&mut self) {
+        if !self.root.has_ordinal_ranges() {
+            return;
+        }
+        let stuck = self.ids(|instance| {
+            let host = self.input.hosts.get(&instance.host);
+            let has_no_host =
+                host.is_none_or(|host| host.draining || (host.unreachable && !host.is_cut_off()));
+            let is_waiting = instance.state() == InstanceState::Pending && !instance.text.is_empty();
+            let is_plain = instance.volume == 0 && self.spec.overrides_for(instance.ordinal).next().is_none();
+            has_no_host
+                && is_waiting
+                && is_plain
+                && instance.intent() == InstanceIntent::Same
+                && !instance.has_pinned_data()
+        });
+        let Some(mut choice) = stuck.first().and_then(|_| self.ordinal_choice()) else {
+            return;
+        };
+        if self
+            .choose_site(&mut choice, 0)
+            .is_none_or(|(_, is_open)| !is_open)
+        {
+            return;
+        }
+        for id in stuck {
+            let site = self.root.site_of_ordinal(self.instances[&id].ordinal);
+            if site.is_some_and(|site| !choice.open.contains(site)) {
+                self.edit(id, |waiting| waiting.set_intent(InstanceIntent::Gone));
+            }
+        }
+    }
+
+    /// Ranks instances for a scale-down, by how far their site exceeds its share with them. The highest goes first.
+    pub(super) fn surplus_ranks(&self, ids: &[u64]) -> BTreeMap<u64, (bool, ShareRank)> {
+        if self.root.sites.is_empty() {
+            return BTreeMap::new();
+        }
+        let (sites, mut counts) = (self.observed_sites(), self.site_counts(None));
+        let mut instances: Vec<&Instance> = ids.iter().map(|id| &self.instances[id]).collect();
+        instances.sort_by_key(|instance| std::cmp::Reverse(instance.ordinal));
+        let rank = |instance: &Instance| {
+            let host = self.input.hosts.get(&instance.host);
+            let name = host.map_or(instance.site.as_str(), ObservedHost::site_name);
+            counts.adjust(self.root, self.input.hosts, [instance], -1);
+            let count = counts.total(name);
+            let share = self.root.sites.iter().find(|share| share.name == name);
+            let rank = share.map_or((true, ShareRank::default()), |share| {
+                let is_excess = share.max.is_some_and(|max| count >= max as usize);
+                (is_excess, ShareRank::new(share, sites.get(name).copied(), count))
+            });
+            (instance.id, rank)
+        };
+        instances.into_iter().map(rank).collect()
+    }
+}
+
+impl OrdinalChoice<'_> {
+    /// Moves a cursor to the lowest free ordinal in a range. Returns whether there is one.
+    fn advance(&mut self, index: usize, first: u32, last: u32) -> bool {
+        let mut free = (self.next[index].max(first.into())..=last.into())
+            .filter(|ordinal| !self.taken.contains(&(*ordinal as u32)));
+        self.next[index] = free.next().unwrap_or(u64::MAX);
+        self.next[index] != u64::MAX
+    }
+}

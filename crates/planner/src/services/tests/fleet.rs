@@ -1,0 +1,146 @@
+//! Tests of the placement of many shards on many hosts, whose instances become ready immediately.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use machine::command::Body;
+use machine::outcome::CommandResult;
+use machine::record::Space;
+use machine::service::command::{Apply, Change, Claim};
+use machine::service::policy::SiteShare;
+use machine::service::workload::Component;
+use machine::service::{Instance, InstanceState, ServiceRecords, Spec, read};
+use types::{NamespaceId, Slot};
+
+use super::sites::{labelled, ranged, share};
+use crate::components::{ComponentInput, ComponentPlanner};
+use crate::services::{ObservedHost, ObservedInstance, ProcessStatus, ServiceLimits};
+use crate::testing::Partition;
+
+const SPACE: Space = Space {
+    slot: Slot(3),
+    namespace: NamespaceId(2),
+};
+const NOW_MS: u64 = 1_000_000;
+
+fn commit(state: &mut Partition, change: Change) -> ServiceRecords {
+    let command = machine::Command {
+        slot: u32::from(SPACE.slot.0),
+        namespace: SPACE.namespace.0,
+        body: Some(Body::Service(Box::new(change.into()))),
+        ..machine::Command::default()
+    };
+    let result = state.apply(NOW_MS, command);
+    assert!(!matches!(result, Some(CommandResult::Refused(_))), "{result:?}");
+    let read = read::service_records(&state.view, SPACE).expect("an in-memory view cannot fail");
+    read.expect("the service exists")
+}
+
+/// Places `shards` shards of `size` instances, spread by site and zone. Each site has `hosts` hosts in two zones.
+fn place(sites: Vec<SiteShare>, hosts: u64, shards: u32, size: u32) -> Vec<Instance> {
+    let in_site = |site: &SiteShare| {
+        let zones = ["a", "b"].into_iter().cycle().take(hosts as usize);
+        zones
+            .map(|zone| labelled(&[("site", &site.name), ("zone", zone)]))
+            .collect::<Vec<_>>()
+    };
+    let mut hosts: BTreeMap<u64, ObservedHost> = (1..).zip(sites.iter().flat_map(in_site)).collect();
+    let mut component = Component {
+        name: "db".into(),
+        shards,
+        ..Component::default()
+    };
+    (component.spec.launch.command, component.spec.scaling.min) = (vec!["db".into()], size);
+    component.spec.placement.spread = vec!["site".into(), "zone".into()];
+    let mut apply = Apply::default();
+    (apply.spec.sites, apply.spec.components) = (sites, vec![component]);
+    apply.spec = Spec::with_defaults(apply.spec);
+    let (mut state, mut planner) = (Partition::default(), ComponentPlanner::default());
+    state.skipped_checks = 10_000;
+    commit(&mut state, Change::Apply(Box::new(apply)));
+    let claim = Claim {
+        owner: "test".into(),
+        ..Claim::default()
+    };
+    let mut records = commit(&mut state, Change::Claim(claim));
+    for _ in 0..10 + shards {
+        let input = ComponentInput {
+            records: &records,
+            hosts: hosts.clone(),
+            now_ms: NOW_MS,
+            wall_ms: NOW_MS,
+        };
+        if let Some(step) = planner.plan(input, &ServiceLimits::default()).take_reconcile() {
+            records = commit(&mut state, Change::Reconcile(Box::new(step)));
+        }
+        let in_state = |state| records.instances.iter().filter(move |one| one.state() == state);
+        if in_state(InstanceState::Ready).count() == (shards * size) as usize {
+            return records.instances;
+        }
+        for instance in in_state(InstanceState::Provisioning) {
+            let report = ObservedInstance {
+                incarnation: instance.incarnation,
+                process: ProcessStatus::Running { ready: true },
+                ..ObservedInstance::default()
+            };
+            let host = hosts.get_mut(&instance.host).expect("the host exists");
+            Arc::make_mut(&mut host.report)
+                .instances
+                .insert(instance.id, report);
+        }
+    }
+    panic!(
+        "not all instances became ready: {}",
+        records.service.status.reason
+    );
+}
+
+fn count_by<K: Ord>(instances: &[Instance], key: impl Fn(&Instance) -> K) -> Vec<usize> {
+    let mut counts: BTreeMap<K, usize> = BTreeMap::new();
+    instances
+        .iter()
+        .for_each(|instance| *counts.entry(key(instance)).or_default() += 1);
+    counts.into_values().collect()
+}
+
+#[test]
+fn shards_are_spread_over_sites_and_weights_decide_the_rest() {
+    let plain = vec![share("a", 3), share("b", 2), share("c", 1)];
+    let with_ranges = vec![
+        ranged("a", 3, 0, 9),
+        ranged("b", 2, 10, 19),
+        ranged("c", 1, 20, 29),
+    ];
+    for sites in [plain, with_ranges] {
+        let instances = place(sites.clone(), 4, 30, 2);
+        assert_eq!(count_by(&instances, |one| one.site.clone()), [30, 20, 10]);
+        assert_eq!(count_by(&instances, |one| (one.shard, one.site.clone())), [1; 60]);
+        let instances = place(sites, 4, 5, 3);
+        assert_eq!(count_by(&instances, |one| one.site.clone()), [5; 3]);
+    }
+}
+
+#[test]
+fn maximum_of_a_site_holds_over_all_shards_and_against_their_spread() {
+    let mut sites = vec![share("a", 1), share("b", 1)];
+    sites[1].max = Some(4);
+    let instances = place(sites, 4, 10, 2);
+    assert_eq!(count_by(&instances, |one| one.site.clone()), [16, 4]);
+    let zones: BTreeSet<_> = instances
+        .iter()
+        .map(|one| (one.shard, &one.site, &one.zone))
+        .collect();
+    assert_eq!(zones.len(), 20);
+}
+
+#[test]
+fn ten_thousand_instances_are_placed_evenly_on_a_thousand_hosts() {
+    let sites = (0..10).map(|n| share(&format!("site-{n}"), 1));
+    let instances = place(sites.collect(), 100, 2000, 5);
+    assert_eq!(count_by(&instances, |one| one.site.clone()), [1000; 10]);
+    assert_eq!(
+        count_by(&instances, |one| (one.shard, one.site.clone())).len(),
+        10_000
+    );
+    assert_eq!(count_by(&instances, |one| one.host), [10; 1000]);
+}

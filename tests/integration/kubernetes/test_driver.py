@@ -1,0 +1,323 @@
+"""The Kubernetes driver on a real cluster of two nodes: its contract, the Redis recipe, and failures."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import json
+import os
+import signal
+import time
+import unittest
+from collections.abc import Callable
+from typing import Any
+
+from clusters import Machine, local_volume, output, wait
+from deployment import PatientSandbox, edit, read_recipe
+from fault_proxy import FaultProxy
+from image import IMAGE
+
+from clients import PASSWORD, Redis
+
+OPTIONS = f'kubernetes = {{ image = "{IMAGE}", image_pull_policy = "Never" }}'
+NO_FINALIZERS = '--patch={"metadata": {"finalizers": null}}'
+# Each start appends its incarnation to a file on its volume.
+COUNTER = """
+    command = '''
+    echo "$HOLDFAST_INCARNATION" >>starts
+    echo "start $HOLDFAST_INCARNATION at $HOLDFAST_ADDRESS"
+    trap 'echo "interrupted $HOLDFAST_INCARNATION"; exit' INT
+    while :; do sleep 1 & wait; done
+    '''
+    stop_signal = "SIGINT"
+    volume = { retain = "1h" }
+"""
+
+
+class DriverTest(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls) -> None:
+        cls.cluster = Machine({"east": 2}).clusters["east"]
+        cls.proxy = FaultProxy(cls.cluster, "agent")
+        cls.cluster.kubeconfig = FaultProxy(cls.cluster, "kubectl").kubeconfig
+        cls.sandbox = PatientSandbox(directory=cls.cluster.machine.dir / "holdfast")
+        cls.sandbox.dir.mkdir()
+        keyring = cls.sandbox.dir / cls.sandbox.write("keyring", base64.b64encode(os.urandom(32)).decode())
+        repository = f"snapshots.repository=file://{cls.sandbox.dir}/repository"
+        cls.sandbox.cluster(1, 1, "--set", repository, "--set", f"auth.keyring={keyring}")
+        cls.sandbox.output("secret", "set", "redis-password", "--file", cls.sandbox.write("secret", PASSWORD))
+        flags = ["--site", "east", "--kubernetes", "--kubeconfig", cls.proxy.kubeconfig]
+        cls.agent = cls.sandbox.spawn("agent", "agent", "--name", "east", "--data-dir", "agent", *flags)
+        wait("the agent has attached", lambda: cls.sandbox.json("host", "list")["hosts"])
+
+    def apply(self, name: str, text: str) -> None:
+        file = self.sandbox.write(f"{name}.toml", f'name = "{name}"\n{OPTIONS}\n{text}')
+        self.sandbox.output("service", "apply", file)
+        self.addCleanup(self.sandbox.run, "service", "delete", name, "--yes")
+
+    def delete(self, name: str) -> None:
+        self.sandbox.output("service", "delete", name, "--yes")
+        wait(f"nothing of {name} is left", lambda: not self.objects("pods,pvc,configmaps", name))
+
+    def objects(self, kinds: str, service: str, *labels: str) -> list[Any]:
+        selector = ",".join([f"holdfast.io/service={service}", *labels])
+        return self.cluster.get(kinds, f"--selector={selector}")["items"]
+
+    def instances(self, service: str) -> list[Any]:
+        return self.sandbox.json("instance", "list", service)["instances"]
+
+    def await_pod(self, service: str, incarnation: int) -> Any:
+        """Returns the Pod of a service's only instance, once Kubernetes regards that start as ready."""
+
+        def ready() -> Any:
+            pods = self.objects("pods", service)
+            assert [pod["metadata"]["annotations"]["holdfast.io/incarnation"] for pod in pods] == [
+                str(incarnation)
+            ]
+            assert ("Ready", "True") in [
+                (c["type"], c["status"]) for c in pods[0]["status"].get("conditions", [])
+            ]
+            return pods[0]
+
+        return wait(f"start {incarnation} of {service} is ready", ready)
+
+    def run_in(self, pod: Any, script: str) -> str:
+        return self.cluster.kubectl("exec", pod["metadata"]["name"], "--", "sh", "-c", script)
+
+    def assert_starts(self, service: str, last: int) -> None:
+        pod = self.await_pod(service, last)
+        wait(
+            "the start is recorded",
+            lambda: str(last) in self.run_in(pod, "cat /holdfast/data/starts").split(),
+        )
+        self.assertEqual(
+            self.run_in(pod, "cat /holdfast/data/starts").split(), [str(n + 1) for n in range(last)]
+        )
+
+    def await_text(self, text: str, *command: object) -> None:
+        def is_shown() -> bool:
+            shown = self.sandbox.output(*command)
+            assert text in shown, shown
+            return True
+
+        wait(f"{command} shows {text!r}", is_shown)
+
+    def assert_stays(self, seconds: int, read: Callable[[], object]) -> None:
+        first, end = read(), time.monotonic() + seconds
+        while time.monotonic() < end:
+            self.assertEqual(read(), first)
+            time.sleep(1)
+
+    def restart_agent(self) -> None:
+        self.agent.stop(signal.SIGKILL)
+        self.agent.start(self.sandbox.binary)
+
+    def test_conformance_suite(self) -> None:
+        """Its Pods use the host network."""
+        directory = self.cluster.dir / "conformance"
+        directory.mkdir()
+        volumes = [local_volume("east-1", directory / str(instance)) for instance in range(1, 9)]
+        for instance, volume in enumerate(volumes, 1):
+            volume["spec"]["storageClassName"] = f"conformance-{instance}"
+        self.cluster.create(volumes)
+        program = self.sandbox.binary.with_name("kubernetes-conformance")
+        self.assertIn("conforms", output(program, self.proxy.kubeconfig, IMAGE, directory))
+
+    def test_volume_is_retained_until_it_is_deleted(self) -> None:
+        self.apply("kept", COUNTER + "instances = 2")
+        wait("two instances are ready", lambda: [i["state"] for i in self.instances("kept")] == ["ready"] * 2)
+        for size in [1, 2]:
+            self.sandbox.output("service", "scale", "kept", size, "--force")
+            wait("the Pods follow", lambda size=size: len(self.objects("pods", "kept")) == size)
+            self.assertEqual(len(self.objects("pvc", "kept")), 2)
+        wait("two instances are ready", lambda: [i["state"] for i in self.instances("kept")] == ["ready"] * 2)
+        second = self.objects("pods", "kept", "holdfast.io/ordinal=1")[0]
+        wait("the data is back", lambda: len(self.run_in(second, "cat /holdfast/data/starts").split()) == 2)
+        self.sandbox.output("service", "scale", "kept", 1, "--force")
+
+        def retained() -> list[Any]:
+            volumes = self.sandbox.json("volume", "list", "kept")["volumes"]
+            return [volume for volume in volumes if volume["state"] == "retained"]
+
+        self.sandbox.output(
+            "volume", "delete", "kept", wait("a volume is retained", retained)[0]["id"], "--yes"
+        )
+        wait("its claim is deleted", lambda: len(self.objects("pvc", "kept")) == 1)
+        self.delete("kept")
+
+    def test_options_and_secrets_reach_a_stateless_pod(self) -> None:
+        self.apply(
+            "plain",
+            """
+            command = 'echo "$(id -u) $(cat "$HOLDFAST_SHARED/made")"; exec redis-server --port $PORT --protected-mode no'
+            setup = 'echo by setup >made'
+            user = "1234"
+            ports = { redis = 6379 }
+            readiness = { tcp = true }
+            limits = { cpu = 1, memory = "200MiB" }
+            secrets = { AS_TEXT = "redis-password", AS_FILE = { name = "redis-password", file = true } }
+            """,
+        )
+        pod = self.await_pod("plain", 1)
+        self.await_text("1234 by setup", "service", "logs", "plain")
+        (instance,) = wait(
+            "it is ready", lambda: [i for i in self.instances("plain") if i["state"] == "ready"]
+        )
+        self.assertEqual(instance["addresses"], {"redis": f"{pod['status']['podIP']}:6379"})
+        self.assertEqual(instance["node"], pod["spec"]["nodeName"])
+        self.assertEqual(
+            pod["spec"]["containers"][0]["resources"]["limits"], {"cpu": "1", "memory": str(200 << 20)}
+        )
+        self.assertEqual(self.run_in(pod, "cat /holdfast/run/values/AS_FILE"), PASSWORD)
+        self.assertNotIn(PASSWORD, json.dumps(self.cluster.get("pods,pvc,configmaps,secrets,events")))
+        self.assertEqual(self.objects("pvc", "plain"), [])
+        self.delete("plain")
+
+    def test_failed_starts_give_their_reason(self) -> None:
+        self.apply("program", 'command = ["no-such-program"]')
+        self.apply("setup", "command = 'sleep 600'\nsetup = 'echo no luck; exit 3'")
+        self.apply("exit", "command = 'echo last words; exit 7'")
+        self.await_text("no such program in the image", "service", "describe", "program")
+        self.await_text("setup failed: exit status: 3: no luck", "service", "describe", "setup")
+        self.await_text("exit status: 7", "service", "describe", "exit")
+        self.await_text("last words", "service", "logs", "exit")
+        for name in ["program", "setup", "exit"]:
+            self.delete(name)
+
+    def test_each_start_runs_once_despite_api_failures_and_agent_restarts(self) -> None:
+        self.proxy.start_faults()
+        self.addCleanup(setattr, self.proxy, "is_faulty", False)
+        self.apply("faulty", COUNTER)
+        last = 1
+        while last < 3 or len(self.proxy.injected) < 4:
+            self.assert_starts("faulty", last)
+            wait("it is ready", lambda: self.instances("faulty")[0]["state"] == "ready")
+            self.sandbox.output("service", "restart", "faulty")
+            last += 1
+            wait(
+                "the next Pod exists",
+                lambda n=last: f"faulty-1-{n}-" in json.dumps(self.objects("pods", "faulty")),
+            )
+            self.restart_agent()
+        self.assert_starts("faulty", last)
+        self.await_text(f"start {last} at", "service", "logs", "faulty")
+        log = self.sandbox.output("service", "logs", "faulty")
+        self.assertEqual([log.count("start 1 at"), log.count("interrupted 1")], [1, 1], log)
+        self.delete("faulty")
+
+    def test_pod_deleted_while_the_agent_is_down_is_audited_and_not_launched_again(self) -> None:
+        self.apply("deleted", COUNTER)
+        self.assert_starts("deleted", 1)
+        self.agent.stop(signal.SIGKILL)
+        self.cluster.kubectl(
+            "delete", "pods", "--selector=holdfast.io/service=deleted", "--force", "--wait=false"
+        )
+        self.agent.start(self.sandbox.binary)
+        self.assert_starts("deleted", 2)
+        self.await_text("guard/Bypassed", "audit", "--export")
+        self.delete("deleted")
+
+    def test_force_deleted_pod_is_not_replaced_while_it_may_run(self) -> None:
+        self.apply("forced", COUNTER)
+        for incarnation, is_removed in [(1, False), (2, True)]:
+            self.assert_starts("forced", incarnation)
+            pod = self.await_pod("forced", incarnation)
+            name, kubelet = pod["metadata"]["name"], self.cluster.kubelet_pid(pod["spec"]["nodeName"])
+            os.kill(kubelet, signal.SIGSTOP)
+            try:
+                self.cluster.kubectl("delete", "pod", name, "--force", "--wait=false")
+                if is_removed:
+                    self.cluster.kubectl("patch", "pod", name, "--type=merge", NO_FINALIZERS)
+                self.await_text(
+                    "may still run" if is_removed else "is terminating", "instance", "list", "forced"
+                )
+                self.sandbox.output("service", "restart", "forced")
+                self.restart_agent()
+                self.assert_stays(
+                    10, lambda: [pod["metadata"]["name"] for pod in self.objects("pods", "forced")]
+                )
+                self.assertEqual(len(self.objects("pods", "forced")), int(not is_removed))
+            finally:
+                os.kill(kubelet, signal.SIGCONT)
+            if is_removed:
+                confirmation = f"holdfast.io/confirmed-stopped={name}"
+                self.cluster.kubectl("annotate", "pvc", "--selector=holdfast.io/service=forced", confirmation)
+        self.assert_starts("forced", 3)
+        self.delete("forced")
+
+    def primary(self, service: str) -> Any:
+        """Returns the primary's Pod, once the service is ready and the labels agree with the controllers."""
+
+        def labelled() -> Any:
+            (group,) = self.sandbox.json("service", "topology", service)["groups"]
+            members = [member["instance"] for member in group["members"]]
+            assert sorted((m["role"], m["state"]) for m in members) == [
+                ("primary", "ready"),
+                ("replica", "ready"),
+            ]
+            pods = {
+                pod["metadata"]["labels"].get("holdfast.io/role"): pod
+                for pod in self.objects("pods", service)
+            }
+            ids = {
+                role: int(pod["metadata"]["annotations"]["holdfast.io/instance"])
+                for role, pod in pods.items()
+            }
+            assert ids == {member["role"]: member["id"] for member in members}, ids
+            return pods["primary"]
+
+        return wait(f"{service} has a labelled primary", labelled)
+
+    def connect(self, service: str) -> contextlib.closing[Redis]:
+        pod = self.primary(service)
+        port = pod["spec"]["containers"][0]["ports"][0]["containerPort"]
+        return contextlib.closing(Redis(f"{pod['status']['podIP']}:{port}", replicas=1))
+
+    def test_redis_recipe(self) -> None:
+        recipe = edit(
+            edit(read_recipe("redis"), "instances = 3", f"instances = 2\n{OPTIONS}"), "acks = 1", ""
+        )
+        file = self.sandbox.write("cache.toml", recipe)
+        self.sandbox.output("service", "apply", file)
+        with self.connect("cache") as client:
+            client.write(1)
+            # The backup is then copied in several parts.
+            client.call("SET", "large", os.urandom(4 << 20).hex())
+        self.assertEqual(len({pod["spec"]["nodeName"] for pod in self.objects("pods", "cache")}), 2)
+
+        def state() -> object:
+            (group,) = self.sandbox.json("service", "topology", "cache")["groups"]
+            return group["term"], [
+                (m["instance"]["incarnation"], m["instance"]["role"]) for m in group["members"]
+            ]
+
+        # The outage is longer than `failover_after`.
+        before = state()
+        self.cluster.api_server.stop()
+        self.assert_stays(15, state)
+        self.cluster.api_server.start()
+        wait("the API server is back", lambda: self.cluster.kubectl("get", "--raw", "/readyz"))
+        self.assert_stays(5, state)
+        self.restart_agent()
+        old = self.primary("cache")["metadata"]["name"]
+        self.assertEqual(state(), before)
+
+        self.sandbox.output("service", "switchover", "cache")
+        wait("the other Pod is primary", lambda: self.primary("cache")["metadata"]["name"] != old)
+        old = self.primary("cache")["metadata"]["name"]
+        self.cluster.kubectl("delete", "pod", old)
+        with self.connect("cache") as client:
+            client.write(2)
+            self.assertEqual(client.missing([1, 2]), [])
+
+        self.sandbox.output("service", "backup", "create", "cache")
+        backups = lambda: self.sandbox.json("service", "backup", "list", "cache")["backups"]  # noqa: E731
+        (backup,) = wait("the backup is complete", lambda: [b["name"] for b in backups() if b["complete"]])
+        file = self.sandbox.write(
+            "copy.toml", edit(recipe, 'name = "cache"', 'name = "copy"').replace(":6", ":7")
+        )
+        self.sandbox.output("service", "backup", "restore", backup, "--name", "copy", "--file", file)
+        with self.connect("copy") as client:
+            self.assertEqual((client.missing([1, 2]), client.call("STRLEN", "large")), ([], 8 << 20))
+        for name in ["cache", "copy"]:
+            self.delete(name)
