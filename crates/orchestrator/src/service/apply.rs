@@ -130,7 +130,9 @@ async fn check_dry_run(
     let records = view::read_records(&service.core, space).await?;
     if let Some(old) = records.spec() {
         let gate = service.gate(space, &records);
-        guard::enforce(&gate.request_spec(old, &apply.spec, &service.initiator()))?;
+        let checked = guard::enforce(&gate.request_spec(old, &apply.spec, &service.initiator()));
+        // The CLI begins every apply with a dry run, so this is the only trace of a denied one.
+        checked.inspect_err(|error| service.audit_denial(error))?;
     }
     service.check_change(&records, &apply.spec, records.service.scaled, false)
 }

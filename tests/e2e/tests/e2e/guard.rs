@@ -161,7 +161,7 @@ async fn initiator_is_checked_on_every_path_and_denials_are_audited() -> Result<
     ] {
         bob.check(line, 1, &[DENIED, "allow", "user:bob"])?;
     }
-    fixture.await_metric("holdfast_guard_denials_total 9").await?;
+    fixture.await_metric("holdfast_guard_denials_total 10").await?;
     bob.check("guard check web restart", 1, &[DENIED])?;
     bob.check("guard check web restart --as token:ci", 0, &[])?;
     bob.check("change plan web --restart", 0, &[DENIED])?;
