@@ -238,6 +238,9 @@ class ManualTest(unittest.TestCase):
     def test_getting_started(self) -> None:
         self.follow("docs/getting-started.md")
 
+    def test_changes(self) -> None:
+        self.follow("docs/changes.md")
+
     def test_security(self) -> None:
         self.follow("docs/security.md")
 

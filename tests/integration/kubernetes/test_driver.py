@@ -149,7 +149,7 @@ class DriverTest(unittest.TestCase):
         self.apply(
             "plain",
             """
-            command = 'echo "$(id -u) $(cat "$HOLDFAST_SHARED/made")"; exec redis-server --port $PORT --protected-mode no'
+            command = 'echo $(id -u; cat $HOLDFAST_SHARED/made); exec redis-server --port $PORT'
             setup = 'echo by setup >made'
             user = "1234"
             ports = { redis = 6379 }
@@ -311,7 +311,10 @@ class DriverTest(unittest.TestCase):
             self.assertEqual(client.missing([1, 2]), [])
 
         self.sandbox.output("service", "backup", "create", "cache")
-        backups = lambda: self.sandbox.json("service", "backup", "list", "cache")["backups"]  # noqa: E731
+
+        def backups() -> list[Any]:
+            return self.sandbox.json("service", "backup", "list", "cache")["backups"]
+
         (backup,) = wait("the backup is complete", lambda: [b["name"] for b in backups() if b["complete"]])
         file = self.sandbox.write(
             "copy.toml", edit(recipe, 'name = "cache"', 'name = "copy"').replace(":6", ":7")

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import image
-from clusters import ROUTER, Cluster, Machine, wait
+from clusters import ROUTER, Cluster, Daemon, Machine, output, run, wait
 from deployment import PatientSandbox, Service, await_writes, edit, lost_writes, read_recipe
 from store import request
 
@@ -60,7 +60,8 @@ class Installation:
         holdfast = self.sandbox.output
         holdfast("tls", "init", "--dir", "tls")
         holdfast("tls", "issue", "user", "admin", "--admin", "--dir", "tls")
-        holdfast("tls", "issue", "controller", "controller", "--host", f"*.{CONTROLLERS}", "--dir", "tls")
+        hosts = ["--host", f"*.{CONTROLLERS}", "--host", "127.0.0.1"]
+        holdfast("tls", "issue", "controller", "controller", *hosts, "--dir", "tls")
         holdfast(
             "tls", "issue", "server", "webhook", "--host", "holdfast-webhook.holdfast.svc", "--dir", "tls"
         )
@@ -206,6 +207,7 @@ class SitesTest(unittest.TestCase):
         return wait(f"{cluster.name} has a {role}", lambda: self.pods(cluster, selector))[0]
 
     def move_primary(self, host: str) -> None:
+        self.settle()
         target = next(member for member in self.service.members() if member.host == host)
         if target.role != "primary":
             self.service.command("switchover", "--shard", 0, "--to", target.id)
@@ -215,10 +217,14 @@ class SitesTest(unittest.TestCase):
     def decided(self, cluster: Cluster, *arguments: object) -> subprocess.CompletedProcess[str]:
         """Runs kubectl, and again if the webhook has timed out on a busy machine."""
 
+        errors = []
+
         def attempt() -> subprocess.CompletedProcess[str]:
             result = cluster.attempt(*arguments)
+            errors.append(result.stderr)
             for undecided in ["failed calling webhook", "cannot get a decision", "no decision in"]:
-                assert undecided not in result.stderr, result.stderr
+                assert result.returncode == 0 or undecided not in result.stderr, result.stderr
+            result.stderr = "".join(errors)
             return result
 
         return wait("the webhook decides", attempt)
@@ -233,6 +239,34 @@ class SitesTest(unittest.TestCase):
         )
         self.installation.wait_healthy()
         self.assertEqual(len(self.sandbox.json("nodes", "list")["nodes"]), 3)
+
+    def test_chart_serves_through_a_forwarded_port(self) -> None:
+        kubectl = ["kubectl", f"--kubeconfig={self.east.kubeconfig}", OWN]
+        forward = Daemon(
+            self.sandbox.dir / "forward.log", *kubectl, "port-forward", "holdfast-controller-0", "12379:2379"
+        )
+        self.addCleanup(forward.stop)
+        tls = self.sandbox.dir / "tls"
+        sites = [self.sandbox.binary, "--endpoints=127.0.0.1:12379", f"--cacert={tls}/ca.crt", "site", "list"]
+        admin = [f"--cert={tls}/admin.crt", f"--key={tls}/admin.key"]
+        self.assertIn("west", wait("the port is forwarded", lambda: output(*sites, *admin)))
+        self.assertIn("anonymous", run(*sites).stderr)
+
+    def test_chart_checks_its_values(self) -> None:
+        template = ["helm", "template", "other", CHART, OWN, "--set=agent.site=a,webhook.caBundle=x"]
+        restricted = "--set=webhook.allowedCIDRs={10.0.0.1/32}"
+        for settings, error in [
+            ([], "anyone who can call the webhook"),
+            ([restricted, "--set=agent.site="], "set agent.site"),
+            ([restricted, "--set=controller.enabled=false"], "set endpoints"),
+            ([restricted, "--set=agent.namespace=holdfast"], "must differ"),
+        ]:
+            self.assertIn(error, run(*template, *settings).stderr)
+        manifests = output(*template, restricted, "--set=controller.externalServiceType=LoadBalancer")
+        created = self.east.kubectl("create", "--dry-run=server", "--filename=-", stdin=manifests)
+        self.assertIn("networkpolicy.networking.k8s.io/other-webhook", created)
+        self.assertIn("service/other-controller-2", created)
+        print("not exercised: NetworkPolicy and load balancers, which these clusters lack", flush=True)
 
     def test_chart_grants_little(self) -> None:
         for part, *action in [
@@ -302,7 +336,7 @@ class SitesTest(unittest.TestCase):
     def test_drain_switches_over_first(self) -> None:
         self.move_primary("east")
         self.pod(self.east, "primary")
-        result = self.east.attempt("drain", "east-2", *DRAIN)
+        result = self.decided(self.east, "drain", "east-2", *DRAIN)
         self.assertEqual(result.returncode, 0, result.stderr)
         self.assertIn("rule primary", result.stderr)
         self.assertEqual(self.pods(self.east), [])

@@ -236,8 +236,12 @@ impl Pass<'_> {
             return Activity::Running(text);
         }
         if stalled_ms <= self.now_ms {
-            let cause = self.problem().or_else(|| self.obstacle(plan));
-            let cause = cause.unwrap_or_else(|| "see `holdfast service describe`".to_owned());
+            let causes: Vec<String> = self.obstacle(plan).into_iter().chain(self.problem()).collect();
+            let cause = if causes.is_empty() {
+                "see `holdfast service describe`".to_owned()
+            } else {
+                causes.join("; ")
+            };
             return Activity::Blocked(format!("no progress: {cause}"));
         }
         let mut phases = all.groups.values().map(|group| group.replication.phase());
@@ -268,7 +272,7 @@ impl Pass<'_> {
             })
     }
 
-    /// What a plan is likely to be waiting for, although nothing is reported as wrong.
+    /// What a plan is likely to be waiting for.
     fn obstacle(&self, plan: &ChangePlan) -> Option<String> {
         let all = self.changes.all;
         if !plan.kind().is_rollout() && all.service.status.rollout.is_some() {

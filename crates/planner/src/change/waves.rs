@@ -200,6 +200,12 @@ impl<'a> Shard<'a> {
             .is_some_and(|group| group.stage() == Stage::Bootstrapping)
     }
 
+    /// Whether its primary is handing over its role.
+    pub(super) fn is_demoting(&self) -> bool {
+        self.group
+            .is_some_and(|group| group.replication.phase() == RolePhase::Demoting)
+    }
+
     /// Whether it has been ready, so that restarting it counts against `max_shards`.
     fn is_started(&self) -> bool {
         self.group.is_some_and(|group| group.started)
@@ -318,11 +324,12 @@ impl<'a> Waves<'a> {
         }
         let turns = self.turns();
         for (shard, has_turn) in self.shards.iter_mut().zip(turns) {
-            let waits_as_a_whole = shard.waits_as_a_whole();
+            let (waits_as_a_whole, is_demoting) = (shard.waits_as_a_whole(), shard.is_demoting());
             let mut are_replicas_done = true;
             for member in &mut shard.members {
                 let waits_for_turn = !has_turn && (member.is_ready() || waits_as_a_whole);
-                let waits_for_replicas = member.is_primary && member.is_ready() && !are_replicas_done;
+                let waits_for_replicas =
+                    member.is_primary && (is_demoting || (member.is_ready() && !are_replicas_done));
                 member.is_held |= !member.has_started() && (waits_for_turn || waits_for_replicas);
                 are_replicas_done &= member.has_finished();
             }

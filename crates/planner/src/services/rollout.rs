@@ -212,6 +212,24 @@ impl ServicePlanner<'_> {
         true
     }
 
+    /// The stale instances that may be replaced now, in the order of their replacement.
+    fn replacement_order(&self) -> Vec<u64> {
+        let mut stale = self.stale();
+        // The failure of a primary is committed first, because it changes the remaining steps of a plan.
+        let is_failing_primary = |id: u64| id == self.group.replication.primary && self.has_transitioned(id);
+        stale.retain(|id| !self.is_held(*id) && !is_failing_primary(*id));
+        // Replace instances that are not ready first, then from the highest ordinal down, and the primary last.
+        stale.sort_by_key(|id| {
+            let instance = &self.instances[id];
+            (
+                instance.id == self.group.replication.primary && !has_no_process(instance),
+                instance.state() == InstanceState::Ready,
+                std::cmp::Reverse(instance.ordinal),
+            )
+        });
+        stale
+    }
+
     /// Advances a rolling update, in place or with surge instances.
     fn advance_rolling(&mut self, desired: usize) {
         let update = &self.spec.update;
@@ -222,17 +240,7 @@ impl ServicePlanner<'_> {
         } else {
             update.max_unavailable as usize
         };
-        let mut stale = self.stale();
-        stale.retain(|id| !self.is_held(*id));
-        // Replace instances that are not ready first, then from the highest ordinal down, and the primary last.
-        stale.sort_by_key(|id| {
-            let instance = &self.instances[id];
-            (
-                instance.id == self.group.replication.primary && !has_no_process(instance),
-                instance.state() == InstanceState::Ready,
-                std::cmp::Reverse(instance.ordinal),
-            )
-        });
+        let stale = self.replacement_order();
         let ready = |planner: &Self| {
             planner
                 .holders()

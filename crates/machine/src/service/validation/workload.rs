@@ -196,7 +196,14 @@ impl Spec {
                 "the port of the last shard would exceed 65535",
             );
         }
-        for (name, hook) in &spec.hooks {
+        spec.validate_hooks_and_files(errors);
+        if let Some(roles) = &spec.roles {
+            spec.validate_roles(roles, errors);
+        }
+    }
+
+    fn validate_hooks_and_files(&self, errors: &mut ValidationErrors) {
+        for (name, hook) in &self.hooks {
             let (field, known) = (
                 format!("hooks.{name}"),
                 [&hook::QUICK[..], &hook::MOVING_DATA[..]].concat(),
@@ -208,13 +215,10 @@ impl Spec {
             );
             errors.require(!hook.command.is_empty(), &field, "command must not be empty");
         }
-        for name in spec.files.keys() {
+        for name in self.files.keys() {
             let is_valid = is_name(name, "._-") && !name.starts_with('.') && name.len() <= 128;
             let text = "name must be 1 to 128 letters, digits, dots, dashes or underscores, and not start with a dot";
             errors.require(is_valid, &format!("files.{name}"), text);
-        }
-        if let Some(roles) = &spec.roles {
-            spec.validate_roles(roles, errors);
         }
     }
 

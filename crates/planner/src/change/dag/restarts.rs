@@ -1,8 +1,7 @@
 //! The steps of an update or a restart: restarts, switchovers, and the gates between waves and components.
 
-use machine::service::group::RolePhase;
 use machine::service::workload::{Election, hook};
-use machine::service::{Group, Spec};
+use machine::service::{InstanceIntent, Spec};
 
 use super::{Dag, PlanStep, StepState};
 use crate::change::waves::{Shard, Waves};
@@ -60,9 +59,7 @@ impl Dag {
         steps: &mut Vec<u32>,
     ) {
         let (first, wave) = (steps.len(), index as u32 + 1);
-        let is_demoting = shard
-            .group
-            .is_some_and(|group| group.replication.phase() == RolePhase::Demoting);
+        let is_demoting = shard.is_demoting();
         let has_ended = shard
             .group
             .is_some_and(|group| group.status.rollout.is_none() && group.started);
@@ -72,9 +69,9 @@ impl Dag {
             let mut after = gates[..if waits { gates.len() } else { 0 }].to_vec();
             if member.is_primary && (member.is_ready() || is_demoting) && !member.has_started() {
                 after.extend(&steps[first..]);
-                if shard.group.is_some_and(|group| switches_over(waves.part, group)) {
-                    // An operator may have requested it.
-                    let is_running = is_demoting && !member.is_held && self.are_done(&after);
+                if is_demoting || switches_over(waves.part, shard) {
+                    // An operator may have requested one before its time.
+                    let is_running = is_demoting && self.are_done(&after);
                     let step = PlanStep::of_instance(
                         "switchover",
                         member.instance,
@@ -95,9 +92,10 @@ impl Dag {
 }
 
 /// Whether the primary hands over its role before it is restarted.
-fn switches_over(part: &Spec, group: &Group) -> bool {
+fn switches_over(part: &Spec, shard: &Shard) -> bool {
     let can_switch = |election| election == Election::Holdfast || part.hooks.contains_key(hook::SWITCHOVER);
-    group.instances.len() > 1
+    let mut replicas = shard.members.iter().filter(|member| !member.is_primary);
+    replicas.any(|member| member.instance.intent() == InstanceIntent::Same)
         && part
             .roles
             .as_ref()

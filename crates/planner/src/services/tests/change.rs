@@ -129,9 +129,10 @@ fn plan_without_progress_is_blocked() {
     until(&mut world, |world| {
         last_plan(&world.records()).progress.is_blocked
     });
-    assert_eq!(
-        last_plan(&world.records()).progress.reason,
-        "no progress: instance 6 is still Starting"
+    let reason = last_plan(&world.records()).progress.reason;
+    assert!(
+        reason.starts_with("no progress: instance 6 is still Starting"),
+        "{reason}"
     );
 }
 
