@@ -72,6 +72,8 @@ macro_rules! write_with_metadata {
 mod access;
 pub(crate) mod backups;
 mod changes;
+mod entities;
+pub(crate) mod entity_store;
 mod guard;
 pub(crate) mod hosts;
 mod import;

@@ -3,6 +3,7 @@
 
 use crate::tls::Closed;
 use holdfast_api::metadata;
+use holdfast_api::v1::EntityErrorKind;
 use std::fmt;
 use std::time::Duration;
 use tonic::{Code, Status};
@@ -82,6 +83,7 @@ impl ErrorKind {
                 ErrorKind::Unknown
             }
             Code::PermissionDenied | Code::Unauthenticated => ErrorKind::Denied,
+            Code::Unimplemented if entity_kind(status).is_some() => ErrorKind::Invalid,
             Code::Unimplemented => ErrorKind::Unsupported,
             Code::DataLoss => ErrorKind::Corrupt,
             Code::Internal if is_broken_connection(status) => ErrorKind::Unknown,
@@ -106,6 +108,7 @@ pub struct Error {
     /// Whether the server rejected this attempt without proposing it. This says nothing about earlier
     /// attempts.
     pub(crate) not_sent: bool,
+    pub(crate) entity_kind: Option<EntityErrorKind>,
 }
 
 impl fmt::Display for Error {
@@ -125,6 +128,11 @@ impl Error {
         self.kind == ErrorKind::Refused && self.message.starts_with(GUARD_DENIAL)
     }
 
+    /// Returns why the call of an entity did not succeed, if the controller has said so.
+    pub fn entity_kind(&self) -> Option<EntityErrorKind> {
+        self.entity_kind
+    }
+
     pub(crate) fn new(kind: ErrorKind, operation: &'static str, message: impl Into<String>) -> Error {
         Error {
             kind,
@@ -133,6 +141,7 @@ impl Error {
             endpoint: None,
             retry_after: None,
             not_sent: false,
+            entity_kind: None,
         }
     }
 
@@ -144,6 +153,7 @@ impl Error {
             endpoint: Some(endpoint.to_owned()),
             retry_after: retry_after(status),
             not_sent: is_not_sent(status),
+            entity_kind: entity_kind(status),
         }
     }
 
@@ -161,6 +171,11 @@ impl Error {
             | ErrorKind::Internal => false,
         }
     }
+}
+
+fn entity_kind(status: &Status) -> Option<EntityErrorKind> {
+    let name = status.metadata().get(metadata::ENTITY_ERROR)?;
+    EntityErrorKind::from_str_name(name.to_str().ok()?)
 }
 
 fn is_not_sent(status: &Status) -> bool {

@@ -92,6 +92,7 @@ mod tls;
 
 pub use call::NewNamespace;
 pub use call::backups::BackupStream;
+pub use call::entity_store::{MemberStream, connect_member};
 pub use call::services::{EndpointStream, ServiceStream};
 pub use call::snapshots::{
     NamespaceRestoreStream, NewSnapshot, PruneStream, SnapshotJobStream, VerifyStream,

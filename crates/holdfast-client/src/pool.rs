@@ -258,6 +258,17 @@ impl EndpointPool {
         Err(Error::new(kind, operation, message))
     }
 
+    /// Returns a new connection to the first endpoint, which is neither pooled nor pinned to a cluster.
+    pub(crate) async fn connect_first(&self, deadline: Instant) -> Result<Channel, Error> {
+        let member = &self.members[0];
+        let (kind, text) = match self.dial_until(member, deadline).await {
+            Ok(channel) => return Ok(channel),
+            Err(ConnectError::Rejected(text)) => (ErrorKind::Denied, text),
+            Err(ConnectError::Unreachable(text)) => (ErrorKind::Unavailable, text),
+        };
+        Err(Error::new(kind, "Connect", format!("{} {text}", member.name)))
+    }
+
     /// Starts the endpoint's cooldown and moves on to the next endpoint. If `broken`, also drops the
     /// connection.
     pub(crate) fn mark_failed(&self, connection: &Connection, broken: bool) {
@@ -271,6 +282,13 @@ impl EndpointPool {
         }
         self.next
             .store((connection.index + 1) % self.members.len(), Ordering::Relaxed);
+    }
+
+    async fn dial_until(&self, member: &PoolMember, deadline: Instant) -> Result<Channel, ConnectError> {
+        let round_trips = self.credentials.tls.as_ref().map_or(1, |_| TLS_ROUND_TRIPS);
+        let limit = deadline.min(Instant::now() + self.options.connect_timeout * round_trips);
+        let result = timeout_at(limit, self.dial(member)).await;
+        result.unwrap_or_else(|_| Err(ConnectError::Unreachable("connection timed out".to_owned())))
     }
 
     async fn dial(&self, member: &PoolMember) -> Result<Channel, ConnectError> {
@@ -322,11 +340,7 @@ impl EndpointPool {
                 });
             }
         }
-        let round_trips = self.credentials.tls.as_ref().map_or(1, |_| TLS_ROUND_TRIPS);
-        let limit = deadline.min(Instant::now() + self.options.connect_timeout * round_trips);
-        let result = timeout_at(limit, self.dial(member)).await;
-        let result =
-            result.unwrap_or_else(|_| Err(ConnectError::Unreachable("connection timed out".to_owned())));
+        let result = self.dial_until(member, deadline).await;
         let mut state = lock(&member.state);
         match result {
             Ok(channel) => {

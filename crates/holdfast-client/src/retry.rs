@@ -17,6 +17,8 @@ use holdfast_api::v1::backups_client::BackupsClient;
 use holdfast_api::v1::changes_client::ChangesClient;
 use holdfast_api::v1::cluster_client::ClusterClient;
 use holdfast_api::v1::endpoints_client::EndpointsClient;
+use holdfast_api::v1::entities_client::EntitiesClient;
+use holdfast_api::v1::entity_store_client::EntityStoreClient;
 use holdfast_api::v1::groups_client::GroupsClient;
 use holdfast_api::v1::guard_client::GuardClient;
 use holdfast_api::v1::instances_client::InstancesClient;
@@ -76,7 +78,7 @@ macro_rules! services {
 services! {
     ClusterClient SnapshotsClient ServicesClient InstancesClient OperationsClient EndpointsClient AgentsClient
     JobsClient VolumesClient RolloutsClient GroupsClient BackupsClient AccessClient SecretsClient AuditClient
-    SitesClient SchedulingClient ChangesClient GuardClient
+    SitesClient SchedulingClient ChangesClient GuardClient EntitiesClient EntityStoreClient
 }
 
 /// Returns a generated client that uses `connection`.
@@ -143,7 +145,13 @@ impl Client {
         }
     }
 
-    async fn attempt<C, Q, A, F, S>(&self, plan: CallPlan, message: Q, send: &S) -> Result<A, Error>
+    /// Sends `message` once.
+    pub(crate) async fn attempt<C, Q, A, F, S>(
+        &self,
+        plan: CallPlan,
+        message: Q,
+        send: &S,
+    ) -> Result<A, Error>
     where
         C: GrpcStub,
         F: Future<Output = Result<Response<A>, Status>>,

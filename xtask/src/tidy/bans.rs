@@ -50,6 +50,8 @@ const SOCKET_CRATES: &[&str] = &[
 
 /// The one other file that may open a UDP socket, which `env::Net` does not offer.
 const UDP_FILE: &str = "crates/lb/src/dns.rs";
+/// The default listener of an entity application. Its crate is public, so it cannot use `env`; the simulator passes its own.
+const MEMBER_LISTENER_FILE: &str = "crates/holdfast-entity/src/member/options.rs";
 
 /// Checks one file.
 pub fn check(source: &Source<'_>) -> Vec<Finding> {
@@ -107,7 +109,8 @@ fn wrapped_library(source: &Source<'_>, word: &str, line: usize, next: Option<&T
 fn socket(source: &Source<'_>, word: &str, line: usize) -> Option<Finding> {
     let allowed = SOCKET_CRATES.contains(&source.crate_name())
         || source.in_tests(line)
-        || (source.path == UDP_FILE && word == "UdpSocket");
+        || (source.path == UDP_FILE && word == "UdpSocket")
+        || (source.path == MEMBER_LISTENER_FILE && word == "TcpListener");
     let fix = "connect and listen through `env::Net`, so that the simulator can inject network faults";
     (!allowed && SOCKETS.contains(&word))
         .then(|| Finding::new(source.path, line, format!("`{word}` bypasses crate `env`"), fix))

@@ -1,0 +1,133 @@
+//! The errors of calls, classified by what the caller should do next.
+
+use crate::v1::{self, EntityErrorKind};
+
+/// The class of an [`Error`](struct@Error).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum ErrorKind {
+    /// The outcome is unknown. Retry with the same request ID.
+    Unavailable,
+    /// The member does not own the entity. A [`Router`](crate::Router) retries, and never returns this.
+    NotOwner,
+    /// The handler rejected the call and changed nothing.
+    Rejected,
+    /// The handler failed or timed out and changed nothing.
+    Failed,
+    /// The entity is stopped.
+    Stopped,
+    /// The call is malformed, something in it or in its effects is too large, or the service is no application.
+    Invalid,
+    /// The owner's code has no such type or method.
+    Unimplemented,
+    /// A queue, a mailbox or the quota is full. Retry later with the same request ID.
+    Exhausted,
+    /// The entity is already waiting for this call, further up the chain.
+    Cycle,
+    /// The entity's state has a newer schema than the owner's code.
+    Schema,
+    /// The caller lacks a credential or a permission.
+    Denied,
+}
+
+const KINDS: [(ErrorKind, EntityErrorKind); 11] = [
+    (ErrorKind::Unavailable, EntityErrorKind::ErrorUnavailable),
+    (ErrorKind::NotOwner, EntityErrorKind::ErrorNotOwner),
+    (ErrorKind::Rejected, EntityErrorKind::ErrorRejected),
+    (ErrorKind::Failed, EntityErrorKind::ErrorFailed),
+    (ErrorKind::Stopped, EntityErrorKind::ErrorStopped),
+    (ErrorKind::Invalid, EntityErrorKind::ErrorInvalid),
+    (ErrorKind::Unimplemented, EntityErrorKind::ErrorUnimplemented),
+    (ErrorKind::Exhausted, EntityErrorKind::ErrorExhausted),
+    (ErrorKind::Cycle, EntityErrorKind::ErrorCycle),
+    (ErrorKind::Schema, EntityErrorKind::ErrorSchema),
+    (ErrorKind::Denied, EntityErrorKind::ErrorDenied),
+];
+
+impl From<EntityErrorKind> for ErrorKind {
+    fn from(kind: EntityErrorKind) -> ErrorKind {
+        let found = KINDS.iter().find(|(_, wire)| *wire == kind);
+        found.map_or(ErrorKind::Unavailable, |(kind, _)| *kind)
+    }
+}
+
+impl From<ErrorKind> for EntityErrorKind {
+    fn from(kind: ErrorKind) -> EntityErrorKind {
+        let found = KINDS.iter().find(|(known, _)| *known == kind);
+        found.map_or(EntityErrorKind::ErrorUnavailable, |(_, wire)| *wire)
+    }
+}
+
+/// Why a call did not succeed, or why a member has stopped.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct Error {
+    /// What to do next.
+    pub kind: ErrorKind,
+    /// A description for people.
+    pub message: String,
+}
+
+impl Error {
+    /// Creates an error.
+    pub fn new(kind: ErrorKind, message: impl Into<String>) -> Error {
+        Error {
+            kind,
+            message: message.into(),
+        }
+    }
+}
+
+impl From<v1::EntityError> for Error {
+    fn from(error: v1::EntityError) -> Error {
+        Error::new(error.kind().into(), error.message)
+    }
+}
+
+impl From<Error> for v1::EntityError {
+    fn from(error: Error) -> v1::EntityError {
+        v1::EntityError {
+            kind: EntityErrorKind::from(error.kind).into(),
+            message: error.message,
+        }
+    }
+}
+
+impl From<holdfast_client::Error> for Error {
+    fn from(error: holdfast_client::Error) -> Error {
+        use holdfast_client::ErrorKind as Kind;
+        if let Some(kind) = error.entity_kind() {
+            return Error::new(kind.into(), error.message);
+        }
+        let kind = match error.kind {
+            Kind::Invalid | Kind::NotFound | Kind::Refused => ErrorKind::Invalid,
+            Kind::Denied => ErrorKind::Denied,
+            Kind::Unsupported => ErrorKind::Unimplemented,
+            Kind::Retry
+            | Kind::Unavailable
+            | Kind::Unknown
+            | Kind::SessionExpired
+            | Kind::Corrupt
+            | Kind::Internal => ErrorKind::Unavailable,
+        };
+        Error::new(kind, error.to_string())
+    }
+}
+
+/// The outcome of a call.
+pub(crate) type Outcome = Result<Vec<u8>, Error>;
+
+pub(crate) fn to_response(outcome: Outcome) -> v1::OwnerResponse {
+    match outcome {
+        Ok(payload) => v1::OwnerResponse { payload, error: None },
+        Err(error) => v1::OwnerResponse {
+            payload: Vec::new(),
+            error: Some(error.into()),
+        },
+    }
+}
+
+pub(crate) fn from_response(response: v1::OwnerResponse) -> Outcome {
+    response
+        .error
+        .map_or(Ok(response.payload), |error| Err(error.into()))
+}

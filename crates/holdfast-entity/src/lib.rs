@@ -1,0 +1,34 @@
+//! Entities: actors whose state lives in Holdfast and whose code runs in your processes.
+//!
+#![doc = include_str!("../README.md")]
+
+mod app;
+pub mod bridge;
+mod client;
+mod context;
+mod entity;
+mod error;
+mod handlers;
+mod member;
+mod router;
+mod testing;
+mod ticket;
+
+pub use app::App;
+pub use client::Entities;
+pub use context::Context;
+pub use entity::{EntityType, Handler, Notification, Result, State, Supervision, reject};
+pub use error::{Error, ErrorKind};
+pub use handlers::{
+    ACTIVATE, EXPIRE, Effects, FAILED, HandlerError, Handlers, Invocation, SINGLETON_ID, TERMINATED, TypeInfo,
+};
+/// The names of entities, their shards and their limits.
+pub use holdfast_api::id::entity as limits;
+/// The messages of `holdfast.v1`.
+pub use holdfast_api::v1;
+pub use member::{Incoming, Member, MemberOptions, MemberStats};
+pub use router::{RouteSource, Router, RouterOptions, check_call};
+pub use testing::TestKit;
+pub use ticket::Ticket;
+/// The attribute for implementations of [`Handlers`] and [`RouteSource`].
+pub use tonic::async_trait;

@@ -1,0 +1,132 @@
+//! The last step of an entity's round: commits its batch, and acts on the result.
+
+use super::{Actor, RETRY_DELAY};
+use crate::error::Outcome;
+use crate::member::batch::{Batch, Job, first_response};
+use crate::v1::{self, UpdateStatus};
+use crate::{ACTIVATE, Error, ErrorKind, HandlerError, TypeInfo};
+
+impl Actor {
+    /// Commits a batch, and responds to its calls or queues them again. Returns whether it was committed.
+    pub(super) async fn commit(&mut self, mut batch: Batch, info: &TypeInfo) -> bool {
+        batch.finish(info);
+        let Batch { mut update, jobs, .. } = batch;
+        let activates = matches!(jobs.first(), Some((Job::Activate, Ok(_))));
+        if update == v1::EntityUpdate::default() {
+            self.entity.is_activated |= activates;
+            return true;
+        }
+        update.entity = self.name.to_string();
+        (update.epoch, update.version) = (self.entity.epoch, Some(self.entity.version));
+        let membership = &self.runtime.shared.membership;
+        if let Some(failure) = &mut update.failure {
+            failure.max_attempts = membership.view().map_or(0, |view| view.options.max_attempts);
+        }
+        let (state, keep_active) = (update.state.clone(), update.keep_active);
+        let (is_deleted, failure) = (update.delete, update.failure.clone());
+        let result = self
+            .runtime
+            .shared
+            .store
+            .commit(update)
+            .await
+            .unwrap_or_else(|error| v1::UpdateResult {
+                message: error.message,
+                ..Default::default()
+            });
+        if result.status() != UpdateStatus::UpdateCommitted {
+            self.recover(jobs, &result);
+            return false;
+        }
+        let entity = &mut self.entity;
+        if let Some(failure) = failure {
+            entity.is_usable = false;
+            self.after_failure(&failure, result.escalated, info);
+        } else if is_deleted {
+            (entity.version, entity.state) = (result.version, None);
+            (entity.keep_active, entity.is_activated) = (false, false);
+        } else {
+            (entity.version, entity.state) = (result.version, state.or(entity.state.take()));
+            entity.keep_active = keep_active.unwrap_or(entity.keep_active);
+            entity.is_activated |= activates;
+        }
+        result
+            .wakes
+            .iter()
+            .for_each(|wake| self.runtime.wake_soon(&wake.entity, wake.delay_ms));
+        for (job, outcome) in jobs {
+            self.rejected.take_if(|(id, _)| *id == job.id() || id == ACTIVATE);
+            if let Job::Call(call) = job {
+                call.respond(outcome);
+            }
+        }
+        true
+    }
+
+    fn after_failure(&self, failure: &v1::HandlerFailure, is_escalated: bool, info: &TypeInfo) {
+        if self.is_pinned(info) {
+            self.wake_after(RETRY_DELAY);
+        }
+        if is_escalated {
+            let message = format!(
+                "a failure of {} was escalated past the root: {}",
+                self.name, failure.error
+            );
+            let _ = self
+                .runtime
+                .escalation
+                .set(Error::new(ErrorKind::Failed, message));
+            self.runtime.draining.cancel();
+        }
+    }
+
+    /// Decides what becomes of the jobs of an update that was not committed, or whose outcome is unknown.
+    fn recover(&mut self, jobs: Vec<(Job, Outcome)>, result: &v1::UpdateResult) {
+        self.entity.is_usable = false;
+        let first = jobs
+            .first()
+            .map(|(job, _)| job.id().into_owned())
+            .unwrap_or_default();
+        let was_rejected = self
+            .rejected
+            .take_if(|(id, _)| *id == first || id == ACTIVATE)
+            .is_some();
+        let error = |kind| Some(Error::new(kind, result.message.as_str()));
+        let error = match result.status() {
+            UpdateStatus::UpdateConflict | UpdateStatus::UpdateDuplicate => None,
+            UpdateStatus::UpdateInvalid | UpdateStatus::UpdateExhausted if jobs.len() > 1 => {
+                self.single_rounds = jobs.len();
+                None
+            }
+            UpdateStatus::UpdateInvalid if !was_rejected => {
+                self.rejected = Some((first, HandlerError::Invalid(result.message.clone())));
+                self.single_rounds += 1;
+                None
+            }
+            UpdateStatus::UpdateInvalid => error(ErrorKind::Invalid),
+            UpdateStatus::UpdateExhausted => error(ErrorKind::Exhausted),
+            UpdateStatus::UpdateNotOwner => {
+                self.depose();
+                error(ErrorKind::NotOwner)
+            }
+            _ => error(ErrorKind::Unavailable),
+        };
+        if let ([(Job::Activate, _)], Some(error)) = (jobs.as_slice(), &error) {
+            // No call can run without it.
+            self.work.fail(error);
+            self.work.is_woken = false;
+        }
+        for (job, _) in jobs.into_iter().rev() {
+            match (job, &error) {
+                (Job::Call(call), _) => {
+                    match first_response(result, &call.request.request_id).or(error.clone().map(Err)) {
+                        Some(outcome) => call.respond(outcome),
+                        None => self.work.calls.push_front(call),
+                    }
+                }
+                (job, None) => self.requeue(job),
+                (_, Some(_)) => self.wake_after(RETRY_DELAY),
+            }
+        }
+    }
+}

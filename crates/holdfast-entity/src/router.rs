@@ -1,0 +1,332 @@
+//! Sends calls to the owners of entities, and retries them with the same request ID while the owners change.
+//!
+//! An attempt is abandoned only when the entity has another owner, so a slow handler is not repeated and an owner that
+//! is cut off is not waited for. Once an attempt has had an unknown outcome, only a response that the cluster remembers
+//! for the request ID ends the call; any other error could hide that the call has taken effect.
+
+mod routes;
+
+use crate::error::{Outcome, from_response};
+use crate::limits::{self, ENTITY_DEPTH, ENTITY_PAYLOAD_BYTES, ENTITY_REQUEST_ID_BYTES};
+use crate::v1::{self, EntityCallKind};
+use crate::{Error, ErrorKind};
+use futures::channel::oneshot;
+use futures::future::Shared;
+use holdfast_api::Backoff;
+use holdfast_client::{Client, Dialer, ServiceName};
+use holdfast_tls::Tls;
+use routes::{Owner, RouteCache, Routes};
+use std::fmt;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(100));
+/// How often a call that waits for its response checks that the owner is still the same.
+const OWNER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The age up to which routes count as current after a failed attempt.
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Where a [`Router`] gets an application's routes.
+#[tonic::async_trait]
+pub trait RouteSource: Send + Sync + 'static {
+    /// Returns the current routes and a ticket, within a bounded time. After `Unavailable` the router retries; any other
+    /// error fails the calls that need new routes.
+    async fn routes(&self) -> Result<v1::EntityRoutes, Error>;
+}
+
+struct Controllers(Client, ServiceName);
+
+#[tonic::async_trait]
+impl RouteSource for Controllers {
+    async fn routes(&self) -> Result<v1::EntityRoutes, Error> {
+        Ok(self.0.entity_routes(&self.1).await?)
+    }
+}
+
+/// How a [`Router`] connects to members.
+#[derive(Clone, Debug, Default)]
+pub struct RouterOptions {
+    /// Opens connections over a custom transport. Default: TCP.
+    pub dialer: Option<Arc<dyn Dialer>>,
+    /// Verifies members with an `https` address. Default: the system's roots.
+    pub tls: Option<Tls>,
+    /// Makes request IDs and jitter reproducible. It must be unique among all routers. Default: random.
+    pub seed: Option<u64>,
+}
+
+impl RouterOptions {
+    /// Returns the options with the dialer and the TLS files of `client`.
+    pub fn of(client: &Client) -> RouterOptions {
+        RouterOptions {
+            dialer: client.options().env.clone(),
+            tls: client.tls().cloned(),
+            seed: None,
+        }
+    }
+}
+
+/// Sends calls to the owners of one application's entities. Clones share routes and connections.
+#[derive(Clone)]
+pub struct Router {
+    cache: Arc<RouteCache>,
+    /// In a handler that runs on uncommitted state: completes when that state is committed, and fails if it is discarded.
+    gate: Option<Shared<oneshot::Receiver<()>>>,
+}
+
+impl fmt::Debug for Router {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Router").finish_non_exhaustive()
+    }
+}
+
+/// What the attempts of a call have shown so far.
+#[derive(Default)]
+struct Attempts {
+    may_have_effect: bool,
+    last_error: Option<Error>,
+}
+
+impl Router {
+    /// Creates a router that gets its routes from `source`, on first use.
+    pub fn new(source: impl RouteSource, options: RouterOptions) -> Router {
+        Router {
+            cache: Arc::new(RouteCache::new(Box::new(source), options)),
+            gate: None,
+        }
+    }
+
+    /// Creates a router that gets its routes from the controllers, with [`RouterOptions::of`] the client.
+    pub fn for_service(client: &Client, service: &ServiceName) -> Router {
+        Router::with_options(client, service, RouterOptions::of(client))
+    }
+
+    /// Like [`Router::for_service`], with other options.
+    pub fn with_options(client: &Client, service: &ServiceName, options: RouterOptions) -> Router {
+        Router::new(Controllers(client.clone(), service.clone()), options)
+    }
+
+    pub(crate) fn gated(&self, gate: Option<Shared<oneshot::Receiver<()>>>) -> Router {
+        Router {
+            cache: self.cache.clone(),
+            gate,
+        }
+    }
+
+    pub(crate) fn random(&self) -> u64 {
+        self.cache.random() as u64
+    }
+
+    /// Returns a request ID that no other call has.
+    pub fn new_request_id(&self) -> String {
+        format!("{:032x}", self.cache.random())
+    }
+
+    /// Calls an entity and returns the handler's response. A request ID is generated if the call needs one.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` if the outcome is unknown, as it is at `deadline`. After any other error, the call has had no effect.
+    pub async fn call(&self, mut call: v1::EntityCall, deadline: Instant) -> Result<Vec<u8>, Error> {
+        check_call(&call)?;
+        if call.request_id.is_empty() && is_write(&call) {
+            call.request_id = self.new_request_id();
+        }
+        let mut attempts = Attempts::default();
+        if let Ok(outcome) = timeout_at(deadline, self.retry(&call, deadline, &mut attempts)).await {
+            return outcome;
+        }
+        let cause = attempts
+            .last_error
+            .map_or_else(|| "no response".to_owned(), |error| error.message);
+        let message = format!("the call of {} timed out: {cause}", call.entity);
+        Err(Error::new(ErrorKind::Unavailable, message))
+    }
+
+    async fn retry(&self, call: &v1::EntityCall, deadline: Instant, attempts: &mut Attempts) -> Outcome {
+        if let Some(gate) = self.gate.clone() {
+            let message =
+                "the state that this handler has read was not committed; the handler will be repeated";
+            gate.await
+                .map_err(|_| Error::new(ErrorKind::Unavailable, message))?;
+        }
+        let mut backoff = BACKOFF;
+        loop {
+            let routes = self.cache.current();
+            let error = match routes.owner(&call.entity) {
+                Some(owner) => match self.attempt(call, &routes, owner, deadline, attempts).await {
+                    Ok(outcome) => return outcome,
+                    Err(error) => error,
+                },
+                None => Error::new(ErrorKind::NotOwner, "no member owns the entity's shard"),
+            };
+            let error = attempts.last_error.insert(error);
+            // The known owner is tried again while the controllers do not respond.
+            match timeout(OWNER_CHECK_INTERVAL, self.cache.refresh(MIN_REFRESH_INTERVAL)).await {
+                Ok(Err(fatal)) if fatal.kind != ErrorKind::Unavailable => {
+                    let kind = if attempts.may_have_effect {
+                        ErrorKind::Unavailable
+                    } else {
+                        fatal.kind
+                    };
+                    return Err(Error { kind, ..fatal });
+                }
+                Ok(Err(cause)) => error.message = format!("cannot get the routes: {cause}"),
+                Err(_) => error.message += ", and the controllers do not respond",
+                Ok(Ok(())) => {}
+            }
+            let current = self.cache.current();
+            if error.kind == ErrorKind::Schema
+                && !attempts.may_have_effect
+                && !current.has_newer_code(&routes, &call.entity)
+            {
+                return Err(error.clone());
+            }
+            if current.owner_id(&call.entity) == routes.owner_id(&call.entity) {
+                sleep(backoff.next_delay_with(self.random())).await;
+            }
+        }
+    }
+
+    /// Returns the outcome of the call, or else an error after which it is retried.
+    async fn attempt(
+        &self,
+        call: &v1::EntityCall,
+        routes: &Routes,
+        owner: &Owner,
+        deadline: Instant,
+        attempts: &mut Attempts,
+    ) -> Result<Outcome, Error> {
+        let had_effect = attempts.may_have_effect;
+        let send = async {
+            let connection = match owner.connect(&self.cache.options).await {
+                Ok(connection) => connection,
+                Err(error) if error.kind == ErrorKind::Unavailable || had_effect => return Err(error),
+                Err(error) => return Ok(Err(error)),
+            };
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let request = v1::OwnerRequest {
+                call: Some(call.clone()),
+                member: owner.member.id,
+                generation: routes.generation,
+                ticket: routes.ticket.clone(),
+                timeout_ms: u32::try_from(remaining.as_millis() + 1).unwrap_or(u32::MAX),
+            };
+            attempts.may_have_effect |= is_write(call);
+            let error = match from_response(owner.send(connection, request).await?) {
+                Err(error) if error.kind == ErrorKind::Unavailable => return Err(error),
+                Err(error) => error,
+                response => return Ok(response),
+            };
+            attempts.may_have_effect = had_effect;
+            match error.kind {
+                ErrorKind::NotOwner | ErrorKind::Denied | ErrorKind::Schema => Err(error),
+                ErrorKind::Exhausted if had_effect => Err(error),
+                _ => Ok(Err(error)),
+            }
+        };
+        let mut send = pin!(send);
+        loop {
+            if let Ok(result) = timeout(OWNER_CHECK_INTERVAL, &mut send).await {
+                return result;
+            }
+            tokio::select! {
+                biased;
+                result = &mut send => return result,
+                _ = self.cache.refresh(OWNER_CHECK_INTERVAL / 2) => {}
+            }
+            if self.cache.current().owner_id(&call.entity) != Some(owner.member.id) {
+                return Err(Error::new(ErrorKind::NotOwner, "the owner has changed"));
+            }
+        }
+    }
+}
+
+pub(crate) fn is_write(call: &v1::EntityCall) -> bool {
+    matches!(
+        call.kind(),
+        EntityCallKind::CallDurable | EntityCallKind::CallSend
+    )
+}
+
+pub(crate) fn check_size(what: &str, size: usize, limit: usize) -> Result<(), String> {
+    if size > limit {
+        return Err(format!("{what} has {size} bytes, but the limit is {limit}"));
+    }
+    Ok(())
+}
+
+/// Validates a call.
+///
+/// # Errors
+///
+/// `Invalid` for a wrong name or size; `Cycle` if the entity is in the chain of a call that waits for it.
+pub fn check_call(call: &v1::EntityCall) -> Result<(), Error> {
+    let check = || {
+        let kind =
+            EntityCallKind::try_from(call.kind).map_err(|_| format!("unknown kind of call {}", call.kind))?;
+        limits::split(&call.entity)?;
+        if kind != EntityCallKind::CallWake {
+            limits::check_identifier("a method", &call.method)?;
+        }
+        check_size("the payload", call.payload.len(), ENTITY_PAYLOAD_BYTES)?;
+        check_size("the request ID", call.request_id.len(), ENTITY_REQUEST_ID_BYTES)?;
+        if call.chain.len() > ENTITY_DEPTH {
+            return Err(format!(
+                "a chain of calls can have at most {ENTITY_DEPTH} entities"
+            ));
+        }
+        call.chain
+            .iter()
+            .try_for_each(|name| limits::split(name).map(drop))?;
+        Ok(kind)
+    };
+    let kind = check().map_err(|message| Error::new(ErrorKind::Invalid, message))?;
+    if !matches!(kind, EntityCallKind::CallSend | EntityCallKind::CallWake)
+        && call.chain.contains(&call.entity)
+    {
+        let message = format!("cycle of calls: {} -> {}", call.chain.join(" -> "), call.entity);
+        return Err(Error::new(ErrorKind::Cycle, message));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(change: impl FnOnce(&mut v1::EntityCall)) -> Result<(), ErrorKind> {
+        let mut call = v1::EntityCall {
+            entity: "cart/1".into(),
+            method: "add".into(),
+            ..Default::default()
+        };
+        change(&mut call);
+        check_call(&call).map_err(|error| error.kind)
+    }
+
+    #[test]
+    fn malformed_calls_are_invalid() {
+        assert_eq!(check(|call| call.payload = vec![0; ENTITY_PAYLOAD_BYTES]), Ok(()));
+        let changes: [fn(&mut v1::EntityCall); 6] = [
+            |call| call.entity = "cart".into(),
+            |call| call.method = crate::EXPIRE.into(),
+            |call| call.kind = 99,
+            |call| call.payload = vec![0; ENTITY_PAYLOAD_BYTES + 1],
+            |call| call.request_id = "x".repeat(ENTITY_REQUEST_ID_BYTES + 1),
+            |call| call.chain = vec!["a/b".into(); ENTITY_DEPTH + 1],
+        ];
+        assert_eq!(changes.map(check), [Err(ErrorKind::Invalid); 6]);
+    }
+
+    #[test]
+    fn only_a_call_that_waits_can_complete_a_cycle() {
+        let in_chain = |kind: EntityCallKind| {
+            check(|call| (call.chain, call.kind) = (vec!["cart/1".into(), "cart/2".into()], kind.into()))
+        };
+        assert_eq!(in_chain(EntityCallKind::CallDurable), Err(ErrorKind::Cycle));
+        assert_eq!(in_chain(EntityCallKind::CallRead), Err(ErrorKind::Cycle));
+        assert_eq!(in_chain(EntityCallKind::CallSend), Ok(()));
+    }
+}
