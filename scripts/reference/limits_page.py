@@ -1,4 +1,4 @@
-"""The documented constants of `types::limits`."""
+"""The documented constants of `types::limits` and `holdfast_id::entity`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ import re
 
 from reference_support import ROOT, SourceError, table
 
-SOURCE = "crates/types/src/limits.rs"
+SOURCES = ["crates/types/src/limits.rs", "crates/id/src/entity.rs"]
+SOURCE = " and ".join(f"`{source}`" for source in SOURCES)
 CONSTANT = re.compile(r"((?:^(?:///|#\[).*\n)*)^pub const (\w+):[^=]+=([^;]+);", re.MULTILINE)
 
 BYTES = [(1 << 30, "GiB"), (1 << 20, "MiB"), (10**6, "MB"), (1 << 10, "KiB"), (1, "bytes")]
@@ -39,7 +40,7 @@ def readable(name: str, value: int) -> str:
 
 
 def render() -> list[str]:
-    constants = CONSTANT.findall((ROOT / SOURCE).read_text("utf-8"))
+    constants = CONSTANT.findall("".join((ROOT / source).read_text("utf-8") for source in SOURCES))
     expressions = {name: expression for _, name, expression in constants}
     rows = []
     for comment, name, _ in constants:
@@ -48,9 +49,9 @@ def render() -> list[str]:
             without_links = re.sub(r"\[(`[^`]+`)\]", r"\1", text)
             rows.append((f"`{name}`", readable(name, evaluate(name, expressions)), without_links))
     if not rows:
-        raise SourceError(f"{SOURCE} has no documented constants")
+        raise SourceError(f"{SOURCE} have no documented constants")
     return [
         "# Limits",
-        f"The constants of `{SOURCE}`. Some are defaults that the [configuration](config.md) can change.",
+        f"The constants of {SOURCE}. Some are defaults that the [configuration](config.md) can change.",
         table(["Name", "Value", "Description"], rows),
     ]

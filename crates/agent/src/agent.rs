@@ -39,7 +39,7 @@ use crate::backup::Transfer;
 use crate::command_runner::CommandRunner;
 use crate::config::Config;
 use crate::drivers::{Backends, Drivers};
-use crate::environment::{GPU, HostEnvironment};
+use crate::environment::HostEnvironment;
 use crate::error::Error;
 use crate::group::GroupStatus;
 use crate::links::{self, AttachedVolumes, ControllerLinks, StatusReports};
@@ -273,20 +273,13 @@ impl Agent {
             .iter()
             .filter(|(_, service)| !service.is_assigned());
         let orphaned = orphaned.map(|(space, _)| (*space, Instant::now())).collect();
-        let inherited = config.inherit.iter();
-        let inherited = inherited.filter_map(|name| Some((name.clone(), std::env::var(name).ok()?)));
         let services = loaded.services.iter();
         let instances =
             services.flat_map(|(space, service)| service.instances.keys().map(|id| (*space, *id)));
         Agent {
             secrets: SecretStore::open(client.clone(), loaded.host.uid, instances),
             fetching: BTreeSet::new(),
-            host_environment: HostEnvironment {
-                inherited: inherited.collect(),
-                host: config.name.clone(),
-                address: config.address.clone(),
-                has_gpus: config.devices.contains_key(GPU),
-            },
+            host_environment: HostEnvironment::new(&config),
             transfer: Transfer::new(client, env.clone()),
             config,
             env,

@@ -3,6 +3,9 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use proto::v1::Launch;
+
+use crate::config::Config;
 use crate::expand::expand_value;
 use crate::group::files::{FILES, TOPOLOGY};
 use crate::group::topology::Topology;
@@ -11,6 +14,9 @@ use crate::store::InstancePaths;
 
 /// The kind of device that CUDA programs select through `CUDA_VISIBLE_DEVICES`.
 pub const GPU: &str = "gpu";
+
+/// The port that the members of an entity application have.
+const ENTITIES_PORT: &str = "entities";
 
 /// Environment variables by name.
 pub type Environment = BTreeMap<String, String>;
@@ -26,6 +32,39 @@ pub struct HostEnvironment {
     pub address: String,
     /// Whether the host declares GPUs, which instances must then request.
     pub has_gpus: bool,
+    /// The controllers' client addresses, separated by commas.
+    pub endpoints: String,
+    /// Variables that name the agent's binary and CA file. They are valid only in the host's file system.
+    pub files: Environment,
+}
+
+impl HostEnvironment {
+    /// Collects what the agent's configuration and process contribute.
+    pub fn new(config: &Config) -> HostEnvironment {
+        let inherited = config.inherit.iter();
+        let inherited = inherited.filter_map(|name| Some((name.clone(), std::env::var(name).ok()?)));
+        let tls = config.credentials.tls.as_ref();
+        let endpoints = config.controllers.iter().map(|address| match tls {
+            Some(_) if !address.contains("://") => format!("https://{address}"),
+            _ => address.clone(),
+        });
+        let ca = tls.and_then(|tls| std::path::absolute(tls.ca.as_ref()?).ok());
+        let files = [
+            ("HOLDFAST_BIN", std::env::current_exe().ok()),
+            ("HOLDFAST_CACERT", ca),
+        ];
+        let files = files
+            .into_iter()
+            .filter_map(|(name, path)| Some((name.to_owned(), path?.to_str()?.to_owned())));
+        HostEnvironment {
+            inherited: inherited.collect(),
+            host: config.name.clone(),
+            address: config.address.clone(),
+            has_gpus: config.devices.contains_key(GPU),
+            endpoints: endpoints.collect::<Vec<_>>().join(","),
+            files: files.collect(),
+        }
+    }
 }
 
 /// Converts the name of a port or a kind of device for use in a variable's name.
@@ -51,6 +90,8 @@ pub fn variable_suffix(name: &str) -> String {
 /// | `HOLDFAST_DEVICES_KIND` | the indices of the instance's devices, separated by commas |
 /// | `CUDA_VISIBLE_DEVICES` | the same for the kind `gpu`, on a host that declares it |
 /// | `HOLDFAST_TERM`, `HOLDFAST_FILES`, `HOLDFAST_TOPOLOGY` | in a group, with [`Topology::variables`] |
+/// | `HOLDFAST_ENDPOINTS` | with a port `entities`: the agent's controllers |
+/// | `HOLDFAST_BIN`, `HOLDFAST_CACERT` | with that port and the `exec` driver: the agent's binary and CA file |
 pub fn environment(
     host: &HostEnvironment,
     service: &Service,
@@ -107,6 +148,13 @@ pub fn environment(
             number.to_string(),
         );
     }
+    let is_member = |launch: &&Launch| launch.ports.iter().any(|port| port.name == ENTITIES_PORT);
+    if let Some(launch) = launch.clone().find(is_member) {
+        set("HOLDFAST_ENDPOINTS", host.endpoints.clone());
+        if launch.driver == "exec" {
+            variables.extend(host.files.clone());
+        }
+    }
     let defined = launch.flat_map(|launch| &launch.environment);
     let defined: Environment = defined
         .map(|(name, value)| (name.clone(), expand_value(value, &variables)))
@@ -118,7 +166,7 @@ pub fn environment(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::v1::{Launch, Order, Port};
+    use proto::v1::{Order, Port};
 
     #[test]
     fn environment_has_ports_and_service_variables_take_precedence() {
@@ -167,5 +215,38 @@ mod tests {
         ] {
             assert_eq!(variables.get(name).map(String::as_str), Some(value), "{name}");
         }
+    }
+
+    #[test]
+    fn only_members_learn_how_to_reach_the_controllers() {
+        let mut config = Config {
+            controllers: vec!["a:1".into(), "https://b:2".into()],
+            ..Config::default()
+        };
+        let tls = config.credentials.tls.insert(Default::default());
+        (tls.ca, tls.key) = (Some("/ca.crt".into()), Some("/host.key".into()));
+        let found = |driver: &str, port: &str| {
+            let mut instance = Instance::default();
+            let launch = instance
+                .assignment
+                .get_or_insert_default()
+                .launch
+                .get_or_insert_default();
+            launch.driver = driver.into();
+            launch.ports.push(Port {
+                name: port.into(),
+                port: 0,
+            });
+            let (host, paths) = (HostEnvironment::new(&config), InstancePaths::default());
+            let mut variables = environment(&host, &Service::default(), &instance, &paths, None);
+            ["ENDPOINTS", "CACERT", "KEY"]
+                .map(|name| variables.remove(&format!("HOLDFAST_{name}")).unwrap_or_default())
+        };
+        assert_eq!(
+            found("exec", "entities"),
+            ["https://a:1,https://b:2", "/ca.crt", ""]
+        );
+        assert_eq!(found("docker", "entities"), ["https://a:1,https://b:2", "", ""]);
+        assert_eq!(found("exec", "http"), ["", "", ""]);
     }
 }

@@ -49,7 +49,7 @@ named_enum! {
         Use = "use",
         /// Reports a service's load.
         Report = "report",
-        /// Connects as the agent of the host that has the caller's name.
+        /// Connects as the agent of the host that has the caller's name, or as a member of an entity application.
         Attach = "attach",
         /// Reads the data in a backup or a snapshot.
         Restore = "restore",
@@ -69,6 +69,8 @@ named_enum! {
         Logs = "logs",
         /// The jobs of a service.
         Jobs = "jobs",
+        /// The entities of a service. `write` calls them.
+        Entities = "entities",
         /// The backups of a service.
         Backups = "backups",
         /// Cluster policies of the guard, and the reset and the overrides of a service's guard.

@@ -173,6 +173,7 @@ fn check_query(grants: &Grants, kind: &QueryKind) -> Result<bool, Denial> {
         QueryKind::Lease(_) | QueryKind::Leases(_) | QueryKind::Namespace(_) => {
             grants.check(&Requirement::EtcdUser)
         }
+        QueryKind::Entity(_) => Err(Denial::Undecided("the etcd API does not read entities")),
     }?;
     Ok(grants.keys.read.is_all())
 }

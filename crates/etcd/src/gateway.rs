@@ -13,7 +13,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Request, State};
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Version, header};
+use axum::http::{HeaderMap, Method, StatusCode, Version, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
 use bytes::Bytes;
@@ -23,6 +23,7 @@ use futures::{Stream, StreamExt, TryStreamExt};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use node::LocalGrpc;
+use node::gateway::{check_origin, copy_metadata, http_status, metadata};
 use prost_reflect::MethodDescriptor;
 use serde_json::json;
 use tokio::sync::Semaphore;
@@ -36,16 +37,6 @@ const INLINE_BYTES: usize = 16 * 1024;
 const MAX_LARGE_CONVERSIONS: usize = 4;
 /// Size of a gRPC message's prefix: a compression flag and the length.
 const GRPC_PREFIX_BYTES: usize = 5;
-/// The prefix of HTTP headers that stand for gRPC metadata, in both directions.
-const METADATA_PREFIX: &str = "grpc-metadata-";
-/// The prefix of Holdfast's own metadata, which needs no other prefix in a request.
-const HOLDFAST_PREFIX: &str = "holdfast-";
-/// Other request headers that become metadata as they are.
-const FORWARDED_HEADERS: [&str; 3] = [
-    "authorization",
-    "grpc-timeout",
-    proto::metadata::REQUEST_ID_FALLBACK,
-];
 
 #[derive(Clone)]
 struct Gateway {
@@ -72,10 +63,8 @@ async fn serve(State(gateway): State<Gateway>, request: Request) -> Response {
         let allow = [(header::ALLOW, "POST")];
         return (StatusCode::METHOD_NOT_ALLOWED, allow, "Method Not Allowed\n").into_response();
     }
-    // A browser sends a POST to any address that a web page names, including loopback.
-    if request.headers().contains_key(header::ORIGIN) {
-        let text = "requests from web pages are not accepted; remove the Origin header";
-        return error_response(&Status::permission_denied(text), false);
+    if let Err(status) = check_origin(request.headers()) {
+        return error_response(&status, false);
     }
     let (grpc, request) = match gateway.translate_request(method, request).await {
         Ok(translated) => translated,
@@ -88,13 +77,7 @@ async fn serve(State(gateway): State<Gateway>, request: Request) -> Response {
     };
     let mut response =
         translated.unwrap_or_else(|status| error_response(&status, method.is_server_streaming()));
-    for (name, value) in &head.headers {
-        if name.as_str().starts_with(HOLDFAST_PREFIX)
-            && let Ok(name) = HeaderName::try_from(format!("{METADATA_PREFIX}{name}"))
-        {
-            response.headers_mut().append(name, value.clone());
-        }
-    }
+    copy_metadata(&head.headers, response.headers_mut());
     response
 }
 
@@ -176,21 +159,6 @@ impl Gateway {
     }
 }
 
-/// Selects the HTTP headers that become gRPC metadata.
-fn metadata(headers: &HeaderMap) -> HeaderMap {
-    let mut metadata = HeaderMap::new();
-    for (name, value) in headers {
-        let name = name.as_str();
-        let unprefixed = name.starts_with(HOLDFAST_PREFIX) || FORWARDED_HEADERS.contains(&name);
-        let name = name.strip_prefix(METADATA_PREFIX).or(unprefixed.then_some(name));
-        if let Some(Ok(name)) = name.map(HeaderName::try_from) {
-            metadata.append(name, value.clone());
-        }
-    }
-    metadata.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-    metadata
-}
-
 fn error_response(status: &Status, streaming: bool) -> Response {
     let body = match streaming {
         true => stream_error(status),
@@ -217,24 +185,6 @@ fn stream_error(status: &Status) -> String {
         "http_status": http.canonical_reason(),
     });
     format!("{}\n", json!({ "error": error }))
-}
-
-/// Maps status codes as etcd 3.5 does.
-fn http_status(code: Code) -> StatusCode {
-    match code {
-        Code::Ok => StatusCode::OK,
-        Code::Cancelled => StatusCode::REQUEST_TIMEOUT,
-        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => StatusCode::BAD_REQUEST,
-        Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
-        Code::NotFound => StatusCode::NOT_FOUND,
-        Code::AlreadyExists | Code::Aborted => StatusCode::CONFLICT,
-        Code::PermissionDenied => StatusCode::FORBIDDEN,
-        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
-        Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
-        Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
-        Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
-        Code::Unknown | Code::Internal | Code::DataLoss => StatusCode::INTERNAL_SERVER_ERROR,
-    }
 }
 
 /// Splits a gRPC response into its messages, and ends with the error in its trailers. tonic's decoder would copy

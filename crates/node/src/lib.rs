@@ -17,6 +17,7 @@ pub mod disk_guard;
 mod error;
 mod exporter;
 pub mod fd_limit;
+pub mod gateway;
 mod handover;
 pub mod hashes;
 mod hooks;

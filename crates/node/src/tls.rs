@@ -130,6 +130,11 @@ impl NodeTls {
         }
     }
 
+    /// The node's certificate and CA, if any port uses TLS.
+    pub fn files(&self) -> Option<&Tls> {
+        self.files.as_ref()
+    }
+
     /// The URL schemes of the client port and the peer port.
     pub fn schemes(&self) -> (&'static str, &'static str) {
         let scheme = |port| {

@@ -14,7 +14,7 @@ use node::{Core, Host, Registry, StartError};
 pub use config::Config;
 
 /// The crates whose log targets a `server=LEVEL` directive selects.
-pub const LOG_TARGETS: [&str; 8] = [
+pub const LOG_TARGETS: [&str; 9] = [
     "node",
     "auth",
     "watch",
@@ -22,6 +22,7 @@ pub const LOG_TARGETS: [&str; 8] = [
     "cluster",
     "housekeeping",
     "orchestrator",
+    "entities",
     "backup",
 ];
 
@@ -37,6 +38,7 @@ fn register(
     etcd::register(registry, &hub);
     cluster::register(registry);
     housekeeping::register(registry);
+    entities::register(registry);
     let services = orchestrator::register(registry, &hub, &authorizer);
     register_backup(registry, config, authorizer.store(), repository, &services)
 }

@@ -8,7 +8,7 @@ mod stateful;
 pub use policy::wave_path;
 
 use super::file::{
-    Canary, File, Guard, Instances, Journal, Mode, Ordered, Placement, Preemptible, Restart, Scaled, Site,
+    Canary, Entities, File, Guard, Instances, Journal, Mode, Ordered, Placement, Preemptible, Restart, Scaled, Site,
     Start, Target, Traffic, Update,
 };
 use super::units::{Millis, Size, Thousandths};
@@ -86,6 +86,7 @@ impl File {
             sites: sites.into_iter().map(Site::into_api).collect(),
             plan,
             guard: self.guard.map(Guard::into_service_policy).transpose()?,
+            entities: self.entities.map(Into::into),
         })
     }
 
@@ -100,6 +101,7 @@ impl File {
             restore_from: some(spec.restore_from),
             sites: some(Ordered(spec.sites.into_iter().map(Site::from_api).collect())),
             guard: spec.guard.map(Into::into),
+            entities: spec.entities.map(Into::into),
             components: some(Ordered(components.collect())),
             ..File::default()
         };
@@ -132,6 +134,30 @@ impl File {
             files: some(convert_values(spec.files)),
             start: spec.ordered_start.then_some(Start::Ordered),
             ..service.with_launch(spec.launch.unwrap_or_default())
+        }
+    }
+}
+
+impl From<Entities> for v1::EntityOptions {
+    fn from(entities: Entities) -> v1::EntityOptions {
+        v1::EntityOptions {
+            shards: entities.shards.unwrap_or_default(),
+            passivate_after_ms: ms(entities.passivate_after),
+            memory_bytes: entities.memory.unwrap_or_default().0,
+            max_attempts: entities.max_attempts.unwrap_or_default(),
+            activation_rate: entities.activation_rate.unwrap_or_default(),
+        }
+    }
+}
+
+impl From<v1::EntityOptions> for Entities {
+    fn from(options: v1::EntityOptions) -> Entities {
+        Entities {
+            shards: some(options.shards),
+            passivate_after: time(options.passivate_after_ms),
+            memory: some(Size(options.memory_bytes)),
+            max_attempts: some(options.max_attempts),
+            activation_rate: some(options.activation_rate),
         }
     }
 }

@@ -1,11 +1,13 @@
-//! The schema of a service file. `every-field.toml`, `components.toml` and `sites.toml` in `examples/services`
-//! document each field. Omitted fields take the cluster's defaults.
+//! The schema of a service file. `every-field.toml`, `components.toml`, `sites.toml` and `entities.toml` in
+//! `examples/services` document each field. Omitted fields take the cluster's defaults.
 
+mod entities;
 mod forms;
 mod policy;
 mod secret;
 mod stateful;
 
+pub use entities::Entities;
 pub use forms::Ordered;
 pub use policy::{Concurrency, Freeze, Guard, Kubernetes, Ordinals, Quantity, Site, WindowLimit};
 pub use secret::Secret;
@@ -89,6 +91,8 @@ pub struct File {
     #[serde(deserialize_with = "sites")]
     pub sites: Option<Ordered<Site>>,
     pub guard: Option<Guard>,
+    #[serde(deserialize_with = "feature")]
+    pub entities: Option<Entities>,
     pub components: Option<Ordered<File>>,
 }
 

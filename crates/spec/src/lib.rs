@@ -39,6 +39,9 @@ pub const COMPONENTS_EXAMPLE: &str = include_str!("../../../examples/services/co
 /// An example service file that documents sites, waves and the guard.
 pub const SITES_EXAMPLE: &str = include_str!("../../../examples/services/sites.toml");
 
+/// An example service file that documents the `[entities]` table.
+pub const ENTITIES_EXAMPLE: &str = include_str!("../../../examples/services/entities.toml");
+
 /// The syntax of a service file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Syntax {

@@ -1,6 +1,7 @@
 //! Tests of the example files, of error messages and of diffs.
 
 mod components;
+mod entities;
 mod sites;
 mod spellings;
 
@@ -53,8 +54,12 @@ fn reference_examples_have_every_field() {
         let file = Document::parse(text, Toml).and_then(|documents| documents[0].file());
         serde_json::to_value(file.expect("a service")).expect("JSON")
     };
-    let json =
-        serde_json::json!({ "a": json(EXAMPLE), "b": json(COMPONENTS_EXAMPLE), "c": json(SITES_EXAMPLE) });
+    let json = serde_json::json!({
+        "a": json(EXAMPLE),
+        "b": json(COMPONENTS_EXAMPLE),
+        "c": json(SITES_EXAMPLE),
+        "d": json(ENTITIES_EXAMPLE),
+    });
     let mut omitted = Vec::new();
     names(&json, &mut omitted);
     omitted.retain(|name| field(&json, name).is_null());
@@ -66,7 +71,7 @@ fn reference_examples_have_every_field() {
 
 #[test]
 fn reference_examples_round_trip() {
-    for parsed in ["every-field.toml", "components.toml", "sites.toml"].map(example) {
+    for parsed in ["every-field.toml", "components.toml", "sites.toml", "entities.toml"].map(example) {
         let stored = with_defaults(&parsed.spec);
         let file = File {
             name: Some(parsed.name),

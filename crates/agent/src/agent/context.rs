@@ -63,6 +63,7 @@ impl Agent {
         let mut host = self.host_environment.clone();
         host.address = self.address((space, id), instance).to_owned();
         host.inherited.retain(|_, _| sandbox.is_none());
+        host.files.retain(|_, _| sandbox.is_none());
         let topology = order.group.as_ref().map(|assignment| {
             let own = Peer {
                 instance: id,

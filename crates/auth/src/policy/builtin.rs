@@ -21,12 +21,13 @@ fn rule(verbs: &str, resources: &str) -> Rule {
 pub(crate) fn builtin_roles() -> BTreeMap<String, Role> {
     let view = rule(
         "read",
-        "keys services logs jobs backups guard secrets namespaces cluster hosts snapshots",
+        "keys services logs jobs entities backups guard secrets namespaces cluster hosts snapshots",
     );
     let operate = vec![
         view.clone(),
         rule("write", "keys jobs snapshots"),
         rule("apply operate report delete", "services"),
+        rule("write operate delete attach", "entities"),
         rule("write restore delete", "backups"),
         rule("write use delete", "secrets"),
         rule("operate", "hosts"),

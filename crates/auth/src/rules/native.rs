@@ -2,7 +2,7 @@
 
 use proto::v1;
 
-use super::{Demand, Rule, sites};
+use super::{Demand, Rule, entities, sites};
 use crate::grants::Requirement;
 use crate::permission::Resource::{
     Access, Audit, Backups, Cluster, Hosts, Jobs, Logs, Namespaces, Secrets, Services, Snapshots,
@@ -188,7 +188,7 @@ fn groups() -> Vec<Rule> {
 }
 
 /// The services whose requests count against a namespace's rate limit.
-fn workloads() -> [(&'static str, Vec<Rule>); 8] {
+fn workloads() -> [(&'static str, Vec<Rule>); 9] {
     let instances = vec![
         service!("Want", WantInstanceRequest, Operate Services,
             |r| ", instance {} to {}", r.instance, v1::name(r.wish().as_str_name())),
@@ -231,6 +231,7 @@ fn workloads() -> [(&'static str, Vec<Rule>); 8] {
         ("holdfast.v1.Endpoints", vec![endpoints]),
         ("holdfast.v1.Rollouts", vec![promote]),
         ("holdfast.v1.Groups", groups()),
+        ("holdfast.v1.Entities", entities::callers()),
     ]
 }
 
@@ -415,6 +416,7 @@ pub(super) fn services() -> impl Iterator<Item = (&'static str, Vec<Rule>)> {
         ("holdfast.v1.Cluster", cluster()),
         ("holdfast.v1.Agents", agents()),
         ("holdfast.v1.Backups", backups()),
+        ("holdfast.v1.EntityStore", entities::members()),
         ("holdfast.v1.Snapshots", snapshots()),
         ("holdfast.v1.Access", access()),
         ("holdfast.v1.Secrets", secrets()),

@@ -1,5 +1,5 @@
 //! Downloads the snapshot that contains a namespace, and turns it into the commands that copy the namespace
-//! into a running cluster. For a service, only the desired state is read.
+//! into a running cluster. For a service, only the desired state and the entities are read.
 //!
 //! This module never writes to the cluster. The caller proposes the commands.
 
@@ -8,11 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use env::{Blocking, Env};
-use machine::View;
 use machine::command::Restore;
+use machine::entity::{self, Import, Usage};
 use machine::record::{Space, auth, kv};
 use machine::restore::SpaceCopy;
 use machine::service::{Spec, read};
+use machine::{View, ViewError};
 use snapshot::{Cause, Manifest, Permits, SnapshotId};
 use storage::{IncomingCheckpoint, PartitionStore};
 use tokio::runtime::Handle;
@@ -39,6 +40,8 @@ pub struct DesiredService {
     pub spec: Spec,
     /// The manual override of the instance count, if any.
     pub scaled: Option<u32>,
+    /// The counters of its entities.
+    pub(crate) entities: Usage,
 }
 
 impl Drop for FetchedNamespace {
@@ -145,22 +148,44 @@ impl FetchedNamespace {
         blocking.run(read).await.flatten()
     }
 
-    /// Reads the desired state of the service that owns the key space. Returns `None` if the service was
-    /// still being created.
-    pub async fn desired_service(self, blocking: Blocking) -> io::Result<Option<DesiredService>> {
+    /// Returns the step after `previous` in copying the service's entities.
+    pub(crate) async fn next_import(
+        self,
+        previous: Import,
+        blocking: Blocking,
+    ) -> io::Result<(FetchedNamespace, Import)> {
         let read = move || {
-            let view = view(&self.incoming)?;
-            let Some(service) = read::service(&*view, self.space).map_err(io::Error::other)? else {
-                return Ok(None);
-            };
-            let version = read::version(&*view, self.space, service.version).map_err(io::Error::other)?;
-            Ok(version.map(|version| DesiredService {
-                spec: version.spec,
-                scaled: service.scaled,
-            }))
+            let step = entity::read::export(&*view(&self.incoming)?, self.space, Some(&previous));
+            Ok((self, step.map_err(io::Error::other)?))
         };
         blocking.run(read).await.flatten()
     }
+
+    /// Reads the desired state of the service that owns the key space. Returns `None` if the service was
+    /// still being created or restored.
+    pub async fn desired_service(
+        self,
+        blocking: Blocking,
+    ) -> io::Result<(FetchedNamespace, Option<DesiredService>)> {
+        let read = move || {
+            let desired = desired_service(&*view(&self.incoming)?, self.space);
+            Ok((self, desired.map_err(io::Error::other)?))
+        };
+        blocking.run(read).await.flatten()
+    }
+}
+
+fn desired_service(view: &dyn View, space: Space) -> Result<Option<DesiredService>, ViewError> {
+    let entities = entity::read::usage(view, space)?;
+    let Some(service) = read::service(view, space)?.filter(|_| !entities.importing) else {
+        return Ok(None);
+    };
+    let version = read::version(view, space, service.version)?;
+    Ok(version.map(|version| DesiredService {
+        spec: version.spec,
+        scaled: service.scaled,
+        entities,
+    }))
 }
 
 fn view(incoming: &Option<Box<dyn IncomingCheckpoint>>) -> io::Result<Box<dyn View + Send + '_>> {

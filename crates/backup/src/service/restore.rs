@@ -5,7 +5,7 @@
 //! ```
 //!
 //! Polling the response stream drives the restore, so it stops when the client disconnects. For a service,
-//! only the desired state is restored, by applying it as a new service.
+//! the desired state is applied as a new service, and then its entities are imported.
 //!
 //! Every command carries the restore's token and a sequence number, which makes retries safe. The leftovers
 //! of an interrupted restore are removed by the next restore to the same name, or by the partition's leader
@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use machine::Reply;
 use machine::command::{Body, CompactStep, NamespaceSettings, Restore, RestoreStep};
+use machine::entity::{EntityChange, Import};
 use machine::outcome::{CommandResult, Empty, RefusalKind};
 use machine::record::meta::{self, Change, Namespace, service_of};
 use machine::service::guard::Initiator;
@@ -59,6 +60,8 @@ enum Stage {
     Fetch(Box<RestoreSource>, NamespaceLocation),
     Wait(Fetching, NamespaceLocation),
     Fill(Box<FetchedNamespace>, KeySpace),
+    /// Copies a service's entities. It holds the last step that was applied.
+    Import(Box<FetchedNamespace>, KeySpace, Import),
     Done,
 }
 
@@ -107,6 +110,7 @@ async fn next(
         Stage::Fetch(source, location) => call.fetch(*source, location)?,
         Stage::Wait(fetching, location) => call.wait(fetching, location).await?,
         Stage::Fill(fetched, space) => call.fill(*fetched, space).await?,
+        Stage::Import(fetched, space, previous) => call.import(*fetched, space, previous).await?,
         Stage::Done => return Ok(None),
     };
     Ok(Some((call.progress.clone(), (call, next))))
@@ -212,10 +216,8 @@ impl RestoreCall {
             return Ok(Stage::Wait(fetching, location));
         };
         let fetched = fetched.map_err(stopping_status)?.map_err(restore_status)?;
-        if let Some(name) = service_of(&self.request.new_name) {
-            self.create(fetched, name).await?;
-            "done".clone_into(&mut self.progress.state);
-            return Ok(Stage::Done);
+        if let Some((namespace, name)) = service_of(&self.request.new_name) {
+            return self.create(fetched, namespace.to_owned(), name.to_owned()).await;
         }
         access::check_version(self.service.core(), &fetched.access)?;
         self.progress.keys = fetched.metadata().keys;
@@ -225,20 +227,59 @@ impl RestoreCall {
     }
 
     /// Creates a service from the desired state in the snapshot.
-    async fn create(&self, fetched: FetchedNamespace, name: (&str, &str)) -> Result<(), Status> {
+    async fn create(
+        &mut self,
+        fetched: FetchedNamespace,
+        namespace: String,
+        name: String,
+    ) -> Result<Stage, Status> {
         let reading = self
             .snapshotter
             .spawn(fetched.desired_service(self.service.core().env().blocking));
-        let desired = reading.await.map_err(stopping_status)?.map_err(read_error)?;
+        let (fetched, desired) = reading.await.map_err(stopping_status)?.map_err(read_error)?;
         let desired = desired.ok_or_else(|| {
             let text = format!(
-                "service {} was still being created when the snapshot was taken",
+                "service {} was still being created or restored when the snapshot was taken",
                 self.request.namespace
             );
             Status::not_found(text)
         })?;
-        let (namespace, name) = (name.0.to_owned(), name.1.to_owned());
-        Ok((self.service.create_service)(namespace, name, desired, self.initiator.clone()).await?)
+        let (mut next, mut state) = (Stage::Done, "done");
+        self.progress.keys = desired.entities.entities;
+        if self.progress.keys > 0 || desired.spec.entities.is_some() {
+            // An empty first step precedes the service, so that no member can join before the last.
+            let space = create_target(&self.service, &self.request.new_name, None).await?;
+            let first = EntityChange::Import(Import::default());
+            propose_with_retry(self.service.core(), &space, first.into()).await?;
+            (next, state) = (
+                Stage::Import(Box::new(fetched), space, Import::default()),
+                "filling",
+            );
+        }
+        (self.service.create_service)(namespace, name, desired, self.initiator.clone()).await?;
+        state.clone_into(&mut self.progress.state);
+        Ok(next)
+    }
+
+    /// Writes the next page of entities.
+    async fn import(
+        &mut self,
+        fetched: FetchedNamespace,
+        space: KeySpace,
+        previous: Import,
+    ) -> Result<Stage, Status> {
+        let core = self.service.core();
+        let reading = self
+            .snapshotter
+            .spawn(fetched.next_import(previous, core.env().blocking));
+        let (fetched, step) = reading.await.map_err(stopping_status)?.map_err(read_error)?;
+        propose_with_retry(core, &space, EntityChange::Import(step.clone()).into()).await?;
+        self.progress.keys_restored += step.entities.len() as u64;
+        if !step.is_last {
+            return Ok(Stage::Import(Box::new(fetched), space, step));
+        }
+        "done".clone_into(&mut self.progress.state);
+        Ok(Stage::Done)
     }
 
     /// Writes the next command. On failure, aborts the restore.

@@ -54,7 +54,8 @@ Exit status with --wait: 0 the rollout completed; 1 it failed; 3 the outcome is 
 Examples:
   holdfast service example > web.toml
   holdfast service example --components > db.toml
-  holdfast service example --sites > cache.toml")]
+  holdfast service example --sites > cache.toml
+  holdfast service example --entities > cart.toml")]
     Example {
         /// Print the example of components, shards, roles and hooks instead
         #[arg(long)]
@@ -62,6 +63,9 @@ Examples:
         /// Print the example of sites, Kubernetes, waves and the guard instead
         #[arg(long, conflicts_with = "components")]
         sites: bool,
+        /// Print the example of an entity application instead
+        #[arg(long, conflicts_with_all = ["components", "sites"])]
+        entities: bool,
     },
     /// Print a service's specification as a file that can be applied
     #[command(after_help = "\
@@ -239,6 +243,7 @@ pub async fn run(session: Session, args: Args) -> Result {
         Service::Convert(args) => return convert::run(&session.output, args),
         Service::Example { components: true, .. } => return print(spec::COMPONENTS_EXAMPLE.trim_end()),
         Service::Example { sites: true, .. } => return print(spec::SITES_EXAMPLE.trim_end()),
+        Service::Example { entities: true, .. } => return print(spec::ENTITIES_EXAMPLE.trim_end()),
         Service::Example { .. } => return print(spec::EXAMPLE.trim_end()),
         Service::Explain(args) => return explain::run(&session, args).await,
         Service::Get { service, version } => return show::get(&session, &service, version).await,

@@ -45,6 +45,8 @@ async fn the_health_service_knows_every_registered_service() {
         "Scheduling",
         "Changes",
         "Guard",
+        "Entities",
+        "EntityStore",
     ] {
         assert_eq!(
             health_code(address, &format!("holdfast.v1.{name}")).await,

@@ -26,6 +26,11 @@ impl File {
         let Some(components) = self.components.take().and_then(some) else {
             return Ok(Vec::new());
         };
+        let nested = components.0.iter().find(|(_, file)| file.entities.is_some());
+        let nested = nested.map(|(name, _)| format!("components.{name}.entities"));
+        if let Some(field) = nested.or(self.entities.as_ref().map(|_| "entities".to_owned())) {
+            return Err(FieldError::new(&field, "cannot be combined with components"));
+        }
         let (environment, user) = (self.environment.take().unwrap_or_default(), self.user.take());
         let secrets = self.secrets.take().unwrap_or_default();
         if let Some(field) = self.find_field(|name| !SERVICE_FIELDS.contains(&name)) {

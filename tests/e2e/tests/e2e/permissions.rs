@@ -36,6 +36,8 @@ use tower::ServiceExt;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The messages with which the etcd API denies a request.
 const ETCD_DENIALS: [&str; 2] = ["etcdserver: user name is empty", "etcdserver: permission denied"];
+/// The HTTP form of `Entities.Call`.
+const ENTITY_ROUTE: &str = "/v1/entities/{namespace}/{service}/{kind}/{id}/{method}";
 
 /// One line of the table.
 struct Row {
@@ -317,8 +319,12 @@ async fn compare_with_table(cluster: &Cluster, identities: &[Identity]) -> Resul
     });
     let call = async |connection: &Connection| call_grpc(connection, eds, subscription.clone(), true).await;
     callers.compare(eds, "--+++-+", call).await;
+    let call = async |connection: &Connection| {
+        call_gateway(connection, "/v1/entities/shop/missing/cart/1/add", &json!({}), false).await
+    };
+    callers.compare(ENTITY_ROUTE, "--+-+-+", call).await;
     for route in routes_in_sources(Path::new("../../crates"))? {
-        let is_gateway = route == "/v3/{*route}" || route == "/v3beta/{*route}";
+        let is_gateway = ["/v3/{*route}", "/v3beta/{*route}", ENTITY_ROUTE].contains(&&*route);
         ensure!(
             is_gateway || rows.iter().any(|row| row.name == route),
             "{route} has no row in the table"

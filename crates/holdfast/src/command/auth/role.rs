@@ -45,7 +45,7 @@ Examples:
   holdfast auth role apply deployer --file deployer.toml
 
 Verbs: read, write, apply, operate, delete, use, report, attach, restore.
-Resources in a namespace: keys, etcd-users, services, logs, jobs, backups, guard, secrets, namespaces.
+Resources in a namespace: keys, etcd-users, services, logs, jobs, entities, backups, guard, secrets, namespaces.
 Cluster-wide resources: cluster, hosts, snapshots, access, audit.
 `*` stands for all verbs or resources, and for any text in a pattern.
 

@@ -119,7 +119,9 @@ fn table(output: &Output, done: &Done) -> String {
             cell(format!("{} at revision {}", done.namespace, status.revision)),
         ],
     ];
-    let with = if is_service {
+    let with = if is_service && status.keys_restored > 0 {
+        format!(", with new instances and {} entities", status.keys_restored)
+    } else if is_service {
         ", with new instances".to_owned()
     } else {
         format!(", with {} keys", status.keys_restored)

@@ -1,0 +1,120 @@
+//! The commands and queries of one application.
+
+use std::sync::Arc;
+
+use holdfast_entity::Ticket;
+use machine::Query;
+use machine::entity::{EntityChange, EntityQueryKind, EntityQueryResult};
+use machine::outcome::{CommandResult, Empty, Refusal, RefusalKind};
+use machine::query::QueryResult;
+use machine::record::meta::service_space;
+use node::reads::Reservation;
+use node::{Core, KeySpace, ServerError};
+use proto::v1;
+use tonic::Response;
+use types::entity::ENTITY_TICKET_MS;
+use types::epoch::ENTITIES_SINCE;
+
+use crate::convert;
+
+/// The key space of a service.
+#[derive(Clone)]
+pub(crate) struct Application {
+    pub(crate) core: Arc<Core>,
+    pub(crate) space: KeySpace,
+}
+
+fn refused(kind: RefusalKind, text: String) -> ServerError {
+    ServerError::Refused(Refusal {
+        kind: kind as i32,
+        text,
+        detail: 0,
+    })
+}
+
+impl Application {
+    /// Looks up a service. Fails until all nodes know the commands and queries of entities.
+    pub(crate) async fn find(
+        core: &Arc<Core>,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Application, ServerError> {
+        let namespace = auth::namespace_or_default(namespace);
+        let space = match core.find_key_space(&service_space(namespace, name)).await {
+            Err(ServerError::UnknownNamespace { .. }) => {
+                let text = format!("service {name:.128} not found in namespace {namespace:.128}");
+                return Err(refused(RefusalKind::NotFound, text));
+            }
+            found => found?,
+        };
+        if core.map().version() < ENTITIES_SINCE {
+            let text = format!("entities require cluster version {ENTITIES_SINCE}; upgrade all nodes");
+            return Err(ServerError::Unavailable { text });
+        }
+        let core = core.clone();
+        Ok(Application { core, space })
+    }
+
+    pub(crate) async fn propose(&self, change: EntityChange) -> Result<Option<CommandResult>, ServerError> {
+        let command = node::command(&self.space, change.into());
+        Ok(self
+            .core
+            .propose(self.space.partition, command)
+            .await?
+            .reply
+            .result)
+    }
+
+    async fn query(
+        &self,
+        kind: EntityQueryKind,
+    ) -> Result<(EntityQueryResult, Option<Reservation>), ServerError> {
+        let query = Query {
+            slot: self.space.slot.0.into(),
+            namespace: self.space.id.0,
+            kind: Some(kind.into()),
+            ..Query::default()
+        };
+        let queried = self.core.query(self.space.partition, query, false).await?;
+        match queried.response.result {
+            Some(QueryResult::Entity(result)) => Ok((*result, queried.memory)),
+            _ => Err(ServerError::Internal {
+                text: "an entity query has returned another kind of result".to_owned(),
+            }),
+        }
+    }
+
+    /// Runs a linearizable query. The response holds the query's share of the node's memory for reads.
+    pub(crate) async fn respond<T>(
+        &self,
+        kind: EntityQueryKind,
+        convert: impl FnOnce(EntityQueryResult) -> T,
+    ) -> Result<Response<T>, ServerError> {
+        let (result, memory) = self.query(kind).await?;
+        let mut response = Response::new(convert(result));
+        if let Some(memory) = memory {
+            response.extensions_mut().insert(memory);
+        }
+        Ok(response)
+    }
+
+    /// Reads the members, the owners, the options and the usage.
+    pub(crate) async fn observe(&self) -> Result<EntityQueryResult, ServerError> {
+        Ok(self.query(EntityQueryKind::Application(Empty {})).await?.0)
+    }
+
+    /// Reads the routes and issues a ticket. The caller must have been authorized.
+    pub(crate) async fn routes(&self) -> Result<v1::EntityRoutes, ServerError> {
+        let observed = self.observe().await?;
+        if observed.options.is_none() {
+            let text = format!("service {} has no [entities] table", self.space.name);
+            return Err(refused(RefusalKind::Stale, text));
+        }
+        let expires_ms = observed.clock_ms.saturating_add(ENTITY_TICKET_MS);
+        Ok(v1::EntityRoutes {
+            ticket: Ticket { expires_ms }.sign(&observed.application.ticket_key),
+            ticket_ttl_ms: ENTITY_TICKET_MS,
+            application: Some(convert::application(observed)),
+        })
+    }
+}

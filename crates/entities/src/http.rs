@@ -1,0 +1,135 @@
+//! `Entities.Call` over HTTP. The bodies are the payloads, unchanged, and `Idempotency-Key` is the request id.
+//!
+//! Like etcd's JSON gateway, the route only translates: it sends a gRPC request through the middleware.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::{Body, to_bytes};
+use axum::extract::rejection::PathRejection;
+use axum::extract::{Path, Request};
+use axum::http::request::Parts;
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::post;
+use futures::FutureExt;
+use node::LocalGrpc;
+use node::gateway::{check_origin, copy_metadata, http_status, metadata};
+use proto::v1::entities_client::EntitiesClient;
+use proto::v1::{self, EntityCallKind};
+use serde_json::json;
+use tonic::Status;
+use tonic::metadata::MetadataMap;
+use types::entity::ENTITY_PAYLOAD_BYTES;
+
+/// Time that a client has to send the body.
+const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+const JSON: [(header::HeaderName, &str); 1] = [(header::CONTENT_TYPE, "application/json")];
+
+/// The parameters of the route.
+type Segments = Result<Path<[String; 5]>, PathRejection>;
+
+pub(crate) fn router() -> Router {
+    Router::new().route(
+        "/v1/entities/{namespace}/{service}/{kind}/{id}/{method}",
+        post(serve),
+    )
+}
+
+async fn serve(segments: Segments, request: Request) -> Response {
+    forward(segments, request).await.unwrap_or_else(|status| {
+        let kind = status.metadata().get(proto::metadata::ENTITY_ERROR);
+        let kind = kind.and_then(|kind| kind.to_str().ok()).map(v1::name);
+        let text = status.message();
+        let body = json!({"error": text, "code": status.code() as i32, "message": text, "kind": kind});
+        respond(
+            http_status(status.code()),
+            status.metadata(),
+            body.to_string().into(),
+        )
+    })
+}
+
+async fn forward(segments: Segments, request: Request) -> Result<Response, Status> {
+    let (mut head, body) = request.into_parts();
+    check_origin(&head.headers)?;
+    let Path([namespace, name, kind, id, method]) =
+        segments.map_err(|error| Status::invalid_argument(error.body_text()))?;
+    if kind.contains('/') {
+        return Err(Status::invalid_argument("an entity's type must not contain `/`"));
+    }
+    let call = v1::EntityCall {
+        entity: format!("{kind}/{id}"),
+        method,
+        payload: payload(body).await?,
+        ..options(&head)?
+    };
+    let success = match call.kind() {
+        EntityCallKind::CallSend => StatusCode::ACCEPTED,
+        _ => StatusCode::OK,
+    };
+    let grpc = head.extensions.remove::<LocalGrpc>();
+    let grpc = grpc.ok_or_else(|| Status::internal("the route is not on the client port"))?;
+    let transport = tower::service_fn(move |request| grpc.call(request).map(Ok::<_, Infallible>));
+    let message = v1::CallEntityRequest {
+        namespace,
+        name,
+        call: Some(call),
+    };
+    let request = tonic::Request::from_parts(
+        MetadataMap::from_headers(metadata(&head.headers)),
+        head.extensions,
+        message,
+    );
+    let (metadata, response, _) = EntitiesClient::new(transport).call(request).await?.into_parts();
+    Ok(match response.payload.is_empty() {
+        true => respond(success, &metadata, "null".into()),
+        false => respond(success, &metadata, response.payload.into()),
+    })
+}
+
+fn respond(status: StatusCode, metadata: &MetadataMap, body: Body) -> Response {
+    let mut response = (status, JSON, body).into_response();
+    copy_metadata(metadata.as_ref(), response.headers_mut());
+    response
+}
+
+async fn payload(body: Body) -> Result<Vec<u8>, Status> {
+    let read = tokio::time::timeout(BODY_TIMEOUT, to_bytes(body, ENTITY_PAYLOAD_BYTES)).await;
+    let read = read.map_err(|_| Status::deadline_exceeded("timed out reading the request body"))?;
+    read.map(Vec::from).map_err(|error| {
+        Status::invalid_argument(format!(
+            "cannot read a body of at most {ENTITY_PAYLOAD_BYTES} bytes: {error}"
+        ))
+    })
+}
+
+/// The fields of the call that come from the query and the headers.
+fn options(head: &Parts) -> Result<v1::EntityCall, Status> {
+    let mut call = v1::EntityCall::default();
+    if let Some(key) = head.headers.get("idempotency-key") {
+        let not_ascii = |_| Status::invalid_argument("Idempotency-Key must be ASCII");
+        key.to_str().map_err(not_ascii)?.clone_into(&mut call.request_id);
+    }
+    for parameter in head.uri.query().unwrap_or_default().split_terminator('&') {
+        let invalid = || {
+            let expected = "`kind=durable|read|stale|send` or `delay_ms=NUMBER`";
+            Status::invalid_argument(format!(
+                "invalid query parameter `{parameter:.64}`; expected {expected}"
+            ))
+        };
+        match parameter.split_once('=').ok_or_else(invalid)? {
+            ("kind", "durable") => call.set_kind(EntityCallKind::CallDurable),
+            ("kind", "read") => call.set_kind(EntityCallKind::CallRead),
+            ("kind", "stale") => call.set_kind(EntityCallKind::CallStale),
+            ("kind", "send") => call.set_kind(EntityCallKind::CallSend),
+            ("delay_ms", number) => call.delay_ms = number.parse().map_err(|_| invalid())?,
+            _ => return Err(invalid()),
+        }
+    }
+    if call.delay_ms != 0 && call.kind() != EntityCallKind::CallSend {
+        return Err(Status::invalid_argument("`delay_ms` requires `kind=send`"));
+    }
+    Ok(call)
+}

@@ -1,0 +1,128 @@
+//! The `Entities` gRPC service.
+
+use std::sync::Arc;
+
+use machine::entity::{EntityChange, EntityQueryKind, List, Manage, ManageKind};
+use node::Core;
+use node::rpc::{RpcResult, into_rpc_result};
+use proto::v1;
+use proto::v1::entities_server::Entities;
+use tonic::{Request, Response};
+
+use crate::application::Application;
+use crate::calls::{self, Routers};
+use crate::convert;
+use crate::metrics::Metrics;
+
+pub(crate) struct EntitiesService {
+    pub(crate) core: Arc<Core>,
+    pub(crate) routers: Routers,
+    pub(crate) metrics: Arc<Metrics>,
+}
+
+impl EntitiesService {
+    async fn manage(
+        &self,
+        kind: ManageKind,
+        request: v1::EntityRequest,
+        message: u64,
+    ) -> RpcResult<v1::EntityChanged> {
+        let application = Application::find(&self.core, &request.namespace, &request.name).await?;
+        let manage = Manage {
+            kind: kind.into(),
+            entity: request.entity,
+            message,
+        };
+        application.propose(EntityChange::Manage(manage)).await?;
+        Ok(Response::new(v1::EntityChanged {}))
+    }
+
+    async fn manage_parked(
+        &self,
+        kind: ManageKind,
+        request: v1::ParkedMessagesRequest,
+    ) -> RpcResult<v1::EntityChanged> {
+        let entity = v1::EntityRequest {
+            namespace: request.namespace,
+            name: request.name,
+            entity: request.entity,
+        };
+        self.manage(kind, entity, request.message).await
+    }
+}
+
+#[tonic::async_trait]
+impl Entities for EntitiesService {
+    async fn call(&self, request: Request<v1::CallEntityRequest>) -> RpcResult<v1::CallEntityResponse> {
+        let request = request.into_inner();
+        let application = Application::find(&self.core, &request.namespace, &request.name).await?;
+        let outcome = self
+            .routers
+            .call(application, request.call.unwrap_or_default())
+            .await;
+        self.metrics.calls.inc();
+        let payload = outcome.map_err(|error| {
+            self.metrics.call_errors.inc();
+            calls::status(&error)
+        })?;
+        Ok(Response::new(v1::CallEntityResponse { payload }))
+    }
+
+    async fn get_application(&self, request: Request<v1::ApplicationRequest>) -> RpcResult<v1::Application> {
+        let request = request.into_inner();
+        let application = Application::find(&self.core, &request.namespace, &request.name).await?;
+        into_rpc_result(application.observe().await.map(convert::application))
+    }
+
+    async fn get_routes(&self, request: Request<v1::ApplicationRequest>) -> RpcResult<v1::EntityRoutes> {
+        let request = request.into_inner();
+        let application = Application::find(&self.core, &request.namespace, &request.name).await?;
+        into_rpc_result(application.routes().await)
+    }
+
+    async fn list(&self, request: Request<v1::ListEntitiesRequest>) -> RpcResult<v1::ListEntitiesResponse> {
+        let request = request.into_inner();
+        let application = Application::find(&self.core, &request.namespace, &request.name).await?;
+        let list = EntityQueryKind::List(List {
+            prefix: request.prefix,
+            after: request.after,
+            limit: request.limit,
+            parked: request.parked,
+        });
+        let page = application.respond(list, |result| v1::ListEntitiesResponse {
+            next: String::from_utf8_lossy(&result.next).into_owned(),
+            entities: convert::infos(result).collect(),
+        });
+        Ok(page.await?)
+    }
+
+    async fn get(&self, request: Request<v1::EntityRequest>) -> RpcResult<v1::EntityInfo> {
+        let request = request.into_inner();
+        let application = Application::find(&self.core, &request.namespace, &request.name).await?;
+        let only = |result| convert::infos(result).next().unwrap_or_default();
+        Ok(application
+            .respond(EntityQueryKind::Get(request.entity), only)
+            .await?)
+    }
+
+    async fn delete(&self, request: Request<v1::EntityRequest>) -> RpcResult<v1::EntityChanged> {
+        self.manage(ManageKind::Delete, request.into_inner(), 0).await
+    }
+
+    async fn resume(&self, request: Request<v1::EntityRequest>) -> RpcResult<v1::EntityChanged> {
+        self.manage(ManageKind::Resume, request.into_inner(), 0).await
+    }
+
+    async fn retry_parked(
+        &self,
+        request: Request<v1::ParkedMessagesRequest>,
+    ) -> RpcResult<v1::EntityChanged> {
+        self.manage_parked(ManageKind::RetryParked, request.into_inner())
+            .await
+    }
+
+    async fn drop_parked(&self, request: Request<v1::ParkedMessagesRequest>) -> RpcResult<v1::EntityChanged> {
+        self.manage_parked(ManageKind::DropParked, request.into_inner())
+            .await
+    }
+}

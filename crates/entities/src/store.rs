@@ -1,0 +1,108 @@
+//! The `EntityStore` gRPC service.
+
+use std::sync::Arc;
+
+use machine::entity::{Commit, EntityChange, EntityQueryKind, Load, LoadOne, Scan, UpdateStatus};
+use machine::outcome::CommandResult;
+use node::Core;
+use node::rpc::{RpcResult, RpcStream};
+use prost::Message;
+use proto::v1;
+use proto::v1::entity_store_server::EntityStore;
+use tokio_util::sync::CancellationToken;
+use tonic::{Request, Response, Status, Streaming};
+use types::entity::ENTITY_COMMIT_BYTES;
+
+use crate::application::Application;
+use crate::convert::{self, each};
+use crate::membership::Attachment;
+use crate::metrics::Metrics;
+
+pub(crate) struct StoreService {
+    pub(crate) core: Arc<Core>,
+    pub(crate) metrics: Arc<Metrics>,
+    /// Cancelled when the node begins to drain its requests.
+    pub(crate) draining: CancellationToken,
+}
+
+#[tonic::async_trait]
+impl EntityStore for StoreService {
+    type AttachStream = RpcStream<v1::MemberStatus>;
+
+    async fn attach(
+        &self,
+        request: Request<Streaming<v1::MemberHeartbeat>>,
+    ) -> RpcResult<Self::AttachStream> {
+        let mut heartbeats = request.into_inner();
+        let first = heartbeats.message().await?;
+        let first = first.ok_or_else(|| Status::invalid_argument("the stream has no heartbeat"))?;
+        let application = Application::find(&self.core, &first.namespace, &first.name).await?;
+        let attachment = Attachment::new(application, first, auth::current()?, self.metrics.clone());
+        Ok(Response::new(attachment.spawn(heartbeats, self.draining.clone())))
+    }
+
+    async fn load(&self, request: Request<v1::LoadEntitiesRequest>) -> RpcResult<v1::LoadEntitiesResponse> {
+        let request = request.into_inner();
+        let application = Application::find(&self.core, &request.namespace, &request.name).await?;
+        let load = EntityQueryKind::Load(Load {
+            member: request.member,
+            entities: each(request.entities, |one| LoadOne {
+                entity: one.entity,
+                version: one.version,
+                messages: one.messages,
+            }),
+        });
+        let page = application.respond(load, |result| {
+            self.metrics.loads.inc_by(result.loaded.len() as u64);
+            let entities = each(result.loaded, |loaded| convert::loaded(loaded, result.clock_ms));
+            v1::LoadEntitiesResponse { entities }
+        });
+        Ok(page.await?)
+    }
+
+    async fn commit(
+        &self,
+        request: Request<v1::CommitEntitiesRequest>,
+    ) -> RpcResult<v1::CommitEntitiesResponse> {
+        let request = request.into_inner();
+        let application = Application::find(&self.core, &request.namespace, &request.name).await?;
+        let bytes = request.encoded_len();
+        if bytes > ENTITY_COMMIT_BYTES {
+            let text = format!("a commit must have at most {ENTITY_COMMIT_BYTES} bytes, got {bytes}");
+            return Err(Status::invalid_argument(text));
+        }
+        let commit = EntityChange::Commit(Commit {
+            member: request.member,
+            updates: each(request.updates, convert::update),
+        });
+        let Some(CommandResult::Entities(committed)) = application.propose(commit).await? else {
+            return Err(Status::internal("a commit has returned another kind of result"));
+        };
+        let results = committed.results;
+        let rejected = results
+            .iter()
+            .filter(|result| result.status() != UpdateStatus::Committed);
+        self.metrics.commits.inc();
+        self.metrics.updates.inc_by(results.len() as u64);
+        self.metrics.rejected_updates.inc_by(rejected.count() as u64);
+        let results = each(results, convert::update_result);
+        Ok(Response::new(v1::CommitEntitiesResponse { results }))
+    }
+
+    async fn scan(&self, request: Request<v1::ScanEntitiesRequest>) -> RpcResult<v1::ScanEntitiesResponse> {
+        let request = request.into_inner();
+        let application = Application::find(&self.core, &request.namespace, &request.name).await?;
+        let scan = EntityQueryKind::Scan(Scan {
+            member: request.member,
+            keep_active: request.keep_active,
+            from: request.from.into(),
+            limit: request.limit,
+        });
+        let page = application.respond(scan, |result| v1::ScanEntitiesResponse {
+            entities: each(result.wakes, convert::wake),
+            next: result.next.into(),
+            low_water: result.low_water.into(),
+        });
+        Ok(page.await?)
+    }
+}

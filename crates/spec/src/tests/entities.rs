@@ -1,0 +1,61 @@
+//! Tests of the `[entities]` table.
+
+use super::*;
+
+fn stored(text: &str) -> v1::Spec {
+    let parsed = parse(&format!("name: a\n{text}"), Yaml);
+    with_defaults(&parsed.unwrap_or_else(|errors| panic!("{errors:?}")).spec)
+}
+
+#[test]
+fn the_example_shows_the_defaults() {
+    let example = with_defaults(&example("entities.toml").spec);
+    assert!(example.entities.is_some());
+    assert_eq!(stored("command: [b]\nentities:").entities, example.entities);
+}
+
+#[test]
+fn the_port_is_added_last_unless_it_is_declared() {
+    for (declared, expected) in [
+        ("{}", vec![("entities", 0)]),
+        ("{http: 80}", vec![("http", 80), ("entities", 0)]),
+        ("{entities: 7, http: 80}", vec![("entities", 7), ("http", 80)]),
+    ] {
+        let spec = stored(&format!("command: [b]\nports: {declared}\nentities: true"));
+        let ports = spec.launch.iter().flat_map(|launch| &launch.ports);
+        let ports: Vec<_> = ports.map(|port| (port.name.as_str(), port.port)).collect();
+        assert_eq!(ports, expected);
+    }
+}
+
+#[test]
+fn a_change_of_the_options_is_shown_and_keeps_the_instances() {
+    let [before, after] =
+        [8, 16].map(|shards| stored(&format!("command: [b]\nentities: {{shards: {shards}}}")));
+    let fields: Vec<_> = changes(&before, &after)
+        .into_iter()
+        .map(|change| change.field)
+        .collect();
+    assert_eq!(fields, ["entities.shards"]);
+    assert_eq!(before.launch, after.launch);
+}
+
+#[test]
+fn only_an_external_application_needs_no_command() {
+    assert!(stored("external: true\nentities:").external);
+    for (text, field) in [
+        ("entities:", "command"),
+        ("external: true", "command"),
+        ("command: [b]\nentities: {shards: 0}", "entities.shards"),
+        ("command: [b]\nentities: {shards: 1025}", "entities.shards"),
+        ("command: [b]\nentities: {memory: 512}", "entities.memory"),
+        ("entities:\ncomponents: {db: {command: [b]}}", "entities"),
+        (
+            "components: {db: {command: [b], entities: true}}",
+            "components.db.entities",
+        ),
+    ] {
+        let errors = parse(&format!("name: a\n{text}"), Yaml).expect_err(text);
+        assert_eq!(errors[0].field, field, "{text}");
+    }
+}
