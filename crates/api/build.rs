@@ -4,7 +4,7 @@
 use std::error::Error;
 use std::path::PathBuf;
 
-const FILES: [&str; 11] = [
+const FILES: [&str; 13] = [
     "holdfast/v1/cluster.proto",
     "holdfast/v1/snapshots.proto",
     "holdfast/v1/workloads.proto",
@@ -16,10 +16,12 @@ const FILES: [&str; 11] = [
     "holdfast/v1/sites.proto",
     "holdfast/v1/changes.proto",
     "holdfast/v1/guard.proto",
+    "holdfast/v1/entities.proto",
+    "holdfast/v1/entity_store.proto",
 ];
 
 /// The enum fields, which are numbers in messages and names in JSON, each with its serializer in `v1::named`.
-const NAMED: [(&str, &str); 17] = [
+const NAMED: [(&str, &str); 18] = [
     ("Target.measure", "measure"),
     ("Roles.election", "election"),
     ("Update.mode", "mode"),
@@ -37,6 +39,7 @@ const NAMED: [(&str, &str); 17] = [
     ("Decision.measure", "measure"),
     ("Job.state", "job_state"),
     ("TellJobRequest.state", "job_state"),
+    ("Supervision.strategy", "strategy"),
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {

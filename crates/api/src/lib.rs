@@ -62,6 +62,7 @@ pub mod v1 {
             wish Wish;
             operation_state OperationState;
             job_state JobState;
+            strategy SupervisionStrategy;
         }
     }
 }
@@ -92,6 +93,8 @@ pub mod metadata {
     pub const FORCE: &str = "holdfast-force";
     /// In an error: the specific cause, where the status message is a fixed text that etcd defines.
     pub const DETAIL: &str = "holdfast-detail";
+    /// In an error of `Entities.Call`: the protobuf name of an `EntityErrorKind`.
+    pub const ENTITY_ERROR: &str = "holdfast-entity-error";
     /// In an error: the number of milliseconds to wait before retrying.
     pub const RETRY_AFTER_MS: &str = "holdfast-retry-after-ms";
     /// In an error: present if the request was not proposed, so this attempt had no effect.

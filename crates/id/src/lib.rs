@@ -3,6 +3,8 @@
 //!
 //! Their `Display` output is stored in replicated state and must not change.
 
+pub mod entity;
+
 /// Defines an identifier that wraps an integer.
 #[doc(hidden)]
 #[macro_export]

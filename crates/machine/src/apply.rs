@@ -26,6 +26,7 @@
 //!
 //! - Every [`Refusal`] message that a `Meta` or `Service` command can return, including those of
 //!   `meta::name_error` and of a specification's validation, because the command's session caches the encoded reply.
+//! - The reasons for which an entity is stopped or terminated.
 //! - The strings written to service events, service jobs, operations and snapshot failures.
 //! - The `Display` or `Debug` output of every value formatted into those strings, including the variant names
 //!   of the service state enums.
@@ -61,6 +62,7 @@ use crate::view::{ApplyError, View, ViewError};
 pub(crate) mod budget;
 mod compact;
 mod deletion;
+mod entity;
 mod kv_write;
 mod lease;
 mod lease_guard;
@@ -439,6 +441,10 @@ fn dispatch(
             restore::check_open(context.metadata(space)?)?;
             service::service(context, space, command)
         }
+        Body::Entity(command) => {
+            restore::check_open(context.metadata(space)?)?;
+            entity::entity(context, space, command)
+        }
     }
 }
 
@@ -461,7 +467,8 @@ fn is_client_command(body: &Body) -> bool {
         | Body::Meta(_)
         | Body::Restore(_)
         | Body::NamespaceDelete(_)
-        | Body::Service(_) => false,
+        | Body::Service(_)
+        | Body::Entity(_) => false,
     }
 }
 

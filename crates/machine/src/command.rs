@@ -10,8 +10,8 @@ mod restore;
 use bytes::Bytes;
 use types::ClusterVersion;
 use types::epoch::{
-    ALARMS_SINCE, AUTH_SINCE, LINKED_HISTORY_SINCE, NAMESPACE_DELETE_SINCE, SERVICE_SESSIONS_SINCE,
-    SITES_SINCE,
+    ALARMS_SINCE, AUTH_SINCE, ENTITIES_SINCE, LINKED_HISTORY_SINCE, NAMESPACE_DELETE_SINCE,
+    SERVICE_SESSIONS_SINCE, SITES_SINCE,
 };
 
 use crate::record::meta::Change;
@@ -86,7 +86,7 @@ pub struct Command {
     /// `None` means that this build does not know the command's kind. Applying it stops the node.
     #[prost(
         oneof = "Body",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27"
     )]
     pub body: Option<Body>,
 }
@@ -146,6 +146,9 @@ pub enum Body {
     /// Changes the service stored in this key space. Requires cluster version 5.
     #[prost(message, tag = "26")]
     Service(Box<crate::service::ServiceCommand>),
+    /// Changes the entities of the service stored in this key space. Requires cluster version 12.
+    #[prost(message, tag = "27")]
+    Entity(Box<crate::entity::EntityCommand>),
 }
 
 impl Command {
@@ -156,16 +159,18 @@ impl Command {
             Some(Body::Meta(meta)) => meta.is_known(),
             Some(Body::Restore(restore)) => restore.step.is_some(),
             Some(Body::Service(service)) => service.change.is_some(),
+            Some(Body::Entity(entity)) => entity.change.is_some(),
             body => body.is_some(),
         }
     }
 
     /// Whether the command is proposed ahead of queued writes, so that overload does not make leases expire.
     pub fn is_urgent(&self) -> bool {
-        matches!(
-            self.body,
-            Some(Body::LeaseKeepAlive(_) | Body::LeaseExpire(_) | Body::Tick(_))
-        )
+        match &self.body {
+            Some(Body::Entity(entity)) => entity.is_membership(),
+            Some(Body::LeaseKeepAlive(_) | Body::LeaseExpire(_) | Body::Tick(_)) => true,
+            _ => false,
+        }
     }
 
     /// The lowest cluster version at which the command may be proposed. Below it, some node may not know the
@@ -189,6 +194,7 @@ impl Command {
             },
             Some(Body::Restore(restore)) => restore.min_cluster_version(),
             Some(Body::NamespaceDelete(_)) => NAMESPACE_DELETE_SINCE,
+            Some(Body::Entity(_)) => ENTITIES_SINCE,
             Some(Body::Service(service)) if self.client_id != 0 => {
                 service.min_cluster_version().max(SERVICE_SESSIONS_SINCE)
             }

@@ -5,6 +5,7 @@ use crate::view::{View, ViewError};
 
 mod auth;
 mod deleted;
+mod entities;
 mod keys;
 mod leases;
 mod map;
@@ -33,6 +34,7 @@ pub fn check(view: &dyn View) -> Result<Vec<String>, ViewError> {
             keys::check(view, space, &mut violations)?;
             leases::check(view, space, &mut violations)?;
             services::check(view, space, &mut violations)?;
+            entities::check(view, space, &mut violations)?;
         }
         sessions += sessions::check(view, space, &mut violations)?;
     }

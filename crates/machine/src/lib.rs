@@ -25,6 +25,7 @@
 
 pub mod apply;
 pub mod command;
+pub mod entity;
 pub mod invariant;
 pub mod memory;
 pub mod outcome;

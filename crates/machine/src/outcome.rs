@@ -106,7 +106,7 @@ pub struct Reply {
     #[prost(int64, tag = "1")]
     pub revision: i64,
     /// Always set by `apply`.
-    #[prost(oneof = "CommandResult", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10")]
+    #[prost(oneof = "CommandResult", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
     pub result: Option<CommandResult>,
 }
 
@@ -140,6 +140,9 @@ pub enum CommandResult {
     /// The guard's decision on an admission.
     #[prost(message, tag = "10")]
     Decision(Decision),
+    /// The results of a commit of entities.
+    #[prost(message, tag = "11")]
+    Entities(crate::entity::CommitResult),
 }
 
 /// An empty message.

@@ -22,7 +22,7 @@ pub struct Query {
     pub slot: u32,
     #[prost(uint32, tag = "2")]
     pub namespace: u32,
-    #[prost(oneof = "QueryKind", tags = "3, 4, 5, 6, 7, 8, 9")]
+    #[prost(oneof = "QueryKind", tags = "3, 4, 5, 6, 7, 8, 9, 11")]
     pub kind: Option<QueryKind>,
     /// The partition clock as read by the leader. Between batches it is ahead of the applied clock.
     #[prost(uint64, tag = "10")]
@@ -53,6 +53,9 @@ pub enum QueryKind {
     /// A read-only transaction. A transaction that writes is rejected as `Invalid`.
     #[prost(message, tag = "9")]
     Txn(crate::command::TxnRequest),
+    /// The entities of a service. Requires cluster version 12.
+    #[prost(message, tag = "11")]
+    Entity(crate::entity::EntityQuery),
 }
 
 /// See [`QueryKind::Lease`].
@@ -93,7 +96,7 @@ pub struct HistoryQuery {
 pub struct QueryResponse {
     #[prost(int64, tag = "1")]
     pub revision: i64,
-    #[prost(oneof = "QueryResult", tags = "2, 3, 4, 5, 6, 7, 8, 9")]
+    #[prost(oneof = "QueryResult", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10")]
     pub result: Option<QueryResult>,
 }
 
@@ -116,6 +119,8 @@ pub enum QueryResult {
     History(History),
     #[prost(message, tag = "9")]
     Txn(crate::outcome::TxnResult),
+    #[prost(message, tag = "10")]
+    Entity(Box<crate::entity::EntityQueryResult>),
 }
 
 /// A lease. `remaining_ms` is relative to the later of the applied clock and [`Query::clock_ms`].

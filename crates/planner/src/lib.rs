@@ -1,4 +1,4 @@
-//! Pure planners for replica placement, leader balancing, Raft membership, snapshot jobs and services.
+//! Pure planners for replica placement, leader balancing, Raft membership, snapshot jobs, services and entity shards.
 //!
 //! Each planner compares desired state with observed state and returns fully specified steps for the caller
 //! to execute. A step that changes replicated state carries the generation it was planned from, so the state
@@ -9,6 +9,7 @@
 pub mod balance;
 pub mod change;
 pub mod components;
+pub mod entities;
 pub mod input;
 pub mod membership;
 pub mod placement;

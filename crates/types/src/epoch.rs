@@ -46,7 +46,8 @@ epoch!(
 /// 9. Alarms, pinned leaders, sessions on service commands, imports of etcd snapshots, volumes and components.
 /// 10. Access control, secrets and the audit log.
 /// 11. Sites, change plans and the guard.
-pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(11);
+/// 12. Entities.
+pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(12);
 
 /// The first version with snapshot jobs.
 pub const SNAPSHOT_JOBS_SINCE: ClusterVersion = ClusterVersion(2);
@@ -99,3 +100,6 @@ pub const SITES_SINCE: ClusterVersion = ClusterVersion(11);
 /// The oldest cluster version that this build supports. Nodes from this version to [`CLUSTER_VERSION`] can
 /// share a cluster, as they do during a rolling upgrade.
 pub const CLUSTER_VERSION_OLDEST: ClusterVersion = ClusterVersion(1);
+
+/// The first version with entities.
+pub const ENTITIES_SINCE: ClusterVersion = ClusterVersion(12);

@@ -110,6 +110,14 @@ injected_bugs! {
     FailuresNotCounted = "failures-not-counted",
     /// A change plan starts a wave before the health gate and the approval that precede it.
     WaveSkipped = "wave-skipped",
+    /// An entity's update is applied whatever its epoch and version.
+    EntityUnfenced = "entity-unfenced",
+    /// A repeated request id changes an entity again.
+    EntityRequestRepeated = "entity-request-repeated",
+    /// A member's copy of an entity is confirmed although the member was deposed.
+    EntityStaleRead = "entity-stale-read",
+    /// Some processed messages stay in their mailbox.
+    EntityMessageKept = "entity-message-kept",
 }
 
 /// Enables the named bug in this process. Fails if the name is unknown or the build has no injected bugs.

@@ -59,13 +59,17 @@ pub(super) fn delete(context: &mut Context<'_>, space: Space) -> Result<CommandR
     Ok(CommandResult::Empty(Empty {}))
 }
 
-/// One cleanup step. Removes keys, history and leases first, then sessions, and finally the metadata record.
+/// One cleanup step. Removes keys, history and leases first, then entities, then sessions, and finally the metadata record.
 pub(super) fn clear(
     context: &mut Context<'_>,
     space: Space,
     limit: usize,
 ) -> Result<CommandResult, CommandError> {
-    let mut removed = remove_records(context, space, limit)?;
+    let mut removed = remove_records(context, space, (Kind::Head, Kind::Samples), limit)?;
+    if removed == 0 {
+        let entities = (Kind::EntityApplication, Kind::EntityResponse);
+        removed = remove_records(context, space, entities, limit)?;
+    }
     if removed == 0 {
         removed = session::expire_idle(context, space, u64::MAX)?.removed;
     }
@@ -78,10 +82,15 @@ pub(super) fn clear(
     }))
 }
 
-/// Removes up to `limit` key and lease records, or fewer if they are large.
-fn remove_records(context: &Context<'_>, space: Space, limit: usize) -> Result<u64, ViewError> {
-    let (from, _) = key::family(space, Kind::Head);
-    let (_, to) = key::family(space, Kind::Samples);
+/// Removes up to `limit` records of the kinds from `first` to `last`, or fewer if they are large.
+fn remove_records(
+    context: &Context<'_>,
+    space: Space,
+    (first, last): (Kind, Kind),
+    limit: usize,
+) -> Result<u64, ViewError> {
+    let (from, _) = key::family(space, first);
+    let (_, to) = key::family(space, last);
     let overlay = &context.overlay;
     let (mut scanned, mut scanned_bytes) = (Vec::new(), 0);
     overlay.scan(&from, &to, false, &mut |key, value| {

@@ -101,6 +101,10 @@ fn dispatch(
             history::read_history(view, space, metadata, request, &options.indexes).map(QueryResult::History)
         }
         Some(QueryKind::Txn(request)) => query_txn(view, space, request, options.limit_bytes),
+        Some(QueryKind::Entity(request)) => {
+            let result = crate::entity::execute(view, space, query.clock_ms, request)?;
+            Ok(QueryResult::Entity(Box::new(result)))
+        }
         None => Err(refusal(RefusalKind::Invalid, "unknown query kind").into()),
     }
 }

@@ -39,6 +39,18 @@ pub enum Kind {
     SessionReply = 0x0a,
     /// Minute of last use and client id: empty. Indexes sessions for expiry.
     SessionIdle = 0x0b,
+    /// No key: the shard owners of an entity application.
+    EntityApplication = 0x10,
+    /// No key: the application's counters.
+    EntityUsage = 0x11,
+    /// Member id: the member.
+    EntityMember = 0x12,
+    /// Name: the entity.
+    Entity = 0x13,
+    /// Index, time and name: empty.
+    EntityIndex = 0x14,
+    /// Period and hash of the request: the remembered response.
+    EntityResponse = 0x15,
     /// No key: the partition's clock and state hash.
     State = 0x40,
     /// Slot and namespace id: empty. Marks the key space of a deleted namespace as closed.
@@ -85,7 +97,7 @@ pub enum Kind {
 pub const PREFIX_BYTES: usize = 7;
 
 /// Returns the key prefix for `kind`, with capacity for `more` bytes.
-fn start(space: Space, kind: Kind, more: usize) -> Vec<u8> {
+pub(crate) fn start(space: Space, kind: Kind, more: usize) -> Vec<u8> {
     let mut key = Vec::with_capacity(PREFIX_BYTES + more);
     key.extend_from_slice(&space.slot.0.to_be_bytes());
     key.extend_from_slice(&space.namespace.0.to_be_bytes());

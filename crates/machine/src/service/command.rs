@@ -6,7 +6,7 @@ mod job;
 mod operation;
 
 use types::ClusterVersion;
-use types::epoch::{AUTH_SINCE, SERVICES_SINCE, SITES_SINCE, VOLUMES_SINCE};
+use types::epoch::{AUTH_SINCE, ENTITIES_SINCE, SERVICES_SINCE, SITES_SINCE, VOLUMES_SINCE};
 
 use super::change::{BeginRebalance, ControlPlan, PlanUpdate};
 use super::group::{Group, GroupId, SwitchoverRequest};
@@ -194,6 +194,9 @@ impl ServiceCommand {
 
     /// See [`crate::Command::min_cluster_version`].
     pub(crate) fn min_cluster_version(&self) -> ClusterVersion {
+        if matches!(&self.change, Some(Change::Apply(apply)) if apply.spec.entities.is_some()) {
+            return ENTITIES_SINCE;
+        }
         let has_site_fields = self.change.as_ref().is_some_and(Change::has_site_fields);
         if has_site_fields || self.initiator.is_some() || self.policies.is_some() {
             return SITES_SINCE;

@@ -5,13 +5,15 @@
 
 use types::limits;
 
-use super::spec::{Launch, Scaling, Spec, Traffic};
+use super::spec::{Launch, Port, Scaling, Spec, Traffic};
 use super::workload::hook;
 
 /// The default for the longest drain, which is enough for a streamed response.
 pub const DRAIN_MS: u64 = 5 * 60 * 1000;
 /// The default drain for instances that are never idle, or whose agent cannot tell.
 pub const SHORT_DRAIN_MS: u64 = 10 * 1000;
+/// The port on which an instance of an entity application serves calls.
+const ENTITIES_PORT: &str = "entities";
 
 fn fill<T: Default + PartialEq>(value: &mut T, default: T) {
     if *value == T::default() {
@@ -71,6 +73,21 @@ impl Spec {
         }
         if self.volume.is_some() && self.traffic.listen.is_empty() {
             fill(&mut self.traffic.drain_ms, Some(SHORT_DRAIN_MS));
+        }
+        if let Some(entities) = &mut self.entities {
+            fill(&mut entities.shards, 64);
+            fill(&mut entities.passivate_after_ms, 10 * 60 * 1000);
+            fill(&mut entities.memory_bytes, 512 * 1024 * 1024);
+            fill(&mut entities.max_attempts, 5);
+            fill(&mut entities.activation_rate, 2000);
+            if self.launch.ports.iter().all(|port| port.name != ENTITIES_PORT) {
+                let name = ENTITIES_PORT.to_owned();
+                self.launch.ports.push(Port { name, port: 0 });
+            }
+            // Callers keep their connections open, and a member hands over its shards when it is told to stop.
+            if self.traffic.listen.is_empty() {
+                fill(&mut self.traffic.drain_ms, Some(0));
+            }
         }
         self.traffic.fill();
     }

@@ -81,6 +81,9 @@ pub struct Spec {
     /// The service's own guard policy. Not in a component.
     #[prost(message, optional, tag = "22")]
     pub guard: Option<GuardPolicy>,
+    /// Makes the service an application of entities. Not with components.
+    #[prost(message, optional, tag = "23")]
+    pub entities: Option<crate::entity::EntityOptions>,
 }
 
 /// How an agent starts an instance.

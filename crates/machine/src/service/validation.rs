@@ -90,6 +90,15 @@ impl Spec {
         self.validate_top_level(&mut errors);
         self.validate_sites(&mut errors);
         self.validate_policies(&mut errors);
+        if let Some(entities) = &self.entities {
+            let text = "is not supported in a service with components";
+            errors.require(self.components.is_empty(), "entities", text);
+            errors.at_most(
+                entities.shards as usize,
+                types::entity::ENTITY_SHARDS,
+                "entities.shards",
+            );
+        }
         for (n, window) in self.downtime.iter().enumerate() {
             validate_window(window, &format!("downtime[{n}]"), &mut errors);
         }
@@ -101,7 +110,11 @@ impl Spec {
 
     /// Validates the settings that a component shares with a service without components.
     fn validate_program(&self, errors: &mut ValidationErrors) {
-        validate_launch(&self.launch, errors);
+        let launch = &self.launch;
+        let runs = !launch.command.is_empty() || launch.driver != "exec" || launch.kubernetes.is_some();
+        let has_external_members = self.external && self.entities.is_some();
+        errors.require(runs || has_external_members, "command", "is required");
+        validate_launch(launch, errors);
         self.validate_scaling(errors);
         let restarts = &self.restarts;
         errors.require(
@@ -187,8 +200,6 @@ fn validate_window(window: &Window, field: &str, errors: &mut ValidationErrors) 
 }
 
 fn validate_launch(launch: &Launch, errors: &mut ValidationErrors) {
-    let runs = !launch.command.is_empty() || launch.driver != "exec" || launch.kubernetes.is_some();
-    errors.require(runs, "command", "is required");
     let mut names = BTreeSet::new();
     for port in &launch.ports {
         let field = format!("ports.{}", port.name);

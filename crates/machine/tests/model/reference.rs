@@ -198,7 +198,7 @@ impl Model {
                 self.leases.clear();
                 CommandResult::Empty(Empty {})
             }
-            Body::CompactStep(_) | Body::Meta(_) | Body::Restore(_) | Body::Service(_) => {
+            Body::CompactStep(_) | Body::Meta(_) | Body::Restore(_) | Body::Service(_) | Body::Entity(_) => {
                 unreachable!("not generated here")
             }
         }

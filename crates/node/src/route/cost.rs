@@ -11,6 +11,7 @@ pub(super) fn is_scan(query: &Query) -> bool {
         // A limit bounds only the results. The count still covers the whole range.
         Some(QueryKind::Range(range)) => !range.range_end.is_empty(),
         Some(QueryKind::Lease(lease)) => lease.keys,
+        Some(QueryKind::Entity(query)) => query.is_scan(),
         Some(QueryKind::Namespace(_)) | None => false,
         Some(QueryKind::Leases(_) | QueryKind::HashKv(_) | QueryKind::History(_) | QueryKind::Txn(_)) => true,
     }
@@ -23,7 +24,7 @@ pub(super) fn may_be_large(query: &Query) -> bool {
 
 /// Whether the response depends on the leader's clock, as a lease's remaining TTL does.
 pub(super) fn needs_leader_clock(query: &Query) -> bool {
-    matches!(query.kind, Some(QueryKind::Lease(_)))
+    matches!(query.kind, Some(QueryKind::Lease(_) | QueryKind::Entity(_)))
 }
 
 /// Whether applying a command twice is harmless, so that it can be retried after an unknown outcome.
@@ -32,6 +33,7 @@ pub(super) fn is_idempotent(command: &Command) -> bool {
         Some(Body::LeaseKeepAlive(_) | Body::CompactStep(_) | Body::Tick(_)) => true,
         Some(Body::Restore(_) | Body::NamespaceDelete(_)) => true,
         Some(Body::Service(command)) => command.is_repeatable(),
+        Some(Body::Entity(command)) => command.is_idempotent(),
         _ => false,
     }
 }
@@ -56,6 +58,7 @@ pub(super) fn adds_data(command: &Command) -> bool {
         Some(Body::Txn(request)) => txn(request),
         // The other service commands are small, and the service's owner needs them to keep it running.
         Some(Body::Service(command)) => matches!(command.change, Some(Change::Apply(_) | Change::Begin(_))),
+        Some(Body::Entity(command)) => command.adds_data(),
         Some(Body::Restore(request)) => matches!(request.step, Some(RestoreStep::Fill(_))),
         _ => false,
     }

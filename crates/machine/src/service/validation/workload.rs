@@ -181,6 +181,7 @@ impl Spec {
             ("sites", spec.sites.is_empty()),
             ("update.waves", spec.plan.is_none()),
             ("guard", spec.guard.is_none()),
+            ("entities", spec.entities.is_none()),
             ("update.canary", spec.update.canary.is_none()),
             ("traffic.journal", spec.traffic.journal.is_none()),
         ] {

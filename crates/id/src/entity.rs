@@ -1,0 +1,114 @@
+//! The names of entities, the shard that a name belongs to, and the limits that members and controllers both enforce.
+
+/// Maximum length of an entity's type or of a method, in bytes.
+pub const ENTITY_TYPE_BYTES: usize = 64;
+/// Maximum length of an entity's ID, in bytes.
+pub const ENTITY_ID_BYTES: usize = 256;
+/// Maximum length of a call's request ID or of a timer's name, in bytes.
+pub const ENTITY_REQUEST_ID_BYTES: usize = 128;
+/// Maximum size of an entity's state, in bytes.
+pub const ENTITY_STATE_BYTES: usize = 256 * 1024;
+/// Maximum size of the payload of an entity's call, response, message or timer, in bytes.
+pub const ENTITY_PAYLOAD_BYTES: usize = 256 * 1024;
+/// Maximum number of an entity's pending and parked messages and timers.
+pub const ENTITY_MAILBOX_MESSAGES: usize = 256;
+/// Maximum size of the payloads in an entity's mailbox, in bytes.
+pub const ENTITY_MAILBOX_BYTES: usize = 512 * 1024;
+/// Maximum number of messages, timers and other actions in one commit of an entity.
+pub const ENTITY_ACTIONS: usize = 256;
+/// Maximum number of an entity's calls and messages that are committed together.
+pub const ENTITY_UPDATE_HANDLERS: usize = 32;
+/// Maximum number of entities in one load or commit.
+pub const ENTITY_BATCH: usize = 1024;
+/// Maximum size of one commit of entities, in bytes.
+pub const ENTITY_COMMIT_BYTES: usize = 1536 * 1024;
+/// Maximum number of an entity's watchers.
+pub const ENTITY_WATCHERS: usize = 64;
+/// Maximum depth of a supervision tree, and of a chain of calls between entities.
+pub const ENTITY_DEPTH: usize = 16;
+/// Maximum number of restarts that a supervision policy allows per window.
+pub const ENTITY_RESTARTS: usize = 100;
+/// Maximum length of the stored description of a handler's failure, in bytes.
+pub const ENTITY_ERROR_BYTES: usize = 1024;
+/// Maximum number of an application's shards.
+pub const ENTITY_SHARDS: usize = 1024;
+/// Maximum number of an application's members.
+pub const ENTITY_MEMBERS: usize = 256;
+/// Maximum number of an application's entity types.
+pub const ENTITY_TYPES: usize = 256;
+/// Time for which the response to an entity's request ID is remembered at least, in milliseconds.
+pub const ENTITY_RESPONSE_RETENTION_MS: u64 = 5 * 60 * 1000;
+/// Time after its last heartbeat at which a member loses its shards, in milliseconds.
+pub const ENTITY_MEMBER_LEASE_MS: u64 = 4 * 1000;
+/// Time in which a member whose stream has broken must attach again, in milliseconds.
+pub const ENTITY_MEMBER_GRACE_MS: u64 = 400;
+/// Lifetime of a ticket for direct calls of entities, in milliseconds.
+pub const ENTITY_TICKET_MS: u64 = 30 * 1000;
+/// How far ahead a member finds the messages and timers of its entities, in milliseconds.
+pub const ENTITY_SCAN_HORIZON_MS: u64 = 1500;
+
+/// Splits `TYPE/ID`.
+///
+/// # Errors
+///
+/// A description of what is wrong with the name.
+pub fn split(name: &str) -> Result<(&str, &str), String> {
+    let (kind, id) = name.split_once('/').ok_or("an entity's name must be TYPE/ID")?;
+    check_identifier("an entity's type", kind)?;
+    if !(1..=ENTITY_ID_BYTES).contains(&id.len()) || id.contains(char::is_control) {
+        return Err(format!(
+            "an entity's ID must be 1 to {ENTITY_ID_BYTES} bytes without control characters"
+        ));
+    }
+    Ok((kind, id))
+}
+
+/// Validates the name of a type or a method.
+///
+/// # Errors
+///
+/// A description of the rule, which starts with `what`.
+pub fn check_identifier(what: &str, name: &str) -> Result<(), String> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
+    if (1..=ENTITY_TYPE_BYTES).contains(&name.len()) && name.bytes().all(is_allowed) {
+        return Ok(());
+    }
+    Err(format!(
+        "{what} must be 1 to {ENTITY_TYPE_BYTES} ASCII letters, digits, dashes or underscores"
+    ))
+}
+
+/// Returns the shard of an entity, among `shards`: the 64-bit FNV-1a hash of its name, with the upper half folded into the
+/// lower by XOR, modulo `shards`. Callers and controllers must agree on it, so it never changes.
+pub fn shard(name: &str, shards: usize) -> usize {
+    let hash = name.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
+    });
+    ((hash ^ (hash >> 32)) % shards.max(1) as u64) as usize
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_validated() {
+        assert_eq!(split("cart/a/b c"), Ok(("cart", "a/b c")));
+        let long = format!("cart/{}", "x".repeat(ENTITY_ID_BYTES + 1));
+        for name in ["cart", "/1", "cart/", "my cart/1", "cart/\n", "$x/1", &long] {
+            assert!(split(name).is_err(), "{name:?}");
+        }
+    }
+
+    #[test]
+    fn shards_are_stable_and_even() {
+        // FNV-1a of "a" is af63dc4c8601ec8c.
+        assert_eq!(shard("a", 1024), (0xdc4c ^ 0xec8c) % 1024);
+        let mut counts = [0; 64];
+        (0..64_000).for_each(|id| counts[shard(&format!("cart/{id}"), 64)] += 1);
+        assert!(
+            counts.iter().all(|count| (800..1200).contains(count)),
+            "{counts:?}"
+        );
+    }
+}

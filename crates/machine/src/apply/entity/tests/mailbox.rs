@@ -1,0 +1,238 @@
+//! Messages, timers and the due index.
+
+use super::*;
+
+fn send(target: &str, payload: &str) -> Action {
+    Action {
+        payload: payload.to_owned().into(),
+        ..action(ActionKind::Send, target)
+    }
+}
+
+fn timer(name: &str, delay_ms: u64) -> Action {
+    Action {
+        timer: name.into(),
+        delay_ms,
+        ..send("", name)
+    }
+}
+
+fn due(app: &App, name: &str) -> Vec<String> {
+    let messages = app.load(name, 0).messages;
+    messages
+        .iter()
+        .map(|message| String::from_utf8_lossy(&message.payload).into())
+        .collect()
+}
+
+fn scan(app: &App, from: bytes::Bytes, limit: u32) -> (Vec<String>, EntityQueryResult) {
+    let result = app.query(EntityQueryKind::Scan(Scan {
+        member: 1,
+        keep_active: false,
+        from,
+        limit,
+    }));
+    (
+        result.wakes.iter().map(|wake| wake.entity.clone()).collect(),
+        result,
+    )
+}
+
+#[test]
+fn messages_arrive_in_order_and_are_consumed_once() {
+    let mut app = App::new();
+    let result = app.must("a/1", |update| {
+        update.actions = vec![send("b/1", "1"), send("b/1", "2")]
+    });
+    assert_eq!(
+        result.wakes,
+        [Wake {
+            entity: "b/1".into(),
+            delay_ms: 0
+        }]
+    );
+    app.must("b/1", |update| {
+        (update.version, update.actions) = (None, vec![send("", "3")])
+    });
+    assert_eq!(due(&app, "b/1"), ["1", "2", "3"]);
+    let messages = app.record("b/1").messages;
+    assert_eq!((&*messages[0].sender, &*messages[2].sender), ("a/1", ""));
+    app.must("b/1", |update| update.consumed = vec![messages[0].id]);
+    let again = app.commit("b/1", |update| update.consumed = vec![messages[0].id]);
+    assert_eq!(again.status(), UpdateStatus::Conflict);
+    app.must("b/1", |update| {
+        update.consumed = vec![messages[1].id, messages[2].id]
+    });
+    assert_eq!((app.usage().entities, app.usage().bytes), (0, 0));
+}
+
+#[test]
+fn update_without_a_version_can_only_post() {
+    let mut app = App::new();
+    let changes: [fn(&mut Update); 3] = [
+        |update| update.state = state(1, "x"),
+        |update| update.actions = vec![send("b/1", "")],
+        |update| {
+            update.actions = vec![Action {
+                method: FAILED.into(),
+                ..send("", "")
+            }]
+        },
+    ];
+    for change in changes {
+        let result = app.commit("a/1", |update| {
+            update.version = None;
+            change(update);
+        });
+        assert_eq!(result.status(), UpdateStatus::Invalid);
+    }
+}
+
+#[test]
+fn timers_are_replaced_cancelled_and_never_early() {
+    let mut app = App::new();
+    app.must("a/1", |update| {
+        update.actions = vec![timer("x", 10), timer("y", 20), timer("z", 30)]
+    });
+    let cancel = Action {
+        timer: "y".into(),
+        ..action(ActionKind::CancelTimer, "")
+    };
+    app.must("a/1", |update| update.actions = vec![timer("x", 40), cancel]);
+    app.wait(29);
+    assert_eq!(
+        (due(&app, "a/1").len(), app.load("a/1", 0).wake_in_ms),
+        (0, Some(1))
+    );
+    app.wait(1);
+    assert_eq!(due(&app, "a/1"), ["z"]);
+    app.must("b/1", |update| update.actions = vec![send("a/1", "kept")]);
+    app.must("a/1", |update| update.delete = true);
+    app.wait(100);
+    assert_eq!(due(&app, "a/1"), ["kept"]);
+}
+
+#[test]
+fn full_mailbox_rejects_the_senders_whole_update() {
+    let mut app = App::new();
+    app.must("a/1", |update| {
+        update.actions = vec![send("b/1", ""); ENTITY_MAILBOX_MESSAGES]
+    });
+    let result = app.commit("a/1", |update| {
+        (update.state, update.responses) = (state(1, "x"), response("r", ""));
+        update.actions = vec![send("c/1", ""), send("b/1", "")];
+    });
+    assert!(
+        result.status() == UpdateStatus::Exhausted && result.message.contains("256 messages"),
+        "{result:?}"
+    );
+    assert_eq!(app.usage().entities, 1);
+    app.must("a/1", |update| {
+        (update.responses, update.actions) = (response("r", ""), vec![send("", "")])
+    });
+    // Processing a message can use the headroom.
+    let id = app.record("a/1").messages[0].id;
+    app.must("a/1", |update| {
+        (update.consumed, update.actions) = (vec![id], vec![send("b/1", "")])
+    });
+    app.must("b/1", |update| update.state = state(1, "calls still work"));
+    let large = send("d/1", &"x".repeat(ENTITY_PAYLOAD_BYTES));
+    assert_eq!(
+        app.commit("a/1", |update| update.actions = vec![large; 3])
+            .status(),
+        UpdateStatus::Exhausted
+    );
+}
+
+#[test]
+fn poison_message_is_retried_first_and_then_parked() {
+    let mut app = App::new();
+    app.must("a/1", |update| {
+        update.actions = vec![send("b/1", "poison"), send("b/1", "next")]
+    });
+    let message = app.record("b/1").messages[0].id;
+    let failure = Some(Failure {
+        message,
+        error: "é".repeat(ENTITY_ERROR_BYTES),
+        max_attempts: 3,
+    });
+    for delay_ms in [100, 200] {
+        assert_eq!(
+            app.must("b/1", |update| update.failure = failure.clone()).wakes[0].delay_ms,
+            delay_ms
+        );
+        assert!(due(&app, "b/1").is_empty());
+        app.wait(delay_ms);
+        assert_eq!(due(&app, "b/1"), ["poison", "next"]);
+    }
+    app.must("b/1", |update| update.failure = failure.clone());
+    assert_eq!(due(&app, "b/1"), ["next"]);
+    let listed = app
+        .query(EntityQueryKind::List(List {
+            parked: true,
+            ..List::default()
+        }))
+        .entities;
+    assert_eq!(listed[0].record.parked[0].error.len(), ENTITY_ERROR_BYTES);
+    assert_eq!(
+        app.manage(ManageKind::DropParked, "b/1", message + 1),
+        Some(RefusalKind::NotFound)
+    );
+    assert_eq!(app.manage(ManageKind::RetryParked, "b/1", message), None);
+    assert_eq!(due(&app, "b/1"), ["next", "poison"]);
+    let message = app.record("b/1").messages[1].id;
+    app.must("b/1", |update| {
+        update.failure = Some(Failure {
+            message,
+            ..Failure::default()
+        })
+    });
+    assert_eq!(app.manage(ManageKind::DropParked, "b/1", 0), None);
+    assert_eq!((app.usage().messages, app.usage().parked), (1, 0));
+}
+
+#[test]
+fn scan_from_the_low_water_mark_misses_nothing() {
+    let mut app = App::new();
+    app.must("a/1", |update| {
+        update.actions = vec![send("b/1", ""), send("b/2", ""), timer("later", 60_000)]
+    });
+    app.must("a/2", |update| {
+        update.actions = vec![send("", ""), action(ActionKind::Spawn, "b/3"), send("b/3", "")]
+    });
+    app.must("a/2", |update| {
+        update.actions = vec![action(ActionKind::Stop, "b/3")]
+    });
+    let (names, first) = scan(&app, "".into(), 2);
+    assert_eq!(names, ["a/2", "b/1"]);
+    assert_eq!(scan(&app, first.next, 2).0, ["b/2"]);
+    for name in ["a/2", "b/1", "b/2"] {
+        let id = app.record(name).messages[0].id;
+        app.must(name, |update| update.consumed = vec![id]);
+    }
+    app.wait(5000);
+    let (names, second) = scan(&app, first.low_water.clone(), 0);
+    assert!(names.is_empty() && second.low_water > first.low_water);
+    // Its message was due before the mark.
+    assert_eq!(app.manage(ManageKind::Resume, "b/3", 0), None);
+    app.wait(54_000);
+    assert_eq!(scan(&app, second.low_water, 0).0, ["b/3", "a/1"]);
+}
+
+#[test]
+fn scan_lists_entities_that_stay_active_to_their_owner() {
+    let mut app = App::new();
+    app.must("a/1", |update| update.keep_active = Some(true));
+    let listed = |app: &App, member| {
+        app.query(EntityQueryKind::Scan(Scan {
+            member,
+            keep_active: true,
+            ..Scan::default()
+        }))
+        .wakes
+        .len()
+    };
+    assert_eq!((listed(&app, 1), listed(&app, 2)), (1, 0));
+    app.must("a/1", |update| update.keep_active = Some(false));
+    assert_eq!(listed(&app, 1), 0);
+}

@@ -1,0 +1,142 @@
+//! Assigns the shards of an entity application to its members: evenly, and with as few moves as possible.
+
+use std::collections::BTreeMap;
+
+use machine::entity::{Assign, EntityQueryResult, Member};
+
+/// Plans from the result of an `Application` query. Returns `None` if nothing needs to change.
+pub fn plan_shards(observed: &EntityQueryResult) -> Option<Assign> {
+    let current: Vec<u64> = observed
+        .application
+        .shards
+        .iter()
+        .map(|shard| shard.owner)
+        .collect();
+    let members = observed.members.iter();
+    let (live, expired): (Vec<_>, Vec<_>) =
+        members.partition(|member| member.deadline_ms > observed.clock_ms);
+    let mut owners = current.clone();
+    owners.resize(
+        observed
+            .options
+            .map_or(current.len(), |options| options.shards as usize),
+        0,
+    );
+
+    // Staying matters more than current code, because a draining member is about to exit.
+    let rank = |member: &Member| (!member.draining, can_read_all(member, &observed.usage.schemas));
+    let best = live.iter().map(|member| rank(member)).max();
+    let candidates = live.iter().filter(|member| Some(rank(member)) == best);
+    let mut counts: BTreeMap<u64, usize> = candidates.map(|member| (member.id, 0)).collect();
+    for owner in &mut owners {
+        match counts.get_mut(owner) {
+            Some(count) => *count += 1,
+            None => *owner = 0,
+        }
+    }
+    for owner in &mut owners {
+        let Some((&idlest, &fewest)) = counts.iter().min_by_key(|(_, count)| **count) else {
+            break;
+        };
+        if *owner == 0 {
+            *owner = idlest;
+            counts.insert(idlest, fewest + 1);
+        }
+    }
+    while let Some((busiest, idlest)) = imbalance(&counts) {
+        *owners.iter_mut().rfind(|owner| **owner == busiest)? = idlest;
+        counts.entry(busiest).and_modify(|count| *count -= 1);
+        counts.entry(idlest).and_modify(|count| *count += 1);
+    }
+    let has_members = !observed.members.is_empty();
+    (has_members && (owners != current || !expired.is_empty())).then(|| Assign {
+        generation: observed.application.generation,
+        owners,
+        expired: expired.iter().map(|member| member.id).collect(),
+    })
+}
+
+/// Whether none of the member's types has stored state of a newer schema. A type that it lacks may have been retired.
+fn can_read_all(member: &Member, stored: &BTreeMap<String, u32>) -> bool {
+    let mut schemas = member.schemas.iter();
+    schemas.all(|(kind, schema)| stored.get(kind).is_none_or(|stored| stored <= schema))
+}
+
+/// The members with the most and the fewest shards, if moving one would even them out.
+fn imbalance(counts: &BTreeMap<u64, usize>) -> Option<(u64, u64)> {
+    let (busiest, most) = counts.iter().max_by_key(|(_, count)| **count)?;
+    let (idlest, fewest) = counts.iter().min_by_key(|(_, count)| **count)?;
+    (*most > fewest + 1).then_some((*busiest, *idlest))
+}
+
+#[cfg(test)]
+mod tests {
+    use machine::entity::{EntityOptions, Shard};
+
+    use super::*;
+
+    fn application(owners: &[u64], members: &[u64]) -> EntityQueryResult {
+        let mut observed = EntityQueryResult::default();
+        observed.application.shards = owners.iter().map(|&owner| Shard { owner, epoch: 1 }).collect();
+        observed.options = Some(EntityOptions {
+            shards: 6,
+            ..Default::default()
+        });
+        let member = |&id| Member {
+            id,
+            deadline_ms: 1,
+            schemas: [("cart".into(), 1)].into(),
+            ..Default::default()
+        };
+        observed.members = members.iter().map(member).collect();
+        observed
+    }
+
+    fn owners(observed: &EntityQueryResult) -> Vec<u64> {
+        plan_shards(observed).expect("a plan").owners
+    }
+
+    #[test]
+    fn shards_are_spread_with_few_moves() {
+        assert_eq!(owners(&application(&[], &[1, 2])), [1, 2, 1, 2, 1, 2]);
+        assert_eq!(
+            owners(&application(&[1, 2, 1, 2, 1, 2], &[1, 2, 3])),
+            [1, 2, 1, 2, 3, 3]
+        );
+        assert_eq!(
+            plan_shards(&application(&[1, 2, 3, 4, 1, 2], &[1, 2, 3, 4])),
+            None
+        );
+        assert_eq!(plan_shards(&application(&[], &[])), None);
+    }
+
+    #[test]
+    fn expired_member_is_replaced_and_removed() {
+        let mut observed = application(&[1, 2, 3, 1, 2, 3], &[1, 2, 3]);
+        observed.members[0].deadline_ms = 0;
+        assert_eq!(owners(&observed), [2, 2, 3, 3, 2, 3]);
+        assert_eq!(plan_shards(&observed).expect("a plan").expired, [1]);
+        observed.clock_ms = 1;
+        assert_eq!(owners(&observed), [0; 6]);
+    }
+
+    #[test]
+    fn draining_member_keeps_its_shards_only_while_it_is_needed() {
+        let mut observed = application(&[1, 2, 1, 2, 1, 2], &[1, 2]);
+        observed.members[0].draining = true;
+        assert_eq!(owners(&observed), [2; 6]);
+        observed.members[1].draining = true;
+        assert_eq!(plan_shards(&observed), None);
+    }
+
+    #[test]
+    fn old_code_gets_shards_only_if_there_is_no_new_code() {
+        let mut observed = application(&[1, 2, 1, 2, 1, 2], &[1, 2]);
+        observed.members[1].schemas.insert("cart".into(), 2);
+        assert_eq!(plan_shards(&observed), None);
+        observed.usage.schemas.insert("cart".into(), 2);
+        assert_eq!(owners(&observed), [2; 6]);
+        observed.members[1].deadline_ms = 0;
+        assert_eq!(owners(&observed), [1; 6]);
+    }
+}
