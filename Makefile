@@ -108,7 +108,7 @@ test-compat: deps-test ## check that the data, names and client programs of the 
 test-manual: deps-test dev ## run the commands of the README's tour and of the getting-started and security pages
 	HOLDFAST_BIN=$(DEV)/holdfast python3 -m unittest discover -s tests/manual
 
-test-integration: test-upgrade test-install test-etcd-programs test-recipes test-kubernetes test-failover test-chaos-secure ## run the suites that take many minutes
+test-integration: test-upgrade test-install test-etcd-programs test-recipes test-kubernetes test-failover test-chaos-secure test-chaos-entities ## run the suites that take many minutes
 
 test-etcd-programs: dev ## run kube-apiserver and Patroni on three controllers and kill the leader
 	@scripts/install-deps.sh integration
@@ -142,11 +142,14 @@ test-chaos: CHAOS := --workload kv,register,set --nemesis power,kill --nodes 3 -
 # Only faults whose effect is nearly always observed, because two minutes inject each just a few times.
 test-chaos-secure: CHAOS := --secure --workload all --nodes 3 --time 2m --gap 500 2500 --rate 20 \
 	--nemesis clock,cut,full,kill,loss,members,pause,power,reset,restart,slow,wipe
+test-chaos-entities: CHAOS := --secure --workload entities --nodes 3 --partitions 1 --time 1m --gap 500 2500 --rate 10 \
+	--nemesis cut,kill,pause,member-cut,member-kill,member-pause,member-restart
 test-chaos: ## kill real processes and drop their unsynced writes for 30 s (skipped without root and FUSE)
 test-chaos-secure: ## run all workloads under mixed faults for two minutes with TLS and authorization (skipped likewise)
+test-chaos-entities: ## kill, pause and cut off the members of entities and the controllers for a minute (skipped likewise)
 
 # An inconclusive run (status 2) found no violation but exercised too little, as on a busy machine. It gets a second try.
-test-chaos test-chaos-secure: deps
+test-chaos test-chaos-secure test-chaos-entities: deps
 	@if [ "$$(id -u)" = 0 ] && [ -e /dev/fuse ] && [ -e /dev/net/tun ]; then \
 	scripts/install-deps.sh chaos; \
 	$(CARGO) build --locked --workspace --bin holdfast --bin jepsen $(if $(filter --secure,$(CHAOS)),--lib); \
@@ -196,7 +199,7 @@ bench: build deps-test ## benchmark against etcd (two hours, or ONLY=snapshots,i
 	@scripts/install-deps.sh bench chaos recipes
 	$(CARGO) build --release --locked --workspace --bin bench
 	$(CARGO_TARGET_DIR)/release/bench --holdfast $(BIN) --s3 $(TOOLS)/s3s-fs --etcd $(TOOLS)/etcd-3.5.1 --etcd etcd \
-	--out docs/benchmarks.md $(if $(ONLY),--only $(ONLY))
+	--python $(TOOLS)/../ray/bin/python --out docs/benchmarks.md $(if $(ONLY),--only $(ONLY))
 
 deps: ## install missing build dependencies
 	@scripts/install-deps.sh build

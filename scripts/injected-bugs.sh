@@ -48,6 +48,7 @@ for name in "${names[@]}"; do
     case $name in
         erased-by-omission) workloads=(--workloads services) ;;
         permit-not-counted | permit-expires | failures-not-counted | wave-skipped) workloads=(--workloads sites) ;;
+        entity-*) tiers=("") workloads=(--workloads entities) ;;
         stale-policy-trusted) workloads=(--workloads revocation) ;;
         promoted-unfenced | restart-trusted | laggard-promoted)
             tiers=() started=$SECONDS

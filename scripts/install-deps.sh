@@ -7,7 +7,7 @@
 #   kubernetes  containerd, runc, etcd, Redis; Kubernetes, Helm, CoreDNS and CNI plugins if micromamba is installed
 #   redis  Redis, which includes Sentinel
 #   recipes  Redis, nutcracker and PostgreSQL (examples/recipes)
-#   bench  a second etcd version, HAProxy and Patroni to compare with
+#   bench  a second etcd version, HAProxy, Patroni and Ray to compare with
 #   chaos  nftables, iproute2, util-linux (jepsen/)
 #   image  docker-compose, and debootstrap to build the base image when it cannot be pulled
 # Uses apt on Debian and its derivatives. On other systems, it lists the missing packages and fails.
@@ -233,6 +233,15 @@ install_patroni() {
     ln -sf ../patroni/bin/patroni "$tools/bin/patroni"
 }
 
+# Ray, and this checkout's Python client, for the benchmark of entities.
+install_ray() {
+    local version=2.60.0 venv
+    venv=$(tools_dir)/ray
+    say "installing Ray $version and clients/python into $venv"
+    [ -x "$venv/bin/pip" ] || python3 -m venv "$venv"
+    "$venv/bin/pip" install --quiet --disable-pip-version-check "ray==$version" "$root/clients/python" >&2
+}
+
 # Installs a package from conda-forge, unless all of the programs are there already.
 install_from_conda() { # PACKAGE=VERSION DIRECTORY-IN-PACKAGE PROGRAM...
     local package=$1 directory=$2 tools program absent=()
@@ -272,7 +281,7 @@ main() {
         case $group in
             build) need_build ;;
             test) need_test ;;
-            bench) need_test; need haproxy haproxy ;;
+            bench) need_test; need haproxy haproxy; need unshare util-linux ;;
             redis) need_redis ;;
             recipes) need_redis; need_postgres; need nutcracker nutcracker ;;
             integration) need_integration ;;
@@ -304,6 +313,7 @@ main() {
     [[ " $* " != *" test "* ]] || install_envoy
     [[ " $* " != *" test "* && " $* " != *" bench "* ]] || install_newer_etcd
     [[ " $* " != *" integration "* && " $* " != *" bench "* ]] || install_patroni
+    [[ " $* " != *" bench "* ]] || install_ray
     [[ " $* " != *" integration "* ]] || install_from_conda kubernetes-server=$kubernetes_version bin kube-apiserver
     [[ " $* " != *" kubernetes "* ]] || install_kubernetes
 }

@@ -6,12 +6,14 @@ use anyhow::{Context, Result};
 use holdfast_client::Credentials;
 use serde_json::Value;
 use tokio::task::JoinHandle;
+use workload::entities;
 
 use crate::clock::WallClock;
 use crate::common::CommonOptions;
 use crate::controller::{Controller, ProcessExit};
 use crate::disk::Disk;
 use crate::hosts::Hosts;
+use crate::member::MemberHost;
 use crate::repository::Repository;
 use crate::security::Security;
 use crate::shape::ClusterShape;
@@ -29,6 +31,8 @@ pub struct Cluster {
     pub hosts: Hosts,
     /// Controllers, indexed by host position.
     pub controllers: Vec<Controller>,
+    /// The members of the `entities` workload, once they are started.
+    pub members: Vec<MemberHost>,
     /// Number of partitions, excluding the meta partition.
     pub partitions: u32,
     /// The shared snapshot repository.
@@ -54,7 +58,7 @@ impl Cluster {
         skew_clocks: bool,
     ) -> Result<Cluster> {
         let nodes = shape.nodes as usize;
-        let hosts = Hosts::new(seed, nodes)?;
+        let hosts = Hosts::new(seed, nodes, shape.members)?;
         let addresses: Vec<String> = (0..nodes).map(|position| hosts.address(position)).collect();
         let repository = Repository::new(&store.disks(), common.disk_bytes)?;
         let security = shape.secure.then(|| Security::init(binary)).transpose()?;
@@ -75,6 +79,7 @@ impl Cluster {
         let mut cluster = Cluster {
             hosts,
             controllers,
+            members: Vec::new(),
             partitions,
             repository,
             drained: Vec::new(),
@@ -86,6 +91,20 @@ impl Cluster {
             controller.start()?;
         }
         Ok(cluster)
+    }
+
+    /// Starts a member on each host for one. Their service must exist.
+    pub fn start_members(&mut self, logs: &Path) -> Result<()> {
+        let variables = self
+            .security
+            .as_ref()
+            .map(|_| Security::variables(entities::NAME));
+        for port in self.hosts.clients() + 1..self.hosts.ports() {
+            let variables = variables.clone().unwrap_or_default();
+            self.members
+                .push(MemberHost::new(port, self.endpoints(), variables, logs)?);
+        }
+        Ok(())
     }
 
     /// Client address (`host:port`) of each controller.

@@ -240,9 +240,7 @@ impl Controller {
 
     /// The process state from `/proc`: `T` if it is stopped.
     pub fn state(&self) -> Option<char> {
-        let child = self.child.as_ref()?;
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", child.id())).ok()?;
-        stat.rsplit_once(") ")?.1.chars().next()
+        system::process_state(self.child.as_ref()?.id())
     }
 
     /// Like [`Controller::kill`], and keeps the process down until [`Controller::release`].

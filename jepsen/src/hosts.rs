@@ -1,4 +1,4 @@
-//! The simulated hosts. Each controller gets a network namespace with a TUN device, the clients get a device
+//! The simulated hosts. Each controller and each member gets a network namespace with a TUN device, the clients get a device
 //! in this process's namespace, and the fabric connects them all. Everything disappears when this process
 //! exits.
 
@@ -14,22 +14,30 @@ const TX_QUEUE_PACKETS: u32 = 5000;
 /// Path of this process's network namespace.
 const OWN_NETNS: &str = "/proc/self/ns/net";
 
-/// All hosts. Port `n` belongs to node `n + 1`, and the last port to the clients.
+/// All hosts. Port `n` belongs to node `n + 1`. The clients' port follows, and then those of the members.
 pub struct Hosts {
     /// Forwards packets between the hosts.
     pub fabric: Fabric,
     /// The active network partitions.
     pub cuts: Cuts,
     nodes: usize,
+    ports: usize,
 }
 
 impl Hosts {
     /// Creates the hosts and connects them.
-    pub fn new(seed: u64, nodes: usize) -> Result<Hosts> {
+    pub fn new(seed: u64, nodes: usize, members: usize) -> Result<Hosts> {
         ip("link set lo up")?;
         let mut devices = Vec::new();
         let mut namespaces = Vec::new();
-        for port in 0..nodes {
+        let ports = nodes + 1 + members;
+        for port in 0..ports {
+            if port == nodes {
+                devices.push(tun::open("hf0").context("cannot create a TUN device")?);
+                configure_device("", "hf0", port)?;
+                namespaces.push(OWN_NETNS.to_owned());
+                continue;
+            }
             let (namespace, device) = (format!("n{}", port + 1), format!("hf{}", port + 1));
             devices.push(tun::open(&device).context("cannot create a TUN device")?);
             ip(&format!("netns add {namespace}"))?;
@@ -38,13 +46,11 @@ impl Hosts {
             configure_device(&format!("-n {namespace}"), &device, port)?;
             namespaces.push(format!("/run/netns/{namespace}"));
         }
-        devices.push(tun::open("hf0").context("cannot create a TUN device")?);
-        configure_device("", "hf0", nodes)?;
-        namespaces.push(OWN_NETNS.to_owned());
         Ok(Hosts {
             fabric: Fabric::start(seed, devices).context("cannot start the fabric")?,
             cuts: Cuts::new(namespaces)?,
             nodes,
+            ports,
         })
     }
 
@@ -58,7 +64,12 @@ impl Hosts {
         self.nodes
     }
 
-    /// The command prefix that runs a program on the host of node `position + 1`.
+    /// The number of ports.
+    pub fn ports(&self) -> usize {
+        self.ports
+    }
+
+    /// The command prefix that runs a program on the host of a node or a member, by its port.
     pub fn enter(position: usize) -> [String; 2] {
         ["nsenter".into(), format!("--net=/run/netns/n{}", position + 1)]
     }

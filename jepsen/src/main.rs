@@ -20,6 +20,7 @@ mod hosts;
 mod isolation;
 mod judge;
 mod leaders;
+mod member;
 mod nemesis;
 mod options;
 mod outage;
@@ -91,6 +92,14 @@ enum Command {
         #[command(flatten)]
         options: Box<Options>,
     },
+    /// Run a member of the entities workload; the harness starts these itself
+    #[command(hide = true)]
+    Member {
+        #[arg(long, value_delimiter = ',', required = true)]
+        endpoints: Vec<String>,
+        #[arg(long)]
+        listen: String,
+    },
     /// List the workloads and nemeses
     List,
 }
@@ -105,6 +114,7 @@ fn main() -> ExitCode {
         Command::Judge(recheck) => recheck.run(),
         Command::Soak(soak) => soak::soak(&soak, soak.run.ground.seed()),
         Command::Recovery(recovery) => recover(&recovery),
+        Command::Member { endpoints, listen } => member::serve(&endpoints, &listen).map(|()| 0),
         Command::List => {
             list();
             Ok(0)
@@ -142,7 +152,7 @@ fn print_report(options: &Options, report: &Report) -> Result<u8> {
 fn list() {
     let mut text = format!("workloads: {}\nnemeses:\n", workload::NAMES.join(" "));
     for kind in nemesis::all() {
-        text += &format!("  {:<10} {}\n", kind.name(), kind.description());
+        text += &format!("  {:<14} {}\n", kind.name(), kind.description());
     }
     // Ignore a closed pipe, as with `| head`.
     let _ = std::io::stdout().write_all(text.as_bytes());

@@ -13,6 +13,7 @@ use workload::random::RandomStream;
 mod clock;
 mod cut;
 mod disk;
+pub mod entity_member;
 mod kill;
 mod link;
 mod members;
@@ -84,6 +85,10 @@ pub fn all() -> Vec<Box<dyn Nemesis>> {
         Box::new(link::LinkNemesis::Duplicating),
         Box::new(link::LinkNemesis::Reordering),
         Box::new(link::LinkNemesis::RateLimited),
+        Box::new(entity_member::MemberNemesis::Cut),
+        Box::new(entity_member::MemberNemesis::Kill),
+        Box::new(entity_member::MemberNemesis::Pause),
+        Box::new(entity_member::MemberNemesis::Restart),
         Box::new(members::Members),
         Box::new(pause::Pause),
         Box::new(power::Power),

@@ -14,7 +14,7 @@ use holdfast_client::NewNamespace;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
 use workload::identity::Identity;
-use workload::{Client, ClientContext, Workload};
+use workload::{Client, ClientContext, Workload, entities};
 
 use crate::cluster::Cluster;
 use crate::convergence;
@@ -71,9 +71,11 @@ struct Run {
 /// Performs one run. An error means that the harness failed. Violations are part of the report.
 pub fn run(options: &Options) -> Result<Report> {
     let seed = options.ground.seed();
-    options.workloads().map_err(|text| anyhow!(text))?;
+    let workloads = options.workloads().map_err(|text| anyhow!(text))?;
+    let has_members = workloads.iter().any(|name| name == entities::NAME);
     let shape = ClusterShape {
         secure: options.secure,
+        members: if has_members { entities::MEMBERS } else { 0 },
         ..ClusterShape::from_seed(&options.ground, seed)
     };
     let kinds = kinds(options, &shape)?;
@@ -141,6 +143,7 @@ fn kinds(options: &Options, shape: &ClusterShape) -> Result<Vec<Box<dyn Nemesis>
     let workloads = options.workloads().map_err(|text| anyhow!(text))?;
     let has = |selected: &str| workloads.iter().any(|name| name == selected);
     kinds.retain(|kind| has(SNAPSHOTS) || kind.name() != "repository");
+    kinds.retain(|kind| shape.members > 0 || !kind.name().starts_with(nemesis::entity_member::PREFIX));
     // A drain can leave partitions with fewer replicas, and then losing one is not survivable.
     let spare = shape.nodes >= REPLICAS && !has(MOVES);
     kinds.retain(|kind| spare || !kind.loses_replicas());
@@ -156,8 +159,8 @@ impl Run {
         cluster: Option<&Cluster>,
     ) -> Result<Run> {
         let mut names = options.workloads().map_err(|text| anyhow!(text))?;
-        // The snapshots workload needs access to the repository for its final check.
-        names.retain(|name| name != SNAPSHOTS || cluster.is_some());
+        // The snapshots workload needs access to the repository for its final check, and `entities` needs hosts.
+        names.retain(|name| cluster.is_some() || (name != SNAPSHOTS && name != entities::NAME));
         let env = Env {
             clock: Arc::new(SystemClock::default()),
             rng: Arc::new(SeededRng::new(seed)),
@@ -257,6 +260,7 @@ impl Run {
         let clock = self.site.env.clock.clone();
         let leaders = LeaderMonitor::watch(&cluster.endpoints(), &cluster.admin(), clock)?;
         let mut clients = self.start_clients().await?;
+        cluster.start_members(&self.store.logs())?;
         let start = self.now();
         let gap_ms = (self.options.gap[0], self.options.gap[1]);
         let lines = self.store.lines(judge::FAULTS)?;

@@ -192,6 +192,15 @@ impl FaultScheduler {
                 controller.start()?;
             }
         }
+        for member in &mut cluster.members {
+            if let Some(status) = member.reap()? {
+                let text = format!(
+                    "the member on host {} exited unexpectedly: {status}",
+                    member.port + 1
+                );
+                self.unexpected_exits.push(text);
+            }
+        }
         Ok(())
     }
 

@@ -102,6 +102,15 @@ impl Security {
         })
     }
 
+    /// The environment variables with which a process authenticates as a user whose certificate is issued.
+    pub fn variables(name: &str) -> Vec<(&'static str, String)> {
+        vec![
+            ("HOLDFAST_CACERT", path("ca.crt")),
+            ("HOLDFAST_CERT", path(&format!("{name}.crt"))),
+            ("HOLDFAST_KEY", path(&format!("{name}.key"))),
+        ]
+    }
+
     /// The administrator's credentials.
     pub fn admin(&self) -> Credentials {
         credentials(ADMIN)

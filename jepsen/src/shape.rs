@@ -22,6 +22,8 @@ pub struct ClusterShape {
     pub fetch_bytes_min: u64,
     /// Whether TLS and authorization are on.
     pub secure: bool,
+    /// Number of hosts for members of the `entities` workload.
+    pub members: usize,
 }
 
 impl ClusterShape {
@@ -33,6 +35,7 @@ impl ClusterShape {
             log_entries_kept: limits::LOG_ENTRIES_KEPT,
             fetch_bytes_min: limits::FETCH_BYTES_MIN,
             secure: false,
+            members: 0,
         }
         .with_overrides(common)
     }
@@ -50,6 +53,7 @@ impl ClusterShape {
             log_entries_kept: *rng.pick(&[0, log_entries / 5]),
             fetch_bytes_min: *rng.pick(&[0, limits::FETCH_BYTES_MIN]),
             secure: false,
+            members: 0,
         }
         .with_overrides(common)
     }
@@ -74,6 +78,7 @@ impl fmt::Display for ClusterShape {
             log_entries_kept,
             fetch_bytes_min,
             secure,
+            members: _,
         } = self;
         let secure = if *secure {
             " with TLS and authorization"

@@ -39,3 +39,9 @@ pub fn ip(command: &str) -> Result<()> {
     let arguments: Vec<&str> = command.split_whitespace().collect();
     run("ip", &arguments).map(drop)
 }
+
+/// The state of a process from `/proc`: `T` if it is stopped.
+pub fn process_state(pid: u32) -> Option<char> {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    stat.rsplit_once(") ")?.1.chars().next()
+}

@@ -18,7 +18,7 @@ from grpc import StatusCode
 
 import holdfast.v1
 from holdfast import Client, HoldfastError, Kind
-from holdfast.v1 import backups_pb2, cluster_pb2, snapshots_pb2
+from holdfast.v1 import backups_pb2, cluster_pb2, entity_store_pb2, snapshots_pb2
 from holdfast.v1 import services_pb2 as pb
 
 RPCS = {
@@ -26,6 +26,8 @@ RPCS = {
     for module in pkgutil.iter_modules(holdfast.v1.__path__)
     if module.name.endswith("_pb2")
     for service in importlib.import_module(f"holdfast.v1.{module.name}").DESCRIPTOR.services_by_name.values()
+    # The members of an application serve this one, not the controllers.
+    if service.name != "EntityOwner"
     for method in service.methods
 }
 
@@ -266,6 +268,8 @@ def placeholder(annotation):
     if annotation.startswith("pb."):
         name = annotation.removeprefix("pb.")
         return (getattr(pb, name, None) or getattr(snapshots_pb2, name))()
+    if annotation.startswith("store."):
+        return getattr(entity_store_pb2, annotation.removeprefix("store."))()
     values = {"str": "x", "bytes": b"", "bool": True, "int": 1, "int | None": 1, "Iterable": []}
     return values[annotation.partition("[")[0]]
 

@@ -117,6 +117,8 @@ pub enum Command {
     Operation(command::operation::Args),
     /// Submit, inspect and process a service's jobs
     Job(command::job::Args),
+    /// Call, inspect and manage a service's entities
+    Entity(Box<command::entity::Args>),
     /// List, drain or remove the hosts that run instances
     Host(command::host::Args),
     /// Register, inspect, drain or remove sites

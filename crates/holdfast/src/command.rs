@@ -10,6 +10,7 @@ mod confirm;
 pub mod context;
 mod daemon;
 pub mod dev;
+pub mod entity;
 pub mod guard;
 pub mod host;
 pub mod init;
@@ -110,6 +111,7 @@ pub fn run(args: Args) -> Result {
         Command::Instance(args) => on_one_thread(instance::run(session(&global, output)?, args))?,
         Command::Operation(args) => on_one_thread(operation::run(session(&global, output)?, args))?,
         Command::Job(args) => on_one_thread(job::run(session(&global, output)?, args))?,
+        Command::Entity(args) => on_one_thread(entity::run(&global, output, *args))?,
         Command::Volume(args) => on_one_thread(volume::run(session(&global, output)?, args))?,
         Command::Secret(args) => on_one_thread(secret::run(session(&global, output)?, args))?,
         Command::Site(args) => on_one_thread(site::run(session(&global, output)?, args))?,

@@ -8,8 +8,8 @@ mod stateful;
 pub use policy::wave_path;
 
 use super::file::{
-    Canary, Entities, File, Guard, Instances, Journal, Mode, Ordered, Placement, Preemptible, Restart, Scaled, Site,
-    Start, Target, Traffic, Update,
+    Canary, Entities, File, Guard, Instances, Journal, Mode, Ordered, Placement, Preemptible, Restart,
+    Scaled, Site, Start, Target, Traffic, Update,
 };
 use super::units::{Millis, Size, Thousandths};
 use super::week::{Scheduled, Window};

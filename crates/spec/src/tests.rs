@@ -71,7 +71,14 @@ fn reference_examples_have_every_field() {
 
 #[test]
 fn reference_examples_round_trip() {
-    for parsed in ["every-field.toml", "components.toml", "sites.toml", "entities.toml"].map(example) {
+    for parsed in [
+        "every-field.toml",
+        "components.toml",
+        "sites.toml",
+        "entities.toml",
+    ]
+    .map(example)
+    {
         let stored = with_defaults(&parsed.spec);
         let file = File {
             name: Some(parsed.name),

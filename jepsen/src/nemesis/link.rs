@@ -83,8 +83,8 @@ impl Nemesis for LinkNemesis {
     }
 
     fn inject(&self, cluster: &mut Cluster, rng: &mut RandomStream) -> Result<Option<ActiveFault>> {
-        let ports = cluster.hosts.clients() + 1;
-        let one = rng.below(ports as u64 - 1) as usize;
+        let ports = cluster.hosts.ports();
+        let one = rng.below(cluster.controllers.len() as u64) as usize;
         let around = rng.once_in(2);
         let links: Vec<(usize, usize)> = (0..ports * ports)
             .map(|at| (at / ports, at % ports))

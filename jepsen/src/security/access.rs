@@ -59,6 +59,10 @@ fn rules(workload: &str) -> Vec<v1::AccessRule> {
             rule("read", "namespaces", ""),
             rule("write", "namespaces", "count-*"),
         ],
+        "entities" => vec![
+            rule("read apply", "services", workload),
+            rule("write attach", "entities", workload),
+        ],
         "moves" => vec![rule("read write", "cluster", "")],
         "services" => vec![rule("read apply operate delete", "services", workload)],
         "groups" => vec![

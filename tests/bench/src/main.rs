@@ -34,6 +34,8 @@ use std::time::Duration;
 
 use clap::{Parser, ValueEnum};
 
+use crate::measure::entities::{python, servers};
+
 /// Measure Holdfast against etcd on this machine.
 #[derive(Parser, Debug)]
 #[command(after_help = "\
@@ -55,6 +57,9 @@ pub struct Options {
     /// The s3s-fs binary, used as the S3 server for snapshots.
     #[arg(long, default_value = "s3s-fs", value_name = "PROGRAM")]
     s3: PathBuf,
+    /// For `entities`, a Python interpreter with Ray and Holdfast's client.
+    #[arg(long, default_value = "python3", value_name = "PROGRAM")]
+    python: PathBuf,
     /// Markdown page to update. Each table replaces the section with the same title. Tables are always
     /// printed too.
     #[arg(long)]
@@ -86,6 +91,12 @@ pub struct Options {
     /// In `fleet`, the seconds that an instance needs to become ready.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..))]
     start_seconds: u32,
+    /// Number of active entities whose memory `entities` measures. Rust calls a tenth of them, and Python a hundredth.
+    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(100..))]
+    entities: u64,
+    /// Print only Ray's call rates. `entities` passes this to a copy of itself in a private network namespace.
+    #[arg(long, hide = true)]
+    ray_only: bool,
     /// Run only these parts, in this order.
     #[arg(long, value_enum, value_delimiter = ',')]
     only: Vec<Part>,
@@ -150,6 +161,8 @@ enum Part {
     Shards,
     /// Planning, rollout and admission in a service of --shards shards over ten sites.
     Fleet,
+    /// Calls, memory use and failover of entities, compared with a service on etcd and with Ray.
+    Entities,
 }
 
 impl Options {
@@ -168,6 +181,10 @@ async fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().collect();
     let result = match &arguments[..] {
         [_, mode, address] if mode == ceiling::SUBCOMMAND => ceiling::serve(address).await,
+        [_, mode] if mode == servers::MEMBER => servers::serve_member().await,
+        [_, mode, address, etcd @ ..] if mode == servers::STATELESS => {
+            servers::serve_stateless(address, etcd).await
+        }
         _ => run(&Options::parse()).await,
     };
     match result {
@@ -180,6 +197,9 @@ async fn main() -> ExitCode {
 }
 
 async fn run(options: &Options) -> anyhow::Result<()> {
+    if options.ray_only {
+        return python::print_ray_rates(options).await;
+    }
     let report = report::Report::new(options)?;
     let parts = match options.only.is_empty() {
         true => Part::value_variants(),
@@ -226,6 +246,7 @@ impl Part {
             Part::Stateful => measure::stateful::run(options).await,
             Part::Shards => measure::services::shards::run(options).await,
             Part::Fleet => measure::services::fleet::run(options).await,
+            Part::Entities => measure::entities::run(options).await,
         };
         Ok(vec![section?])
     }

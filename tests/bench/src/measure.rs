@@ -1,6 +1,7 @@
 //! The benchmarks, one file each, and their shared helpers. Each starts its own clusters and returns a table.
 
 pub mod curves;
+pub mod entities;
 pub mod failover;
 pub mod idle;
 pub mod overload;

@@ -20,11 +20,14 @@ mod connection;
 mod crash;
 mod disk;
 mod loss;
+mod member;
 mod partition;
 mod pause;
 mod refuse;
 mod repository;
 mod restart;
+
+pub use member::MemberFault;
 
 /// A directed link between two nodes, by node index.
 pub type Link = (usize, usize);
@@ -89,7 +92,7 @@ pub struct ActiveFault<W> {
     pub heal: Box<dyn FnOnce(&mut W)>,
 }
 
-/// Returns all kinds of faults for the full-cluster tier.
+/// Returns the kinds of faults among which a seed of the full-cluster tier chooses.
 pub fn all() -> Vec<Box<dyn Fault<World>>> {
     vec![
         Box::new(crash::Crash),
@@ -112,6 +115,13 @@ pub fn all() -> Vec<Box<dyn Fault<World>>> {
         Box::new(loss::Wipe),
         Box::new(repository::Repository),
     ]
+}
+
+/// Returns [`all`] and the faults of members.
+pub fn with_members() -> Vec<Box<dyn Fault<World>>> {
+    let mut kinds = all();
+    kinds.extend(MemberFault::ALL.map(|kind| Box::new(kind) as Box<dyn Fault<World>>));
+    kinds
 }
 
 /// Returns the names of the given kinds of faults.

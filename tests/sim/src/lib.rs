@@ -16,6 +16,7 @@ pub mod convergence;
 pub mod fault;
 pub mod invariant;
 pub mod leaders;
+pub mod members;
 pub mod messages;
 pub mod net;
 pub mod plan;

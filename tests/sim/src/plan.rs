@@ -6,7 +6,10 @@ use anyhow::Context;
 use serde::{Deserialize, Serialize};
 use server::config::RaftConfig;
 
+use workload::entities;
 use workload::random::RandomStream;
+
+use crate::fault::{Fault, MemberFault};
 
 /// The latency distribution of disk syncs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -148,7 +151,8 @@ impl Plan {
         )
     }
 
-    /// Overrides the plan's workloads and faults with each list that is not empty.
+    /// Overrides the plan's workloads and faults with each list that is not empty. Without a list of faults, the
+    /// `entities` workload adds those of its members: only graceful restarts in a fault-free run.
     pub fn with_overrides(mut self, workloads: &[String], faults: &[String]) -> Plan {
         if !workloads.is_empty() {
             self.workloads = workloads.to_vec();
@@ -156,6 +160,10 @@ impl Plan {
         if !faults.is_empty() {
             self.faults = faults.to_vec();
             self.fault_free = false;
+        } else if workloads.iter().any(|name| name == entities::NAME) {
+            let kinds = MemberFault::ALL.into_iter();
+            let kinds = kinds.filter(|kind| !self.fault_free || *kind == MemberFault::Restart);
+            self.faults.extend(kinds.map(|kind| kind.name().to_owned()));
         }
         self
     }
@@ -174,11 +182,11 @@ fn pick_faults(seed: u64, names: &[&str]) -> Vec<String> {
 const INDEPENDENT_WORKLOADS: &[&str] = &["groups", "services", "sites", "snapshots", "unique"];
 
 /// Picks one to three workloads, and occasionally all. Many lightly loaded seeds find more bugs than a few
-/// heavily loaded ones.
+/// heavily loaded ones. `entities` runs only if it is named.
 fn pick_workloads(seed: u64, rng: &mut RandomStream) -> Vec<String> {
     let first = workload::NAMES
         .iter()
-        .filter(|name| !INDEPENDENT_WORKLOADS.contains(name));
+        .filter(|name| !INDEPENDENT_WORKLOADS.contains(name) && **name != entities::NAME);
     let mut names: Vec<String> = first.map(|name| (*name).to_owned()).collect();
     if !rng.once_in(10) {
         let count = rng.between(1, 3) as usize;

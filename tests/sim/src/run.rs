@@ -16,9 +16,10 @@ use machine::record::meta::SlotMap;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use types::{PartitionId, Slot};
-use workload::{Client, Workload, artifacts, space};
+use workload::{Client, Workload, artifacts, entities, space};
 
 use crate::fault::{self, FaultInjector, FaultTarget};
+use crate::members;
 use crate::plan::Plan;
 use crate::revocation;
 use crate::trace::Trace;
@@ -51,12 +52,12 @@ impl Report {
 
 /// Returns the names of the faults that this tier supports.
 pub fn faults() -> Vec<&'static str> {
-    fault::names(&fault::all())
+    fault::names(&fault::with_members())
 }
 
 /// Derives this tier's plan from a seed.
 pub fn plan(seed: u64) -> Plan {
-    Plan::from_seed(seed, &faults())
+    Plan::from_seed(seed, &fault::names(&fault::all()))
 }
 
 /// Runs one seed.
@@ -74,11 +75,14 @@ pub fn run(plan: Plan, trace: Trace, store: Option<&Path>) -> Result<Report, Vio
     world.converge("initial convergence")?;
     for workload in &workloads {
         prepare(&mut world, workload)?;
+        if workload.name() == entities::NAME {
+            members::start(&mut world)?;
+        }
         for _ in 0..world.plan.clients {
             world.start_worker(workload.clone());
         }
     }
-    let mut faults = FaultInjector::new(&world, fault::all());
+    let mut faults = FaultInjector::new(&world, fault::with_members());
     fault::run_safety_phase(&mut world, &mut faults)?;
     heal(&mut world)?;
     wait_for_success(&mut world, &workloads)?;

@@ -18,6 +18,7 @@ use crate::controller::{CLIENT_PORT, Controller, ProcessExit};
 use crate::fault::{self, FaultTarget};
 use crate::invariant::{self, ChangeDetector, ClusterView, Host, Invariant, Snapshots};
 use crate::leaders::Leaders;
+use crate::members::{self, MemberHost};
 use crate::net::{Link, Links, SimNet};
 use crate::plan::{Plan, SyncDelay};
 use crate::repository::{Repository, RepositoryLink};
@@ -73,6 +74,8 @@ pub struct World {
     pub plan: Plan,
     /// All controllers, in the order of their initial node ids.
     pub controllers: Vec<Arc<Controller>>,
+    /// The members of the `entities` workload, if it runs.
+    pub members: Vec<MemberHost>,
     pub trace: Trace,
     /// The leaders observed so far.
     pub leaders: Leaders,
@@ -91,7 +94,7 @@ pub struct World {
     skewed: bool,
     /// The replicas that lost data, once a data-loss fault was injected.
     lost: Option<Vec<ReplicaId>>,
-    links: Links,
+    pub(crate) links: Links,
     /// The clients' own link to the snapshot repository, if the run has one.
     repository_link: Option<RepositoryLink>,
 }
@@ -143,6 +146,7 @@ impl World {
             changes: ChangeDetector::default(),
             leaders: Leaders::default(),
             controllers,
+            members: Vec::new(),
             trace,
             sim,
             plan,
@@ -168,6 +172,7 @@ impl World {
         }
         self.trace.set_time(self.now_ms());
         self.reap()?;
+        members::step(self)?;
         if let Some(panic) = self.trace.panic() {
             return Err(self.violation(format!("panic: {panic}")));
         }
@@ -349,7 +354,7 @@ impl World {
         done
     }
 
-    fn endpoints(&self) -> Vec<String> {
+    pub(crate) fn endpoints(&self) -> Vec<String> {
         let names = self.controllers.iter().map(|controller| &controller.name);
         names.map(|name| format!("{name}:{CLIENT_PORT}")).collect()
     }

@@ -60,6 +60,17 @@ fn revoked_tokens_are_rejected_and_the_run_is_deterministic() {
     ]);
 }
 
+#[test]
+fn entities_survive_faults_of_members_and_the_run_is_deterministic() {
+    let stdout = check(&["--seeds", "2..3", "--workloads", "entities", "--twice"]);
+    for fault in ["kill", "pause", "cut", "restart"] {
+        assert!(
+            stdout.contains(&format!("member-{fault}")),
+            "never injected member-{fault}"
+        );
+    }
+}
+
 /// Defines a test for each seed that has exposed a bug.
 macro_rules! regression_seeds {
     ($($name:ident: $arguments:expr;)*) => {

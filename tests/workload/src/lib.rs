@@ -11,6 +11,7 @@ pub mod bank;
 pub mod client;
 pub mod compact;
 pub mod counter;
+pub mod entities;
 pub mod etcd;
 pub mod groups;
 pub mod hosts;
@@ -147,6 +148,7 @@ workloads! {
     bank::Bank,
     compact::Compaction,
     counter::Counter,
+    entities::Entities,
     groups::Groups,
     kv::Kv,
     lease::Leases,

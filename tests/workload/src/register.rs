@@ -1,10 +1,12 @@
 //! Register workload: reads, writes and compare-and-swaps, checked per key for linearizability without using
 //! revisions. Each register is used only briefly, which keeps the search small.
 
+use std::fmt::Debug;
+
 use async_trait::async_trait;
 use checker::Verdict;
-use checker::history::{KeyedRequest, Outcome};
-use checker::linear;
+use checker::history::{KeyedRequest, Operation, Outcome};
+use checker::linear::{self, Model};
 use checker::register::{Register, Request, Response};
 use etcd_client::{Client as Etcd, Compare, CompareOp, Txn, TxnOp};
 
@@ -149,7 +151,17 @@ fn check_register(input: &History<Registers>, key: &str, mut indexes: Vec<usize>
     let history: Vec<_> = operations
         .map(|operation| operation.with_request(operation.request.request.clone()))
         .collect();
-    match linear::check(&Register, &history, SEARCH_BUDGET) {
+    check_linearizable(&Register, key, &indexes, &history)
+}
+
+/// Checks the history of one object. `indexes` has the index of each operation in the workload's history.
+pub(crate) fn check_linearizable<M: Model<Request: Debug, Response: Debug, State: Debug>>(
+    model: &M,
+    key: &str,
+    indexes: &[usize],
+    history: &[Operation<M::Request, M::Response>],
+) -> Option<Finding> {
+    match linear::check(model, history, SEARCH_BUDGET) {
         Verdict::Valid => None,
         Verdict::Unknown(reason) => Some(Finding::new(format!("{key}: undecided: {reason}"))),
         Verdict::Violated(counterexample) => {

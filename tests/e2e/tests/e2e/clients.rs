@@ -140,7 +140,9 @@ fn python(packages: &[&str], name: &str) -> Result<std::path::PathBuf> {
 fn run_python(interpreter: &Path, script: &str, cluster: &Cluster) -> Result<()> {
     let mut python = Command::new(interpreter);
     run_script(
-        python.env("HOLDFAST_ENDPOINTS", cluster.endpoints().join(",")),
+        python
+            .env("HOLDFAST_ENDPOINTS", cluster.endpoints().join(","))
+            .env("HOLDFAST_BIN", e2e::cluster::binary()?),
         script,
     )
 }
@@ -188,7 +190,12 @@ async fn python_client_works() -> Result<()> {
         String::from_utf8_lossy(&out.stderr)
     );
     let cluster = Cluster::start(3, 2).await?;
-    for script in ["test_transport.py", "test_client.py", "test_api.py"] {
+    for script in [
+        "test_transport.py",
+        "test_client.py",
+        "test_api.py",
+        "test_entity.py",
+    ] {
         run_python(&interpreter, &format!("clients/python/tests/{script}"), &cluster)?;
     }
     drop(cluster);

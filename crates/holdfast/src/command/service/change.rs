@@ -3,6 +3,7 @@
 use super::super::{Session, now_ms};
 use super::show::{find, with_service_hint};
 use crate::command::confirm::confirm;
+use crate::command::entity::shards::{application_of, is_application};
 use crate::failure::Result;
 use crate::output::count;
 use crate::progress::service::{Goal, awaits_promotion, follow};
@@ -116,9 +117,14 @@ pub async fn run(session: &Session, service: &ServiceName, action: Action, wait:
     if let Action::Delete { yes: false } = action {
         let view = find(session, service).await?;
         let instances = count(view.instances.len(), "instance");
+        let entities = match application_of(session, &view).await {
+            Some(application) => format!(", as is the state of all its entities ({})", application.entities),
+            None if is_application(&view) => ", as is the state of all its entities".to_owned(),
+            None => String::new(),
+        };
         confirm(
             &format!(
-                "service {service} has {instances}, which will be deleted with their data; retained volumes are erased too"
+                "service {service} has {instances}, which will be deleted with their data; retained volumes are erased too{entities}"
             ),
             &service.name,
         )?;

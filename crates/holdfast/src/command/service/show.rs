@@ -3,6 +3,7 @@
 use super::super::{Session, now_ms};
 use super::display::{missing, or_dash};
 use super::{apply, table};
+use crate::command::entity::shards;
 use crate::command::site::view::ServiceSites;
 use crate::failure::{Failure, Result};
 use crate::output::{Output, Text, cell, date};
@@ -25,6 +26,14 @@ struct VersionSpec<'a> {
     name: &'a str,
     version: u64,
     spec: &'a v1::Spec,
+}
+
+#[derive(Serialize)]
+struct Description<'a> {
+    #[serde(flatten)]
+    view: &'a v1::ServiceView,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    application: Option<serde_json::Value>,
 }
 
 #[derive(Serialize)]
@@ -125,8 +134,13 @@ pub async fn get(session: &Session, service: &ServiceName, version: Option<u64>)
 pub async fn describe(session: &Session, service: &ServiceName) -> Result {
     let view = find(session, service).await?;
     let sites = ServiceSites::fetch(session, &view).await;
-    sites.show(&session.output, &view, |output| {
-        table::service(output, &view, &sites, now_ms())
+    let application = shards::application_of(session, &view).await;
+    let description = Description {
+        view: &view,
+        application: application.as_ref().map(shards::to_json),
+    };
+    sites.show(&session.output, &description, |output| {
+        table::service(output, &view, &sites, application.as_ref(), now_ms())
     })
 }
 

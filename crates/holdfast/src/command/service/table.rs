@@ -2,6 +2,7 @@
 
 use super::display::{component_size, desired, health, or_dash, state};
 use super::names::name;
+use crate::command::entity::shards;
 use crate::command::site::view::ServiceSites;
 use crate::output::{Output, Severity, Text, cell, count, date, time, word};
 use crate::progress::service::awaits_promotion;
@@ -33,8 +34,15 @@ pub fn services(output: &Output, services: &[v1::ServiceView], ready: &[usize]) 
 }
 
 /// Renders `service describe`. `wall_ms` selects the active schedule window.
-pub fn service(output: &Output, view: &v1::ServiceView, sites: &ServiceSites, wall_ms: u64) -> String {
+pub fn service(
+    output: &Output,
+    view: &v1::ServiceView,
+    sites: &ServiceSites,
+    application: Option<&v1::Application>,
+    wall_ms: u64,
+) -> String {
     let mut parts = vec![output.table(&["SERVICE", ""], summary(view, wall_ms))];
+    parts.extend(application.map(|application| shards::summary(output, application)));
     parts.extend(sites.table(output));
     if !view.instances.is_empty() {
         parts.push(instances(output, view, sites));

@@ -106,6 +106,7 @@ fn describe_shows_all_sections() {
         &output(),
         &view,
         &ServiceSites::default(),
+        None,
         4 * 24 * 60 * 60 * 1000,
     );
     for part in [

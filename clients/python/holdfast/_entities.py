@@ -1,0 +1,124 @@
+"""The methods of `holdfast.Client` for the `Entities` and `EntityStore` services."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Generator, Iterable
+from typing import Any
+
+from ._transport import Retry, Transport, _metadata
+from .client import HoldfastError
+from .entity._bridge import decode, encode, millis
+from .entity._errors import ErrorKind, error_of
+from .v1 import entities_pb2 as pb
+from .v1 import entity_store_pb2 as store
+
+ENTITY_ERROR_KEY = "holdfast-entity-error"
+
+
+class EntityMethods(Transport):
+    """Calls and inspects entities through the controllers. `name` is the service; `entity` is `TYPE/ID`."""
+
+    # Entities
+
+    def call_entity(
+        self,
+        name: str,
+        entity: str,
+        method: str,
+        argument: Any = None,
+        *,
+        kind: pb.EntityCallKind = pb.CALL_DURABLE,
+        request_id: str = "",
+        delay: float = 0,
+        namespace: str = "default",
+    ) -> Any:
+        """Calls an entity with a JSON value, and returns its response. The request ID deduplicates retries.
+
+        What the entity's owner reports is raised as `holdfast.entity.EntityError`. `delay` is in seconds, for
+        `CALL_SEND`. `holdfast.entity.Entities` is faster, because it calls the owner directly.
+        """
+        call = pb.EntityCall(
+            entity=entity,
+            method=method,
+            payload=encode(argument).encode(),
+            kind=kind,
+            request_id=request_id or uuid.uuid4().hex,
+            delay_ms=millis(delay),
+        )
+        request = pb.CallEntityRequest(namespace=namespace, name=name, call=call)
+        try:
+            return decode(self._unary("Entities.Call", request, pb.CallEntityResponse).payload.decode())
+        except HoldfastError as error:
+            reported = _metadata(error.__cause__).get(ENTITY_ERROR_KEY)
+            if reported not in pb.EntityErrorKind.keys():  # noqa: SIM118
+                raise
+            raise error_of(ErrorKind(pb.EntityErrorKind.Value(reported)), error.message) from error
+
+    def get_application(self, name: str, *, namespace: str = "default") -> pb.Application:
+        """Returns the members and the owners of the shards."""
+        request = pb.ApplicationRequest(namespace=namespace, name=name)
+        return self._unary("Entities.GetApplication", request, pb.Application)
+
+    def get_entity_routes(self, name: str, *, namespace: str = "default") -> pb.EntityRoutes:
+        """Returns what a caller needs to reach the owners directly."""
+        request = pb.ApplicationRequest(namespace=namespace, name=name)
+        return self._unary("Entities.GetRoutes", request, pb.EntityRoutes)
+
+    def list_entities(
+        self, name: str, prefix: str = "", *, parked: bool = False, namespace: str = "default"
+    ) -> Generator[pb.EntityInfo, None, None]:
+        """Yields the entities by name, without their state. `parked` selects those with parked messages."""
+        request = pb.ListEntitiesRequest(namespace=namespace, name=name, prefix=prefix, parked=parked)
+        while True:
+            page = self._unary("Entities.List", request, pb.ListEntitiesResponse)
+            yield from page.entities
+            if not page.next:
+                return
+            request.after = page.next
+
+    def get_entity(self, name: str, entity: str, *, namespace: str = "default") -> pb.EntityInfo:
+        """Returns an entity's committed state, messages and timers, without activating it."""
+        request = pb.EntityRequest(namespace=namespace, name=name, entity=entity)
+        return self._unary("Entities.Get", request, pb.EntityInfo)
+
+    def delete_entity(self, name: str, entity: str, *, namespace: str = "default") -> None:
+        """Permanently deletes an entity's state and timers."""
+        request = pb.EntityRequest(namespace=namespace, name=name, entity=entity)
+        self._unary("Entities.Delete", request, pb.EntityChanged, Retry.IDEMPOTENT)
+
+    def resume_entity(self, name: str, entity: str, *, namespace: str = "default") -> None:
+        """Resumes an entity that its supervision policy or its parent has stopped."""
+        request = pb.EntityRequest(namespace=namespace, name=name, entity=entity)
+        self._unary("Entities.Resume", request, pb.EntityChanged, Retry.IDEMPOTENT)
+
+    def retry_parked(self, name: str, entity: str, message: int = 0, *, namespace: str = "default") -> None:
+        """Returns a parked message, by default each, to the entity's mailbox."""
+        request = pb.ParkedMessagesRequest(namespace=namespace, name=name, entity=entity, message=message)
+        self._unary("Entities.RetryParked", request, pb.EntityChanged, Retry.IDEMPOTENT)
+
+    def drop_parked(self, name: str, entity: str, message: int = 0, *, namespace: str = "default") -> None:
+        """Permanently deletes a parked message, by default each."""
+        request = pb.ParkedMessagesRequest(namespace=namespace, name=name, entity=entity, message=message)
+        self._unary("Entities.DropParked", request, pb.EntityChanged, Retry.IDEMPOTENT)
+
+    # EntityStore: the protocol of members. Applications use `holdfast.entity.App` instead.
+
+    def attach_member(
+        self, heartbeats: Iterable[store.MemberHeartbeat]
+    ) -> Generator[store.MemberStatus, None, None]:
+        """Opens a member's stream: sends `heartbeats` and yields the responses. It is not retried."""
+        self._find_live_endpoint("EntityStore.Attach")
+        yield from self._open("EntityStore.Attach", iter(heartbeats), self.timeout)
+
+    def load_entities(self, request: store.LoadEntitiesRequest) -> store.LoadEntitiesResponse:
+        """Reads a member's entities."""
+        return self._unary("EntityStore.Load", request, store.LoadEntitiesResponse)
+
+    def commit_entities(self, request: store.CommitEntitiesRequest) -> store.CommitEntitiesResponse:
+        """Commits a member's updates. It is not retried."""
+        return self._unary("EntityStore.Commit", request, store.CommitEntitiesResponse, Retry.NEVER)
+
+    def scan_entities(self, request: store.ScanEntitiesRequest) -> store.ScanEntitiesResponse:
+        """Lists a member's entities that need to be activated without a call."""
+        return self._unary("EntityStore.Scan", request, store.ScanEntitiesResponse)

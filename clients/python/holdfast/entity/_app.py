@@ -1,0 +1,227 @@
+"""Entity types, and the process that hosts them."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import re
+import signal
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, TypeVar
+
+from ._bridge import Bridge, Message, decode, encode, millis
+from ._context import Context, Supervision
+from ._errors import EntityError, ErrorKind, Rejected
+
+#: The handlers without `async` that can run at the same time.
+HANDLER_THREADS = 128
+#: The optional methods of an entity's class, by the name under which they are invoked.
+HOOKS = {"$activate": "on_activate", "$failed": "on_child_failed", "$terminated": "on_terminated"}
+IDENTIFIER = re.compile(r"[A-Za-z0-9_-]{1,64}")
+
+F = TypeVar("F", bound=Callable[..., Any])
+C = TypeVar("C", bound=type)
+Migration = Callable[[int, dict[str, Any]], dict[str, Any]]
+
+log = logging.getLogger("holdfast.entity")
+
+
+def handler(function: F) -> F:
+    """Makes `method(self, ctx)` or `method(self, ctx, argument)` available to calls, messages and timers.
+
+    The argument and the result are JSON values. Raising `Rejected` declines the call, and any other exception
+    is a failure. An `async` handler must not block the event loop. A plain one runs in a thread.
+    """
+    vars(function)["_is_entity_handler"] = True
+    return function
+
+
+class _Method:
+    def __init__(self, function: Callable[..., Any], arguments: Sequence[int]) -> None:
+        self.function = function
+        self.is_async = inspect.iscoroutinefunction(function)
+        self.arguments = len(inspect.signature(function).parameters) - 2
+        if self.arguments not in arguments:
+            expected = " or ".join(map(str, arguments))
+            raise TypeError(f"{function.__qualname__} must take self, ctx and {expected} more arguments")
+
+
+class _Type:
+    def __init__(self, cls: type, info: Message, migrate: Migration | None) -> None:
+        self.cls, self.info, self.migrate = cls, info, migrate
+        self.methods: dict[str, _Method] = {}
+        for name, value in inspect.getmembers(cls):
+            if hasattr(value, "_is_entity_handler"):
+                self.methods[name] = _Method(value, (0, 1))
+            elif isinstance(value, (list, dict, set)) and name.islower() and not name.startswith("_"):
+                raise TypeError(f"all entities would share {cls.__name__}.{name}; set it in __init__")
+        for name in (info["name"], *self.methods):
+            if not IDENTIFIER.fullmatch(name):
+                raise ValueError(f"{name!r} must be 1 to 64 ASCII letters, digits, dashes or underscores")
+        for method, name in HOOKS.items():
+            if hasattr(cls, name):
+                self.methods[method] = _Method(getattr(cls, name), (0,) if method == "$activate" else (2,))
+        info["has_activate"] = "$activate" in self.methods
+        # Fails now, instead of in every call, if the initial state cannot be created or stored.
+        encode(vars(cls()))
+
+    def load(self, invocation: Message) -> tuple[object, str | None]:
+        """Returns the entity, and the state that does not need to be stored again."""
+        instance, stored = self.cls(), invocation["state"]
+        is_old = stored is not None and invocation["schema"] < self.info["schema"]
+        if stored is not None:
+            state = decode(stored)
+            vars(instance).update(
+                self.migrate(invocation["schema"], state) if is_old and self.migrate else state
+            )
+        if stored is None or invocation["read_only"]:
+            return instance, encode(vars(instance))
+        return instance, None if is_old else stored
+
+
+class App:
+    """The entity types of an application."""
+
+    def __init__(self) -> None:
+        self._types: dict[str, _Type] = {}
+        self._threads = ThreadPoolExecutor(HANDLER_THREADS, "holdfast-entity")
+
+    def entity(
+        self,
+        name: str,
+        *,
+        schema: int = 1,
+        migrate: Migration | None = None,
+        supervision: Supervision | None = None,
+        singleton: bool = False,
+        keep_active: bool = False,
+        expire_after: float | None = None,
+    ) -> Callable[[C], C]:
+        """Returns a decorator that defines the type `name` by a class.
+
+        Calling the class without arguments gives the initial state. The instance's attributes are stored as
+        JSON, and each handler gets a new instance with them. Besides its handlers, the class can have:
+
+        - `on_activate(self, ctx)`: the entity has entered memory or was restarted.
+        - `on_child_failed(self, ctx, child, reason)`: see `Context.spawn`.
+        - `on_terminated(self, ctx, entity, reason)`: see `Context.watch`.
+
+        Args:
+            schema: The version of the state. Code with a lower version never reads it.
+            migrate: `migrate(version, state)` returns the attributes for the state of an older version.
+            supervision: The policy for entities without a parent. Default: resume.
+            singleton: The type has one entity, `TYPE/singleton`, which is active without a call.
+            keep_active: Each entity stays active from the time that it first has state.
+            expire_after: Seconds without a successful durable call or message until an entity is deleted.
+        """
+        info = {
+            "name": name,
+            "schema": schema,
+            "supervision": vars(supervision or Supervision()),
+            "singleton": singleton,
+            "keep_active": keep_active,
+            "expire_after_ms": None if expire_after is None else millis(expire_after),
+        }
+
+        def define(cls: C) -> C:
+            if name in self._types:
+                raise ValueError(f"the entity type {name} is defined twice")
+            self._types[name] = _Type(cls, info, migrate)
+            return cls
+
+        return define
+
+    def run(self, service: str | None = None, *, handler_timeout: float = 30) -> None:
+        """Runs `serve` until SIGTERM or Ctrl-C. After an error, the process exits with status 1."""
+
+        async def main() -> None:
+            stop = asyncio.Event()
+            for number in (signal.SIGTERM, signal.SIGINT):
+                asyncio.get_running_loop().add_signal_handler(number, stop.set)
+            await self.serve(stop, service, handler_timeout=handler_timeout)
+
+        try:
+            asyncio.run(main())
+        except EntityError as error:
+            raise SystemExit(f"error: {error}") from None
+
+    async def serve(
+        self,
+        stop: asyncio.Event,
+        service: str | None = None,
+        *,
+        endpoints: Sequence[str] | None = None,
+        handler_timeout: float = 30,
+    ) -> None:
+        """Hosts entities until `stop` is set, and then hands its shards to other members.
+
+        The defaults of `service` and `endpoints` are `HOLDFAST_SERVICE` and `HOLDFAST_ENDPOINTS`. Raises
+        `EntityError` if the controllers reject the member, or if a failure is escalated past a root.
+        """
+        bridge = await Bridge.start(service, endpoints, self._invoke)
+
+        async def drain() -> None:
+            await stop.wait()
+            bridge.send("drain", 0, {})
+
+        draining = asyncio.create_task(drain())
+        try:
+            await self._host(bridge, handler_timeout_ms=millis(handler_timeout))
+        finally:
+            draining.cancel()
+            await bridge.close()
+
+    async def _host(self, bridge: Bridge, **options: Any) -> None:
+        await bridge.request("host", types=[kind.info for kind in self._types.values()], **options)
+
+    async def _invoke(self, bridge: Bridge, invocation: Message) -> Message:
+        """Runs a handler, and returns its effects or its error."""
+        entity, name = invocation["entity"], invocation["method"]
+        kind = self._types[entity.partition("/")[0]]
+        if not (method := kind.methods.get(name)):
+            known = ", ".join(other for other in kind.methods if other not in HOOKS)
+            return _error(
+                ErrorKind.UNIMPLEMENTED, f"{kind.info['name']} has no method {name}; it has: {known}"
+            )
+        try:
+            arguments = _arguments(method, invocation)
+        except (ValueError, RecursionError) as error:
+            return _error(
+                ErrorKind.INVALID, f"cannot decode the argument of {kind.info['name']}.{name}: {error}"
+            )
+        effects: Message = {}
+        try:
+            instance, unchanged = kind.load(invocation)
+            arguments = (instance, Context(bridge, invocation, effects), *arguments)
+            if method.is_async:
+                response = await method.function(*arguments)
+            else:
+                loop = asyncio.get_running_loop()
+                response = await loop.run_in_executor(self._threads, method.function, *arguments)
+            effects["response"] = encode(response)
+            if "delete" not in effects and (state := encode(vars(instance))) != unchanged:
+                effects["state"] = state
+            if "actions" in effects:
+                encode(effects["actions"])  # A target that is no string is this handler's failure.
+            return effects
+        except Rejected as error:
+            return _error(ErrorKind.REJECTED, str(error))
+        except (Exception, asyncio.CancelledError) as error:
+            # After a timeout, the traceback shows where the handler was waiting.
+            log.exception("%s %s failed", entity, name)
+            return _error(ErrorKind.FAILED, f"{type(error).__name__}: {error}")
+
+
+def _arguments(method: _Method, invocation: Message) -> tuple[Any, ...]:
+    if invocation["method"] in HOOKS:
+        return (invocation["sender"], invocation["payload"])[: method.arguments]
+    argument = decode(invocation["payload"])
+    if method.arguments == 0 and argument is not None:
+        raise ValueError("it takes none")
+    return (argument,)[: method.arguments]
+
+
+def _error(kind: ErrorKind, message: str) -> Message:
+    return {"error": {"kind": kind.value, "message": message}}

@@ -1,0 +1,127 @@
+"""The child process that does the routing, batching and fencing.
+
+`crates/holdfast-entity/src/bridge/wire.rs` defines the messages.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import os
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any
+
+from ._errors import EntityError, ErrorKind, error_of
+
+#: Holds the largest state and the largest payload, even if every byte is escaped.
+MAX_LINE_BYTES = 8 << 20
+
+Message = dict[str, Any]
+Invoke = Callable[["Bridge", Message], Coroutine[Any, Any, Message]]
+
+encode = json.JSONEncoder(separators=(",", ":"), allow_nan=False).encode
+
+
+def decode(text: str | None) -> Any:
+    return json.loads(text) if text else None
+
+
+def millis(seconds: float) -> int:
+    return max(0, round(seconds * 1000))
+
+
+class Bridge:
+    """A running bridge. It belongs to one event loop."""
+
+    @classmethod
+    async def start(
+        cls, service: str | None, endpoints: Sequence[str] | None, invoke: Invoke | None = None
+    ) -> Bridge:
+        binary = os.environ.get("HOLDFAST_BIN") or "holdfast"
+        command = [binary, "entity", "bridge"]
+        if endpoints:
+            command += ["--endpoints", endpoints if isinstance(endpoints, str) else ",".join(endpoints)]
+        command += ["--", service] if service else []
+        pipe = asyncio.subprocess.PIPE
+        try:
+            child = await asyncio.create_subprocess_exec(
+                *command, stdin=pipe, stdout=pipe, limit=MAX_LINE_BYTES
+            )
+        except OSError as error:
+            message = f"cannot run {binary}: {error.strerror}; install holdfast or set HOLDFAST_BIN"
+            raise EntityError(message, ErrorKind.INVALID) from None
+        return cls(child, invoke)
+
+    def __init__(self, child: asyncio.subprocess.Process, invoke: Invoke | None) -> None:
+        assert child.stdin and child.stdout
+        self._child, self._input, self._output = child, child.stdin, child.stdout
+        self._invoke = invoke
+        self._loop = asyncio.get_running_loop()
+        self._ids = itertools.count(1)
+        self._lines: list[str] = []
+        self._requests: dict[int, asyncio.Future[Any]] = {}
+        self._handlers: dict[int, asyncio.Task[None]] = {}
+        self._reader = self._loop.create_task(self._read())
+
+    async def request(self, op: str, **fields: Any) -> Any:
+        """Sends a request and returns the decoded payload of its reply."""
+        if self._reader.done():
+            raise self._ended()
+        number = next(self._ids)
+        self.send(op, number, fields)
+        self._requests[number] = reply = self._loop.create_future()
+        return decode(await reply)
+
+    def send(self, op: str, number: int, fields: Message) -> None:
+        """Queues a line. The lines of one iteration of the event loop are written together."""
+        self._lines.append(encode({"op": op, "id": number, **fields}) + "\n")
+        if len(self._lines) == 1:
+            self._loop.call_soon(self._flush)
+
+    async def close(self) -> None:
+        """Ends the bridge. Requests in flight fail with an unknown outcome."""
+        self._input.close()
+        await self._reader
+
+    def _flush(self) -> None:
+        lines, self._lines = self._lines, []
+        if not self._input.is_closing():
+            self._input.write("".join(lines).encode())
+
+    async def _read(self) -> None:
+        try:
+            while (line := await self._output.readline()).endswith(b"\n"):
+                self._receive(json.loads(line))
+            await self._child.wait()
+        finally:
+            # First, so that the cancellation of a handler is not reported as its failure.
+            self._input.close()
+            for task in self._handlers.values():
+                task.cancel()
+            for reply in self._requests.values():
+                if not reply.done():
+                    reply.set_exception(self._ended())
+
+    def _receive(self, message: Message) -> None:
+        op, number = message["op"], message["id"]
+        if op == "invoke":
+            self._handlers[number] = self._loop.create_task(self._handle(message))
+        elif op == "cancel" and number in self._handlers:
+            self._handlers.pop(number).cancel()
+        elif op == "reply" and not (reply := self._requests.pop(number)).done():
+            if error := message["error"]:
+                reply.set_exception(error_of(ErrorKind(error["kind"]), error["message"]))
+            else:
+                reply.set_result(message["payload"])
+
+    async def _handle(self, invocation: Message) -> None:
+        assert self._invoke
+        try:
+            self.send("done", invocation["id"], await self._invoke(self, invocation))
+        finally:
+            self._handlers.pop(invocation["id"], None)
+
+    def _ended(self) -> EntityError:
+        message = f"`holdfast entity bridge` has ended with status {self._child.returncode}"
+        return EntityError(message, ErrorKind.UNAVAILABLE)

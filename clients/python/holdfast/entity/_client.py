@@ -1,0 +1,113 @@
+"""Calls of entities, in a cluster or in a test."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, TypeVar
+
+from ..v1 import entities_pb2 as pb
+from ._app import App
+from ._bridge import Bridge, encode, millis
+
+_Self = TypeVar("_Self", bound="Entities")
+
+
+class Entities:
+    """Calls the entities of one application, directly at their owners. Use it with `async with`, and keep it.
+
+    Entities are named `TYPE/ID`; arguments and responses are JSON values. A call is retried until the
+    timeout, takes effect at most once, and raises `EntityError` if it does not succeed. The credentials come
+    from the environment, as for `Credentials.from_env`.
+
+    Args:
+        service: `NAME`, in `HOLDFAST_NAMESPACE` or `default`; or `NAMESPACE/NAME`.
+        endpoints: `host:port` of one or more controllers. Default: `HOLDFAST_ENDPOINTS`.
+        timeout: Seconds that a call may take, including retries.
+    """
+
+    def __init__(self, service: str, endpoints: Sequence[str] | None = None, *, timeout: float = 10) -> None:
+        self.timeout = timeout
+        self._service, self._endpoints = service, endpoints
+        self._bridge: Bridge | None = None
+
+    async def __aenter__(self: _Self) -> _Self:
+        self._bridge = await self._start()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        bridge, self._bridge = self._bridge, None
+        if bridge:
+            await bridge.close()
+
+    async def call(self, entity: str, method: str, argument: Any = None, *, request_id: str = "") -> Any:
+        """Runs a handler, and returns its response once its effects are committed.
+
+        For at least five minutes, an entity answers a repeated `request_id` with its first response.
+        """
+        return await self._call(pb.CALL_DURABLE, entity, method, argument, request_id=request_id)
+
+    async def read(self, entity: str, method: str, argument: Any = None, *, stale: bool = False) -> Any:
+        """Runs a handler that changes nothing. It is linearizable, unless the state may be `stale`."""
+        return await self._call(pb.CALL_STALE if stale else pb.CALL_READ, entity, method, argument)
+
+    async def send(
+        self, entity: str, method: str, argument: Any = None, *, delay: float = 0, request_id: str = ""
+    ) -> None:
+        """Sends a one-way message, and returns once it is stored. It is due after `delay` seconds."""
+        await self._call(
+            pb.CALL_SEND, entity, method, argument, request_id=request_id, delay_ms=millis(delay)
+        )
+
+    async def _start(self) -> Bridge:
+        return await Bridge.start(self._service, self._endpoints)
+
+    async def _call(self, kind: int, entity: str, method: str, argument: Any, **fields: Any) -> Any:
+        fields.update(payload=encode(argument), timeout_ms=millis(self.timeout))
+        return await self._request("call", kind=kind, entity=entity, method=method, **fields)
+
+    async def _request(self, op: str, **fields: Any) -> Any:
+        if not self._bridge:
+            raise RuntimeError(f"{type(self).__name__} must be used within `async with`")
+        return await self._bridge.request(op, **fields)
+
+
+class TestKit(Entities):
+    """An application in memory, with a manual clock. It needs no cluster. Use it with `async with`.
+
+    Messages and timers wait for `deliver` or `advance`. Unlike a cluster, the kit tries a message once,
+    restarts without a backoff, and does not limit the size of state and mailboxes.
+    """
+
+    __test__ = False  # For pytest, which would collect this class.
+
+    def __init__(self, app: App, *, timeout: float = 30) -> None:
+        super().__init__("", timeout=timeout)
+        self._app = app
+
+    async def deliver(self) -> None:
+        """Activates singletons, and delivers the messages that are due, including those that they cause.
+
+        Then it raises the first failure of a handler, if there was one. A rejection is no failure.
+        """
+        await self.advance(0)
+
+    async def advance(self, seconds: float) -> None:
+        """Like `deliver`, while the clock moves on: timers fire in order and state expires."""
+        await self._request("advance", time_ms=millis(seconds))
+
+    async def state(self, entity: str) -> Any:
+        """Returns an entity's stored attributes, or `None`."""
+        return await self._request("get_state", entity=entity)
+
+    async def set_state(self, entity: str, schema: int, state: dict[str, Any]) -> None:
+        """Replaces an entity's stored attributes. With an older `schema`, this tests a migration."""
+        await self._request("set_state", entity=entity, schema=schema, state=encode(state))
+
+    async def _start(self) -> Bridge:
+        bridge = await Bridge.start(None, None, self._app._invoke)
+        try:
+            await self._app._host(bridge, test=True)
+        except BaseException:
+            await bridge.close()
+            raise
+        return bridge

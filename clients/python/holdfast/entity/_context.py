@@ -1,0 +1,129 @@
+"""What a handler can do besides changing its state."""
+
+from __future__ import annotations
+
+import itertools
+from dataclasses import dataclass
+from typing import Any
+
+from ..v1 import entities_pb2 as pb
+from ..v1 import entity_store_pb2 as store
+from ._bridge import Bridge, Message, encode, millis
+
+
+@dataclass(frozen=True)
+class Supervision:
+    """What happens to an entity when one of its handlers fails. No policy changes the committed state."""
+
+    strategy: int = pb.STRATEGY_RESUME
+    max_restarts: int = 0
+    window_ms: int = 0
+    min_backoff_ms: int = 0
+    max_backoff_ms: int = 0
+
+    @classmethod
+    def resume(cls) -> Supervision:
+        """It continues with its next call."""
+        return cls()
+
+    @classmethod
+    def restart(
+        cls, max_restarts: int, window: float, *, min_backoff: float = 0.1, max_backoff: float = 10.0
+    ) -> Supervision:
+        """It is activated again after a backoff, which doubles. Too many failures in a window stop it."""
+        return cls(
+            pb.STRATEGY_RESTART, max_restarts, millis(window), millis(min_backoff), millis(max_backoff)
+        )
+
+    @classmethod
+    def stop(cls) -> Supervision:
+        """It is stopped until its parent or an operator resumes it."""
+        return cls(pb.STRATEGY_STOP)
+
+    @classmethod
+    def escalate(cls) -> Supervision:
+        """Its parent fails too, and the parent's policy applies to both. At the root, the process exits."""
+        return cls(pb.STRATEGY_ESCALATE)
+
+
+class Context:
+    """A handler's access to other entities, timers and supervision. Times are in seconds.
+
+    `call` and `read` happen immediately. Everything else is committed atomically with the state, and only if
+    the handler succeeds.
+    """
+
+    def __init__(self, bridge: Bridge, invocation: Message, effects: Message) -> None:
+        #: This entity's `TYPE/ID`.
+        self.entity: str = invocation["entity"]
+        #: This entity's `ID`.
+        self.id = self.entity.partition("/")[2]
+        #: The entity that has sent the message or made the call, if an entity has.
+        self.sender: str | None = invocation["sender"] or None
+        #: The same if the handler is repeated. With `entity`, an idempotency key for outside effects.
+        self.request_id: str = invocation["request_id"]
+        self._bridge, self._invocation, self._effects = bridge, invocation["id"], effects
+        self._calls = itertools.count()
+
+    async def call(self, entity: str, method: str, argument: Any = None) -> Any:
+        """Calls another entity and returns its response.
+
+        That entity commits on its own: its change stays even if this handler then fails, but is not repeated
+        if this handler is.
+        """
+        return await self._call(pb.CALL_DURABLE, entity, method, argument)
+
+    async def read(self, entity: str, method: str, argument: Any = None) -> Any:
+        """Makes a linearizable read-only call of another entity."""
+        return await self._call(pb.CALL_READ, entity, method, argument)
+
+    def send(self, entity: str, method: str, argument: Any = None, *, delay: float = 0) -> None:
+        """Sends a one-way message. It takes effect once, and in order unless it has a delay."""
+        self._act(store.ACTION_SEND, entity, method=method, payload=encode(argument), delay_ms=millis(delay))
+
+    def set_timer(self, name: str, delay: float, method: str, argument: Any = None) -> None:
+        """Sets this entity's durable timer `name`, replacing one with that name. It runs `method` once."""
+        self._act(
+            store.ACTION_SEND, timer=name, method=method, payload=encode(argument), delay_ms=millis(delay)
+        )
+
+    def cancel_timer(self, name: str) -> None:
+        """Cancels the timer `name`, if it is set."""
+        self._act(store.ACTION_CANCEL_TIMER, timer=name)
+
+    def spawn(self, child: str, policy: Supervision) -> None:
+        """Makes `child` a child of this entity, or changes its policy. See `on_child_failed`."""
+        self._act(store.ACTION_SPAWN, child, supervision=vars(policy))
+
+    def stop(self, child: str) -> None:
+        """Stops a child. It keeps its state and its messages, and calls of it fail."""
+        self._act(store.ACTION_STOP, child)
+
+    def resume(self, child: str) -> None:
+        """Resumes a stopped child."""
+        self._act(store.ACTION_RESUME, child)
+
+    def watch(self, entity: str) -> None:
+        """Requests one call of `on_terminated` when `entity` is deleted or stopped."""
+        self._act(store.ACTION_WATCH, entity)
+
+    def unwatch(self, entity: str) -> None:
+        """Withdraws a `watch`."""
+        self._act(store.ACTION_UNWATCH, entity)
+
+    def keep_active(self, keep: bool = True) -> None:
+        """Sets whether this entity stays in memory, and is activated by each new owner without a call."""
+        self._effects["keep_active"] = keep
+
+    def delete(self) -> None:
+        """Deletes this entity's state and timers. A later call finds the initial state."""
+        self._effects["delete"] = True
+
+    def _act(self, kind: int, target: str = "", **fields: Any) -> None:
+        self._effects.setdefault("actions", []).append({"kind": kind, "target": target, **fields})
+
+    async def _call(self, kind: int, entity: str, method: str, argument: Any) -> Any:
+        parent = (self._invocation, next(self._calls))
+        return await self._bridge.request(
+            "call", kind=kind, entity=entity, method=method, payload=encode(argument), parent=parent
+        )

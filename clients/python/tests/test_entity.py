@@ -1,0 +1,316 @@
+"""Tests `holdfast.entity` with the binary in HOLDFAST_BIN.
+
+`KitTest` needs no cluster. `ClusterTest` starts members of its own for the cluster in HOLDFAST_ENDPOINTS.
+"""
+
+import asyncio
+import logging
+import os
+import pathlib
+import signal
+import subprocess
+import sys
+import threading
+import unittest
+import uuid
+from contextlib import AsyncExitStack, suppress
+from unittest import mock
+
+from holdfast import Client, HoldfastError, Kind
+from holdfast.entity import App, Entities, EntityError, ErrorKind, Rejected, Supervision, TestKit, handler
+from holdfast.v1 import entities_pb2
+from holdfast.v1 import services_pb2 as pb
+
+EXAMPLES = pathlib.Path(__file__).resolve().parents[3] / "examples" / "entities"
+sys.path.insert(0, str(EXAMPLES))
+import cart  # noqa: E402
+
+TIMEOUT_SECONDS = 60
+# The tests fail handlers on purpose.
+logging.getLogger("holdfast.entity").disabled = True
+
+app = App()
+released = threading.Event()
+
+
+class Probe:
+    def __init__(self):
+        self.value = 0
+        self.log = []
+
+    @handler
+    async def add(self, ctx, amount):
+        self.value += amount
+        if self.value < 0:
+            raise Rejected("negative")
+        if self.value == 13:
+            raise ValueError("unlucky")
+        return self.value
+
+    @handler
+    async def get(self, ctx):
+        return vars(self)
+
+    @handler
+    async def relay(self, ctx, path):
+        return await (ctx.call(path[0], "relay", path[1:]) if path else self.add(ctx, 1))
+
+    @handler
+    async def act(self, ctx, action):
+        """Calls a method of the context."""
+        name, *arguments = action
+        if name == "spawn":
+            arguments[1] = getattr(Supervision, arguments[1])(*arguments[2:])
+            del arguments[2:]
+        getattr(ctx, name)(*arguments)
+
+    @handler
+    def block(self, ctx):
+        return released.wait(TIMEOUT_SECONDS)
+
+    @handler
+    async def hang(self, ctx):
+        try:
+            await asyncio.Event().wait()
+        finally:
+            released.set()
+
+    @handler
+    async def store_a_set(self, ctx):
+        self.value = {1}
+
+    async def on_child_failed(self, ctx, child, reason):
+        self.log.append(f"failed {child}: {reason}")
+
+    async def on_terminated(self, ctx, entity, reason):
+        self.log.append(f"terminated {entity}")
+
+
+app.entity("p")(Probe)
+app.entity("brief", expire_after=1)(Probe)
+app.entity("root", supervision=Supervision.escalate())(Probe)
+
+
+@app.entity("one", singleton=True)
+class One(Probe):
+    async def on_activate(self, ctx):
+        self.log.append("activated")
+
+
+class Scenarios:
+    """What holds both in the kit and in a cluster, so that the two cannot drift apart."""
+
+    async def assert_fails(self, kind, call, text=""):
+        with self.assertRaises(EntityError) as caught:
+            await call
+        self.assertIs(caught.exception.kind, kind, caught.exception)
+        self.assertIn(text, str(caught.exception))
+
+    async def act(self, entity, *action):
+        await self.entities.call(entity, "act", action)
+
+    async def expect(self, entity, field, value):
+        async def reached():
+            await self.pass_time()
+            return (await self.entities.read(entity, "get"))[field] == value
+
+        await until(reached)
+
+    async def test_only_a_successful_new_request_changes_state(self):
+        call, read = self.entities.call, self.entities.read
+        for _ in range(2):
+            self.assertEqual(await call("p/a", "add", 3, request_id="r"), 3)
+        with self.assertRaisesRegex(Rejected, "^negative$"):
+            await call("p/a", "add", -4)
+        await self.assert_fails(ErrorKind.FAILED, call("p/a", "add", 10), "ValueError: unlucky")
+        await self.assert_fails(ErrorKind.FAILED, call("p/a", "store_a_set"), "not JSON serializable")
+        await self.assert_fails(ErrorKind.FAILED, self.act("p/a", "watch", 7))
+        await self.assert_fails(ErrorKind.UNIMPLEMENTED, call("p/a", "on_terminated"), "it has: act, add")
+        await self.assert_fails(ErrorKind.UNIMPLEMENTED, call("q/a", "add", 1))
+        await self.assert_fails(ErrorKind.INVALID, call("p/a", "get", 1), "takes none")
+        await self.assert_fails(ErrorKind.INVALID, call("p", "add", 1), "TYPE/ID")
+        await self.assert_fails(ErrorKind.INVALID, call("p/\ud800", "add", 1))
+        await self.assert_fails(ErrorKind.INVALID, call("p/a", "add", "x" * 300_000))
+        await self.assert_fails(ErrorKind.INVALID, read("p/a", "add", 1), "read-only")
+        await self.assert_fails(ErrorKind.INVALID, self.act("p/a", "stop", "p/b"), "child")
+        await self.assert_fails(ErrorKind.INVALID, self.act("p/a", "send", "nameless", "add", 1), "TYPE/ID")
+        self.assertEqual(await read("p/a", "add", 0, stale=True), 3)
+
+    async def test_handlers_call_other_entities_but_not_in_a_cycle(self):
+        self.assertEqual(await self.entities.call("p/a", "relay", ["p/b", 'p/é/"c']), 1)
+        await self.assert_fails(ErrorKind.FAILED, self.entities.call("p/a", "relay", ["p/b", "p/a"]), "cycle")
+
+    async def test_a_blocked_handler_delays_only_its_entity(self):
+        released.clear()
+        blocked = asyncio.ensure_future(self.entities.call("p/a", "block"))
+        values = await asyncio.gather(*(self.entities.call("p/b", "add", 2) for _ in range(50)))
+        self.assertEqual(sorted(values), list(range(2, 101, 2)))
+        self.assertFalse(blocked.done())
+        released.set()
+        self.assertTrue(await blocked)
+
+    async def test_messages_timers_expiry_and_singletons(self):
+        await self.entities.call("brief/a", "add", 1)
+        await self.act("p/a", "set_timer", "cancelled", 3600, "add", 100)
+        await self.act("p/a", "cancel_timer", "cancelled")
+        await self.act("p/a", "set_timer", "t", 0.1, "add", 1)
+        await self.act("p/b", "send", "p/a", "add", 2)
+        await self.entities.send("p/a", "add", 4, delay=0.1)
+        await self.expect("p/a", "value", 7)
+        await self.expect("brief/a", "value", 0)
+        await self.expect("one/singleton", "log", ["activated"])
+        await self.assert_fails(ErrorKind.INVALID, self.entities.call("one/other", "get"), "singleton")
+
+    async def test_a_parent_supervises_its_child(self):
+        await self.act("p/parent", "spawn", "p/child", "restart", 1, 10**9)
+        await self.act("p/parent", "watch", "p/child")
+        for kind in (ErrorKind.FAILED, ErrorKind.FAILED, ErrorKind.STOPPED):
+            await self.assert_fails(kind, self.entities.call("p/child", "add", 13))
+        failed = "failed p/child: ValueError: unlucky"
+        await self.expect("p/parent", "log", [failed, failed, "terminated p/child"])
+        await self.act("p/parent", "resume", "p/child")
+        self.assertEqual(await self.entities.call("p/child", "add", 1), 1)
+        await self.act("p/child", "delete")
+        await self.expect("p/child", "value", 0)
+
+
+class KitTest(Scenarios, unittest.IsolatedAsyncioTestCase):
+    async def asyncSetUp(self):
+        self.entities = await enter(self, TestKit(app))
+
+    async def pass_time(self):
+        await self.entities.advance(7200)
+
+    async def test_a_handler_that_times_out_is_cancelled(self):
+        released.clear()
+        self.entities.timeout = 0.1
+        await self.assert_fails(ErrorKind.FAILED, self.entities.call("p/a", "hang"), "timed out")
+        self.assertTrue(await asyncio.to_thread(released.wait, TIMEOUT_SECONDS))
+
+    async def test_cart_example(self):
+        async with TestKit(cart.app) as kit:
+            await kit.set_state("cart/42", 1, {"items": ["tea", "tea"]})
+            self.assertEqual(await kit.read("cart/42", "get"), {"tea": 2})
+            self.assertEqual(await kit.call("cart/42", "add", "jam"), {"tea": 2, "jam": 1})
+            await kit.advance(3600)
+            await kit.call("cart/42", "checkout")
+            await kit.deliver()
+            self.assertIsNone(await kit.state("cart/42"))
+            self.assertEqual(await kit.state("shop/singleton"), {"sold": 3, "reminders": 1})
+
+    async def test_mistakes_are_reported_early(self):
+        with self.assertRaisesRegex(TypeError, "share Shared.items"):
+            App().entity("t")(type("Shared", (), {"items": []}))
+        with self.assertRaisesRegex(TypeError, "must take self, ctx"):
+            App().entity("t")(type("NoContext", (), {"get": handler(lambda self: 1)}))
+        with self.assertRaisesRegex(ValueError, "ASCII letters"):
+            App().entity("my type")(Probe)
+        with mock.patch.dict(os.environ, HOLDFAST_BIN="/nonexistent"):
+            await self.assert_fails(ErrorKind.INVALID, TestKit(app).__aenter__(), "set HOLDFAST_BIN")
+
+
+class ClusterCase(unittest.IsolatedAsyncioTestCase):
+    async def asyncSetUp(self):
+        self.name = f"py-{uuid.uuid4().hex[:12]}"
+        self.client = Client(os.environ["HOLDFAST_ENDPOINTS"].split(","), timeout=TIMEOUT_SECONDS)
+        self.addCleanup(self.client.close)
+        self.client.apply_service(self.name, pb.Spec(external=True, entities=entities_pb2.EntityOptions()))
+        self.entities = await enter(self, Entities(self.name, timeout=TIMEOUT_SECONDS))
+
+
+class ClusterTest(Scenarios, ClusterCase):
+    async def asyncSetUp(self):
+        await super().asyncSetUp()
+        stop = asyncio.Event()
+        self.member = asyncio.ensure_future(app.serve(stop, self.name))
+
+        async def drain():
+            stop.set()
+            with suppress(EntityError):
+                await self.member
+
+        self.addAsyncCleanup(drain)
+
+    async def pass_time(self):
+        pass
+
+    async def test_escalation_past_the_root_ends_the_member(self):
+        await self.entities.send("root/a", "add", 13)
+        await self.assert_fails(ErrorKind.FAILED, asyncio.wait_for(self.member, TIMEOUT_SECONDS), "root/a")
+
+    async def test_client_methods(self):
+        await asyncio.to_thread(self.check_client_methods)
+
+    def check_client_methods(self):
+        client, name = self.client, self.name
+        self.assertEqual(client.call_entity(name, "p/a", "add", 2), 2)
+        self.assertRaises(Rejected, client.call_entity, name, "p/a", "add", -3)
+        client.call_entity(name, "p/a", "act", ["keep_active"])
+        self.assertTrue(client.get_entity(name, "p/a").keep_active)
+        self.assertEqual([info.entity for info in client.list_entities(name, "p/")], ["p/a"])
+        client.delete_entity(name, "p/a")
+        with self.assertRaises(HoldfastError) as caught:
+            client.get_entity(name, "p/a")
+        self.assertIs(caught.exception.kind, Kind.NOT_FOUND)
+
+
+class ProcessTest(ClusterCase):
+    async def start_member(self):
+        count = len(self.owners())
+        member = subprocess.Popen(
+            [sys.executable, EXAMPLES / "counter.py"],
+            env={**os.environ, "HOLDFAST_SERVICE": self.name},
+            start_new_session=True,
+        )
+        self.addCleanup(member.wait)
+        self.addCleanup(member.kill)
+
+        async def joined():
+            return len(self.owners()) > count
+
+        await until(joined)
+        return member
+
+    def owners(self):
+        return {shard.member for shard in self.client.get_application(self.name).shards} - {0}
+
+    async def test_no_call_fails_when_members_stop_or_die(self):
+        first, second, _ = [await self.start_member() for _ in range(3)]
+        finished = asyncio.Event()
+
+        async def count(entity):
+            calls = 0
+            while not finished.is_set():
+                calls += 1
+                self.assertEqual(await self.entities.call(entity, "add", 1), calls)
+
+        async def one_is_left():
+            return len(self.owners()) == 1
+
+        callers = asyncio.gather(*(count(f"counter/{number}") for number in range(8)))
+        await self.entities.call("counter/x", "add", 1)
+        # An agent signals the process group, and so the bridge too.
+        os.killpg(first.pid, signal.SIGTERM)
+        self.assertEqual(await asyncio.to_thread(first.wait, TIMEOUT_SECONDS), 0)
+        second.kill()
+        await until(one_is_left)
+        finished.set()
+        await callers
+
+
+async def enter(test, manager):
+    stack = AsyncExitStack()
+    test.addAsyncCleanup(stack.aclose)
+    return await stack.enter_async_context(manager)
+
+
+async def until(condition):
+    async def poll():
+        while not await condition():
+            await asyncio.sleep(0.05)
+
+    await asyncio.wait_for(poll(), TIMEOUT_SECONDS)
+
+
+if __name__ == "__main__":
+    unittest.main(verbosity=2)

@@ -1,0 +1,93 @@
+//! An application's entity types, and the `main` of a process that hosts them.
+
+use crate::{
+    Effects, EntityType, Error, ErrorKind, HandlerError, Handlers, Invocation, Member, MemberOptions, State,
+    TypeInfo,
+};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tokio::signal::unix::{SignalKind, signal};
+
+/// The entity types of an application.
+#[derive(Clone, Default)]
+#[must_use]
+pub struct App {
+    types: BTreeMap<String, Arc<dyn Handlers>>,
+}
+
+impl App {
+    /// Creates an application without types.
+    pub fn new() -> App {
+        App::default()
+    }
+
+    /// Adds a type.
+    ///
+    /// # Panics
+    ///
+    /// If the application already has a type of that name.
+    pub fn entity<S: State>(mut self, definition: EntityType<S>) -> App {
+        let name = definition.info.name.clone();
+        let previous = self.types.insert(name.clone(), Arc::new(definition));
+        assert!(previous.is_none(), "the entity type {name} is defined twice");
+        self
+    }
+
+    /// Hosts entities, with [`MemberOptions::from_env`]. On SIGTERM or Ctrl-C, it hands its shards to other
+    /// members and returns. For other settings, pass the application to [`Member::run`].
+    ///
+    /// # Errors
+    ///
+    /// If the settings are invalid, the controllers reject the member, or a failure is escalated past a root.
+    pub async fn run(self) -> Result<(), Error> {
+        let listen = |kind| {
+            signal(kind).map_err(|error| {
+                Error::new(
+                    ErrorKind::Failed,
+                    format!("cannot install a signal handler: {error}"),
+                )
+            })
+        };
+        let (mut terminate, mut interrupt) =
+            (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
+        let shutdown = async move {
+            tokio::select! {
+                _ = terminate.recv() => {}
+                _ = interrupt.recv() => {}
+            }
+        };
+        let member = Member::new(MemberOptions::from_env().await?);
+        member.run(Arc::new(self), shutdown).await
+    }
+}
+
+#[tonic::async_trait]
+impl Handlers for App {
+    fn types(&self) -> Vec<TypeInfo> {
+        self.types
+            .values()
+            .flat_map(|handlers| handlers.types())
+            .collect()
+    }
+
+    async fn invoke(&self, invocation: Invocation) -> Result<Effects, HandlerError> {
+        let kind = invocation.entity.split('/').next().unwrap_or_default();
+        match self.types.get(kind) {
+            Some(handlers) => handlers.invoke(invocation).await,
+            None => Err(HandlerError::Unimplemented(format!(
+                "there is no entity type {kind}"
+            ))),
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl<S: State> Handlers for EntityType<S> {
+    fn types(&self) -> Vec<TypeInfo> {
+        vec![self.info.clone()]
+    }
+
+    async fn invoke(&self, invocation: Invocation) -> Result<Effects, HandlerError> {
+        self.handle(invocation).await
+    }
+}

@@ -1,0 +1,275 @@
+//! Hosts and calls entities for a program in another language, which runs `holdfast entity bridge` as a child.
+//!
+//! Each side writes one JSON object per line, with an `op` and an `id`; `bridge/wire.rs` defines them. The
+//! program sends requests and gets a `reply` to each. The bridge sends `invoke` and gets `done`. Any number of
+//! both are in flight, in any order. The bridge ends with its input, so it never outlives the program.
+
+mod wire;
+
+use crate::client::{DEFAULT_TIMEOUT, Route, deadline, decode};
+use crate::{
+    Effects, Error, ErrorKind, HandlerError, Handlers, Invocation, Member, MemberOptions, Router, TestKit,
+    TypeInfo,
+};
+use holdfast_client::{Client, ServiceName};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+use wire::{Envelope, Op, Output};
+
+/// The lines that wait for the program to read them. Beyond that, handlers and replies wait.
+const OUTPUT_LINES: usize = 1024;
+/// The program's requests in flight.
+const MAX_REQUESTS: usize = 65_536;
+const INPUT_BUFFER_BYTES: usize = 256 * 1024;
+
+/// Serves a program until `input` ends. If it is still a member then, it leaves as if it had crashed.
+///
+/// `cluster` is the application, or the error for each request that needs one. A test kit needs none.
+///
+/// # Errors
+///
+/// If reading or writing fails, or a line has no valid `op` and `id`.
+pub async fn serve(
+    cluster: Result<(Client, ServiceName), Error>,
+    input: impl AsyncRead + Unpin,
+    mut output: impl AsyncWrite + Unpin,
+) -> io::Result<()> {
+    let (sender, mut lines) = mpsc::channel(OUTPUT_LINES);
+    let router = cluster
+        .clone()
+        .map(|(client, service)| Router::for_service(&client, &service));
+    let mut bridge = Bridge {
+        cluster,
+        route: router.map(Route::Cluster),
+        kit: None,
+        program: Arc::new(Program {
+            output: sender,
+            running: Mutex::default(),
+            last_id: AtomicU64::new(0),
+        }),
+        drain: CancellationToken::new(),
+        requests: JoinSet::new(),
+    };
+    let read = async {
+        let mut input = BufReader::with_capacity(INPUT_BUFFER_BYTES, input).split(b'\n');
+        while let Some(line) = input.next_segment().await? {
+            bridge.receive(&line).await?;
+        }
+        Ok(())
+    };
+    let write = async {
+        let mut batch: Vec<Vec<u8>> = Vec::new();
+        while lines.recv_many(&mut batch, OUTPUT_LINES).await > 0 {
+            output.write_all(&std::mem::take(&mut batch).concat()).await?;
+            output.flush().await?;
+        }
+        Ok(())
+    };
+    tokio::select! {
+        ended = read => ended,
+        ended = write => ended,
+    }
+}
+
+struct Bridge {
+    cluster: Result<(Client, ServiceName), Error>,
+    route: Result<Route, Error>,
+    kit: Option<Arc<TestKit>>,
+    program: Arc<Program>,
+    drain: CancellationToken,
+    requests: JoinSet<()>,
+}
+
+impl Bridge {
+    async fn receive(&mut self, line: &[u8]) -> io::Result<()> {
+        let Envelope { op, id } = serde_json::from_slice(line)?;
+        while self.requests.try_join_next().is_some() {}
+        let started = match op {
+            Op::Drain => {
+                self.drain.cancel();
+                Ok(())
+            }
+            Op::Done => {
+                self.program.finish(id, line);
+                Ok(())
+            }
+            _ if self.requests.len() >= MAX_REQUESTS => {
+                let message = format!("the limit of {MAX_REQUESTS} calls in flight is reached");
+                Err(Error::new(ErrorKind::Exhausted, message))
+            }
+            Op::Host => self.host(id, line),
+            Op::Call => self.call(id, line),
+            Op::Advance | Op::GetState | Op::SetState => self.control_kit(op, id, line),
+        };
+        if let Err(error) = started {
+            // The channel closes only when `serve` returns.
+            let _ = self.program.output.send(Output::reply(id, Err(error))).await;
+        }
+        Ok(())
+    }
+
+    fn spawn(&mut self, id: u64, work: impl Future<Output = Result<Vec<u8>, Error>> + Send + 'static) {
+        let output = self.program.output.clone();
+        self.requests.spawn(async move {
+            let _ = output.send(Output::reply(id, work.await)).await;
+        });
+    }
+
+    fn host(&mut self, id: u64, line: &[u8]) -> Result<(), Error> {
+        let host: wire::Host = decode("the entity types", line)?;
+        let handlers = ProgramHandlers {
+            types: host.types.into_iter().map(Into::into).collect(),
+            program: self.program.clone(),
+        };
+        if host.test {
+            let kit = TestKit::new(handlers);
+            self.route = Ok(Route::Test(kit.store.clone()));
+            self.kit = Some(Arc::new(kit));
+            self.spawn(id, async { Ok(Vec::new()) });
+            return Ok(());
+        }
+        let ((client, service), drain) = (self.cluster.clone()?, self.drain.clone());
+        self.spawn(id, async move {
+            let mut options = MemberOptions::from_env_with(client, service).await?;
+            if let Some(timeout_ms) = host.handler_timeout_ms {
+                options.handler_timeout = Duration::from_millis(timeout_ms);
+            }
+            Member::new(options)
+                .run(Arc::new(handlers), drain.cancelled())
+                .await?;
+            Ok(Vec::new())
+        });
+        Ok(())
+    }
+
+    fn call(&mut self, id: u64, line: &[u8]) -> Result<(), Error> {
+        let call: wire::Call = decode("the call", line)?;
+        let Some((parent, sequence)) = call.parent else {
+            let route = self.route.clone()?;
+            let deadline = deadline(call.timeout_ms.map_or(DEFAULT_TIMEOUT, Duration::from_millis));
+            self.spawn(id, async move { route.call(call.into(), deadline).await });
+            return Ok(());
+        };
+        let origin = self
+            .program
+            .running
+            .lock()
+            .get(&parent)
+            .map(|running| running.origin.clone());
+        let origin = origin.ok_or_else(|| Error::new(ErrorKind::Invalid, "the calling handler has ended"))?;
+        self.spawn(id, async move {
+            Route::nested(origin.0.as_ref(), &origin.1, sequence, call.into()).await
+        });
+        Ok(())
+    }
+
+    fn control_kit(&mut self, op: Op, id: u64, line: &[u8]) -> Result<(), Error> {
+        let request: wire::Kit = decode("the request", line)?;
+        let kit = self.kit.clone();
+        let kit = kit.ok_or_else(|| Error::new(ErrorKind::Invalid, "there is no test kit"))?;
+        self.spawn(id, async move {
+            match op {
+                Op::GetState => return Ok(kit.store.state(&request.entity).unwrap_or_default()),
+                Op::SetState => {
+                    kit.store
+                        .set_state(&request.entity, request.schema, request.state.into_bytes())
+                }
+                _ => kit.advance(Duration::from_millis(request.time_ms)).await?,
+            }
+            Ok(Vec::new())
+        });
+        Ok(())
+    }
+}
+
+/// The process at the other end, with the handlers that it is running.
+struct Program {
+    output: mpsc::Sender<Vec<u8>>,
+    running: Mutex<BTreeMap<u64, Running>>,
+    last_id: AtomicU64,
+}
+
+struct Running {
+    /// What the handler's own calls need.
+    origin: Arc<(Option<Route>, Invocation)>,
+    done: oneshot::Sender<Result<Effects, HandlerError>>,
+}
+
+impl Program {
+    fn finish(&self, id: u64, line: &[u8]) {
+        let result = decode::<wire::Done>("the handler's effects", line).map_or_else(
+            |error| Err(HandlerError::Failed(error.message)),
+            wire::Done::into_result,
+        );
+        // A handler that has timed out is no longer registered.
+        if let Some(running) = self.running.lock().remove(&id) {
+            let _ = running.done.send(result);
+        }
+    }
+}
+
+/// Cancels an invocation if it is dropped before the program has finished it.
+struct CancelOnDrop<'a>(&'a Program, u64);
+
+impl Drop for CancelOnDrop<'_> {
+    fn drop(&mut self) {
+        let CancelOnDrop(program, id) = *self;
+        if program.running.lock().remove(&id).is_some() {
+            // If the queue is full, the handler runs on and its result is ignored.
+            let _ = program.output.try_send(Output::Cancel { id }.line());
+        }
+    }
+}
+
+struct ProgramHandlers {
+    types: Vec<TypeInfo>,
+    program: Arc<Program>,
+}
+
+#[tonic::async_trait]
+impl Handlers for ProgramHandlers {
+    fn types(&self) -> Vec<TypeInfo> {
+        self.types.clone()
+    }
+
+    async fn invoke(&self, mut invocation: Invocation) -> Result<Effects, HandlerError> {
+        let (state, payload) = (invocation.state.take(), std::mem::take(&mut invocation.payload));
+        let text = state
+            .as_ref()
+            .map(|state| str::from_utf8(&state.data))
+            .transpose();
+        let id = self.program.last_id.fetch_add(1, Ordering::Relaxed) + 1;
+        let line = Output::Invoke {
+            id,
+            entity: &invocation.entity,
+            schema: state.as_ref().map_or(0, |state| state.schema),
+            state: text.map_err(|_| HandlerError::Failed("the state is not UTF-8".to_owned()))?,
+            method: &invocation.method,
+            payload: str::from_utf8(&payload)
+                .map_err(|_| HandlerError::Invalid("the argument is not UTF-8".to_owned()))?,
+            sender: &invocation.sender,
+            request_id: &invocation.request_id,
+            read_only: invocation.is_read_only,
+        }
+        .line();
+        let (done, result) = oneshot::channel();
+        let origin = Arc::new((Route::of(&invocation), invocation));
+        self.program.running.lock().insert(id, Running { origin, done });
+        let _cancel = CancelOnDrop(&self.program, id);
+        if self.program.output.send(line).await.is_ok()
+            && let Ok(result) = result.await
+        {
+            return result;
+        }
+        // The bridge is ending. That is no failure of the handler, and must not be committed as one.
+        std::future::pending().await
+    }
+}

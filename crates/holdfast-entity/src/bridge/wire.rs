@@ -1,0 +1,232 @@
+//! The bridge's messages. Payloads and state are JSON text inside strings, so the bridge never parses them.
+
+use crate::{Effects, Error, ErrorKind, HandlerError, TypeInfo, v1};
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// The part of a program's line that is read first, so that an error in the rest concerns only one request.
+#[derive(Deserialize)]
+pub struct Envelope {
+    pub op: Op,
+    pub id: u64,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Op {
+    /// [`Host`]. In a cluster, the reply comes when the member has stopped.
+    Host,
+    /// Makes the member give up its shards and stop. It has no reply.
+    Drain,
+    /// [`Call`].
+    Call,
+    /// [`Done`], with the ID of an [`Output::Invoke`]. It has no reply.
+    Done,
+    /// [`Kit`]: moves the test kit's clock.
+    Advance,
+    /// [`Kit`]: returns an entity's state in the test kit.
+    GetState,
+    /// [`Kit`]: replaces it.
+    SetState,
+}
+
+#[derive(Deserialize)]
+pub struct Host {
+    pub types: Vec<Type>,
+    /// Uses a [`TestKit`](crate::TestKit) instead of the cluster.
+    #[serde(default)]
+    pub test: bool,
+    pub handler_timeout_ms: Option<u64>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub struct Type {
+    name: String,
+    schema: u32,
+    supervision: Policy,
+    singleton: bool,
+    keep_active: bool,
+    expire_after_ms: Option<u64>,
+    has_activate: bool,
+}
+
+impl From<Type> for TypeInfo {
+    fn from(info: Type) -> TypeInfo {
+        TypeInfo {
+            name: info.name,
+            schema: info.schema,
+            supervision: info.supervision.into(),
+            singleton: info.singleton,
+            keep_active: info.keep_active,
+            expire_after: info.expire_after_ms.map(Duration::from_millis),
+            has_activate: info.has_activate,
+        }
+    }
+}
+
+/// A [`v1::Supervision`]. Here and below, enums have their protobuf numbers.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Policy {
+    strategy: i32,
+    max_restarts: u32,
+    window_ms: u64,
+    min_backoff_ms: u64,
+    max_backoff_ms: u64,
+}
+
+impl From<Policy> for v1::Supervision {
+    fn from(policy: Policy) -> v1::Supervision {
+        v1::Supervision {
+            strategy: policy.strategy,
+            max_restarts: policy.max_restarts,
+            window_ms: policy.window_ms,
+            min_backoff_ms: policy.min_backoff_ms,
+            max_backoff_ms: policy.max_backoff_ms,
+        }
+    }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub struct Call {
+    entity: String,
+    method: String,
+    payload: String,
+    kind: i32,
+    request_id: String,
+    delay_ms: u64,
+    pub timeout_ms: Option<u64>,
+    /// For a handler's call, the ID of its invocation and the number of its earlier calls.
+    pub parent: Option<(u64, u32)>,
+}
+
+impl From<Call> for v1::EntityCall {
+    fn from(call: Call) -> v1::EntityCall {
+        v1::EntityCall {
+            entity: call.entity,
+            method: call.method,
+            payload: call.payload.into_bytes(),
+            kind: call.kind,
+            request_id: call.request_id,
+            delay_ms: call.delay_ms,
+            chain: Vec::new(),
+        }
+    }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub struct Done {
+    error: Option<Fault>,
+    response: String,
+    state: Option<String>,
+    delete: bool,
+    keep_active: Option<bool>,
+    actions: Vec<Action>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Action {
+    kind: i32,
+    target: String,
+    method: String,
+    payload: String,
+    delay_ms: u64,
+    timer: String,
+    supervision: Option<Policy>,
+}
+
+impl Done {
+    pub fn into_result(self) -> Result<Effects, HandlerError> {
+        if let Some(Fault { kind, message }) = self.error {
+            return Err(match v1::EntityErrorKind::try_from(kind).map(ErrorKind::from) {
+                Ok(ErrorKind::Rejected) => HandlerError::Rejected(message),
+                Ok(ErrorKind::Unimplemented) => HandlerError::Unimplemented(message),
+                Ok(ErrorKind::Invalid) => HandlerError::Invalid(message),
+                _ => HandlerError::Failed(message),
+            });
+        }
+        let actions = self.actions.into_iter().map(|action| v1::EntityAction {
+            kind: action.kind,
+            target: action.target,
+            method: action.method,
+            payload: action.payload.into_bytes(),
+            delay_ms: action.delay_ms,
+            timer: action.timer,
+            supervision: action.supervision.map(Into::into),
+        });
+        Ok(Effects {
+            response: self.response.into_bytes(),
+            state: self.state.map(String::into_bytes),
+            delete: self.delete,
+            keep_active: self.keep_active,
+            actions: actions.collect(),
+        })
+    }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub struct Kit {
+    pub time_ms: u64,
+    pub entity: String,
+    pub schema: u32,
+    pub state: String,
+}
+
+/// A [`v1::EntityError`].
+#[derive(Serialize, Deserialize)]
+pub struct Fault {
+    kind: i32,
+    message: String,
+}
+
+/// A line for the program.
+#[derive(Serialize)]
+#[serde(tag = "op", rename_all = "snake_case")]
+pub enum Output<'a> {
+    /// The result of the program's request `id`.
+    Reply {
+        id: u64,
+        payload: &'a str,
+        error: Option<Fault>,
+    },
+    /// Runs a handler. The program responds with [`Op::Done`].
+    Invoke {
+        id: u64,
+        entity: &'a str,
+        schema: u32,
+        state: Option<&'a str>,
+        method: &'a str,
+        payload: &'a str,
+        sender: &'a str,
+        request_id: &'a str,
+        read_only: bool,
+    },
+    /// The invocation's result is no longer needed.
+    Cancel { id: u64 },
+}
+
+impl Output<'_> {
+    pub fn reply(id: u64, outcome: Result<Vec<u8>, Error>) -> Vec<u8> {
+        let not_text = |_| Error::new(ErrorKind::Invalid, "the response is not UTF-8");
+        let (payload, error) = match outcome.and_then(|bytes| String::from_utf8(bytes).map_err(not_text)) {
+            Ok(payload) => (payload, None),
+            Err(error) => {
+                let v1::EntityError { kind, message } = error.into();
+                (String::new(), Some(Fault { kind, message }))
+            }
+        };
+        let payload = &payload;
+        Output::Reply { id, payload, error }.line()
+    }
+
+    pub fn line(&self) -> Vec<u8> {
+        let mut line = serde_json::to_vec(self).expect("strings and numbers can be serialized");
+        line.push(b'\n');
+        line
+    }
+}

@@ -1,0 +1,204 @@
+//! Typed calls of entities, with JSON arguments and responses.
+
+use crate::entity::millis;
+use crate::testing::{self, Store};
+use crate::v1::{self, EntityCallKind};
+use crate::{Error, ErrorKind, Invocation, Router};
+use holdfast_client::{Client, ServiceName};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Longer timeouts are shortened to this, so that a deadline cannot overflow.
+const MAX_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// Calls the entities of one application, directly at their owners. Clones share the connections.
+///
+/// Entities are named `TYPE/ID`. A call is retried until its timeout, and takes effect at most once. After
+/// [`ErrorKind::Unavailable`] its outcome is unknown; see [`Entities::with_request_id`].
+#[derive(Clone)]
+pub struct Entities {
+    route: Route,
+    timeout: Duration,
+    request_id: String,
+}
+
+impl Entities {
+    /// Creates a caller for the application `service`. It connects on first use.
+    pub fn new(client: &Client, service: &ServiceName) -> Entities {
+        Router::for_service(client, service).into()
+    }
+
+    /// Like [`Entities::new`], with the controllers in `HOLDFAST_ENDPOINTS`, the namespace in
+    /// `HOLDFAST_NAMESPACE` and the credentials of [`Credentials::from_env`](holdfast_client::Credentials::from_env).
+    pub fn from_env(service: &str) -> Result<Entities, Error> {
+        let namespace = std::env::var("HOLDFAST_NAMESPACE")
+            .ok()
+            .filter(|name| !name.is_empty());
+        let service = ServiceName::new(namespace.as_deref().unwrap_or("default"), service);
+        Ok(Entities::new(&crate::member::client_from_env()?, &service))
+    }
+
+    pub(crate) fn over(route: Route) -> Entities {
+        Entities {
+            route,
+            timeout: DEFAULT_TIMEOUT,
+            request_id: String::new(),
+        }
+    }
+
+    /// Returns a clone whose calls may take `timeout`, including retries. Default: 10 s.
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> Entities {
+        Entities {
+            timeout,
+            ..self.clone()
+        }
+    }
+
+    /// Returns a clone for one call that you may have to repeat. For at least five minutes, an entity answers a
+    /// repeated request ID with its first response and changes nothing.
+    #[must_use]
+    pub fn with_request_id(&self, request_id: impl Into<String>) -> Entities {
+        Entities {
+            request_id: request_id.into(),
+            ..self.clone()
+        }
+    }
+
+    /// Runs a handler, and returns its response once its effects are committed.
+    pub async fn call<R: DeserializeOwned>(
+        &self,
+        entity: &str,
+        method: &str,
+        argument: impl Serialize,
+    ) -> Result<R, Error> {
+        self.request(new_call(EntityCallKind::CallDurable, entity, method, argument)?)
+            .await
+    }
+
+    /// Runs a handler that changes nothing, on the latest committed state. It is linearizable, and writes nothing.
+    pub async fn read<R: DeserializeOwned>(
+        &self,
+        entity: &str,
+        method: &str,
+        argument: impl Serialize,
+    ) -> Result<R, Error> {
+        self.request(new_call(EntityCallKind::CallRead, entity, method, argument)?)
+            .await
+    }
+
+    /// Like [`Entities::read`], but on the state in the owner's memory, which may be stale.
+    pub async fn read_stale<R: DeserializeOwned>(
+        &self,
+        entity: &str,
+        method: &str,
+        argument: impl Serialize,
+    ) -> Result<R, Error> {
+        self.request(new_call(EntityCallKind::CallStale, entity, method, argument)?)
+            .await
+    }
+
+    /// Sends a one-way message, and returns once it is stored. The handler runs later.
+    pub async fn send(&self, entity: &str, method: &str, argument: impl Serialize) -> Result<(), Error> {
+        self.send_after(Duration::ZERO, entity, method, argument).await
+    }
+
+    /// Sends a one-way message that is delivered no earlier than after `delay`.
+    pub async fn send_after(
+        &self,
+        delay: Duration,
+        entity: &str,
+        method: &str,
+        argument: impl Serialize,
+    ) -> Result<(), Error> {
+        let mut call = new_call(EntityCallKind::CallSend, entity, method, argument)?;
+        call.delay_ms = millis(delay);
+        self.request(call).await
+    }
+
+    async fn request<R: DeserializeOwned>(&self, mut call: v1::EntityCall) -> Result<R, Error> {
+        call.request_id.clone_from(&self.request_id);
+        decode(
+            "the response",
+            &self.route.call(call, deadline(self.timeout)).await?,
+        )
+    }
+}
+
+impl From<Router> for Entities {
+    fn from(router: Router) -> Entities {
+        Entities::over(Route::Cluster(router))
+    }
+}
+
+/// Where calls go.
+#[derive(Clone)]
+pub(crate) enum Route {
+    Cluster(Router),
+    Test(Arc<Store>),
+}
+
+impl Route {
+    /// Returns the route for a handler's own calls. It must be called from the handler's task.
+    pub fn of(invocation: &Invocation) -> Option<Route> {
+        let cluster = invocation.router.clone().map(Route::Cluster);
+        cluster.or_else(|| testing::current().map(Route::Test))
+    }
+
+    pub async fn call(&self, call: v1::EntityCall, deadline: Instant) -> Result<Vec<u8>, Error> {
+        match self {
+            Route::Cluster(router) => router.call(call, deadline).await,
+            Route::Test(store) => store.call(call, deadline).await,
+        }
+    }
+
+    /// Makes a handler's call number `sequence`.
+    pub async fn nested(
+        route: Option<&Route>,
+        invocation: &Invocation,
+        sequence: u32,
+        call: v1::EntityCall,
+    ) -> Result<Vec<u8>, Error> {
+        let invalid = |message| Error::new(ErrorKind::Invalid, message);
+        if invocation.is_read_only && call.kind() != EntityCallKind::CallRead {
+            return Err(invalid("a read-only call can make only read-only calls"));
+        }
+        let route = route.ok_or_else(|| invalid("the handler runs in neither a member nor a test kit"))?;
+        route
+            .call(invocation.nested(sequence, call), invocation.deadline)
+            .await
+    }
+}
+
+pub(crate) fn deadline(timeout: Duration) -> Instant {
+    Instant::now() + timeout.min(MAX_TIMEOUT)
+}
+
+pub(crate) fn new_call(
+    kind: EntityCallKind,
+    entity: &str,
+    method: &str,
+    argument: impl Serialize,
+) -> Result<v1::EntityCall, Error> {
+    Ok(v1::EntityCall {
+        entity: entity.to_owned(),
+        method: method.to_owned(),
+        payload: encode("the argument", &argument)?,
+        kind: kind.into(),
+        ..Default::default()
+    })
+}
+
+pub(crate) fn encode(what: &str, value: &impl Serialize) -> Result<Vec<u8>, Error> {
+    serde_json::to_vec(value)
+        .map_err(|error| Error::new(ErrorKind::Invalid, format!("cannot encode {what}: {error}")))
+}
+
+pub(crate) fn decode<T: DeserializeOwned>(what: &str, json: &[u8]) -> Result<T, Error> {
+    serde_json::from_slice(if json.is_empty() { b"null" } else { json })
+        .map_err(|error| Error::new(ErrorKind::Invalid, format!("cannot decode {what}: {error}")))
+}

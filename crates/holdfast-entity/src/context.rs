@@ -1,0 +1,178 @@
+//! What a handler can do besides changing its state.
+
+use crate::client::{Route, decode, encode, new_call};
+use crate::entity::millis;
+use crate::v1::{self, EntityActionKind as Action, EntityCallKind};
+use crate::{Effects, Error, Invocation, Supervision};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+/// A handler's access to other entities, timers and supervision. Entities are named `TYPE/ID`.
+///
+/// [`Context::call`] and [`Context::read`] happen immediately. Everything else is committed atomically with
+/// the state, and only if the handler succeeds.
+pub struct Context {
+    invocation: Invocation,
+    route: Option<Route>,
+    calls: AtomicU32,
+    effects: Effects,
+}
+
+impl Context {
+    pub(crate) fn new(invocation: Invocation) -> Context {
+        Context {
+            route: Route::of(&invocation),
+            invocation,
+            calls: AtomicU32::new(0),
+            effects: Effects::default(),
+        }
+    }
+
+    pub(crate) fn into_effects(self) -> Effects {
+        self.effects
+    }
+
+    /// This entity's `TYPE/ID`.
+    pub fn entity(&self) -> &str {
+        &self.invocation.entity
+    }
+
+    /// This entity's `ID`.
+    pub fn id(&self) -> &str {
+        self.entity().split_once('/').map_or("", |(_, id)| id)
+    }
+
+    /// The entity that has sent the message or made the call, if an entity has.
+    pub fn sender(&self) -> Option<&str> {
+        Some(self.invocation.sender.as_str()).filter(|sender| !sender.is_empty())
+    }
+
+    /// Identifies the call or the message within this entity. A handler can run more than once with the same
+    /// ID, so use it with [`Context::entity`] as the idempotency key of effects outside Holdfast.
+    pub fn request_id(&self) -> &str {
+        &self.invocation.request_id
+    }
+
+    /// Calls another entity and waits for its response. That entity commits on its own: its change stays even
+    /// if this handler then fails, but is not repeated if this handler is.
+    pub async fn call<R: DeserializeOwned>(
+        &self,
+        entity: &str,
+        method: &str,
+        argument: impl Serialize,
+    ) -> Result<R, Error> {
+        self.request(new_call(EntityCallKind::CallDurable, entity, method, argument)?)
+            .await
+    }
+
+    /// Makes a linearizable read-only call of another entity.
+    pub async fn read<R: DeserializeOwned>(
+        &self,
+        entity: &str,
+        method: &str,
+        argument: impl Serialize,
+    ) -> Result<R, Error> {
+        self.request(new_call(EntityCallKind::CallRead, entity, method, argument)?)
+            .await
+    }
+
+    async fn request<R: DeserializeOwned>(&self, call: v1::EntityCall) -> Result<R, Error> {
+        let sequence = self.calls.fetch_add(1, Ordering::Relaxed);
+        let response = Route::nested(self.route.as_ref(), &self.invocation, sequence, call).await?;
+        decode("the response", &response)
+    }
+
+    /// Sends a one-way message. It takes effect once, after this entity's earlier messages to `entity`.
+    pub fn send(&mut self, entity: &str, method: &str, argument: impl Serialize) -> Result<(), Error> {
+        self.send_after(Duration::ZERO, entity, method, argument)
+    }
+
+    /// Sends a one-way message that is delivered no earlier than `delay` after the commit.
+    pub fn send_after(
+        &mut self,
+        delay: Duration,
+        entity: &str,
+        method: &str,
+        argument: impl Serialize,
+    ) -> Result<(), Error> {
+        self.message(delay, entity, method, argument).map(drop)
+    }
+
+    /// Sets this entity's durable timer `name`, replacing one with that name. It runs `method` once.
+    pub fn set_timer(
+        &mut self,
+        name: &str,
+        delay: Duration,
+        method: &str,
+        argument: impl Serialize,
+    ) -> Result<(), Error> {
+        self.message(delay, "", method, argument)?.timer = name.to_owned();
+        Ok(())
+    }
+
+    /// Cancels the timer `name`, if it is set.
+    pub fn cancel_timer(&mut self, name: &str) {
+        self.push(Action::ActionCancelTimer, "").timer = name.to_owned();
+    }
+
+    /// Makes `child` a child of this entity, or changes its policy. Its failures are reported to
+    /// [`EntityType::on_child_failed`](crate::EntityType::on_child_failed).
+    pub fn spawn(&mut self, child: &str, policy: Supervision) {
+        self.push(Action::ActionSpawn, child).supervision = Some(policy.into());
+    }
+
+    /// Stops a child. It keeps its state and its messages, and calls of it fail.
+    pub fn stop(&mut self, child: &str) {
+        self.push(Action::ActionStop, child);
+    }
+
+    /// Resumes a stopped child.
+    pub fn resume(&mut self, child: &str) {
+        self.push(Action::ActionResume, child);
+    }
+
+    /// Requests one call of [`EntityType::on_terminated`](crate::EntityType::on_terminated) when `entity` is
+    /// deleted or stopped.
+    pub fn watch(&mut self, entity: &str) {
+        self.push(Action::ActionWatch, entity);
+    }
+
+    /// Withdraws a [`Context::watch`].
+    pub fn unwatch(&mut self, entity: &str) {
+        self.push(Action::ActionUnwatch, entity);
+    }
+
+    /// Sets whether this entity stays in memory, and is activated by each new owner without a call.
+    pub fn keep_active(&mut self, keep: bool) {
+        self.effects.keep_active = Some(keep);
+    }
+
+    /// Deletes this entity's state and timers. A later call finds the default state.
+    pub fn delete(&mut self) {
+        self.effects.delete = true;
+    }
+
+    fn message(
+        &mut self,
+        delay: Duration,
+        target: &str,
+        method: &str,
+        argument: impl Serialize,
+    ) -> Result<&mut v1::EntityAction, Error> {
+        let payload = encode("the argument", &argument)?;
+        let action = self.push(Action::ActionSend, target);
+        (action.method, action.payload, action.delay_ms) = (method.to_owned(), payload, millis(delay));
+        Ok(action)
+    }
+
+    fn push(&mut self, kind: Action, target: &str) -> &mut v1::EntityAction {
+        self.effects.actions.push(v1::EntityAction {
+            kind: kind.into(),
+            target: target.to_owned(),
+            ..Default::default()
+        });
+        self.effects.actions.last_mut().expect("an action was just added")
+    }
+}

@@ -1,0 +1,171 @@
+//! Tests the typed API through the test kit.
+
+use crate::{App, Context, EntityType, ErrorKind, Notification, Result, Supervision, TestKit, reject};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use std::time::Duration;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+struct Probe {
+    value: i64,
+    log: Vec<String>,
+}
+
+impl Probe {
+    async fn add(&mut self, _: &mut Context, amount: i64) -> Result<i64> {
+        self.value += amount;
+        match self.value {
+            ..0 => reject("negative"),
+            13 => Err("unlucky".into()),
+            value => Ok(value),
+        }
+    }
+
+    /// Adds 1 at the end of a chain of calls.
+    async fn relay(&mut self, ctx: &mut Context, path: Vec<String>) -> Result<i64> {
+        match path.split_first() {
+            Some((next, rest)) => Ok(ctx.call(next, "relay", rest).await?),
+            None => self.add(ctx, 1).await,
+        }
+    }
+
+    async fn act(&mut self, ctx: &mut Context, (action, target): (String, String)) -> Result {
+        match action.as_str() {
+            "send" => ctx.send(&target, "add", 1)?,
+            "timer" => ctx.set_timer(&target, 10 * SECOND, "add", 1)?,
+            "cancel" => ctx.cancel_timer(&target),
+            "restart" => ctx.spawn(&target, Supervision::restart(1, SECOND)),
+            "escalate" => ctx.spawn(&target, Supervision::Escalate),
+            "watch" => ctx.watch(&target),
+            "resume" => ctx.resume(&target),
+            _ => ctx.delete(),
+        }
+        Ok(())
+    }
+
+    async fn activated(&mut self, ctx: &mut Context, (): ()) -> Result {
+        self.log.push(format!("activated {}", ctx.id()));
+        Ok(())
+    }
+
+    async fn notified(&mut self, _: &mut Context, about: Notification) -> Result {
+        self.log.push(format!("{}: {}", about.entity, about.reason));
+        Ok(())
+    }
+}
+
+fn probe(name: &str) -> EntityType<Probe> {
+    EntityType::new(name)
+        .method("add", Probe::add)
+        .method("relay", Probe::relay)
+        .method("act", Probe::act)
+        .on_child_failed(Probe::notified)
+        .on_terminated(Probe::notified)
+}
+
+async fn add(kit: &TestKit, entity: &str, amount: i64) -> std::result::Result<i64, ErrorKind> {
+    kit.call(entity, "add", amount).await.map_err(|error| error.kind)
+}
+
+async fn act(kit: &TestKit, entity: &str, action: &str, target: &str) {
+    kit.call::<()>(entity, "act", (action, target)).await.unwrap();
+}
+
+fn state(kit: &TestKit, entity: &str) -> Option<Probe> {
+    kit.state(entity).unwrap()
+}
+
+#[tokio::test]
+async fn only_a_successful_new_request_changes_state() {
+    let kit = TestKit::new(probe("p"));
+    assert_eq!(add(&kit, "p/a", 0).await, Ok(0));
+    assert_eq!(state(&kit, "p/a"), None);
+    for _ in 0..2 {
+        assert_eq!(kit.with_request_id("r").call("p/a", "add", 3).await, Ok(3));
+    }
+    assert_eq!(add(&kit, "p/a", -4).await, Err(ErrorKind::Rejected));
+    assert_eq!(add(&kit, "p/a", 10).await, Err(ErrorKind::Failed));
+    assert_eq!(add(&kit, "q/a", 1).await, Err(ErrorKind::Unimplemented));
+    let error = kit.call::<i64>("p/a", "add", "one").await.unwrap_err();
+    assert_eq!(error.kind, ErrorKind::Invalid);
+    let error = kit.call::<i64>("p/a", "sub", 1).await.unwrap_err();
+    assert_eq!(error.message, "p has no method sub; it has: act, add, relay");
+    assert!(kit.read::<i64>("p/a", "add", 1).await.is_err());
+    assert_eq!(kit.read("p/a", "add", 0).await, Ok(3));
+}
+
+#[tokio::test]
+async fn handlers_call_other_entities_but_not_in_a_cycle_or_from_a_read() {
+    let kit = TestKit::new(probe("p"));
+    assert_eq!(kit.call("p/a", "relay", ["p/b", "p/c"]).await, Ok(1));
+    let error = kit.call::<i64>("p/a", "relay", ["p/b", "p/a"]).await.unwrap_err();
+    assert!(error.message.contains("cycle"), "{error}");
+    assert!(kit.read::<i64>("p/a", "relay", ["p/c"]).await.is_err());
+    assert_eq!(add(&kit, "p/c", 0).await, Ok(1));
+    kit.set_state("p/c", 1, json!({"value": -2, "log": []})).unwrap();
+    let error = kit.call::<i64>("p/a", "relay", ["p/c"]).await.unwrap_err();
+    assert_eq!(error.kind, ErrorKind::Rejected);
+}
+
+#[tokio::test]
+async fn messages_timers_and_expiry_follow_the_clock() {
+    let kit = TestKit::new(probe("p").expire_after(60 * SECOND));
+    act(&kit, "p/a", "send", "p/b").await;
+    for (action, timer) in [("timer", "x"), ("timer", "x"), ("timer", "y"), ("cancel", "y")] {
+        act(&kit, "p/b", action, timer).await;
+    }
+    for (seconds, value) in [(0, Some(1)), (9, Some(1)), (1, Some(2)), (59, Some(2)), (1, None)] {
+        kit.advance(seconds * SECOND).await.unwrap();
+        assert_eq!(state(&kit, "p/b").map(|probe| probe.value), value);
+    }
+    kit.send("p/b", "add", 13).await.unwrap();
+    assert_eq!(kit.deliver().await.unwrap_err().message, "p/b add: unlucky");
+}
+
+#[tokio::test]
+async fn failures_escalate_restart_and_finally_stop() {
+    let kit = TestKit::new(
+        App::new()
+            .entity(probe("p"))
+            .entity(probe("leaf").on_activate(Probe::activated)),
+    );
+    act(&kit, "p/root", "restart", "p/mid").await;
+    act(&kit, "p/mid", "escalate", "leaf/a").await;
+    act(&kit, "p/watcher", "watch", "leaf/a").await;
+    for expected in [ErrorKind::Failed, ErrorKind::Failed, ErrorKind::Stopped] {
+        assert_eq!(add(&kit, "leaf/a", 13).await, Err(expected));
+        kit.deliver().await.unwrap();
+    }
+    assert_eq!(state(&kit, "leaf/a").unwrap().log, ["activated a"; 2]);
+    assert_eq!(state(&kit, "p/root").unwrap().log, ["p/mid: unlucky"; 2]);
+    assert_eq!(state(&kit, "p/watcher").unwrap().log, ["leaf/a: unlucky"]);
+    act(&kit, "p/root", "resume", "p/mid").await;
+    act(&kit, "p/mid", "resume", "leaf/a").await;
+    assert_eq!(add(&kit, "leaf/a", 1).await, Ok(1));
+    act(&kit, "leaf/a", "delete", "").await;
+    assert_eq!(state(&kit, "leaf/a"), None);
+}
+
+#[tokio::test]
+async fn a_singleton_is_activated_once_without_a_call() {
+    let kit = TestKit::new(probe("p").singleton().on_activate(Probe::activated));
+    for _ in 0..2 {
+        kit.deliver().await.unwrap();
+        assert_eq!(state(&kit, "p/singleton").unwrap().log, ["activated singleton"]);
+    }
+    assert_eq!(add(&kit, "p/other", 1).await, Err(ErrorKind::Invalid));
+}
+
+#[tokio::test]
+async fn old_state_is_migrated_and_new_state_is_refused() {
+    let kit = TestKit::new(probe("p").schema(2, |_, old| Ok(json!({"value": old["count"], "log": []}))));
+    kit.set_state("p/a", 1, json!({"count": 7})).unwrap();
+    assert_eq!(kit.read("p/a", "add", 0).await, Ok(7));
+    assert_eq!(kit.state("p/a"), Ok(Some(json!({"count": 7}))));
+    assert_eq!(add(&kit, "p/a", 0).await, Ok(7));
+    assert_eq!(state(&kit, "p/a").unwrap().value, 7);
+    kit.set_state("p/a", 3, json!({})).unwrap();
+    assert_eq!(add(&kit, "p/a", 0).await, Err(ErrorKind::Schema));
+}

@@ -1,0 +1,138 @@
+//! `holdfast entity call`.
+
+use super::{SERVICE_HINT, Target, payload};
+use crate::args::duration;
+use crate::command::Session;
+use crate::command::service::display::missing;
+use crate::failure::{Failure, Result};
+use crate::output::one_line;
+use holdfast_client::v1::{EntityCallKind, EntityErrorKind};
+use holdfast_client::{ErrorKind, v1};
+use serde_json::json;
+use std::io::Read;
+use std::time::Duration;
+use types::entity::{ENTITY_PAYLOAD_BYTES, check_identifier};
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = "\
+Examples:
+  holdfast entity call bank account/ann deposit 100
+  holdfast entity call bank account/ann deposit 100 --request-id pay-7   safe to retry
+  holdfast entity call bank account/ann balance --read
+  holdfast entity call bank account/ann deposit 5 --send --delay 1h      runs in an hour
+  holdfast entity call bank account/ann transfer - < transfer.json
+
+The call goes through a controller, and is retried until --timeout while the entity's owner changes.")]
+pub struct Args {
+    #[command(flatten)]
+    target: Target,
+    /// Name of the handler
+    #[arg(value_parser = method_name)]
+    method: String,
+    /// The handler's argument, up to 256 KiB, which the SDKs read as JSON; `-` reads it from standard input [default: null]
+    #[arg(allow_negative_numbers = true)]
+    payload: Option<String>,
+    /// Run a handler that changes nothing, on the latest committed state
+    #[arg(long, group = "kind")]
+    read: bool,
+    /// Like --read, but on the state in the owner's memory, which may be stale
+    #[arg(long, group = "kind")]
+    stale: bool,
+    /// Commit a one-way message, and do not wait for its handler
+    #[arg(long, group = "kind")]
+    send: bool,
+    /// With --send, deliver the message after this time, such as 30s
+    #[arg(long, requires = "send", conflicts_with_all = ["read", "stale"], value_parser = duration)]
+    delay: Option<Duration>,
+    /// Calls with the same ID take effect once and get the same response, for at least 5 minutes [default: random]
+    #[arg(long, value_name = "ID", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    request_id: Option<String>,
+}
+
+impl Args {
+    fn kind(&self) -> EntityCallKind {
+        match self {
+            Args { read: true, .. } => EntityCallKind::CallRead,
+            Args { stale: true, .. } => EntityCallKind::CallStale,
+            Args { send: true, .. } => EntityCallKind::CallSend,
+            Args { .. } => EntityCallKind::CallDurable,
+        }
+    }
+}
+
+/// Runs the command.
+pub async fn run(session: &Session, args: Args) -> Result {
+    let Target { service, entity } = &args.target;
+    let request_id = args.request_id.clone().unwrap_or_else(|| {
+        let random = env::Env::production().rng;
+        format!("{:016x}{:016x}", random.next_u64(), random.next_u64())
+    });
+    let call = v1::EntityCall {
+        entity: entity.clone(),
+        method: args.method.clone(),
+        payload: match args.payload.as_deref() {
+            Some("-") => from_input()?,
+            text => text.unwrap_or_default().into(),
+        },
+        kind: args.kind().into(),
+        request_id: request_id.clone(),
+        delay_ms: u64::try_from(args.delay.unwrap_or_default().as_millis()).unwrap_or(u64::MAX),
+        chain: Vec::new(),
+    };
+    let response = session.call(session.cluster.call_entity(service, call)).await;
+    let response = response.map_err(|error| failure(error, &args.target, &request_id))?;
+    let mut shown = json!({"entity": entity, "request_id": request_id});
+    if args.send {
+        shown["done"] = "sent".into();
+        return session.output.done(&shown, format!("message sent to {entity}"));
+    }
+    payload::set(&mut shown, "response", &response);
+    payload::show(&session.output, &shown, |_| payload::text(&response))
+}
+
+fn from_input() -> Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let mut input = std::io::stdin().take(ENTITY_PAYLOAD_BYTES as u64 + 1);
+    let read = input.read_to_end(&mut bytes);
+    match read.map_err(|error| Failure::usage(format!("cannot read standard input: {error}")))? {
+        0..=ENTITY_PAYLOAD_BYTES => Ok(bytes),
+        _ => Err(Failure::usage(format!(
+            "the payload exceeds the limit of {ENTITY_PAYLOAD_BYTES} bytes"
+        ))),
+    }
+}
+
+fn failure(error: holdfast_client::Error, target: &Target, request_id: &str) -> Failure {
+    use EntityErrorKind::*;
+    let Target { service, entity } = target;
+    let retry = format!(
+        "the call may have taken effect; check `holdfast entity shards {service}`, and retry with --request-id {request_id}"
+    );
+    let kind = match (error.entity_kind(), error.kind) {
+        (Some(kind), _) => kind,
+        (None, ErrorKind::Unknown) => return Failure::from(error).with_hint(retry),
+        (None, _) => return missing(error, SERVICE_HINT),
+    };
+    let message = format!("{entity}: {}", one_line(&error.message));
+    let hint = match kind {
+        ErrorUnavailable | ErrorNotOwner => return Failure::unavailable(message).with_hint(retry),
+        ErrorExhausted => {
+            return Failure::unavailable(message)
+                .with_hint(format!("retry later with --request-id {request_id}"));
+        }
+        ErrorDenied => return Failure::from(error),
+        ErrorRejected | ErrorCycle => "nothing was changed".to_owned(),
+        ErrorFailed => format!("the state is unchanged; see: holdfast service logs {service}"),
+        ErrorStopped => format!("resume it with: holdfast entity resume {service} {entity}"),
+        ErrorInvalid => ErrorKind::Invalid.advice().to_owned(),
+        ErrorUnimplemented => {
+            format!("check the type and the method; `holdfast entity shards {service}` lists the types")
+        }
+        ErrorSchema => "deploy the version that has written this state, or a newer one".to_owned(),
+    };
+    Failure::failed(message).with_hint(hint)
+}
+
+fn method_name(text: &str) -> std::result::Result<String, String> {
+    check_identifier("a method", text).map(|()| text.to_owned())
+}

@@ -1,0 +1,151 @@
+//! `holdfast entity parked`: list, retry, drop.
+
+use super::Target;
+use super::show::{Page, message_summary_json, note_truncation, origin};
+use crate::command::Session;
+use crate::command::confirm::confirm;
+use crate::command::service::show::with_service_hint;
+use crate::failure::Result;
+use crate::output::cell;
+use clap::Subcommand;
+use holdfast_client::ServiceName;
+use serde_json::{Value, json};
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = "\
+Examples:
+  holdfast entity parked list bank
+  holdfast entity parked retry bank account/ann      after deploying a fix
+  holdfast entity parked drop bank account/ann 17
+
+A one-way message or a timer is parked when its handler has failed `entities.max_attempts` times (default: 5). The
+entity then continues with its next message.")]
+pub struct Args {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand, Debug)]
+enum Command {
+    /// List parked messages and their last errors
+    #[command(after_help = "\
+Examples:
+  holdfast entity parked list bank
+  holdfast entity parked list bank account/ -o json | jq '.parked[].error'
+
+`holdfast entity get` also shows their payloads.")]
+    List {
+        /// The service, as NAME or NAMESPACE/NAME
+        service: ServiceName,
+        /// List only the messages of entities whose names have this prefix
+        prefix: Option<String>,
+        #[command(flatten)]
+        page: Page,
+    },
+    /// Return parked messages to the end of an entity's mailbox
+    #[command(after_help = "\
+Examples:
+  holdfast entity parked retry bank account/ann      all of the entity's
+  holdfast entity parked retry bank account/ann 17")]
+    Retry(Selection),
+    /// Permanently delete parked messages
+    #[command(after_help = "\
+Examples:
+  holdfast entity parked drop bank account/ann 17      prompts for confirmation
+  holdfast entity parked drop bank account/ann --yes   all of the entity's, for scripts")]
+    Drop {
+        #[command(flatten)]
+        selection: Selection,
+        /// Do not prompt for confirmation
+        #[arg(long)]
+        yes: bool,
+    },
+}
+
+/// Identifies parked messages.
+#[derive(clap::Args, Debug)]
+struct Selection {
+    #[command(flatten)]
+    target: Target,
+    /// Message ID, from `holdfast entity parked list` [default: all of the entity's]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..))]
+    message: Option<u64>,
+}
+
+impl Selection {
+    fn describe(&self) -> String {
+        let entity = &self.target.entity;
+        match self.message {
+            Some(id) => format!("parked message {id} of {entity}"),
+            None => format!("all parked messages of {entity}"),
+        }
+    }
+
+    /// Awaits the request that changes these messages, and reports it as `done`.
+    async fn change(
+        &self,
+        session: &Session,
+        done: &'static str,
+        call: impl Future<Output = std::result::Result<(), holdfast_client::Error>>,
+    ) -> Result {
+        let service = &self.target.service;
+        let hint = format!("list them with: holdfast entity parked list {service}");
+        with_service_hint(session, service, session.call(call).await, hint).await?;
+        let text = format!("{done} {}", self.describe());
+        self.target.done(session, done, text)
+    }
+}
+
+/// Runs the command.
+pub async fn run(session: &Session, args: Args) -> Result {
+    let cluster = &session.cluster;
+    match args.command {
+        Command::List {
+            service,
+            prefix,
+            page,
+        } => list(session, &service, prefix.unwrap_or_default(), &page).await,
+        Command::Retry(selection) => {
+            let Target { service, entity } = &selection.target;
+            let call = cluster.retry_parked(service, entity, selection.message);
+            selection.change(session, "requeued", call).await
+        }
+        Command::Drop { selection, yes } => {
+            let Target { service, entity } = &selection.target;
+            if !yes {
+                let what = selection.describe();
+                confirm(&format!("this permanently deletes {what}"), entity)?;
+            }
+            let call = cluster.drop_parked(service, entity, selection.message);
+            selection.change(session, "dropped", call).await
+        }
+    }
+}
+
+async fn list(session: &Session, service: &ServiceName, prefix: String, page: &Page) -> Result {
+    let list = page.fetch(session, service, prefix, true).await?;
+    let entities = list.entities.iter();
+    let messages = entities.flat_map(|info| info.parked.iter().map(|message| (&info.entity, message)));
+    let parked = messages.clone().map(|(entity, message)| {
+        let mut value = message_summary_json(message);
+        value["entity"] = entity.as_str().into();
+        value
+    });
+    let shown = json!({"parked": parked.collect::<Value>(), "next": list.next});
+    session.output.show(&shown, |output| {
+        let rows = messages.map(|(entity, message)| {
+            vec![
+                cell(entity),
+                cell(message.id),
+                cell(&message.method),
+                origin(message),
+                cell(message.attempts),
+                cell(&message.error),
+            ]
+        });
+        let header = ["ENTITY", "MESSAGE", "METHOD", "FROM", "FAILURES", "ERROR"];
+        output.table(&header, rows.collect())
+    })?;
+    note_truncation(&session.output, &list.next);
+    Ok(())
+}
