@@ -252,6 +252,8 @@ fn invalid_commands_are_rejected() {
         "rebalance cache --namespace a",
         "guard check cache reboot",
         "guard check cache update --group ops",
+        "guard check cache update --as alice",
+        "guard override request cache --reason a --subject group:ops",
         "guard freeze",
         "guard freeze --reason a --for 0",
         "guard freeze --reason a --namespace=",

@@ -40,10 +40,14 @@ pub enum Command {
     #[command(after_help = "\
 Examples:
   holdfast change list
+  holdfast change list --namespace team-a
   holdfast change list team-a/cache -o json")]
     List {
         /// The service, as NAME or NAMESPACE/NAME [default: all]
         service: Option<ServiceName>,
+        /// List only the plans of this namespace's services
+        #[arg(short, long, conflicts_with = "service")]
+        namespace: Option<String>,
     },
     /// Show a plan and its steps
     #[command(after_help = "\
@@ -171,7 +175,10 @@ impl Target {
 
 /// Runs the command.
 pub async fn run(session: Session, args: Args) -> Result {
-    let command = args.command.unwrap_or(Command::List { service: None });
+    let command = args.command.unwrap_or(Command::List {
+        service: None,
+        namespace: None,
+    });
     let session = &match &command {
         Command::Plan(Preview { force, .. }) | Command::Abort { force, .. } => force.apply(session),
         _ => session,
@@ -187,8 +194,11 @@ pub async fn run(session: Session, args: Args) -> Result {
     let (target, response, done) = match &command {
         Command::Plan(args) => return show(session, &preview(session, args).await?, args.mermaid),
         Command::Show { target, mermaid } => return show(session, &target.get(session).await?, *mermaid),
-        Command::List { service } => {
-            let plans = session.call(cluster.changes(service.as_ref())).await;
+        Command::List { service, namespace } => {
+            let all = namespace.as_deref().map(|name| ServiceName::new(name, ""));
+            let plans = session
+                .call(cluster.changes(service.as_ref().or(all.as_ref())))
+                .await;
             let plans = plans.map_err(|error| missing(error, "list them with: holdfast service list"))?;
             let text = render::list(&session.output, &plans);
             return session.output.show(&List { plans }, |_| text);

@@ -79,7 +79,7 @@ Examples:
         #[arg(long, value_name = "TEXT")]
         reason: String,
         /// Who is exempted, such as user:NAME or token:NAME [default: you]
-        #[arg(long)]
+        #[arg(long, value_parser = subject)]
         subject: Option<String>,
         /// Time from now until it expires, at most 24h
         #[arg(long, default_value = "1h", value_parser = positive_duration)]
@@ -134,7 +134,7 @@ pub struct Check {
     #[arg(long)]
     instance: Option<InstanceRef>,
     /// Check for this initiator, such as user:NAME, token:NAME or kubernetes:NAME [default: you]
-    #[arg(long = "as", value_name = "SUBJECT")]
+    #[arg(long = "as", value_name = "SUBJECT", value_parser = subject)]
     subject: Option<String>,
     /// A group of that initiator; may be repeated
     #[arg(long = "group", value_name = "NAME", requires = "subject")]
@@ -160,6 +160,18 @@ fn positive_duration(text: &str) -> std::result::Result<Duration, String> {
     match duration(text)? {
         Duration::ZERO => Err("must be greater than 0".to_owned()),
         time => Ok(time),
+    }
+}
+
+/// Accepts only what can name an initiator. An override for anything else would exempt no one.
+fn subject(text: &str) -> std::result::Result<String, &'static str> {
+    let is_valid = match text.split_once(':') {
+        Some((kind, name)) => matches!(kind, "user" | "token" | "kubernetes" | "etcd") && !name.is_empty(),
+        None => matches!(text, "anonymous" | spec::class::AUTOSCALER),
+    };
+    match is_valid {
+        true => Ok(text.to_owned()),
+        false => Err("expected user:NAME, token:NAME, kubernetes:NAME, anonymous or autoscaler"),
     }
 }
 

@@ -9,6 +9,8 @@ use tokio::time::{Interval, MissedTickBehavior};
 
 /// Time between requests for the state of plans.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Part of the reason of a plan that the guard is holding up.
+const NO_PERMIT: &str = "waiting for a permit";
 
 /// Returns a timer for polling, whose first tick is immediate.
 pub fn ticks() -> Interval {
@@ -115,7 +117,10 @@ pub fn summary(plan: &v1::ChangePlan) -> String {
     match plan.reason.as_str() {
         "" => head,
         reason if reason == plan.state => head,
-        reason => format!("{head}: {}", one_line(reason)),
+        reason => match reason.strip_prefix(&format!("{} by ", plan.state)) {
+            Some(cause) => format!("{head} by {}", one_line(cause)),
+            None => format!("{head}: {}", one_line(reason)),
+        },
     }
 }
 
@@ -125,9 +130,7 @@ pub fn next_command(plan: &v1::ChangePlan) -> Option<String> {
     match plan.state.as_str() {
         _ if !is_open(plan) => None,
         "paused" => Some(format!("continue with: holdfast change resume {service} {id}")),
-        _ if plan.reason.contains(holdfast_client::GUARD_DENIAL) => {
-            Some(format!("for details: holdfast guard status {service}"))
-        }
+        _ if plan.reason.contains(NO_PERMIT) => Some(format!("for details: holdfast guard status {service}")),
         _ if plan.reason.contains("approval") => {
             Some(format!("continue with: holdfast change approve {service} {id}"))
         }
@@ -156,8 +159,8 @@ mod tests {
             ("done", "all steps are done", None),
             (
                 "paused",
-                "",
-                Some("plan 3 of db is paused; continue with: holdfast change resume db 3"),
+                "paused by user:ann",
+                Some("plan 3 of db is paused by user:ann; continue with: holdfast change resume db 3"),
             ),
             (
                 "blocked",
@@ -168,9 +171,9 @@ mod tests {
             ),
             (
                 "blocked",
-                "denied by the guard: no\napproval",
+                "waiting for a permit; no\napproval",
                 Some(
-                    "plan 3 of db is blocked: denied by the guard: no approval; for details: holdfast guard status db",
+                    "plan 3 of db is blocked: waiting for a permit; no approval; for details: holdfast guard status db",
                 ),
             ),
         ] {

@@ -140,7 +140,7 @@ async fn example_is_updated_in_waves() -> Result<()> {
     restart.prints("holdfast change approve cache 2").await?;
     cli.check("change abort cache", 0, &["plan 2 of cache aborted"])?;
     restart.ends(1, "plan 2 of cache was aborted").await?;
-    cli.check("change watch cache 2", 1, &["plan 2 of cache was aborted"])?;
+    cli.check("change watch cache 2", 1, &["plan 2 of cache was aborted by"])?;
     Ok(())
 }
 
@@ -221,6 +221,8 @@ async fn guard_is_set_frozen_and_overridden() -> Result<()> {
         .await?
         .cli(&cluster, 0)?;
     reader.check_output("service describe cache", &["east unknown", "west unknown"])?;
+    reader.check("change list", 1, &["in all namespaces"])?;
+    reader.check_output("change list --namespace default", &["SERVICE PLAN KIND"])?;
 
     cli.write("policy.toml", &cli.check("guard policy example", 0, &[])?)?;
     cli.check(

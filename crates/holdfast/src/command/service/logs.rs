@@ -184,7 +184,8 @@ pub async fn run(session: &Session, args: Logs) -> Result {
             }
         }
         if !args.follow {
-            return unread.map_or(Ok(()), |error| Err(error.into()));
+            let hint = format!("check its host with: holdfast service describe {}", args.service);
+            return unread.map_or(Ok(()), |error| Err(Failure::from(error).with_hint(hint)));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
