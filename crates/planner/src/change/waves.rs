@@ -42,6 +42,8 @@ pub(super) struct Shard<'a> {
     pub(super) members: Vec<Member<'a>>,
     /// Whether it has begun its rollout.
     has_begun: bool,
+    /// Whether a member that is not ready waits for the earlier components too. A rollback repairs it immediately.
+    pub(super) keeps_order: bool,
     /// See [`super::Holds::is_partial`].
     pub(super) is_partial: bool,
 }
@@ -163,6 +165,7 @@ fn read_shards<'a>(
             group,
             members,
             has_begun: group.is_none_or(|group| group.status.rollout.is_some() || is_at_target(all, group)),
+            keeps_order: !plan.is_rollback && group.is_some_and(|group| group.started),
             is_partial: false,
         }
     };
@@ -317,6 +320,7 @@ impl<'a> Waves<'a> {
         let is_open = plan.state() != PlanState::Paused && self.is_approved;
         let last = self.current + usize::from(injected_bug::is_enabled(InjectedBug::WaveSkipped));
         for shard in self.shards.iter_mut().filter(|shard| !shard.is_bootstrapping()) {
+            let is_open = is_open && (self.is_due || !shard.keeps_order);
             for member in &mut shard.members {
                 member.is_held = !member.has_started() && (!is_open || member.wave > last);
             }

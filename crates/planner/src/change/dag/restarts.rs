@@ -60,12 +60,13 @@ impl Dag {
     ) {
         let (first, wave) = (steps.len(), index as u32 + 1);
         let is_demoting = shard.is_demoting();
+        let all_wait =
+            (is_gated || shard.keeps_order || shard.waits_as_a_whole()) && !shard.is_bootstrapping();
         let has_ended = shard
             .group
             .is_some_and(|group| group.status.rollout.is_none() && group.started);
         for member in shard.members.iter().filter(|member| member.wave == index) {
-            let waits =
-                member.is_ready() || ((is_gated || shard.waits_as_a_whole()) && !shard.is_bootstrapping());
+            let waits = member.is_ready() || all_wait;
             let mut after = gates[..if waits { gates.len() } else { 0 }].to_vec();
             if member.is_primary && (member.is_ready() || is_demoting) && !member.has_started() {
                 after.extend(&steps[first..]);

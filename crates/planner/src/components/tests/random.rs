@@ -287,7 +287,7 @@ impl Run {
 }
 
 /// Replaces the instances whose host was removed, and forces a blocked failover to the best member.
-fn unblock(world: &mut World, group: &Group) {
+pub(super) fn unblock(world: &mut World, group: &Group) {
     for id in &group.instances {
         let instance = world.instance(*id);
         if instance.has_pinned_data() && instance.holds_ordinal() && !world.hosts.contains_key(&instance.host)
