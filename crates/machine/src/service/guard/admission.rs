@@ -155,6 +155,11 @@ impl Gate {
             _ => self.check(action, initiator, counted),
         };
         let allowed = counted.filter(|_| verdict.denial.is_none());
+        // A lost instance can return to its ordinal before the disruption happens, and has to count from then on.
+        let may_return = target.is_some_and(|Target { instance, .. }| {
+            instance.state() == InstanceState::Lost && instance.intent() != InstanceIntent::Gone
+        });
+        let needs_permit = verdict.denial.is_none() && (counted.is_some() || may_return);
         let switchover = allowed.and_then(|target| target.needs_switchover(self.now_ms()));
         Admission {
             waits_for_switchover: allowed.zip(switchover).map(|(target, _)| {
@@ -164,7 +169,7 @@ impl Gate {
                 )
             }),
             starts_switchover: switchover == Some(true),
-            takes_permit: allowed.is_some() && switchover.is_none() && !is_permitted,
+            takes_permit: needs_permit && switchover.is_none() && !is_permitted,
             verdict,
         }
     }

@@ -145,6 +145,18 @@ fn failures_use_the_budget_and_need_no_permit() {
 }
 
 #[test]
+fn eviction_of_a_lost_instance_counts_once_that_returns() {
+    let mut replica = running(one_at_a_time());
+    assert_eq!(enter(&mut replica, &[1], Lost), "");
+    assert!(evict(&mut replica, 1).allowed);
+    assert_eq!(state(&replica).total.disrupted, 0);
+    for state in [NotReady, Ready] {
+        assert_eq!(enter(&mut replica, &[1], state), "");
+    }
+    assert_eq!(evict(&mut replica, 2).rule, "max_unavailable");
+}
+
+#[test]
 fn permit_lasts_until_a_later_incarnation_is_ready() {
     let mut replica = running(one_at_a_time());
     assert!(evict(&mut replica, 1).allowed);
