@@ -76,8 +76,8 @@ pub struct ComponentInput<'a> {
     pub wall_ms: u64,
 }
 
-/// Plans successive steps of one service. Replace it with a new one whenever the records change in any other way
-/// than by the step that it planned last.
+/// Plans successive steps of one service. Whenever the records change in any other way than by the step that it
+/// planned last, call [`ComponentPlanner::mark_changed`] if only some groups have changed, and otherwise replace it.
 #[derive(Debug, Default)]
 pub struct ComponentPlanner {
     /// The hosts in the previous pass.
@@ -90,6 +90,11 @@ pub struct ComponentPlanner {
 }
 
 impl ComponentPlanner {
+    /// Makes the next passes plan these groups again.
+    pub fn mark_changed(&mut self, groups: impl IntoIterator<Item = GroupId>) {
+        self.changed.extend(groups);
+    }
+
     /// Plans the next step. Commit it with [`ServicePlan::take_reconcile`].
     pub fn plan(&mut self, input: ComponentInput<'_>, limits: &ServiceLimits) -> ServicePlan {
         let (all, now_ms, wall_ms) = (input.records, input.now_ms, input.wall_ms);

@@ -3,22 +3,34 @@
 //!
 //! Every change of the records increments the service's generation, and a step applies only to the generation that
 //! it was planned from. If the generation has advanced by one after a committed step, that step is therefore the
-//! only change. After any other change, everything is read again.
+//! only change. Otherwise the revision log tells which groups have changed, so that a burst of admissions does not
+//! cost a full read each. After a change that can concern all groups, everything is read again.
 
 use std::collections::BTreeSet;
 
-use machine::record::Space;
-use machine::service::{Reconcile, ServiceRecords, read};
-use machine::{View, ViewError};
+use bytes::Bytes;
+use machine::query::{HistoryQuery, QueryKind, QueryResult};
+use machine::record::{Space, kv};
+use machine::service::group::GROUPS;
+use machine::service::guard::{GUARD, GuardState};
+use machine::service::record::SERVICE;
+use machine::service::{Family, Group, GroupId, GroupStep, Reconcile, Service, ServiceRecords, read};
+use machine::{Query, View, ViewError, execute_query};
 use planner::components::ComponentPlanner;
+use prost::Message;
 use tokio::task::JoinHandle;
 
 use super::assignments::affected_hosts;
+
+/// Maximum size of the revision log that is read instead of all records.
+const HISTORY_BYTES: u64 = 1024 * 1024;
 
 /// The records of a service, and the state that goes with them.
 #[derive(Default)]
 pub(super) struct ServiceCache {
     pub(super) records: ServiceRecords,
+    /// The revision of the key space at which `records` were read.
+    revision: i64,
     pub(super) planner: ComponentPlanner,
     /// The step that has been committed since `records` were read.
     pub(super) committed: Option<Reconcile>,
@@ -42,17 +54,22 @@ impl ServiceCache {
         view: &dyn View,
         space: Space,
     ) -> Result<Option<ServiceCache>, ViewError> {
-        let step = self.committed.take();
+        let (mut step, revision) = (self.committed.take(), kv::namespace(view, space)?.revision);
         let expected = self.records.service.generation + u64::from(step.is_some());
         let is_current = self.has_components()
             && read::service(view, space)?.is_some_and(|service| service.generation == expected)
             && step.as_ref().is_none_or(|step| step.step.version == 0);
         if !is_current {
-            return Ok(read::service_records(view, space)?.map(|records| ServiceCache {
-                records,
-                manifest: self.manifest,
-                ..ServiceCache::default()
-            }));
+            let Some(changed) = self.changed_groups(view, space, revision)? else {
+                return Ok(read::service_records(view, space)?.map(|records| ServiceCache {
+                    records,
+                    revision,
+                    manifest: self.manifest,
+                    ..ServiceCache::default()
+                }));
+            };
+            self.planner.mark_changed(changed.iter().cloned());
+            step = Some(step_of(changed));
         }
         if let Some(step) = step {
             let before = affected_hosts(&self.records, &step);
@@ -61,6 +78,79 @@ impl ServiceCache {
                 changed.extend(before.into_iter().chain(affected_hosts(&self.records, &step)));
             }
         }
+        self.revision = revision;
         Ok(Some(self))
     }
+
+    /// The groups that have changed up to `revision`. `None` if anything else has, or if that is not known.
+    fn changed_groups(
+        &self,
+        view: &dyn View,
+        space: Space,
+        revision: i64,
+    ) -> Result<Option<BTreeSet<GroupId>>, ViewError> {
+        if !self.has_components() || revision <= self.revision || !self.has_same_rules(view, space)? {
+            return Ok(None);
+        }
+        let query = Query {
+            slot: space.slot.0.into(),
+            namespace: space.namespace.0,
+            kind: Some(QueryKind::History(HistoryQuery {
+                from: self.revision + 1,
+                key: Bytes::from_static(&[0]),
+                range_end: Bytes::from_static(&[0]),
+                limit_bytes: HISTORY_BYTES,
+                prev_kv: false,
+            })),
+            clock_ms: 0,
+        };
+        let events = match execute_query(view, &query)?.result {
+            Some(QueryResult::History(history)) if history.through == revision => history.events,
+            _ => return Ok(None),
+        };
+        let of_groups = events.into_iter().filter_map(|event| {
+            let kv = event.kv.unwrap_or_default();
+            match Family::Instance.number(&kv.key) {
+                _ if kv.key == SERVICE || kv.key == GUARD || Family::Event.number(&kv.key).is_some() => None,
+                Some(id) => Some(self.records.instance(id).map(|instance| instance.group_id())),
+                None if kv.key.starts_with(GROUPS.0) && !event.delete => {
+                    Some(Group::decode(kv.value).ok().map(|group| group.id))
+                }
+                None => Some(None),
+            }
+        });
+        Ok(of_groups.collect())
+    }
+
+    /// Whether the service's and the guard's records differ from the cached ones only in what a step can change.
+    fn has_same_rules(&self, view: &dyn View, space: Space) -> Result<bool, ViewError> {
+        let old = &self.records.service;
+        let service = read::service(view, space)?.map(|new| Service {
+            generation: old.generation,
+            status: old.status.clone(),
+            last: old.last,
+            ..new
+        });
+        let rules = |guard: GuardState| (guard.policies, guard.overrides, guard.halted, guard.initiators);
+        Ok(service.as_ref() == Some(old)
+            && read::guard(view, space)?.map(rules) == self.records.guard.clone().map(rules))
+    }
 }
+
+/// A step that names these groups, and nothing else.
+fn step_of(ids: BTreeSet<GroupId>) -> Reconcile {
+    let groups = ids.into_iter().map(|id| GroupStep {
+        group: Group {
+            id,
+            ..Group::default()
+        },
+        ..GroupStep::default()
+    });
+    Reconcile {
+        groups: groups.collect(),
+        ..Reconcile::default()
+    }
+}
+
+#[cfg(test)]
+mod tests;

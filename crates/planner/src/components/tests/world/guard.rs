@@ -10,7 +10,6 @@ use machine::service::policy::{Budgets, GuardPolicy, SITE_LABEL};
 use machine::service::{Desired, Instance, InstanceState, ServiceRecords};
 
 use super::{SPACE, World};
-use crate::components::ComponentPlanner;
 
 impl World {
     /// Puts the hosts into two sites and three zones.
@@ -53,7 +52,9 @@ impl World {
         };
         let records = self.read();
         check_permits(&self.records, &records);
-        (self.records, self.planner) = (Rc::new(records), ComponentPlanner::default());
+        let group = self.instance(instance).group_id();
+        self.planner.mark_changed([group]);
+        self.records = Rc::new(records);
         decision
     }
 }
