@@ -59,10 +59,12 @@ pub async fn follow(
                     .with_hint(format!("the change continues; follow it with: holdfast service watch {service}")));
             }
         }
-        match view
-            .as_ref()
-            .map(|view| plans.explain(convergence(view, goal, wall_ms())))
-        {
+        let state = view.as_ref().map(|view| convergence(view, goal, wall_ms()));
+        // An aborted restart looks complete, possibly before the next poll.
+        if state == Some(Convergence::Converged) && plans.0.iter().any(plan::is_open) {
+            plans.update(cluster.changes(Some(service)).await.unwrap_or_default());
+        }
+        match state.map(|state| plans.explain(state)) {
             None => {}
             Some(Convergence::Converging(step)) => {
                 reporter.step(step);
@@ -90,13 +92,16 @@ impl Plans {
 
     /// Adds what the plans are waiting for. An aborted restart ends the wait, because it leaves instances as they are.
     fn explain(&self, convergence: Convergence) -> Convergence {
-        let Convergence::Converging(mut step) = convergence else {
-            return convergence;
+        let is_aborted = |one: &&v1::ChangePlan| {
+            one.state == "aborted" && !["drain", "rebalance"].contains(&one.kind.as_str())
+        };
+        let mut step = match (convergence, self.0.iter().find(is_aborted)) {
+            (Convergence::Failed(reason), _) => return Convergence::Failed(reason),
+            (_, Some(aborted)) => return Convergence::Failed(plan::summary(aborted)),
+            (Convergence::Converged, None) => return Convergence::Converged,
+            (Convergence::Converging(step), None) => step,
         };
         for one in &self.0 {
-            if one.state == "aborted" && !["drain", "rebalance"].contains(&one.kind.as_str()) {
-                return Convergence::Failed(plan::summary(one));
-            }
             if let Some(obstacle) = plan::obstacle(one) {
                 // The service's status may give the same reason.
                 let text = step.text.strip_suffix(&format!("; {}", one.reason));
