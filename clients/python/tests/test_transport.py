@@ -266,6 +266,9 @@ def placeholder(annotation):
     if annotation.startswith("pb."):
         name = annotation.removeprefix("pb.")
         return (getattr(pb, name, None) or getattr(snapshots_pb2, name))()
+    if "_pb2." in annotation.partition("[")[0]:
+        module, name = annotation.split(".")
+        return getattr(importlib.import_module(f"holdfast.v1.{module}"), name)()
     values = {"str": "x", "bytes": b"", "bool": True, "int": 1, "int | None": 1, "Iterable": []}
     return values[annotation.partition("[")[0]]
 

@@ -61,7 +61,7 @@ fn reference_examples_have_every_field() {
     omitted.sort();
     omitted.dedup();
     // These appear only in comments, because they exclude other fields.
-    assert_eq!(omitted, ["exec", "image", "tcp"]);
+    assert_eq!(omitted, ["exec", "tcp"]);
 }
 
 #[test]

@@ -12,8 +12,8 @@ use std::path::PathBuf;
 #[derive(clap::Args, Debug)]
 #[command(after_help = "\
 Examples:
-  holdfast webhook --listen 0.0.0.0:8443 --tls-cert webhook.crt --tls-key webhook.key \\
-      --tls-client-ca api-server-ca.crt --agent-user system:serviceaccount:holdfast:holdfast-agent
+  holdfast webhook --tls-cert webhook.crt --tls-key webhook.key --agent-user system:serviceaccount:holdfast:holdfast-agent \\
+      --listen 0.0.0.0:8443 --tls-client-ca api-server-ca.crt
 
 It serves POST /validate, and asks the guard about each deletion, eviction and disruptive update of an instance's
 Pod or claim. The Helm chart runs and registers it.

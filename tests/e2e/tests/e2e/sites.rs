@@ -225,7 +225,7 @@ async fn rebalance_moves_an_instance_off_an_overloaded_host_if_the_guard_allows_
     measured_host(&sites.api, 1, 90).await?;
     sites.apply(
         "web",
-        "instances = 3\nguard = { allow = ['user:nobody'], actions = ['rebalance'] }",
+        "instances = 3\nguard = { actions = ['rebalance'], freezes = [{ reason = 'test' }] }",
     )?;
     let hot = sites.wait_ready("web", [3, 0]).await?[0].host;
     sites
