@@ -270,6 +270,9 @@ def placeholder(annotation):
         return (getattr(pb, name, None) or getattr(snapshots_pb2, name))()
     if annotation.startswith("store."):
         return getattr(entity_store_pb2, annotation.removeprefix("store."))()
+    if "_pb2." in annotation.partition("[")[0]:
+        module, name = annotation.split(".")
+        return getattr(importlib.import_module(f"holdfast.v1.{module}"), name)()
     values = {"str": "x", "bytes": b"", "bool": True, "int": 1, "int | None": 1, "Iterable": []}
     return values[annotation.partition("[")[0]]
 

@@ -259,6 +259,8 @@ fn invalid_commands_are_rejected() {
         "entity call bank account/ann balance --read --delay 1s",
         "entity list bank --limit 0",
         "entity parked drop bank account/ann 0",
+        "guard check cache update --as alice",
+        "guard override request cache --reason a --subject group:ops",
         "guard freeze",
         "guard freeze --reason a --for 0",
         "guard freeze --reason a --namespace=",
