@@ -88,6 +88,8 @@ struct Process {
     goal: (u64, RoleAction, u64),
     /// Whether the goal's hook has succeeded.
     is_established: bool,
+    /// Whether an earlier run of the agent has started it.
+    is_adopted: bool,
     probed_ms: u64,
     report: ObservedInstance,
 }
@@ -132,6 +134,13 @@ impl Agent {
         }
     }
 
+    /// Restarts the agent, which then reports no instance until its role probe has a result.
+    pub fn restart(&mut self) {
+        for process in self.processes.values_mut() {
+            (process.is_adopted, process.report.role) = (true, None);
+        }
+    }
+
     /// Returns the running instances.
     pub fn running(&self) -> impl Iterator<Item = (u64, &GroupId)> {
         let running = self.processes.values().filter(|process| process.is_running());
@@ -142,6 +151,9 @@ impl Agent {
         let instances = self
             .processes
             .iter()
+            .filter(|(_, process)| {
+                !(process.is_adopted && process.is_running() && process.report.role.is_none())
+            })
             .map(|(id, process)| (*id, process.report.clone()));
         HostReport {
             instances: instances.collect(),
