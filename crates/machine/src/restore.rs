@@ -10,6 +10,7 @@
 //! - All earlier history counts as compacted, so a watcher that resumes gets a compaction error.
 //! - Sessions keep their cached replies but execute nothing new, because the old cluster may already have
 //!   executed a late write.
+//! - Entity applications lose their members, owners and ticket key, so that no call reaches a member of the old cluster.
 //!
 //! Invariant: user data is unchanged. Keys are preserved, and leases keep their remaining TTL.
 //!
@@ -224,6 +225,12 @@ fn advance(view: &dyn View, mapped: &[Space], jump: u64) -> Result<Vec<Change>, 
         metadata.lease_id_counter = metadata.lease_id_counter.saturating_add(jump);
         metadata.compact(metadata.revision);
         context.set_metadata(space, metadata);
+        for member in crate::entity::read::members(view, space)? {
+            let key = key::number(space, Kind::EntityMember, member.id);
+            context.overlay.remove(key)?;
+        }
+        let owners = key::single(space, Kind::EntityApplication);
+        context.overlay.remove(owners)?;
     }
     Ok(context.finish(Vec::new())?.changes)
 }
