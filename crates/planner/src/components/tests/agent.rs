@@ -88,6 +88,8 @@ struct Process {
     goal: (u64, RoleAction, u64),
     /// Whether the goal's hook has succeeded.
     is_established: bool,
+    /// The number of ticks until a restarted agent has found it.
+    unlisted_ticks: u32,
     probed_ms: u64,
     report: ObservedInstance,
 }
@@ -108,6 +110,7 @@ impl Agent {
         for assignment in &assigned {
             let instance = assignment.instance;
             let process = self.processes.entry(instance.id).or_default();
+            process.unlisted_ticks = process.unlisted_ticks.saturating_sub(1);
             if !assignment.should_run || process.report.incarnation < instance.incarnation {
                 process.stop(ProcessStatus::Stopped, Loss::Nothing, programs);
             }
@@ -132,6 +135,13 @@ impl Agent {
         }
     }
 
+    /// Restarts the agent. It briefly reports no instances, and then no roles until it has probed them.
+    pub fn restart(&mut self) {
+        for process in self.processes.values_mut() {
+            (process.unlisted_ticks, process.report.role) = (3, None);
+        }
+    }
+
     /// Returns the running instances.
     pub fn running(&self) -> impl Iterator<Item = (u64, &GroupId)> {
         let running = self.processes.values().filter(|process| process.is_running());
@@ -142,6 +152,7 @@ impl Agent {
         let instances = self
             .processes
             .iter()
+            .filter(|(_, process)| process.unlisted_ticks == 0)
             .map(|(id, process)| (*id, process.report.clone()));
         HostReport {
             instances: instances.collect(),

@@ -267,6 +267,26 @@ fn switchover_loses_nothing_even_without_acknowledgements() {
 }
 
 #[test]
+fn switchover_waits_for_the_first_probe_of_a_restarted_agent() {
+    for probe_recovers in [true, false] {
+        let mut world = World::running(&[database(3, 0, &[])]);
+        let [old, _, candidate] = world.members();
+        world.run_for(11_000);
+        world.programs.hanging.insert((world.name(candidate), PROBE));
+        let host = world.instance(candidate).host;
+        world.host(host).agent.restart();
+        assert_eq!(world.switchover(shard(0), candidate, false), None);
+        world.run_for(500);
+        if !probe_recovers {
+            world.until(|world| world.group().switchover.is_none());
+        }
+        world.heal();
+        world.settle();
+        assert_eq!(world.primary(), if probe_recovers { candidate } else { old });
+    }
+}
+
+#[test]
 fn primary_resumes_if_the_candidate_does_not_catch_up() {
     let (mut world, [old, _, behind]) = with_laggard();
     assert_eq!(world.switchover(shard(0), behind, false), None);

@@ -56,7 +56,7 @@ pub struct Host {
     pub is_isolated: bool,
     pub assignment_delay_ms: u64,
     pub report_delay_ms: u64,
-    agent: Agent,
+    pub agent: Agent,
     /// The newest records that it has received.
     assigned: Rc<ServiceRecords>,
     /// Its recent reports, with their times.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use machine::service::group::RolePhase;
 use machine::service::workload::{Election, hook};
-use machine::service::{Instance, InstanceIntent, instance_name};
+use machine::service::{Instance, InstanceIntent, InstanceState, instance_name};
 
 use crate::services::{RoleAction, ServicePlanner};
 
@@ -49,6 +49,19 @@ impl ServicePlanner<'_> {
         self.group.replication.candidate = candidate;
     }
 
+    /// Whether replica `to`, or with 0 any, is ready but has no probe result, as just after its agent's restart.
+    fn awaits_probe(&self, to: u64) -> bool {
+        self.holders().any(|instance| {
+            let host = self.input.hosts.get(&instance.host);
+            let report = self.input.reports.get(&instance.id);
+            instance.id != self.group.replication.primary
+                && [0, instance.id].contains(&to)
+                && instance.state() == InstanceState::Ready
+                && host.is_some_and(|host| !host.unreachable)
+                && report.is_none_or(|report| report.role.is_none())
+        })
+    }
+
     pub(super) fn take_switchover_request(&mut self) {
         let Some(request) = self.group.switchover else {
             return;
@@ -68,6 +81,7 @@ impl ServicePlanner<'_> {
             }
             // The replicas need a moment to follow a new primary.
             None if !self.has_elapsed(self.group.replication.since_ms, CATCH_UP_TIMEOUT_MS) => return,
+            None if self.awaits_probe(request.to) => return,
             None => "the candidate is not replicating the primary",
         };
         self.group.switchover = None;
