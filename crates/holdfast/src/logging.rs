@@ -69,9 +69,11 @@ pub fn filter(level: &str) -> std::result::Result<EnvFilter, String> {
 fn directives(level: &str) -> String {
     match level.trim() {
         // openraft warns about an unreachable node several times a second per partition, and logs an error for
-        // each request to a stopped group. Holdfast logs both conditions itself, once.
+        // each request to a stopped group. Holdfast logs both conditions itself, once. kube logs an error for
+        // each failed request, which its caller also reports.
         level @ ("warn" | "info") => {
-            format!("{level},openraft=error,openraft::raft::raft_inner=off,object_store=warn")
+            let repeated = "openraft::raft::raft_inner=off,kube_client::client::builder=off";
+            format!("{level},openraft=error,object_store=warn,{repeated}")
         }
         "debug" => "debug,openraft=info,h2=info,hyper=info,tower=info".to_owned(),
         other => other.split(',').map(expand_server).collect::<Vec<_>>().join(","),
