@@ -72,6 +72,14 @@ def wait(what: str, condition: Callable[[], T]) -> T:
         time.sleep(min(0.5 + 3 * (time.monotonic() - started), 5))
 
 
+def assert_stays(seconds: int, read: Callable[[], object]) -> None:
+    first, end = read(), time.monotonic() + seconds
+    while time.monotonic() < end:
+        time.sleep(1)
+        latest = read()
+        assert latest == first, f"{first} changed to {latest}"
+
+
 def write_json(path: Path, value: object) -> Path:
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(json.dumps(value))

@@ -7,12 +7,10 @@ import contextlib
 import json
 import os
 import signal
-import time
 import unittest
-from collections.abc import Callable
 from typing import Any
 
-from clusters import Machine, local_volume, output, wait
+from clusters import Machine, assert_stays, local_volume, output, wait
 from deployment import PatientSandbox, edit, read_recipe
 from fault_proxy import FaultProxy
 from image import IMAGE
@@ -101,12 +99,6 @@ class DriverTest(unittest.TestCase):
             return True
 
         wait(f"{command} shows {text!r}", is_shown)
-
-    def assert_stays(self, seconds: int, read: Callable[[], object]) -> None:
-        first, end = read(), time.monotonic() + seconds
-        while time.monotonic() < end:
-            self.assertEqual(read(), first)
-            time.sleep(1)
 
     def restart_agent(self) -> None:
         self.agent.stop(signal.SIGKILL)
@@ -233,9 +225,7 @@ class DriverTest(unittest.TestCase):
                 )
                 self.sandbox.output("service", "restart", "forced")
                 self.restart_agent()
-                self.assert_stays(
-                    10, lambda: [pod["metadata"]["name"] for pod in self.objects("pods", "forced")]
-                )
+                assert_stays(10, lambda: [pod["metadata"]["name"] for pod in self.objects("pods", "forced")])
                 self.assertEqual(len(self.objects("pods", "forced")), int(not is_removed))
             finally:
                 os.kill(kubelet, signal.SIGCONT)
@@ -249,8 +239,8 @@ class DriverTest(unittest.TestCase):
         """Returns the primary's Pod, once the service is ready and the labels agree with the controllers."""
 
         def labelled() -> Any:
-            (group,) = self.sandbox.json("service", "topology", service)["groups"]
-            members = [member["instance"] for member in group["members"]]
+            groups = self.sandbox.json("service", "topology", service)["groups"]
+            members = [member["instance"] for group in groups for member in group["members"]]
             assert sorted((m["role"], m["state"]) for m in members) == [
                 ("primary", "ready"),
                 ("replica", "ready"),
@@ -294,14 +284,15 @@ class DriverTest(unittest.TestCase):
         # The outage is longer than `failover_after`.
         before = state()
         self.cluster.api_server.stop()
-        self.assert_stays(15, state)
+        assert_stays(15, state)
         self.cluster.api_server.start()
         wait("the API server is back", lambda: self.cluster.kubectl("get", "--raw", "/readyz"))
-        self.assert_stays(5, state)
+        assert_stays(5, state)
         self.restart_agent()
         old = self.primary("cache")["metadata"]["name"]
         self.assertEqual(state(), before)
 
+        # The new agent may not have probed the instances yet.
         self.sandbox.output("service", "switchover", "cache")
         wait("the other Pod is primary", lambda: self.primary("cache")["metadata"]["name"] != old)
         old = self.primary("cache")["metadata"]["name"]

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import image
-from clusters import ROUTER, Cluster, Daemon, Machine, output, run, wait
+from clusters import ROUTER, Cluster, Daemon, Machine, assert_stays, output, run, wait
 from deployment import PatientSandbox, Service, await_writes, edit, lost_writes, read_recipe
 from store import request
 
@@ -24,7 +24,7 @@ CHART = Path(__file__).resolve().parents[3] / "deploy/helm/holdfast"
 CONTROLLERS = "holdfast-controller.holdfast.svc.east.test"
 ENDPOINTS = [f"holdfast-controller-{index}.{CONTROLLERS}:2379" for index in range(3)]
 OWN, INSTANCES = "--namespace=holdfast", "--namespace=holdfast-instances"
-SHARDS = [0, 1]
+SITES, SHARDS = ["east", "west", "plain"], [0, 1]
 # Instances have no Kubernetes controller, and have scratch directories.
 DRAIN = ["--force", "--delete-emptydir-data"]
 SERVICE = """
@@ -66,7 +66,7 @@ class Installation:
             "tls", "issue", "server", "webhook", "--host", "holdfast-webhook.holdfast.svc", "--dir", "tls"
         )
         holdfast("tls", "keygen", "keyring")
-        for site in ["east", "west", "plain"]:
+        for site in SITES:
             holdfast("tls", "issue", "agent", site, "--dir", "tls")
         for cluster, node in [(self.east, "east-2"), (self.west, "west-1")]:
             cluster.kubectl("label", "node", node, "pool=instances")
@@ -79,7 +79,7 @@ class Installation:
         credentials = ["--cert", "tls/plain.crt", "--key", "tls/plain.key"]
         host = ["--name", "plain", "--site", "plain", "--address", ROUTER, "--no-cgroups"]
         self.sandbox.spawn("plain", "agent", *credentials, *host, "--data-dir", self.dir / "plain")
-        for site in ["east", "west", "plain"]:
+        for site in SITES:
             holdfast("site", "add", site)
         wait("the agents have attached", lambda: len(self.sandbox.json("host", "list")["hosts"]) == 3)
         holdfast("secret", "set", "redis-password", "--file", self.sandbox.write("password", PASSWORD))
@@ -143,6 +143,7 @@ class Installation:
 
 def recipe() -> str:
     text = edit(read_recipe("redis"), "appendfsync everysec", "appendfsync no")
+    text = edit(text, 'replace_after = "15m"', 'replace_after = "1s"')
     text = edit(text, "shards = 1", f"shards = {len(SHARDS)}")
     text = edit(text, 'placement = { anti_affinity = "host" }', COMPONENT)
     return edit(text, "[secrets]", SERVICE)
@@ -229,6 +230,13 @@ class SitesTest(unittest.TestCase):
 
         return wait("the webhook decides", attempt)
 
+    def starts(self, *hosts: str) -> set[tuple[int, int]]:
+        members = [member for shard in SHARDS for member in self.service.members(shard)]
+        return {(member.id, member.incarnation) for member in members if member.host in hosts}
+
+    def await_status(self, text: str) -> None:
+        wait(f"the status has {text!r}", lambda: text in self.service.command("describe"))
+
     def audited(self, *words: str) -> bool:
         lines = self.sandbox.output("audit", "--export").splitlines()
         return any(all(word in line for word in words) for line in lines)
@@ -250,7 +258,7 @@ class SitesTest(unittest.TestCase):
         sites = [self.sandbox.binary, "--endpoints=127.0.0.1:12379", f"--cacert={tls}/ca.crt", "site", "list"]
         admin = [f"--cert={tls}/admin.crt", f"--key={tls}/admin.key"]
         self.assertIn("west", wait("the port is forwarded", lambda: output(*sites, *admin)))
-        self.assertIn("anonymous", run(*sites).stderr)
+        self.assertIn("authentication is required", run(*sites).stderr)
 
     def test_chart_checks_its_values(self) -> None:
         template = ["helm", "template", "other", CHART, OWN, "--set=agent.site=a,webhook.caBundle=x"]
@@ -343,6 +351,29 @@ class SitesTest(unittest.TestCase):
         for shard in SHARDS:
             self.assertNotEqual(self.service.primary(shard).host, "east")
             await_writes(self.loads[shard])
+
+        # The drained instances cannot return, so their permits keep a rollout from taking a second copy.
+        others, permits = self.starts("west", "plain"), set(self.permits())
+        self.assertEqual(len(permits), len(SHARDS))
+        self.service.command("restart")
+        assert_stays(10, lambda: (self.starts("west", "plain"), set(self.permits())))
+        self.assertEqual((self.starts("west", "plain"), set(self.permits())), (others, permits))
+        self.uncordon()
+        wait("the rollout has continued", lambda: not others & self.starts("west", "plain"))
+
+    def test_cut_off_cluster_keeps_its_instances(self) -> None:
+        self.move_primary("west")
+        old, pods, starts = self.service.primary(), self.pods(self.west), self.starts(*SITES)
+        self.west.kubectl(OWN, "scale", "statefulset/holdfast-agent", "--replicas=0")
+        try:
+            self.service.await_failover(old)
+            self.await_status("site west is cut off")
+            await_writes(self.loads[0])
+            self.assertEqual(self.starts(*SITES), starts)
+        finally:
+            self.west.kubectl(OWN, "scale", "statefulset/holdfast-agent", "--replicas=1")
+        self.settle()
+        self.assertEqual((self.pods(self.west), self.starts(*SITES)), (pods, starts))
 
     def test_deleting_everything_stops_at_the_budget(self) -> None:
         clusters = [self.east, self.west]
