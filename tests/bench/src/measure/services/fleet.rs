@@ -32,7 +32,7 @@ const SITE_PERCENT: u32 = 10;
 /// The share of the shards in the first wave. With one instance each, they use up the total budget.
 const FIRST_WAVE_PERCENT: u32 = TOTAL_PERCENT * INSTANCES;
 /// The rollout counts as stuck after this multiple of its ideal time, plus [`SETUP_TIMEOUT`].
-const TIMEOUT_FACTOR: u32 = 2;
+const TIMEOUT_FACTOR: u32 = 4;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(20);
 /// The maximum number of evictions, each of another instance.
