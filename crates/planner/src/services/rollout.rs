@@ -230,6 +230,31 @@ impl ServicePlanner<'_> {
         stale
     }
 
+    /// Moves the first replica that would get a permit to the front, so that a site or a zone whose budget is used up
+    /// does not hold up those elsewhere.
+    fn permitted_first(&mut self, mut stale: Vec<u64>) -> Vec<u64> {
+        let is_ready = |instance: &Instance| instance.state() == InstanceState::Ready;
+        if self.spec.roles.is_none() || !self.holders().all(is_ready) {
+            return stale;
+        }
+        let (primary, denial, denied) = (
+            self.group.replication.primary,
+            self.denial.clone(),
+            self.plan.denied.len(),
+        );
+        let replicas = stale.iter().take_while(|id| **id != primary);
+        let permitted = replicas.copied().position(|id| {
+            let action = self.stop_action(&self.instances[&id]);
+            self.would_permit(id, action)
+        });
+        if let Some(index) = permitted {
+            stale[..=index].rotate_right(1);
+            self.denial = denial;
+            self.plan.denied.truncate(denied);
+        }
+        stale
+    }
+
     /// Advances a rolling update, in place or with surge instances.
     fn advance_rolling(&mut self, desired: usize) {
         let update = &self.spec.update;
@@ -263,7 +288,7 @@ impl ServicePlanner<'_> {
                 self.add();
             }
         }
-        for id in stale {
+        for id in self.permitted_first(stale) {
             let instance = &self.instances[&id];
             let takes_requests = instance.state() == InstanceState::Ready;
             if takes_requests && ready(self) + max_unavailable <= self.expected_ready(desired) {

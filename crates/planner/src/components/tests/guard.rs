@@ -4,7 +4,7 @@ use checker::database::Loss;
 use machine::outcome::Empty;
 use machine::service::command::{Change, Restart};
 use machine::service::guard::{NO_PERMIT, action};
-use machine::service::policy::{Budgets, Freeze, GuardPolicy, Quantity, WindowLimit};
+use machine::service::policy::{Budgets, Freeze, GuardPolicy, Quantity, SITE_LABEL, WindowLimit};
 use machine::service::workload::{Component, hook};
 use machine::service::{Desired, InstanceState, Phase};
 
@@ -89,6 +89,32 @@ fn shards_share_the_total_budget_and_use_all_of_it() {
     assert_eq!(peak_permits(&mut world), 2);
     assert_eq!((restarted(&world), reason(&world)), (15, ""));
     assert_eq!(permits(&world), [""; 0]);
+}
+
+#[test]
+fn site_without_budget_does_not_hold_up_replicas_in_other_sites() {
+    let mut world = World::new(&[sharded(2, database(3, 1, &[]))]);
+    world.settle();
+    // Each ordinal has its own site, so both shards would begin in the same one.
+    for instance in &world.records.clone().instances {
+        let site = format!("site-{}", instance.ordinal);
+        world
+            .host(instance.host)
+            .labels
+            .insert(SITE_LABEL.to_owned(), site);
+    }
+    let mut policy = budget(number(1), None);
+    policy
+        .max_unavailable
+        .iter_mut()
+        .for_each(|budgets| budgets.site = number(1));
+    world.set_policy(policy);
+    world.settle();
+    restart(&mut world);
+    world.until(|world| !permits(world).is_empty());
+    assert_eq!(permits(&world).len(), 2);
+    world.settle();
+    assert_eq!(restarted(&world), 6);
 }
 
 #[test]
