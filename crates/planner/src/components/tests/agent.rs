@@ -88,8 +88,8 @@ struct Process {
     goal: (u64, RoleAction, u64),
     /// Whether the goal's hook has succeeded.
     is_established: bool,
-    /// Whether an earlier run of the agent has started it.
-    is_adopted: bool,
+    /// The number of ticks until a restarted agent has found it.
+    unlisted_ticks: u32,
     probed_ms: u64,
     report: ObservedInstance,
 }
@@ -110,6 +110,7 @@ impl Agent {
         for assignment in &assigned {
             let instance = assignment.instance;
             let process = self.processes.entry(instance.id).or_default();
+            process.unlisted_ticks = process.unlisted_ticks.saturating_sub(1);
             if !assignment.should_run || process.report.incarnation < instance.incarnation {
                 process.stop(ProcessStatus::Stopped, Loss::Nothing, programs);
             }
@@ -134,10 +135,10 @@ impl Agent {
         }
     }
 
-    /// Restarts the agent, which then reports no instance until its role probe has a result.
+    /// Restarts the agent. It briefly reports no instances, and then no roles until it has probed them.
     pub fn restart(&mut self) {
         for process in self.processes.values_mut() {
-            (process.is_adopted, process.report.role) = (true, None);
+            (process.unlisted_ticks, process.report.role) = (3, None);
         }
     }
 
@@ -151,9 +152,7 @@ impl Agent {
         let instances = self
             .processes
             .iter()
-            .filter(|(_, process)| {
-                !(process.is_adopted && process.is_running() && process.report.role.is_none())
-            })
+            .filter(|(_, process)| process.unlisted_ticks == 0)
             .map(|(id, process)| (*id, process.report.clone()));
         HostReport {
             instances: instances.collect(),
