@@ -33,7 +33,7 @@ pub fn register(registry: &mut Registry<'_>) {
     let draining = registry.shutdown.child_token();
     let service = service::EntitiesService {
         core: registry.core.clone(),
-        routers: Routers::new(registry.host.env.net.clone()),
+        routers: Routers::new(registry.core.tls().plain_net()),
         metrics: metrics.clone(),
     };
     let store = store::StoreService {

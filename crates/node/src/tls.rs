@@ -152,6 +152,11 @@ impl NodeTls {
         self.net(Port::Client)
     }
 
+    /// The host's own network, for servers that are not controllers. The caller adds TLS where it is needed.
+    pub fn plain_net(&self) -> Arc<dyn Net> {
+        self.env.net.clone()
+    }
+
     /// The network through which this node reaches `port` of other nodes.
     pub(crate) fn net(self: &Arc<Self>, port: Port) -> Arc<dyn Net> {
         match self.files.clone().filter(|_| self.mode(port) >= TlsMode::Prefer) {

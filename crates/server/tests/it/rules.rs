@@ -77,6 +77,8 @@ async fn every_method_has_a_rule_and_every_stream_ends_with_its_permissions() {
         .expect("starts");
     let mut served = served_methods(controller.client_address()).await;
     controller.shutdown().await;
+    // Reflection describes it, but only members serve it.
+    served.remove("/holdfast.v1.EntityOwner/Call");
     for rule in auth::methods() {
         let streams = served.remove(&rule.path);
         let streams = streams.unwrap_or_else(|| panic!("{} is not served, or has two rules", rule.path));

@@ -211,3 +211,27 @@ async fn a_restored_service_has_the_entities_of_the_snapshot() -> Result<()> {
     assert_eq!(client.call_entity(&copy, call("note/0", "new")).await?, b"3");
     cluster.assert_replicas_equal().await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restored_cluster_has_the_entities_but_not_the_members_of_the_old_one() -> Result<()> {
+    let old = Cluster::start(1, 1).await?;
+    let (old_client, service) = (old.admin().client(&old)?, apply(&old, "notes", "")?);
+    let _old_member = start_member(old_client.clone(), &service, None).await?;
+    old_client.call_entity(&service, call("note/a", "a")).await?;
+    old.json(0, &["snapshot", "create", "--wait"])?;
+
+    let mut new = Cluster::empty(None)?;
+    let first = new.allocate_node();
+    let (from, data_dir) = (old.repository(), new.nodes[first].data.display().to_string());
+    old.holdfast(0, &["restore", "--from", &from, "--data-dir", &data_dir])?;
+    new.start_node(first)?;
+    new.wait_ready(1).await?;
+    let client = new.admin().client(&new)?;
+    // A call that was forwarded to the old member would change the old cluster.
+    let restored = client.application(&service).await?;
+    assert_eq!((restored.members.len(), restored.shards.len()), (0, 0));
+    let _member = start_member(client.clone(), &service, None).await?;
+    assert_eq!(client.call_entity(&service, call("note/a", "b")).await?, b"2");
+    assert_eq!(old_client.entity(&service, "note/a").await?.state, b"\"a\"");
+    Ok(())
+}

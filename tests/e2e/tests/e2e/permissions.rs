@@ -36,6 +36,8 @@ use tower::ServiceExt;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The messages with which the etcd API denies a request.
 const ETCD_DENIALS: [&str; 2] = ["etcdserver: user name is empty", "etcdserver: permission denied"];
+/// Reflection describes it, but only members serve it. `entity_api` tests their tickets.
+const MEMBER_SERVICE: &str = "EntityOwner";
 /// The HTTP form of `Entities.Call`.
 const ENTITY_ROUTE: &str = "/v1/entities/{namespace}/{service}/{kind}/{id}/{method}";
 
@@ -301,7 +303,7 @@ async fn compare_with_table(cluster: &Cluster, identities: &[Identity]) -> Resul
         differences: Vec::new(),
     };
     let (pool, mut rows) = (descriptors(&callers.connections[0]).await?, table()?);
-    for service in pool.services() {
+    for service in pool.services().filter(|service| service.name() != MEMBER_SERVICE) {
         for method in service.methods() {
             let is_own = |row: &mut Row| row.section == service.full_name() && row.name == method.name();
             let own: Vec<Row> = rows.extract_if(.., is_own).collect();
@@ -320,7 +322,13 @@ async fn compare_with_table(cluster: &Cluster, identities: &[Identity]) -> Resul
     let call = async |connection: &Connection| call_grpc(connection, eds, subscription.clone(), true).await;
     callers.compare(eds, "--+++-+", call).await;
     let call = async |connection: &Connection| {
-        call_gateway(connection, "/v1/entities/shop/missing/cart/1/add", &json!({}), false).await
+        call_gateway(
+            connection,
+            "/v1/entities/shop/missing/cart/1/add",
+            &json!({}),
+            false,
+        )
+        .await
     };
     callers.compare(ENTITY_ROUTE, "--+-+-+", call).await;
     for route in routes_in_sources(Path::new("../../crates"))? {
