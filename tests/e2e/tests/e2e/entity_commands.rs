@@ -117,7 +117,10 @@ async fn entities_are_called_listed_and_deleted() -> Result<()> {
 
     program.check("entity delete notes note/b", 2, &["hint: add --yes"])?;
     program.check("entity delete notes note/b --yes", 0, &["note/b was deleted"])?;
+    program.write("web.toml", "name = \"web\"\ncommand = [\"true\"]\n")?;
+    program.check("service apply web.toml", 0, &[])?;
     for (line, status, text) in [
+        ("shards web", 1, "has no [entities] table"),
         (
             "get notes note/b",
             1,

@@ -4,7 +4,7 @@ use super::SERVICE_HINT;
 use super::show::parked_count;
 use crate::command::Session;
 use crate::command::service::display::{missing, or_dash};
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 use crate::output::{Output, Severity, Text, cell, json, size};
 use holdfast_client::{ServiceName, v1};
 use serde_json::Value;
@@ -13,6 +13,10 @@ use serde_json::Value;
 pub async fn run(session: &Session, service: &ServiceName) -> Result {
     let application = session.call(session.cluster.application(service)).await;
     let application = application.map_err(|error| missing(error, SERVICE_HINT))?;
+    if application.options.is_none() && application.members.is_empty() && application.entities == 0 {
+        let message = format!("service {service} has no [entities] table");
+        return Err(Failure::failed(message).with_hint("see: holdfast service example --entities"));
+    }
     session.output.show(&to_json(&application), |output| {
         let tables = [summary(output, &application), members(output, &application)];
         tables.join("\n\n")
