@@ -51,7 +51,7 @@ async def measure_holdfast(options):
 
 
 class Counters:
-    """A Ray actor. Like an entity, each counter runs one call at a time and responds once its state is durable."""
+    """A Ray actor. Like an entity, each counter runs one call at a time and responds once it is durable."""
 
     def __init__(self, endpoint):
         self.endpoint = endpoint
@@ -78,12 +78,12 @@ def keep_ray_local(home):
     """Turns off what would contact another host. Must precede the import of Ray."""
     if len(Path("/proc/net/route").read_text().splitlines()) > 1:
         raise SystemExit("Ray must run in a network namespace without routes; use `bench --only entities`")
-    # Even without usage statistics and dashboard, Ray probes the metadata servers of three clouds unless this file exists.
+    # Unless this file exists, Ray probes cloud metadata servers even without usage statistics and dashboard.
     Path(home, "ray_bootstrap_config.yaml").write_text("{}\n")
     os.environ.update(
         HOME=home,
         RAY_USAGE_STATS_ENABLED="0",
-        # On Linux too, this selects the loopback address instead of the one that has a route to a public DNS server.
+        # On Linux too, this selects the loopback address instead of the one that reaches a public DNS server.
         RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER="0",
     )
 
