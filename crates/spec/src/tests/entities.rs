@@ -41,6 +41,14 @@ fn a_change_of_the_options_is_shown_and_keeps_the_instances() {
 }
 
 #[test]
+fn only_a_member_takes_its_credentials_from_secrets() {
+    let is_valid = |rest: &str| parse(&format!("name: a\ncommand: [b]\n{rest}"), Yaml).is_ok();
+    assert!(is_valid("secrets: {HOLDFAST_TOKEN: t}\nentities:"));
+    assert!(!is_valid("secrets: {HOLDFAST_DATA: t}\nentities:"));
+    assert!(!is_valid("secrets: {HOLDFAST_TOKEN: t}"));
+}
+
+#[test]
 fn only_an_external_application_needs_no_command() {
     assert!(stored("external: true\nentities:").external);
     for (text, field) in [

@@ -268,8 +268,20 @@ impl Spec {
         let mut variables: BTreeSet<&String> = self.launch.environment.keys().chain(overridden).collect();
         for secret in &self.launch.secrets {
             let (variable, field) = (&secret.variable, format!("secrets.{}", secret.variable));
-            let is_valid =
-                is_name(variable, "_") && variable.len() <= 128 && !variable.starts_with("HOLDFAST_");
+            // A member of an entity application needs credentials, which no agent sets.
+            let credentials = [
+                "TOKEN",
+                "TOKEN_FILE",
+                "CACERT",
+                "CERT",
+                "KEY",
+                "ENTITY_CERT",
+                "ENTITY_KEY",
+            ];
+            let suffix = variable.strip_prefix("HOLDFAST_");
+            let is_reserved =
+                suffix.is_some_and(|name| self.entities.is_none() || !credentials.contains(&name));
+            let is_valid = is_name(variable, "_") && variable.len() <= 128 && !is_reserved;
             let text =
                 "the variable must be 1 to 128 letters, digits or underscores, and not start with HOLDFAST_";
             errors.require(is_valid, &field, text);
