@@ -128,7 +128,10 @@ impl Drop for MemberHost {
 
 /// Runs a member in this process until SIGTERM.
 pub fn serve(endpoints: &[String], listen: &str) -> Result<()> {
-    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    tracing_subscriber::fmt()
+        .with_ansi(false)
+        .with_writer(std::io::stderr)
+        .init();
     crate::run::block_on_interruptible(async {
         let mut terminate = signal(SignalKind::terminate())?;
         let client = Client::with_credentials(endpoints, Default::default(), Credentials::from_env())?;

@@ -62,13 +62,26 @@ fn revoked_tokens_are_rejected_and_the_run_is_deterministic() {
 
 #[test]
 fn entities_survive_faults_of_members_and_the_run_is_deterministic() {
-    let stdout = check(&["--seeds", "2..3", "--workloads", "entities", "--twice"]);
-    for fault in ["kill", "pause", "cut", "restart"] {
-        assert!(
-            stdout.contains(&format!("member-{fault}")),
-            "never injected member-{fault}"
-        );
+    let faults = "kill,cut,member-kill,member-pause,member-cut";
+    let stdout = check(&[
+        "--seeds",
+        "8..9",
+        "--workloads",
+        "entities",
+        "--faults",
+        faults,
+        "--twice",
+    ]);
+    for fault in faults.split(',') {
+        assert!(stdout.contains(&format!("{fault:?}:")), "never injected {fault}");
     }
+}
+
+#[test]
+fn rolling_restarts_of_members_fail_no_call() {
+    // This seed has no faults, so every call must succeed.
+    let stdout = check(&["--seed", "57", "--workloads", "entities"]);
+    assert!(stdout.contains("\"faults\":{\"member-restart\":"));
 }
 
 /// Defines a test for each seed that has exposed a bug.

@@ -75,12 +75,13 @@ impl Workload for Entities {
     }
 
     /// Closes the accounts, so that no call with an unknown outcome can still change them. Once all messages and
-    /// timers are processed, their states are a consistent cut.
+    /// timers are processed, their states are a consistent cut. One step goes through the controllers and the other
+    /// directly to the owners, so that a path on which every call times out fails the run.
     async fn finish(&self, client: &Client) -> Result<(), String> {
         let (caller, mut process_id) = (Caller::new(client), ProcessId::initial(client));
         let accounts = self.accounts.lock().clone();
         for (account, _) in accounts.iter().filter(|(_, is_closed)| !**is_closed) {
-            let close = self.call(account.clone(), Path::Router, Request::Close);
+            let close = self.call(account.clone(), Path::Controller, Request::Close);
             match self.execute(&caller, &mut process_id, close).await {
                 Some(Response::Done) => self.accounts.lock().insert(account.clone(), true),
                 other => return Err(format!("cannot close {account}: {other:?}")),
