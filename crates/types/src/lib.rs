@@ -7,8 +7,8 @@ pub mod injected_bug;
 pub mod limits;
 pub mod stored_text;
 
-pub use holdfast_id::entity;
 pub use epoch::{BootId, ClusterVersion, Generation, Incarnation};
+pub use holdfast_id::entity;
 pub use id::{
     ClientId, ClusterId, NamespaceId, NodeId, PartitionId, ReplicaId, Slot, SnapshotJobId, SnapshotSetId,
 };
