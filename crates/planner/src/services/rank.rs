@@ -45,6 +45,8 @@ pub(super) struct Rank {
     load: usize,
     utilization_band: u32,
     free: Reverse<(u64, u64)>,
+    /// See [`draw`].
+    draw: u64,
     pub(super) host: u64,
 }
 
@@ -62,6 +64,7 @@ pub(super) struct Ranking<'a> {
     on_host: BTreeMap<u64, SpreadWeight>,
     prefers_preemptible: bool,
     is_shard: bool,
+    shard: u32,
     /// The lowest utilisation among the candidates.
     idlest: u32,
 }
@@ -91,6 +94,7 @@ impl ServicePlanner<'_> {
             on_host: BTreeMap::new(),
             prefers_preemptible: self.prefers_preemptible(),
             is_shard: self.is_shard(),
+            shard: self.group.id.shard,
             idlest: peaks.min().unwrap_or(0),
         };
         let is_placed = |other: &&Instance| {
@@ -193,6 +197,7 @@ impl<'a> Ranking<'a> {
                 host.free_cpu_milli.saturating_sub(reserved.cpu_milli),
                 host.free_memory_bytes.saturating_sub(reserved.memory_bytes),
             )),
+            draw: constraints.share(host).map_or(0, |_| draw(self.shard, id)),
             host: id,
         }
     }
@@ -229,6 +234,13 @@ impl<'a> Ranking<'a> {
     }
 }
 
+/// Gives each shard but the first its own order of equal hosts. With one order, the shards would take the sites in
+/// lockstep, and their first instances, which become the primaries, would all be in the same few sites.
+fn draw(shard: u32, host: u64) -> u64 {
+    let mixed = (host ^ (u64::from(shard) << 32)).wrapping_mul(0x9E37_79B9_7F4A_7C15);
+    (mixed ^ (mixed >> 32)).wrapping_mul(0xBF58_476D_1CE4_E5B9) * u64::from(shard != 0)
+}
+
 impl Rank {
     /// The criterion by which this host beats the second best.
     pub(super) fn advantage_over(&self, other: &Rank) -> &'static str {
@@ -262,6 +274,7 @@ impl Rank {
                 "lower utilisation",
             ),
             (self.free != other.free, "most free capacity"),
+            (self.draw != other.draw, "the shard's order of equal hosts"),
         ];
         let decisive = criteria.into_iter().find(|(differs, _)| *differs);
         decisive.map_or("lowest host id", |(_, name)| name)

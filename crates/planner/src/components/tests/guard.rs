@@ -1,15 +1,17 @@
 //! Scenarios for the guard. The fixture checks every permit against the budgets.
 
+use std::collections::BTreeSet;
+
 use checker::database::Loss;
 use machine::outcome::Empty;
 use machine::service::command::{Change, Restart};
 use machine::service::guard::{NO_PERMIT, action};
-use machine::service::policy::{Budgets, Freeze, GuardPolicy, Quantity, SITE_LABEL, WindowLimit};
+use machine::service::policy::{Budgets, Freeze, GuardPolicy, Quantity, SITE_LABEL, SiteShare, WindowLimit};
 use machine::service::workload::{Component, hook};
-use machine::service::{Desired, InstanceState, Phase};
+use machine::service::{Desired, InstanceState, Phase, Spec};
 
 use super::random::for_each_seed;
-use super::world::{CUT, World};
+use super::world::{CUT, World, apply};
 use super::{component, database};
 
 fn number(value: u32) -> Option<Quantity> {
@@ -115,6 +117,33 @@ fn site_without_budget_does_not_hold_up_replicas_in_other_sites() {
     assert_eq!(permits(&world).len(), 2);
     world.settle();
     assert_eq!(restarted(&world), 6);
+}
+
+#[test]
+fn primaries_do_not_all_depend_on_the_budgets_of_a_few_sites() {
+    let components = vec![sharded(12, database(3, 1, &[]))];
+    let (mut world, mut sites) = (World::new(&components), Vec::new());
+    for (id, host) in &mut world.hosts {
+        let name = format!("site-{id}");
+        host.labels.insert(SITE_LABEL.to_owned(), name.clone());
+        sites.push(SiteShare {
+            name,
+            ..SiteShare::default()
+        });
+    }
+    world.commit(apply(Spec {
+        components,
+        sites,
+        ..Spec::default()
+    }));
+    world.settle();
+    let primaries = world
+        .records
+        .instances
+        .iter()
+        .filter(|instance| instance.role == "primary");
+    let sites: BTreeSet<&String> = primaries.map(|instance| &instance.site).collect();
+    assert!(sites.len() > 3, "{sites:?}");
 }
 
 #[test]
