@@ -1,7 +1,7 @@
 //! The validating admission webhook, which asks the guard before Kubernetes disrupts an instance.
 //!
-//! [`decide`] is pure: it finds out whether a request disrupts an instance, and words the response. [`reviewer`]
-//! calls Kubernetes and the guard, and [`server`] speaks HTTPS. The webhook keeps no state, so any number can run.
+//! `decide` is pure: it finds out whether a request disrupts an instance, and words the response. `reviewer`
+//! calls Kubernetes and the guard, and `server` speaks HTTPS. The webhook keeps no state, so any number can run.
 //!
 //! It fails closed: a disruption on which the guard has not decided is denied. It believes the user that a request
 //! names, so only the API server should reach it. See [`Config::client_ca`].

@@ -3,7 +3,7 @@
 //! Clients update and restart the service, drain hosts and sites, request evictions and carry them out late, and
 //! pause, resume, approve and abort plans. Meanwhile agents are killed and whole sites are cut off.
 //!
-//! A watch records every committed revision of the service, and [`check`] verifies budgets, ordinals and the order of
+//! A watch records every committed revision of the service, and `check` verifies budgets, ordinals and the order of
 //! steps in each. After all faults are healed, an operator who acts only on what the plans show must bring all of
 //! them to an end.
 
