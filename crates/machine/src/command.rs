@@ -27,7 +27,8 @@ pub const BATCH_FORMAT: u32 = 3;
 pub(crate) const LINKED_HISTORY_FORMAT: u32 = 2;
 
 /// From the first batch of this format on, a limited range in a transaction is charged only for the key-values
-/// that it returns, and a host that replaces another does not count against the host limit.
+/// that it returns, a host that replaces another does not count against the host limit, and an instance of a managed
+/// service must have a stored version.
 pub(crate) const BOUNDED_RANGES_FORMAT: u32 = 3;
 
 /// Returns the newest [`Batch`] format that every node of a cluster at `version` understands.

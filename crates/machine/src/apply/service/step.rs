@@ -22,6 +22,7 @@ use types::limits;
 use super::desired_state::check_instances;
 use super::{Edit, allocated, require_found, truncate_text};
 use crate::apply::{CommandError, refusal, refusal_with_detail};
+use crate::command::BOUNDED_RANGES_FORMAT;
 use crate::outcome::{CommandResult, Empty, Refusal, RefusalKind};
 use crate::service::command::{Claim, Step};
 use crate::service::record::LOAD;
@@ -165,6 +166,10 @@ impl Edit<'_, '_> {
         next.text = truncate_text(&next.text);
         let now_ms = self.context.clock_ms();
         let state = next.state();
+        let keeps_spec = |old: &Instance| (old.version, &old.component) == (next.version, &next.component);
+        if !instances.get(&next.id).is_some_and(keeps_spec) {
+            self.check_spec_exists(&next)?;
+        }
         if next.id == 0 {
             if state != InstanceState::Pending || next.incarnation != 0 {
                 let text = format!(
@@ -192,6 +197,17 @@ impl Edit<'_, '_> {
         instances.insert(next.id, next);
         check_instances(instances.len() as u32)?;
         Ok(())
+    }
+
+    /// Rejects an instance that no host could start. An external controller may use any version, as it could in the
+    /// release, because it starts its instances itself.
+    fn check_spec_exists(&mut self, instance: &Instance) -> Result<(), CommandError> {
+        if self.context.state.format < BOUNDED_RANGES_FORMAT || self.desired_spec()?.external {
+            return Ok(());
+        }
+        let spec = self.spec(instance.version)?;
+        let part = spec.as_ref().and_then(|spec| spec.part(&instance.component));
+        require_found("version", instance.version, Ok(part)).map(drop)
     }
 
     fn update_status(&mut self, next: &Status, is_empty: bool) -> Result<(), CommandError> {

@@ -30,6 +30,15 @@ fn status(replica: &mut Replica, status: Status) -> Option<RefusalKind> {
 }
 
 #[test]
+fn instance_must_have_a_stored_version() {
+    let mut replica = with_instance();
+    for version in [0, 2] {
+        let refused = change(&mut replica, |instance| instance.version = version);
+        assert_eq!(refused, Some(RefusalKind::NotFound));
+    }
+}
+
+#[test]
 fn ownership_is_exclusive_until_the_ttl_expires() {
     let mut replica = with_instance();
     replica.clock_ms = 1000;
