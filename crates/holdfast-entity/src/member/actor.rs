@@ -8,7 +8,7 @@
 //! - The cached state is only ever a committed one. A batch's handlers run on the state in its update.
 //! - Unless an update is committed, the entity is loaded again before its next handler.
 //! - A handler that is still running when the batch's time is up does not hold back the earlier ones: they are committed
-//!   meanwhile. Otherwise it could wait for an entity that waits for one of their responses. Its own calls of other
+//!   concurrently. Otherwise it could wait for an entity that waits for one of their responses. Its own calls of other
 //!   entities wait for that commit, so that they reveal no state that is then discarded.
 
 mod commit;

@@ -97,7 +97,7 @@ impl Membership {
         refreshed.unwrap_or_else(|_| self.view())
     }
 
-    /// Completes when the member is known to be draining, and has no shards or nobody to give them to.
+    /// Completes when the member is known to be draining, and has no shards or no other member can take them.
     pub(super) async fn drain(&self, id: u64) {
         if self.view().is_none() {
             return;

@@ -81,7 +81,7 @@ pub struct Usage {
     /// Number of import steps applied.
     #[prost(uint64, tag = "8")]
     pub import_steps: u64,
-    /// Whether an import has begun and not finished. No member can join meanwhile.
+    /// Whether an import is in progress, during which no member can join.
     #[prost(bool, tag = "9")]
     pub importing: bool,
 }

@@ -84,7 +84,7 @@ impl Spec {
                 let name = ENTITIES_PORT.to_owned();
                 self.launch.ports.push(Port { name, port: 0 });
             }
-            // Callers keep their connections open, and a member hands over its shards when it is told to stop.
+            // Callers keep their connections open, and a member hands over its shards on the stop signal.
             if self.traffic.listen.is_empty() {
                 fill(&mut self.traffic.drain_ms, Some(0));
             }
