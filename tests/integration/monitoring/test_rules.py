@@ -1,0 +1,135 @@
+"""Checks the alert rules with promtool, and their links, without a cluster."""
+
+import json
+import re
+import subprocess
+import tempfile
+from pathlib import Path
+
+from monitoring import DEPLOY, ROOT, RULES, alerts, anchors
+from store import StoreTest
+
+MINUTES = 90
+# A series that rises from 0 to 1 in the last minute.
+BRIEFLY = f"0x{MINUTES - 1} 1"
+
+# For each alert: its series, each with the values that make it fire and similar ones that do not. A value is
+# a constant, `+N` for a counter that grows by N a minute, or in promtool's notation. A series is on instance
+# `a` unless it names another. The alert is evaluated after MINUTES.
+CASES = {
+    "NodeDown": [('up{job="holdfast"}', "0", f"1x{MINUTES - 1} 0"), ('up{job="other"}', "1", "0")],
+    "NodeUnreachable": [
+        ('holdfast_peer_state{peer="2",state="alive"}', "0", "1"),
+        ('holdfast_peer_state{peer="2",state="dead"}', "1", "0"),
+    ],
+    "ClusterDown": [('up{job="holdfast"}', "0", "0"), ('up{job="holdfast",instance="b"}', "0", "1")],
+    "QuorumLost": [
+        ('holdfast_partition_has_leader{partition="0"}', "1", "1"),
+        ('holdfast_partition_has_leader{partition="1"}', "0", "0"),
+        ('holdfast_partition_has_leader{partition="1",instance="b"}', "0", "1"),
+    ],
+    "FrequentElections": [('holdfast_partition_term{partition="1"}', "+1", "40x80 46x10")],
+    "ReplicaLagging": [
+        ('holdfast_partition_committed{partition="1",instance="b"}', "+60000", f"30000+60000x{MINUTES}"),
+        ('holdfast_partition_applied{partition="1"}', "+50000", "+60000"),
+    ],
+    "ReplicaCorrupt": [("holdfast_damaged_replicas_total", BRIEFLY, "1")],
+    "RequestsFailing": [
+        ("holdfast_requests_total", "+100", "+100"),
+        ('holdfast_requests_failed_total{code="Unavailable"}', "+10", "+1"),
+        ('holdfast_requests_failed_total{code="NotFound"}', "0", "+50"),
+    ],
+    "WritesSlow": [
+        ('holdfast_commit_seconds_bucket{le="0.4096"}', "+900", "+995"),
+        ('holdfast_commit_seconds_bucket{le="0.8192"}', "+1000", "+1000"),
+        ('holdfast_commit_seconds_bucket{le="+Inf"}', "+1000", "+1000"),
+    ],
+    "Overloaded": [("holdfast_refused_busy_total", "+1", BRIEFLY)],
+    "ConnectionsRejected": [('holdfast_connections_rejected_total{port="client"}', "+1", BRIEFLY)],
+    "DiskSpaceLow": [("holdfast_disk_free_bytes", "1e9", "3e9")],
+    "DiskFull": [("holdfast_disk_full", "1", "0")],
+    "DiskSlow": [("holdfast_disk_slow", "1", BRIEFLY)],
+    "SnapshotTooOld": [
+        ('holdfast_snapshot_age_seconds{partition="0"}', "60", "60"),
+        ('holdfast_snapshot_age_seconds{partition="1"}', "Inf " * (MINUTES + 1), "86400"),
+    ],
+    "NoSnapshotRepository": [
+        ("holdfast_replicas", "2", "2"),
+        ('holdfast_snapshot_age_seconds{partition="0"}', "_", "60"),
+    ],
+    "RepositoryFailing": [("holdfast_repository_trouble_seconds", "+60", BRIEFLY)],
+    "ServiceUnavailable": [
+        ('holdfast_services{health="none_ready"}', "1", BRIEFLY),
+        ('holdfast_services{health="idle"}', "0", "1"),
+    ],
+    "ServiceDegraded": [('holdfast_services{health="degraded"}', "1", BRIEFLY)],
+    "HooksFailing": [("holdfast_service_hook_failures_total", "+1", BRIEFLY)],
+    "ChangeBlocked": [
+        ('holdfast_change_plans{state="blocked"}', "1", BRIEFLY),
+        ('holdfast_change_plans{state="paused"}', "0", "1"),
+    ],
+    "GuardHalted": [("holdfast_guard_halted_services", "1", "0")],
+    "GuardBypassed": [("holdfast_guard_bypasses_total", BRIEFLY, "1")],
+    "MessagesParked": [("holdfast_entity_parked_messages", "1", "0")],
+    "AgentDetached": [
+        ("holdfast_agent_controllers", "3", "3"),
+        ("holdfast_agent_controllers_attached", "2", "3"),
+    ],
+    "LoadBalancerDisconnected": [("holdfast_lb_controller_connected", "0", "1")],
+    # The clock starts at 0, so these are 11 and 23 days away.
+    "CertificateExpiring": [
+        ('holdfast_tls_certificate_expiry_timestamp_seconds{certificate="ca"}', "1e6", "2e6")
+    ],
+    "RequestsDenied": [("holdfast_auth_denials_total", "+120", "+30")],
+}
+
+
+def input_series(selector, values):
+    name, _, labels = selector.rstrip("}").partition("{")
+    labels = [labels, 'cluster="main"', "" if "instance=" in labels else 'instance="a"']
+    if values.startswith("+"):
+        values = f"0{values}x{MINUTES}"
+    elif re.fullmatch(r"[\de]+", values):
+        values = f"{values}+0x{MINUTES}"
+    return {"series": f"{name}{{{','.join(filter(None, labels))}}}", "values": values}
+
+
+def rule_test(alert, series, fires):
+    """A firing alert must have its cluster, and every label that its summary quotes."""
+    quoted = ["cluster", *re.findall(r"\$labels\.(\w+)", alerts()[alert])] if fires else []
+    matchers = [f'alertname="{alert}"', 'alertstate="firing"', *(f'{label}!=""' for label in quoted)]
+    check = {
+        "expr": f"count(ALERTS{{{','.join(matchers)}}})",
+        "eval_time": f"{MINUTES}m",
+        "exp_samples": [{"labels": "{}", "value": 1}] if fires else [],
+    }
+    inputs = [input_series(selector, firing if fires else quiet) for selector, firing, quiet in series]
+    return {"interval": "1m", "input_series": inputs, "promql_expr_test": [check]}
+
+
+class RulesTest(StoreTest):
+    def promtool(self, *arguments):
+        command = [self.require("promtool", "monitoring"), *arguments]
+        result = subprocess.run(command, capture_output=True, text=True, timeout=300)
+        self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
+
+    def test_the_files_are_valid(self):
+        self.promtool("check", "rules", "--lint-fatal", RULES)
+        self.promtool("check", "config", DEPLOY / "prometheus.yml")
+
+    def test_every_alert_fires_and_stays_quiet(self):
+        cases = {f"Holdfast{name}": series for name, series in CASES.items()}
+        self.assertCountEqual(cases, alerts())
+        tests = [rule_test(*case, fires) for case in cases.items() for fires in [True, False]]
+        with tempfile.TemporaryDirectory() as directory:
+            path = Path(directory, "tests.json")
+            path.write_text(json.dumps({"rule_files": [str(RULES)], "tests": tests}))
+            self.promtool("test", "rules", path)
+
+    def test_every_alert_has_a_summary_a_severity_and_a_runbook(self):
+        for name, rule in alerts().items():
+            with self.subTest(name):
+                self.assertRegex(rule, r'summary: ".+\."\n')
+                self.assertRegex(rule, r"severity: (warning|critical)\b")
+                page, anchor = re.search(r"runbook_url: (docs/\S+)#(\S+)", rule).groups()
+                self.assertIn(anchor, anchors(ROOT / page))
