@@ -23,7 +23,7 @@ COPY docker/hello.toml /usr/local/share/holdfast/
 USER holdfast
 WORKDIR /data
 VOLUME /data
-# Client API, peer traffic, and HTTP for metrics and health checks.
+# Client API, peer traffic, and HTTP for metrics, health checks and the console.
 EXPOSE 2379 2380 2381
 STOPSIGNAL SIGTERM
 HEALTHCHECK --interval=5s --timeout=3s --start-period=30s --retries=6 CMD ["healthcheck.sh"]

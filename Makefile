@@ -17,6 +17,8 @@ CARGO := scripts/cargo.sh
 BIN := $(CARGO_TARGET_DIR)/dist/holdfast
 DEV := $(CARGO_TARGET_DIR)/debug
 TOOLS := $(dir $(CARGO_TARGET_DIR))tools/bin
+CONSOLE_PYTHON := HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat:tests/integration:tests/integration/recipes \
+	$(dir $(CARGO_TARGET_DIR))tools/python-client/bin/python
 
 # Selecting these keeps the features of dependencies unchanged: see tests/workspace-features.
 BINARY_PACKAGES := -p workspace-features -p holdfast -p bench -p xtask -p examples
@@ -67,6 +69,10 @@ dist: build ## build a tarball and a Debian package in $(CARGO_TARGET_DIR)/packa
 reference: dev ## regenerate docs/reference from the code
 	scripts/reference/pages.py $(DEV)/holdfast
 
+screenshots: dev ## take the console's screenshots in docs/images
+	@scripts/install-deps.sh console
+	$(CONSOLE_PYTHON) tests/integration/console/screenshots.py docs/images
+
 image: build ## build the container image holdfast:latest
 	scripts/image.sh $(BIN)
 
@@ -108,12 +114,20 @@ test-compat: deps-test ## check that the data, names and client programs of the 
 test-manual: deps-test dev ## run the commands of the README's tour and of the getting-started and security pages
 	HOLDFAST_BIN=$(DEV)/holdfast python3 -m unittest discover -s tests/manual
 
-test-integration: test-upgrade test-install test-etcd-programs test-recipes test-kubernetes test-failover test-chaos-secure test-chaos-entities ## run the suites that take many minutes
+test-integration: test-upgrade test-install test-etcd-programs test-monitoring test-console test-recipes test-kubernetes test-failover test-chaos-secure test-chaos-entities ## run the suites that take many minutes
 
 test-etcd-programs: dev ## run kube-apiserver and Patroni on three controllers and kill the leader
 	@scripts/install-deps.sh integration
 	PATH="$$PATH:$(TOOLS):$$(printf '%s:' /usr/lib/postgresql/*/bin)/usr/bin" HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat \
 	python3 -m unittest discover -v -s tests/integration
+
+test-monitoring: dev ## check the alert rules and the dashboard with a real Prometheus, and kill controllers
+	@scripts/install-deps.sh monitoring
+	HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat:tests/integration python3 -m unittest discover -v -s tests/integration/monitoring
+
+test-console: dev ## open every page and run every action of the web console in headless Chromium: [FILTER=name]
+	@scripts/install-deps.sh console
+	$(CONSOLE_PYTHON) -m unittest discover -v -s tests/integration/console $(if $(FILTER),-k $(FILTER))
 
 test-failover: dev ## fail over the Redis and PostgreSQL recipes a few times each and look for lost writes; needs root
 	@scripts/install-deps.sh chaos recipes
@@ -195,11 +209,12 @@ recovery: ## measure how long requests pause after each kind of fault: ROUNDS=20
 	status=0; for load in "--partitions 1" "--partitions 64" "--partitions 64 --probers 64 --every 20"; do \
 	jepsen/run recovery $$load --rounds $(ROUNDS) || status=$$?; done; exit $$status
 
-bench: build deps-test ## benchmark against etcd (two hours, or ONLY=snapshots,idle,...) and write docs/benchmarks.md
+bench: build deps-test ## measure the headline figures (45 minutes; ONLY=snapshots,idle,... or ALL=1 for others) and write docs/benchmarks.md
 	@scripts/install-deps.sh bench chaos recipes
-	$(CARGO) build --release --locked --workspace --bin bench
-	$(CARGO_TARGET_DIR)/release/bench --holdfast $(BIN) --s3 $(TOOLS)/s3s-fs --etcd $(TOOLS)/etcd-3.5.1 --etcd etcd \
-	--python $(TOOLS)/../ray/bin/python --out docs/benchmarks.md $(if $(ONLY),--only $(ONLY))
+	$(CARGO) build --profile dist --locked --workspace --bin bench
+	PATH="$$PATH:$(TOOLS)" $(CARGO_TARGET_DIR)/dist/bench --holdfast $(BIN) --s3 $(TOOLS)/s3s-fs \
+	$$([ ! -x $(TOOLS)/etcd-newest ] || echo --etcd $(TOOLS)/etcd-newest) --etcd $(TOOLS)/etcd-3.5.1 \
+	--python $(TOOLS)/../ray/bin/python --out docs/benchmarks.md $(if $(ONLY),--only $(ONLY)) $(if $(ALL),--all)
 
 deps: ## install missing build dependencies
 	@scripts/install-deps.sh build

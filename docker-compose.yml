@@ -1,5 +1,6 @@
 # Three controllers on one machine. Run `make image && docker compose up -d` (or docker-compose), then:
 #   etcdctl --endpoints 127.0.0.1:2379,127.0.0.1:2389,127.0.0.1:2399 put hello world
+# The web console, which is read-only here, is at http://127.0.0.1:2381/console.
 # node-1 creates the cluster on its first start; the others join it. Each keeps its state in a named volume.
 #
 # `docker compose --profile demo up -d` adds two agents, a load balancer and the service in docker/hello.toml:

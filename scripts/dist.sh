@@ -45,6 +45,10 @@ holdfast man "$common/share/man/man1" >/dev/null
 gzip -9n "$common"/share/man/man1/*.1
 install -D -m 0644 -t "$common/lib/systemd/system" "$deploy"/systemd/*.service
 install -D -m 0644 -t "$common/share/doc/holdfast" "$deploy/README.md"
+install -D -m 0644 -t "$common/share/holdfast/monitoring" "$deploy"/monitoring/*
+# The alerts link to the runbooks in these pages.
+install -D -m 0644 -t "$common/share/doc/holdfast/docs" "$root"/docs/*.md
+install -D -m 0644 -t "$common/share/doc/holdfast/docs/images" "$root"/docs/images/*.png
 
 install_config() { # ROOT
     install -D -m 0644 -t "$1/etc/holdfast" "$deploy"/etc/*

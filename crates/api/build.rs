@@ -4,7 +4,7 @@
 use std::error::Error;
 use std::path::PathBuf;
 
-const FILES: [&str; 13] = [
+const FILES: [&str; 15] = [
     "holdfast/v1/cluster.proto",
     "holdfast/v1/snapshots.proto",
     "holdfast/v1/workloads.proto",
@@ -18,6 +18,8 @@ const FILES: [&str; 13] = [
     "holdfast/v1/guard.proto",
     "holdfast/v1/entities.proto",
     "holdfast/v1/entity_store.proto",
+    "holdfast/v1/diagnostics.proto",
+    "holdfast/v1/statistics.proto",
 ];
 
 /// The enum fields, which are numbers in messages and names in JSON, each with its serializer in `v1::named`.

@@ -36,22 +36,25 @@ def request_json(url: str, body: object = None, **options: Any) -> Any:
 
 
 class StoreTest(unittest.TestCase):
-    def require(self, name: str) -> Path:
+    def require(self, name: str, group: str = "integration") -> Path:
         """Returns the path of a program on the PATH, or skips the test."""
         if found := shutil.which(name):
             return Path(found).resolve()
-        reason = f"{name} is not on the PATH; run scripts/install-deps.sh integration"
+        reason = f"{name} is not on the PATH; run scripts/install-deps.sh {group}"
         if os.environ.get("HOLDFAST_NO_SKIP") == "1":
             self.fail(reason)
         self.skipTest(reason)
 
-    def start_store(self, secure: bool = False) -> None:
+    def start_store(self, secure: bool = False, repository: bool = False) -> None:
         """Starts the controllers. Secure ones require TLS and authorization, and the CA is in `tls`."""
         self.sandbox = Sandbox()
         self.addCleanup(self.sandbox.__exit__, None)
         self.scheme = "https" if secure else "http"
         self.admin_tls: ssl.SSLContext | None = None
-        self.sandbox.cluster(3, 4, *(self.prepare_tls() if secure else []))
+        arguments = self.prepare_tls() if secure else []
+        if repository:
+            arguments.append(f"--set=snapshots.repository={(self.sandbox.dir / 'snapshots').as_uri()}")
+        self.sandbox.cluster(3, 4, *arguments)
 
     def prepare_tls(self) -> list[str]:
         """Makes the test an administrator, and returns the controllers' arguments."""

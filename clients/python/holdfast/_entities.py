@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import uuid
-from collections.abc import Generator, Iterable
+from collections.abc import Generator, Iterable, Mapping
 from typing import Any
 
 from ._transport import Retry, Transport, _metadata
 from .client import HoldfastError
-from .entity._bridge import decode, encode, millis
+from .entity._bridge import decode, encode, millis, trace_fields
 from .entity._errors import ErrorKind, error_of
 from .v1 import entities_pb2 as pb
 from .v1 import entity_store_pb2 as store
@@ -32,12 +32,15 @@ class EntityMethods(Transport):
         request_id: str = "",
         delay: float = 0,
         namespace: str = "default",
+        trace_context: Mapping[str, str] | None = None,
     ) -> Any:
         """Calls an entity with a JSON value, and returns its response. The request ID deduplicates retries.
 
         What the entity's owner reports is raised as `holdfast.entity.EntityError`. `delay` is in seconds, for
         `CALL_SEND`. `holdfast.entity.Entities` is faster, because it calls the owner directly.
+        `trace_context` is as for that class.
         """
+        trace = trace_fields(trace_context)
         call = pb.EntityCall(
             entity=entity,
             method=method,
@@ -45,6 +48,8 @@ class EntityMethods(Transport):
             kind=kind,
             request_id=request_id or uuid.uuid4().hex,
             delay_ms=millis(delay),
+            traceparent=trace.get("traceparent"),
+            tracestate=trace.get("tracestate"),
         )
         request = pb.CallEntityRequest(namespace=namespace, name=name, call=call)
         try:

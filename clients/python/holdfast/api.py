@@ -6,6 +6,7 @@ import uuid
 from collections.abc import Generator, Iterable
 from typing import TypeVar
 
+from ._diagnostics import DiagnosticMethods
 from ._entities import EntityMethods
 from ._security import SecurityMethods
 from ._sites import SiteMethods
@@ -18,7 +19,9 @@ from .v1 import services_pb2 as pb
 _Self = TypeVar("_Self", bound="Client")
 
 
-class Client(EntityMethods, SecurityMethods, SiteMethods, SnapshotMethods, StatefulMethods):
+class Client(
+    DiagnosticMethods, EntityMethods, SecurityMethods, SiteMethods, SnapshotMethods, StatefulMethods
+):
     """A thread-safe connection to one Holdfast cluster. Failed calls raise `HoldfastError`.
 
     Methods that act on a service take its name first, and its namespace as a keyword. Methods that return a

@@ -56,6 +56,10 @@ class Probe:
         return await (ctx.call(path[0], "relay", path[1:]) if path else self.add(ctx, 1))
 
     @handler
+    async def trace(self, ctx, path):
+        return await ctx.call(path[0], "trace", path[1:]) if path else ctx.trace_context
+
+    @handler
     async def act(self, ctx, action):
         """Calls a method of the context."""
         name, *arguments = action
@@ -139,6 +143,12 @@ class Scenarios:
     async def test_handlers_call_other_entities_but_not_in_a_cycle(self):
         self.assertEqual(await self.entities.call("p/a", "relay", ["p/b", 'p/é/"c']), 1)
         await self.assert_fails(ErrorKind.FAILED, self.entities.call("p/a", "relay", ["p/b", "p/a"]), "cycle")
+
+    async def test_a_trace_context_reaches_nested_handlers(self):
+        context = {"traceparent": f"00-{'a' * 32}-{'b' * 16}-01", "tracestate": "k=v"}
+        carrier = {**context, "baggage": "ignored"}
+        self.assertEqual(await self.entities.call("p/a", "trace", ["p/b"], trace_context=carrier), context)
+        self.assertEqual(await self.entities.call("p/a", "trace", ["p/b"]), {})
 
     async def test_a_blocked_handler_delays_only_its_entity(self):
         released.clear()

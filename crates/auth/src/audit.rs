@@ -239,6 +239,7 @@ impl Drop for PendingEntry {
 fn page(mut records: Vec<AuditRecord>, request: &v1::ListAuditRequest) -> v1::ListAuditResponse {
     records.retain(|record| {
         record.id > request.after
+            && (request.before == 0 || record.id < request.before)
             && record.wall_ms >= request.since_wall_ms
             && (request.principal.is_empty() || request.principal == record.principal)
             && (request.namespace.is_empty() || request.namespace == record.namespace)

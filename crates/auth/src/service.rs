@@ -4,6 +4,7 @@ mod changes;
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use machine::record::meta::service_of;
 use node::request;
 use node::rpc::RpcResult;
 use proto::v1;
@@ -121,10 +122,25 @@ impl v1::access_server::Access for AccessService {
         let (call, permission) = (current()?, requested_permission(request.get_ref())?);
         call.authorizer().store().catch_up().await;
         let grants = call.grants().map_err(|denial| denial.status())?;
-        let denial = grants.check(&Requirement::Permission(permission)).err();
+        let denial = grants.check(&Requirement::Permission(permission.clone())).err();
+        let mut namespaces = Vec::new();
+        if denial.is_some() && permission.namespace.as_deref() == Some("*") {
+            let core = call.authorizer().store().core();
+            let spaces = core.key_spaces(|space| service_of(&space.name).is_none());
+            namespaces.extend(spaces.iter().map(|space| space.name.to_string()));
+            namespaces.retain(|namespace| {
+                let within = Permission {
+                    namespace: Some(namespace.clone()),
+                    ..permission.clone()
+                };
+                grants.check(&Requirement::Permission(within)).is_ok()
+            });
+            namespaces.sort();
+        }
         Ok(Response::new(v1::CanIResponse {
             allowed: denial.is_none(),
             reason: denial.map(|denial| denial.to_string()).unwrap_or_default(),
+            namespaces,
         }))
     }
 

@@ -110,7 +110,8 @@ impl SnapshotsConfig {
 pub fn repository_config(config: &Config, settings: &SnapshotsConfig) -> Option<snapshot::Config> {
     let url = match settings.repository.as_str() {
         "" => default_repository_url(config)?,
-        url => url.to_owned(),
+        // No object store reads a query or a fragment. One may hold a token, and errors and responses quote the URL.
+        url => url.split(['?', '#']).next().unwrap_or(url).to_owned(),
     };
     let bounds = |min, max| PermitBounds { min, max };
     Some(snapshot::Config {
@@ -168,6 +169,16 @@ mod tests {
             assert_eq!(found.len(), errors, "{found:?}");
             assert!(!format!("{found:?}").contains("secret"), "{found:?}");
         }
+    }
+
+    #[test]
+    fn a_token_in_the_query_is_dropped() {
+        let settings = SnapshotsConfig {
+            repository: "az://container/prefix?sig=secret".to_owned(),
+            ..SnapshotsConfig::default()
+        };
+        let found = repository_config(&Config::default(), &settings).expect("a repository");
+        assert_eq!(found.url, "az://container/prefix");
     }
 
     #[test]

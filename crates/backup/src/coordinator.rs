@@ -42,6 +42,7 @@ pub(crate) use gc::sweep_periodically;
 pub(crate) use gc::{retention, sweep_once};
 
 use crate::snapshotter::{Snapshotter, job_span};
+use crate::spans::JobSpans;
 use observer::Observer;
 
 /// Interval between passes while a partition is waiting for a busy node or for its backoff to end.
@@ -64,6 +65,7 @@ struct LeaderState {
     /// Tasks that are publishing a set or waiting for its partitions, by job id.
     publishing: BTreeMap<u64, AbortHandle>,
     publishers: JoinSet<records::Finish>,
+    spans: JobSpans,
 }
 
 /// Coordinates snapshot jobs whenever this node leads the meta partition. Never returns.
@@ -107,6 +109,7 @@ async fn reconcile(core: &Arc<Core>, snapshotter: &Arc<Snapshotter>, state: &mut
             return SCHEDULE_INTERVAL;
         }
     };
+    state.spans.observe(core, &snapshots.jobs);
     let waiting = snapshots.tasks.iter().any(|task| task.running.is_none());
     let has_schedules = !snapshots.schedules.is_empty();
     let at = state.schedules_checked_at;

@@ -18,6 +18,7 @@ mod problems;
 pub mod restore;
 pub mod service;
 mod snapshotter;
+mod spans;
 mod status;
 
 use std::collections::BTreeMap;
@@ -28,7 +29,7 @@ use futures::future::BoxFuture;
 use machine::service::guard::Initiator;
 use machine::{Effect, Outcome};
 use node::{Core, Hooks, Registry, ServerError, StateSource, TransferThrottle};
-use proto::peer::NodeReport;
+use proto::peer::{NodeReport, StatusAsk};
 pub use snapshot::Store;
 use storage::IncomingCheckpoint;
 use tokio::sync::watch;
@@ -140,6 +141,12 @@ impl Hooks for BackupHooks {
         if let Some(failure) = snapshotter.last_failure() {
             report.repository_trouble_lasts = failure.permanent;
             report.repository_trouble = failure.text;
+        }
+    }
+
+    fn report_details(&self, request: &StatusAsk, report: &mut NodeReport) {
+        if let (Some(job), Some(snapshotter)) = (request.snapshot_job, &self.snapshotter) {
+            snapshotter.report_activity(job, report);
         }
     }
 

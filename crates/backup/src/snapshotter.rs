@@ -2,7 +2,7 @@
 //! a repository is configured.
 //!
 //! - `runner` finds this node's assignments in the meta partition. `crate::coordinator` makes them.
-//! - `attempt` snapshots one partition, and `progress` and `trace` report on it.
+//! - `attempt` snapshots one partition, and `progress`, `timeline` and `trace` report on it.
 //! - `load` feeds client load to the permits, and `health` probes the repository.
 //! - `map`, `integrity` and `sets` read and check published snapshots, for the API and for restores.
 //! - `replicas` downloads snapshots for lagging replicas.
@@ -20,9 +20,10 @@ mod replicas;
 mod runner;
 mod sets;
 mod threads;
+mod timeline;
 mod trace;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
@@ -82,6 +83,8 @@ pub struct Snapshotter {
     prober: OnceLock<u64>,
     /// The attempts running on this node, by attempt number.
     attempts: Mutex<BTreeMap<u64, Arc<AttemptProgress>>>,
+    /// The latest attempts that have ended, oldest first. Locked after `attempts`.
+    ended_attempts: Mutex<VecDeque<Arc<AttemptProgress>>>,
     /// Cached file hashes of each partition, for the replica that was last snapshotted on this node.
     hashes: Mutex<BTreeMap<PartitionId, (ReplicaId, Arc<HashCache>)>>,
 }
@@ -119,6 +122,7 @@ impl Snapshotter {
             last_query_error: Mutex::default(),
             prober: OnceLock::new(),
             attempts: Mutex::default(),
+            ended_attempts: Mutex::default(),
             hashes: Mutex::default(),
         }))
     }

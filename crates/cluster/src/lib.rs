@@ -6,11 +6,13 @@
 //! restart.
 
 mod consistency;
+mod diagnostics;
 mod membership;
 mod observe;
 mod placement;
 mod scrub;
 mod service;
+mod statistics;
 mod version;
 
 use std::time::Duration;
@@ -18,6 +20,7 @@ use std::time::Duration;
 use node::Registry;
 
 use consistency::compare;
+pub use diagnostics::register_diagnostics;
 pub use observe::observed;
 use placement::{LeaderMove, balance_once};
 pub use service::namespace::namespace_stats;
@@ -26,6 +29,7 @@ pub use service::namespace::namespace_stats;
 pub fn register(registry: &mut Registry<'_>) {
     let (core, limits) = (registry.core, &registry.config.limits);
     registry.grpc(service::server(core.clone()));
+    statistics::register(registry);
     registry.task(membership::run(core.clone()));
     registry.task(placement::run(core.clone()));
     registry.task(consistency::run(

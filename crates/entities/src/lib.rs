@@ -15,6 +15,7 @@ mod http;
 mod membership;
 mod metrics;
 mod service;
+mod spans;
 mod store;
 
 use std::sync::Arc;

@@ -54,15 +54,15 @@ impl EntitiesService {
 #[tonic::async_trait]
 impl Entities for EntitiesService {
     async fn call(&self, request: Request<v1::CallEntityRequest>) -> RpcResult<v1::CallEntityResponse> {
-        let request = request.into_inner();
+        let (metadata, _, request) = request.into_parts();
         let application = Application::find(&self.core, &request.namespace, &request.name).await?;
-        let outcome = self
-            .routers
-            .call(application, request.call.unwrap_or_default())
-            .await;
+        let mut call = request.call.unwrap_or_default();
+        let mut span = crate::spans::call(&self.core, &metadata, &mut call);
+        let outcome = self.routers.call(application, call).await;
         self.metrics.calls.inc();
         let payload = outcome.map_err(|error| {
             self.metrics.call_errors.inc();
+            span.fail(v1::EntityErrorKind::from(error.kind).as_str_name());
             calls::status(&error)
         })?;
         Ok(Response::new(v1::CallEntityResponse { payload }))

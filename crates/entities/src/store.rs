@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures::future::Either;
 use machine::entity::{Commit, EntityChange, EntityQueryKind, Load, LoadOne, Scan, UpdateStatus};
 use machine::outcome::CommandResult;
 use node::Core;
@@ -71,14 +72,31 @@ impl EntityStore for StoreService {
             let text = format!("a commit must have at most {ENTITY_COMMIT_BYTES} bytes, got {bytes}");
             return Err(Status::invalid_argument(text));
         }
+        let mut spans = crate::spans::commit(&self.core, &request.updates);
         let commit = EntityChange::Commit(Commit {
             member: request.member,
             updates: each(request.updates, convert::update),
         });
-        let Some(CommandResult::Entities(committed)) = application.propose(commit).await? else {
+        let proposing = application.propose(commit);
+        let proposing = match spans.first() {
+            Some((_, span)) => span.scope(proposing),
+            None => Either::Left(proposing),
+        };
+        let proposed = proposing.await;
+        if proposed.is_err() {
+            spans
+                .iter_mut()
+                .for_each(|(_, span)| span.fail("the proposal failed"));
+        }
+        let Some(CommandResult::Entities(committed)) = proposed? else {
             return Err(Status::internal("a commit has returned another kind of result"));
         };
         let results = committed.results;
+        for (position, mut span) in spans {
+            if results.get(position).map(|result| result.status()) != Some(UpdateStatus::Committed) {
+                span.fail("not committed");
+            }
+        }
         let rejected = results
             .iter()
             .filter(|result| result.status() != UpdateStatus::Committed);

@@ -9,6 +9,11 @@ pub trait Clock: Send + Sync + 'static {
     /// Milliseconds since the Unix epoch. This clock may jump, so no decision may depend on it.
     fn wall_ms(&self) -> u64;
 
+    /// Like [`Clock::wall_ms`], with the finest resolution that the clock has.
+    fn wall(&self) -> Duration {
+        Duration::from_millis(self.wall_ms())
+    }
+
     /// [`Clock::now`] in milliseconds.
     fn now_ms(&self) -> u64 {
         self.now().as_millis() as u64
@@ -35,8 +40,10 @@ impl Clock for SystemClock {
     }
 
     fn wall_ms(&self) -> u64 {
-        SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .map_or(0, |since| since.as_millis() as u64)
+        self.wall().as_millis() as u64
+    }
+
+    fn wall(&self) -> Duration {
+        SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
     }
 }

@@ -9,6 +9,7 @@
 pub mod blocking;
 pub mod clock;
 pub mod net;
+pub mod resources;
 pub mod rng;
 
 use std::sync::Arc;
@@ -19,6 +20,7 @@ pub use net::{
     BoundSocket, Connection, Connector, Incoming, Net, NetListener, OneShotConnector, RemoteAddress, Signal,
     TcpNet,
 };
+pub use resources::Resources;
 pub use rng::{Rng, SeededRng};
 
 /// A process's interfaces to the outside world. Cloning is cheap.

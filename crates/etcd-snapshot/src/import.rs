@@ -222,7 +222,7 @@ fn decode_event(entry: Entry) -> Result<KvRecord, Error> {
         kv,
         sub,
         delete,
-        previous: None,
+        ..KvRecord::default()
     })
 }
 

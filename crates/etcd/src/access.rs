@@ -10,7 +10,7 @@ use std::sync::Arc;
 use auth::Verb::{Read, Write};
 use auth::{Call, Denial, Grants, Requirement};
 use futures::{StreamExt, TryStreamExt, stream};
-use machine::command::{Body, DeleteRangeRequest, KeyRanges, Operation, PutRequest, TxnRequest};
+use machine::command::{Body, DeleteRangeRequest, KeyRanges, LeaseId, Operation, PutRequest, TxnRequest};
 use machine::query::{LeaseQuery, QueryKind, QueryResult};
 use node::{KeySpace, Queried};
 use tonic::{Code, Status};
@@ -43,6 +43,13 @@ impl CallerSpace {
         self.call
             .check(|grants| grants.check_keys(Read, key, range_end))
             .await
+    }
+
+    /// Checks that the caller may renew leases. Returns false if that depends on which keys a lease has.
+    pub(crate) async fn may_renew_any_lease(&self) -> Result<bool, Status> {
+        let renewal = Body::LeaseKeepAlive(LeaseId::default());
+        let writable = self.call.check(|grants| check_command(grants, &renewal)).await?;
+        Ok(writable.is_none())
     }
 }
 

@@ -141,25 +141,21 @@ fn writes(ops: &[PbTxnRequestOp]) -> Result<WriteSet<Cow<'_, [u8]>>, Status> {
             all.delete(Cow::from(&r.key), end.map(Cow::from));
         }
     }
-    let mut join = |other: WriteSet<_>| {
-        if all.conflicts_with_puts_of(&other) {
-            return Err(Status::from(status::DUPLICATE_KEY));
-        }
-        all.merge(other);
-        Ok(())
-    };
     for op in ops {
         if let Some(PbTxnOpRequest::RequestTxn(r)) = &op.request {
             let mut nested = writes(&r.success)?;
             nested.merge(writes(&r.failure)?);
-            join(nested)?;
+            if all.conflicts_with_puts_of(&nested) {
+                return Err(status::DUPLICATE_KEY.into());
+            }
+            all.merge(nested);
         }
     }
     for op in ops {
-        if let Some(PbTxnOpRequest::RequestPut(r)) = &op.request {
-            let mut put = WriteSet::default();
-            put.put(Cow::from(&r.key));
-            join(put)?;
+        if let Some(PbTxnOpRequest::RequestPut(r)) = &op.request
+            && !all.put(Cow::from(&r.key))
+        {
+            return Err(status::DUPLICATE_KEY.into());
         }
     }
     Ok(all)

@@ -2,6 +2,7 @@
 //! `housekeeping` crate expires leases. See `docs/design/leases.md`.
 
 use std::pin::Pin;
+use std::sync::Arc;
 
 use etcd_client::proto::{
     PbLeaseGrantRequest, PbLeaseGrantResponse, PbLeaseKeepAliveRequest, PbLeaseKeepAliveResponse,
@@ -12,7 +13,6 @@ use futures::{Stream, StreamExt};
 use machine::command::{Body, LeaseGrant, LeaseId};
 use machine::outcome::{CommandResult, Empty};
 use machine::query::{LeaseQuery, QueryKind, QueryResult};
-use node::status::LEASE_NOT_FOUND;
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
 use crate::access::CallerSpace;
@@ -50,8 +50,7 @@ impl PbLeaseService for Etcd {
         &self,
         request: Request<Streaming<PbLeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        let space = self.key_space()?;
-        let etcd = self.clone();
+        let (etcd, space) = (Arc::new(self.clone()), Arc::new(self.key_space()?));
         let responses = request
             .into_inner()
             .map(move |req| {
@@ -124,32 +123,6 @@ impl Etcd {
                 error: String::new(),
             }),
             _ => Err(unexpected_result("a lease grant")),
-        }
-    }
-
-    /// Renews a lease. As in etcd, an unknown or expired lease is reported as a TTL of 0 and not as an error.
-    async fn keep_alive(&self, space: &CallerSpace, id: i64) -> Result<PbLeaseKeepAliveResponse, Status> {
-        let body = Body::LeaseKeepAlive(LeaseId { id });
-        match self.write(space, body).await {
-            Ok(written) => match written.result {
-                Some(CommandResult::Lease(lease)) => Ok(PbLeaseKeepAliveResponse {
-                    header: Some(written.header),
-                    id,
-                    ttl: lease.ttl_s,
-                }),
-                _ => Err(unexpected_result("a renewal")),
-            },
-            Err(status) if status.message() == LEASE_NOT_FOUND.text => {
-                let queried = self
-                    .query(space, QueryKind::Lease(LeaseQuery { id, keys: false }), true)
-                    .await?;
-                Ok(PbLeaseKeepAliveResponse {
-                    header: Some(self.header_of(&queried)),
-                    id,
-                    ttl: 0,
-                })
-            }
-            Err(status) => Err(status),
         }
     }
 }

@@ -17,6 +17,7 @@ mod lease;
 mod lock;
 mod maintenance;
 mod metrics;
+mod renewals;
 mod session;
 mod snapshot;
 mod watch_server;
@@ -31,7 +32,7 @@ use machine::command::{Body, KeyRanges};
 use machine::outcome::CommandResult;
 use machine::query::{QueryKind, QueryResult};
 use node::Core;
-use node::{KeySpace, Queried};
+use node::{KeySpace, Queried, ServerError};
 use node::{Registry, command};
 use proto::election::election_server::ElectionServer;
 use proto::lock::lock_server::LockServer;
@@ -50,6 +51,7 @@ pub struct Etcd {
     core: Arc<Core>,
     hub: Arc<Hub>,
     snapshots: snapshot::Permits,
+    renewals: Arc<renewals::Renewals>,
     counters: Arc<metrics::Counters>,
     /// Interval between progress notifications on idle watches.
     progress_interval: Duration,
@@ -61,6 +63,7 @@ pub fn register(registry: &mut Registry<'_>, hub: &Arc<Hub>) {
         core: registry.core.clone(),
         hub: hub.clone(),
         snapshots: snapshot::Permits::default(),
+        renewals: renewals::queues(),
         counters: metrics::register(registry, hub),
         progress_interval: Duration::from_millis(registry.config.limits.watch_progress_ms),
     };
@@ -119,15 +122,20 @@ impl Etcd {
         let mut command = command(space, body);
         command.writable = writable.cloned().map(Box::new);
         let proposed = self.core.propose(space.partition, command).await;
-        if proposed.as_ref().is_err_and(|error| error.is_transient()) {
-            self.counters.failed_proposals.fetch_add(1, Ordering::Relaxed);
-        }
-        let proposed = proposed?;
+        let proposed = proposed.map_err(|error| self.failed_proposal(error))?;
         let header = self.header(proposed.reply.revision, proposed.term);
         Ok(WriteResult {
             header,
             result: proposed.reply.result,
         })
+    }
+
+    /// Counts and converts the error of a proposal.
+    fn failed_proposal(&self, error: ServerError) -> Status {
+        if error.is_transient() {
+            self.counters.failed_proposals.fetch_add(1, Ordering::Relaxed);
+        }
+        error.into()
     }
 
     fn header_of(&self, queried: &Queried) -> PbResponseHeader {

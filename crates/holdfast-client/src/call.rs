@@ -72,6 +72,7 @@ macro_rules! write_with_metadata {
 mod access;
 pub(crate) mod backups;
 mod changes;
+mod diagnostics;
 mod entities;
 pub(crate) mod entity_store;
 mod guard;

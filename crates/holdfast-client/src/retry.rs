@@ -16,6 +16,7 @@ use holdfast_api::v1::audit_client::AuditClient;
 use holdfast_api::v1::backups_client::BackupsClient;
 use holdfast_api::v1::changes_client::ChangesClient;
 use holdfast_api::v1::cluster_client::ClusterClient;
+use holdfast_api::v1::diagnostics_client::DiagnosticsClient;
 use holdfast_api::v1::endpoints_client::EndpointsClient;
 use holdfast_api::v1::entities_client::EntitiesClient;
 use holdfast_api::v1::entity_store_client::EntityStoreClient;
@@ -78,7 +79,7 @@ macro_rules! services {
 services! {
     ClusterClient SnapshotsClient ServicesClient InstancesClient OperationsClient EndpointsClient AgentsClient
     JobsClient VolumesClient RolloutsClient GroupsClient BackupsClient AccessClient SecretsClient AuditClient
-    SitesClient SchedulingClient ChangesClient GuardClient EntitiesClient EntityStoreClient
+    SitesClient SchedulingClient ChangesClient GuardClient EntitiesClient EntityStoreClient DiagnosticsClient
 }
 
 /// Returns a generated client that uses `connection`.

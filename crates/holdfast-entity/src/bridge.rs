@@ -257,6 +257,8 @@ impl Handlers for ProgramHandlers {
                 .map_err(|_| HandlerError::Invalid("the argument is not UTF-8".to_owned()))?,
             sender: &invocation.sender,
             request_id: &invocation.request_id,
+            traceparent: &invocation.traceparent,
+            tracestate: &invocation.tracestate,
             read_only: invocation.is_read_only,
         }
         .line();

@@ -24,6 +24,8 @@ pub struct Entities {
     route: Route,
     timeout: Duration,
     request_id: String,
+    traceparent: String,
+    tracestate: String,
 }
 
 impl Entities {
@@ -47,6 +49,8 @@ impl Entities {
             route,
             timeout: DEFAULT_TIMEOUT,
             request_id: String::new(),
+            traceparent: String::new(),
+            tracestate: String::new(),
         }
     }
 
@@ -65,6 +69,20 @@ impl Entities {
     pub fn with_request_id(&self, request_id: impl Into<String>) -> Entities {
         Entities {
             request_id: request_id.into(),
+            ..self.clone()
+        }
+    }
+
+    /// Returns a clone whose calls carry this W3C trace context. `tracestate` may be empty.
+    #[must_use]
+    pub fn with_trace_context(
+        &self,
+        traceparent: impl Into<String>,
+        tracestate: impl Into<String>,
+    ) -> Entities {
+        Entities {
+            traceparent: traceparent.into(),
+            tracestate: tracestate.into(),
             ..self.clone()
         }
     }
@@ -122,6 +140,8 @@ impl Entities {
 
     async fn request<R: DeserializeOwned>(&self, mut call: v1::EntityCall) -> Result<R, Error> {
         call.request_id.clone_from(&self.request_id);
+        call.traceparent.clone_from(&self.traceparent);
+        call.tracestate.clone_from(&self.tracestate);
         decode(
             "the response",
             &self.route.call(call, deadline(self.timeout)).await?,

@@ -55,6 +55,17 @@ impl Context {
         &self.invocation.request_id
     }
 
+    /// The caller's W3C `traceparent`, to use as the parent of this handler's own spans. [`Context::call`] and
+    /// [`Context::read`] pass it on. Messages and timers have none.
+    pub fn traceparent(&self) -> Option<&str> {
+        Some(self.invocation.traceparent.as_str()).filter(|text| !text.is_empty())
+    }
+
+    /// The W3C `tracestate` that goes with [`Context::traceparent`].
+    pub fn tracestate(&self) -> Option<&str> {
+        Some(self.invocation.tracestate.as_str()).filter(|text| !text.is_empty())
+    }
+
     /// Calls another entity and waits for its response. That entity commits on its own: its change stays even
     /// if this handler then fails, but is not repeated if this handler is.
     pub async fn call<R: DeserializeOwned>(

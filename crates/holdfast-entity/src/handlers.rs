@@ -65,6 +65,10 @@ pub struct Invocation {
     pub request_id: String,
     /// The entities that wait for this handler, outermost first, without this one.
     pub chain: Vec<String>,
+    /// The caller's W3C `traceparent`. Empty if it has none, and for anything but a call.
+    pub traceparent: String,
+    /// The W3C `tracestate` that goes with it.
+    pub tracestate: String,
     /// When the handler times out.
     pub deadline: Instant,
     /// Whether the call is read-only. It fails if the effects have anything but a response.
@@ -75,9 +79,13 @@ pub struct Invocation {
 
 impl Invocation {
     /// Prepares this handler's call number `sequence`, counted from 0, of another entity. It sets the chain, and a request
-    /// ID that is the same when the handler is repeated, so that the call takes effect once.
+    /// ID that is the same when the handler is repeated, so that the call takes effect once. A call without a trace context gets
+    /// this handler's.
     pub fn nested(&self, sequence: u32, mut call: v1::EntityCall) -> v1::EntityCall {
         call.chain = self.chain.iter().chain([&self.entity]).cloned().collect();
+        if call.traceparent.is_empty() {
+            (call.traceparent, call.tracestate) = (self.traceparent.clone(), self.tracestate.clone());
+        }
         if call.request_id.is_empty() {
             let origin = format!(
                 "{}\n{}\n{sequence}\n{}",

@@ -13,6 +13,7 @@ mod member;
 mod router;
 mod testing;
 mod ticket;
+mod trace;
 
 pub use app::App;
 pub use client::Entities;

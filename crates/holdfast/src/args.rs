@@ -10,7 +10,7 @@ use std::time::Duration;
 pub use spec::units::{bytes, duration};
 
 /// The package version and the commit, which `build.rs` provides.
-const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("HOLDFAST_COMMIT"), ")");
+pub const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("HOLDFAST_COMMIT"), ")");
 /// The help heading of the options that every subcommand accepts.
 const GLOBAL_HEADING: &str = "Global options";
 
@@ -149,6 +149,8 @@ pub enum Command {
     Auth(command::auth::Args),
     /// Show or export the log of administrative changes and denials
     Audit(command::audit::Args),
+    /// Collect information for troubleshooting
+    Debug(command::debug::Args),
     /// Print a shell completion script
     Completions(command::completions::Args),
     /// Write the manual pages to a directory

@@ -9,6 +9,7 @@ pub mod config;
 mod confirm;
 pub mod context;
 mod daemon;
+pub mod debug;
 pub mod dev;
 pub mod entity;
 pub mod guard;
@@ -100,6 +101,7 @@ pub fn run(args: Args) -> Result {
         Command::Context(args) => context::run(args, &global, &output),
         Command::Auth(args) => on_one_thread(auth::run(session(&global, output)?, args))?,
         Command::Audit(args) => on_one_thread(audit::run(session(&global, output)?, args))?,
+        Command::Debug(args) => on_one_thread(debug::run(session(&global, output)?, args, global.timeout))?,
         Command::Tls(args) => tls::run(args, &output),
         Command::Man(args) => man::run(&args),
         Command::Status(args) => on_one_thread(status::run(session(&global, output)?, args))?,

@@ -24,7 +24,7 @@ pub struct Overrides {
     /// Node ID to request when joining [default: assigned by the cluster]
     #[arg(long, env = "HOLDFAST_NODE_ID", value_name = "ID")]
     pub node_id: Option<u64>,
-    /// Number of worker threads [default: 1]
+    /// Number of worker threads [default: 1 on up to four CPUs, otherwise half of them]
     #[arg(long, env = "HOLDFAST_WORKER_THREADS", value_name = "N")]
     pub worker_threads: Option<u32>,
     /// Listen address for the etcd v3 and holdfast.v1 APIs [default: 127.0.0.1:2379]
@@ -33,7 +33,7 @@ pub struct Overrides {
     /// Listen address for other controllers [default: 127.0.0.1:2380]
     #[arg(long, env = "HOLDFAST_LISTEN_PEER", value_name = "HOST:PORT")]
     pub listen_peer: Option<String>,
-    /// Listen address for metrics and health checks [default: 127.0.0.1:2381]
+    /// Listen address for metrics, health checks and the console [default: 127.0.0.1:2381]
     #[arg(long, env = "HOLDFAST_LISTEN_HTTP", value_name = "HOST:PORT")]
     pub listen_http: Option<String>,
     /// Address advertised to clients [default: the listen address]
@@ -42,7 +42,7 @@ pub struct Overrides {
     /// Address advertised to other controllers [default: the listen address]
     #[arg(long, env = "HOLDFAST_ADVERTISE_PEER", value_name = "HOST:PORT")]
     pub advertise_peer: Option<String>,
-    /// Address advertised for metrics and health checks [default: the listen address]
+    /// Address advertised for metrics, health checks and the console [default: the listen address]
     #[arg(long, env = "HOLDFAST_ADVERTISE_HTTP", value_name = "HOST:PORT")]
     pub advertise_http: Option<String>,
     /// Peer addresses of existing controllers to join at the first start

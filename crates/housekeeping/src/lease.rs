@@ -4,8 +4,7 @@
 //! Deadlines are replicated and use the partition clock. The leader reads the overdue leases from its applied
 //! state and proposes an expiry command for each.
 //!
-//! A renewal can commit between that read and the command. Each command therefore names the lease's
-//! generation, which a renewal increments, and the state machine ignores it if the generation has changed.
+//! A renewal can commit between that read and the command, so the state machine checks the deadline again.
 //! This also makes duplicate proposals harmless. See `docs/design/leases.md`.
 
 use machine::command::{Body, LeaseExpire};

@@ -429,6 +429,7 @@ fn dispatch(
         Body::LeaseGrant(request) => lease::grant(context, space, request),
         Body::LeaseRevoke(request) => lease::revoke(context, space, request.id),
         Body::LeaseKeepAlive(request) => lease::keep_alive(context, space, request.id),
+        Body::LeaseRenew(request) => lease::renew(context, space, &request.ids),
         Body::LeaseExpire(request) => lease::expire(context, space, request),
         Body::NamespaceConfigure(settings) => namespace::configure(context, space, settings),
         Body::Tick(_) => Ok(CommandResult::Empty(Empty {})),
@@ -458,6 +459,7 @@ fn is_client_command(body: &Body) -> bool {
         | Body::LeaseGrant(_)
         | Body::LeaseRevoke(_)
         | Body::LeaseKeepAlive(_)
+        | Body::LeaseRenew(_)
         | Body::LeaseExpire(_) => true,
         Body::CompactStep(_)
         | Body::NamespaceConfigure(_)

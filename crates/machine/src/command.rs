@@ -10,8 +10,8 @@ mod restore;
 use bytes::Bytes;
 use types::ClusterVersion;
 use types::epoch::{
-    ALARMS_SINCE, AUTH_SINCE, ENTITIES_SINCE, LINKED_HISTORY_SINCE, NAMESPACE_DELETE_SINCE,
-    SERVICE_SESSIONS_SINCE, SITES_SINCE,
+    ALARMS_SINCE, AUTH_SINCE, BATCHED_RENEWALS_SINCE, ENTITIES_SINCE, LARGE_VALUES_SINCE,
+    LINKED_HISTORY_SINCE, NAMESPACE_DELETE_SINCE, SERVICE_SESSIONS_SINCE, SITES_SINCE,
 };
 
 use crate::record::meta::Change;
@@ -20,7 +20,7 @@ pub use key_ranges::KeyRanges;
 pub use restore::{Restore, RestoreBegin, RestoreFill, RestoreImport, RestoreStep, RestoredLease};
 
 /// The newest [`Batch`] format that this build writes. A node that reads a newer format stops.
-pub const BATCH_FORMAT: u32 = 3;
+pub const BATCH_FORMAT: u32 = 4;
 
 /// From the first batch of this format on, each put or delete in a partition records the position of the put
 /// it supersedes. Compaction can then find that put with a point read instead of a reverse seek.
@@ -31,9 +31,15 @@ pub(crate) const LINKED_HISTORY_FORMAT: u32 = 2;
 /// service must have a stored version.
 pub(crate) const BOUNDED_RANGES_FORMAT: u32 = 3;
 
+/// From the first batch of this format on, a put stores a large value only in the revision log, and a replica may
+/// keep large records in blob files.
+pub const LARGE_VALUES_FORMAT: u32 = 4;
+
 /// Returns the newest [`Batch`] format that every node of a cluster at `version` understands.
 pub fn batch_format(version: ClusterVersion) -> u32 {
-    if version >= SERVICE_SESSIONS_SINCE {
+    if version >= LARGE_VALUES_SINCE {
+        LARGE_VALUES_FORMAT
+    } else if version >= SERVICE_SESSIONS_SINCE {
         BOUNDED_RANGES_FORMAT
     } else if version >= LINKED_HISTORY_SINCE {
         LINKED_HISTORY_FORMAT
@@ -87,7 +93,7 @@ pub struct Command {
     /// `None` means that this build does not know the command's kind. Applying it stops the node.
     #[prost(
         oneof = "Body",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28"
     )]
     pub body: Option<Body>,
 }
@@ -150,6 +156,9 @@ pub enum Body {
     /// Changes the entities of the service stored in this key space. Requires cluster version 12.
     #[prost(message, tag = "27")]
     Entity(Box<crate::entity::EntityCommand>),
+    /// Renews several leases. Requires cluster version 13.
+    #[prost(message, tag = "28")]
+    LeaseRenew(LeaseIds),
 }
 
 impl Command {
@@ -169,7 +178,9 @@ impl Command {
     pub fn is_urgent(&self) -> bool {
         match &self.body {
             Some(Body::Entity(entity)) => entity.is_membership(),
-            Some(Body::LeaseKeepAlive(_) | Body::LeaseExpire(_) | Body::Tick(_)) => true,
+            Some(Body::LeaseKeepAlive(_) | Body::LeaseRenew(_) | Body::LeaseExpire(_) | Body::Tick(_)) => {
+                true
+            }
             _ => false,
         }
     }
@@ -178,6 +189,7 @@ impl Command {
     /// command and would stop. The proposer must check this, because by apply time it is too late.
     pub fn min_cluster_version(&self) -> ClusterVersion {
         match &self.body {
+            Some(Body::LeaseRenew(_)) => BATCHED_RENEWALS_SINCE,
             _ if self.writable.is_some() => AUTH_SINCE,
             Some(Body::Meta(meta)) => match &meta.change {
                 Some(Change::Snapshots(command)) => command.min_cluster_version(),
@@ -407,7 +419,14 @@ pub struct LeaseId {
     pub id: i64,
 }
 
-/// Expires a lease only if it is still at this generation. Each keep-alive increments the generation.
+/// Identifies several leases. An id may be repeated.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct LeaseIds {
+    #[prost(sfixed64, repeated, tag = "1")]
+    pub ids: Vec<i64>,
+}
+
+/// Expires a lease if it is past its deadline and still at this generation.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct LeaseExpire {
     #[prost(int64, tag = "1")]

@@ -106,7 +106,7 @@ pub struct Reply {
     #[prost(int64, tag = "1")]
     pub revision: i64,
     /// Always set by `apply`.
-    #[prost(oneof = "CommandResult", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
+    #[prost(oneof = "CommandResult", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
     pub result: Option<CommandResult>,
 }
 
@@ -143,6 +143,9 @@ pub enum CommandResult {
     /// The results of a commit of entities.
     #[prost(message, tag = "11")]
     Entities(crate::entity::CommitResult),
+    /// Result of renewing several leases.
+    #[prost(message, tag = "12")]
+    Renewed(Renewed),
 }
 
 /// An empty message.
@@ -253,6 +256,14 @@ pub struct LeaseResult {
     /// Granted time to live in seconds.
     #[prost(int64, tag = "2")]
     pub ttl_s: i64,
+}
+
+/// Reply to a renewal of several leases.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Renewed {
+    /// The time to live of each lease in seconds, in the order of the request; 0 if it is unknown or overdue.
+    #[prost(int64, repeated, tag = "1")]
+    pub ttls_s: Vec<i64>,
 }
 
 /// Reply to a step of background work.

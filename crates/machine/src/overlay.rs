@@ -41,6 +41,8 @@ type Undo = (Bytes, Option<Entry>);
 pub struct Overlay<'a> {
     view: &'a dyn View,
     entries: RefCell<BTreeMap<Bytes, Entry>>,
+    /// The last key that [`Overlay::probe`] did not find in the view. As entries, such keys would slow every scan.
+    absent: RefCell<Option<Bytes>>,
     hash: RefCell<RecordHash>,
     /// Changes since [`Overlay::savepoint`]; `None` while there is no savepoint.
     undo: RefCell<Option<Vec<Undo>>>,
@@ -52,6 +54,7 @@ impl<'a> Overlay<'a> {
         Overlay {
             view,
             entries: RefCell::new(BTreeMap::new()),
+            absent: RefCell::default(),
             hash: RefCell::default(),
             undo: RefCell::default(),
         }
@@ -90,6 +93,19 @@ impl<'a> Overlay<'a> {
         }
     }
 
+    /// Returns the current value of `key` without caching it. If the view lacks the record, creating it next needs no
+    /// second lookup.
+    pub fn probe(&self, key: &Bytes) -> Result<Option<Bytes>, ViewError> {
+        if let Some(entry) = self.entries.borrow().get(key) {
+            return Ok(entry.current().clone());
+        }
+        let value = self.view.get(key)?;
+        if value.is_none() {
+            self.absent.replace(Some(key.clone()));
+        }
+        Ok(value)
+    }
+
     /// Hashes a record, for use with [`Overlay::remove_hashed`].
     pub fn hash_of(&self, key: &[u8], value: &[u8]) -> u128 {
         self.hash.borrow_mut().hash(key, value)
@@ -98,6 +114,11 @@ impl<'a> Overlay<'a> {
     /// Writes a record, replacing any existing value.
     pub fn put(&self, key: Bytes, value: Bytes) -> Result<(), ViewError> {
         self.change(key, Some(value), |key| self.hash_in_view(key))
+    }
+
+    /// Writes a record whose current value, if any, the caller knows, which saves a read.
+    pub fn replace(&self, key: Bytes, old: Option<&[u8]>, value: Bytes) -> Result<(), ViewError> {
+        self.change(key, Some(value), |key| Ok(old.map(|old| self.hash_of(key, old))))
     }
 
     /// Writes a record that the caller knows to be absent, which saves a read.
@@ -172,8 +193,10 @@ impl<'a> Overlay<'a> {
     /// record unchanged are dropped.
     pub fn finish(self, mut sum: u128) -> (Vec<Change>, u128) {
         let mut hash = self.hash.into_inner();
-        let mut changes = Vec::new();
-        for (key, entry) in self.entries.into_inner() {
+        let entries = self.entries.into_inner();
+        // The caller adds the state record.
+        let mut changes = Vec::with_capacity(entries.len() + 1);
+        for (key, entry) in entries {
             let Entry::Written { base, current } = entry else {
                 continue;
             };
@@ -212,6 +235,9 @@ impl View for Overlay<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
         if let Some(entry) = self.entries.borrow().get(key) {
             return Ok(entry.current().clone());
+        }
+        if self.absent.borrow().as_deref() == Some(key) {
+            return Ok(None);
         }
         self.view.get(key)
     }

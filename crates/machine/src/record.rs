@@ -73,14 +73,14 @@ fn read_one<M: prost::Message + Default>(view: &dyn View, key: Bytes) -> Result<
         .transpose()
 }
 
-/// Reads the cluster metadata records with `from <= key < to`.
+/// Reads the records with `from <= key < to`.
 fn read_all<M: prost::Message + Default>(
     view: &dyn View,
     (from, to): (Bytes, Bytes),
 ) -> Result<Vec<M>, ViewError> {
     let mut found = Vec::new();
     view.scan(&from, &to, false, &mut |_, value| {
-        found.push(decode("a cluster record", Bytes::copy_from_slice(value)));
+        found.push(decode("a record", Bytes::copy_from_slice(value)));
         ControlFlow::Continue(())
     })?;
     found.into_iter().collect()

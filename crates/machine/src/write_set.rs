@@ -25,9 +25,10 @@ impl<K> Default for WriteSet<K> {
 }
 
 impl<K: Ord + Clone> WriteSet<K> {
-    /// Adds a put of `key`.
-    pub fn put(&mut self, key: K) {
-        self.puts.insert(key);
+    /// Adds a put of `key`. Returns false if the set already puts or deletes it.
+    pub fn put(&mut self, key: K) -> bool {
+        let is_deleted = self.deletes_key(&key);
+        self.puts.insert(key) && !is_deleted
     }
 
     /// Adds a deletion of `begin <= key < end`, or of all keys from `begin` on if `end` is `None`.
@@ -126,7 +127,7 @@ mod tests {
         let compared = Cell::new(0);
         let key = |n: u32| Counted(2 * n, &compared);
         let mut all = WriteSet::default();
-        (0..75_000).for_each(|n| all.put(key(n)));
+        assert!((0..75_000).all(|n| all.put(key(n))));
         for round in 0..200 {
             let mut other = WriteSet::default();
             for n in 0..500 {
@@ -143,7 +144,9 @@ mod tests {
 
     fn of((puts, deletes): &(Vec<u32>, Written)) -> WriteSet<u32> {
         let mut write_set = WriteSet::default();
-        puts.iter().for_each(|key| write_set.put(*key));
+        for key in puts {
+            write_set.put(*key);
+        }
         let parts = deletes.iter().map(|(begin, end)| {
             let mut part = WriteSet::default();
             part.delete(*begin, *end);
@@ -167,6 +170,7 @@ mod tests {
             (0..50).for_each(|key| assert_eq!(touched.deletes_key(&key), holds(key), "{key}"));
             let expected = others.0.iter().any(|key| all.0.contains(key) || holds(*key));
             prop_assert_eq!(touched.conflicts_with_puts_of(&of(&others)), expected);
+            prop_assert_eq!(others.0.iter().any(|key| !touched.clone().put(*key)), expected);
         }
     }
 }

@@ -74,7 +74,10 @@ fn put() -> impl Strategy<Value = PutRequest> {
     (key(), "[xy]{0,2}", lease, any::<bool>(), rare(), rare()).prop_map(
         |(key, value, lease, prev_kv, ignore_value, ignore_lease)| PutRequest {
             key,
-            value: value.into(),
+            // The head of a large value omits it.
+            value: value
+                .replace("yy", &"y".repeat(record::kv::LARGE_VALUE_BYTES))
+                .into(),
             lease,
             prev_kv,
             ignore_value,
@@ -177,6 +180,7 @@ fn body() -> impl Strategy<Value = Body> {
         1 => (1i64..4).prop_map(|id| Body::LeaseRevoke(LeaseId { id })),
         2 => (1i64..4).prop_map(|id| Body::LeaseKeepAlive(LeaseId { id })),
         1 => (1i64..4, 1u64..4).prop_map(|(id, generation)| Body::LeaseExpire(LeaseExpire { id, generation })),
+        3 => prop::collection::vec(1i64..4, 0..4).prop_map(|ids| Body::LeaseRenew(LeaseIds { ids })),
         1 => Just(Body::Tick(Tick {})),
         3 => Just(Body::SessionOpen(SessionOpen {})),
         1 => (0u64..200_000).prop_map(|silent_since_ms| Body::SessionExpire(SessionExpire { idle_since_ms: silent_since_ms })),
@@ -438,8 +442,11 @@ impl StateMachineTest for Replica {
                 }
             }
             Transition::ExpireDue => {
-                let due =
+                let mut due =
                     record::lease::expired(&replica.view, replica.clock_ms, 100).expect("memory never fails");
+                // Leases that are overdue together may expire in any order. The model uses that of their deadlines.
+                let order = record::lease::ids(&replica.view, SPACE).expect("memory never fails");
+                due.sort_by_key(|due| order.iter().position(|id| *id == due.id));
                 for due in due {
                     replica.one(Body::LeaseExpire(LeaseExpire {
                         id: due.id,

@@ -21,10 +21,7 @@ pub(crate) async fn handle_admin(
 ) -> Result<Bytes, AttemptError> {
     if kind == Kind::Status {
         let request = decode::<peer::StatusAsk>(body)?;
-        return Ok(core
-            .report(&request.partitions, request.sizes)
-            .encode_to_vec()
-            .into());
+        return Ok(core.detailed_report(&request).encode_to_vec().into());
     }
     let replica = core.replica(partition).ok_or_else(no_replica)?;
     match decode::<peer::AdminAsk>(body)?.ask {

@@ -1,5 +1,6 @@
 //! The kernel's configuration, with one struct per TOML section. [`validate()`] reports all errors together.
 
+mod sizing;
 mod tls;
 mod validate;
 
@@ -7,6 +8,8 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
+pub use sizing::Sizing;
+pub use telemetry::TracingConfig;
 pub use tls::{TlsConfig, TlsMode};
 pub use validate::{InvalidSetting, validate};
 
@@ -29,6 +32,8 @@ pub struct Config {
     pub limits: Limits,
     /// `[storage]`
     pub storage: StorageConfig,
+    /// `[tracing]`
+    pub tracing: TracingConfig,
 }
 
 /// `[node]`: the node's name, id, data directory and threads.
@@ -44,8 +49,8 @@ pub struct NodeConfig {
     /// Directory for all persistent data. Put it on the disk with the lowest fsync latency. Default:
     /// `holdfast-data`.
     pub data_dir: PathBuf,
-    /// Number of worker threads, from 1 to 256. One is fastest on hosts with few cores. More help above four
-    /// cores, but add cross-thread wake-ups to each write. Default: 1.
+    /// Number of worker threads, up to 256. Several let partitions apply in parallel, but add cross-thread
+    /// wake-ups to each write. Default: 0, which lets [`Sizing`] derive it.
     pub worker_threads: usize,
 }
 
@@ -55,7 +60,7 @@ impl Default for NodeConfig {
             name: String::new(),
             id: None,
             data_dir: PathBuf::from("holdfast-data"),
-            worker_threads: 1,
+            worker_threads: 0,
         }
     }
 }
@@ -68,7 +73,7 @@ pub struct Listen {
     pub client: String,
     /// Address for traffic between controllers. Do not expose it to clients. Default: `127.0.0.1:2380`.
     pub peer: String,
-    /// Address of the HTTP metrics and health endpoints. Default: `127.0.0.1:2381`.
+    /// Address of the HTTP port, which serves metrics, health and the console. Default: `127.0.0.1:2381`.
     pub http: String,
 }
 
@@ -93,7 +98,7 @@ pub struct Advertise {
     /// Address that other controllers connect to. Default: `listen.peer`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peer: Option<String>,
-    /// Address at which the metrics and health endpoints are reached. Default: `listen.http`.
+    /// Address at which the HTTP port is reached. Default: `listen.http`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub http: Option<String>,
 }
@@ -202,25 +207,16 @@ impl Default for Limits {
 }
 
 /// `[storage]`: memory budgets of the storage engine.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct StorageConfig {
     /// Size of the block cache shared by all partitions, in bytes. The cache also uses whatever part of
-    /// `write_buffers_bytes` is free. A higher value speeds up reads of cold keys. Default: 33554432 (32
-    /// MiB).
+    /// `write_buffers_bytes` is free. A higher value speeds up reads of cold keys. Default: 0, which lets
+    /// [`Sizing`] derive it.
     pub cache_bytes: usize,
     /// Total size of all partitions' write buffers (memtables), in bytes. A lower value causes many small
-    /// flushes. Default: 100663296 (96 MiB).
+    /// flushes. Default: 0, which lets [`Sizing`] derive it.
     pub write_buffers_bytes: usize,
-}
-
-impl Default for StorageConfig {
-    fn default() -> StorageConfig {
-        StorageConfig {
-            cache_bytes: 32 << 20,
-            write_buffers_bytes: 96 << 20,
-        }
-    }
 }
 
 impl Config {

@@ -12,6 +12,7 @@ use machine::record::meta::ClusterMap;
 use machine::{View, ViewError};
 use parking_lot::RwLock;
 use storage::{FatalHandler, LogStats, LogStore};
+use telemetry::Tracer;
 use tokio::sync::{Notify, watch};
 use types::{ClusterId, NodeId, PartitionId, ReplicaId};
 
@@ -53,6 +54,8 @@ pub(crate) struct CoreParts {
     pub fatal: FatalHandler,
     /// The Raft log of all local replicas.
     pub log: Arc<dyn LogStore>,
+    /// Records the node's spans.
+    pub tracer: Tracer,
 }
 
 /// The state of a node that its services and tasks share.
@@ -68,7 +71,7 @@ pub struct Core {
     pub(crate) last_map_refresh: tokio::sync::Mutex<Option<tokio::time::Instant>>,
     map_revision: watch::Sender<u64>,
     pub(crate) leaders: Arc<Leaders>,
-    pub(crate) read_batcher: Arc<ReadIndexBatcher>,
+    pub(crate) read_batcher: ReadIndexBatcher,
     pub(crate) reads: Arc<Reads>,
     pub(crate) admission: Admission,
     pub(crate) windows: ForwardWindows,
@@ -76,6 +79,7 @@ pub struct Core {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) env: Env,
     tls: Arc<NodeTls>,
+    tracer: Tracer,
     fatal: FatalHandler,
     pub(crate) hashes: Arc<StateHashes>,
     replica_health: ReplicaHealth,
@@ -103,7 +107,7 @@ impl Core {
             last_map_refresh: tokio::sync::Mutex::default(),
             map_revision: watch::Sender::new(0),
             leaders: Arc::default(),
-            read_batcher: Arc::default(),
+            read_batcher: ReadIndexBatcher::default(),
             reads: Arc::new(Reads::new(parts.env.blocking, parts.read_memory_bytes)),
             admission: Admission::new(parts.partition_queue),
             windows: ForwardWindows::new(parts.partition_queue),
@@ -111,6 +115,7 @@ impl Core {
             metrics: parts.metrics,
             env: parts.env,
             tls: parts.tls,
+            tracer: parts.tracer,
             fatal: parts.fatal,
             hashes: Arc::default(),
             replica_health: ReplicaHealth::default(),
@@ -131,6 +136,11 @@ impl Core {
     /// The node's certificates and TLS modes.
     pub fn tls(&self) -> &Arc<NodeTls> {
         &self.tls
+    }
+
+    /// The node's tracer.
+    pub fn tracer(&self) -> &Tracer {
+        &self.tracer
     }
 
     /// The node's environment. Its network connects as the peer port of other nodes expects.

@@ -61,6 +61,7 @@ impl Exporter {
 struct PartitionMetrics {
     leads: PerPartition,
     leader_node: PerPartition,
+    has_leader: PerPartition,
     term: PerPartition,
     committed: PerPartition,
     applied: PerPartition,
@@ -81,6 +82,11 @@ impl PartitionMetrics {
             "partition_leader_node",
             "Node id of the partition's leader, or 0 if none is known",
             self.leader_node.clone(),
+        );
+        r.register(
+            "partition_has_leader",
+            "1 if the local replica is in contact with a leader that has a quorum, otherwise 0",
+            self.has_leader.clone(),
         );
         r.register(
             "partition_term",
@@ -123,6 +129,7 @@ impl PartitionMetrics {
         let all = [
             &self.leads,
             &self.leader_node,
+            &self.has_leader,
             &self.term,
             &self.committed,
             &self.applied,
@@ -144,6 +151,10 @@ impl PartitionMetrics {
             set(
                 &self.leader_node,
                 status.leader.map_or(0.0, |(_, node)| node.0 as f64),
+            );
+            set(
+                &self.has_leader,
+                f64::from(u8::from(replica.has_working_leader())),
             );
             set(&self.term, status.term as f64);
             set(&self.committed, status.committed as f64);

@@ -8,10 +8,12 @@ const METADATA_PREFIX: &str = "grpc-metadata-";
 /// The prefix of Holdfast's own metadata, which needs no other prefix in a request.
 const HOLDFAST_PREFIX: &str = "holdfast-";
 /// Other request headers that become metadata as they are.
-const FORWARDED_HEADERS: [&str; 3] = [
+const FORWARDED_HEADERS: [&str; 5] = [
     "authorization",
     "grpc-timeout",
     proto::metadata::REQUEST_ID_FALLBACK,
+    telemetry::TRACEPARENT,
+    telemetry::TRACESTATE,
 ];
 
 /// Rejects a request from a web page. A browser sends a POST to any address that a page names, including loopback.

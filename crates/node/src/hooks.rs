@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use machine::Outcome;
 use machine::record::meta::NamespaceIds;
-use proto::peer::NodeReport;
+use proto::peer::{NodeReport, StatusAsk};
 use storage::IncomingCheckpoint;
 use tokio::sync::mpsc;
 use tonic::Status;
@@ -34,6 +34,9 @@ pub trait Hooks: Send + Sync {
 
     /// Fills in the feature's fields of this node's status report.
     fn report(&self, _report: &mut NodeReport) {}
+
+    /// Fills in the feature's fields that a status report has only on request.
+    fn report_details(&self, _request: &StatusAsk, _report: &mut NodeReport) {}
 
     /// Returns the problems that the cluster status should list, given the reports of all reachable nodes.
     fn problems(&self, _reports: &BTreeMap<NodeId, NodeReport>) -> Vec<String> {

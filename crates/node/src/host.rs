@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use env::Env;
+use env::{Env, Resources};
 use storage::rocks::{DirDisk, Options};
 use storage::{Disk, FatalHandler};
 
-use crate::config::Config;
+use crate::config::{Config, Sizing};
 
 /// Exit code for an unrecoverable error, such as a failed fsync or a violated invariant. The cause is on
 /// stderr.
@@ -26,9 +26,12 @@ pub struct Host {
 impl Host {
     /// Creates a host that uses the configured data directory and exits this process on a fatal error.
     pub fn production(config: &Config, env: Env) -> Host {
+        let sizing = Sizing::new(config, Resources::detect());
         let options = Options {
-            cache_bytes: config.storage.cache_bytes,
-            state_buffers_bytes: config.storage.write_buffers_bytes,
+            cache_bytes: sizing.cache_bytes,
+            record_cache_bytes: sizing.record_cache_bytes,
+            state_buffers_bytes: sizing.write_buffers_bytes,
+            background_threads: sizing.compaction_threads as i32,
             ..Options::default()
         };
         Host {

@@ -1,7 +1,7 @@
 //! The read-only HTTP endpoints for metrics and health. They are served from the beginning of startup.
 
 use std::fmt;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use axum::Router;
 use axum::extract::{Request, State};
@@ -18,6 +18,8 @@ use crate::exporter::Exporter;
 /// Time without a quorum acknowledgement after which a leader's node is not ready. This is ten heartbeats at
 /// the default interval.
 const QUORUM_TIMEOUT_MS: u64 = 3000;
+/// An OpenMetrics page without metrics.
+const EMPTY_METRICS: &str = "# EOF\n";
 
 /// A phase of startup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -92,6 +94,32 @@ impl Startup {
             None => vec![format!("starting: {}", self.phase.lock())],
         }
     }
+
+    fn metrics(&self) -> String {
+        // The page is empty during startup. Zeros would be wrong, and an error would look like a dead process.
+        let started = self.started.get();
+        started.map_or(EMPTY_METRICS.to_owned(), |started| {
+            started.exporter.render(&started.core)
+        })
+    }
+}
+
+/// Gives a feature what `/metrics` and `/readyz` serve. It does not keep a stopped node alive.
+#[derive(Clone, Default)]
+pub struct Introspection(pub(crate) Weak<Startup>);
+
+impl Introspection {
+    /// Samples all metrics, as a scrape does, and returns them in the OpenMetrics text format.
+    pub fn metrics(&self) -> String {
+        let startup = self.0.upgrade();
+        startup.map_or(EMPTY_METRICS.to_owned(), |startup| startup.metrics())
+    }
+
+    /// Returns the reasons that this node should not receive requests. The list is empty if it is ready.
+    pub fn not_ready_reasons(&self) -> Vec<String> {
+        let startup = self.0.upgrade();
+        startup.map_or(vec!["stopped".to_owned()], |startup| startup.not_ready_reasons())
+    }
 }
 
 /// Builds the router for `/metrics`, `/livez`, `/readyz` and the features' routes.
@@ -118,12 +146,7 @@ async fn feature_route(State(startup): State<Arc<Startup>>, request: Request) ->
 
 async fn metrics(State(startup): State<Arc<Startup>>) -> impl IntoResponse {
     let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    // Serve an empty page during startup. Zeros would be wrong, and an error would look like a dead process.
-    let started = startup.started.get();
-    let text = started.map_or("# EOF\n".to_owned(), |started| {
-        started.exporter.render(&started.core)
-    });
-    ([(header::CONTENT_TYPE, kind)], text)
+    ([(header::CONTENT_TYPE, kind)], startup.metrics())
 }
 
 async fn readyz(State(startup): State<Arc<Startup>>) -> impl IntoResponse {

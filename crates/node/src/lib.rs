@@ -8,6 +8,7 @@
 mod admin;
 mod admission;
 mod attempt;
+mod batcher;
 mod bootstrap;
 mod client_port;
 pub mod config;
@@ -54,6 +55,8 @@ mod transfers;
 mod window;
 
 pub use self::core::Core;
+pub use admission::BUSY_RETRY_MS;
+pub use batcher::Batcher;
 pub use client_port::LocalGrpc;
 pub use config::Config;
 pub use connections::Connections;
@@ -61,6 +64,8 @@ pub use error::ServerError;
 pub use exporter::MetricsPage;
 pub use hooks::{Hooks, PeerStream, StateSource};
 pub use host::Host;
+pub use http::Introspection;
+pub use http::not_ready_reasons;
 pub use interceptor::{Interceptor, Next};
 pub use key_space::{KeySpace, command, meta_command};
 pub use lifecycle::Node;

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use storage::{CallbackDispatcher, LogOwner, OpenError, Stores};
+use telemetry::{NodeInfo, Tracer};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use types::{BootId, ClusterId, Incarnation, NodeId};
@@ -25,7 +26,7 @@ use crate::core::{Core, CoreParts};
 use crate::disk_guard::DiskGuard;
 use crate::exporter::Exporter;
 use crate::host::Host;
-use crate::http::{RunningState, Startup, StartupPhase};
+use crate::http::{Introspection, RunningState, Startup, StartupPhase};
 use crate::identity::{DataDir, FirstStart, Identity};
 use crate::listener::RaftListener;
 use crate::metrics::Metrics;
@@ -103,8 +104,8 @@ impl Node {
         data.check_log()?;
         let stores = open_stores(&host, &identity).await?;
         data.mark_log_created()?;
-        let core = make_core(&config, &host, &tls, &identity, &stores);
-        let mut parts = register(features, &core, &config, &host, &stop);
+        let core = make_core(&config, &host, &tls, &identity, &stores)?;
+        let mut parts = register(features, &core, &config, &host, &start, &stop);
         let rate = config.limits.transfer_bytes_per_second;
         let handler = Arc::new(PeerHandler::new(
             &core,
@@ -193,6 +194,10 @@ impl Node {
         }
         drop(self.ports);
         drop(self.data);
+        let tracer = self.core.tracer().clone();
+        if tracer.is_on() {
+            let _ = self.core.env().blocking.run(move || tracer.shutdown()).await;
+        }
         tracing::info!("stopped");
     }
 }
@@ -213,10 +218,12 @@ fn register(
     core: &Arc<Core>,
     config: &Config,
     host: &Host,
+    startup: &Arc<Startup>,
     shutdown: &CancellationToken,
 ) -> FeatureParts {
     let parts = FeatureParts {
         metrics: prometheus_client::registry::Registry::with_prefix("holdfast"),
+        introspection: Introspection(Arc::downgrade(startup)),
         ..FeatureParts::default()
     };
     let mut registry = Registry {
@@ -226,6 +233,7 @@ fn register(
         shutdown,
         parts,
     };
+    core.tracer().register_metrics(registry.metrics());
     features(&mut registry);
     core.set_hooks(std::mem::take(&mut registry.parts.hooks));
     registry.parts
@@ -309,8 +317,8 @@ fn make_core(
     tls: &Arc<NodeTls>,
     identity: &Identity,
     stores: &Stores,
-) -> Arc<Core> {
-    Core::new(CoreParts {
+) -> Result<Arc<Core>, StartError> {
+    Ok(Core::new(CoreParts {
         cluster: identity.cluster,
         node: identity.node,
         timeout: Duration::from_millis(config.limits.request_timeout_ms),
@@ -322,6 +330,24 @@ fn make_core(
         tls: tls.clone(),
         fatal: host.fatal.clone(),
         log: stores.log.clone(),
+        tracer: start_tracer(config, host, identity)?,
+    }))
+}
+
+fn start_tracer(config: &Config, host: &Host, identity: &Identity) -> Result<Tracer, StartError> {
+    let node = || NodeInfo {
+        cluster: identity.cluster.to_string(),
+        node: identity.node.0,
+        name: match config.node.name.as_str() {
+            "" => format!("node-{}", identity.node),
+            name => name.to_owned(),
+        },
+        seed: host.env.rng.next_u64(),
+    };
+    let clock = host.env.clock.clone();
+    Tracer::start(&config.tracing, Arc::new(move || clock.wall()), node).map_err(|text| {
+        let key = "tracing.endpoint".into();
+        StartError::Config(vec![InvalidSetting { key, text }])
     })
 }
 

@@ -14,7 +14,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 use types::PartitionId;
 
-use self::latency_window::LatencyWindow;
+pub use self::latency_window::{LatencyTotals, LatencyWindow, percentile};
 
 /// Labels of per-partition metrics.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
@@ -40,6 +40,8 @@ pub struct Metrics {
     pub refused_busy: Counter,
     /// Client requests received.
     pub requests: Counter,
+    /// Those of the client requests that the web console made.
+    pub console_requests: Counter,
     /// Local replicas found to be corrupt.
     pub damaged_replicas: Counter,
     /// Consistency checks performed.
@@ -64,6 +66,7 @@ impl Default for Metrics {
             leadership_changes: Counter::default(),
             refused_busy: Counter::default(),
             requests: Counter::default(),
+            console_requests: Counter::default(),
             damaged_replicas: Counter::default(),
             consistency_checks: Counter::default(),
             revisions: AtomicU64::default(),

@@ -12,6 +12,7 @@ use machine::{Command, Query};
 use prost::Message;
 use proto::peer::{self, Kind};
 use storage::IncomingCheckpoint;
+use telemetry::Span;
 use tokio::sync::mpsc;
 use tonic::Status;
 use types::epoch::ClusterVersion;
@@ -95,6 +96,11 @@ impl raft::RequestHandler for PeerHandler {
             "handled peer request"
         );
         result.map_err(|failed| failed.to_wire())
+    }
+
+    fn start_span(&self, trace_context: &[u8]) -> Span {
+        let start = |core: Arc<Core>| core.tracer().follow_encoded("peer.serve", trace_context);
+        self.core.upgrade().map(start).unwrap_or_default()
     }
 
     async fn handle_stream(

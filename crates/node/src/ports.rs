@@ -226,12 +226,14 @@ impl Ports {
                 core: core.clone(),
             }),
         });
-        let calls = Arc::new(GrpcMetrics::new(&descriptors));
+        let calls = Arc::new(GrpcMetrics::new(&descriptors, core.tracer().clone()));
         let routes = http::metrics_router(self.startup.clone()).merge(std::mem::take(&mut parts.client_http));
+        let (service, local) = client_port::dispatch(service, calls.clone(), routes);
+        parts.http = std::mem::take(&mut parts.http).layer(axum::Extension(local));
         self.clients = Some(tokio::spawn(client_port::serve(
             listen,
             acceptor(core.tls(), Port::Client, &parts.client_connections),
-            client_port::dispatch(service, calls.clone(), routes),
+            service,
             config.limits.streams_per_connection,
             config.node.worker_threads,
             self.shutdown_clients.clone(),

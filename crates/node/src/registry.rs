@@ -13,6 +13,7 @@ use crate::core::Core;
 use crate::exporter::{Collector, MetricsPage};
 use crate::hooks::{Hooks, PeerStream, StateSource};
 use crate::host::Host;
+use crate::http::Introspection;
 use crate::interceptor::Interceptor;
 use crate::router::{GrpcService, Router};
 
@@ -39,6 +40,7 @@ pub(crate) struct FeatureParts {
     pub(crate) http: axum::Router,
     pub(crate) metrics: prometheus_client::registry::Registry,
     pub(crate) collectors: Vec<Collector>,
+    pub(crate) introspection: Introspection,
     pub(crate) client_http: axum::Router,
     pub(crate) client_connections: Arc<Connections>,
     pub(crate) tasks: Vec<BoxFuture<'static, ()>>,
@@ -65,7 +67,8 @@ impl Registry<'_> {
         self.parts.descriptors.push(encoded);
     }
 
-    /// Serves routes on the HTTP port once the node has started.
+    /// Serves routes on the HTTP port once the node has started. Like those of [`Registry::client_http`], they
+    /// act for a client through [`crate::LocalGrpc`].
     pub fn http(&mut self, routes: axum::Router) {
         self.parts.http = std::mem::take(&mut self.parts.http).merge(routes);
     }
@@ -73,6 +76,11 @@ impl Registry<'_> {
     /// The registry behind `/metrics`. It adds the prefix `holdfast_` to each name.
     pub fn metrics(&mut self) -> &mut prometheus_client::registry::Registry {
         &mut self.parts.metrics
+    }
+
+    /// The node's own metrics and readiness.
+    pub fn introspection(&self) -> Introspection {
+        self.parts.introspection.clone()
     }
 
     /// Serves routes on the client port. They do not pass the middleware; a route that acts for a client

@@ -64,6 +64,14 @@ impl Core {
         report
     }
 
+    /// Like [`Core::report`], with the optional parts that `request` selects.
+    pub(crate) fn detailed_report(&self, request: &StatusAsk) -> NodeReport {
+        let mut report = self.report(&request.partitions, request.sizes);
+        self.hooks()
+            .for_each(|hooks| hooks.report_details(request, &mut report));
+        report
+    }
+
     /// Returns this node's active alarms.
     pub fn alarms(&self) -> Vec<Alarm> {
         alarms(&self.report(&[PartitionId::META.0], false))
@@ -78,11 +86,17 @@ impl Core {
 
     /// Collects the reports of all nodes that respond in time, including this one.
     pub async fn collect_reports(&self, partitions: &[u32], sizes: bool) -> BTreeMap<NodeId, NodeReport> {
-        let body = StatusAsk {
+        let request = StatusAsk {
             partitions: partitions.to_vec(),
             sizes,
-        }
-        .encode_to_vec();
+            ..StatusAsk::default()
+        };
+        self.collect_detailed_reports(&request).await
+    }
+
+    /// Like [`Core::collect_reports`], with the optional parts that `request` selects. Older nodes omit them.
+    pub async fn collect_detailed_reports(&self, request: &StatusAsk) -> BTreeMap<NodeId, NodeReport> {
+        let body = request.encode_to_vec();
         // Use the transport's peer list, which exists even if this node has no map.
         let peers = self.raft().peers().into_iter();
         let others = peers.map(|peer| {
@@ -104,7 +118,7 @@ impl Core {
         });
         let response = futures::future::join_all(others).await;
         let mut reports: BTreeMap<NodeId, NodeReport> = response.into_iter().flatten().collect();
-        reports.insert(self.node, self.report(partitions, sizes));
+        reports.insert(self.node, self.detailed_report(request));
         reports
     }
 }

@@ -11,6 +11,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use bytes::Bytes;
+use machine::command::Body;
 use machine::outcome::{CommandResult, Reply};
 use machine::{Command, QueryResponse};
 use prost::Message;
@@ -291,7 +292,8 @@ impl Core {
     /// `docs/design/upgrades.md`.
     fn check_version(&self, command: &Command) -> Result<(), AttemptError> {
         let since = command.min_cluster_version();
-        if since <= CLUSTER_VERSION_OLDEST {
+        // The node that batched the renewals has checked the version, and its map may be newer than this one.
+        if since <= CLUSTER_VERSION_OLDEST || matches!(command.body, Some(Body::LeaseRenew(_))) {
             return Ok(());
         }
         let version = self.map().version();

@@ -135,6 +135,14 @@ impl NodeTls {
         self.files.as_ref()
     }
 
+    /// The URL scheme of the HTTP port.
+    pub fn http_scheme(&self) -> &'static str {
+        match self.mode(Port::Http) >= TlsMode::Prefer {
+            true => "https",
+            false => "http",
+        }
+    }
+
     /// The URL schemes of the client port and the peer port.
     pub fn schemes(&self) -> (&'static str, &'static str) {
         let scheme = |port| {

@@ -219,18 +219,41 @@ async fn describe(core: &Core, services: &ReconcilerState, hosts: &[Host]) -> Ve
             .count()
     };
     let map = core.map();
-    let hosts = hosts.iter().map(|host| v1::Host {
-        id: host.id,
-        name: host.name.clone(),
-        labels: host.labels.clone(),
-        cpu_milli: host.cpu_milli,
-        memory_bytes: host.memory_bytes,
-        leaving: host.leaving || map.site(host.site()).is_some_and(|site| site.draining),
-        controllers: controllers(host) as u32,
-        instances: services.hosts.instances_on(host.id) as u32,
-        devices: services.hosts.hello(host.id).unwrap_or_default().devices,
+    let mut names = std::collections::BTreeMap::new();
+    let hosts = hosts.iter().map(|host| {
+        let hello = services.hosts.hello(host.id).unwrap_or_default();
+        let (reserved_cpu_milli, reserved_memory_bytes, counts) = services.hosts.usage(host.id);
+        let present = counts.iter().filter(|(_, count)| *count > 0);
+        let readable = present.filter_map(|&(space, count)| {
+            let name = names.entry(space).or_insert_with(|| readable_name(core, space));
+            Some((name.clone()?, count as u32))
+        });
+        v1::Host {
+            id: host.id,
+            name: host.name.clone(),
+            labels: host.labels.clone(),
+            cpu_milli: host.cpu_milli,
+            memory_bytes: host.memory_bytes,
+            leaving: host.leaving || map.site(host.site()).is_some_and(|site| site.draining),
+            controllers: controllers(host) as u32,
+            instances: services.hosts.instances_on(host.id) as u32,
+            devices: hello.devices,
+            reserved_cpu_milli,
+            reserved_memory_bytes,
+            utilization: hello.utilization,
+            services: readable.collect(),
+        }
     });
     hosts.collect()
+}
+
+/// `NAMESPACE/NAME` of the service with this key space id, if the caller may read it.
+fn readable_name(core: &Core, space: u32) -> Option<String> {
+    let space = core.key_space_by_id(space)?;
+    let (namespace, name) = crate::service_name(&space);
+    let permission = auth::Permission::on(auth::Verb::Read, auth::Resource::Services, namespace, name);
+    let is_readable = auth::current().is_ok_and(|call| call.has(permission));
+    is_readable.then(|| format!("{namespace}/{name}"))
 }
 
 #[tonic::async_trait]

@@ -31,6 +31,7 @@
 mod assignments;
 pub mod backup;
 mod cache;
+mod failover_spans;
 pub mod guard;
 pub mod hosts;
 mod metrics;
@@ -79,6 +80,8 @@ pub struct ReconcilerState {
     pub store: OnceLock<std::sync::Weak<auth::Store>>,
     /// Counters for `/metrics`.
     pub metrics: metrics::ServiceMetrics,
+    /// Traces of failovers and switchovers.
+    pub failovers: failover_spans::FailoverSpans,
 }
 
 /// Reconciles the services whose partitions this node leads. Never returns.

@@ -80,7 +80,7 @@ pub struct ComponentInput<'a> {
 /// planned last, call [`ComponentPlanner::mark_changed`] if only some groups have changed, and otherwise replace it.
 #[derive(Debug, Default)]
 pub struct ComponentPlanner {
-    /// The hosts in the previous pass.
+    /// The hosts in the previous pass. Planning changes none of the fields that are compared with the next pass.
     hosts: BTreeMap<u64, ObservedHost>,
     /// The directive with which each group was last planned, and when it has to be planned again.
     planned: BTreeMap<GroupId, (Directive, u64)>,
@@ -104,7 +104,6 @@ impl ComponentPlanner {
         };
         let mut hosts = input.hosts;
         self.detect_changes(all, &hosts);
-        self.hosts.clone_from(&hosts);
         count_instances(all, &mut hosts);
         let changes = Changes::new(all);
         let mut created = order::missing_groups(all, spec, wall_ms);
@@ -151,6 +150,7 @@ impl ComponentPlanner {
         plan_volumes(all, &hosts, now_ms, &mut plan);
         let step = summary::plan_service(all, spec, (now_ms, wall_ms), &mut plan);
         changes.advance(&hosts, (now_ms, wall_ms), limits, true, &mut plan);
+        self.hosts = hosts;
         plan.with_step(all, step)
     }
 

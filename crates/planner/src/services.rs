@@ -62,7 +62,7 @@ use machine::service::{
 
 use crate::change::{Changes, Holds};
 use crate::components::Directive;
-pub use assignments::{Assignment, GroupAssignment, assignments, erased_directories};
+pub use assignments::{Assignment, GroupAssignment, assignment, assignments, erased_directories};
 pub use explain::{Explanation, HostVerdict, PlacedService};
 use in_flight::InFlightCounts;
 pub use observed::{

@@ -123,7 +123,8 @@ pub(crate) fn group_config(partition: PartitionId, timing: Timing) -> Result<Arc
         api_channel_size: Some(CORE_QUEUE_CAPACITY),
         notification_channel_size: Some(CORE_QUEUE_CAPACITY),
         removed_leader_step_down: StepDownPolicy::After(timing.heartbeat_ms / 2),
-        quorum_loss_probe_interval: Some(2 * timing.election_max_ms),
+        // `quiescence::is_heartbeat_paused` applies this rule instead.
+        quorum_loss_probe_interval: None,
         enable_pre_vote: Some(true),
         backoff: "20ms 50ms 100ms 200ms 400ms".to_string(),
         // Minimizes the buffer for per-stage latency samples, which are never read.
@@ -181,7 +182,6 @@ mod tests {
         );
         assert_eq!(timing, (90, 310, 470));
         assert_eq!(config.removed_leader_step_down, StepDownPolicy::After(45));
-        assert_eq!(config.quorum_loss_probe_interval, Some(940));
         let ends = ["20ms", "400ms"].map(|end| config.backoff.contains(end));
         assert_eq!(ends, [true; 2], "{}", config.backoff);
         // A transfer may take half an hour. Stalls are detected per chunk, outside openraft.

@@ -4,14 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock};
+use proto::peer::{SharedHeartbeat, VoteQuery, VoteReport};
 use storage::PartitionStore;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 use types::{PartitionId, ReplicaId};
 
+use crate::confirm;
 use crate::network::Registry;
+use crate::quiescence;
 use crate::replica::Replica;
-use crate::types::Raft;
+use crate::types::{Raft, VoteResponse};
 
 /// The local replicas, at most one per partition.
 #[derive(Default)]
@@ -92,6 +95,27 @@ impl Registry for Groups {
         if let Some(open) = self.get(partition).filter(|open| open.replica_id() == replica) {
             open.group().ticker.leader_contact(received_at);
         }
+    }
+
+    fn report_vote(&self, query: &VoteQuery) -> VoteReport {
+        let open = self.open.read();
+        match open.get(&PartitionId(query.partition)) {
+            Some(open) if open.replica_id().0 == query.replica => confirm::report(open.group(), query.sender),
+            _ => VoteReport::default(),
+        }
+    }
+
+    fn accept_heartbeat(&self, heartbeat: &SharedHeartbeat, received_at: Instant) -> bool {
+        let open = self.open.read();
+        open.get(&PartitionId(heartbeat.partition)).is_some_and(|open| {
+            open.replica_id().0 == heartbeat.replica
+                && quiescence::accept(open.group(), heartbeat, received_at)
+        })
+    }
+
+    fn vote_rejection(&self, partition: PartitionId, replica: ReplicaId) -> Option<VoteResponse> {
+        let open = self.get(partition).filter(|open| open.replica_id() == replica)?;
+        quiescence::vote_rejection(open.group())
     }
 
     fn groups(&self) -> Vec<(PartitionId, ReplicaId, Raft)> {

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use machine::Outcome;
 use proto::peer::{JoinReply, JoinRequest, Kind};
 use storage::IncomingCheckpoint;
+use telemetry::Span;
 use tokio::sync::mpsc;
 use tonic::Status;
 use types::epoch::{CLUSTER_VERSION, ClusterVersion};
@@ -28,6 +29,11 @@ pub trait RequestHandler: Send + Sync {
         body: Bytes,
         request_id: Bytes,
     ) -> Result<Bytes, Status>;
+
+    /// Starts the span in which [`RequestHandler::handle`] runs, for a request that carries a trace context.
+    fn start_span(&self, _trace_context: &[u8]) -> Span {
+        Span::default()
+    }
 
     /// Handles a streaming request by sending responses to `out`. The stream ends when this returns, or when
     /// the peer disconnects, which closes `out`.

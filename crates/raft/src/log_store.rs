@@ -35,6 +35,8 @@ pub struct ReplicaLog {
     /// The last vote submitted to the store, synced or not, so that readers stop serving an old leader
     /// immediately.
     vote: Arc<Mutex<Option<Vote>>>,
+    /// The last entry that this process has found committed. It is set before the entry is applied.
+    committed: Arc<Mutex<Option<LogId>>>,
 }
 
 impl ReplicaLog {
@@ -60,7 +62,16 @@ impl ReplicaLog {
             errors,
             disk_monitor,
             vote: Arc::new(Mutex::new(vote)),
+            committed: Arc::default(),
         })
+    }
+
+    pub(crate) fn vote(&self) -> Option<Vote> {
+        *self.vote.lock()
+    }
+
+    pub(crate) fn committed(&self) -> Option<LogId> {
+        *self.committed.lock()
     }
 
     /// Total size of the entries in bytes.
@@ -190,7 +201,7 @@ impl RaftLogReader<TypeConfig> for ReplicaLog {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        Ok(*self.vote.lock())
+        Ok(self.vote())
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
@@ -234,6 +245,7 @@ impl RaftLogStorage<TypeConfig> for ReplicaLog {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         if let Some(committed) = committed {
+            *self.committed.lock() = Some(committed);
             self.store
                 .save_committed(self.replica, convert::log_id_bytes(&committed));
         }

@@ -16,6 +16,7 @@ use types::{NodeId, ReplicaId};
 use crate::error::MembershipError;
 use crate::network::last_logs;
 use crate::propose::{self, leader_node};
+use crate::quiescence;
 use crate::replica::{Group, leader_of};
 use crate::types::{ReplicaNode, TypeConfig};
 
@@ -44,6 +45,7 @@ pub(crate) async fn transfer_leader(group: &Group, to: ReplicaId) -> Result<(), 
     let limit = group.timing.change_timeout();
     let guard = timeout(limit, group.change_lock.lock()).await;
     let _guard = guard.map_err(|_| MembershipError::InProgress)?;
+    quiescence::wake(group).await;
     // A transfer to an absent target leaves the group without a working leader until the next election, so
     // check the target first. Membership is now fixed. The target must also receive all committed entries
     // before proposals are paused, so that clients do not wait for that.
@@ -61,6 +63,8 @@ pub(crate) async fn transfer_leader(group: &Group, to: ReplicaId) -> Result<(), 
     } else {
         check_target(group, to, TARGET_REPROBE_TIMEOUT).await?;
     }
+    // The checks may have taken long enough for the group to become quiescent again.
+    quiescence::wake(group).await;
     let old_leader = group.own_leader_id().ok_or_else(|| not_leader(group))?;
     group
         .raft
@@ -253,6 +257,7 @@ async fn change(group: &Group, changed: impl Future<Output = ChangeResult>) -> R
     let limit = group.timing.change_timeout();
     let changed = async {
         let _guard = group.change_lock.lock().await;
+        quiescence::wake(group).await;
         changed.await
     };
     match timeout(limit, changed).await {

@@ -18,13 +18,15 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use env::Env;
+use proto::peer::{SharedHeartbeat, VoteQuery, VoteReport};
 use tokio::time::Instant;
 use types::{PartitionId, ReplicaId};
 
+use crate::confirm::VoteRounds;
 use crate::listener::RequestHandler;
 use crate::peer::{LaneTransport, Peers, PeersConfig};
 use crate::storage_errors::StorageErrorHandler;
-use crate::types::Raft;
+use crate::types::{Raft, VoteResponse};
 
 mod checkpoint;
 mod client;
@@ -94,6 +96,18 @@ pub trait Registry: Send + Sync + 'static {
     ) -> Option<(Raft, Arc<dyn storage::PartitionStore>)>;
     /// Records that the replica accepted a message from its leader that arrived at `received_at`.
     fn record_leader_contact(&self, partition: PartitionId, replica: ReplicaId, received_at: Instant);
+    /// The vote of the replica that a query names. It is empty if that replica is not open.
+    fn report_vote(&self, _query: &VoteQuery) -> VoteReport {
+        VoteReport::default()
+    }
+    /// Whether the replica that a shared heartbeat names is open and accepts it.
+    fn accept_heartbeat(&self, _heartbeat: &SharedHeartbeat, _received_at: Instant) -> bool {
+        false
+    }
+    /// The replica's response to any candidate, while shared heartbeats maintain its leader lease.
+    fn vote_rejection(&self, _partition: PartitionId, _replica: ReplicaId) -> Option<VoteResponse> {
+        None
+    }
     /// All open groups.
     fn groups(&self) -> Vec<(PartitionId, ReplicaId, Raft)>;
 }
@@ -102,6 +116,7 @@ pub trait Registry: Send + Sync + 'static {
 pub struct Network {
     /// Lanes and failure detectors.
     pub peers: Arc<Peers>,
+    pub(crate) vote_rounds: Arc<VoteRounds>,
     pub(crate) election_reasons: Arc<ElectionReasons>,
     forwarders: Arc<followers::RecentForwarders>,
     pub(crate) env: Env,
@@ -147,6 +162,7 @@ impl Network {
         let quick = quick::QuickElections::new(&peers, registry, election_reasons.clone(), env.clone());
         Arc::new(Network {
             quick_elections: tokio::spawn(quick.run(peers.subscribe_failures())),
+            vote_rounds: VoteRounds::new(Arc::downgrade(&peers)),
             peers,
             election_reasons,
             forwarders,

@@ -5,6 +5,7 @@
 //! openraft again.
 
 mod stop;
+mod tasks;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,6 +19,7 @@ use futures::future::BoxFuture;
 use proto::peer::peer_server::PeerServer;
 use proto::peer::{Frame, Kind, Lane};
 use storage::{LogStats, LogStore, PartitionStore, PartitionStores};
+use telemetry::Span;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use types::epoch::{CLUSTER_VERSION, CLUSTER_VERSION_OLDEST};
@@ -38,13 +40,12 @@ use crate::peer::{
     SILENT_AFTER, frame,
 };
 use crate::propose;
-use crate::purge;
-use crate::reclaim;
+use crate::quiescence::Quiescence;
 use crate::replica::{Counters, Group, Replica};
 use crate::runtime;
 use crate::state_machine::{ApplyProgress, StateMachine};
 use crate::storage_errors::StorageErrorHandler;
-use crate::ticks::{self, TickerState};
+use crate::ticks::TickerState;
 use crate::types::{Fatal, Members, Raft, ReplicaNode};
 use stop::stop;
 
@@ -140,26 +141,7 @@ impl Node {
             space,
             config.transfer_bytes_per_second,
         );
-        let purging = purge::run(
-            Arc::downgrade(&groups),
-            Arc::downgrade(&network),
-            log.clone(),
-            stores.clone(),
-            config.retention,
-        );
-        let reclaiming = reclaim::run(
-            Arc::downgrade(&groups),
-            log.clone(),
-            stores.clone(),
-            config.disk_reserve_bytes,
-            env.blocking,
-        );
-        let ticking = ticks::run(Arc::downgrade(&groups), config.timing);
-        let tasks = vec![
-            tokio::spawn(purging),
-            tokio::spawn(reclaiming),
-            tokio::spawn(ticking),
-        ];
+        let tasks = tasks::spawn(&config, &env, &groups, &network, &log, &stores);
         let counters = Arc::default();
         let disk_monitor = DiskLatencyMonitor::new(env.clock.clone());
         Ok(Arc::new(Node {
@@ -238,15 +220,9 @@ impl Node {
         let timing = self.config.timing;
         let progress = ApplyProgress::new(self.env.clock.clone());
         let errors = StorageErrorHandler::new(partition, replica, self.listener.clone());
-        let (log_progress, log_errors) = (progress.clone(), errors.clone());
-        let log = ReplicaLog::open(
-            self.log.clone(),
-            replica,
-            log_progress,
-            log_errors,
-            self.disk_monitor.clone(),
-        )
-        .map_err(storage_error)?;
+        let (shared_log, monitor) = (self.log.clone(), self.disk_monitor.clone());
+        let log = ReplicaLog::open(shared_log, replica, progress.clone(), errors.clone(), monitor)
+            .map_err(storage_error)?;
         let offers = SnapshotOffers::new(partition, self.handler.clone(), log.clone());
         let machine = StateMachine::open(
             partition,
@@ -268,7 +244,8 @@ impl Node {
         };
         let network = self.network.factory(partition, errors.clone());
         let followers = network.followers();
-        let raft = Raft::new(replica.0, group_config(partition, timing)?, network, log, machine)
+        let config = group_config(partition, timing)?;
+        let raft = Raft::new(replica.0, config, network, log.clone(), machine)
             .await
             .map_err(not_started)?;
         // This returns only after the group has published its state, so callers never see a newly opened
@@ -281,6 +258,7 @@ impl Node {
             metrics: raft.metrics(),
             server: raft.server_metrics(),
             raft,
+            log,
             store,
             clock: PartitionClock::new(self.env.clock.clone(), progress.clone(), timing),
             progress,
@@ -291,7 +269,9 @@ impl Node {
             in_flight: propose::InFlight::default(),
             change_lock: tokio::sync::Mutex::default(),
             commit_hints: CommitHints::default(),
-            ticker: TickerState::default(),
+            vote_rounds: self.network.vote_rounds.clone(),
+            ticker: TickerState::new(timing, &*self.env.rng),
+            quiescence: Quiescence::default(),
             peers: Arc::downgrade(&self.network.peers),
             counters: self.counters.clone(),
             timing,
@@ -416,14 +396,20 @@ impl Node {
         deadline: Duration,
     ) -> Result<Bytes, RequestError> {
         let no_replica = ReplicaId(0);
-        let message = Frame {
+        let mut span = Span::client("peer.request");
+        let mut message = Frame {
             request_id,
             ..frame(kind, partition, no_replica, no_replica, body)
         };
-        self.network
-            .peers
-            .call(to, Lane::Request, message, deadline)
-            .await
+        if span.is_recording() {
+            span.set_text("holdfast.peer.kind", kind.as_str_name());
+            span.set_number("holdfast.peer.node", to.0);
+            span.set_number("holdfast.partition", partition.0);
+            message.trace_context = span.encode().into();
+        }
+        let peers = &self.network.peers;
+        let result = peers.call(to, Lane::Request, message, deadline).await;
+        result.inspect_err(|_| span.fail("rejected or no response"))
     }
 
     /// Opens a response stream from another node's [`RequestHandler`]. Only `KIND_WATCH` is supported.

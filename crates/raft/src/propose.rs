@@ -23,12 +23,14 @@ use machine::{Batch, Command, Outcome, Reply};
 use openraft::errors::{ClientWriteError, ForwardToLeader};
 use openraft::raft::ClientWriteResult;
 use prost::Message;
+use telemetry::Span;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::timeout;
 use types::limits::{BATCH_DELAY_MS, ENTRIES_IN_FLIGHT, KEY_BYTES, REQUEST_BYTES};
 use types::{NodeId, ReplicaId};
 
 use crate::error::ProposeError;
+use crate::quiescence;
 use crate::replica::Group;
 use crate::types::{EncodedBatch, ProposalResponder, ReplicaNode, TypeConfig};
 
@@ -57,6 +59,8 @@ pub(crate) struct Proposal {
     command: Command,
     size_bytes: usize,
     responder: oneshot::Sender<ProposeResult>,
+    /// The span of the command's current phase: queue, commit or apply.
+    phase: Span,
 }
 
 /// Queues `command` and waits for its reply.
@@ -65,6 +69,7 @@ pub(crate) async fn propose(
     queue: &ProposalSender,
     command: Command,
     deadline: Duration,
+    span: &Span,
 ) -> ProposeResult {
     if group.own_leader_id().is_none() {
         return Err(not_leader(group));
@@ -78,6 +83,7 @@ pub(crate) async fn propose(
         command,
         size_bytes,
         responder,
+        phase: span.start_child("raft.queue"),
     })?;
     match timeout(deadline, response).await {
         Ok(Ok(result)) => result,
@@ -165,6 +171,7 @@ pub(crate) async fn run(group: Arc<Group>, mut queue: ProposalReceiver) {
         // acquire before a command is available, because `pause` must only wait for entries that are really
         // in flight.
         let permit = group.in_flight.acquire().await;
+        quiescence::wake(&group).await;
         let (proposals, rest) = queue.collect(next);
         first = rest;
         if !submit(&group, proposals, permit).await {
@@ -188,7 +195,12 @@ async fn submit(group: &Arc<Group>, mut proposals: Vec<Proposal>, permit: EntryP
     };
     let mut commands = Vec::with_capacity(proposals.len());
     let mut responders = Vec::with_capacity(proposals.len());
-    for proposal in proposals {
+    let mut phases = Vec::new();
+    for mut proposal in proposals {
+        if proposal.phase.is_recording() {
+            proposal.phase.advance("raft.commit");
+            phases.push(proposal.phase);
+        }
         commands.push(proposal.command);
         responders.push(proposal.responder);
     }
@@ -204,7 +216,7 @@ async fn submit(group: &Arc<Group>, mut proposals: Vec<Proposal>, permit: EntryP
         distribute(result, responders);
         drop(permit.unapplied);
     });
-    let respond = respond.with_permit(permit.uncommitted);
+    let respond = respond.with_permit(permit.uncommitted).with_phases(phases);
     // Bind the write to this leadership: its clock stamp is meaningless under another leader.
     group
         .raft

@@ -1,9 +1,10 @@
 //! Batched ReadIndex for linearizable reads.
 //!
-//! Before serving a read, the leader must confirm with a quorum that it is still the leader. One task per
-//! replica runs one such round for all waiting readers. A reader that arrives during a round waits for the
-//! next one, because the current round may have started before a write that the reader must observe. A round
-//! that finds no quorum is repeated until its readers time out.
+//! Before serving a read, the leader must confirm with a quorum that it is still the leader. A read first tries
+//! the rounds that all groups share ([`crate::confirm`]). Otherwise one task per replica runs a round of
+//! openraft for all waiting readers. A reader that arrives during a round waits for the next one, because the
+//! current round may have started before a write that the reader must observe. A round that finds no quorum
+//! is repeated until its readers time out.
 //!
 //! Invariants:
 //!
@@ -19,13 +20,15 @@ use openraft::ReadPolicy;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{LinearizableReadError, RaftError};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use types::ReplicaId;
 use types::injected_bug::{self, InjectedBug};
 use types::limits::PARTITION_QUEUE;
 
+use crate::confirm;
 use crate::error::ReadError;
 use crate::propose::leader_node;
+use crate::quiescence;
 use crate::replica::Group;
 use crate::state_machine::ApplyProgress;
 use crate::types::LogId;
@@ -61,8 +64,19 @@ pub(crate) async fn read_index(
             leader: group.leader().map(|(_, node)| node),
         });
     }
-    let (reader, response) = oneshot::channel();
+    if injected_bug::is_enabled(InjectedBug::StaleRead)
+        && let Some(id) = group.metrics.borrow_watched().last_applied
+    {
+        return Ok(point(id));
+    }
     let wait = async {
+        if let Some(point) = confirm::on_leader(group).await {
+            if group.progress.applied_index() < point.index {
+                group.progress.applied(point.index).await?;
+            }
+            return Ok(point);
+        }
+        let (reader, response) = oneshot::channel();
         queue.send(reader).await.map_err(|_| ReadError::Stopped)?;
         response.await.map_err(|_| ReadError::Stopped)?
     };
@@ -118,11 +132,10 @@ fn respond_all(waiting: &mut Vec<Reader>, result: Result<ReadPoint, ReadError>) 
 }
 
 async fn run_round(group: &Group) -> Result<Option<ReadPoint>, ReadError> {
-    if injected_bug::is_enabled(InjectedBug::StaleRead)
-        && group.own_leader_id().is_some()
-        && let Some(id) = group.metrics.borrow_watched().last_applied
-    {
-        return Ok(Some(point(id)));
+    // A round sends heartbeats.
+    if quiescence::is_heartbeat_paused(group) {
+        sleep(group.timing.tick()).await;
+        return Ok(None);
     }
     let confirmed = match group.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
         Ok(confirmed) => confirmed,

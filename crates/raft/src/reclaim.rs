@@ -144,6 +144,21 @@ pub(crate) async fn run(
     }
 }
 
+/// Maintains the blob files of all replicas once a second until the node is dropped. This must not wait for a
+/// compaction in [`run`], because garbage collection goes on until it is stopped.
+pub(crate) async fn maintain_blob_files(groups: Weak<Groups>, blocking: Blocking) {
+    let mut tick = tokio::time::interval(CHECK_INTERVAL);
+    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        tick.tick().await;
+        let Some(open) = groups.upgrade().map(|groups| groups.all()) else {
+            return;
+        };
+        let maintain = |replica: Replica| replica.group().store.maintain_blob_files();
+        let _ = blocking.run(move || open.into_iter().for_each(maintain)).await;
+    }
+}
+
 /// Compacts the files of one replica if that is worthwhile. Blocks.
 fn reclaim_replica(
     replica: &Replica,

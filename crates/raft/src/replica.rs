@@ -1,6 +1,8 @@
 //! The local replica of one Raft group.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod status;
+
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -12,6 +14,7 @@ use openraft::alias::WatchReceiverOf;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::metrics::{RaftMetrics, RaftServerMetrics};
 use storage::{PartitionStore, PointView};
+use telemetry::Span;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -20,19 +23,24 @@ use types::{NodeId, PartitionId, ReplicaId};
 use crate::clock::PartitionClock;
 use crate::commit_hint;
 use crate::config::Timing;
+use crate::confirm::{self, VoteRounds};
 use crate::error::{MembershipError, ProposeError, ReadError};
 use crate::listener::ApplyListener;
 use crate::listener::RequestHandler;
+use crate::log_store::ReplicaLog;
 use crate::membership;
 use crate::network::Followers;
 use crate::offers::SnapshotOffers;
 use crate::peer::Peers;
 use crate::propose::{self, InFlight, ProposalSender, Proposed};
+use crate::quiescence::Quiescence;
 use crate::read::{self, ReadPoint, Reader};
 use crate::state_machine::ApplyProgress;
 use crate::storage_errors::{CheckedView, StorageErrorHandler};
 use crate::ticks::TickerState;
-use crate::types::{LeaderId, Raft, TypeConfig};
+use crate::types::{LeaderId, Metrics, Raft, TypeConfig};
+
+pub use status::{LogIndexes, ReplicaStatus};
 
 /// Proposal counters, summed over all groups of a node.
 #[derive(Debug, Default)]
@@ -55,6 +63,7 @@ pub(crate) struct Group {
     pub(crate) raft: Raft,
     pub(crate) metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>,
     pub(crate) server: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
+    pub(crate) log: ReplicaLog,
     pub(crate) store: Arc<dyn PartitionStore>,
     pub(crate) progress: Arc<ApplyProgress>,
     pub(crate) errors: Arc<StorageErrorHandler>,
@@ -70,63 +79,13 @@ pub(crate) struct Group {
     /// Serializes membership changes and leadership transfers.
     pub(crate) change_lock: tokio::sync::Mutex<()>,
     pub(crate) commit_hints: commit_hint::CommitHints,
+    pub(crate) vote_rounds: Arc<VoteRounds>,
     pub(crate) ticker: TickerState,
+    pub(crate) quiescence: Quiescence,
     /// Used to probe the target of a leadership transfer.
     pub(crate) peers: Weak<Peers>,
     pub(crate) counters: Arc<Counters>,
     pub(crate) timing: Timing,
-}
-
-/// A replica's view of its group.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ReplicaStatus {
-    /// The current leader, if known.
-    pub leader: Option<(ReplicaId, NodeId)>,
-    /// Whether this replica is the leader.
-    pub is_leader: bool,
-    /// Current term.
-    pub term: u64,
-    /// Index of the last local log entry, or 0.
-    pub last_log: u64,
-    /// Highest index known to be committed, or 0.
-    pub committed: u64,
-    /// Highest index applied locally, or 0.
-    pub applied: u64,
-    /// The voters. During joint consensus, the union of both configurations.
-    pub voters: Vec<(ReplicaId, NodeId)>,
-    /// The non-voting members.
-    pub learners: Vec<(ReplicaId, NodeId)>,
-    /// Whether the group is in joint consensus.
-    pub is_joint: bool,
-    /// The voter sets that each need a majority: one normally, two during joint consensus.
-    pub quorums: Vec<Vec<ReplicaId>>,
-    /// The match index of each replica. Only set on the leader.
-    pub matched: BTreeMap<ReplicaId, u64>,
-    /// Commands waiting to be proposed.
-    pub queue_depth: usize,
-    /// Time since a quorum last acknowledged this leader. Only set on the leader.
-    pub millis_since_quorum_ack: Option<u64>,
-    /// Why the group stopped, if it did.
-    pub stopped: Option<String>,
-    /// Describes the corruption found in the log or state, if any. The replica must be replaced under a new
-    /// id.
-    pub corruption: Option<String>,
-}
-
-/// A replica's term and log indexes. They are cheaper to read than [`ReplicaStatus`], whose durable fields
-/// change only when one of these does.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct LogIndexes {
-    /// Current term.
-    pub term: u64,
-    /// Index of the last local log entry, or 0.
-    pub last_log: u64,
-    /// Highest index known to be committed, or 0.
-    pub committed: u64,
-    /// Highest index applied locally, or 0.
-    pub applied: u64,
-    /// Highest index purged from the log, or 0.
-    pub purged: u64,
 }
 
 impl Group {
@@ -154,26 +113,40 @@ impl Group {
             .map(|node| NodeId(node.node))
     }
 
-    fn millis_since_quorum_ack(&self) -> Option<u64> {
-        millis_since(&self.metrics.borrow_watched())
+    /// The time since a quorum last acknowledged the local leader.
+    pub(crate) fn quorum_ack_age(&self) -> Option<Duration> {
+        self.quorum_ack_age_in(&self.metrics.borrow_watched())
+    }
+
+    fn quorum_ack_age_in(&self, metrics: &Metrics) -> Option<Duration> {
+        let own = metrics.last_quorum_acked?.elapsed();
+        let shared = self.quiescence.acceptance_age(metrics.vote.leader_id);
+        Some(shared.map_or(own, |shared| shared.min(own)))
+    }
+
+    /// Whether this replica is a quorum by itself.
+    pub(crate) fn is_sole_voter(&self, metrics: &Metrics) -> bool {
+        let voter_sets = metrics.membership_config.membership().get_joint_config();
+        voter_sets
+            .iter()
+            .all(|voters| voters.iter().eq([&self.replica.0]))
     }
 
     /// Milliseconds since this replica last had evidence of a working leader: a message from the leader or, on
     /// the leader, a quorum's acknowledgement.
     fn quorum_age_ms(&self) -> Option<u64> {
-        let contact_ms = self.ticker.contact_age().map(|age| age.as_millis() as u64);
+        let contact = self.ticker.contact_age();
         let metrics = self.metrics.borrow_watched();
-        let voter_sets = metrics.membership_config.membership().get_joint_config();
-        let is_alone = |voters: &BTreeSet<u64>| voters.iter().eq([&self.replica.0]);
-        if metrics.state.is_leader() && voter_sets.iter().all(is_alone) {
+        if metrics.state.is_leader() && self.is_sole_voter(&metrics) {
             return Some(0);
         }
-        contact_ms.into_iter().chain(millis_since(&metrics)).min()
+        let ages = contact.into_iter().chain(self.quorum_ack_age_in(&metrics));
+        ages.min().map(millis)
     }
 
     /// Stops or resumes the partition clock, depending on whether the group has a quorum.
-    pub(crate) fn observe_availability(&self) {
-        let term = self.own_leader_id().map(|leader| leader.term);
+    pub(crate) fn observe_availability(&self, own_leader: Option<LeaderId>) {
+        let term = own_leader.map(|leader| leader.term);
         self.clock.observe(term, self.quorum_age_ms());
     }
 
@@ -203,17 +176,15 @@ impl Group {
                 .map(|(id, log)| (ReplicaId(*id), log.map_or(0, |log| log.index)))
                 .collect(),
             queue_depth: 0,
-            millis_since_quorum_ack: millis_since(&metrics),
+            millis_since_quorum_ack: self.quorum_ack_age_in(&metrics).map(millis),
             stopped: running.or_else(|| ended.then(|| "the Raft core exited unexpectedly".to_owned())),
             corruption: self.errors.corruption().map(str::to_owned),
         }
     }
 }
 
-/// Milliseconds since a quorum last acknowledged the local leader.
-fn millis_since(metrics: &RaftMetrics<TypeConfig>) -> Option<u64> {
-    let acked = metrics.last_quorum_acked?;
-    Some(acked.elapsed().as_millis() as u64)
+fn millis(time: Duration) -> u64 {
+    time.as_millis() as u64
 }
 
 /// The leader according to these metrics, if its node is known.
@@ -309,12 +280,27 @@ impl Replica {
 
     /// Proposes a command and waits until it is applied locally. Leader only.
     pub async fn propose(&self, command: Command, deadline: Duration) -> Result<Proposed, ProposeError> {
-        propose::propose(&self.0.group, &self.0.proposals, command, deadline).await
+        let mut span = Span::child("raft.propose");
+        span.set_number("holdfast.partition", self.0.group.partition.0);
+        let result = propose::propose(&self.0.group, &self.0.proposals, command, deadline, &span).await;
+        match &result {
+            Ok(done) => span.set_number("holdfast.raft.index", done.index),
+            Err(ProposeError::Unknown(_)) => span.fail("outcome unknown"),
+            Err(_) => span.fail("not proposed"),
+        }
+        result
     }
 
     /// Runs ReadIndex and waits until the local state can serve a linearizable read. Leader only.
     pub async fn read_index(&self, deadline: Duration) -> Result<ReadPoint, ReadError> {
+        let _span = Span::child("raft.read_index");
         read::read_index(&self.0.group, &self.0.readers, deadline).await
+    }
+
+    /// Runs ReadIndex on a follower that forms a quorum with its leader, without waiting for the local state. After
+    /// `None`, the caller must request the index from the leader.
+    pub async fn follower_read_index(&self) -> Option<ReadPoint> {
+        confirm::on_follower(&self.0.group).await
     }
 
     /// Waits until the entry at `index` is applied locally.
@@ -325,6 +311,7 @@ impl Replica {
     /// Like [`Replica::wait_applied`], for an entry that the leader has just reported as committed. Advances
     /// the local commit index without waiting for the next append.
     pub async fn wait_committed(&self, point: ReadPoint, deadline: Duration) -> Result<(), ReadError> {
+        let _span = Span::child("raft.wait_applied");
         commit_hint::wait_applied(&self.0.group, point, deadline).await
     }
 
@@ -374,9 +361,17 @@ impl Replica {
         self.0.group.own_leader_id().is_some()
     }
 
+    /// Whether this replica leads an idle group whose heartbeats are shared with those of the node's other groups.
+    pub fn is_quiescent(&self) -> bool {
+        let group = &self.0.group;
+        group
+            .own_leader_id()
+            .is_some_and(|leader| group.quiescence.is_quiescent(leader))
+    }
+
     /// Milliseconds since a quorum last acknowledged this leader. Cheaper than [`Replica::status`].
     pub fn millis_since_quorum_ack(&self) -> Option<u64> {
-        self.0.group.millis_since_quorum_ack()
+        self.0.group.quorum_ack_age().map(millis)
     }
 
     /// Whether the group had a leader with a quorum within the last election timeout. In contrast,

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use machine::Outcome;
 use openraft::RaftTypeConfig;
 use storage::{Checkpoint, IncomingCheckpoint};
+use telemetry::Span;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::offers::ActiveOffer;
@@ -41,6 +42,8 @@ pub struct ProposalResponder<T> {
     callback: Box<dyn FnOnce(T) + Send>,
     /// Released as soon as the entry is committed.
     uncommitted: Option<OwnedSemaphorePermit>,
+    /// The current spans of the entry's sampled commands.
+    phases: Vec<Span>,
 }
 
 impl<T> ProposalResponder<T> {
@@ -49,6 +52,7 @@ impl<T> ProposalResponder<T> {
         ProposalResponder {
             callback: Box::new(callback),
             uncommitted: None,
+            phases: Vec::new(),
         }
     }
 
@@ -59,6 +63,11 @@ impl<T> ProposalResponder<T> {
             ..self
         }
     }
+
+    /// Ends `phases` when the entry is committed, and records its apply after each.
+    pub(crate) fn with_phases(self, phases: Vec<Span>) -> Self {
+        ProposalResponder { phases, ..self }
+    }
 }
 
 impl<T: openraft::OptionalSend + 'static> openraft::raft::responder::Responder<TypeConfig, T>
@@ -66,9 +75,13 @@ impl<T: openraft::OptionalSend + 'static> openraft::raft::responder::Responder<T
 {
     fn on_commit(&mut self, _: LogId) {
         self.uncommitted = None;
+        self.phases
+            .iter_mut()
+            .for_each(|phase| phase.advance("raft.apply"));
     }
 
     fn on_complete(self, result: T) {
+        drop(self.phases);
         (self.callback)(result);
     }
 }

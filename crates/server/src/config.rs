@@ -1,14 +1,17 @@
 //! The configuration file of a controller: the kernel's sections, the features' sections, and logging.
 
+mod redact;
 #[cfg(test)]
 mod tests;
 
 pub use auth::AuthConfig;
 pub use backup::config::{SnapshotsConfig, directory_url};
+pub use console::ConsoleConfig;
 pub use node::config::{
-    Advertise, ClusterConfig, InvalidSetting, Limits, Listen, NodeConfig, RaftConfig, StorageConfig,
-    TlsConfig, TlsMode,
+    Advertise, ClusterConfig, InvalidSetting, Limits, Listen, NodeConfig, RaftConfig, Sizing, StorageConfig,
+    TlsConfig, TlsMode, TracingConfig,
 };
+pub use redact::redact_url;
 use serde::{Deserialize, Serialize};
 
 /// The complete configuration of a controller.
@@ -35,6 +38,10 @@ pub struct Config {
     pub auth: AuthConfig,
     /// The snapshot repository and snapshot settings.
     pub snapshots: SnapshotsConfig,
+    /// The web console on the HTTP port.
+    pub console: ConsoleConfig,
+    /// The collector and the sampling of OpenTelemetry traces.
+    pub tracing: TracingConfig,
     /// Log level and format.
     pub log: LogConfig,
 }
@@ -95,6 +102,7 @@ impl Config {
             raft: self.raft.clone(),
             limits: self.limits.clone(),
             storage: self.storage.clone(),
+            tracing: self.tracing.clone(),
         }
     }
 }
@@ -125,6 +133,12 @@ pub fn validate(config: &Config) -> Vec<InvalidSetting> {
                 text,
             }),
     );
+    errors.extend(config.console.validate());
+    let tracing = config.tracing.validate().into_iter();
+    errors.extend(tracing.map(|(key, text)| InvalidSetting {
+        key: format!("tracing.{key}"),
+        text,
+    }));
     if config.snapshots.encrypt && config.auth.keyring.is_none() {
         errors.push(InvalidSetting {
             key: "snapshots.encrypt".to_owned(),

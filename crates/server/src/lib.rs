@@ -37,8 +37,10 @@ fn register(
     let hub = watch::register(registry);
     etcd::register(registry, &hub);
     cluster::register(registry);
+    cluster::register_diagnostics(registry, config.to_redacted_toml());
     housekeeping::register(registry);
     entities::register(registry);
+    console::register(registry, &config.console, authorizer.store());
     let services = orchestrator::register(registry, &hub, &authorizer);
     register_backup(registry, config, authorizer.store(), repository, &services)
 }

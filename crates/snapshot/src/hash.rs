@@ -86,7 +86,7 @@ pub(crate) struct FileDigests {
 /// Length of the SST file suffix that identifies the file.
 const TAIL_BYTES: usize = 16 * 1024;
 
-/// Caches the hashes of one replica's SST files between snapshots.
+/// Caches the hashes of one replica's SST and blob files between snapshots.
 ///
 /// Name and size do not identify an SST file: file numbers restart in each database, and a replica gets a new
 /// database when it installs a snapshot. The key is derived from the last 16 KiB instead, where RocksDB
@@ -100,7 +100,9 @@ impl HashCache {
     /// Computes the cache key of an immutable file, or returns `None` for any other. Blocks.
     pub fn cache_key(checkpoint: &dyn Checkpoint, file: &CheckpointFile) -> io::Result<Option<Hash>> {
         if !file.name.ends_with(".sst") {
-            return Ok(None);
+            // The tail of a blob file does not identify it.
+            let key = |checksum| Hash::of(format!("{} {} {checksum}", file.name, file.size_bytes).as_bytes());
+            return Ok(checkpoint.checksum(&file.name).map(key));
         }
         let from = file.size_bytes.saturating_sub(TAIL_BYTES as u64);
         let mut hasher = Hasher::default();

@@ -50,6 +50,17 @@ pub fn changes(before: &v1::Spec, after: &v1::Spec) -> Vec<Change> {
         .collect()
 }
 
+/// Returns all fields that a specification sets, as additions, sorted by path.
+pub fn additions(spec: &v1::Spec) -> Vec<Change> {
+    let addition = |(field, after)| Change {
+        field,
+        before: Value::Null,
+        after,
+    };
+    let all = fields(&File::from_spec(spec), spec);
+    all.into_iter().map(addition).collect()
+}
+
 /// Returns the keys of each table whose order matters, by its path.
 fn orders<'a>(path: &str, file: &'a File) -> BTreeMap<String, Vec<&'a str>> {
     fn keys<T>(table: Option<&Ordered<T>>) -> Vec<&str> {

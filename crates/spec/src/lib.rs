@@ -19,7 +19,7 @@ mod tests;
 pub mod units;
 pub mod week;
 
-pub use diff::{Change, changes};
+pub use diff::{Change, additions, changes};
 pub use error::{Error, FieldError};
 pub use file::File;
 pub use machine::service::guard::{action, class};

@@ -144,6 +144,10 @@ pub trait Checkpoint: Send + Sync {
     /// Lists the files, sorted by name. The first call blocks while it reads and verifies the entire
     /// checkpoint. Fails with `InvalidData` if the source state is corrupt.
     fn list(&self) -> io::Result<Vec<CheckpointFile>>;
+    /// Returns the checksum of a listed file that never changes, if it is known without reading the file.
+    fn checksum(&self, _name: &str) -> Option<u64> {
+        None
+    }
     /// Like [`Checkpoint::list`], but logs an error and returns no files on failure. For tests and for copies
     /// within a node, which the receiver verifies.
     fn files(&self) -> Vec<CheckpointFile> {
@@ -207,6 +211,12 @@ pub trait PartitionStore: Send + Sync + 'static {
     fn install(&self, incoming: Box<dyn IncomingCheckpoint>) -> io::Result<()>;
     /// Starts receiving a checkpoint. The current state is unaffected.
     fn receive(&self) -> io::Result<Box<dyn IncomingCheckpoint>>;
+    /// Lets later commits keep large values in blob files. Must be called only if every node can install a
+    /// checkpoint that contains some, and again after an installation.
+    fn allow_blob_files(&self) {}
+    /// Enables blob files once they are needed, and starts or stops their garbage collection. Must be called about
+    /// once a second. Blocks.
+    fn maintain_blob_files(&self) {}
     /// Approximate bytes on disk.
     fn size_bytes(&self) -> u64;
     /// Estimates the bytes of deleted keys and values that still occupy files. Zero for a store that frees

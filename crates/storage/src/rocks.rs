@@ -3,6 +3,7 @@
 //! They must never acknowledge a write earlier than the write order in the crate documentation allows, and
 //! never return data that failed a checksum.
 
+mod blobs;
 mod checkpoint;
 mod codec;
 mod compaction_throttle;

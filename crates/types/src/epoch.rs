@@ -47,7 +47,8 @@ epoch!(
 /// 10. Access control, secrets and the audit log.
 /// 11. Sites, change plans and the guard.
 /// 12. Entities.
-pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(12);
+/// 13. Large values that are stored once, in blob files, and batched lease renewals.
+pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(13);
 
 /// The first version with snapshot jobs.
 pub const SNAPSHOT_JOBS_SINCE: ClusterVersion = ClusterVersion(2);
@@ -103,3 +104,9 @@ pub const CLUSTER_VERSION_OLDEST: ClusterVersion = ClusterVersion(1);
 
 /// The first version with entities.
 pub const ENTITIES_SINCE: ClusterVersion = ClusterVersion(12);
+
+/// The first version that stores a large value once, and whose checkpoints and snapshots may contain blob files.
+pub const LARGE_VALUES_SINCE: ClusterVersion = ClusterVersion(13);
+
+/// The first version with a command that renews several leases.
+pub const BATCHED_RENEWALS_SINCE: ClusterVersion = ClusterVersion(13);

@@ -62,6 +62,17 @@ pub fn journal_namespace(namespace: &str, service: &str) -> String {
     format!("requests.{}.{namespace}.{service}", namespace.len())
 }
 
+/// Checks that `text` can name the initiator of a change. The error says what is expected.
+pub fn check_subject(text: &str) -> Result<(), &'static str> {
+    let is_valid = match text.split_once(':') {
+        Some((kind, name)) => matches!(kind, "user" | "token" | "kubernetes" | "etcd") && !name.is_empty(),
+        None => matches!(text, "anonymous" | "autoscaler"),
+    };
+    is_valid
+        .then_some(())
+        .ok_or("expected user:NAME, token:NAME, kubernetes:NAME, anonymous or autoscaler")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

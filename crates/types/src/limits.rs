@@ -19,6 +19,7 @@ pub const BATCH_COMMANDS: usize = 1024;
 pub const BATCH_BYTES: usize = 1024 * 1024;
 /// Maximum number of commands queued per partition, and the default of `limits.partition_queue`. Further
 /// commands are rejected with a retry hint. Urgent commands, such as lease renewals, are counted separately.
+/// As many renewals per namespace may wait for a node's next batch.
 pub const PARTITION_QUEUE: usize = 8192;
 /// Maximum number of log entries per partition that are proposed but not yet applied.
 pub const ENTRIES_IN_FLIGHT: usize = 4;

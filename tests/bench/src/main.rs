@@ -30,11 +30,23 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::{Parser, ValueEnum};
 
 use crate::measure::entities::{python, servers};
+
+/// The parts that run by default. Together they must stay within 45 minutes.
+const HEADLINE_PARTS: [&str; 8] = [
+    "throughput",
+    "partitions",
+    "values",
+    "listing",
+    "idle",
+    "failover",
+    "keys",
+    "amplification",
+];
 
 /// Measure Holdfast against etcd on this machine.
 #[derive(Parser, Debug)]
@@ -46,8 +58,8 @@ pub struct Options {
     /// The Holdfast binary to measure.
     #[arg(long)]
     holdfast: PathBuf,
-    /// An etcd binary to compare with; repeatable. `throughput` and `lasting` report the best one, other
-    /// parts use the first.
+    /// An etcd binary to compare with; repeatable. `throughput`, `listing`, `amplification` and `lasting`
+    /// report the best one, other parts use the first.
     #[arg(long, value_name = "PROGRAM", default_value = "etcd")]
     etcd: Vec<PathBuf>,
     /// Another Holdfast binary to run in alternation in `throughput`; repeatable. Its results are only
@@ -57,6 +69,9 @@ pub struct Options {
     /// The s3s-fs binary, used as the S3 server for snapshots.
     #[arg(long, default_value = "s3s-fs", value_name = "PROGRAM")]
     s3: PathBuf,
+    /// The kube-apiserver binary, for `listing`.
+    #[arg(long, default_value = "kube-apiserver", value_name = "PROGRAM")]
+    kube_apiserver: PathBuf,
     /// For `entities`, a Python interpreter with Ray and Holdfast's client.
     #[arg(long, default_value = "python3", value_name = "PROGRAM")]
     python: PathBuf,
@@ -85,10 +100,10 @@ pub struct Options {
     /// Puts per second in the sustained-write benchmark.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
     rate: u32,
-    /// Number of shards of the large service in `shards` and `fleet`.
+    /// Number of shards of the large service in `shards`, `fleet` and `console`.
     #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u32).range(1..))]
     shards: u32,
-    /// In `fleet`, the seconds that an instance needs to become ready.
+    /// In `fleet` and `console`, the seconds that an instance needs to become ready.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..))]
     start_seconds: u32,
     /// Number of active entities whose memory `entities` measures. Rust calls a tenth of them, and Python a hundredth.
@@ -97,9 +112,12 @@ pub struct Options {
     /// Print only Ray's call rates. `entities` passes this to a copy of itself in a private network namespace.
     #[arg(long, hide = true)]
     ray_only: bool,
-    /// Run only these parts, in this order.
-    #[arg(long, value_enum, value_delimiter = ',')]
+    /// Run only these parts, in this order. The default is the headline parts.
+    #[arg(long, value_enum, value_delimiter = ',', default_values = HEADLINE_PARTS)]
     only: Vec<Part>,
+    /// Run all parts, which takes about three hours.
+    #[arg(long, conflicts_with = "only")]
+    all: bool,
     /// In `throughput`, run only the loads with this operation; repeatable.
     #[arg(long, value_enum)]
     load: Vec<load::Operation>,
@@ -121,13 +139,21 @@ enum Part {
     Throughput,
     /// Puts and gets with mutual TLS and authorization, compared with plaintext and with etcd.
     Security,
-    /// Scaling of puts and gets with clients, value size, watchers, partitions and nodes.
+    /// Scaling of puts and gets with clients, watchers and nodes.
     Curves,
+    /// Scaling of puts and gets with the size of values.
+    Values,
+    /// Scaling of puts and gets with the number of partitions.
+    Partitions,
     /// Scaling of puts, gets and restart time with the number of keys, up to ten times --keys.
     Keys,
+    /// CPU time of the store while Kubernetes lists 20,000 objects in pages.
+    Listing,
     /// CPU and memory use of an idle cluster.
     Idle,
-    /// Write amplification and memory use under sustained writes.
+    /// Bytes written to disk per byte put, compared with etcd.
+    Amplification,
+    /// Write amplification and memory use under an hour of sustained writes.
     Lasting,
     /// Time to serve again after kill -9, with many keys.
     Restart,
@@ -163,6 +189,8 @@ enum Part {
     Fleet,
     /// Calls, memory use and failover of entities, compared with a service on etcd and with Ray.
     Entities,
+    /// Time and size of the web console's pages, with 1,024 partitions and with the service of `fleet`.
+    Console,
 }
 
 impl Options {
@@ -201,13 +229,16 @@ async fn run(options: &Options) -> anyhow::Result<()> {
         return python::print_ray_rates(options).await;
     }
     let report = report::Report::new(options)?;
-    let parts = match options.only.is_empty() {
+    let parts = match options.all {
         true => Part::value_variants(),
         false => &options.only,
     };
     let mut failed = Vec::new();
     for part in parts {
-        match part.measure(options).await {
+        let started = Instant::now();
+        let measured = part.measure(options).await;
+        progress(format!("{part:?} took {} s", started.elapsed().as_secs()));
+        match measured {
             Ok(sections) => sections
                 .iter()
                 .try_for_each(|section| report.write(section, options))?,
@@ -227,8 +258,12 @@ impl Part {
             Part::Throughput => measure::throughput::run(options).await,
             Part::Security => measure::security::run(options).await,
             Part::Curves => return measure::curves::run(options).await,
+            Part::Values => measure::curves::value_curve(options).await,
+            Part::Partitions => measure::curves::partition_curve(options).await,
             Part::Keys => measure::curves::key_curve(options).await,
+            Part::Listing => measure::listing::run(options).await,
             Part::Idle => measure::idle::run(options).await,
+            Part::Amplification => measure::sustained::amplification(options).await,
             Part::Lasting => measure::sustained::run(options).await,
             Part::Restart => measure::restart::run(options).await,
             Part::Failover => measure::failover::run(options).await,
@@ -247,6 +282,7 @@ impl Part {
             Part::Shards => measure::services::shards::run(options).await,
             Part::Fleet => measure::services::fleet::run(options).await,
             Part::Entities => measure::entities::run(options).await,
+            Part::Console => measure::console::run(options).await,
         };
         Ok(vec![section?])
     }

@@ -1,9 +1,11 @@
 //! The benchmarks, one file each, and their shared helpers. Each starts its own clusters and returns a table.
 
+pub mod console;
 pub mod curves;
 pub mod entities;
 pub mod failover;
 pub mod idle;
+pub mod listing;
 pub mod overload;
 pub mod restart;
 pub mod security;

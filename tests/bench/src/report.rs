@@ -126,8 +126,8 @@ impl Report {
         text.extend(section.rows.iter().map(|row| row.markdown(etcd)));
         let _ = write!(
             text,
-            "\nMeasured {} on {}; rounds: {}",
-            self.date, self.machine, self.rounds
+            "\nMeasured {} on {}; rounds: {}; {}",
+            self.date, self.machine, self.rounds, self.holdfast
         );
         if etcd {
             let _ = write!(text, "; {}", self.etcd);

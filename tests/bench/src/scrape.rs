@@ -1,4 +1,4 @@
-//! Reads a single value from a node's Prometheus metrics.
+//! Reads from a node's HTTP port: a page, or a single value of its Prometheus metrics.
 
 use std::time::Duration;
 
@@ -12,10 +12,7 @@ const SCRAPE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Scrapes `address` and returns the value of the series `name`, which must include its labels.
 pub async fn metric(address: &str, name: &str) -> anyhow::Result<f64> {
-    let text = timeout(SCRAPE_TIMEOUT, read(address)).await;
-    let text = text
-        .with_context(|| format!("scraping {address} timed out"))?
-        .with_context(|| format!("read metrics of {address}"))?;
+    let text = get(address, "/metrics").await?;
     let found = text
         .lines()
         .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
@@ -25,9 +22,24 @@ pub async fn metric(address: &str, name: &str) -> anyhow::Result<f64> {
         .with_context(|| format!("invalid value of {name}: {value}"))
 }
 
-async fn read(address: &str) -> std::io::Result<String> {
+/// Returns the body of a response with status 200.
+pub async fn get(address: &str, path: &str) -> anyhow::Result<String> {
+    let text = timeout(SCRAPE_TIMEOUT, read(address, path)).await;
+    let text = text
+        .with_context(|| format!("reading {address}{path} timed out"))?
+        .with_context(|| format!("read {address}{path}"))?;
+    let (head, body) = text.split_once("\r\n\r\n").unwrap_or_default();
+    let status = head.lines().next().unwrap_or_default();
+    anyhow::ensure!(
+        status.starts_with("HTTP/1.1 200 "),
+        "{address}{path}: {status}: {body:.4000}"
+    );
+    Ok(body.to_owned())
+}
+
+async fn read(address: &str, path: &str) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(address).await?;
-    let request = format!("GET /metrics HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
+    let request = format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
     let mut text = String::new();
     stream.read_to_string(&mut text).await?;

@@ -42,6 +42,11 @@ impl Authority {
         Ok(self.files(name))
     }
 
+    /// Issues a certificate for a server on this machine.
+    pub fn issue_server(&self, name: &str) -> anyhow::Result<()> {
+        self.run(&["issue", "controller", name, "--host", HOST])
+    }
+
     /// The files of a certificate.
     pub fn files(&self, name: &str) -> TlsFiles {
         TlsFiles {
@@ -53,7 +58,7 @@ impl Authority {
 
     /// Issues a certificate for etcd's members, and returns the flags for mutual TLS on both ports.
     pub fn etcd_flags(&self) -> anyhow::Result<Vec<String>> {
-        self.run(&["issue", "controller", "etcd", "--host", HOST])?;
+        self.issue_server("etcd")?;
         let dir = self.dir.display();
         let flags = |port: &str| {
             [

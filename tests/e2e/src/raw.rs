@@ -120,7 +120,7 @@ fn namespaced_request<T>(namespace: Option<&'static str>, message: T) -> Request
 }
 
 /// Whether the server never received the request, so that it is safe to send elsewhere: the connection was
-/// refused, or closed before the request was written.
+/// refused, closed before the request was written, or shut down with a GOAWAY that excludes the request.
 pub fn never_sent(status: &Status) -> bool {
     let mut cause = std::error::Error::source(status);
     // This is how hyper returns a queued request that it never began to send. A status from a server has no
@@ -134,7 +134,65 @@ pub fn never_sent(status: &Status) -> bool {
         {
             return true;
         }
+        // h2 reports a graceful GOAWAY only to streams after the last one that the server accepted (RFC 9113,
+        // section 6.8).
+        if let Some(h2) = error.downcast_ref::<h2::Error>()
+            && (h2.is_go_away() && h2.is_remote() && h2.reason() == Some(h2::Reason::NO_ERROR))
+        {
+            return true;
+        }
         cause = error.source();
     }
     false
+}
+
+#[cfg(test)]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "the server is a script on a real socket"
+)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
+    const PREFACE_BYTES: usize = 24;
+    const HEADERS_TYPE: u8 = 1;
+
+    /// The error of a request to a server that responds with a graceful GOAWAY and closes the connection.
+    async fn error_after_goaway(last_stream: u8) -> Result<Status> {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let address = listener.local_addr()?.to_string();
+        let server = async {
+            let (mut socket, _) = listener.accept().await?;
+            socket.write_all(&SETTINGS).await?;
+            socket.read_exact(&mut [0; PREFACE_BYTES]).await?;
+            let mut header = [0; 9];
+            while header[3] != HEADERS_TYPE {
+                socket.read_exact(&mut header).await?;
+                let length = u32::from_be_bytes([0, header[0], header[1], header[2]]);
+                socket.read_exact(&mut vec![0; length as usize]).await?;
+            }
+            let goaway = [0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, last_stream, 0, 0, 0, 0];
+            socket.write_all(&goaway).await?;
+            socket.shutdown().await?;
+            anyhow::Ok(socket)
+        };
+        let client = async {
+            let mut raw = RawClient::connect(&address).await?;
+            anyhow::Ok(raw.call::<(), ()>("/a.B/C", ()).await.expect_err("no response"))
+        };
+        Ok(tokio::try_join!(server, client)?.1)
+    }
+
+    #[tokio::test]
+    async fn goaway_excuses_only_the_requests_that_it_excludes() -> Result<()> {
+        let excluded = error_after_goaway(0).await?;
+        assert!(never_sent(&excluded), "{excluded:?}");
+        let accepted = error_after_goaway(1).await?;
+        assert!(!never_sent(&accepted), "{accepted:?}");
+        Ok(())
+    }
 }

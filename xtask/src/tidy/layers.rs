@@ -20,7 +20,16 @@ const fn row(layer: u8, name: &'static str, allowed: &'static [&'static str]) ->
 }
 
 /// The crates that every feature crate may use, written as `+kernel` in a row.
-const KERNEL: &[&str] = &["types", "env", "machine", "proto", "storage", "raft", "node"];
+const KERNEL: &[&str] = &[
+    "types",
+    "env",
+    "machine",
+    "proto",
+    "storage",
+    "raft",
+    "node",
+    "telemetry",
+];
 
 /// The layer table. A crate may depend only on crates of lower layers.
 #[rustfmt::skip]
@@ -32,6 +41,7 @@ pub const LAYERS: &[Row] = &[
     row(1, "types", &["holdfast-id"]),
     row(1, "env", &[]),
     row(1, "logsink", &[]),
+    row(1, "telemetry", &[]),
     row(1, "holdfast-api", &["holdfast-id"]),
     row(1, "base2histogram", &[]),
     row(1, "xtask", &[]),
@@ -46,11 +56,11 @@ pub const LAYERS: &[Row] = &[
     row(3, "storage", &["types", "machine"]),
     row(3, "etcd-snapshot", &["types", "machine"]),
     row(4, "snapshot", &["types", "env", "machine", "holdfast-api", "storage", "keyring"]),
-    row(4, "raft", &["types", "env", "machine", "proto", "storage", "holdfast-tls"]),
+    row(4, "raft", &["types", "env", "machine", "proto", "storage", "holdfast-tls", "telemetry"]),
     row(4, "agent", &["types", "env", "logsink", "proto", "holdfast-client", "holdfast-tls", "pki"]),
     row(4, "lb", &["types", "env", "logsink", "proto", "holdfast-client", "holdfast-tls", "pki"]),
     row(5, "kubernetes", &["types", "env", "proto", "agent", "holdfast-client", "holdfast-tls", "pki"]),
-    row(5, "node", &["types", "env", "logsink", "machine", "proto", "storage", "raft", "holdfast-tls"]),
+    row(5, "node", &["types", "env", "logsink", "machine", "proto", "storage", "raft", "holdfast-tls", "telemetry"]),
     row(6, "auth", &["+kernel", "keyring"]),
     row(6, "watch", &["+kernel"]),
     row(6, "housekeeping", &["+kernel"]),
@@ -59,7 +69,8 @@ pub const LAYERS: &[Row] = &[
     row(7, "orchestrator", &["+kernel", "planner", "watch", "auth"]),
     row(7, "entities", &["+kernel", "planner", "auth", "holdfast-entity", "holdfast-client"]),
     row(7, "backup", &["+kernel", "planner", "snapshot", "cluster", "etcd-snapshot", "auth", "keyring"]),
-    row(8, "server", &["+kernel", "watch", "housekeeping", "cluster", "etcd", "orchestrator", "entities", "backup", "logsink", "auth", "keyring"]),
+    row(7, "console", &["+kernel", "auth", "spec", "holdfast-client"]),
+    row(8, "server", &["+kernel", "console", "watch", "housekeeping", "cluster", "etcd", "orchestrator", "entities", "backup", "logsink", "auth", "keyring"]),
     row(9, "holdfast", &["+kernel", "backup", "server", "agent", "kubernetes", "lb", "spec", "holdfast-client", "holdfast-entity", "logsink", "keyring", "holdfast-tls", "pki"]),
     row(9, "released-client", &["types", "env", "client"]),
     row(9, "examples", &["holdfast-client", "holdfast-entity"]),

@@ -9,7 +9,7 @@ import asyncio
 import itertools
 import json
 import os
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any
 
 from ._errors import EntityError, ErrorKind, error_of
@@ -25,6 +25,11 @@ encode = json.JSONEncoder(separators=(",", ":"), allow_nan=False).encode
 
 def decode(text: str | None) -> Any:
     return json.loads(text) if text else None
+
+
+def trace_fields(carrier: Mapping[str, str] | None) -> dict[str, str]:
+    """Selects the fields of W3C Trace Context."""
+    return {key: carrier[key] for key in ("traceparent", "tracestate") if carrier and key in carrier}
 
 
 def millis(seconds: float) -> int:

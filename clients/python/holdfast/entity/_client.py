@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, TypeVar
 
 from ..v1 import entities_pb2 as pb
 from ._app import App
-from ._bridge import Bridge, encode, millis
+from ._bridge import Bridge, encode, millis, trace_fields
 
 _Self = TypeVar("_Self", bound="Entities")
 
@@ -17,7 +17,8 @@ class Entities:
 
     Entities are named `TYPE/ID`; arguments and responses are JSON values. A call is retried until the
     timeout, takes effect at most once, and raises `EntityError` if it does not succeed. The credentials come
-    from the environment, as for `Credentials.from_env`.
+    from the environment, as for `Credentials.from_env`. A call's `trace_context` has a W3C `traceparent` and
+    optionally a `tracestate`, as OpenTelemetry's `inject` writes them; the handler receives both.
 
     Args:
         service: `NAME`, in `HOLDFAST_NAMESPACE` or `default`; or `NAMESPACE/NAME`.
@@ -39,23 +40,49 @@ class Entities:
         if bridge:
             await bridge.close()
 
-    async def call(self, entity: str, method: str, argument: Any = None, *, request_id: str = "") -> Any:
+    async def call(
+        self,
+        entity: str,
+        method: str,
+        argument: Any = None,
+        *,
+        request_id: str = "",
+        trace_context: Mapping[str, str] | None = None,
+    ) -> Any:
         """Runs a handler, and returns its response once its effects are committed.
 
         For at least five minutes, an entity answers a repeated `request_id` with its first response.
         """
-        return await self._call(pb.CALL_DURABLE, entity, method, argument, request_id=request_id)
+        trace = trace_fields(trace_context)
+        return await self._call(pb.CALL_DURABLE, entity, method, argument, request_id=request_id, **trace)
 
-    async def read(self, entity: str, method: str, argument: Any = None, *, stale: bool = False) -> Any:
+    async def read(
+        self,
+        entity: str,
+        method: str,
+        argument: Any = None,
+        *,
+        stale: bool = False,
+        trace_context: Mapping[str, str] | None = None,
+    ) -> Any:
         """Runs a handler that changes nothing. It is linearizable, unless the state may be `stale`."""
-        return await self._call(pb.CALL_STALE if stale else pb.CALL_READ, entity, method, argument)
+        kind = pb.CALL_STALE if stale else pb.CALL_READ
+        return await self._call(kind, entity, method, argument, **trace_fields(trace_context))
 
     async def send(
-        self, entity: str, method: str, argument: Any = None, *, delay: float = 0, request_id: str = ""
+        self,
+        entity: str,
+        method: str,
+        argument: Any = None,
+        *,
+        delay: float = 0,
+        request_id: str = "",
+        trace_context: Mapping[str, str] | None = None,
     ) -> None:
         """Sends a one-way message, and returns once it is stored. It is due after `delay` seconds."""
+        trace = trace_fields(trace_context)
         await self._call(
-            pb.CALL_SEND, entity, method, argument, request_id=request_id, delay_ms=millis(delay)
+            pb.CALL_SEND, entity, method, argument, request_id=request_id, delay_ms=millis(delay), **trace
         )
 
     async def _start(self) -> Bridge:

@@ -8,7 +8,7 @@ from typing import Any
 
 from ..v1 import entities_pb2 as pb
 from ..v1 import entity_store_pb2 as store
-from ._bridge import Bridge, Message, encode, millis
+from ._bridge import Bridge, Message, encode, millis, trace_fields
 
 
 @dataclass(frozen=True)
@@ -62,6 +62,9 @@ class Context:
         self.sender: str | None = invocation["sender"] or None
         #: The same if the handler is repeated. With `entity`, an idempotency key for outside effects.
         self.request_id: str = invocation["request_id"]
+        #: The caller's W3C `traceparent` and `tracestate`, if it has sent them, as a carrier for
+        #: OpenTelemetry's `extract`. `call` and `read` pass them on.
+        self.trace_context: dict[str, str] = trace_fields(invocation)
         self._bridge, self._invocation, self._effects = bridge, invocation["id"], effects
         self._calls = itertools.count()
 

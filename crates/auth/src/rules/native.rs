@@ -324,6 +324,13 @@ fn snapshots() -> Vec<Rule> {
     rules
 }
 
+fn statistics() -> Vec<Rule> {
+    vec![
+        Rule::global("GetRequestHistory", Read, Cluster),
+        Rule::global("GetSnapshotActivity", Read, Snapshots),
+    ]
+}
+
 fn describe_rules(rules: &[v1::AccessRule]) -> String {
     let describe = |rule: &v1::AccessRule| {
         let lists = [
@@ -414,6 +421,8 @@ pub(super) fn services() -> impl Iterator<Item = (&'static str, Vec<Rule>)> {
     let envoy = Rule::requiring("StreamEndpoints", Requirement::AnyRole).long_lived();
     limited.chain(sites::services()).chain([
         ("holdfast.v1.Cluster", cluster()),
+        ("holdfast.v1.Diagnostics", reads(Cluster, &["DescribeNode"])),
+        ("holdfast.v1.Statistics", statistics()),
         ("holdfast.v1.Agents", agents()),
         ("holdfast.v1.Backups", backups()),
         ("holdfast.v1.EntityStore", entities::members()),

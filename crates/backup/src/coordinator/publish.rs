@@ -63,6 +63,7 @@ pub(super) async fn publish(core: Arc<Core>, snapshotter: Arc<Snapshotter>, job:
     };
     let mut intent = timeout(EARLY_INTENT_TIMEOUT, early).await.ok().flatten();
     wait_until_publishing(&core, &snapshotter, job).await;
+    let mut span = crate::spans::child(&core, "snapshot.publish_set", job);
     loop {
         let set = match core.read_meta(|view| read_job(view, job)) {
             Ok(Some(Some((job, parts)))) => build_manifest(&core, &job, &parts),
@@ -91,6 +92,7 @@ pub(super) async fn publish(core: Arc<Core>, snapshotter: Arc<Snapshotter>, job:
             }
             Err(error) => {
                 tracing::warn!(%error, "failed to publish snapshot set");
+                span.fail("failed");
                 return failed(error.summary(types::limits::SNAPSHOT_TEXT_BYTES));
             }
         }

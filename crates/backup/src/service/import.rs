@@ -152,7 +152,7 @@ fn from_api(step: Step) -> RestoreStep {
         },
         sub: event.sub_revision,
         delete: event.deleted,
-        previous: None,
+        ..KvRecord::default()
     };
     match step {
         Step::Begin(begin) => RestoreStep::Import(RestoreImport {

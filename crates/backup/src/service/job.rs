@@ -42,6 +42,7 @@ pub(super) async fn create(
     };
     let job = allocated(service.change(Change::Begin(begin), session).await?)?.id;
     tracing::info!(parent: &job_span(job), "started requested snapshot job");
+    crate::spans::link_request(service.core(), job);
     Ok(job_stream(service, job))
 }
 

@@ -15,6 +15,7 @@ use node::Core;
 use node::disk_guard::DiskGuard;
 use snapshot::{Cause, Error, Manifest, Progress, QueuePosition, Revision, Stage, Upload};
 use storage::{Checkpoint, PartitionStore};
+use telemetry::Span;
 use types::PartitionId;
 use types::epoch::SNAPSHOT_IMAGES_SINCE;
 use types::injected_bug::{self, InjectedBug};
@@ -42,8 +43,8 @@ pub(super) struct Attempt {
     pub(super) position: QueuePosition,
     /// Whether an earlier attempt at this task has failed.
     pub(super) is_retry: bool,
-    /// Comma-separated ids of the jobs waiting for this snapshot, for logging.
-    pub(super) jobs: String,
+    /// The jobs waiting for this snapshot, for logs and traces.
+    pub(super) jobs: Vec<u64>,
 }
 
 /// Takes the snapshot, and aborts if free disk space runs low. Must run on the snapshot runtime.
@@ -104,7 +105,7 @@ async fn publish(
 
     let clock = snapshotter.env.clock.clone();
     let queued_ms = clock.now_ms();
-    let export_permit = snapshotter.scheduler.export.acquire(attempt.position).await;
+    let export_permit = queued(snapshotter.scheduler.export.acquire(attempt.position)).await;
     let begun_ms = clock.now_ms();
     tracker.mark_started();
     tracker.record(Progress::Waited(begun_ms - queued_ms));
@@ -146,6 +147,12 @@ async fn publish(
         duration_ms: clock.now_ms() - begun_ms,
         written_bytes: frozen.written_bytes,
     })
+}
+
+/// Records the wait for a permit as a span.
+async fn queued<T>(permit: impl Future<Output = T>) -> T {
+    let _span = Span::child("snapshot.queue");
+    permit.await
 }
 
 fn failure_cause(cause: &Cause) -> FailureCause {

@@ -144,7 +144,7 @@ fn assigned_attempts(tasks: &[Task], manual_jobs: &[u64], node: u64) -> BTreeMap
                 number: running.attempt,
             },
             is_retry: !task.failures.is_empty(),
-            jobs: trace::job_ids(task),
+            jobs: task.waiters.iter().map(|waiter| waiter.job).collect(),
         };
         Some((running.attempt, attempt))
     });
@@ -163,20 +163,26 @@ impl Runner {
             let keep = assigned.contains_key(number);
             if !keep {
                 attempt.abort();
-                snapshotter.attempts.lock().remove(number);
+                snapshotter.end_attempt(*number, true);
             }
             keep
         });
         self.finished
             .retain(|number, finished| !finished.submitted || assigned.contains_key(number));
         for (number, attempt) in assigned {
+            // Another job may have joined a running attempt.
+            if let Some(tracker) = snapshotter.attempts.lock().get(&number) {
+                tracker.add_jobs(&attempt.jobs);
+            }
             if self.running.contains_key(&number) || self.finished.contains_key(&number) {
                 continue;
             }
             if attempt.is_retry {
                 snapshotter.shared.metrics.retried(attempt.partition);
             }
-            let tracker = Arc::new(AttemptProgress::new(attempt.partition));
+            let wall_ms = snapshotter.env.clock.wall_ms();
+            let tracker = Arc::new(AttemptProgress::new(attempt.partition, wall_ms));
+            tracker.add_jobs(&attempt.jobs);
             snapshotter.attempts.lock().insert(number, tracker.clone());
             let span = trace::attempt_span(&attempt.jobs, attempt.partition.0, number);
             let taking = run_attempt(core.clone(), snapshotter.clone(), attempt, tracker).instrument(span);
@@ -188,8 +194,8 @@ impl Runner {
     fn finish(&mut self, snapshotter: &Snapshotter, result: AttemptReport) {
         let number = result.attempt;
         self.running.remove(&number);
-        let tracker = snapshotter.attempts.lock().remove(&number);
-        let waited_ms = tracker.map_or(0, |tracker| tracker.waited_ms());
+        let failed = !matches!(result.outcome, Some(Outcome::Taken(_)));
+        let waited_ms = snapshotter.end_attempt(number, failed);
         snapshotter.shared.metrics.record_attempt(&result, waited_ms);
         self.finished.insert(
             number,
@@ -245,7 +251,15 @@ async fn run_attempt(
 ) -> AttemptReport {
     let (partition, node) = (attempt.partition, core.node_id().0);
     let number = attempt.number;
-    let taken = attempt::take(core, snapshotter, attempt, tracker.clone()).await;
+    let mut span = crate::spans::attempt(&core, &attempt.jobs);
+    span.set_number("holdfast.partition", partition.0);
+    let taken = span
+        .scope(attempt::take(core, snapshotter, attempt, tracker.clone()))
+        .await;
+    match &taken {
+        Ok(taken) => span.set_number("holdfast.snapshot.sent_bytes", taken.sent_bytes),
+        Err(_) => span.fail("failed"),
+    }
     tracker.record_span();
     match &taken {
         Ok(taken) => tracing::info!(
@@ -301,7 +315,7 @@ mod tests {
             (assigned[&11].min_index, position.since_ms, position.number),
             (3, 7, 11)
         );
-        assert_eq!(assigned[&11].jobs, "4");
+        assert_eq!(assigned[&11].jobs, [4]);
         assert!(assigned[&14].is_retry && !assigned[&11].is_retry);
     }
 }

@@ -97,6 +97,8 @@ pub struct Call {
     kind: i32,
     request_id: String,
     delay_ms: u64,
+    traceparent: String,
+    tracestate: String,
     pub timeout_ms: Option<u64>,
     /// For a handler's call, the ID of its invocation and the number of its earlier calls.
     pub parent: Option<(u64, u32)>,
@@ -112,6 +114,8 @@ impl From<Call> for v1::EntityCall {
             request_id: call.request_id,
             delay_ms: call.delay_ms,
             chain: Vec::new(),
+            traceparent: call.traceparent,
+            tracestate: call.tracestate,
         }
     }
 }
@@ -204,6 +208,10 @@ pub enum Output<'a> {
         payload: &'a str,
         sender: &'a str,
         request_id: &'a str,
+        #[serde(skip_serializing_if = "str::is_empty")]
+        traceparent: &'a str,
+        #[serde(skip_serializing_if = "str::is_empty")]
+        tracestate: &'a str,
         read_only: bool,
     },
     /// The invocation's result is no longer needed.

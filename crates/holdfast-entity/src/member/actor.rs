@@ -187,9 +187,9 @@ impl Actor {
         self.work.fail(&error);
         let (runtime, name, epoch, error) = (&self.runtime, &self.name, self.entity.epoch, &error);
         let reject = |call: Call| async move {
-            let id = &call.request.request_id;
+            let (id, traceparent) = (&call.request.request_id, crate::trace::sampled(&call.request));
             let outcome = runtime
-                .commit_response(name, epoch, id, Err(error.clone()), Vec::new())
+                .commit_response(name, epoch, id, traceparent, Err(error.clone()), Vec::new())
                 .await;
             call.respond(outcome);
         };
@@ -234,6 +234,8 @@ impl Actor {
             timer: String::new(),
             request_id: String::new(),
             chain: Vec::new(),
+            traceparent: String::new(),
+            tracestate: String::new(),
             deadline: Instant::now() + self.runtime.handler_timeout,
             is_read_only: false,
             router: Some(router),
@@ -362,6 +364,8 @@ fn for_call(call: &v1::EntityCall, blank: Invocation) -> Invocation {
         sender: call.chain.last().cloned().unwrap_or_default(),
         request_id: call.request_id.clone(),
         chain: call.chain.clone(),
+        traceparent: call.traceparent.clone(),
+        tracestate: call.tracestate.clone(),
         ..blank
     }
 }

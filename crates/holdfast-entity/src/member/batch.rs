@@ -199,10 +199,13 @@ impl Batch {
             max_attempts: 0,
         });
         match &job {
-            Job::Call(call) => self
-                .update
-                .responses
-                .push(remember(&call.request.request_id, &outcome)),
+            Job::Call(call) => {
+                let update = &mut self.update;
+                update
+                    .responses
+                    .push(remember(&call.request.request_id, &outcome));
+                update.traceparents.extend(crate::trace::sampled(&call.request));
+            }
             Job::Message(message) if failure.is_none() => self.update.consumed.push(message.id),
             Job::Message(_) | Job::Activate => {}
         }

@@ -7,7 +7,7 @@ use crate::error::{Outcome, to_response};
 use crate::router::is_write;
 use crate::v1::entity_owner_server::{EntityOwner, EntityOwnerServer};
 use crate::v1::{self, EntityCallKind, UpdateStatus};
-use crate::{Error, ErrorKind, check_call};
+use crate::{Error, ErrorKind, check_call, trace};
 use futures::StreamExt;
 use holdfast_client::Transport;
 use holdfast_tls::{ClientAuth, HTTP2, Tls};
@@ -131,6 +131,7 @@ impl Server {
         }
         let mut call = request.call.unwrap_or_default();
         check_call(&call)?;
+        trace::sanitize(&mut call);
         if call.request_id.is_empty() && is_write(&call) {
             call.request_id = shared.router.new_request_id();
         }
@@ -178,6 +179,7 @@ impl Server {
             .type_of(&call.entity)
             .map(|_| Vec::new())
             .map_err(Error::from);
+        let traceparent = trace::sampled(&call);
         let send = v1::EntityAction {
             method: call.method,
             payload: call.payload,
@@ -186,7 +188,14 @@ impl Server {
         };
         let actions = outcome.is_ok().then_some(send).into_iter().collect();
         runtime
-            .commit_response(&call.entity, epoch, &call.request_id, outcome, actions)
+            .commit_response(
+                &call.entity,
+                epoch,
+                &call.request_id,
+                traceparent,
+                outcome,
+                actions,
+            )
             .await
     }
 }
@@ -198,6 +207,7 @@ impl Runtime {
         entity: &str,
         epoch: u64,
         request_id: &str,
+        traceparent: Option<String>,
         outcome: Outcome,
         actions: Vec<v1::EntityAction>,
     ) -> Outcome {
@@ -206,6 +216,7 @@ impl Runtime {
             epoch,
             responses: vec![remember(request_id, &outcome)],
             actions,
+            traceparents: traceparent.into_iter().collect(),
             ..Default::default()
         };
         let result = self.shared.store.commit(update).await?;

@@ -167,7 +167,7 @@ const COMMENTS: &[(&str, &str)] = &[
     ),
     (
         "worker_threads",
-        "Number of worker threads. 1 is fastest on up to four cores.",
+        "Number of worker threads. 0 means 1 on up to four CPUs, otherwise half of them, at most 16.",
     ),
     (
         "[listen]",
@@ -178,7 +178,7 @@ const COMMENTS: &[(&str, &str)] = &[
         "peer",
         "Traffic between controllers. Do not expose it to clients.",
     ),
-    ("http", "/metrics, /livez and /readyz."),
+    ("http", "/metrics, /livez, /readyz and /console."),
     (
         "[advertise]",
         "Addresses that others connect to, as host:port. The keys client, peer and http default to [listen].",
@@ -267,11 +267,17 @@ const COMMENTS: &[(&str, &str)] = &[
         "drain_timeout_ms",
         "Maximum time a shutdown waits for leader transfers and in-flight requests, in milliseconds.",
     ),
-    ("[storage]", "Memory used by the storage engine."),
-    ("cache_bytes", "Size of the block cache, in bytes."),
+    (
+        "[storage]",
+        "Memory used by the storage engine. Shares refer to the host's memory or the cgroup's limit.",
+    ),
+    (
+        "cache_bytes",
+        "Size of the block cache, in bytes. 0 means 1/64 of the memory, from 32 MiB to 4 GiB.",
+    ),
     (
         "write_buffers_bytes",
-        "Total size of the write buffers of all partitions, in bytes.",
+        "Total size of all write buffers, in bytes. 0 means 1/256 of the memory, from 96 MiB to 1 GiB.",
     ),
     (
         "[auth]",
@@ -331,6 +337,33 @@ const COMMENTS: &[(&str, &str)] = &[
     (
         "encrypt",
         "Whether new snapshots and backups are encrypted with auth.keyring.",
+    ),
+    ("[console]", "The web console on the HTTP port."),
+    ("enabled", "Whether the console is served at /console."),
+    (
+        "hosts",
+        "Further host names under which browsers reach the console, such as that of a proxy.",
+    ),
+    (
+        "allow_actions",
+        "Whether anyone may run actions, such as scaling a service, while authorization is off.",
+    ),
+    (
+        "show_data",
+        "Whether anyone may see keys, logs and environment variables while authorization is off.",
+    ),
+    (
+        "[tracing]",
+        "OpenTelemetry traces. They are off until the key `endpoint` names an OTLP/HTTP collector, such as\n\
+     \"http://127.0.0.1:4318\". Headers for it come from OTEL_EXPORTER_OTLP_HEADERS.",
+    ),
+    (
+        "sample_ratio",
+        "Fraction of client requests to trace, from 0 to 1. Snapshot jobs and failovers are always traced.",
+    ),
+    (
+        "parent_based",
+        "Whether the sampled flag of a request's traceparent decides in place of sample_ratio.",
     ),
     ("[log]", "Logging to stderr."),
     (

@@ -26,9 +26,9 @@ Examples:
   holdfast dev --secure                           with TLS, authorization and encrypted snapshots
   kill -9 $(cat holdfast-dev/node-2/pid)          kill a node; dev prints how to restart it
 
-Node i (from 1) listens on 127.0.0.1: for clients on port BASE + 10(i-1), for peers on the next port, and for metrics
-and health checks on the one after that. A line starting with `ready` is printed to stdout once every partition has a
-leader and, if all nodes are running, all its replicas. From then on a three-node cluster tolerates one failure.
+Node i (from 1) listens on 127.0.0.1: for clients on port BASE + 10(i-1), for peers on the next port, and for metrics,
+health checks and the console on the one after that. A line starting with `ready` is printed to stdout once every
+partition has a leader and, if all nodes are running, all its replicas. From then on three nodes tolerate one failure.
 Ctrl-C stops all nodes. Starting again with the same directory keeps the data.
 
 --secure creates a CA and certificates in DIR/tls, a keyring in DIR/keyring, and a context for the administrator, which
@@ -330,6 +330,12 @@ impl Dev {
                 "connect with: export HOLDFAST_ENDPOINTS={}",
                 self.plan.endpoints()
             );
+        }
+        if let Some(url) = self.plan.console_url() {
+            eprintln!("console: {url}");
+            if self.plan.secure {
+                eprintln!("a token for its login: holdfast auth token create console --role admin");
+            }
         }
         print_in_background(format!(
             "ready: {} controller{}, {} partitions, endpoints {}",

@@ -165,14 +165,7 @@ fn positive_duration(text: &str) -> std::result::Result<Duration, String> {
 
 /// Accepts only what can name an initiator. An override for anything else would exempt no one.
 fn subject(text: &str) -> std::result::Result<String, &'static str> {
-    let is_valid = match text.split_once(':') {
-        Some((kind, name)) => matches!(kind, "user" | "token" | "kubernetes" | "etcd") && !name.is_empty(),
-        None => matches!(text, "anonymous" | spec::class::AUTOSCALER),
-    };
-    match is_valid {
-        true => Ok(text.to_owned()),
-        false => Err("expected user:NAME, token:NAME, kubernetes:NAME, anonymous or autoscaler"),
-    }
+    types::id::check_subject(text).map(|()| text.to_owned())
 }
 
 /// Awaits a request about a service.

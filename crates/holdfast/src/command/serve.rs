@@ -4,8 +4,8 @@ use super::signals::Signals;
 use crate::config::{Overrides, load};
 use crate::failure::{Failure, Result};
 use crate::{logging, process};
-use env::Env;
-use server::config::Config;
+use env::{Env, Resources};
+use server::config::{Config, Sizing};
 use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -62,7 +62,18 @@ pub fn run(args: &Args) -> Result {
     result
 }
 
-fn serve(config: Config) -> Result {
+fn serve(mut config: Config) -> Result {
+    let resources = Resources::detect();
+    let sizing = Sizing::new(&config.kernel(), resources);
+    tracing::info!(
+        cpus = resources.cpus,
+        memory_bytes = resources.memory_bytes,
+        worker_threads = sizing.worker_threads,
+        cache_bytes = sizing.cache_bytes,
+        write_buffers_bytes = sizing.write_buffers_bytes,
+        "sized for this host"
+    );
+    config.node.worker_threads = sizing.worker_threads;
     let runtime = runtime(config.node.worker_threads)
         .map_err(|error| Failure::failed(format!("cannot start the async runtime: {error}")))?;
     // Spawn, so that with several threads the controller runs on a worker and the main thread only waits.

@@ -106,6 +106,7 @@ fn log_variables_are_not_node_specific() {
         ("HOLDFAST_LISTEN_CLIENT", true),
         ("HOLDFAST_CONFIG", true),
         ("HOLDFAST_LOG_LEVEL", false),
+        ("HOLDFAST_TRACING_ENDPOINT", false),
         ("PATH", false),
     ] {
         assert_eq!(is_node_specific(variable), expected, "{variable}");

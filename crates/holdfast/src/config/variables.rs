@@ -23,9 +23,10 @@ pub fn get(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !is_empty(value))
 }
 
-/// Whether a variable configures a single controller. Log settings may be shared by several.
+/// Whether a variable configures a single controller. Log and tracing settings may be shared by several.
 pub fn is_node_specific(variable: &str) -> bool {
-    variable.starts_with(PREFIX) && !variable.starts_with("HOLDFAST_LOG_")
+    let is_shared = variable.starts_with("HOLDFAST_LOG_") || variable.starts_with("HOLDFAST_TRACING_");
+    variable.starts_with(PREFIX) && !is_shared
 }
 
 /// Whether a value counts as unset.

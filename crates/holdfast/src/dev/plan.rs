@@ -13,8 +13,8 @@
 
 use crate::failure::{Failure, Result};
 use serde::{Deserialize, Serialize};
-use server::config::Config;
-use std::net::TcpListener;
+use server::config::{Config, TlsMode};
+use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
 /// Maximum number of nodes.
@@ -25,6 +25,8 @@ pub const DEFAULT_BASE_PORT: u16 = 2379;
 pub const DEFAULT_ENDPOINTS: &str = "127.0.0.1:2379,127.0.0.1:2389,127.0.0.1:2399";
 /// Distance between the client ports of consecutive nodes.
 const STEP: u16 = 10;
+/// Settings of a node whose HTTP port is on loopback, unless `--set` overrides them.
+const OPEN_CONSOLE: [&str; 2] = ["console.allow_actions=true", "console.show_data=true"];
 
 /// The ports and directory of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,7 +37,7 @@ pub struct NodePlan {
     pub client_port: u16,
     /// Serves other nodes.
     pub peer_port: u16,
-    /// Serves metrics and health.
+    /// Serves metrics, health and the console.
     pub http_port: u16,
     /// DIR/node-i
     pub dir: PathBuf,
@@ -168,6 +170,15 @@ impl Plan {
             .join(",")
     }
 
+    /// The URL of the first node's console, unless `--set` has turned it off.
+    pub fn console_url(&self) -> Option<String> {
+        let config = Config::parse(&std::fs::read_to_string(self.nodes[0].config()).ok()?).ok()?;
+        let uses_tls = config.tls.http >= Some(TlsMode::Prefer);
+        let scheme = if uses_tls { "https" } else { "http" };
+        let url = format!("{scheme}://{}/console", config.listen.http);
+        config.console.enabled.then_some(url)
+    }
+
     /// Records the fixed settings on the first run, and rejects changes to them on later runs.
     pub fn remember(&self) -> Result {
         let now = FixedSettings {
@@ -194,16 +205,23 @@ impl Plan {
     /// Writes the configuration files of all nodes.
     pub fn write_configs(&self, settings: &[String]) -> Result {
         for node in &self.nodes {
-            let overrides = crate::config::Overrides {
-                settings: settings.to_vec(),
-                ..Default::default()
-            };
             let path = node.config();
             let failed = |error: std::io::Error| Failure::failed(format!("{}: {error}", path.display()));
             std::fs::create_dir_all(&node.dir).map_err(failed)?;
             std::fs::write(&path, self.config_of(node).to_toml()).map_err(failed)?;
             // This process's HOLDFAST_* variables do not apply to the nodes.
-            let config = crate::config::layered(Some(&path), [], &overrides)?;
+            let layered = |defaults: &[String]| {
+                let overrides = crate::config::Overrides {
+                    settings: [defaults, settings].concat(),
+                    ..Default::default()
+                };
+                crate::config::layered(Some(&path), [], &overrides)
+            };
+            let mut config = layered(&[])?;
+            let http = config.listen.http.parse::<SocketAddr>();
+            if http.is_ok_and(|address| address.ip().is_loopback()) {
+                config = layered(&OPEN_CONSOLE.map(str::to_owned))?;
+            }
             std::fs::write(&path, config.to_toml()).map_err(failed)?;
         }
         Ok(())

@@ -11,7 +11,7 @@ use types::limits;
 
 use super::budget::{ByteBudget, delete_cost_bytes, kv_cost_bytes};
 use super::{CommandError, Context, refusal};
-use crate::command::{DeleteRangeRequest, KeyValue, LINKED_HISTORY_FORMAT, PutRequest};
+use crate::command::{DeleteRangeRequest, KeyValue, LARGE_VALUES_FORMAT, LINKED_HISTORY_FORMAT, PutRequest};
 use crate::outcome::{CommandResult, Deleted, Event, EventKind, Events, Put, Refusal, RefusalKind};
 use crate::record::key::{self, UserRange};
 use crate::record::kv::{self, EventPosition, KvRecord, Namespace};
@@ -65,6 +65,11 @@ impl<'c, 'v> Write<'c, 'v> {
         })
     }
 
+    /// Allocates space for exactly `count` events. Watches keep them in memory, including any spare capacity.
+    pub fn expect_events(&mut self, count: usize) {
+        self.events.reserve_exact(count);
+    }
+
     /// The revision that reads within this write see: the new one once anything has changed.
     pub fn current(&self) -> i64 {
         self.metadata.revision + i64::from(!self.events.is_empty())
@@ -75,10 +80,13 @@ impl<'c, 'v> Write<'c, 'v> {
         self.metadata.revision + 1
     }
 
-    /// Reads a head record by its encoded key.
-    fn head(&self, head_key: &Bytes) -> Result<Option<KvRecord>, ViewError> {
-        let bytes = self.context.overlay.read(head_key)?;
-        bytes.map(|bytes| decode("a head record", bytes)).transpose()
+    /// Decodes a head record, with its value.
+    fn decode_head(&self, record: &Bytes) -> Result<KvRecord, ViewError> {
+        kv::resolve(
+            &self.context.overlay,
+            self.space,
+            decode("a head record", record.clone())?,
+        )
     }
 
     /// Returns the back pointer to store. It is omitted until the partition has seen the linked format,
@@ -90,10 +98,9 @@ impl<'c, 'v> Write<'c, 'v> {
     /// Writes a key.
     pub fn put(&mut self, request: &PutRequest) -> Result<Put, CommandError> {
         let head_key = key::head(self.space, &request.key);
-        let (previous, before) = self
-            .head(&head_key)?
-            .map(|record| (record.position(), record.kv))
-            .unzip();
+        let old_head = self.context.overlay.get(&head_key)?;
+        let old = old_head.as_ref().map(|old| self.decode_head(old)).transpose()?;
+        let (previous, before) = old.map(|record| (record.position(), record.kv)).unzip();
         let returned = request.prev_kv && !injected_bug::is_enabled(InjectedBug::PreviousForgotten);
         let prev_kv = before.as_ref().filter(|_| returned).cloned();
         if let Some(returned) = &prev_kv {
@@ -125,9 +132,17 @@ impl<'c, 'v> Write<'c, 'v> {
             sub: self.events.len() as u32,
             delete: false,
             previous: self.link(previous),
+            value_omitted: false,
         };
         let encoded = encode(&record);
-        self.context.overlay.put(head_key, encoded.clone())?;
+        let is_large = record.kv.value.len() >= kv::LARGE_VALUE_BYTES;
+        let head = match is_large && self.context.state.format >= LARGE_VALUES_FORMAT {
+            true => encode(&record.without_value()),
+            false => encoded.clone(),
+        };
+        self.context
+            .overlay
+            .replace(head_key, old_head.as_deref(), head)?;
         self.metadata.live_bytes += record.size_bytes();
         match &before {
             Some(before) => self.metadata.live_bytes -= (before.key.len() + before.value.len()) as u64,
@@ -156,6 +171,7 @@ impl<'c, 'v> Write<'c, 'v> {
             sub: self.events.len() as u32,
             delete: true,
             previous: self.link(Some(pending.position)),
+            value_omitted: false,
         };
         let encoded = encode(&record);
         self.metadata.keys -= 1;
@@ -196,9 +212,9 @@ impl<'c, 'v> Write<'c, 'v> {
     ) -> Result<Vec<PendingDelete>, CommandError> {
         let (response_budget, change_budget) = (&mut self.response_budget, &mut self.change_budget);
         let (mut deletes, mut prev_bytes, omitted) = (Vec::new(), self.previous_bytes, self.prev_kvs_omitted);
-        let overlay = &self.context.overlay;
-        each_head(self.context, self.space, range, &mut |head_key, value| {
-            let record: KvRecord = decode("a head record", Bytes::copy_from_slice(value))?;
+        let (overlay, space) = (&self.context.overlay, self.space);
+        each_head(self.context, space, range, &mut |head_key, value| {
+            let record = kv::decode_head(overlay, space, value)?;
             let kv = &record.kv;
             change_budget.charge(delete_cost_bytes(&kv.key))?;
             if wants_prev_kv {
@@ -336,7 +352,7 @@ pub(super) fn each_head(
         return failure.map_or(Ok(()), Err);
     };
     let head_key = key::head(space, user_key);
-    if let Some(value) = overlay.get(&head_key)? {
+    if let Some(value) = overlay.probe(&head_key)? {
         let _ = visit(&head_key, &value)?;
     }
     Ok(())
@@ -450,6 +466,7 @@ pub(super) fn put(
     check_lease(context, space, request.lease)?;
     check_key_exists(context, space, request)?;
     let mut write = Write::begin(context, space)?;
+    write.expect_events(1);
     let result = write.put(request)?;
     write.finish();
     Ok(CommandResult::Put(result))

@@ -9,10 +9,14 @@
 //! Unlike in etcd, keep-alives go through the log. Expiry is also a command: the leader finds overdue leases
 //! in the deadline index and proposes `LeaseExpire` with the generation it saw. See docs/design/leases.md.
 //!
+//! Moving an index entry costs twice as many writes as the renewal itself. `LeaseRenew` therefore leaves the entry
+//! in place while it is at least half a TTL away. If the renewals then stop, the entry comes up early, and
+//! `LeaseExpire` moves it to the real deadline.
+//!
 //! Invariants:
 //!
 //! - A lease never expires before its deadline on the partition clock.
-//! - A keep-alive increments the generation, so an expiry proposed before it has no effect.
+//! - A lease's index entry is never after its deadline.
 //! - A lease past its deadline cannot be renewed, even if `LeaseExpire` has not been applied yet.
 //! - A lease's keys are deleted in one revision, unless they exceed the command's byte budget. In that case
 //!   the lease stays overdue and further `LeaseExpire` commands delete the rest.
@@ -26,7 +30,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::kv_write::{self, Write};
 use super::{CommandError, Context, refusal};
 use crate::command::{LeaseExpire, LeaseGrant};
-use crate::outcome::{CommandResult, Empty, LeaseResult, Refusal, RefusalKind, StepResult};
+use crate::outcome::{CommandResult, Empty, LeaseResult, Refusal, RefusalKind, Renewed, StepResult};
 use crate::record::lease::{Deadline, Lease};
 use crate::record::{Space, decode, encode, key};
 use crate::view::ViewError;
@@ -55,6 +59,7 @@ pub(super) fn grant(
         ttl_s,
         deadline_ms: deadline(context, ttl_s),
         generation: 1,
+        stale_index_ms: None,
     };
     write(context, space, &lease)?;
     metadata.leases += 1;
@@ -76,8 +81,7 @@ pub(super) fn revoke(
             deadline_ms: lease.deadline_ms.min(context.clock_ms()),
             ..lease
         };
-        remove_deadline(context, space, &lease)?;
-        write(context, space, &overdue)?;
+        reindex(context, space, &lease, overdue)?;
     }
     Ok(CommandResult::Empty(Empty {}))
 }
@@ -98,31 +102,64 @@ pub(super) fn keep_alive(
         generation: old.generation + 1,
         ..old
     };
-    remove_deadline(context, space, &old)?;
-    write(context, space, &renewed)?;
+    reindex(context, space, &old, renewed)?;
     Ok(CommandResult::Lease(LeaseResult {
         id,
         ttl_s: renewed.ttl_s,
     }))
 }
 
-/// Handles `LeaseExpire`. Has no effect if the lease was renewed or removed since it was proposed. A result
-/// with `remaining` set means that the command must be repeated.
+/// Handles `LeaseRenew`.
+pub(super) fn renew(context: &Context<'_>, space: Space, ids: &[i64]) -> Result<CommandResult, CommandError> {
+    let clock_ms = context.clock_ms();
+    let mut ttls_s = Vec::with_capacity(ids.len());
+    for id in ids {
+        let Some(old) = read(context, space, *id)?.filter(|lease| lease.deadline_ms > clock_ms) else {
+            ttls_s.push(0);
+            continue;
+        };
+        let renewed = Lease {
+            deadline_ms: deadline(context, old.ttl_s),
+            stale_index_ms: Some(old.index_ms()),
+            ..old
+        };
+        // A restored lease may have had more time left than its TTL.
+        let acceptable = clock_ms.midpoint(renewed.deadline_ms)..=renewed.deadline_ms;
+        match acceptable.contains(&old.index_ms()) {
+            true => context.overlay.put(key::lease(space, *id), encode(&renewed))?,
+            false => reindex(context, space, &old, renewed)?,
+        }
+        ttls_s.push(old.ttl_s);
+    }
+    Ok(CommandResult::Renewed(Renewed { ttls_s }))
+}
+
+/// Replaces a lease, and moves its index entry to the new deadline.
+fn reindex(context: &Context<'_>, space: Space, old: &Lease, mut new: Lease) -> Result<(), ViewError> {
+    new.stale_index_ms = None;
+    remove_deadline(context, space, old)?;
+    write(context, space, &new)
+}
+
+/// Handles `LeaseExpire`. A lease that has been renewed survives. A result with `remaining` set means that the
+/// command must be repeated.
 pub(super) fn expire(
     context: &mut Context<'_>,
     space: Space,
     request: &LeaseExpire,
 ) -> Result<CommandResult, CommandError> {
     let lease = read(context, space, request.id)?;
-    let expired = lease
-        .filter(|lease| lease.generation == request.generation && lease.deadline_ms <= context.clock_ms());
-    if let Some(lease) = expired
-        && !delete_lease(context, space, &lease)?
-    {
-        return Ok(CommandResult::Step(StepResult {
-            remaining: true,
-            removed: 0,
-        }));
+    let is_due =
+        |lease: &Lease| lease.generation == request.generation && lease.index_ms() <= context.clock_ms();
+    match lease.filter(is_due) {
+        Some(lease) if lease.deadline_ms > context.clock_ms() => reindex(context, space, &lease, lease)?,
+        Some(lease) if !delete_lease(context, space, &lease)? => {
+            return Ok(CommandResult::Step(StepResult {
+                remaining: true,
+                removed: 0,
+            }));
+        }
+        Some(_) | None => {}
     }
     Ok(CommandResult::Empty(Empty {}))
 }
@@ -173,7 +210,7 @@ fn allocate_id(context: &Context<'_>, space: Space, counter: &mut u64) -> Result
 
 pub(super) fn write(context: &Context<'_>, space: Space, lease: &Lease) -> Result<(), ViewError> {
     context.overlay.put(key::lease(space, lease.id), encode(lease))?;
-    let index = key::deadline(space, lease.deadline_ms, lease.id);
+    let index = key::deadline(space, lease.index_ms(), lease.id);
     context.overlay.insert(
         index,
         encode(&Deadline {
@@ -183,7 +220,7 @@ pub(super) fn write(context: &Context<'_>, space: Space, lease: &Lease) -> Resul
 }
 
 pub(super) fn remove_deadline(context: &Context<'_>, space: Space, lease: &Lease) -> Result<(), ViewError> {
-    let index = key::deadline(space, lease.deadline_ms, lease.id);
+    let index = key::deadline(space, lease.index_ms(), lease.id);
     context.overlay.remove_known(
         index,
         encode(&Deadline {

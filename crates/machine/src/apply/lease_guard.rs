@@ -48,6 +48,7 @@ impl Body {
         match self {
             Body::Put(put) if put.lease != 0 => leases.extend([put.lease]),
             Body::LeaseRevoke(lease) | Body::LeaseKeepAlive(lease) => leases.extend([lease.id]),
+            Body::LeaseRenew(renewed) => leases.extend(&renewed.ids),
             Body::Txn(txn) => add_leases(txn, &mut leases),
             _ => {}
         }

@@ -15,9 +15,14 @@ use super::{CommandError, refusal, refusal_with_detail};
 use crate::command::{RangeRequest, RangeResponse};
 use crate::outcome::{Refusal, RefusalKind};
 use crate::record::key::{self, UserRange};
-use crate::record::kv::{self, KvRecord, Namespace, Version};
+use crate::record::kv::{self, EventPosition, KvRecord, Namespace, Version};
 use crate::record::{Space, decode};
 use crate::view::{View, ViewError};
+
+/// Number of keys from which a read at a past revision scans the heads. Starting a scan costs several lookups.
+const MIN_SCANNED_KEYS: usize = 3;
+/// That scan ends once it has skipped as many newer heads as the number of keys divided by this.
+const MAX_CHANGED_DIVISOR: usize = 2;
 
 /// What the caller of [`range`] allows and knows.
 #[derive(Clone, Copy)]
@@ -111,8 +116,7 @@ fn collect_current(
     view.scan(&from, &to, found.fetch.is_reverse(), &mut |_, value| {
         count += 1;
         if found.needs_more() {
-            let record = decode::<KvRecord>("a head record", Bytes::copy_from_slice(value));
-            let added = record.map_err(CommandError::from);
+            let added = kv::decode_head(view, space, value).map_err(CommandError::from);
             failure = added.and_then(|record| Ok(found.add(record)?)).err();
         } else if known_count.is_some() {
             return ControlFlow::Break(());
@@ -145,17 +149,62 @@ fn collect_historical(
         &mut |at, version| {
             count += 1;
             if fetch.needs_more(positions.len()) {
-                positions.push((at, version.sub));
+                positions.push(EventPosition {
+                    revision: at,
+                    sub: version.sub,
+                });
             } else if known_count.is_some() {
                 return ControlFlow::Break(());
             }
             ControlFlow::Continue(())
         },
     )?;
-    for (at, sub) in positions {
-        found.add(kv::require_log(view, space, at, sub)?)?;
-    }
+    fetch_events(view, space, range, revision, &positions, found)?;
     Ok(known_count.unwrap_or(count))
+}
+
+/// Adds the events at `positions`, which are those of the range's first keys at `revision`, in scan order.
+///
+/// The log is ordered by revision, so it costs a lookup per key. Most keys of a paged listing have not changed since
+/// its revision, and a scan of their heads finds the same records much faster.
+fn fetch_events(
+    view: &dyn View,
+    space: Space,
+    range: &UserRange,
+    revision: i64,
+    positions: &[EventPosition],
+    found: &mut RangeCollector<'_>,
+) -> Result<(), CommandError> {
+    let logged = |position: &EventPosition| kv::require_log(view, space, position.revision, position.sub);
+    let (mut rest, mut changed, mut failure) = (positions.iter(), 0, None);
+    let reverse = found.fetch.is_reverse();
+    let mut visit = |value: &[u8]| -> Result<bool, CommandError> {
+        let head: KvRecord = decode("a head record", Bytes::copy_from_slice(value))?;
+        if head.kv.mod_revision > revision {
+            changed += 1;
+            return Ok(changed <= positions.len() / MAX_CHANGED_DIVISOR);
+        }
+        for position in rest.by_ref() {
+            if *position == head.position() {
+                found.add(kv::resolve(view, space, head)?)?;
+                break;
+            }
+            found.add(logged(position)?)?;
+        }
+        Ok(rest.len() > 0)
+    };
+    if positions.len() >= MIN_SCANNED_KEYS {
+        let (from, to) = range.heads(space);
+        view.scan(&from, &to, reverse, &mut |_, value| match visit(value) {
+            Ok(true) => ControlFlow::Continue(()),
+            end => {
+                failure = end.err();
+                ControlFlow::Break(())
+            }
+        })?;
+    }
+    failure.map_or(Ok(()), Err)?;
+    rest.try_for_each(|position| Ok(found.add(logged(position)?)?))
 }
 
 /// For each key in the range that was live at `revision`, visits its version at that revision.

@@ -205,6 +205,7 @@ fn check_keys(
             && kv.key.len() <= limits::KEY_BYTES
             && !record.delete
             && record.previous.is_none()
+            && !record.value_omitted
             && (1..=metadata.revision).contains(&kv.mod_revision)
             && positions.insert(position)
             && context.overlay.get(&key::head(space, &kv.key))?.is_none()
@@ -247,6 +248,7 @@ fn fill_leases(
             ttl_s,
             deadline_ms: context.clock_ms().saturating_add(remaining_ms),
             generation: 1,
+            stale_index_ms: None,
         };
         lease::write(context, space, &restored)?;
     }

@@ -17,6 +17,8 @@ mod budgets;
 mod corruption;
 mod housekeeping;
 mod large;
+mod lookups;
+mod renewals;
 mod session;
 
 fn delete(key: &str, range_end: &'static [u8]) -> Body {

@@ -18,7 +18,7 @@ use super::{CommandError, Context, range, refusal};
 use crate::command::{Compare, KeyValue, Operation, OperationResult, RequestOp, ResponseOp, TxnRequest};
 use crate::outcome::{Refusal, RefusalKind, TxnResult};
 use crate::record::key::UserRange;
-use crate::record::kv::{KvRecord, Namespace};
+use crate::record::kv::{KvRecord, Namespace, resolve};
 use crate::record::{Space, decode};
 use crate::write_set::WriteSet;
 
@@ -50,11 +50,13 @@ pub(crate) fn txn(
     kv_write::check_size(request.encoded_len())?;
     let metadata = context.metadata(space)?.clone();
     let path = select_branches(context, space, request)?;
-    let mut bytes = 0;
+    let (mut bytes, mut puts, mut uses_budget) = (0, 0, false);
     for_each_selected(request, &path, &mut |operation| {
         if let Operation::Put(put) = operation {
             bytes += kv_write::put_bytes(context, space, put)?;
+            puts += 1;
         }
+        uses_budget |= !matches!(operation, Operation::Put(put) if !put.prev_kv && !put.ignore_value);
         Ok(())
     })?;
     kv_write::check_quota(&metadata, bytes)?;
@@ -64,8 +66,12 @@ pub(crate) fn txn(
     for_each_selected(request, &path, &mut |operation| {
         check_range_state(&metadata, operation)
     })?;
-    context.overlay.savepoint();
+    // Plain puts cannot be rejected any more, so they need no undo log.
+    if uses_budget {
+        context.overlay.savepoint();
+    }
     let mut write = Write::begin(context, space)?;
+    write.expect_events(puts);
     match execute(&mut write, request, &path) {
         Ok(result) => {
             write.finish();
@@ -126,11 +132,17 @@ fn check(request: &TxnRequest, operations: usize, depth: usize) -> Result<(), Re
 /// It is stricter in two cases that etcd accepts: an open-ended delete, and a delete in one nested
 /// transaction that overlaps a put in an earlier one.
 fn check_intervals(operations: &[RequestOp]) -> Result<WriteSet<Bytes>, Refusal> {
+    let duplicate = || {
+        refusal(
+            RefusalKind::DuplicateKey,
+            "etcdserver: duplicate key given in txn request",
+        )
+    };
     let mut write_set = WriteSet::default();
     for op in operations {
         let mut op_writes = WriteSet::default();
         match &op.operation {
-            Some(Operation::Put(put)) => op_writes.put(put.key.clone()),
+            Some(Operation::Put(put)) if !write_set.put(put.key.clone()) => return Err(duplicate()),
             Some(Operation::DeleteRange(delete)) => {
                 let (begin, end) = UserRange::new(&delete.key, &delete.range_end).bounds();
                 op_writes.delete(begin, end);
@@ -140,13 +152,10 @@ fn check_intervals(operations: &[RequestOp]) -> Result<WriteSet<Bytes>, Refusal>
                 op_writes = check_intervals(&nested.success)?;
                 op_writes.merge(check_intervals(&nested.failure)?);
             }
-            Some(Operation::Range(_)) | None => {}
+            Some(Operation::Put(_) | Operation::Range(_)) | None => continue,
         }
         if write_set.conflicts_with_puts_of(&op_writes) || op_writes.conflicts_with_puts_of(&write_set) {
-            return Err(refusal(
-                RefusalKind::DuplicateKey,
-                "etcdserver: duplicate key given in txn request",
-            ));
+            return Err(duplicate());
         }
         write_set.merge(op_writes);
     }
@@ -180,7 +189,10 @@ fn evaluate_compare(context: &Context<'_>, space: Space, compare: &Compare) -> R
     let range = UserRange::new(&compare.key, &compare.range_end);
     let mut all = None;
     kv_write::each_head(context, space, &range, &mut |_, value| {
-        let record: KvRecord = decode("a head record", Bytes::copy_from_slice(value))?;
+        let mut record: KvRecord = decode("a head record", Bytes::copy_from_slice(value))?;
+        if compare.target == VALUE {
+            record = resolve(&context.overlay, space, record)?;
+        }
         let holds = compare_kv(compare, &record.kv);
         all = Some(holds);
         Ok(if holds {

@@ -72,6 +72,7 @@ fn ticks_and_keep_alives_are_urgent() {
     for (body, is_urgent) in [
         (Body::Tick(Tick::default()), true),
         (Body::LeaseKeepAlive(LeaseId::default()), true),
+        (Body::LeaseRenew(LeaseIds::default()), true),
         (Body::LeaseRevoke(LeaseId::default()), false),
         (Body::Put(PutRequest::default()), false),
     ] {

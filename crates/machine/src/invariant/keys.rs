@@ -117,13 +117,17 @@ fn heads(
     let (mut keys, mut live) = (0, 0);
     for (family_key, value) in family(view, space, Kind::Head)? {
         let record: KvRecord = decode("a head record", value)?;
+        let at = (record.kv.mod_revision, record.sub);
+        let record = match log.get(&at) {
+            Some(event) if event.without_value() == record => event.clone(),
+            _ => record,
+        };
         keys += 1;
         live += record.size_bytes();
         violations.require(record.kv.key == family_key && !record.delete, || {
             format!("{space:?}: the head of {family_key:?} has mismatched contents {record:?}")
         });
         let newest = versions.get(&family_key).and_then(|versions| versions.last());
-        let at = (record.kv.mod_revision, record.sub);
         violations.require(
             newest.is_some_and(|(revision, version)| (*revision, version.sub) == at),
             || {

@@ -17,6 +17,9 @@ pub(super) fn check(view: &dyn View, space: Space, violations: &mut Violations) 
         violations.require(lease.id == id, || {
             format!("{space:?}: the record of lease {id} has mismatched contents {lease:?}")
         });
+        violations.require(lease.index_ms() <= lease.deadline_ms, || {
+            format!("{space:?}: lease {id} is indexed after its deadline: {lease:?}")
+        });
         leases.insert(id, lease);
     }
     let counted = kv::namespace(view, space)?.leases;
@@ -36,7 +39,7 @@ pub(super) fn check(view: &dyn View, space: Space, violations: &mut Violations) 
         indexed += 1;
         let agrees = leases
             .get(&id)
-            .is_some_and(|lease| lease.deadline_ms == deadline_ms && lease.generation == entry.generation);
+            .is_some_and(|lease| lease.index_ms() == deadline_ms && lease.generation == entry.generation);
         violations.require(agrees, || {
             format!("{space:?}: deadline {deadline_ms} of lease {id} is stale")
         });

@@ -95,6 +95,14 @@ pub enum Kind {
 
 /// Length of the prefix that precedes the family key.
 pub const PREFIX_BYTES: usize = 7;
+/// Ends an escaped user key.
+const TERMINATOR: [u8; 2] = [0, 1];
+
+/// Whether a key belongs to the history, whose records are never updated.
+pub fn is_history(key: &[u8]) -> bool {
+    key.get(PREFIX_BYTES - 1)
+        .is_some_and(|kind| [Kind::Version as u8, Kind::Log as u8].contains(kind))
+}
 
 /// Returns the key prefix for `kind`, with capacity for `more` bytes.
 pub(crate) fn start(space: Space, kind: Kind, more: usize) -> Vec<u8> {
@@ -192,7 +200,7 @@ pub fn version(space: Space, user_key: &[u8], revision: i64) -> Bytes {
 }
 
 fn version_start(space: Space, user_key: &[u8]) -> Vec<u8> {
-    let mut key = start(space, Kind::Version, user_key.len() + 12);
+    let mut key = start(space, Kind::Version, user_key.len() + TERMINATOR.len() + 8);
     escape(user_key, &mut key);
     key
 }
@@ -263,13 +271,13 @@ pub fn attachments(space: Space, id: i64) -> (Bytes, Bytes) {
 
 /// Appends the escaped form of a user key.
 pub fn escape(user_key: &[u8], out: &mut Vec<u8>) {
-    for byte in user_key {
-        out.push(*byte);
-        if *byte == 0 {
+    for part in user_key.split_inclusive(|byte| *byte == 0) {
+        out.extend_from_slice(part);
+        if part.ends_with(&[0]) {
             out.push(0xff);
         }
     }
-    out.extend_from_slice(&[0, 1]);
+    out.extend_from_slice(&TERMINATOR);
 }
 
 /// Undoes [`escape`].

@@ -10,12 +10,14 @@
 //! log      revision, sub       -> KvRecord    the put or delete event
 //! ```
 //!
-//! `sub` is the sub-revision: the index of an event within its revision.
+//! `sub` is the sub-revision: the index of an event within its revision. A large value is stored only in the log,
+//! and readers of its head look it up there.
 //!
 //! Invariants, checked by `invariant::check`:
 //!
 //! - Versions and log records correspond one to one.
-//! - A head equals the log record of its key's latest version, which is not a tombstone.
+//! - A head equals the log record of its key's latest version, which is not a tombstone, except that it may omit
+//!   the value.
 //! - If [`KvRecord::previous`] is set, it points to the key's preceding version, unless that was compacted.
 
 use std::ops::ControlFlow;
@@ -167,7 +169,8 @@ impl Namespace {
     }
 }
 
-/// A key-value as stored in a head record or a log record. For a put, both have the same bytes.
+/// A key-value as stored in a head record or a log record. For a put, both have the same bytes unless
+/// the head omits the value.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct KvRecord {
     /// A tombstone has only the key and the mod revision.
@@ -184,7 +187,13 @@ pub struct KvRecord {
     /// [`types::epoch::LINKED_HISTORY_SINCE`].
     #[prost(message, optional, tag = "4")]
     pub previous: Option<EventPosition>,
+    /// Set in a head whose value is only in its log record.
+    #[prost(bool, tag = "5")]
+    pub value_omitted: bool,
 }
+
+/// A put stores a value of at least this size only in the log. Reading a smaller one must not cost a second lookup.
+pub const LARGE_VALUE_BYTES: usize = 4 << 10;
 
 /// The position of an event in the revision log.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
@@ -204,6 +213,13 @@ impl KvRecord {
             revision: self.kv.mod_revision,
             sub: self.sub,
         }
+    }
+
+    /// The head that refers to this event for its value.
+    pub(crate) fn without_value(&self) -> KvRecord {
+        let mut head = self.clone();
+        (head.kv.value, head.value_omitted) = (Bytes::new(), true);
+        head
     }
 
     /// The version record for this event.
@@ -277,8 +293,25 @@ pub(crate) fn is_deleted(view: &dyn View, space: Space) -> Result<bool, ViewErro
 /// Reads the latest state of a live key.
 pub fn head(view: &dyn View, space: Space, user_key: &[u8]) -> Result<Option<KvRecord>, ViewError> {
     view.get(&key::head(space, user_key))?
-        .map(|bytes| decode("a head record", bytes))
+        .map(|bytes| resolve(view, space, decode("a head record", bytes)?))
         .transpose()
+}
+
+/// Returns a head record with its value.
+pub(crate) fn resolve(view: &dyn View, space: Space, head: KvRecord) -> Result<KvRecord, ViewError> {
+    match head.value_omitted {
+        true => require_log(view, space, head.kv.mod_revision, head.sub),
+        false => Ok(head),
+    }
+}
+
+/// Decodes a head record that a scan has found, with its value.
+pub(crate) fn decode_head(view: &dyn View, space: Space, record: &[u8]) -> Result<KvRecord, ViewError> {
+    resolve(
+        view,
+        space,
+        decode("a head record", Bytes::copy_from_slice(record))?,
+    )
 }
 
 /// Reads a record of the revision log.

@@ -21,9 +21,19 @@ pub struct Lease {
     /// When the lease expires unless renewed, on the partition clock.
     #[prost(uint64, tag = "3")]
     pub deadline_ms: u64,
-    /// Incremented by each renewal, which invalidates any expiry proposed before it.
+    /// Incremented by `LeaseKeepAlive`, which invalidates any expiry proposed before it.
     #[prost(uint64, tag = "4")]
     pub generation: u64,
+    /// The earlier deadline under which the lease is still indexed, if a renewal left its index entry in place.
+    #[prost(uint64, optional, tag = "5")]
+    pub stale_index_ms: Option<u64>,
+}
+
+impl Lease {
+    /// The time of the lease's entry in the deadline index. It is never after the deadline.
+    pub fn index_ms(&self) -> u64 {
+        self.stale_index_ms.unwrap_or(self.deadline_ms)
+    }
 }
 
 /// Value of the deadline index.
@@ -43,7 +53,7 @@ pub struct DeadlineEntry {
     pub id: i64,
     /// The generation to pass in `LeaseExpire`.
     pub generation: u64,
-    /// The deadline, on the partition clock.
+    /// [`Lease::index_ms`], on the partition clock.
     pub deadline_ms: u64,
 }
 
@@ -81,14 +91,13 @@ pub(crate) fn first_keys(
 
 /// Returns the ids of all leases in a key space, earliest deadline first.
 pub fn ids(view: &dyn View, space: Space) -> Result<Vec<i64>, ViewError> {
-    let mut entries = Vec::new();
-    let end = key::family(space, Kind::Deadline).1;
-    deadlines(view, space, &end, usize::MAX, &mut entries)?;
-    Ok(entries.into_iter().map(|lease| lease.id).collect())
+    let mut leases: Vec<Lease> = super::read_all(view, key::family(space, Kind::Lease))?;
+    leases.sort_unstable_by_key(|lease| (lease.deadline_ms, lease.id));
+    Ok(leases.into_iter().map(|lease| lease.id).collect())
 }
 
-/// Returns up to `limit` leases with a deadline at or before `clock_ms`, earliest first within each key
-/// space.
+/// Returns up to `limit` index entries at or before `clock_ms`, earliest first within each key space. They include
+/// all overdue leases, and those whose stale entry has to be moved.
 pub fn expired(view: &dyn View, clock_ms: u64, limit: usize) -> Result<Vec<DeadlineEntry>, ViewError> {
     let mut due = Vec::new();
     for space in super::state::namespaces_in(view)? {
@@ -111,7 +120,7 @@ pub fn expired(view: &dyn View, clock_ms: u64, limit: usize) -> Result<Vec<Deadl
     Ok(due)
 }
 
-/// Returns the earliest lease deadline in the partition. While there is one, the leader must keep advancing
+/// Returns the earliest indexed deadline in the partition. While there is one, the leader must keep advancing
 /// the clock through the log.
 pub fn next_deadline(view: &dyn View) -> Result<Option<u64>, ViewError> {
     let mut first: Option<u64> = None;

@@ -12,7 +12,7 @@
 
 use std::ops::ControlFlow;
 
-use xxhash_rust::xxh3::xxh3_128;
+use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
 
 use super::key::{self, Kind};
 use super::{Space, decode, encode};
@@ -75,7 +75,9 @@ impl State {
 
 /// Key of the state record.
 pub fn state_key() -> bytes::Bytes {
-    key::single(Space::PARTITION, Kind::State)
+    // Every batch needs it twice, so it is not allocated.
+    const SLOT: [u8; 2] = Space::PARTITION.slot.0.to_be_bytes();
+    bytes::Bytes::from_static(&[SLOT[0], SLOT[1], 0, 0, 0, 0, Kind::State as u8])
 }
 
 /// Reads the state record. Returns the default before the first batch.
@@ -93,13 +95,21 @@ pub(crate) struct RecordHash {
 }
 
 impl RecordHash {
+    /// Size up to which copying a record into the buffer is cheaper than hashing it in parts.
+    const BUFFER_BYTES: usize = 2048;
+
     /// Hashes one record. The key's length is included so that the boundary between key and value is
     /// unambiguous.
     pub fn hash(&mut self, key: &[u8], value: &[u8]) -> u128 {
+        let parts = [&(key.len() as u32).to_le_bytes(), key, value];
+        if parts.iter().map(|part| part.len()).sum::<usize>() > RecordHash::BUFFER_BYTES {
+            let mut hasher = Xxh3Default::new();
+            parts.iter().for_each(|part| hasher.update(part));
+            return hasher.digest128();
+        }
         self.buffer.clear();
-        self.buffer.extend_from_slice(&(key.len() as u32).to_le_bytes());
-        self.buffer.extend_from_slice(key);
-        self.buffer.extend_from_slice(value);
+        self.buffer.reserve(RecordHash::BUFFER_BYTES);
+        parts.iter().for_each(|part| self.buffer.extend_from_slice(part));
         xxh3_128(&self.buffer)
     }
 }

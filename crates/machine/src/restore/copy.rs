@@ -17,7 +17,7 @@ use types::limits;
 use crate::command::{Restore, RestoreBegin, RestoreFill, RestoreStep, RestoredLease};
 use crate::outcome::Empty;
 use crate::record::key::{self, Kind};
-use crate::record::kv::{self, KvRecord, Namespace};
+use crate::record::kv::{self, Namespace};
 use crate::record::lease::Lease;
 use crate::record::{Space, decode, state};
 use crate::view::{View, ViewError};
@@ -84,7 +84,8 @@ impl SpaceCopy {
                 (leases, next)
             }
             CopyPhase::Keys(from) => {
-                let (mut records, more) = read_chunk::<KvRecord>(view, from, self.source, Kind::Head)?;
+                let read = |head: &[u8]| kv::decode_head(view, self.source, head);
+                let (mut records, more) = read_chunk(view, from, self.source, Kind::Head, read)?;
                 // History is not copied, so the back pointers would dangle.
                 records.iter_mut().for_each(|record| record.previous = None);
                 let leases = Vec::new();
@@ -122,7 +123,8 @@ impl SpaceCopy {
         from: &[u8],
         running: bool,
     ) -> Result<(RestoreStep, Option<Bytes>), ViewError> {
-        let (leases, more) = read_chunk::<Lease>(view, from, self.source, Kind::Lease)?;
+        let read = |lease: &[u8]| decode("a lease", Bytes::copy_from_slice(lease));
+        let (leases, more) = read_chunk(view, from, self.source, Kind::Lease, read)?;
         let restored = |lease: Lease| RestoredLease {
             id: lease.id,
             ttl_s: lease.ttl_s,
@@ -141,21 +143,23 @@ impl SpaceCopy {
 
 /// Reads as many records of a family as fit in one step, starting at `from`. Also returns the key to resume
 /// from.
-fn read_chunk<M: Message + Default>(
+fn read_chunk<M: Message>(
     view: &dyn View,
     from: &[u8],
     source: Space,
     kind: Kind,
+    read: impl Fn(&[u8]) -> Result<M, ViewError>,
 ) -> Result<(Vec<M>, Option<Bytes>), ViewError> {
     let (mut chunk, mut chunk_bytes, mut next) = (Vec::new(), 0, None);
     view.scan(from, &key::family(source, kind).1, false, &mut |key, value| {
+        let record = read(value);
         // A large record gets its own step, because with others it might exceed the size limit of a command.
-        chunk_bytes += value.len() + RECORD_OVERHEAD_BYTES;
+        chunk_bytes += record.as_ref().map_or(0, M::encoded_len) + RECORD_OVERHEAD_BYTES;
         if chunk_bytes > limits::RESTORE_STEP_BYTES && !chunk.is_empty() {
             next = Some(Bytes::copy_from_slice(key));
             return ControlFlow::Break(());
         }
-        chunk.push(decode("a record", Bytes::copy_from_slice(value)));
+        chunk.push(record);
         ControlFlow::Continue(())
     })?;
     Ok((chunk.into_iter().collect::<Result<_, _>>()?, next))

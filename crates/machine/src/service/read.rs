@@ -227,7 +227,7 @@ fn range<M: prost::Message + Default>(
         ControlFlow::Continue(())
     })?;
     let record = |value| {
-        let head: KvRecord = decode("a head record", value)?;
+        let head = kv::resolve(view, space, decode("a head record", value)?)?;
         decode("a service's record", head.kv.value)
     };
     found.into_iter().map(record).collect()

@@ -45,8 +45,13 @@ impl ServiceRecords {
 
     /// Looks up an instance by id.
     pub fn instance(&self, id: u64) -> Option<&Instance> {
-        let index = self.instances.binary_search_by_key(&id, |instance| instance.id);
-        index.ok().map(|index| &self.instances[index])
+        // Ids are allocated consecutively, so there is no need to search until instances have been replaced.
+        let offset = id.checked_sub(self.instances.first()?.id)?;
+        let guess = self.instances.get(offset as usize);
+        guess.filter(|instance| instance.id == id).or_else(|| {
+            let index = self.instances.binary_search_by_key(&id, |instance| instance.id);
+            index.ok().map(|index| &self.instances[index])
+        })
     }
 
     /// The spec of a component, or of the service itself, in a version.

@@ -168,6 +168,18 @@ impl Model {
                 })
             }
             Body::LeaseRevoke(_) | Body::LeaseKeepAlive(_) => refused(RefusalKind::LeaseNotFound),
+            Body::LeaseRenew(renewed) => {
+                let clock_ms = self.clock_ms;
+                let renew = |id| match self.leases.get_mut(id) {
+                    Some(stored) if stored.deadline_ms > clock_ms => {
+                        stored.deadline_ms = clock_ms + stored.ttl_s as u64 * 1000;
+                        stored.ttl_s
+                    }
+                    _ => 0,
+                };
+                let ttls_s = renewed.ids.iter().map(renew).collect();
+                CommandResult::Renewed(Renewed { ttls_s })
+            }
             Body::LeaseExpire(expire) => {
                 let due = self.leases.get(&expire.id).is_some_and(|lease| {
                     lease.generation == expire.generation && lease.deadline_ms <= self.clock_ms

@@ -72,7 +72,7 @@ impl Validator {
                 "must be at most 128 bytes without control characters",
             );
         }
-        self.check_range("node.worker_threads", config.node.worker_threads as u64, 1, 256);
+        self.check_range("node.worker_threads", config.node.worker_threads as u64, 0, 256);
     }
 
     fn addresses(&mut self, config: &Config) {
@@ -227,18 +227,13 @@ impl Validator {
         self.check_range("limits.scrub_ms", limits.scrub_ms, 1000, 30 * 86_400_000);
         self.check_range("limits.drain_timeout_ms", limits.drain_timeout_ms, 100, 600_000);
         let storage = &config.storage;
-        self.check_range(
-            "storage.cache_bytes",
-            storage.cache_bytes as u64,
-            8 << 20,
-            1 << 40,
-        );
-        self.check_range(
-            "storage.write_buffers_bytes",
-            storage.write_buffers_bytes as u64,
-            8 << 20,
-            1 << 40,
-        );
+        let budgets = [
+            ("storage.cache_bytes", storage.cache_bytes),
+            ("storage.write_buffers_bytes", storage.write_buffers_bytes),
+        ];
+        for (key, bytes) in budgets.into_iter().filter(|(_, bytes)| *bytes != 0) {
+            self.check_range(key, bytes as u64, 8 << 20, 1 << 40);
+        }
     }
 }
 

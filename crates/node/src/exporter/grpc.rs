@@ -1,5 +1,7 @@
 //! Counts gRPC calls by method and status code, under the names and labels of Go's gRPC middleware, which
 //! etcd's dashboards query. Only methods in the descriptors are counted, so clients cannot add series.
+//!
+//! A sampled call's span is kept here too, because it ends at the same point and with the same status.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,8 +10,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use http_body_util::BodyExt;
 use prost::Message;
 use prost_types::FileDescriptorSet;
+use telemetry::{Span, Tracer};
 use tonic::body::Body;
-use tonic::codegen::http::{HeaderMap, Response};
+use tonic::codegen::http::{HeaderMap, HeaderValue, Response};
 use tonic::{Code, Status};
 
 use super::MetricsPage;
@@ -18,7 +21,10 @@ use super::MetricsPage;
 const CODES: usize = 17;
 
 /// The counters of all methods, by request path.
-pub(crate) struct GrpcMetrics(BTreeMap<String, Arc<Method>>);
+pub(crate) struct GrpcMetrics {
+    methods: BTreeMap<String, Arc<Method>>,
+    tracer: Tracer,
+}
 
 struct Method {
     service: String,
@@ -31,7 +37,7 @@ struct Method {
 
 impl GrpcMetrics {
     /// Creates counters for the methods in these encoded `FileDescriptorSet`s.
-    pub(crate) fn new(descriptors: &[&[u8]]) -> GrpcMetrics {
+    pub(crate) fn new(descriptors: &[&[u8]], tracer: Tracer) -> GrpcMetrics {
         let decode = |set: &&[u8]| {
             FileDescriptorSet::decode(*set)
                 .expect("the build generated the set")
@@ -53,23 +59,37 @@ impl GrpcMetrics {
                 }
             }
         }
-        GrpcMetrics(methods)
+        GrpcMetrics { methods, tracer }
     }
 
     /// Counts the start of a call, unless its method is unknown.
-    pub(crate) fn start(&self, path: &str) -> Option<CallRecorder> {
-        let method = self.0.get(path)?.clone();
+    pub(crate) fn start(&self, path: &str, headers: &HeaderMap) -> Option<CallRecorder> {
+        let method = self.methods.get(path)?.clone();
         method.started.fetch_add(1, Ordering::Relaxed);
         Some(CallRecorder {
             method,
             code: Code::Cancelled,
+            span: match self.tracer.is_on() {
+                true => self.start_span(&path[1..], headers),
+                false => Span::default(),
+            },
         })
+    }
+
+    fn start_span(&self, name: &str, headers: &HeaderMap) -> Span {
+        let traceparent = headers.get(telemetry::TRACEPARENT);
+        let tracestate = || {
+            let lines = headers.get_all(telemetry::TRACESTATE).iter();
+            lines.map(HeaderValue::as_bytes).collect::<Vec<_>>().join(&b',')
+        };
+        let traceparent = traceparent.map(HeaderValue::as_bytes).unwrap_or_default();
+        self.tracer.request(name, traceparent, tracestate)
     }
 
     /// Writes the counters of the methods that have been called.
     pub(crate) fn collect(&self, page: &mut MetricsPage) {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed) as f64;
-        let called = || self.0.values().filter(|method| load(&method.started) > 0.0);
+        let called = || self.methods.values().filter(|method| load(&method.started) > 0.0);
         let help = "Number of gRPC calls started, by `grpc_service`, `grpc_method` and `grpc_type`";
         page.describe("grpc_server_started", "counter", help);
         for method in called() {
@@ -116,11 +136,18 @@ impl Method {
 pub(crate) struct CallRecorder {
     method: Arc<Method>,
     code: Code,
+    pub(crate) span: Span,
 }
 
 impl CallRecorder {
     /// Takes the status from the response's headers or, for a stream, later from its trailers.
     pub(crate) fn respond(mut self, response: Response<Body>) -> Response<Body> {
+        if self.span.is_recording()
+            && let Some(id) = response.headers().get(proto::metadata::REQUEST_ID)
+        {
+            self.span
+                .set_text("holdfast.request.id", id.to_str().unwrap_or_default());
+        }
         let streaming = self.method.server_streaming;
         if !streaming {
             self.code = Code::Ok;
@@ -149,5 +176,21 @@ impl CallRecorder {
 impl Drop for CallRecorder {
     fn drop(&mut self) {
         self.method.handled[self.code as usize].fetch_add(1, Ordering::Relaxed);
+        if self.span.is_recording() {
+            self.span.set_text("rpc.system", "grpc");
+            self.span.set_text("rpc.service", &self.method.service);
+            self.span.set_text("rpc.method", &self.method.name);
+            self.span.set_number("rpc.grpc.status_code", self.code as u32);
+            // OpenTelemetry counts only these codes as errors of a server. The others are the client's.
+            if let Code::Unknown
+            | Code::DeadlineExceeded
+            | Code::Unimplemented
+            | Code::Internal
+            | Code::Unavailable
+            | Code::DataLoss = self.code
+            {
+                self.span.fail(self.code.description());
+            }
+        }
     }
 }

@@ -30,7 +30,7 @@ pub(super) fn needs_leader_clock(query: &Query) -> bool {
 /// Whether applying a command twice is harmless, so that it can be retried after an unknown outcome.
 pub(super) fn is_idempotent(command: &Command) -> bool {
     match &command.body {
-        Some(Body::LeaseKeepAlive(_) | Body::CompactStep(_) | Body::Tick(_)) => true,
+        Some(Body::LeaseKeepAlive(_) | Body::LeaseRenew(_) | Body::CompactStep(_) | Body::Tick(_)) => true,
         Some(Body::Restore(_) | Body::NamespaceDelete(_)) => true,
         Some(Body::Service(command)) => command.is_repeatable(),
         Some(Body::Entity(command)) => command.is_idempotent(),

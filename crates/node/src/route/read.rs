@@ -10,6 +10,7 @@ use machine::Query;
 use machine::query::QueryResult;
 use prost::Message;
 use proto::peer::{self, Kind};
+use telemetry::Span;
 use tokio::time::Instant;
 use types::{NodeId, PartitionId};
 
@@ -158,10 +159,10 @@ impl Core {
                     .await
                     .map_err(AttemptError::from_read),
                 Target::Remote(node) => {
-                    let point = self
-                        .read_batcher
-                        .read_index(self.raft(), partition, node, remaining)
-                        .await?;
+                    // Concurrent reads share one request to the leader, so this span has only the wait.
+                    let mut span = Span::child("raft.read_index");
+                    span.set_number("holdfast.peer.node", node.0);
+                    let point = self.remote_read_index(partition, node, remaining).await?;
                     self.record_leader(partition, node, point.term);
                     Ok(point)
                 }
@@ -169,6 +170,28 @@ impl Core {
             }
         })
         .await
+    }
+
+    /// Obtains a ReadIndex from the leader on `node`: through the local replica if it can confirm that leader itself,
+    /// and otherwise by forwarding the request.
+    async fn remote_read_index(
+        &self,
+        partition: PartitionId,
+        node: NodeId,
+        remaining: Duration,
+    ) -> Result<ReadPoint, AttemptError> {
+        let deadline = Instant::now() + remaining;
+        if let Some(replica) = self.replica(partition)
+            && replica.leader().is_some_and(|(_, leader)| leader == node)
+            && let Ok(Some(point)) = tokio::time::timeout_at(deadline, replica.follower_read_index()).await
+        {
+            return Ok(point);
+        }
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let forwarded = self
+            .read_batcher
+            .read_index(self.raft(), partition, node, remaining);
+        forwarded.await
     }
 
     /// Serves a linearizable read from the local replica, which is expected to be the leader.

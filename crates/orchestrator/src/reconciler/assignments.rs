@@ -1,30 +1,37 @@
 //! Builds the hosts' assignments from a service's committed records, and sends them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use machine::service::group::{BACKUP_OPERATION, RolePhase, Stage, Task};
 use machine::service::policy::KUBERNETES_DRIVER;
 use machine::service::workload::{Election, hook};
 use machine::service::{Group, GroupId, InstanceState, Reconcile, ServiceRecords, Spec};
 use node::KeySpace;
-use planner::services::{Assignment, GroupAssignment, assignments, erased_directories};
+use planner::services::{Assignment, GroupAssignment, assignment, assignments, erased_directories};
 use proto::v1;
 
 use super::hosts::{Hosts, wire_action};
 use super::wire::transcode;
 use crate::service_name;
 
-/// Sends assignments to the hosts in the records, and to any other host that reports on the service. With
-/// `changed`, hosts that are not in it and already have an assignment are skipped.
+/// The hosts that have an instance or a volume of the service.
+pub(super) fn used_hosts(records: &ServiceRecords) -> BTreeSet<u64> {
+    let volumes = records.volumes.iter().map(|volume| volume.id.host);
+    let instances = records.instances.iter().map(|instance| instance.host);
+    instances.chain(volumes).collect()
+}
+
+/// Sends assignments to the hosts in `used`, and to any other host that reports on the service. With `changed`,
+/// hosts that are not in it and already have an assignment are skipped.
 pub(super) fn send(
     hosts: &Hosts,
     space: &KeySpace,
     records: &ServiceRecords,
+    used: &BTreeSet<u64>,
     changed: Option<&BTreeSet<u64>>,
 ) {
     let mut targets = hosts.hosts_with(space.id.0);
-    targets.extend(records.instances.iter().map(|instance| instance.host));
-    targets.extend(records.volumes.iter().map(|volume| volume.id.host));
+    targets.extend(used);
     for host in targets {
         let Some(connection) = hosts.connection(host) else {
             continue;
@@ -35,10 +42,51 @@ pub(super) fn send(
     }
 }
 
-/// The hosts whose assignments a step can affect. Call it with the records from before and from after the step.
-pub(super) fn affected_hosts(records: &ServiceRecords, step: &Reconcile) -> BTreeSet<u64> {
+/// What the assignments of a group's own hosts say about it. Most steps change that for one host or for none, and
+/// comparing it is much cheaper than building each host's full assignment.
+#[derive(Default)]
+pub(super) struct GroupExcerpt {
+    view: v1::GroupView,
+    /// By host and instance id.
+    orders: BTreeMap<(u64, u64), Option<v1::Order>>,
+}
+
+impl GroupExcerpt {
+    pub(super) fn new(records: &ServiceRecords, id: &GroupId) -> GroupExcerpt {
+        let Some(group) = records.groups.get(id) else {
+            return GroupExcerpt::default();
+        };
+        let instances = group.instances.iter().filter_map(|id| records.instance(*id));
+        let orders = instances.map(|instance| {
+            // No step changes the name of the key space or the kind of a host.
+            let order = assignment(records, instance).map(|assigned| order("", records, &assigned, false));
+            ((instance.host, instance.id), order)
+        });
+        GroupExcerpt {
+            view: view(records, group),
+            orders: orders.collect(),
+        }
+    }
+
+    /// Whether both have the same instances on the same hosts.
+    pub(super) fn has_same_placement(&self, other: &GroupExcerpt) -> bool {
+        self.orders.keys().eq(other.orders.keys())
+    }
+
+    /// The hosts for which the two differ.
+    pub(super) fn changed_hosts(&self, other: &GroupExcerpt) -> BTreeSet<u64> {
+        let has_same_view = self.view == other.view;
+        let keys = self.orders.keys().chain(other.orders.keys());
+        let changed = keys.filter(|key| !has_same_view || self.orders.get(*key) != other.orders.get(*key));
+        changed.map(|(host, _)| *host).collect()
+    }
+}
+
+/// The hosts that a step affects in other ways than a [`GroupExcerpt`] shows: those that discover its groups, and
+/// those of its volumes.
+pub(super) fn other_affected_hosts(records: &ServiceRecords, step: &Reconcile) -> BTreeSet<u64> {
     let changed = step.groups.iter().map(|changed| &changed.group.id);
-    let components: BTreeSet<&String> = changed.clone().map(|id| &id.component).collect();
+    let components: BTreeSet<&String> = changed.map(|id| &id.component).collect();
     let all = records
         .versions
         .iter()
@@ -55,8 +103,7 @@ pub(super) fn affected_hosts(records: &ServiceRecords, step: &Reconcile) -> BTre
         .groups
         .values()
         .filter(|group| discovering.contains(&group.id.component));
-    let groups = changed.filter_map(|id| records.groups.get(id)).chain(observers);
-    let instances = groups
+    let instances = observers
         .flat_map(|group| &group.instances)
         .filter_map(|id| records.instance(*id));
     let volumes = step
@@ -70,7 +117,8 @@ pub(super) fn affected_hosts(records: &ServiceRecords, step: &Reconcile) -> BTre
         .collect()
 }
 
-fn for_host(
+/// Builds the full assignment of one host.
+pub(super) fn for_host(
     space: &KeySpace,
     records: &ServiceRecords,
     host: u64,
@@ -81,7 +129,7 @@ fn for_host(
     let assigned = assignments(records, host);
     let mut orders: Vec<v1::Order> = assigned
         .iter()
-        .map(|assignment| order(space, records, assignment, is_kubernetes))
+        .map(|assignment| order(&space.name, records, assignment, is_kubernetes))
         .collect();
     if hello.is_some_and(|hello| hello.protocol == 0) {
         orders.extend(retaining_orders(records, host));
@@ -137,7 +185,7 @@ fn retaining_orders(records: &ServiceRecords, host: u64) -> impl Iterator<Item =
 }
 
 fn order(
-    space: &KeySpace,
+    space_name: &str,
     records: &ServiceRecords,
     assignment: &Assignment<'_>,
     is_kubernetes: bool,
@@ -158,7 +206,7 @@ fn order(
         },
         group: assignment
             .group
-            .map(|group| group_assignment(space, records, assignment, group)),
+            .map(|group| group_assignment(space_name, records, assignment, group)),
         stateful: is_kubernetes && spec.volume.is_some(),
         anti_affinity: match is_kubernetes {
             true => spec.placement.anti_affinity.clone(),
@@ -176,7 +224,7 @@ fn first_port(spec: &Spec) -> String {
 }
 
 fn group_assignment(
-    space: &KeySpace,
+    space_name: &str,
     records: &ServiceRecords,
     assignment: &Assignment<'_>,
     role: GroupAssignment<'_>,
@@ -210,18 +258,18 @@ fn group_assignment(
         term: group.replication.term,
         round: group.replication.round,
         candidate: group.replication.candidate,
-        task: role.task.map(|task| hook_task(space, records, group, task)),
+        task: role.task.map(|task| hook_task(space_name, records, group, task)),
     }
 }
 
-fn hook_task(space: &KeySpace, records: &ServiceRecords, group: &Group, task: &Task) -> v1::HookTask {
+fn hook_task(space_name: &str, records: &ServiceRecords, group: &Group, task: &Task) -> v1::HookTask {
     let backup = match task.hook.as_str() {
         hook::LOAD => records.spec().map(|spec| spec.restore_from.clone()),
         _ => {
             let mut operations = records.operations.iter();
             let backup = operations
                 .find(|operation| operation.id == task.backup && operation.kind == BACKUP_OPERATION);
-            backup.map(|backup| format!("{}/{}", space.name, backup.target))
+            backup.map(|backup| format!("{space_name}/{}", backup.target))
         }
     };
     v1::HookTask {

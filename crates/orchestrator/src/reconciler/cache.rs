@@ -20,7 +20,7 @@ use planner::components::ComponentPlanner;
 use prost::Message;
 use tokio::task::JoinHandle;
 
-use super::assignments::affected_hosts;
+use super::assignments::{GroupExcerpt, other_affected_hosts, used_hosts};
 
 /// Maximum size of the revision log that is read instead of all records.
 const HISTORY_BYTES: u64 = 1024 * 1024;
@@ -29,6 +29,8 @@ const HISTORY_BYTES: u64 = 1024 * 1024;
 #[derive(Default)]
 pub(super) struct ServiceCache {
     pub(super) records: ServiceRecords,
+    /// The hosts that have an instance or a volume in `records`.
+    pub(super) used_hosts: BTreeSet<u64>,
     /// The revision of the key space at which `records` were read.
     revision: i64,
     pub(super) planner: ComponentPlanner,
@@ -62,6 +64,7 @@ impl ServiceCache {
         if !is_current {
             let Some(changed) = self.changed_groups(view, space, revision)? else {
                 return Ok(read::service_records(view, space)?.map(|records| ServiceCache {
+                    used_hosts: used_hosts(&records),
                     records,
                     revision,
                     manifest: self.manifest,
@@ -72,14 +75,32 @@ impl ServiceCache {
             step = Some(step_of(changed));
         }
         if let Some(step) = step {
-            let before = affected_hosts(&self.records, &step);
-            read::refresh(view, space, &mut self.records, &step)?;
-            if let Some(changed) = &mut self.changed_hosts {
-                changed.extend(before.into_iter().chain(affected_hosts(&self.records, &step)));
-            }
+            self.read_step(view, space, &step)?;
         }
         self.revision = revision;
         Ok(Some(self))
+    }
+
+    /// Reads what `step` has changed, and notes the hosts that this concerns.
+    fn read_step(&mut self, view: &dyn View, space: Space, step: &Reconcile) -> Result<(), ViewError> {
+        let ids = step.groups.iter().map(|changed| &changed.group.id);
+        let excerpts = ids.map(|id| (id, GroupExcerpt::new(&self.records, id)));
+        let excerpts: Vec<(&GroupId, GroupExcerpt)> = excerpts.collect();
+        read::refresh(view, space, &mut self.records, step)?;
+        let mut affected = other_affected_hosts(&self.records, step);
+        let mut has_same_hosts = step.volumes.is_empty() && step.removed_volumes.is_empty();
+        for (id, before) in excerpts {
+            let after = GroupExcerpt::new(&self.records, id);
+            affected.extend(after.changed_hosts(&before));
+            has_same_hosts &= after.has_same_placement(&before);
+        }
+        if !has_same_hosts {
+            self.used_hosts = used_hosts(&self.records);
+        }
+        if let Some(changed) = &mut self.changed_hosts {
+            changed.extend(affected);
+        }
+        Ok(())
     }
 
     /// The groups that have changed up to `revision`. `None` if anything else has, or if that is not known.
@@ -110,8 +131,11 @@ impl ServiceCache {
         };
         let of_groups = events.into_iter().filter_map(|event| {
             let kv = event.kv.unwrap_or_default();
+            let is_in = |family: Family| family.number(&kv.key).is_some();
             match Family::Instance.number(&kv.key) {
-                _ if kv.key == SERVICE || kv.key == GUARD || Family::Event.number(&kv.key).is_some() => None,
+                _ if kv.key == SERVICE || kv.key == GUARD => None,
+                // The cache holds neither of them.
+                _ if is_in(Family::Event) || is_in(Family::Endpoint) => None,
                 Some(id) => Some(self.records.instance(id).map(|instance| instance.group_id())),
                 None if kv.key.starts_with(GROUPS.0) && !event.delete => {
                     Some(Group::decode(kv.value).ok().map(|group| group.id))

@@ -200,6 +200,18 @@ impl Hosts {
         reported.map(|reported| reported.content.instances.len()).sum()
     }
 
+    /// Returns the CPU and the memory that a host's instances reserve, and their number by key space id.
+    pub fn usage(&self, host: u64) -> (u64, u64, Vec<(u32, usize)>) {
+        let hosts = self.known.lock();
+        let Some(HostState { total, reports, .. }) = hosts.get(&host) else {
+            return Default::default();
+        };
+        let counts = reports
+            .iter()
+            .map(|(space, report)| (*space, report.content.instances.len()));
+        (total.cpu_milli, total.memory_bytes, counts.collect())
+    }
+
     /// Returns the planner's observed state of each host in the cluster map, with its report on one service.
     pub fn observe(&self, map: &[Host], service: u32) -> BTreeMap<u64, ObservedHost> {
         let hosts = map.iter().map(|host| (host.id, self.observe_host(host, service)));

@@ -1,17 +1,29 @@
-//! The metrics of stateful services, change plans and the guard that operators alert on.
+//! The metrics of services, change plans, the guard and mailboxes that operators alert on.
 
 use std::collections::BTreeMap;
 
+use machine::entity;
+use machine::record::Space;
 use machine::service::guard::{GuardEvent, GuardEventKind};
-use machine::service::{Desired, Reconcile, ServiceRecords};
+use machine::service::{Desired, Health, Reconcile, ServiceRecords};
 use node::{Core, MetricsPage};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 
+/// The values of the label `health`.
+const HEALTH_LABELS: [(Health, &str); 5] = [
+    (Health::Unknown, "unknown"),
+    (Health::Ready, "ready"),
+    (Health::Degraded, "degraded"),
+    (Health::Idle, "idle"),
+    (Health::NoneReady, "none_ready"),
+];
+
 /// What the gauges count in one service.
-#[derive(Default, PartialEq)]
 struct Summary {
+    health: Health,
+    has_entities: bool,
     is_halted: bool,
     /// The state of each open plan.
     plans: Vec<&'static str>,
@@ -27,7 +39,7 @@ pub struct ServiceMetrics {
     guard_permits: Counter,
     guard_waivers: Counter,
     guard_bypasses: Counter,
-    /// By key space id, for the services that are halted or have an open plan.
+    /// By key space id.
     summaries: Mutex<BTreeMap<u32, Summary>>,
 }
 
@@ -65,19 +77,36 @@ impl ServiceMetrics {
             let count = plans.filter(|found| **found == state).count();
             page.sample("holdfast_change_plans", &[("state", state)], count as f64);
         }
+        page.describe(
+            "holdfast_services",
+            "gauge",
+            "Services that this node leads, by health",
+        );
+        for (health, label) in HEALTH_LABELS {
+            let count = summaries.values().filter(|found| found.health == health).count();
+            page.sample("holdfast_services", &[("health", label)], count as f64);
+        }
+        let applications = summaries.iter().filter(|(_, summary)| summary.has_entities);
+        let parked: u64 = applications
+            .filter_map(|(id, _)| parked_messages(core, *id))
+            .sum();
+        let help = "Parked messages of the entities of the services that this node leads";
+        page.gauge("holdfast_entity_parked_messages", help, parked as f64);
     }
 
     /// Updates the gauges from a service's current records.
     pub(super) fn observe(&self, space: u32, records: &ServiceRecords) {
         let open = records.plans.iter().filter(|plan| plan.is_open());
         let summary = Summary {
+            health: records.service.status.health(),
+            has_entities: records.spec().is_some_and(|spec| spec.entities.is_some()),
             is_halted: records
                 .guard
                 .as_ref()
                 .is_some_and(|guard| !guard.halted.is_empty()),
             plans: open.map(|plan| plan.state_name()).collect(),
         };
-        match summary == Summary::default() || records.service.desired() == Desired::Deleted {
+        match records.service.desired() == Desired::Deleted {
             true => self.summaries.lock().remove(&space),
             false => self.summaries.lock().insert(space, summary),
         };
@@ -112,4 +141,15 @@ impl ServiceMetrics {
             }
         }
     }
+}
+
+/// Reads an application's count of parked messages. Parking one starts no reconcile pass, so no summary has it.
+fn parked_messages(core: &Core, id: u32) -> Option<u64> {
+    let found = core.key_space_by_id(id)?;
+    let space = Space {
+        slot: found.slot,
+        namespace: found.id,
+    };
+    let usage = entity::read::usage(&*core.local_view(found.partition)?, space);
+    usage.ok().map(|usage| usage.parked)
 }

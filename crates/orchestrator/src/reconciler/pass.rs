@@ -165,7 +165,7 @@ impl ReconcilePass<'_> {
         // Send only after reading our own claim, which proves that all earlier writes have been applied.
         match cache.has_components() {
             true => self.step_groups(cache).await.map(Some),
-            false => self.step(&cache.records).await.map(Some),
+            false => self.step(cache).await.map(Some),
         }
     }
 
@@ -236,9 +236,10 @@ impl ReconcilePass<'_> {
     }
 
     /// Sends the assignments and proposes one step of a service without components.
-    async fn step(&self, records: &ServiceRecords) -> Result<Duration, ReconcileError> {
+    async fn step(&self, cache: &ServiceCache) -> Result<Duration, ReconcileError> {
+        let (records, used) = (&cache.records, &cache.used_hosts);
         let (hosts, service) = (&self.state.hosts, self.space.id.0);
-        assignments::send(hosts, self.space, records, None);
+        assignments::send(hosts, self.space, records, used, None);
         let now_ms = self.replica.clock_ms();
         let input = ServiceInput {
             records,
@@ -253,14 +254,15 @@ impl ReconcilePass<'_> {
             .as_ref()
             .filter(|_| injected_bug::is_enabled(InjectedBug::OrdersBeforeStep))
         {
-            assignments::send(hosts, self.space, &with_step_applied(records, step), None);
+            let next = with_step_applied(records, step);
+            assignments::send(hosts, self.space, &next, &assignments::used_hosts(&next), None);
         }
         if let Some(change) = plan.take_change() {
             // Applying the step triggers the next pass.
             self.write(change).await?;
             return Ok(RESYNC_INTERVAL);
         }
-        Ok(self.next_pass(records, plan.wake_ms, now_ms))
+        Ok(self.next_pass(used, plan.wake_ms, now_ms))
     }
 
     /// Like [`ReconcilePass::step`], for a service with components, which can be too large for the runtime's thread.
@@ -276,9 +278,10 @@ impl ReconcilePass<'_> {
             .observe_service(self.core, &space, cache.records.spec());
         let planning = self.core.env().blocking.run(move || {
             let changed = cache.changed_hosts.replace(BTreeSet::new());
-            assignments::send(&state.hosts, &space, &cache.records, changed.as_ref());
+            let (records, used) = (&cache.records, &cache.used_hosts);
+            assignments::send(&state.hosts, &space, records, used, changed.as_ref());
             let input = ComponentInput {
-                records: &cache.records,
+                records,
                 hosts,
                 now_ms,
                 wall_ms,
@@ -299,11 +302,14 @@ impl ReconcilePass<'_> {
         if let Some(step) = plan.take_reconcile() {
             self.write(Change::Reconcile(Box::new(step.clone()))).await?;
             self.state.metrics.record(&slot.records, &step);
+            self.state
+                .failovers
+                .record(self.core, self.space, &slot.records, &step);
             slot.committed = Some(step);
         } else if plan.starts_backup {
             self.write(Change::StartBackup(Empty {})).await?;
         }
-        let delay = self.next_pass(&slot.records, plan.wake_ms, now_ms);
+        let delay = self.next_pass(&slot.used_hosts, plan.wake_ms, now_ms);
         Ok(plan.finished_backup.map_or(delay, |_| delay.min(RETRY_DELAY)))
     }
 
@@ -316,17 +322,10 @@ impl ReconcilePass<'_> {
     }
 
     /// The delay until the planner's wake-up time, or until a disconnected host becomes unreachable.
-    fn next_pass(&self, records: &ServiceRecords, wake_ms: Option<u64>, now_ms: u64) -> Duration {
+    fn next_pass(&self, used_hosts: &BTreeSet<u64>, wake_ms: Option<u64>, now_ms: u64) -> Duration {
         let hosts = &self.state.hosts;
-        let volumes = records.volumes.iter().map(|volume| volume.id.host);
-        let used: BTreeSet<u64> = records
-            .instances
-            .iter()
-            .map(|instance| instance.host)
-            .chain(volumes)
-            .collect();
         let is_waited_for = |host: u64| host != 0 && !hosts.is_connected(host) && !hosts.is_unreachable(host);
-        let max_delay = if used.into_iter().any(is_waited_for) {
+        let max_delay = if used_hosts.iter().copied().any(is_waited_for) {
             RECONNECT_GRACE
         } else {
             RESYNC_INTERVAL

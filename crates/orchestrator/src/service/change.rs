@@ -49,6 +49,7 @@ fn describe(space: &KeySpace, plan: &ChangePlan, dag: Dag) -> v1::ChangePlan {
         steps_done: dag.steps_done(),
         steps: dag.steps.into_iter().map(describe_step).collect(),
         limits: dag.limits,
+        rollback: plan.is_rollback,
     }
 }
 

@@ -158,6 +158,7 @@ impl Service {
             hook: group.task.as_ref().map(hook_info),
             changes: replication.changes.iter().map(transcode).collect(),
             finished_hooks: group.finished_tasks.iter().map(hook_info).collect(),
+            role_phase: format!("{:?}", replication.phase()).to_lowercase(),
         }
     }
 }

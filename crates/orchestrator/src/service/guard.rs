@@ -20,6 +20,7 @@ use proto::v1;
 use proto::v1::guard_server::Guard;
 use tonic::{Request, Response};
 use types::epoch::SITES_SINCE;
+use types::id::check_subject;
 
 use super::{Service, refused, view};
 use crate::reconciler::wire::transcode;
@@ -204,6 +205,11 @@ impl Guard for Service {
         request: Request<v1::RequestOverrideRequest>,
     ) -> RpcResult<v1::ServiceResponse> {
         let request = request.into_inner();
+        if !request.subject.is_empty() {
+            check_subject(&request.subject).map_err(|expected| ServerError::Invalid {
+                text: format!("invalid subject: {expected}"),
+            })?;
+        }
         let change = Change::RequestOverride(RequestOverride {
             subject: request.subject,
             reason: request.reason,

@@ -48,7 +48,8 @@ pub fn erased_directories(all: &ServiceRecords, host: u64) -> Vec<u64> {
     released.map(|volume| volume.id.directory).collect()
 }
 
-fn assignment<'a>(all: &'a ServiceRecords, instance: &'a Instance) -> Option<Assignment<'a>> {
+/// Returns the assignment of one instance, or `None` if its host has nothing to do for it.
+pub fn assignment<'a>(all: &'a ServiceRecords, instance: &'a Instance) -> Option<Assignment<'a>> {
     // An instance that takes over a volume has its host before its first start.
     if instance.incarnation == 0 {
         return None;

@@ -77,8 +77,21 @@ impl SiteCounts {
         instances: &[Instance],
     ) -> SiteCounts {
         let mut counts = SiteCounts::default();
-        if uses_sites(root, hosts) {
-            counts.adjust(root, hosts, instances, 1);
+        if !uses_sites(root, hosts) {
+            return counts;
+        }
+        // Every pass counts all instances, so sites are looked up by name only once per host.
+        let mut placed: BTreeMap<u64, _> = hosts.iter().map(|(id, host)| (*id, (host, 0))).collect();
+        for instance in instances {
+            match placed.get_mut(&instance.host) {
+                Some((host, count)) => *count += usize::from(stays_on(instance, host)),
+                None => counts.adjust(root, hosts, [instance], 1),
+            }
+        }
+        for (host, count) in placed.into_values() {
+            if !host.site_name().is_empty() {
+                counts.edit(host.site_name(), |site| site.placed += count);
+            }
         }
         counts
     }
@@ -111,10 +124,7 @@ impl SiteCounts {
         for instance in instances {
             let host = hosts.get(&instance.host);
             let stays = match host {
-                Some(host) if instance.holds_ordinal() => {
-                    instance.pinned || !(instance.moving || host.draining)
-                }
-                Some(host) => is_awaited(instance, host),
+                Some(host) => stays_on(instance, host),
                 None => instance.holds_ordinal() && instance.host == 0,
             };
             let site = host.map_or_else(
@@ -124,17 +134,21 @@ impl SiteCounts {
             let Some(site) = site.filter(|site| stays && !site.is_empty()) else {
                 continue;
             };
-            if !self.0.contains_key(site) {
-                self.0.insert(site.to_owned(), SiteCount::default());
-            }
-            if let Some(count) = self.0.get_mut(site) {
+            self.edit(site, |count| {
                 let count = if host.is_some() {
                     &mut count.placed
                 } else {
                     &mut count.bound
                 };
                 *count = count.saturating_add_signed(change);
-            }
+            });
+        }
+    }
+
+    fn edit(&mut self, site: &str, change: impl FnOnce(&mut SiteCount)) {
+        match self.0.get_mut(site) {
+            Some(count) => change(count),
+            None => change(self.0.entry(site.to_owned()).or_default()),
         }
     }
 
@@ -150,6 +164,14 @@ impl SiteCounts {
 
 fn uses_sites(root: &Spec, hosts: &BTreeMap<u64, ObservedHost>) -> bool {
     !root.sites.is_empty() || hosts.values().any(|host| host.site.is_some())
+}
+
+/// Whether an instance counts for the site of its host.
+fn stays_on(instance: &Instance, host: &ObservedHost) -> bool {
+    match instance.holds_ordinal() {
+        true => instance.pinned || !(instance.moving || host.draining),
+        false => is_awaited(instance, host),
+    }
 }
 
 /// Whether a stateless instance is lost only because its site is cut off.

@@ -16,7 +16,7 @@ use tonic::Code;
 use types::{NodeId, PartitionId, ReplicaId};
 
 use super::election_reasons::ElectionReason;
-use super::followers::{AckState, Follower};
+use super::followers::{AckState, Follower, Followers};
 use super::pipeline::Pipeline;
 use super::voter_logs::VoterLogs;
 use super::{APPEND_TIMEOUT, MIN_CONTROL_TIMEOUT, Network, checkpoint};
@@ -40,6 +40,7 @@ pub struct GroupClient {
     pub(super) target: ReplicaId,
     pub(super) node: NodeId,
     pub(super) voter_logs: Arc<VoterLogs>,
+    pub(super) followers: Arc<Followers>,
     /// The replication state of the target. `None` for a heartbeat client, which uses the control lane.
     pub(super) follower: Option<Follower>,
 }
@@ -75,6 +76,12 @@ impl GroupClient {
         limit: Duration,
     ) -> Result<Bytes, RequestError> {
         self.begin(lane, kind, body)?.within(limit).await
+    }
+
+    /// Encodes an append that is about to be sent.
+    pub(super) fn encode_append(&self, request: &AppendRequest) -> Bytes {
+        self.followers.announce_commit(request.leader_commit);
+        convert::encode(&convert::append_request_to_proto(request))
     }
 
     /// Publishes this follower's acknowledgement state to the other clients of the group.
@@ -139,7 +146,7 @@ impl RaftNetworkV2<TypeConfig> for GroupClient {
     type SnapshotData = SnapshotData;
 
     async fn append_entries(&mut self, rpc: AppendRequest, option: RPCOption) -> Rpc<AppendResponse> {
-        let body = convert::encode(&convert::append_request_to_proto(&rpc));
+        let body = self.encode_append(&rpc);
         let response = match self.follower {
             None => self.control(Kind::Heartbeat, body, &option).await?,
             Some(_) => {

@@ -9,6 +9,7 @@ use futures::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::TransferLeaderError;
 use proto::peer::{self, Frame, JoinReply, JoinRequest, Kind};
+use telemetry::Span;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tonic::Status;
@@ -23,7 +24,7 @@ use super::{CONFIRM_DEAD_TIMEOUT, Registry};
 use crate::convert::{self, Malformed};
 use crate::listener::RequestHandler;
 use crate::peer::{FrameHandler, Peers};
-use crate::types::{AppendResponse, Raft, TransferRequest, TypeConfig};
+use crate::types::{AppendResponse, Raft, TransferRequest, TypeConfig, VoteResponse};
 
 type Reply = BoxFuture<'static, Result<Bytes, Status>>;
 
@@ -71,6 +72,27 @@ impl Dispatcher {
         })
     }
 
+    fn report_votes(&self, from: NodeId, body: Bytes) -> Result<Bytes, Status> {
+        let request: peer::VoteQueries = convert::decode("vote queries", body)?;
+        let report = |query: &peer::VoteQuery| {
+            let report = self.registry.report_vote(query);
+            if report.read_index != 0 {
+                self.forwarders.record(PartitionId(query.partition), from);
+            }
+            report
+        };
+        let reports = request.queries.iter().map(report).collect();
+        Ok(convert::encode(&peer::VoteReports { reports }))
+    }
+
+    fn accept_heartbeats(&self, body: Bytes) -> Result<Bytes, Status> {
+        let received_at = Instant::now();
+        let request: peer::SharedHeartbeats = convert::decode("shared heartbeats", body)?;
+        let accept = |heartbeat| self.registry.accept_heartbeat(heartbeat, received_at);
+        let accepted = request.heartbeats.iter().map(accept).collect();
+        Ok(convert::encode(&peer::SharedHeartbeatReplies { accepted }))
+    }
+
     fn group(&self, kind: Kind, frame: Frame) -> Reply {
         let (raft, store) = match self.raft(&frame) {
             Ok(found) => found,
@@ -78,10 +100,11 @@ impl Dispatcher {
         };
         let at = (PartitionId(frame.partition), ReplicaId(frame.to_replica));
         let receiving = self.receiver.clone();
+        let rejection = || self.registry.vote_rejection(at.0, at.1);
         match kind {
             Kind::Append | Kind::Heartbeat => append(raft, frame.body, at, self.registry.clone()).boxed(),
-            Kind::Vote => vote(raft, frame.body, self.peers.clone()).boxed(),
-            Kind::PreVote => pre_vote(raft, frame.body).boxed(),
+            Kind::Vote => vote(raft, frame.body, rejection(), self.peers.clone()).boxed(),
+            Kind::PreVote => pre_vote(raft, frame.body, rejection()).boxed(),
             Kind::TransferLeader => transfer(raft, at, frame.body, self.election_reasons.clone()).boxed(),
             Kind::CheckpointBegin => async move { receiving.begin(at, store, frame.body).await }.boxed(),
             Kind::CheckpointChunk => {
@@ -125,18 +148,25 @@ async fn append(
     Ok(convert::encode(&convert::append_response_to_proto(&response)))
 }
 
-async fn pre_vote(raft: Raft, body: Bytes) -> Result<Bytes, Status> {
+/// Handles a pre-vote request. `rejection` is set during the leader lease of a quiescent group.
+async fn pre_vote(raft: Raft, body: Bytes, rejection: Option<VoteResponse>) -> Result<Bytes, Status> {
     let request: peer::VoteRequest = convert::decode("vote request", body)?;
-    let response = raft
-        .pre_vote(convert::vote_request_from_proto(&request)?)
-        .await
-        .map_err(stopped)?;
+    let request = convert::vote_request_from_proto(&request)?;
+    let response = match rejection {
+        Some(rejection) => rejection,
+        None => raft.pre_vote(request).await.map_err(stopped)?,
+    };
     Ok(convert::encode(&convert::vote_response_to_proto(&response)))
 }
 
 /// Handles a vote request. The leader lease is bypassed only for a transfer that the leader requested, or if
 /// the local failure detector confirms that the leader's process is dead.
-async fn vote(raft: Raft, body: Bytes, peers: Arc<OnceLock<Weak<Peers>>>) -> Result<Bytes, Status> {
+async fn vote(
+    raft: Raft,
+    body: Bytes,
+    rejection: Option<VoteResponse>,
+    peers: Arc<OnceLock<Weak<Peers>>>,
+) -> Result<Bytes, Status> {
     let wire: peer::VoteRequest = convert::decode("vote request", body)?;
     let mut request = convert::vote_request_from_proto(&wire)?;
     if request.leadership_transfer && !wire.planned {
@@ -152,7 +182,10 @@ async fn vote(raft: Raft, body: Bytes, peers: Arc<OnceLock<Weak<Peers>>>) -> Res
             Some(_) | None => false,
         };
     }
-    let response = raft.vote(request).await.map_err(stopped)?;
+    let response = match rejection.filter(|_| !request.leadership_transfer) {
+        Some(rejection) => rejection,
+        None => raft.vote(request).await.map_err(stopped)?,
+    };
     Ok(convert::encode(&convert::vote_response_to_proto(&response)))
 }
 
@@ -229,6 +262,8 @@ impl FrameHandler for Dispatcher {
                 | Kind::CheckpointChunk
                 | Kind::CheckpointEnd),
             ) => self.group(kind, frame),
+            Ok(Kind::QueryVotes) => std::future::ready(self.report_votes(from, frame.body)).boxed(),
+            Ok(Kind::SharedHeartbeats) => std::future::ready(self.accept_heartbeats(frame.body)).boxed(),
             Ok(Kind::LastLog) => {
                 std::future::ready(last_logs::handle_query(self.registry.as_ref(), frame.body)).boxed()
             }
@@ -238,10 +273,13 @@ impl FrameHandler for Dispatcher {
                 if matches!(kind, Kind::Propose | Kind::ReadIndex) {
                     self.forwarders.record(partition, from);
                 }
+                let span = match frame.trace_context.is_empty() {
+                    true => Span::default(),
+                    false => requests.start_span(&frame.trace_context),
+                };
                 async move {
-                    requests
-                        .handle(from, kind, partition, frame.body, frame.request_id)
-                        .await
+                    let handling = requests.handle(from, kind, partition, frame.body, frame.request_id);
+                    span.scope(handling).await
                 }
                 .boxed()
             }

@@ -50,6 +50,7 @@ impl ClientFactory {
             target: ReplicaId(target),
             node: NodeId(node.node),
             voter_logs: self.voter_logs.clone(),
+            followers: self.followers.clone(),
             follower,
         }
     }

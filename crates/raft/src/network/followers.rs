@@ -14,6 +14,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use types::{NodeId, PartitionId, ReplicaId};
 
+use crate::types::LogId;
+
 /// A follower that has not acknowledged within this time may be delaying a commit.
 const PROMPT_ACK_LATENCY: Duration = Duration::from_millis(2);
 /// After a node forwards a request, appends to it are not delayed for this long, since a client waits there.
@@ -34,6 +36,7 @@ pub(super) enum AckState {
 pub(crate) struct Followers {
     own: ReplicaId,
     members: Mutex<Members>,
+    announced_commit: Mutex<Option<LogId>>,
 }
 
 #[derive(Default)]
@@ -67,7 +70,20 @@ impl Followers {
         Followers {
             own,
             members: Mutex::default(),
+            announced_commit: Mutex::default(),
         }
+    }
+
+    /// The last entry that a follower may have been informed is committed. openraft can send that before it
+    /// records the commit locally.
+    pub(crate) fn announced_commit(&self) -> Option<LogId> {
+        *self.announced_commit.lock()
+    }
+
+    /// Must be called before a commit index is sent.
+    pub(super) fn announce_commit(&self, committed: Option<LogId>) {
+        let mut announced = self.announced_commit.lock();
+        *announced = committed.max(*announced);
     }
 
     /// Updates the voter sets. There are two during joint consensus.

@@ -82,7 +82,7 @@ where
     fn send(&mut self, request: &AppendRequest) {
         let prev = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(prev);
-        let body = convert::encode(&convert::append_request_to_proto(request));
+        let body = self.client.encode_append(request);
         match self.client.begin(Lane::Log, Kind::Append, body) {
             Ok(reply) => {
                 self.sent.push_back(InFlightAppend {

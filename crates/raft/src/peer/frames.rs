@@ -29,6 +29,7 @@ pub fn frame(kind: Kind, partition: PartitionId, to: ReplicaId, from: ReplicaId,
         body,
         code: 0,
         request_id: Bytes::new(),
+        trace_context: Bytes::new(),
     }
 }
 
@@ -58,6 +59,7 @@ pub fn reply_frame(id: u64, kind: i32, result: Result<Bytes, tonic::Status>) -> 
         body,
         code,
         request_id: Bytes::new(),
+        trace_context: Bytes::new(),
     }
 }
 
@@ -86,7 +88,7 @@ struct OutboxState {
 pub struct Outbox(Mutex<OutboxState>);
 
 fn weight(frame: &Frame) -> usize {
-    frame.body.len() + frame.request_id.len() + FRAME_OVERHEAD_BYTES
+    frame.body.len() + frame.request_id.len() + frame.trace_context.len() + FRAME_OVERHEAD_BYTES
 }
 
 impl Outbox {

@@ -10,6 +10,7 @@ use std::io;
 use std::sync::Arc;
 
 use env::Blocking;
+use machine::command::LARGE_VALUES_FORMAT;
 use machine::view::ApplyError;
 use machine::{Batch, LogPosition, Outcome, View};
 use prost::Message;
@@ -90,6 +91,9 @@ impl Applier {
             && log_id.index % 97 == self.replica.0 % 3
         {
             outcome.changes.pop();
+        }
+        if batch.format >= LARGE_VALUES_FORMAT {
+            self.store.allow_blob_files();
         }
         self.progress.advance_clock(batch.clock_ms);
         Ok(outcome)

@@ -117,10 +117,15 @@ pub struct RecordingListener {
     pub leaderships: Mutex<Vec<(Option<NodeId>, u64, bool)>>,
     pub fatal: Mutex<Vec<String>>,
     pub gaps: AtomicU64,
+    /// Runs on the applying thread after each entry.
+    pub on_apply: std::sync::OnceLock<Box<dyn Fn(PartitionId) + Send + Sync>>,
 }
 
 impl ApplyListener for RecordingListener {
-    fn applied(&self, _: PartitionId, index: u64, _: &Arc<Outcome>) {
+    fn applied(&self, partition: PartitionId, index: u64, _: &Arc<Outcome>) {
+        if let Some(hook) = self.on_apply.get() {
+            hook(partition);
+        }
         let before = self.applied.swap(index, Ordering::SeqCst);
         if before != 0 && before + 1 != index {
             self.gaps.fetch_add(1, Ordering::SeqCst);

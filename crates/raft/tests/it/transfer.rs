@@ -12,9 +12,8 @@ use crate::flaky::{Flaky, Rule};
 use crate::kit::*;
 
 const VALUE_BYTES: usize = 512 * 1024;
-const STATE_VALUES: usize = 48;
-/// Each value is stored twice: as the key's current value and in the history.
-const STATE_BYTES: u64 = 2 * (STATE_VALUES * VALUE_BYTES) as u64;
+const STATE_VALUES: usize = 96;
+const STATE_BYTES: u64 = (STATE_VALUES * VALUE_BYTES) as u64;
 
 /// Three nodes, one of them down. The log that it needs is purged, and the state spans many chunks.
 struct Lagging {

@@ -36,7 +36,7 @@ fn every_validation_error_is_reported() {
     );
     check("[listen]\nclient = '[::1]:5'\npeer = '[::1]:5'", &["listen.peer"]);
     check(
-        "[node]\nworker_threads = 0\n[listen]\npeer = 'a:b'\n[cluster]\njoin = ['x']\nexpect_id = 'zz'\n[raft]\n\
+        "[node]\nworker_threads = 257\n[listen]\npeer = 'a:b'\n[cluster]\njoin = ['x']\nexpect_id = 'zz'\n[raft]\n\
          heartbeat_ms = 500\n[limits]\ndisk_reserve_bytes = 1\n[log]\nlevel = ''",
         &[
             "node.worker_threads",
@@ -47,6 +47,11 @@ fn every_validation_error_is_reported() {
             "limits.disk_reserve_bytes",
             "log.level",
         ],
+    );
+    check("[tracing]\nendpoint = 'https://otel'\nsample_ratio = 1", &[]);
+    check(
+        "[tracing]\nendpoint = 'otel:4318'\nsample_ratio = 10",
+        &["tracing.endpoint", "tracing.sample_ratio"],
     );
     check("[raft]\nelection_max_ms = 900", &["raft.election_max_ms"]);
     check(

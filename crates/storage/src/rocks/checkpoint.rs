@@ -32,6 +32,7 @@ use rocksdb::DB;
 use types::limits::SNAPSHOT_INLINE_BYTES;
 use xxhash_rust::xxh3::Xxh3Default;
 
+use super::blobs::is_blob_file;
 use super::files;
 use super::generation::{Generation, ReadOnlyView, read_applied, verify};
 use super::open::ReplicaPaths;
@@ -82,7 +83,7 @@ pub(super) struct TableHashes(Mutex<BTreeMap<String, u64>>);
 
 impl TableHashes {
     fn get_or_compute(&self, dir: &Path, name: &str, throttle: &mut Throttle) -> io::Result<u64> {
-        let table = name.ends_with(".sst");
+        let table = is_immutable(name);
         if table && let Some(hash) = self.0.lock().get(name) {
             return Ok(*hash);
         }
@@ -205,6 +206,10 @@ impl Checkpoint for RocksCheckpoint {
         let listed = self.verify_and_list()?;
         *files = Some(listed.clone());
         Ok(listed)
+    }
+
+    fn checksum(&self, name: &str) -> Option<u64> {
+        self.hashes.0.lock().get(name).copied()
     }
 
     fn read(&self, name: &str, offset: u64, len: usize) -> io::Result<Bytes> {
@@ -403,14 +408,19 @@ impl IncomingCheckpoint for RocksIncoming {
     }
 }
 
-/// Accepts tables and RocksDB's metadata files. Rejects lock files, info logs and anything with a path
+/// Accepts tables, blob files and RocksDB's metadata files. Rejects lock files, info logs and anything with a path
 /// separator.
 fn is_checkpoint_file(name: &str) -> bool {
     let plain = name
         .bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || byte == b'.' || byte == b'-');
     let known = name == "CURRENT" || name.starts_with("MANIFEST-") || name.starts_with("OPTIONS-");
-    plain && (known || name.ends_with(".sst"))
+    plain && (known || is_immutable(name))
+}
+
+/// Whether `name` is the name of a table or a blob file.
+fn is_immutable(name: &str) -> bool {
+    name.ends_with(".sst") || is_blob_file(name)
 }
 
 fn format_contents(
@@ -428,7 +438,7 @@ fn format_contents(
 }
 
 fn open_checkpoint(shared: &PartitionResources, dir: &Path) -> io::Result<(DB, AppliedPosition)> {
-    let db = DB::open_for_read_only(&shared.checkpoint_options()?, dir, false)
+    let db = DB::open_for_read_only(&shared.checkpoint_options(), dir, false)
         .map_err(|error| rocks_error(dir, "cannot open the checkpoint in", &error))?;
     match read_applied(&db, dir)? {
         Some(applied) => Ok((db, applied)),

@@ -21,6 +21,7 @@ use machine::{Change, View, ViewError};
 use parking_lot::{Condvar, Mutex};
 use rocksdb::{DB, ReadOptions, Snapshot, WriteBatch, WriteOptions};
 
+use super::blobs::{self, Blobs};
 use super::checkpoint::TableHashes;
 use super::files;
 use super::open::ReplicaPaths;
@@ -39,6 +40,7 @@ const FIRST_KEY: &[u8] = &[0, 0];
 pub(super) struct Generation {
     pub(super) number: u64,
     pub(super) db: DB,
+    pub(super) blobs: Blobs,
     hashes: Arc<TableHashes>,
     cache: RecordCache,
     /// Declared after `db`, so that it is dropped after the database is closed. Closing still writes files.
@@ -81,7 +83,10 @@ impl Generation {
         number: u64,
         create: bool,
     ) -> io::Result<Generation> {
-        let db = DB::open(&shared.state_options(create)?, &dir)
+        // RocksDB reports an unreadable directory, with a better error.
+        let has_blobs =
+            files::names(&dir).is_ok_and(|names| names.iter().any(|name| blobs::is_blob_file(name)));
+        let db = DB::open(&shared.state_options(create, has_blobs), &dir)
             .map_err(|error| rocks_error(&dir, "cannot open the state in", &error))?;
         // An unreadable applied position would stop the replica later. Fail now, with the directory in the
         // error.
@@ -95,6 +100,7 @@ impl Generation {
         Ok(Generation {
             number,
             db,
+            blobs: Blobs::new(has_blobs),
             hashes: Arc::default(),
             cache: RecordCache::new(shared.cache_budget.clone()),
             cleanup: end,
@@ -142,6 +148,7 @@ impl Generation {
             }
         }
         batch.put(APPLIED_KEY, seal::encode_applied(applied));
+        self.blobs.observe(changes);
         let mut options = WriteOptions::new();
         options.disable_wal(true);
         let write = || {

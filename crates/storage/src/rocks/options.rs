@@ -5,12 +5,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rocksdb::{
-    BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, Env, LogLevel, LruCacheOptions,
+    BlockBasedOptions, Cache, DB, DBCompressionType, DBRecoveryMode, Env, LogLevel, LruCacheOptions,
     WriteBufferManager,
 };
 
 use super::compaction_throttle::CompactionThrottle;
 use super::record_cache::CacheBudget;
+use super::{blobs, reclaim};
 use crate::lock::{self, DirLock};
 use crate::{CallbackDispatcher, LogOwner, WriteCallback, corrupt};
 
@@ -169,6 +170,8 @@ impl Options {
 pub(super) struct PartitionResources {
     pub(super) options: Options,
     env: Env,
+    /// The settings that the `rocksdb` crate has no setters for. Parsing them for each partition would slow restarts.
+    named: rocksdb::Options,
     cache: Cache,
     buffers: WriteBufferManager,
     pub(super) cache_budget: Arc<CacheBudget>,
@@ -190,7 +193,9 @@ impl PartitionResources {
             false,
             cache.clone(),
         );
+        let named = rocksdb::Options::default().get_options_from_string(reclaim::NO_BOTTOMMOST_REWRITES);
         Ok(PartitionResources {
+            named: named.map_err(io::Error::other)?,
             cache_budget: Arc::new(CacheBudget::new(options.record_cache_bytes)),
             options,
             env,
@@ -208,8 +213,8 @@ impl PartitionResources {
     /// flushes a table, however little changed, and the first snapshot after a compaction has to upload
     /// everything. So up to 16 small tables may accumulate, while large ones trigger a compaction by size
     /// (docs/design/storage.md).
-    pub(super) fn state_options(&self, create: bool) -> io::Result<rocksdb::Options> {
-        let mut db = self.options.base(rocksdb::Options::default(), &self.env);
+    fn partition_options(&self, create: bool) -> rocksdb::Options {
+        let mut db = self.options.base(self.named.clone(), &self.env);
         db.create_if_missing(create);
         db.set_error_if_exists(create);
         db.set_write_buffer_size(self.options.state_buffer_bytes);
@@ -224,6 +229,13 @@ impl PartitionResources {
         db.set_compression_per_level(&[DBCompressionType::None, DBCompressionType::Lz4]);
         db.set_write_buffer_manager(&self.buffers);
         db.set_level_compaction_dynamic_level_bytes(true);
+        db
+    }
+
+    /// Settings for an open partition.
+    pub(super) fn state_options(&self, create: bool, has_blobs: bool) -> rocksdb::Options {
+        let mut db = self.partition_options(create);
+        blobs::configure(&mut db, has_blobs, &self.cache);
         let mut table = BlockBasedOptions::default();
         table.set_block_cache(&self.cache);
         table.set_cache_index_and_filter_blocks(true);
@@ -232,17 +244,17 @@ impl PartitionResources {
         table.set_block_size(8 << 10);
         table.set_format_version(5);
         db.set_block_based_table_factory(&table);
-        Ok(db)
+        db
     }
 
     /// Settings for a checkpoint, which is read in order to verify it. The block cache is disabled: the
     /// checkpoint shares its files with an open partition, and cached blocks would hide corruption on disk.
-    pub(super) fn checkpoint_options(&self) -> io::Result<rocksdb::Options> {
-        let mut db = self.state_options(false)?;
+    pub(super) fn checkpoint_options(&self) -> rocksdb::Options {
+        let mut db = self.partition_options(false);
         let mut table = BlockBasedOptions::default();
         table.disable_cache();
         db.set_block_based_table_factory(&table);
-        Ok(db)
+        db
     }
 }
 
@@ -263,6 +275,14 @@ pub(super) fn environment(options: &Options) -> io::Result<Env> {
             .map(drop)
     })?;
     Ok(env)
+}
+
+/// Changes options of an open database. A failure is only logged: the database works with either setting, and a
+/// failing disk stops the next flush.
+pub(super) fn set_options(db: &DB, options: &[(&str, &str)]) {
+    if let Err(error) = db.set_options(options) {
+        tracing::warn!(dir = %db.path().display(), ?options, %error, "failed to change RocksDB's options");
+    }
 }
 
 /// Converts a RocksDB error, adding the directory and the kind that callers act on: `InvalidData` for

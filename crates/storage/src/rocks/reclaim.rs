@@ -9,22 +9,33 @@ use rocksdb::DB;
 use rocksdb::properties::{AGGREGATED_TABLE_PROPERTIES, LIVE_SST_FILES_SIZE};
 use types::limits::{RECLAIM_IDLE_WRITE_BYTES, RECLAIM_LOG_BYTES};
 
-use super::files;
 use super::log::LogShared;
+use super::options::set_options;
+use super::{blobs, files};
 
 /// Upper bound on the stored size of a log entry in addition to its data.
 const ENTRY_OVERHEAD_BYTES: u64 = 64;
 /// RocksDB's default is seven levels, filled from the last one up.
 const LAST_LEVEL: i32 = 6;
 
-/// Returns the total size of all live tables.
-pub(super) fn size_bytes(db: &DB) -> u64 {
-    let size = db.property_int_value(LIVE_SST_FILES_SIZE);
-    size.ok().flatten().unwrap_or(0)
+/// Whenever a reader finishes, RocksDB rewrites the tables that have nothing below them and were flushed, moved down
+/// or compacted during a read, although they rarely hold garbage. The next snapshot would have to upload them again.
+/// This setting prevents that until [`allow_bottommost_rewrites`] is called.
+pub(super) const NO_BOTTOMMOST_REWRITES: &str = "bottommost_file_compaction_delay=4294967295";
+
+/// Lets RocksDB drop the deleted records that [`compact`] has to keep for concurrent readers, once those finish.
+pub(super) fn allow_bottommost_rewrites(db: &DB) {
+    set_options(db, &[("bottommost_file_compaction_delay", "0")]);
 }
 
-/// Estimates the bytes of deleted keys and values in tables, as the number of tombstones times the average
-/// record size. Reads the properties of every table, including those that are not open.
+/// Returns the total size of all live tables and blob files.
+pub(super) fn size_bytes(db: &DB) -> u64 {
+    let size = db.property_int_value(LIVE_SST_FILES_SIZE);
+    size.ok().flatten().unwrap_or(0) + blobs::size_bytes(db)
+}
+
+/// Estimates the bytes of deleted keys and values, as the number of tombstones times the average record size,
+/// plus the garbage in blob files. Reads the properties of every table, including those that are not open.
 pub(super) fn removed_bytes(db: &DB) -> u64 {
     let properties = db.property_value(AGGREGATED_TABLE_PROPERTIES);
     let properties = properties.ok().flatten().unwrap_or_default();
@@ -37,8 +48,10 @@ pub(super) fn removed_bytes(db: &DB) -> u64 {
     };
     let tombstones = number("# deletions");
     let records = number("# entries").saturating_sub(tombstones);
-    let bytes = number("raw key size") + number("raw value size");
-    bytes.checked_div(records).unwrap_or(0) * tombstones.min(records)
+    let garbage_bytes = blobs::garbage_bytes(db);
+    let blob_bytes = blobs::size_bytes(db).saturating_sub(garbage_bytes);
+    let bytes = number("raw key size") + number("raw value size") + blob_bytes;
+    bytes.checked_div(records).unwrap_or(0) * tombstones.min(records) + garbage_bytes
 }
 
 /// Flushes, then compacts every table into the last level, where deleted records are dropped. Works one table

@@ -1,6 +1,8 @@
 //! LRU cache of the records that `apply` reads repeatedly, such as the latest version of a hot key or the
 //! counters of a busy key space. A memtable lookup takes microseconds; a cache hit takes a fraction of one.
 //!
+//! History is not cached. It is two thirds of the records written, and apply reads it only to remove it.
+//!
 //! Invariant: a cached value equals the value in the database. Reads fill the cache and commits update it
 //! under the same lock.
 
@@ -10,6 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use lru::LruCache;
+use machine::record::key::is_history;
 use machine::{Change, ViewError};
 use parking_lot::Mutex;
 
@@ -61,6 +64,9 @@ impl RecordCache {
         key: &[u8],
         load: impl FnOnce() -> Result<Option<Bytes>, ViewError>,
     ) -> Result<Option<Bytes>, ViewError> {
+        if is_history(key) {
+            return load();
+        }
         let mut records = self.records.lock();
         if let Some(value) = records.get(key) {
             return Ok(Some(value.clone()));
@@ -80,7 +86,7 @@ impl RecordCache {
     ) -> io::Result<()> {
         let mut records = self.records.lock();
         write()?;
-        for change in changes {
+        for change in changes.iter().filter(|change| !is_history(&change.key)) {
             let Some(cached) = records.peek_mut(&change.key) else {
                 continue;
             };

@@ -154,6 +154,15 @@ impl PartitionStore for RocksStore {
         )?))
     }
 
+    fn allow_blob_files(&self) {
+        self.current.read().blobs.allow();
+    }
+
+    fn maintain_blob_files(&self) {
+        let generation = self.current();
+        generation.blobs.maintain(&generation.db, false);
+    }
+
     fn size_bytes(&self) -> u64 {
         reclaim::size_bytes(&self.current().db)
     }
@@ -163,6 +172,9 @@ impl PartitionStore for RocksStore {
     }
 
     fn reclaim(&self, go_on: &dyn Fn() -> bool) {
-        reclaim::compact(&self.current().db, go_on);
+        let generation = self.current();
+        reclaim::compact(&generation.db, go_on);
+        reclaim::allow_bottommost_rewrites(&generation.db);
+        generation.blobs.maintain(&generation.db, true);
     }
 }

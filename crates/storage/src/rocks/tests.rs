@@ -1,5 +1,6 @@
 //! Tests of the RocksDB stores: conformance, corruption, rejected operations and process crashes.
 
+mod blobs;
 mod compaction_throttle;
 mod corruption;
 mod crash;

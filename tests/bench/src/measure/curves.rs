@@ -5,9 +5,9 @@ use super::snapshots::namespace_per_partition;
 use super::{Keys, Namespace, median, restart, write_keys};
 use crate::load::{self, Load, Operation, VALUE_BYTES};
 use crate::plot::{Line, Plot, Scale};
-use crate::report::{Section, Target, medians};
+use crate::report::{Row, Section, Target, medians, row};
 use crate::system::{Kind, NODES, Setup, System};
-use crate::{Options, progress};
+use crate::{Options, profile, progress};
 
 const PARTITIONS: u32 = 16;
 const OPERATIONS: [(Operation, &str); 2] = [(Operation::Put, "put"), (Operation::Get, "get")];
@@ -27,16 +27,15 @@ struct Curve {
     note: &'static str,
 }
 
-/// Measures all curves except the key curve, which alone takes as long as the rest.
+/// Measures the curves that are not parts of their own.
 pub async fn run(options: &Options) -> anyhow::Result<Vec<Section>> {
     let mut sections = load_curves(options).await?;
-    sections.push(partition_curve(options).await?);
     sections.push(node_curve(options).await?);
     Ok(sections)
 }
 
 /// Runs the load on each system in alternation: Holdfast first, then etcd if it is given.
-async fn rates(options: &Options, systems: &[&System], load: &Load) -> anyhow::Result<Rates> {
+async fn rates(options: &Options, systems: &[&System], load: &Load, point: &str) -> anyhow::Result<Rates> {
     let (mut rates, length) = (Rates::default(), options.load_length() / 2);
     for (rates, (operation, name)) in rates.iter_mut().zip(OPERATIONS) {
         let load = Load {
@@ -48,8 +47,11 @@ async fn rates(options: &Options, systems: &[&System], load: &Load) -> anyhow::R
             continue;
         }
         for _ in 0..options.rounds {
-            for (system, rates) in systems.iter().zip(rates.iter_mut()) {
+            for (index, (system, rates)) in systems.iter().zip(rates.iter_mut()).enumerate() {
+                let dir = options.profile.as_deref().filter(|_| index == 0);
+                let recording = profile::record(dir, &format!("{name} {point}"), &system.pids, length)?;
                 let measured = load::run(&system.endpoints, &load, length).await?;
+                profile::finish(recording)?;
                 rates.push(match load.watchers {
                     0 => measured.rate,
                     // Count only delivered puts, so that a system gains nothing by letting watchers fall
@@ -60,7 +62,7 @@ async fn rates(options: &Options, systems: &[&System], load: &Load) -> anyhow::R
                 });
             }
         }
-        progress(format!("    {name}: {rates:.0?}/s"));
+        progress(format!("  {name}, {point}: {rates:.0?}/s"));
     }
     Ok(rates)
 }
@@ -103,20 +105,9 @@ impl Curve {
 
 /// Measures the curves that vary only the load and can therefore share one cluster.
 async fn load_curves(options: &Options) -> anyhow::Result<Vec<Section>> {
-    let system = System::start_holdfast(options, &Setup::new(NODES, PARTITIONS)).await?;
-    let etcd = System::start(options, Kind::Etcd { which: 0 }).await?;
-    load::fill(&system.endpoints, load::KEYS).await?;
-    load::fill(&etcd.endpoints, load::KEYS).await?;
+    let [system, etcd] = start_filled(options).await?;
     let puts = |clients| Load::closed_loop(Operation::Put, clients);
     let clients = [1, 4, 16, 64, 256, 1024].map(|clients| (clients as f64, puts(clients)));
-    let sizes = [16, 256, 4 << 10, 64 << 10].map(|value_bytes| {
-        let load = Load {
-            value_bytes,
-            keys: SIZED_KEYS,
-            ..puts(64)
-        };
-        (value_bytes as f64, load)
-    });
     let watchers = [1, 100, 1000, 10_000].map(|watchers| {
         let load = Load { watchers, ..puts(64) };
         (watchers as f64, load)
@@ -130,16 +121,6 @@ async fn load_curves(options: &Options) -> anyhow::Result<Vec<Section>> {
                 note: "16 partitions, one namespace, 16 connections. Command: `make bench ONLY=curves`.",
             },
             clients.to_vec(),
-        ),
-        (
-            Curve {
-                title: "Scaling with value size",
-                x_label: "bytes per value",
-                file: "benchmarks.values.svg",
-                note: "64 clients, 250 keys. The gets read the values that the puts wrote. Command: `make \
-                    bench ONLY=curves`.",
-            },
-            sizes.to_vec(),
         ),
         (
             Curve {
@@ -157,13 +138,57 @@ async fn load_curves(options: &Options) -> anyhow::Result<Vec<Section>> {
         progress(curve.title);
         let mut points = Vec::new();
         for (at, load) in loads {
-            progress(format!("  {at} {}", curve.x_label));
-            points.push((at, rates(options, &[&system, &etcd], &load).await?));
+            let point = format!("{at} {}", curve.x_label);
+            points.push((at, rates(options, &[&system, &etcd], &load, &point).await?));
         }
         sections.push(curve.section(&points));
     }
     system.stop().await?;
     Ok(sections)
+}
+
+/// Starts Holdfast and etcd, and writes the keys that the loads use.
+async fn start_filled(options: &Options) -> anyhow::Result<[System; 2]> {
+    let system = System::start_holdfast(options, &Setup::new(NODES, PARTITIONS)).await?;
+    let etcd = System::start(options, Kind::Etcd { which: 0 }).await?;
+    load::fill(&system.endpoints, load::KEYS).await?;
+    load::fill(&etcd.endpoints, load::KEYS).await?;
+    Ok([system, etcd])
+}
+
+/// Measures puts and gets with values of up to 64 KiB.
+pub async fn value_curve(options: &Options) -> anyhow::Result<Section> {
+    let curve = Curve {
+        title: "Scaling with value size",
+        x_label: "bytes per value",
+        file: "benchmarks.values.svg",
+        note: "64 clients, 250 keys. The gets read the values that the puts wrote. Command: `make bench ONLY=values`.",
+    };
+    let [system, etcd] = start_filled(options).await?;
+    let mut points = Vec::new();
+    for value_bytes in [16, 256, 4 << 10, 64 << 10] {
+        let point = format!("{value_bytes} bytes per value");
+        let load = Load {
+            value_bytes,
+            keys: SIZED_KEYS,
+            ..Load::closed_loop(Operation::Put, 64)
+        };
+        points.push((
+            value_bytes as f64,
+            rates(options, &[&system, &etcd], &load, &point).await?,
+        ));
+    }
+    system.stop().await?;
+    let mut section = curve.section(&points);
+    // The rows of the puts come first.
+    section.rows[points.len() - 1].target = Target::RatioAtLeast(1.5);
+    Ok(section)
+}
+
+/// A row with the median rate of an operation at point `at`, as a fraction of its rate at the first point.
+fn relative(measure: &str, points: &[(f64, Rates)], operation: usize, at: usize, target: f64) -> Row {
+    let rate = |point: usize| median(points[point].1[operation][0].clone());
+    row(measure, "", rate(at) / rate(0), Target::AtLeast(target))
 }
 
 /// Writes `keys` keys, divided among the namespaces, and measures a load over all of them.
@@ -178,13 +203,18 @@ async fn measure_spread(
         ..Load::closed_loop(Operation::Put, CLIENTS)
     };
     let load = load.over(namespaces.iter().map(|one| one.name.clone()).collect());
+    let point = format!(
+        "{keys} keys in {} partitions on {} nodes",
+        namespaces.len(),
+        system.pids.len()
+    );
     let keys = Keys {
         count: load.keys,
         every: 1,
         value_bytes: VALUE_BYTES,
     };
     write_keys(system, namespaces, keys).await?;
-    rates(options, &[system], &load).await
+    rates(options, &[system], &load, &point).await
 }
 
 /// Starts a cluster and measures a load that is spread over one namespace per partition.
@@ -201,12 +231,13 @@ async fn measure_setup(options: &Options, setup: &Setup) -> anyhow::Result<Rates
     Ok(rates)
 }
 
-async fn partition_curve(options: &Options) -> anyhow::Result<Section> {
+/// Measures puts and gets over 1 to 256 partitions.
+pub async fn partition_curve(options: &Options) -> anyhow::Result<Section> {
     let curve = Curve {
         title: "Scaling with partitions",
         x_label: "partitions",
         file: "benchmarks.partitions.svg",
-        note: "256 clients, spread over one namespace per partition. Command: `make bench ONLY=curves`.",
+        note: "256 clients, spread over one namespace per partition. Command: `make bench ONLY=partitions`.",
     };
     let mut points = Vec::new();
     for partitions in [1, 4, 16, 64, 256] {
@@ -214,7 +245,13 @@ async fn partition_curve(options: &Options) -> anyhow::Result<Section> {
         let setup = Setup::new(NODES, partitions);
         points.push((f64::from(partitions), measure_setup(options, &setup).await?));
     }
-    Ok(curve.section(&points))
+    let mut section = curve.section(&points);
+    section.rows.extend([
+        relative("put, 16 partitions relative to one", &points, 0, 2, 0.85),
+        relative("put, 256 partitions relative to one", &points, 0, 4, 0.5),
+        relative("get, 256 partitions relative to one", &points, 1, 4, 0.7),
+    ]);
+    Ok(section)
 }
 
 async fn node_curve(options: &Options) -> anyhow::Result<Section> {
@@ -263,6 +300,8 @@ pub async fn key_curve(options: &Options) -> anyhow::Result<Section> {
         system.stop().await?;
     }
     let mut section = curve.section(&points);
+    let measure = "put, the most keys relative to the fewest";
+    section.rows.push(relative(measure, &points, 0, 3, 0.6));
     section.rows.extend(restarts);
     Ok(section)
 }

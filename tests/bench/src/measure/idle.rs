@@ -24,7 +24,7 @@ pub(super) struct Cost {
 pub async fn run(options: &Options) -> anyhow::Result<Section> {
     let etcd = cost(options, Kind::Etcd { which: 0 }).await?;
     let mut rows = Vec::new();
-    for (partitions, cpu_percent, memory_mb) in [(64, 2.0, 80.0), (256, 5.0, 150.0), (1024, 15.0, 400.0)] {
+    for (partitions, cpu_percent, memory_mb) in [(64, 2.0, 80.0), (256, 5.0, 150.0), (1024, 3.0, 400.0)] {
         let ours = cost(options, Kind::Holdfast { partitions }).await?;
         rows.push(Row {
             measure: format!("{partitions} partitions, CPU"),

@@ -212,7 +212,8 @@ fn scratch_dir(system: &System, name: impl std::fmt::Display) -> PathBuf {
     system.dir.join(format!("bench-{name}"))
 }
 
-fn client_of(system: &System) -> anyhow::Result<Client> {
+/// A client whose timeout suits administrative requests.
+pub fn client_of(system: &System) -> anyhow::Result<Client> {
     let options = holdfast_client::Options {
         timeout: ADMIN_TIMEOUT,
         ..holdfast_client::Options::default()

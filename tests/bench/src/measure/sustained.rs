@@ -17,6 +17,9 @@ const CLIENTS: usize = 64;
 const PARTITIONS: u32 = 16;
 /// Number of resource samples over the run.
 const SAMPLES: u32 = 20;
+/// Length and rate of the short run. It overwrites more keys than there are, so that every level is compacted.
+const SHORT_MINUTES: u64 = 8;
+const SHORT_RATE: u32 = 3000;
 /// Maximum ratio of late to early memory use that counts as noise rather than growth.
 const MAX_GROWTH_RATIO: f64 = 1.1;
 
@@ -41,14 +44,43 @@ struct ResourceSample {
     disk_bytes: f64,
 }
 
-/// Fills all systems with the same keys and then writes to them concurrently at the same rate, so that they
-/// end with the same amount of data.
+/// Measures for as long as `--minutes` says.
 pub async fn run(options: &Options) -> anyhow::Result<Section> {
-    let length = Duration::from_secs(60 * options.minutes);
-    progress(format!(
-        "lasting: puts to {} keys for {} minutes",
-        options.keys, options.minutes
-    ));
+    let all = write_to_all(options, options.minutes, options.rate).await?;
+    Ok(section(options, &all[0], &all[1..]))
+}
+
+/// Measures only the write amplification, in a run that is too short to show whether memory use grows.
+pub async fn amplification(options: &Options) -> anyhow::Result<Section> {
+    let all = write_to_all(options, SHORT_MINUTES, SHORT_RATE).await?;
+    let puts = |subject: &Subject| subject.puts as f64;
+    let compare = |measure, pick: fn(&Subject) -> f64, target| Row {
+        etcd: all[1..].iter().map(pick).min_by(f64::total_cmp),
+        ..row(measure, "", pick(&all[0]), target)
+    };
+    Ok(Section {
+        title: "Write amplification".to_owned(),
+        note: format!(
+            "The load of [sustained writes](#sustained-writes), for {SHORT_MINUTES} minutes at {SHORT_RATE} puts/s. \
+             Command: `make bench ONLY=amplification`."
+        ),
+        rows: vec![
+            compare(
+                "bytes written by all nodes per byte put",
+                Subject::amplification,
+                Target::RatioAtMost(1.0),
+            ),
+            compare("puts", puts, Target::None),
+        ],
+        plot: None,
+    })
+}
+
+/// Fills all systems with the same keys and then writes to them concurrently at the same rate, so that they
+/// end with the same amount of data. Holdfast comes first.
+async fn write_to_all(options: &Options, minutes: u64, rate: u32) -> anyhow::Result<Vec<Subject>> {
+    let length = Duration::from_secs(60 * minutes);
+    progress(format!("puts to {} keys for {minutes} minutes", options.keys));
     let ours = Kind::Holdfast {
         partitions: PARTITIONS,
     };
@@ -60,7 +92,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
     unschedule(&all[0].system).await?;
     let load = Load {
         keys: options.keys,
-        timing: Timing::Bursts(f64::from(options.rate)),
+        timing: Timing::Bursts(f64::from(rate)),
         ..Load::closed_loop(Operation::Put, CLIENTS)
     };
     for sample in 1..=SAMPLES {
@@ -78,7 +110,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
             each(&all, Subject::amplification),
         ));
     }
-    Ok(section(options, &all[0], &all[1..]))
+    Ok(all)
 }
 
 impl Subject {

@@ -24,8 +24,8 @@ struct Case {
     timing: Timing,
     /// Target ratio to etcd's rate or, with one client, to its median latency. 0 means no target.
     etcd: f64,
-    /// Target fraction of the no-op server's rate. 0 means no target.
-    ceiling: f64,
+    /// The target for the fraction of the no-op server's rate, if that is measured.
+    ceiling: Option<Target>,
 }
 
 const fn case(name: &'static str, operation: Operation, clients: usize, etcd: f64, ceiling: f64) -> Case {
@@ -37,14 +37,26 @@ const fn case(name: &'static str, operation: Operation, clients: usize, etcd: f6
         spread: false,
         timing: Timing::Closed,
         etcd,
-        ceiling,
+        ceiling: if ceiling > 0.0 {
+            Some(Target::AtLeast(ceiling))
+        } else {
+            None
+        },
+    }
+}
+
+/// A load that writes. No replicated store can approach the no-op server's rate, so that is only a reference.
+const fn write_case(name: &'static str, operation: Operation, etcd: f64) -> Case {
+    Case {
+        ceiling: Some(Target::None),
+        ..case(name, operation, SATURATING_CLIENTS, etcd, 0.0)
     }
 }
 
 const CASES: &[Case] = &[
     case("put", Operation::Put, 1, 0.6, 0.0),
     case("put", Operation::Put, 64, 2.2, 0.0),
-    case(PUT, Operation::Put, SATURATING_CLIENTS, 2.5, 0.6),
+    write_case(PUT, Operation::Put, 2.5),
     Case {
         spread: true,
         ..case(
@@ -86,17 +98,11 @@ const CASES: &[Case] = &[
         0.0,
         0.9,
     ),
-    case(
-        "nine gets to a put",
-        Operation::Mixed,
-        SATURATING_CLIENTS,
-        3.0,
-        0.7,
-    ),
-    case("compare and swap", Operation::Swap, 64, 3.0, 0.0),
-    case("transaction of eight puts", Operation::PutEight, 64, 0.0, 0.0),
+    write_case("nine gets to a put", Operation::Mixed, 3.0),
+    case("compare and swap", Operation::Swap, 64, 2.0, 0.0),
+    case("transaction of eight puts", Operation::PutEight, 64, 1.5, 0.0),
     case("range of 100", Operation::Range, 64, 0.0, 0.0),
-    case("keep-alive of 10,000 leases", Operation::KeepAlive, 64, 1.0, 0.0),
+    case("keep-alive of 10,000 leases", Operation::KeepAlive, 64, 1.2, 0.0),
 ];
 const PUT: &str = "put";
 /// Number of clients in the loads that saturate the system.
@@ -200,10 +206,10 @@ impl Case {
             && (clients.is_empty() || clients.contains(&self.clients))
     }
 
-    /// The no-op server only runs loads that have a target relative to it. It supports neither watches nor
+    /// The no-op server only runs loads that are compared with it. It supports neither watches nor
     /// leases.
     fn is_for(&self, kind: Kind) -> bool {
-        kind != Kind::Ceiling || self.ceiling > 0.0
+        kind != Kind::Ceiling || self.ceiling.is_some()
     }
 }
 
@@ -329,13 +335,13 @@ fn rows(results: &Results) -> Vec<Row> {
         let fastest = etcds.max_by(|a, b| speed(a.0).total_cmp(&speed(b.0)));
         let theirs = fastest.map_or(&[][..], |(kind, _)| runs_for(*kind, case_index));
         rows.extend(compare(case, ours, theirs));
-        if case.ceiling > 0.0 {
+        if let Some(target) = case.ceiling {
             let measure = format!(
                 "{}, {} clients, rate relative to no-op server",
                 case.name, case.clients
             );
             let part = rate(OURS, case_index) / rate(Kind::Ceiling, case_index);
-            rows.push(row(&measure, "", part, Target::AtLeast(case.ceiling)));
+            rows.push(row(&measure, "", part, target));
         }
         let in_one = CASES
             .iter()

@@ -33,7 +33,7 @@ async fn get(state: &mut Value, _: &mut Context, (): ()) -> holdfast_entity::Res
 struct Notes {
     program: Cli,
     _member: JoinSet<Result<(), holdfast_entity::Error>>,
-    _cluster: Cluster,
+    cluster: Cluster,
 }
 
 impl Notes {
@@ -63,7 +63,7 @@ impl Notes {
         Ok(Notes {
             program,
             _member: member,
-            _cluster: cluster,
+            cluster,
         })
     }
 
@@ -170,6 +170,8 @@ async fn stopped_entities_and_parked_messages_are_repaired() -> Result<()> {
         )?;
     }
     let parked = notes.wait_parked(2).await?;
+    let (_, metrics) = e2e::http::get(&notes.cluster.nodes[0].http, "/metrics")?;
+    assert!(metrics.contains("\nholdfast_entity_parked_messages 2\n"));
     let (first, second) = (&parked[0]["id"], &parked[1]["id"]);
     let row = format!("note/a {first} set - 1");
     program.check_output("entity parked list notes", &[&row, "the handler choked"])?;

@@ -211,6 +211,17 @@ async fn override_needs_a_second_principal_and_expires() -> Result<()> {
     let (admin, bob) = (&fixture.admin, fixture.operator("bob").await?);
     admin.check("service delete web --yes", 1, &[DENIED, "deletion_protection"])?;
 
+    let request = v1::RequestOverrideRequest {
+        name: "web".into(),
+        subject: "bob".into(),
+        reason: "test".into(),
+        ..Default::default()
+    };
+    let refused = fixture.client.request_override(request).await.err();
+    let error = refused.context("a subject without a kind was accepted")?;
+    ensure!(error.kind == ErrorKind::Invalid, "{error}");
+    ensure!(error.to_string().contains("expected user:NAME"), "{error}");
+
     admin.check(
         "guard override request web --reason test --subject user:bob",
         0,

@@ -294,6 +294,38 @@ impl Callers {
     }
 }
 
+/// Checks that every route in the sources has a row, or else reaches the cluster only through calls that have one.
+fn check_routes(http_address: &str, rows: &[Row]) -> Result<()> {
+    for route in routes_in_sources(Path::new("../../crates"))? {
+        if route == "/" || route.starts_with("/console") {
+            check_console_route(http_address, &route)?;
+            continue;
+        }
+        let is_gateway = ["/v3/{*route}", "/v3beta/{*route}", ENTITY_ROUTE].contains(&&*route);
+        ensure!(
+            is_gateway || rows.iter().any(|row| row.name == route),
+            "{route} has no row in the table"
+        );
+    }
+    Ok(())
+}
+
+/// Without a login, the console serves only its assets and its redirects to the overview.
+fn check_console_route(address: &str, route: &str) -> Result<()> {
+    let segments = route.split('/');
+    let segments = segments.map(|segment| if segment.starts_with('{') { "1" } else { segment });
+    let path = segments.collect::<Vec<_>>().join("/");
+    let expected = match route {
+        "/" | "/console/" => 307,
+        _ if route.starts_with("/console/assets/") => 200,
+        _ => 401,
+    };
+    assert_eq!(http::get(address, &path)?.0, expected, "GET {path}");
+    let (status, _) = http::request(address, &format!("POST {path}"), "", Duration::from_secs(30))?;
+    assert!([401, 403, 405].contains(&status), "POST {path}: {status}");
+    Ok(())
+}
+
 async fn compare_with_table(cluster: &Cluster, identities: &[Identity]) -> Result<()> {
     let connect = identities
         .iter()
@@ -331,13 +363,7 @@ async fn compare_with_table(cluster: &Cluster, identities: &[Identity]) -> Resul
         .await
     };
     callers.compare(ENTITY_ROUTE, "--+-+-+", call).await;
-    for route in routes_in_sources(Path::new("../../crates"))? {
-        let is_gateway = ["/v3/{*route}", "/v3beta/{*route}", ENTITY_ROUTE].contains(&&*route);
-        ensure!(
-            is_gateway || rows.iter().any(|row| row.name == route),
-            "{route} has no row in the table"
-        );
-    }
+    check_routes(&cluster.nodes[0].http, &rows)?;
     for Row {
         section,
         name,

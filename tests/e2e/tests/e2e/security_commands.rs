@@ -232,6 +232,11 @@ fn roles(shell: &Shell) -> Result<()> {
         1,
         &["\"allowed\":false"],
     )?;
+    as_ann(
+        "auth can-i apply services web-1 -n '*' -o json",
+        1,
+        &["\"namespaces\":[\"team-a\"]"],
+    )?;
 
     let role = shell.json("auth role show deployer")?;
     std::fs::write(shell.path("role.json"), role.to_string())?;

@@ -71,12 +71,17 @@ async fn slow_watchers_miss_nothing_and_cost_bounded_memory() -> Result<()> {
     const PUTS: usize = 1500;
     /// Allowed memory growth: the event ring, and a few responses per watcher.
     const BOUND_BYTES: u64 = 96 * 1024 * 1024;
-    let cluster = Cluster::start(3, 1).await?;
+    // The defaults depend on the host, and larger caches would still be filling up after the baseline.
+    let caches = [
+        "storage.cache_bytes=33554432",
+        "storage.write_buffers_bytes=100663296",
+    ];
+    let cluster = Cluster::start_with(&caches, Vec::new(), 1).await?;
     // A change of leader would alter the memory use of the node that is measured.
     cluster.holdfast(0, &["partitions", "freeze"])?;
     let mut writer = cluster.client(0).await?;
     // Fills the caches of the stores and the log first, so that they are part of the baseline.
-    put_many(&mut writer, PUTS / 2, VALUE_BYTES).await?;
+    put_many(&mut writer, PUTS, VALUE_BYTES).await?;
     let pid = cluster.pid(1)?;
     let before = resident_bytes(pid)?;
     let mut slow = Vec::new();

@@ -4,8 +4,9 @@
 mod services;
 
 use machine::command::{
-    Batch, Body, CompactStep, Compare, KeyRanges, KeyValue, LeaseExpire, LeaseId, Operation, RequestOp,
-    Restore, RestoreBegin, RestoreFill, RestoreStep, RestoredLease, SessionExpire, Tick, TxnRequest,
+    Batch, Body, CompactStep, Compare, KeyRanges, KeyValue, LeaseExpire, LeaseId, LeaseIds, Operation,
+    RequestOp, Restore, RestoreBegin, RestoreFill, RestoreStep, RestoredLease, SessionExpire, Tick,
+    TxnRequest,
 };
 use machine::outcome::Empty;
 use machine::record::audit::{AuditBatch, AuditRecord, Completion};
@@ -83,6 +84,7 @@ fn key_commands() -> Vec<Command> {
             writable: Some(Box::new(KeyRanges::new([UserRange::One("a".into())]))),
             ..command(Body::LeaseKeepAlive(LeaseId { id: 9 }))
         },
+        command(Body::LeaseRenew(LeaseIds { ids: vec![9, 8, 9] })),
         command(Body::LeaseRevoke(LeaseId { id: 9 })),
         command(Body::LeaseKeepAlive(LeaseId { id: 9 })),
         command(Body::LeaseExpire(LeaseExpire { id: 9, generation: 1 })),

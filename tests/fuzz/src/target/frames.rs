@@ -82,6 +82,8 @@ fn check_frame(frame: Frame) {
         Ok(Kind::CheckpointChunk) => ignore(decode::<peer::CheckpointChunk>(body)),
         Ok(Kind::CheckpointEnd) => ignore(decode::<peer::CheckpointEnd>(body)),
         Ok(Kind::LastLog) => ignore(decode::<peer::LastLogs>(body)),
+        Ok(Kind::SharedHeartbeats) => ignore(decode::<peer::SharedHeartbeats>(body)),
+        Ok(Kind::QueryVotes) => ignore(decode::<peer::VoteQueries>(body)),
         Ok(Kind::Propose) => ignore(decode::<Command>(body).map(|command| command.is_known())),
         Ok(Kind::Query) => {
             if let Some(request) = decode::<peer::QueryRequest>(body) {

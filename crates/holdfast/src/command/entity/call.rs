@@ -77,7 +77,7 @@ pub async fn run(session: &Session, args: Args) -> Result {
         kind: args.kind().into(),
         request_id: request_id.clone(),
         delay_ms: u64::try_from(args.delay.unwrap_or_default().as_millis()).unwrap_or(u64::MAX),
-        chain: Vec::new(),
+        ..Default::default()
     };
     let response = session.call(session.cluster.call_entity(service, call)).await;
     let response = response.map_err(|error| failure(error, &args.target, &request_id))?;

@@ -89,6 +89,7 @@ fn check(
         let valid = well_formed
             && (1..=limits::KEY_BYTES).contains(&kv.key.len())
             && event.previous.is_none()
+            && !event.value_omitted
             && ((1, 0)..bound).contains(&position(event));
         if !valid {
             let text = format!(

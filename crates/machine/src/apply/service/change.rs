@@ -148,7 +148,7 @@ impl Edit<'_, '_> {
                 self.end_plan(
                     old,
                     PlanState::Superseded,
-                    &format!("superseded by change {}", plan.id),
+                    &format!("superseded by plan {}", plan.id),
                 );
             }
         }
@@ -187,7 +187,7 @@ impl Edit<'_, '_> {
             0 => plans
                 .rfind(ChangePlan::is_open)
                 .ok_or_else(|| refusal(RefusalKind::Stale, "the service has no change in progress").into()),
-            id => require_found("change", id, Ok(plans.find(|plan| plan.id == id))),
+            id => require_found("plan", id, Ok(plans.find(|plan| plan.id == id))),
         }
     }
 
@@ -259,7 +259,7 @@ impl Edit<'_, '_> {
     pub(super) fn control_plan(&mut self, request: &ControlPlan) -> Result<CommandResult, CommandError> {
         let stored = self.find_plan(request.id)?;
         let (mut plan, id) = (stored.clone(), stored.id);
-        let stale = |problem: &str| Err(refusal(RefusalKind::Stale, format!("change {id} {problem}")).into());
+        let stale = |problem: &str| Err(refusal(RefusalKind::Stale, format!("plan {id} {problem}")).into());
         let verb = match request.control() {
             _ if !plan.is_open() => return stale(&format!("has ended: it is {}", plan.state_name())),
             PlanControl::Pause => {
@@ -295,7 +295,7 @@ impl Edit<'_, '_> {
                 .as_ref()
                 .map_or("anonymous", |initiator| &initiator.subject);
             let text = format!("{verb} by {subject}");
-            self.record_event(0, "", "", &format!("change {id} {text}"));
+            self.record_event(0, "", "", &format!("plan {id} {text}"));
             if plan.is_open() {
                 (plan.progress.reason, plan.progress.is_blocked) = (truncate_text(&text), false);
                 plan.resumed_ms = self.context.clock_ms();

@@ -92,3 +92,29 @@ fn oversized_response_is_rejected_without_changes() {
         (revision + 1, 0)
     );
 }
+
+/// The total size of a replica's records.
+fn stored_bytes(replica: &Replica) -> usize {
+    let mut bytes = 0;
+    let visit = &mut |_: &[u8], value: &[u8]| {
+        bytes += value.len();
+        std::ops::ControlFlow::Continue(())
+    };
+    let scanned = crate::View::scan(&replica.view, &[], &[0xff; 8], false, visit);
+    scanned.expect("memory never fails");
+    bytes
+}
+
+#[test]
+fn large_value_is_stored_once_from_its_format_on() {
+    let size = record::kv::LARGE_VALUE_BYTES;
+    let format = crate::command::LARGE_VALUES_FORMAT;
+    for (format, size, copies) in [(format, size, 1), (format, size - 1, 2), (format - 1, size, 2)] {
+        let mut replica = Replica {
+            format: Some(format),
+            ..Replica::default()
+        };
+        replica.put("key", &"v".repeat(size));
+        assert_eq!(stored_bytes(&replica) / size, copies, "{format}, {size}");
+    }
+}

@@ -53,14 +53,14 @@ fn records(machine: &Machine, space: Space) -> Vec<(Kind, Vec<(Bytes, Bytes)>)> 
     kinds.map(scan_family).into()
 }
 
-/// The records expected in a copy of [`SPACE`]: the same, but without back pointers.
+/// The records expected in a copy of [`SPACE`]: the same, but with all values and without back pointers.
 fn copied(machine: &Machine) -> Vec<(Kind, Vec<(Bytes, Bytes)>)> {
     let mut all = records(machine, SPACE);
     let kv_families = all
         .iter_mut()
         .filter(|(kind, _)| matches!(kind, Kind::Head | Kind::Log));
     for (_, value) in kv_families.flat_map(|(_, records)| records) {
-        let mut pair: KvRecord = crate::record::decode("a pair", value.clone()).expect("readable");
+        let mut pair = kv::decode_head(&machine.view, SPACE, value).expect("readable");
         pair.previous = None;
         *value = crate::record::encode(&pair);
     }
@@ -140,7 +140,8 @@ fn source(writes: &[Write]) -> Machine {
                 revision += 1;
             }
             Write::Two(a, b) if a != b => {
-                let op = |key| match put(&key_of(key), "both", 0) {
+                let large = "v".repeat(kv::LARGE_VALUE_BYTES);
+                let op = |key| match put(&key_of(key), &large, 0) {
                     Body::Put(put) => RequestOp {
                         operation: Some(Operation::Put(put)),
                     },

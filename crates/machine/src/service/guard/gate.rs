@@ -2,7 +2,7 @@
 
 use types::injected_bug::{self, InjectedBug};
 
-use super::rule::{Rule, Verdict, Violation};
+use super::rule::{Rule, Verdict, Violation, disruptions};
 use super::{GuardState, Initiator, Override, Tally, action, class};
 use crate::service::policy::{Budgets, GuardPolicy, Permit, Quantity, WindowLimit};
 use crate::service::{Desired, Instance, Service, ServiceRecords, Spec};
@@ -213,7 +213,8 @@ impl Gate {
         let reached = enforced.find_map(|policy| Some((policy, self.exhausted(policy.blast_radius)?.0)));
         if let Some((policy, limit)) = reached.filter(|_| self.state.halted.is_empty()) {
             let seconds = policy.blast_radius.map_or(0, |limit| limit.window_ms / 1000);
-            self.state.halted = format!("the blast radius of {limit} disruptions in {seconds} s was reached");
+            let limit = disruptions(limit);
+            self.state.halted = format!("the blast radius of {limit} in {seconds} s was reached");
             self.state.halted_by.clone_from(&policy.name);
         }
         Permit {

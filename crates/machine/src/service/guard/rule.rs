@@ -126,7 +126,7 @@ impl Violation {
             Rule::Freeze { reason, .. } if reason.is_empty() => "changes are frozen".to_owned(),
             Rule::Freeze { reason, .. } => format!("changes are frozen ({reason})"),
             Rule::BlastRadius { limit, .. } | Rule::Rate { limit, .. } => {
-                format!("the limit of {limit} disruptions per window is reached")
+                format!("the limit of {} per window is reached", disruptions(*limit))
             }
             Rule::Budget { limit, scope } => format!("at most {limit} may be unavailable in {scope}"),
         };
@@ -190,6 +190,11 @@ impl Freeze {
             .contains(&wall_ms)
             .then_some(end_ms.min(until_ms))
     }
+}
+
+/// A number of disruptions, with the noun in the matching form.
+pub(super) fn disruptions(count: u32) -> String {
+    format!("{count} disruption{}", if count == 1 { "" } else { "s" })
 }
 
 /// Whether `text` matches a pattern in which `*` stands for any text.

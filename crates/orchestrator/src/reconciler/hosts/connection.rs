@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use prost::Message;
 use proto::v1;
 use proto::v1::to_host::What;
 use tokio::sync::{Notify, oneshot};
@@ -28,10 +29,11 @@ pub struct HostConnection {
 
 #[derive(Default)]
 struct Outbox {
-    /// The newest assignment of each service, whether or not it has been sent.
-    assignments: BTreeMap<u32, v1::HostOrders>,
-    /// Services whose newest assignment has not been sent.
-    unsent: BTreeSet<u32>,
+    /// The [`content`] of each service's newest assignment, whether or not it has been sent. Keeping the message
+    /// instead would make the runtime's thread copy it for the stream.
+    assignments: BTreeMap<u32, Vec<u8>>,
+    /// The newest assignments that have not been sent.
+    unsent: BTreeMap<u32, v1::HostOrders>,
     /// Deleted services that the host has not been notified of.
     deleted: BTreeSet<u32>,
     logs: LogReads,
@@ -47,17 +49,14 @@ struct LogReads {
 
 impl HostConnection {
     /// Queues a service's assignment, unless it is equivalent to the previous one.
-    pub fn send_assignment(&self, orders: v1::HostOrders) {
+    pub fn send_assignment(&self, mut orders: v1::HostOrders) {
+        let content = content(&mut orders);
         let mut outbox = self.outbox.lock();
-        if outbox
-            .assignments
-            .get(&orders.space)
-            .is_some_and(|previous| is_equivalent(previous, &orders))
-        {
+        if outbox.assignments.get(&orders.space) == Some(&content) {
             return;
         }
-        outbox.unsent.insert(orders.space);
-        outbox.assignments.insert(orders.space, orders);
+        outbox.assignments.insert(orders.space, content);
+        outbox.unsent.insert(orders.space, orders);
         drop(outbox);
         self.notify.notify_one();
     }
@@ -146,17 +145,22 @@ impl Outbox {
             let spaces = std::mem::take(&mut self.deleted).into_iter().collect();
             return Some(What::Forget(v1::HostForget { spaces }));
         }
-        if let Some(service) = self.unsent.pop_first() {
-            return self.assignments.get(&service).cloned().map(What::Orders);
+        if let Some((_, orders)) = self.unsent.pop_first() {
+            return Some(What::Orders(orders));
         }
         self.logs.unsent.pop_front().map(What::Log)
     }
 }
 
-/// Whether `new` would change nothing for the host. A newer generation alone need not be sent: within one
-/// owner epoch there is only one sender, so there is no one to fence off.
-fn is_equivalent(previous: &v1::HostOrders, new: &v1::HostOrders) -> bool {
-    let owner = |orders: &v1::HostOrders| orders.fence.map(|fence| (fence.restore_epoch, fence.owner_epoch));
-    owner(previous) == owner(new)
-        && (&previous.orders, &previous.erase, &previous.groups) == (&new.orders, &new.erase, &new.groups)
+/// Encodes what an assignment means to its host. A newer generation alone need not be sent: within one owner epoch
+/// there is only one sender, so there is no one to fence off.
+fn content(orders: &mut v1::HostOrders) -> Vec<u8> {
+    let fence = orders.fence;
+    orders.fence = fence.map(|fence| v1::Fence {
+        generation: 0,
+        ..fence
+    });
+    let content = orders.encode_to_vec();
+    orders.fence = fence;
+    content
 }

@@ -101,7 +101,7 @@ fn aborted_update_is_rolled_back_without_waves() {
     assert!(
         world
             .propose(control(PlanControl::Abort))
-            .is_some_and(|refusal| refusal.text.contains("rollback"))
+            .is_some_and(|refusal| refusal.text.starts_with("plan 2 is a rollback"))
     );
     world.settle();
     assert_eq!((on_version(&world, 1), world.ready()), (6, 6));

@@ -24,6 +24,7 @@ fn numbered(number: i64, size_bytes: usize) -> Proposal {
         },
         size_bytes,
         responder: oneshot::channel().0,
+        phase: telemetry::Span::default(),
     }
 }
 

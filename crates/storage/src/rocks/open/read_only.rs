@@ -15,7 +15,7 @@ use types::{PartitionId, ReplicaId};
 use super::ReplicaPaths;
 use crate::rocks::generation::{ReadOnlyView, read_applied};
 use crate::rocks::options::{Options, STATE_FILES, rocks_error};
-use crate::rocks::{codec, files, load, tail};
+use crate::rocks::{blobs, codec, files, load, tail};
 use crate::{AppliedPosition, LogOwner, partitions_path};
 
 /// The Raft log of a stopped node.
@@ -123,10 +123,10 @@ impl ReadOnlyState {
         read_applied(&self.db, &self.dir)
     }
 
-    /// Returns the size of the state's tables.
+    /// Returns the size of the state's tables and blob files.
     pub fn size_bytes(&self) -> u64 {
         let tables = self.db.live_files().unwrap_or_default();
-        tables.iter().map(|table| table.size as u64).sum()
+        tables.iter().map(|table| table.size as u64).sum::<u64>() + blobs::size_bytes(&self.db)
     }
 
     fn view(&self) -> ReadOnlyView<'_> {

@@ -6,14 +6,17 @@ use machine::View;
 use types::PartitionId;
 
 use super::*;
-use crate::rocks::reclaim::{compact, size_bytes};
+use crate::lock::DirLock;
+use crate::rocks::generation::Generation;
+use crate::rocks::options::PartitionResources;
+use crate::rocks::reclaim::{allow_bottommost_rewrites, compact, size_bytes};
 
 const VALUES: u64 = 320;
 const VALUE_BYTES: usize = 128 << 10;
 /// Total size of the values, which are incompressible.
 const ALL_BYTES: u64 = VALUES * VALUE_BYTES as u64;
 
-fn value(n: u64) -> Bytes {
+pub(super) fn value(n: u64) -> Bytes {
     let mut state = n + 1;
     let mut next = || {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
@@ -47,7 +50,7 @@ fn commit(store: &dyn PartitionStore, written: bool) {
 }
 
 /// Returns the total size of the files under `dir`.
-fn disk_usage(dir: &Path) -> u64 {
+pub(super) fn disk_usage(dir: &Path) -> u64 {
     let below = files(dir, "").into_iter();
     below
         .map(|path| match path.is_dir() {
@@ -116,6 +119,30 @@ fn space_pinned_by_readers_is_freed_when_they_finish() {
     commit(&*store, false);
     drop(store.point());
     wait_for("the directory shrinks", || disk_usage(root.path()) < 1 << 20);
+}
+
+/// Snapshots are incremental only as long as the tables stay the same.
+#[test]
+fn reading_does_not_rewrite_the_first_table() {
+    let root = tempfile::tempdir().unwrap();
+    let lock = DirLock::acquire(root.path()).unwrap();
+    let shared = Arc::new(PartitionResources::new(Options::default(), lock).unwrap());
+    let generation = Generation::open(&shared, root.path().join("state"), 1, true).unwrap();
+    let db = &generation.db;
+    let tables = || Vec::from_iter(db.live_files().unwrap().into_iter().map(|file| file.name));
+    db.put(key(0), value(0)).unwrap();
+    db.flush().unwrap();
+    let flushed = tables();
+    db.put(key(1), value(1)).unwrap();
+    let tables_after_a_read = || {
+        drop(db.snapshot());
+        db.wait_for_compact(&rocksdb::WaitForCompactOptions::default())
+            .unwrap();
+        tables()
+    };
+    assert_eq!(tables_after_a_read(), flushed);
+    allow_bottommost_rewrites(db);
+    assert_ne!(tables_after_a_read(), flushed, "RocksDB's default rewrites it");
 }
 
 /// A large database has many tables, and most deleted records are in the deeper levels.

@@ -18,7 +18,7 @@ use tonic::transport::{Channel, Endpoint};
 use super::hosts::Hosts;
 use super::shards::{HOSTS, INSTANCES, component_spec};
 use super::{NAMESPACE, PARTITIONS};
-use crate::measure::{SETUP_TIMEOUT, largest, median};
+use crate::measure::{SETUP_TIMEOUT, largest, median, wait_until};
 use crate::report::{Row, Section, Target, medians, row};
 use crate::system::{Kind, System};
 use crate::{Options, process, progress};
@@ -40,8 +40,9 @@ const EVICTIONS: usize = 1000;
 const EVICTIONS_PER_SECOND: u32 = 40;
 
 /// The cluster under test.
-struct Fleet {
-    system: System,
+pub struct Fleet {
+    /// The controllers.
+    pub system: System,
     hosts: Hosts,
     /// One channel to each controller.
     channels: Vec<Channel>,
@@ -57,8 +58,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
     let mut rows = fleet.preview(options.rounds).await?;
     rows.extend(fleet.roll_out(start_time * ideal_starts(shards)).await?);
     rows.extend(fleet.evict().await?);
-    drop(fleet.hosts);
-    fleet.system.stop().await?;
+    fleet.stop().await?;
     let note = format!(
         "One service with {shards} shards of {INSTANCES} instances on {HOSTS} simulated hosts in {SITES} sites. The \
          hosts speak the agent protocol but run nothing: an instance is ready {start_s} s after its start, and stops \
@@ -98,7 +98,8 @@ fn site_name(number: u64) -> String {
 }
 
 impl Fleet {
-    async fn create(options: &Options) -> anyhow::Result<Fleet> {
+    /// Starts a cluster, and returns once all instances of the service are ready.
+    pub async fn create(options: &Options) -> anyhow::Result<Fleet> {
         progress(format!(
             "fleet: {} shards of {INSTANCES} instances",
             options.shards
@@ -135,6 +136,28 @@ impl Fleet {
         fleet.wait_until_good(1, 3 * SETUP_TIMEOUT).await?;
         progress(format!("  ready after {:.1} s", start.elapsed().as_secs_f64()));
         Ok(fleet)
+    }
+
+    /// The number of instances of the service.
+    pub fn instances(&self) -> u32 {
+        self.shards * INSTANCES
+    }
+
+    /// Applies an update, and returns the id of its plan once instances are restarting.
+    pub async fn start_update(&self, start_time: Duration) -> anyhow::Result<u64> {
+        self.hosts.set_start_time(start_time);
+        self.apply(2).await?;
+        wait_until("the update has begun", || {
+            self.hosts.ready() < self.instances() as usize
+        })
+        .await?;
+        Ok(self.open_plan().await?.context("the update has no plan")?.id)
+    }
+
+    /// Disconnects the hosts and stops the cluster.
+    pub async fn stop(self) -> anyhow::Result<()> {
+        drop(self.hosts);
+        self.system.stop().await
     }
 
     async fn apply(&self, version: u64) -> anyhow::Result<()> {
@@ -185,7 +208,8 @@ impl Fleet {
             .context("the service is not listed")
     }
 
-    async fn open_plan(&self) -> anyhow::Result<Option<v1::ChangePlan>> {
+    /// The plan in progress.
+    pub async fn open_plan(&self) -> anyhow::Result<Option<v1::ChangePlan>> {
         let request = v1::ServiceRequest {
             namespace: NAMESPACE.to_owned(),
             name: SERVICE.to_owned(),

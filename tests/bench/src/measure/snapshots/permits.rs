@@ -199,10 +199,10 @@ pub(super) fn fixed_permits(partitions: u32, permits: usize) -> Setup {
     setup
 }
 
-/// Keys that give a partition `size_mb` of files. Each value is stored twice.
+/// Keys that give a partition `size_mb` of files. Values of this size are stored once.
 pub(super) fn of_size(size_mb: u64) -> Keys {
     Keys {
-        count: size_mb * 1_000_000 / 2 / LARGE_VALUE_BYTES as u64,
+        count: size_mb * 1_000_000 / LARGE_VALUE_BYTES as u64,
         every: 1,
         value_bytes: LARGE_VALUE_BYTES,
     }

@@ -293,6 +293,23 @@ fn blast_radius_halts_until_it_is_reset() {
 }
 
 #[test]
+fn limit_of_one_disruption_is_named_in_the_singular() {
+    for (rate, blast_radius, text) in [
+        (window(1), None, "the limit of 1 disruption per window"),
+        (None, window(1), "the blast radius of 1 disruption in"),
+    ] {
+        let mut replica = running(GuardPolicy {
+            rate,
+            blast_radius,
+            ..GuardPolicy::default()
+        });
+        assert!(evict(&mut replica, 1).allowed);
+        let message = evict(&mut replica, 2).message;
+        assert!(message.contains(text), "{message}");
+    }
+}
+
+#[test]
 fn override_covers_the_permits_of_its_subject_and_budgets_only_if_it_says_so() {
     let mut replica = running(GuardPolicy {
         freezes: vec![Freeze::default()],
