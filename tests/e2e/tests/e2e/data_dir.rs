@@ -143,7 +143,8 @@ async fn meta_replica_corrupted_at_runtime_is_replaced() -> Result<()> {
         client.put(large(n), value(n).repeat(100), None).await?;
     }
     let mut third = cluster.client(2).await?;
-    for n in 0..200 {
+    // The cache protects blocks that had a hit, as the meta partition's did, from those that are read only once.
+    for n in (0..200).flat_map(|n| [n, n]) {
         let stale = GetOptions::new().with_serializable();
         third.get(large(n), Some(stale)).await?;
     }
