@@ -27,12 +27,12 @@ const COUNTS: [(&str, &[&str], &str); 3] = [
         "Total:",
     ),
 ];
-/// The budgets for one put on each path, including building the request. They are about a seventh above the
+/// The budgets for one put on each path, including building the request. They are up to a seventh above the
 /// figures in `docs/performance.md`.
 const PATH_BUDGETS: [(&str, [u64; 3]); 4] = [
     ("codec", [6000, 10, 1150]),
-    ("apply", [34_000, 40, 4900]),
-    ("state", [80_000, 49, 7800]),
+    ("apply", [33_000, 32, 4900]),
+    ("state", [73_000, 40, 7800]),
     ("log", [24_000, 20, 2800]),
 ];
 /// Iterations of each path. A run with half as many is subtracted to cancel out the setup cost.
