@@ -27,6 +27,8 @@ flags=(
     -DNDEBUG=1 -DLZ4=1 -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION
     -DOS_LINUX -DROCKSDB_PLATFORM_POSIX -DROCKSDB_LIB_IO_POSIX -DROCKSDB_SCHED_GETCPU_PRESENT
     -DROCKSDB_AUXV_GETAUXVAL_PRESENT -DROCKSDB_FALLOCATE_PRESENT -DROCKSDB_RANGESYNC_PRESENT
+    # Holdfast never reads the per-thread counters, which every key comparison would check.
+    -DNPERF_CONTEXT -DNIOSTATS_CONTEXT
 )
 # Enables hardware checksums, which every CPU of the last fifteen years supports.
 case $(uname -m) in

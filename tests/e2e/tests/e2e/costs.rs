@@ -32,8 +32,8 @@ const COUNTS: [(&str, &[&str], &str); 3] = [
 const PATH_BUDGETS: [(&str, [u64; 3]); 4] = [
     ("codec", [6000, 10, 1150]),
     ("apply", [33_000, 32, 4900]),
-    ("state", [73_000, 40, 7800]),
-    ("log", [24_000, 20, 2800]),
+    ("state", [69_500, 40, 7800]),
+    ("log", [22_700, 20, 2800]),
 ];
 /// Iterations of each path. A run with half as many is subtracted to cancel out the setup cost.
 const ITERATIONS: u64 = 2000;
