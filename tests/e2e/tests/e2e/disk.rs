@@ -166,9 +166,10 @@ async fn deleted_data_frees_disk_space() -> Result<()> {
     }
     client.put("kept", "x", None).await?;
     let all_bytes = VALUES * VALUE_BYTES as u64;
-    until("the data is on every disk", TIMEOUT, || async {
+    // The last values, up to 24 MiB, may stay in the memtable and the Raft log.
+    until("half of the data is in every node's state", TIMEOUT, || async {
         let used = state_sizes(&cluster)?;
-        Ok(used.iter().all(|bytes| *bytes > all_bytes).then_some(()))
+        Ok(used.iter().all(|bytes| *bytes > all_bytes / 2).then_some(()))
     })
     .await?;
     let deleted = client
@@ -178,7 +179,7 @@ async fn deleted_data_frees_disk_space() -> Result<()> {
     client.compact(revision, None).await?;
     until("every node has freed the space", TIMEOUT, || async {
         let used = state_sizes(&cluster)?;
-        let few = used.iter().all(|bytes| *bytes < all_bytes / 10);
+        let few = used.iter().all(|bytes| *bytes < all_bytes / 20);
         few.then_some(())
             .context(format!("bytes used: {used:?}"))
             .map(Some)
@@ -189,7 +190,7 @@ async fn deleted_data_frees_disk_space() -> Result<()> {
     cluster.assert_replicas_equal().await
 }
 
-const VALUES: u64 = 32;
+const VALUES: u64 = 64;
 const VALUE_BYTES: usize = 1 << 20;
 
 /// An incompressible value.
