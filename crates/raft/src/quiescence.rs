@@ -56,7 +56,7 @@ struct Leadership {
     began_at: Instant,
     last_log: Option<u64>,
     active_at: Instant,
-    /// When the last shared heartbeat that all members accepted was sent.
+    /// When the group was listed in the last shared heartbeat that all members accepted.
     accepted_at: Option<Instant>,
 }
 
@@ -148,8 +148,9 @@ impl Round {
     }
 
     /// Sends the round. Returns the groups that some member did not accept, which are now active.
-    pub(crate) async fn send(mut self, peers: Arc<Peers>, timing: Timing) -> Vec<Raft> {
-        let sent_at = Instant::now();
+    ///
+    /// The round counts from `listed_at`, so that a group that has woken since it was listed stays active.
+    pub(crate) async fn send(mut self, peers: Arc<Peers>, timing: Timing, listed_at: Instant) -> Vec<Raft> {
         let limit = Duration::from_millis(timing.heartbeat_ms);
         let requests = self.by_node.into_iter().map(|(node, (heartbeats, positions))| {
             let accepted = request(&peers, node, heartbeats, limit);
@@ -168,7 +169,7 @@ impl Round {
             group
                 .quiescence
                 .update(listed.leader, |state| match listed.is_accepted {
-                    true => state.accepted_at = state.accepted_at.max(Some(sent_at)),
+                    true => state.accepted_at = state.accepted_at.max(Some(listed_at)),
                     false => state.active_at = now,
                 });
             if !listed.is_accepted {

@@ -146,7 +146,8 @@ pub(crate) async fn run(groups: Weak<Groups>, peers: Weak<Peers>, timing: Timing
             }
         }
         if let Some(peers) = peers.upgrade().filter(|_| !round.is_empty()) {
-            tokio::spawn(async move { trigger_heartbeats(round.send(peers, timing).await, timing).await });
+            let rejected = round.send(peers, timing, now);
+            tokio::spawn(async move { trigger_heartbeats(rejected.await, timing).await });
         }
         trigger_heartbeats(active, timing).await;
     }
