@@ -41,6 +41,7 @@ name = "web"
 instances = 1
 command = 'printf "planted-%s\n" log; exit 1'
 environment = { GREETING = "planted-environment" }
+readiness = { exec = "false" }
 "#;
 
 /// Starts one controller with the default settings, and one more for each `KEY=VALUE`.
@@ -281,7 +282,7 @@ async fn with_authorization_a_visitor_logs_in_and_has_the_roles_of_the_token() -
 async fn the_overview_of_a_restricted_visitor_causes_no_denials() -> Result<()> {
     let cluster = secure::start(1, &[]).await?;
     let browser = Browser::new(&cluster, 0).log_in(&cluster.token("team", "viewer", "default").await?)?;
-    let page = browser.get("/console")?.check(200, &["The cluster is healthy"])?;
+    let page = wait_for_page(&browser, "/console", &["The cluster is healthy"]).await?;
     assert!(
         !page.contains("Cannot ") && !page.contains("Last good snapshot"),
         "{page}"
@@ -359,9 +360,8 @@ async fn streams_are_limited_and_do_not_delay_a_shutdown() -> Result<()> {
 async fn a_controller_without_quorum_says_so_and_shows_which_nodes_are_down() -> Result<()> {
     let mut cluster = Cluster::start(3, 2).await?;
     let browser = Browser::new(&cluster, 0);
-    let page = browser.get("/console")?.check(200, &["The cluster is healthy"])?;
+    let page = wait_for_page(&browser, "/console", &["The cluster is healthy"]).await?;
     assert!(!page.contains("has lost quorum"), "{page}");
-    let mut stream = open_stream(&browser, "/console/cluster")?;
 
     cluster.kill(2)?;
     wait_for_page(
@@ -370,6 +370,7 @@ async fn a_controller_without_quorum_says_so_and_shows_which_nodes_are_down() ->
         &["serving but degraded", "is unreachable", "tolerate no further"],
     )
     .await?;
+    let mut stream = open_stream(&browser, "/console/cluster")?;
     cluster.kill(1)?;
     let deadline = Instant::now() + TIMEOUT;
     while !stream.event()?.context("the stream ended")?["notices"]
@@ -427,7 +428,8 @@ async fn the_request_history_counts_clients_on_all_nodes_but_not_the_console() -
         let mut intervals = history().await?;
         intervals.retain(|interval| interval.end_wall_ms > idle_ms);
         let writes: u64 = intervals.iter().map(|interval| interval.writes).sum();
-        Ok((writes >= PUTS).then_some(intervals))
+        let is_complete = intervals.iter().all(|one| one.writes == 0 || one.nodes == 2);
+        Ok((writes >= PUTS && is_complete).then_some(intervals))
     })
     .await?;
     let requests: f64 = intervals
@@ -439,7 +441,6 @@ async fn the_request_history_counts_clients_on_all_nodes_but_not_the_console() -
         .iter()
         .max_by_key(|interval| interval.writes)
         .context("no interval")?;
-    assert_eq!(busiest.nodes, 2);
     assert!(
         (1..=busiest.write_p99_us).contains(&busiest.write_p50_us),
         "{busiest:?}"
@@ -461,9 +462,7 @@ async fn a_snapshot_leads_to_its_timeline_and_its_set_can_be_verified() -> Resul
     let bars = between(&page, r#"<td class="bars">"#, "</td>");
     let stages: Vec<usize> = bars.map(|bar| bar.matches("<rect").count()).collect();
     assert_eq!(stages, [3; 4], "{page}");
-    browser
-        .get("/console")?
-        .check(200, &["Nothing needs attention", "set 1"])?;
+    wait_for_page(&browser, "/console", &["Nothing needs attention", "set 1"]).await?;
 
     let verify = "/console/snapshots/sets/1/verify";
     browser
