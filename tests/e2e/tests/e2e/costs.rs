@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use e2e::{Cluster, http, skip};
-use etcd_client::Client;
+use e2e::{Cluster, http, native, skip};
+use holdfast_client::PartitionId;
 
 /// What valgrind counts: a name, valgrind's arguments, and the text that precedes the number in its output.
 const COUNTS: [(&str, &[&str], &str); 3] = [
@@ -91,7 +91,7 @@ fn put_stays_within_instruction_allocation_and_copy_budgets() -> Result<()> {
 }
 
 /// The number of sequential puts. Across the three nodes, one costs about 2.2 fsyncs, 1.3 messages and 14
-/// thread wake-ups. On a busy machine that rises to 2.9 fsyncs and 2.3 messages, because followers batch
+/// thread wake-ups. On a busy machine that rises to 3 fsyncs and 2.8 messages, because followers batch
 /// fewer entries and periodic work weighs more. `BUDGETS` leaves headroom for that.
 const PUTS: usize = 500;
 const WAKE_UPS: &str = "voluntary_ctxt_switches";
@@ -123,7 +123,9 @@ fn counters(cluster: &Cluster) -> Result<BTreeMap<&'static str, f64>> {
 #[tokio::test(flavor = "multi_thread")]
 async fn put_stays_within_message_fsync_and_wakeup_budgets() -> Result<()> {
     let cluster = Cluster::start(3, 1).await?;
-    let mut client = Client::connect([&cluster.nodes[0].client], None).await?;
+    // The budgets are those of a put at the leader. Forwarding adds a response and ends deferred appends.
+    let leader = native::leader(&native::client(&cluster)?, PartitionId(1)).await?;
+    let mut client = cluster.client(leader.0 as usize - 1).await?;
     client.put("warm", "up", None).await?;
     let before = counters(&cluster)?;
     for number in 0..PUTS {
