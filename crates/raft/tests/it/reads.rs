@@ -1,6 +1,9 @@
 //! Linearizable reads that are confirmed in the rounds that all groups share.
 
+use std::time::Duration;
+
 use raft::Replica;
+use tokio::time::timeout;
 
 use crate::kit::*;
 
@@ -60,4 +63,31 @@ async fn learner_does_not_count_towards_a_quorum() {
     cluster.join(&leader, 4).await;
     catch_up(&cluster, &cluster.replica(4)).await;
     assert_eq!(cluster.replica(4).follower_read_index().await, None);
+}
+
+/// The followers could have elected another leader since they sent these acknowledgements.
+#[tokio::test]
+async fn delayed_acknowledgements_do_not_confirm_a_later_read() {
+    let (cluster, links) = Cluster::linked(3, 3, no_timeout_timing()).await;
+    let node = cluster.wait_leader().await;
+    let (leader, others) = (cluster.replica(node), followers(&cluster, node));
+    catch_up(&cluster, &cluster.replica(others[0])).await;
+    let index = catch_up(&cluster, &cluster.replica(others[1])).await;
+    others.iter().for_each(|n| links.stall(*n, node));
+    let read = async {
+        let has_entry = |n: &u64| cluster.replica(*n).log_indexes().last_log > index;
+        eventually("both followers have the entry", || others.iter().all(has_entry)).await;
+        others.iter().for_each(|n| links.stall(node, *n));
+        let mut read = std::pin::pin!(leader.read_index(Duration::from_secs(2)));
+        // The acknowledgements arrive one at a time, after the shared round has timed out.
+        for (n, delay_ms) in others.iter().zip([1100, 100]) {
+            match timeout(Duration::from_millis(delay_ms), &mut read).await {
+                Ok(result) => return result,
+                Err(_) => links.heal(*n, node),
+            }
+        }
+        read.await
+    };
+    let (_, read) = tokio::join!(leader.propose(put("k", "late"), Duration::from_secs(3)), read);
+    assert!(read.is_err(), "{read:?}");
 }
