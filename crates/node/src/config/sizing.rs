@@ -15,7 +15,7 @@ pub struct Sizing {
     pub compaction_threads: usize,
     /// Size of the block cache.
     pub cache_bytes: usize,
-    /// Size of the cache of the records that apply reads.
+    /// Size of the cache of frequently read records.
     pub record_cache_bytes: usize,
     /// Total size of the partitions' write buffers.
     pub write_buffers_bytes: usize,

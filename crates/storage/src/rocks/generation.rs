@@ -328,17 +328,24 @@ pub(super) struct PointInTimeView {
     /// Borrows from `generation`. Declared first, so that it is dropped first.
     snapshot: Snapshot<'static>,
     generation: Arc<Generation>,
+    /// The version of the record cache from before the snapshot was taken, unless the cache was busy.
+    cache_version: Option<u64>,
 }
 
 impl PointInTimeView {
     pub(super) fn new(generation: Arc<Generation>) -> PointInTimeView {
+        let cache_version = generation.cache.version();
         let snapshot = generation.db.snapshot();
         #[expect(unsafe_code, reason = "the snapshot borrows from a sibling field")]
         // SAFETY: only the lifetime changes. The snapshot borrows the `DB` inside `generation`, which the
         // `Arc` keeps alive at a fixed address. Fields are dropped in declaration order, so the snapshot is
         // dropped first, and it never leaves this struct.
         let snapshot = unsafe { std::mem::transmute::<Snapshot<'_>, Snapshot<'static>>(snapshot) };
-        PointInTimeView { snapshot, generation }
+        PointInTimeView {
+            snapshot,
+            generation,
+            cache_version,
+        }
     }
 
     fn options(&self) -> ReadOptions {
@@ -350,7 +357,11 @@ impl PointInTimeView {
 
 impl View for PointInTimeView {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
-        get(&self.generation.db, self.generation.dir(), key, &self.options())
+        let load = || get(&self.generation.db, self.generation.dir(), key, &self.options());
+        match self.cache_version {
+            Some(version) => self.generation.cache.read_at(version, key, load),
+            None => load(),
+        }
     }
 
     fn scan(&self, from: &[u8], to: &[u8], reverse: bool, visit: Visit<'_>) -> Result<(), ViewError> {

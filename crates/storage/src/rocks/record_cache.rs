@@ -1,14 +1,15 @@
-//! LRU cache of the records that `apply` reads repeatedly, such as the latest version of a hot key or the
+//! LRU cache of the records that are read repeatedly, such as the latest version of a hot key or the
 //! counters of a busy key space. A memtable lookup takes microseconds; a cache hit takes a fraction of one.
 //!
 //! History is not cached. It is two thirds of the records written, and apply reads it only to remove it.
 //!
-//! Invariant: a cached value equals the value in the database. Reads fill the cache and commits update it
-//! under the same lock.
+//! Invariant: a cached value is that of the latest commit. Reads fill the cache and commits update it under the same
+//! lock. A point-in-time view uses the cache until the next commit, and never waits for the lock, which a large commit
+//! holds for long.
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use lru::LruCache;
@@ -38,11 +39,17 @@ impl CacheBudget {
     fn is_exhausted(&self) -> bool {
         self.used.load(Ordering::Relaxed) >= self.bytes
     }
+
+    fn is_half_used(&self) -> bool {
+        self.used.load(Ordering::Relaxed) >= self.bytes / 2
+    }
 }
 
 /// The record cache of one generation.
 pub(super) struct RecordCache {
     records: Mutex<LruCache<Bytes, Bytes>>,
+    /// The number of commits. It is accessed only while `records` is locked.
+    version: AtomicU64,
     budget: Arc<CacheBudget>,
 }
 
@@ -54,6 +61,7 @@ impl RecordCache {
     pub(super) fn new(budget: Arc<CacheBudget>) -> RecordCache {
         RecordCache {
             records: Mutex::new(LruCache::unbounded()),
+            version: AtomicU64::new(0),
             budget,
         }
     }
@@ -78,6 +86,40 @@ impl RecordCache {
         Ok(loaded)
     }
 
+    /// Identifies the latest commit. Returns `None` if another one may be in progress.
+    pub(super) fn version(&self) -> Option<u64> {
+        let _records = self.records.try_lock()?;
+        Some(self.version.load(Ordering::Relaxed))
+    }
+
+    /// Reads for a view that was created after [`RecordCache::version`] returned `version`. Such reads leave half of the
+    /// budget to apply.
+    pub(super) fn read_at(
+        &self,
+        version: u64,
+        key: &[u8],
+        load: impl FnOnce() -> Result<Option<Bytes>, ViewError>,
+    ) -> Result<Option<Bytes>, ViewError> {
+        if is_history(key) {
+            return load();
+        }
+        let current = || {
+            let records = self.records.try_lock();
+            records.filter(|_| self.version.load(Ordering::Relaxed) == version)
+        };
+        if let Some(value) = current().and_then(|mut records| records.get(key).cloned()) {
+            return Ok(Some(value));
+        }
+        let loaded = load()?;
+        if let Some(value) = &loaded
+            && !self.budget.is_half_used()
+            && let Some(mut records) = current()
+        {
+            self.insert(&mut records, Bytes::copy_from_slice(key), value.clone());
+        }
+        Ok(loaded)
+    }
+
     /// Calls `write` and, if it succeeds, applies `changes` to the cached records.
     pub(super) fn commit(
         &self,
@@ -85,6 +127,7 @@ impl RecordCache {
         write: impl FnOnce() -> io::Result<()>,
     ) -> io::Result<()> {
         let mut records = self.records.lock();
+        self.version.fetch_add(1, Ordering::Relaxed);
         write()?;
         for change in changes.iter().filter(|change| !is_history(&change.key)) {
             let Some(cached) = records.peek_mut(&change.key) else {
@@ -116,7 +159,8 @@ impl RecordCache {
         self.budget
             .used
             .fetch_add(weight(&key, &value), Ordering::Relaxed);
-        records.put(key, value);
+        // Another reader may have loaded the same record.
+        self.release(records.push(key, value));
     }
 
     fn release(&self, record: Option<(Bytes, Bytes)>) {
@@ -138,82 +182,4 @@ impl Drop for RecordCache {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn change(key: &'static str, value: Option<&'static str>) -> Change {
-        Change {
-            key: Bytes::from(key),
-            value: value.map(Bytes::from),
-        }
-    }
-
-    fn load(value: &'static str) -> impl FnOnce() -> Result<Option<Bytes>, ViewError> {
-        move || Ok(Some(Bytes::from(value)))
-    }
-
-    fn absent() -> Result<Option<Bytes>, ViewError> {
-        Ok(None)
-    }
-
-    #[test]
-    fn reflects_only_successful_commits() {
-        let cache = RecordCache::new(Arc::new(CacheBudget::new(1 << 20)));
-        let read = |key: &str| cache.read(key.as_bytes(), absent).expect("no failure");
-        assert_eq!(cache.read(b"a", load("1")), Ok(Some("1".into())));
-        assert_eq!(read("a"), Some("1".into()));
-        cache
-            .commit(&[change("a", Some("2")), change("b", Some("1"))], || Ok(()))
-            .expect("written");
-        assert_eq!(read("a"), Some("2".into()));
-        assert_eq!(read("b"), None, "only reads fill the cache");
-        let failed = cache.commit(&[change("a", Some("3"))], || Err(io::Error::other("disk")));
-        assert!(failed.is_err());
-        assert_eq!(read("a"), Some("2".into()), "a failed commit is not cached");
-        cache.commit(&[change("a", None)], || Ok(())).expect("written");
-        assert_eq!(read("a"), None);
-        assert_eq!(cache.budget.used.load(Ordering::Relaxed), 0);
-    }
-
-    #[test]
-    fn large_records_are_not_cached() {
-        assert_eq!(weight(b"key", b"value"), 3 + 5 + OVERHEAD_BYTES);
-        let cache = RecordCache::new(Arc::new(CacheBudget::new(1 << 20)));
-        let sized = |bytes: usize| Bytes::from(vec![7; bytes]);
-        let kept = || cache.records.lock().len();
-        cache
-            .read(b"a", || Ok(Some(sized(MAX_VALUE_BYTES + 1))))
-            .expect("no failure");
-        assert_eq!(kept(), 0);
-        cache
-            .read(b"a", || Ok(Some(sized(MAX_VALUE_BYTES))))
-            .expect("no failure");
-        assert_eq!(kept(), 1);
-        for (bytes, left) in [(MAX_VALUE_BYTES, 1), (MAX_VALUE_BYTES + 1, 0)] {
-            let value = Some(sized(bytes));
-            let key = Bytes::from_static(b"a");
-            cache
-                .commit(&[Change { key, value }], || Ok(()))
-                .expect("written");
-            assert_eq!(kept(), left);
-        }
-        assert_eq!(cache.budget.used.load(Ordering::Relaxed), 0);
-    }
-
-    #[test]
-    fn stays_within_the_shared_budget() {
-        let budget = Arc::new(CacheBudget::new(10 * weight(b"k00", b"v")));
-        let (one, two) = (RecordCache::new(budget.clone()), RecordCache::new(budget.clone()));
-        for n in 0..50 {
-            let key = format!("k{n:02}");
-            assert_eq!(one.read(key.as_bytes(), load("v")), Ok(Some("v".into())));
-        }
-        assert_eq!(one.records.lock().len(), 10);
-        assert_eq!(two.read(b"k00", load("v")), Ok(Some("v".into())));
-        assert_eq!(two.records.lock().len(), 0, "the other cache uses the budget");
-        drop(one);
-        assert_eq!(budget.used.load(Ordering::Relaxed), 0);
-        assert_eq!(two.read(b"k00", load("v")), Ok(Some("v".into())));
-        assert_eq!(two.records.lock().len(), 1);
-    }
-}
+mod tests;
