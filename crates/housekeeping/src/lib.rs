@@ -114,6 +114,7 @@ fn plan_partition(
 async fn run(core: Arc<Core>) {
     let mut last_full_round = tokio::time::Instant::now();
     let mut in_flight = InFlightProposals::default();
+    let mut idle = IdlePartitions::new();
     loop {
         tokio::select! {
             () = tokio::time::sleep(ROUND_INTERVAL) => {}
@@ -131,10 +132,15 @@ async fn run(core: Arc<Core>) {
         let is_full_round = last_full_round.elapsed() >= FULL_ROUND_INTERVAL;
         if is_full_round {
             last_full_round = tokio::time::Instant::now();
+            idle.clear();
         }
-        run_round(&core, is_full_round, &mut in_flight).await;
+        run_round(&core, is_full_round, &mut in_flight, &mut idle).await;
     }
 }
+
+/// The partitions that have no work and no leases, with their applied indexes. Until such a partition applies another
+/// entry, only full rounds scan it.
+type IdlePartitions = BTreeMap<PartitionId, u64>;
 
 /// Proposals in flight. They are tracked per partition, so that one that cannot commit does not delay others.
 #[derive(Default)]
@@ -144,12 +150,18 @@ struct InFlightProposals {
     running: JoinSet<(PartitionId, bool)>,
 }
 
-/// Scans every partition that this node leads and that has no proposals in flight, and proposes its commands.
-async fn run_round(core: &Arc<Core>, is_full_round: bool, in_flight: &mut InFlightProposals) {
+/// Scans every partition that this node leads, unless it is idle or has proposals in flight, and proposes its commands.
+async fn run_round(
+    core: &Arc<Core>,
+    is_full_round: bool,
+    in_flight: &mut InFlightProposals,
+    idle: &mut IdlePartitions,
+) {
     let replicas: Vec<raft::Replica> = core
         .led_here()
         .into_iter()
         .filter(|replica| !in_flight.busy.contains(&replica.partition()))
+        .filter(|replica| idle.get(&replica.partition()) != Some(&replica.applied_index()))
         .collect();
     if replicas.is_empty() {
         return;
@@ -159,7 +171,10 @@ async fn run_round(core: &Arc<Core>, is_full_round: bool, in_flight: &mut InFlig
         .env()
         .blocking
         .run(move || plan_partitions(replicas, map_view));
-    let Ok(planned) = scanned.await else { return };
+    let Ok((planned, now_idle)) = scanned.await else {
+        return;
+    };
+    idle.extend(now_idle);
     for (replica, commands) in planned {
         let partition = replica.partition();
         in_flight.busy.insert(partition);
@@ -173,23 +188,30 @@ async fn run_round(core: &Arc<Core>, is_full_round: bool, in_flight: &mut InFlig
     }
 }
 
-/// Returns the commands for each partition that needs any.
+/// Returns the commands for each partition that needs any, and the partitions that are idle.
 fn plan_partitions(
     replicas: Vec<raft::Replica>,
     map_view: Option<MapView>,
-) -> Vec<(raft::Replica, Vec<Command>)> {
-    let mut planned = Vec::new();
+) -> (Vec<(raft::Replica, Vec<Command>)>, IdlePartitions) {
+    let (mut planned, mut idle) = (Vec::new(), IdlePartitions::new());
     for replica in replicas {
         let partition = replica.partition();
-        match plan_partition(&*replica.view(), replica.clock_ms(), partition, map_view.as_ref()) {
-            Ok(commands) if commands.is_empty() => {}
+        // Read the index first, so that the view includes everything up to it.
+        let applied = replica.applied_index();
+        let (view, clock_ms) = (replica.view(), replica.clock_ms());
+        match plan_partition(&*view, clock_ms, partition, map_view.as_ref()) {
+            Ok(commands) if commands.is_empty() => {
+                if tick::is_idle(&*view, clock_ms) == Ok(true) {
+                    idle.insert(partition, applied);
+                }
+            }
             Ok(commands) => planned.push((replica, commands)),
             Err(error) => {
                 tracing::error!(partition = %replica.partition(), %error, "failed to read the partition's state for housekeeping")
             }
         }
     }
-    planned
+    (planned, idle)
 }
 
 /// Proposes one command. Returns whether it was a step that reported remaining work.

@@ -23,3 +23,8 @@ pub(crate) fn due(view: &dyn View, clock_ms: u64) -> Result<Option<Command>, Vie
     let needed = slow_tick_due || lease::next_deadline(view)?.is_some();
     Ok(needed.then(|| internal_command(Space::PARTITION, Body::Tick(Tick {}))))
 }
+
+/// Whether a partition for which no tick is [`due`] is idle: with any lease, it would have needed one by now.
+pub(crate) fn is_idle(view: &dyn View, clock_ms: u64) -> Result<bool, ViewError> {
+    Ok(clock_ms.saturating_sub(state::read(view)?.clock_ms) >= LEASE_TICK_MS)
+}

@@ -177,6 +177,7 @@ impl Ports {
             .tcp_nodelay(true)
             .initial_stream_window_size(raft::peer::LANE_WINDOW_BYTES)
             .initial_connection_window_size(raft::peer::LANE_WINDOW_BYTES)
+            .max_frame_size(raft::peer::LANE_HTTP2_FRAME_BYTES)
             .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
             .add_service(service);

@@ -29,10 +29,13 @@ pub(crate) async fn wait_applied(
     point: ReadPoint,
     deadline: Duration,
 ) -> Result<(), ReadError> {
+    if group.progress.applied_index() >= point.index {
+        return Ok(());
+    }
     let applied = read::wait_applied(&group.progress, point.index, deadline);
     tokio::pin!(applied);
     let vote = group.server.borrow_watched().vote;
-    let needed = group.progress.applied_index() < point.index;
+    let needed = group.log.committed().is_none_or(|id| id.index < point.index);
     let append = needed.then(|| group.commit_hints.make_append(vote, group.replica, point));
     let Some(append) = append.flatten() else {
         return applied.await;

@@ -14,7 +14,7 @@ use crate::confirm;
 use crate::network::Registry;
 use crate::quiescence;
 use crate::replica::Replica;
-use crate::types::{Raft, VoteResponse};
+use crate::types::{LogId, Raft, VoteResponse};
 
 /// The local replicas, at most one per partition.
 #[derive(Default)]
@@ -95,6 +95,11 @@ impl Registry for Groups {
         if let Some(open) = self.get(partition).filter(|open| open.replica_id() == replica) {
             open.group().ticker.leader_contact(received_at);
         }
+    }
+
+    fn committed(&self, partition: PartitionId, replica: ReplicaId) -> Option<LogId> {
+        let open = self.get(partition).filter(|open| open.replica_id() == replica)?;
+        open.group().log.committed()
     }
 
     fn report_vote(&self, query: &VoteQuery) -> VoteReport {

@@ -26,7 +26,7 @@ use crate::confirm::VoteRounds;
 use crate::listener::RequestHandler;
 use crate::peer::{LaneTransport, Peers, PeersConfig};
 use crate::storage_errors::StorageErrorHandler;
-use crate::types::{Raft, VoteResponse};
+use crate::types::{LogId, Raft, VoteResponse};
 
 mod checkpoint;
 mod client;
@@ -96,6 +96,10 @@ pub trait Registry: Send + Sync + 'static {
     ) -> Option<(Raft, Arc<dyn storage::PartitionStore>)>;
     /// Records that the replica accepted a message from its leader that arrived at `received_at`.
     fn record_leader_contact(&self, partition: PartitionId, replica: ReplicaId, received_at: Instant);
+    /// The last entry that the replica knows to be committed.
+    fn committed(&self, _partition: PartitionId, _replica: ReplicaId) -> Option<LogId> {
+        None
+    }
     /// The vote of the replica that a query names. It is empty if that replica is not open.
     fn report_vote(&self, _query: &VoteQuery) -> VoteReport {
         VoteReport::default()

@@ -81,6 +81,8 @@ pub const FRAME_BYTES_MAX: usize = 32 * 1024 * 1024;
 pub const LANE_QUEUE_BYTES: usize = 64 * 1024 * 1024;
 /// HTTP/2 receive window of a lane.
 pub const LANE_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
+/// Maximum size of an HTTP/2 frame on a lane. Each frame is a system call, and the default is 16 KiB.
+pub const LANE_HTTP2_FRAME_BYTES: u32 = 256 << 10;
 /// Flow control window of one response stream.
 pub const STREAM_WINDOW_BYTES: i64 = 1024 * 1024;
 

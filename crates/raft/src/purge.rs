@@ -30,6 +30,12 @@ use crate::replica::Group;
 
 /// Interval between purge checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval while the logs grow fast. Entries that are purged promptly never have to be flushed to the log's tables.
+const BUSY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The rate from which the logs count as growing fast.
+const BUSY_BYTES_PER_MS: u128 = 8 << 10;
+/// A state with less than this to flush waits for the regular interval, because each flush adds a table.
+const EARLY_FLUSH_BYTES: u64 = 8 << 20;
 /// The multiple of its limit to which a log may grow for a lagging member.
 const LAGGARD_FACTOR: u64 = 5;
 /// During a snapshot transfer, a log may grow to the free disk space divided by this number.
@@ -59,14 +65,21 @@ struct PurgePlan {
 }
 
 impl LogUsage {
+    /// The average size of an entry.
+    fn entry_bytes(&self) -> u64 {
+        (self.bytes / self.last.saturating_sub(self.purged).max(1)).max(1)
+    }
+
+    fn unflushed_bytes(&self) -> u64 {
+        self.applied.saturating_sub(self.flushed) * self.entry_bytes()
+    }
+
     fn plan(&self, retention: Retention) -> PurgePlan {
         let entries = self.applied.saturating_sub(self.purged);
         if self.bytes <= retention.bytes && entries <= retention.entries {
             return PurgePlan::default();
         }
-        let log_entries = self.last.saturating_sub(self.purged).max(1);
-        let entry_bytes = (self.bytes / log_entries).max(1);
-        let keep = retention.kept.min(retention.bytes / 4 / entry_bytes);
+        let keep = retention.kept.min(retention.bytes / 4 / self.entry_bytes());
         let mut through = self.applied.saturating_sub(keep);
         let wait_for_laggard = self.bytes <= LAGGARD_FACTOR.saturating_mul(retention.bytes)
             && entries <= LAGGARD_FACTOR.saturating_mul(retention.entries);
@@ -111,7 +124,15 @@ fn read_usage(group: &Group, log: &dyn LogStore, sendings: &OutgoingTransfers, f
     }
 }
 
-/// Checks all logs once a second until the node is dropped.
+/// The time until the next check, given by how much the logs have grown or shrunk during the last `interval`.
+fn next_interval(interval: Duration, changed_bytes: u64) -> Duration {
+    match u128::from(changed_bytes) >= BUSY_BYTES_PER_MS * interval.as_millis() {
+        true => BUSY_CHECK_INTERVAL,
+        false => CHECK_INTERVAL.min(2 * interval),
+    }
+}
+
+/// Checks all logs at least once a second until the node is dropped.
 pub(crate) async fn run(
     groups: Weak<Groups>,
     network: Weak<Network>,
@@ -119,10 +140,16 @@ pub(crate) async fn run(
     stores: Arc<dyn PartitionStores>,
     retention: Retention,
 ) {
-    let mut tick = tokio::time::interval(CHECK_INTERVAL);
-    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let (mut interval, mut total_bytes) = (CHECK_INTERVAL, 0);
+    let mut since_regular = Duration::ZERO;
     loop {
-        tick.tick().await;
+        tokio::time::sleep(interval).await;
+        since_regular += interval;
+        let is_regular = since_regular >= CHECK_INTERVAL;
+        if is_regular {
+            since_regular = Duration::ZERO;
+        }
+        let before_bytes = std::mem::take(&mut total_bytes);
         let (Some(groups), Some(network)) = (groups.upgrade(), network.upgrade()) else {
             return;
         };
@@ -131,16 +158,19 @@ pub(crate) async fn run(
         for replica in groups.all() {
             let group = replica.group();
             let trigger = group.raft.trigger();
-            let step = read_usage(group, &*log, &network.transfers, free_bytes).plan(retention);
+            let usage = read_usage(group, &*log, &network.transfers, free_bytes);
+            total_bytes += usage.bytes;
+            let step = usage.plan(retention);
             // The triggers fail only if the group has stopped, and then it needs no purge.
             if let Some(through) = step.purge {
                 group.offers.purge_floor(through);
                 let _ = trigger.purge_log(through).await;
             }
-            if step.flush {
+            if step.flush && (is_regular || usage.unflushed_bytes() >= EARLY_FLUSH_BYTES) {
                 let _ = trigger.snapshot().await;
             }
         }
+        interval = next_interval(interval, u64::abs_diff(before_bytes, total_bytes));
     }
 }
 

@@ -346,6 +346,11 @@ impl Replica {
         }
     }
 
+    /// The index of the last applied entry.
+    pub fn applied_index(&self) -> u64 {
+        self.0.group.progress.applied_index()
+    }
+
     /// Commands waiting to be proposed.
     pub fn queue_depth(&self) -> usize {
         self.0.proposals.depth()

@@ -1,4 +1,4 @@
-//! The Tokio runtime for openraft, with two changes to its timers.
+//! The Tokio runtime for openraft, with a cheaper [`watch`] channel and two changes to its timers.
 //!
 //! Very short sleeps bypass the timer. openraft sleeps for one microsecond between two log progress
 //! notifications, but Tokio's timers have millisecond resolution. Each such sleep would take a thousand times
@@ -7,6 +7,8 @@
 //! Ticks are aligned across the groups of a process. openraft deliberately staggers its per-group timers, so
 //! hundreds of groups would never let an idle process sleep, and their heartbeats could not be batched into
 //! one message.
+
+mod watch;
 
 use std::fmt::{self, Debug};
 use std::future::{Future, Ready, ready};
@@ -67,7 +69,7 @@ fn has_passed(deadline: RuntimeInstant) -> bool {
     false
 }
 
-/// openraft's Tokio runtime with the timer changes described in the module documentation.
+/// openraft's Tokio runtime with the changes described in the module documentation.
 pub struct Runtime(TokioRuntime);
 
 impl Debug for Runtime {
@@ -85,7 +87,7 @@ impl AsyncRuntime for Runtime {
     type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
     type ThreadLocalRng = <TokioRuntime as AsyncRuntime>::ThreadLocalRng;
     type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
-    type Watch = <TokioRuntime as AsyncRuntime>::Watch;
+    type Watch = watch::Watch;
     type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
     type Mutex<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::Mutex<T>;
 

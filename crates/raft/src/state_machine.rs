@@ -13,6 +13,7 @@ mod progress;
 use std::io;
 use std::sync::{Arc, Weak};
 
+use bytes::Bytes;
 use env::Blocking;
 use futures::{Stream, StreamExt};
 use machine::Outcome;
@@ -24,7 +25,7 @@ use types::PartitionId;
 use types::limits::{APPLY_YIELD_BYTES, BULK_CHUNK_BYTES};
 
 use self::applier::Applier;
-use crate::convert::{decode_applied, encode_applied};
+use crate::convert::{decode_applied, log_id_bytes, stored_membership_bytes};
 use crate::listener::ApplyListener;
 use crate::offers::SnapshotOffers;
 use crate::storage_errors::StorageErrorHandler;
@@ -45,7 +46,8 @@ pub struct StateMachine {
     progress: Arc<ApplyProgress>,
     errors: Arc<StorageErrorHandler>,
     applier: Arc<Applier>,
-    membership: StoredMembership,
+    /// The applied membership, encoded as it is stored with each commit.
+    membership: Bytes,
     /// The log id up to which the state is known to be flushed. Shared with the snapshot builders.
     flushed: Arc<Mutex<Option<LogId>>>,
     cached: CachedCheckpoint,
@@ -77,7 +79,7 @@ impl StateMachine {
             listener,
             progress,
             errors,
-            membership: StoredMembership::default(),
+            membership: stored_membership_bytes(&StoredMembership::default()),
             flushed: Arc::default(),
             cached: None,
             offers: None,
@@ -98,7 +100,7 @@ impl StateMachine {
             return Ok(None);
         };
         let (log_id, membership) = decode_applied(&applied)?;
-        self.membership = membership;
+        self.membership = stored_membership_bytes(&membership);
         let clock_ms = machine::record::state::read(&*self.store.latest())
             .map_err(view_error)?
             .clock_ms;
@@ -111,9 +113,13 @@ impl StateMachine {
     async fn apply_entry(&mut self, entry: Entry) -> io::Result<(Arc<Outcome>, usize)> {
         let log_id = entry.log_id;
         if let Payload::Membership(membership) = &entry.payload {
-            self.membership = StoredMembership::new(Some(log_id), membership.clone());
+            self.membership =
+                stored_membership_bytes(&StoredMembership::new(Some(log_id), membership.clone()));
         }
-        let position = encode_applied(&log_id, &self.membership);
+        let position = AppliedPosition {
+            log_id: log_id_bytes(&log_id),
+            membership: self.membership.clone(),
+        };
         let applied = match entry.payload {
             Payload::Normal(data) => self.applier.apply(log_id, data, position, self.blocking).await?,
             Payload::Blank | Payload::Membership(_) => {

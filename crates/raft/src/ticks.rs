@@ -12,6 +12,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
+use openraft::Instant as _;
+use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
@@ -140,6 +142,7 @@ pub(crate) async fn run(groups: Weak<Groups>, peers: Weak<Peers>, timing: Timing
             }
             group.observe_availability(leader);
             if leader.is_some_and(|leader| !round.add(group, leader, now))
+                && !is_replicating(group)
                 && !quiescence::is_heartbeat_paused(group)
             {
                 active.push(group.raft.clone());
@@ -151,6 +154,23 @@ pub(crate) async fn run(groups: Weak<Groups>, peers: Weak<Peers>, timing: Timing
         }
         trigger_heartbeats(active, timing).await;
     }
+}
+
+/// Whether every follower has acknowledged a message of the last half interval, which then replaces a heartbeat.
+fn is_replicating(group: &Group) -> bool {
+    let Timing {
+        heartbeat_ms,
+        election_min_ms,
+        ..
+    } = group.timing;
+    // The gap between two messages must stay within half an election timeout.
+    let max_age =
+        Duration::from_millis((heartbeat_ms / 2).min((election_min_ms / 2).saturating_sub(heartbeat_ms)));
+    let metrics = group.metrics.borrow_watched();
+    let members = metrics.heartbeat.iter().flatten();
+    let mut followers = members.filter(|(id, _)| **id != group.replica.0).peekable();
+    followers.peek().is_some()
+        && followers.all(|(_, sent_at)| sent_at.is_some_and(|at| at.elapsed() < max_age))
 }
 
 /// Makes each leader send a heartbeat of its own.

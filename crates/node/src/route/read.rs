@@ -221,8 +221,8 @@ impl Core {
             .wait_recovered(remaining)
             .await
             .map_err(AttemptError::from_read)?;
-        let status = replica.status();
-        self.execute(replica, query, status.term, status.applied).await
+        let indexes = replica.log_indexes();
+        self.execute(replica, query, indexes.term, indexes.applied).await
     }
 
     async fn query_remote(

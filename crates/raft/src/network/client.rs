@@ -84,6 +84,13 @@ impl GroupClient {
         convert::encode(&convert::append_request_to_proto(request))
     }
 
+    /// Sends an empty append that gets no response. If it is lost, the next heartbeat has the commit index too.
+    pub(super) fn notify_commit(&self, request: &AppendRequest) {
+        let body = self.encode_append(request);
+        let frame = frame(Kind::Append, self.partition, self.target, self.own, body);
+        let _ = self.network.peers.one_way(self.node, Lane::Log, frame);
+    }
+
     /// Publishes this follower's acknowledgement state to the other clients of the group.
     pub(super) fn set_ack_state(&self, state: AckState) {
         if let Some(follower) = &self.follower {

@@ -102,7 +102,7 @@ impl Dispatcher {
         let receiving = self.receiver.clone();
         let rejection = || self.registry.vote_rejection(at.0, at.1);
         match kind {
-            Kind::Append | Kind::Heartbeat => append(raft, frame.body, at, self.registry.clone()).boxed(),
+            Kind::Append | Kind::Heartbeat => append(raft, frame, at, self.registry.clone()).boxed(),
             Kind::Vote => vote(raft, frame.body, rejection(), self.peers.clone()).boxed(),
             Kind::PreVote => pre_vote(raft, frame.body, rejection()).boxed(),
             Kind::TransferLeader => transfer(raft, at, frame.body, self.election_reasons.clone()).boxed(),
@@ -128,13 +128,18 @@ impl Dispatcher {
 
 async fn append(
     raft: Raft,
-    body: Bytes,
+    frame: Frame,
     at: (PartitionId, ReplicaId),
     registry: Arc<dyn Registry>,
 ) -> Result<Bytes, Status> {
     let received_at = Instant::now();
-    let request: peer::AppendRequest = convert::decode("append request", body)?;
+    let request: peer::AppendRequest = convert::decode("append request", frame.body)?;
     let request = convert::append_request_from_proto(request)?;
+    // A one-way append only announces the commit index, which a commit hint may have delivered already.
+    if frame.id == 0 && request.entries.is_empty() && request.leader_commit <= registry.committed(at.0, at.1)
+    {
+        return Ok(Bytes::new());
+    }
     if injected_bug::is_enabled(InjectedBug::FollowerAcksEarly) {
         tokio::spawn(async move { raft.append_entries(request).await });
         return Ok(convert::encode(&convert::append_response_to_proto(

@@ -44,6 +44,8 @@ pub(super) struct Pipeline<'a, S> {
     /// `None` after the input has ended or a send has failed.
     input: Option<S>,
     sent: VecDeque<InFlightAppend>,
+    /// The end of the last request whose response has been or will be yielded.
+    last_sent: Option<LogId>,
     /// A held commit-only request. It is dropped if another request follows, which carries the commit index
     /// too.
     held: Option<AppendRequest>,
@@ -68,6 +70,7 @@ where
             client,
             input: Some(input),
             sent: VecDeque::new(),
+            last_sent: None,
             held: None,
             release: Box::pin(tokio::time::sleep(COMMIT_ONLY_DELAY)),
             batch_until: None,
@@ -91,6 +94,7 @@ where
                     prev,
                     last,
                 });
+                self.last_sent = last;
                 self.publish_ack_state();
             }
             Err(error) => {
@@ -155,7 +159,11 @@ where
             && (self.input.is_none() || self.release.as_mut().poll(cx).is_ready())
             && let Some(request) = self.held.take()
         {
-            self.send(&request);
+            // A response would wake the leader's tasks only to repeat the previous one.
+            match self.last_sent.is_some() && self.last_sent == request.prev_log_id {
+                true => self.client.notify_commit(&request),
+                false => self.send(&request),
+            }
         }
     }
 

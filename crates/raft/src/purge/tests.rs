@@ -155,3 +155,12 @@ fn keeps_fewer_entries_when_they_are_large() {
         false,
     );
 }
+
+#[test]
+fn checks_are_frequent_only_while_the_logs_grow_fast() {
+    assert_eq!(next_interval(CHECK_INTERVAL, 1 << 20), CHECK_INTERVAL);
+    assert_eq!(next_interval(CHECK_INTERVAL, 30 << 20), BUSY_CHECK_INTERVAL);
+    assert_eq!(next_interval(BUSY_CHECK_INTERVAL, 3 << 20), BUSY_CHECK_INTERVAL);
+    let idle = [0; 4].into_iter().fold(BUSY_CHECK_INTERVAL, next_interval);
+    assert_eq!(idle, CHECK_INTERVAL);
+}

@@ -180,3 +180,16 @@ async fn conflict_ends_stream() {
     assert_eq!(results.len(), 1, "{results:?}");
     assert!(matches!(&results[0], Ok(Err(StreamAppendError::Conflict(at))) if *at == id(4)));
 }
+
+#[tokio::test(start_paused = true)]
+async fn empty_append_has_a_response_only_if_it_can_report_progress() {
+    for requests in [vec![request(6, true), request(6, false)], vec![request(6, false)]] {
+        let mut sender = Sender::to(accept_all).await;
+        let (client, count) = (sender.client(2).await, requests.len());
+        let stream = Pipeline::new(&client, futures::stream::iter(requests), APPEND_TIMEOUT);
+        let results: Vec<PipelineResult> = stream.collect().await;
+        assert!(matches!(results[..], [Ok(Ok(Some(matched)))] if matched == id(6)));
+        sleep_virtual(Duration::from_millis(10)).await;
+        assert_eq!(sender.arrival_times_ms(Kind::Append).len(), count);
+    }
+}
