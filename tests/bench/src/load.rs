@@ -35,7 +35,7 @@ pub const WARM_UP: Duration = Duration::from_millis(700);
 const STEADY_CLIENTS: usize = 256;
 /// Maximum number of watch streams per connection.
 const STREAMS_PER_CONNECTION: usize = 500;
-/// How long to wait for outstanding requests after a load ends.
+/// How long to wait for the next successful response after a load ends.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
 /// Longer than any measurement.
 const NEVER: Duration = Duration::from_secs(24 * 3600);
@@ -322,11 +322,24 @@ pub async fn run_during<T>(
     let output = local.run_until(work).await;
     recorder.borrow_mut().ends = Instant::now();
     drop(watches);
-    timeout(DRAIN_TIMEOUT, local)
-        .await
-        .context("wait for outstanding requests")?;
+    drain(local, || recorder.borrow().responses).await?;
     let measured = recorder.borrow().measured();
     Ok((output, measured))
+}
+
+/// Waits for the clients while their `responses` increase. In an open loop, a slow system leaves them a long backlog.
+async fn drain(clients: impl Future<Output = ()>, responses: impl Fn() -> u64) -> anyhow::Result<()> {
+    let mut clients = std::pin::pin!(clients);
+    loop {
+        let before = responses();
+        if timeout(DRAIN_TIMEOUT, &mut clients).await.is_ok() {
+            return Ok(());
+        }
+        anyhow::ensure!(
+            responses() > before,
+            "no outstanding request succeeded for {DRAIN_TIMEOUT:?}"
+        );
+    }
 }
 
 /// Opens `watchers` watch streams on all keys. Dropping them ends the watches.
@@ -438,5 +451,24 @@ impl Client {
                 Ok(())
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn backlog_times_out_only_without_progress() {
+        let responses = std::cell::Cell::new(0);
+        let backlog = async {
+            let mut schedule = tokio::time::interval(DRAIN_TIMEOUT / 2);
+            for count in 1..=6 {
+                schedule.tick().await;
+                responses.set(count);
+            }
+        };
+        assert!(drain(backlog, || responses.get()).await.is_ok());
+        assert!(drain(std::future::pending(), || 7).await.is_err());
     }
 }
