@@ -58,8 +58,8 @@ pub struct Options {
     /// The Holdfast binary to measure.
     #[arg(long)]
     holdfast: PathBuf,
-    /// An etcd binary to compare with; repeatable. `throughput`, `listing`, `amplification` and `lasting`
-    /// report the best one, other parts use the first.
+    /// An etcd binary to compare with; repeatable. `throughput`, `listing` and `lasting` report the best one,
+    /// other parts use the first.
     #[arg(long, value_name = "PROGRAM", default_value = "etcd")]
     etcd: Vec<PathBuf>,
     /// Another Holdfast binary to run in alternation in `throughput`; repeatable. Its results are only

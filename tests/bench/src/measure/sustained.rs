@@ -46,23 +46,24 @@ struct ResourceSample {
 
 /// Measures for as long as `--minutes` says.
 pub async fn run(options: &Options) -> anyhow::Result<Section> {
-    let all = write_to_all(options, options.minutes, options.rate).await?;
+    let all = write_to_all(options, options.etcds(), options.minutes, options.rate).await?;
     Ok(section(options, &all[0], &all[1..]))
 }
 
 /// Measures only the write amplification, in a run that is too short to show whether memory use grows.
 pub async fn amplification(options: &Options) -> anyhow::Result<Section> {
-    let all = write_to_all(options, SHORT_MINUTES, SHORT_RATE).await?;
+    // Two cores cannot sustain this rate on a third cluster.
+    let all = write_to_all(options, options.etcds().take(1), SHORT_MINUTES, SHORT_RATE).await?;
     let puts = |subject: &Subject| subject.puts as f64;
     let compare = |measure, pick: fn(&Subject) -> f64, target| Row {
-        etcd: all[1..].iter().map(pick).min_by(f64::total_cmp),
+        etcd: Some(pick(&all[1])),
         ..row(measure, "", pick(&all[0]), target)
     };
     Ok(Section {
         title: "Write amplification".to_owned(),
         note: format!(
-            "The load of [sustained writes](#sustained-writes), for {SHORT_MINUTES} minutes at {SHORT_RATE} puts/s. \
-             Command: `make bench ONLY=amplification`."
+            "The load of [sustained writes](#sustained-writes), for {SHORT_MINUTES} minutes at {SHORT_RATE} puts/s, \
+             on Holdfast and the first etcd named below. Command: `make bench ONLY=amplification`."
         ),
         rows: vec![
             compare(
@@ -78,14 +79,19 @@ pub async fn amplification(options: &Options) -> anyhow::Result<Section> {
 
 /// Fills all systems with the same keys and then writes to them concurrently at the same rate, so that they
 /// end with the same amount of data. Holdfast comes first.
-async fn write_to_all(options: &Options, minutes: u64, rate: u32) -> anyhow::Result<Vec<Subject>> {
+async fn write_to_all(
+    options: &Options,
+    etcds: impl Iterator<Item = Kind>,
+    minutes: u64,
+    rate: u32,
+) -> anyhow::Result<Vec<Subject>> {
     let length = Duration::from_secs(60 * minutes);
     progress(format!("puts to {} keys for {minutes} minutes", options.keys));
     let ours = Kind::Holdfast {
         partitions: PARTITIONS,
     };
     let mut all = Vec::new();
-    for kind in [ours].into_iter().chain(options.etcds()) {
+    for kind in [ours].into_iter().chain(etcds) {
         all.push(Subject::start(options, kind).await?);
     }
     // Disable scheduled snapshots, because etcd writes no backups either.
