@@ -374,6 +374,11 @@ fn add_reflection(router: &mut Router, descriptors: &[&'static [u8]]) {
     }
 }
 
+/// Minimum interval between updates of the gRPC health service.
+const MIN_HEALTH_INTERVAL: Duration = Duration::from_millis(250);
+/// An update examines every partition, so the interval grows with their number.
+const HEALTH_INTERVAL_PER_PARTITION: Duration = Duration::from_millis(1);
+
 /// Keeps the gRPC health service in sync with readiness.
 async fn report_health(
     core: Arc<Core>,
@@ -396,9 +401,10 @@ async fn report_health(
             }
             was_ready = Some(ready);
         }
+        let interval = HEALTH_INTERVAL_PER_PARTITION * core.map().partitions.len() as u32;
         tokio::select! {
             () = stop.cancelled() => return,
-            () = tokio::time::sleep(Duration::from_millis(250)) => {}
+            () = tokio::time::sleep(interval.max(MIN_HEALTH_INTERVAL)) => {}
         }
     }
 }

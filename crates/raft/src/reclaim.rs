@@ -12,6 +12,7 @@
 //! A node compacts one replica at a time, concurrently with writes. Compaction flushes more than
 //! [`crate::purge`] knows about, which is harmless.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -27,6 +28,9 @@ use crate::replica::Replica;
 
 /// Interval between checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// An unchanged state that is too small to compact is skipped in all but one of this many checks. It can still grow,
+/// by a flush.
+const CHECKS_PER_FULL_CHECK: u32 = 10;
 /// A state is compacted once its garbage reaches its size divided by this number.
 const GARBAGE_DIVISOR: u64 = 4;
 /// The divisor that applies when disk space is low.
@@ -118,25 +122,38 @@ pub(crate) async fn run(
 ) {
     let mut tick = tokio::time::interval(CHECK_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    loop {
+    // The applied index at which each partition was last found too small to compact.
+    let mut small: BTreeMap<PartitionId, u64> = BTreeMap::new();
+    for nth in 0_u32.. {
         tick.tick().await;
-        let Some(open) = groups.upgrade().map(|groups| groups.all()) else {
+        let Some(mut open) = groups.upgrade().map(|groups| groups.all()) else {
             return;
         };
+        if nth.is_multiple_of(CHECKS_PER_FULL_CHECK) {
+            small.clear();
+        }
+        open.retain(|replica| small.get(&replica.partition()) != Some(&replica.applied_index()));
         // Hold only the ids, so that a replica can be closed before its turn.
         let partitions: Vec<PartitionId> = open.iter().map(Replica::partition).collect();
         drop(open);
         let (stores, open) = (stores.clone(), groups.clone());
         let check_all = move || {
+            let mut small = Vec::new();
             for partition in partitions {
                 let Some(replica) = open.upgrade().and_then(|open| open.get(partition)) else {
                     continue;
                 };
+                let (applied, size_bytes) = (replica.applied_index(), replica.group().store.size_bytes());
+                if size_bytes < RECLAIM_LOW_SPACE_BYTES {
+                    small.push((partition, applied));
+                    continue;
+                }
                 // The view has already reported any read error to the storage error handler.
-                let _ = reclaim_replica(&replica, &*stores, reserve_bytes);
+                let _ = reclaim_replica(&replica, size_bytes, &*stores, reserve_bytes);
             }
+            small
         };
-        let _ = blocking.run(check_all).await;
+        small.extend(blocking.run(check_all).await.unwrap_or_default());
         let (log, groups) = (log.clone(), groups.clone());
         // A stopping node has no open replicas.
         let should_continue = move || groups.upgrade().is_some_and(|groups| !groups.all().is_empty());
@@ -159,17 +176,14 @@ pub(crate) async fn maintain_blob_files(groups: Weak<Groups>, blocking: Blocking
     }
 }
 
-/// Compacts the files of one replica if that is worthwhile. Blocks.
+/// Compacts the files of one replica, which take `size_bytes`, if that is worthwhile. Blocks.
 fn reclaim_replica(
     replica: &Replica,
+    size_bytes: u64,
     stores: &dyn PartitionStores,
     reserve_bytes: u64,
 ) -> Result<(), ViewError> {
     let group = replica.group();
-    let size_bytes = group.store.size_bytes();
-    if size_bytes < RECLAIM_LOW_SPACE_BYTES {
-        return Ok(());
-    }
     let cached = *group.progress.space_usage.lock();
     let before = cached.unwrap_or_else(|| SpaceUsage {
         removed_bytes: group.store.removed_bytes(),
