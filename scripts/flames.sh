@@ -18,23 +18,23 @@ mkdir -p "$directory"
 
 "$bench" --holdfast "$holdfast" --only "${ONLY:-throughput,restart,failover}" --event killed --rounds 1 --profile "$work" --data-dir "$work" "$@" >/dev/null
 
-# Each stack is attributed to the component of its innermost recognised frame.
+# A stack is attributed by its thread's name, which is its first frame, or else by its innermost recognised frame.
 shares='
 function component(frame) {
-    if (frame ~ /storage::rocks::writer/) return "log writes and fsync"
     if (frame ~ /DBImpl::Open/) return "opening databases"
-    if (frame ~ /apply_entry/) return "applying entries"
+    if (frame ~ /apply_entry|Applier|apply_command/) return "applying entries"
     if (frame ~ /Query|query|::read::/) return "reads"
     if (frame ~ /h2::|hyper|tonic|client_port::/) return "HTTP/2 and gRPC, for clients and peers"
     if (frame ~ /raft::(peer|network)/) return "peer messages"
     if (frame ~ /openraft/) return "Raft core"
     if (frame ~ /node::|etcd::|watch::|raft::/) return "request path"
     if (frame ~ /park|epoll_wait|schedule/) return "thread parking and wake-ups"
-    if (frame ~ /rocksdb::.*(Flush|Compact)/) return "RocksDB flushes and compactions"
     return ""
 }
 {
     count = $NF; sub(/ [0-9]+$/, ""); frames = split($0, frame, ";"); all += count; found = ""
+    if (frame[1] == "log-writer") found = "log writes and fsync"
+    if (frame[1] ~ /^rocksdb:/) found = "RocksDB flushes and compactions"
     for (i = frames; i > 0 && found == ""; i--) found = component(frame[i])
     sum[found == "" ? "other" : found] += count
 }
