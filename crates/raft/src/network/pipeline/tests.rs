@@ -133,6 +133,8 @@ async fn commit_index_is_piggybacked_or_sent_after_delay() {
         let stream = Pipeline::new(&client, first.chain(then).chain(rest), APPEND_TIMEOUT);
         let waited = tokio::time::timeout(Duration::from_millis(50), stream.count()).await;
         assert_eq!(waited.is_ok(), ends);
+        // The stream does not wait for a one-way request to arrive.
+        sleep_virtual(Duration::from_millis(10)).await;
         assert_eq!(sender.arrival_times_ms(Kind::Append), [0, last_ms]);
     }
 }
