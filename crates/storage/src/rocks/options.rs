@@ -46,6 +46,10 @@ const COMPACTION_NICENESS: i32 = 10;
 /// Number of level-0 tables that triggers a compaction of a partition, regardless of their size.
 const L0_COMPACTION_TRIGGER: i32 = 16;
 
+/// Number of old versions of a record that a scan steps over before it seeks past them. A seek searches every level-0
+/// table, and each of those may hold a version of a frequently written record, so RocksDB's default of 8 is too low.
+const MAX_VERSIONS_BEFORE_SEEK: u64 = 2 * L0_COMPACTION_TRIGGER as u64;
+
 /// Limits a compaction to about 25 MB/s, in bursts shorter than a request (docs/design/storage.md).
 pub(super) const COMPACTION_THROTTLE: CompactionThrottle = CompactionThrottle {
     chunk_bytes: 32 << 10,
@@ -222,6 +226,7 @@ impl PartitionResources {
         db.set_level_zero_file_num_compaction_trigger(L0_COMPACTION_TRIGGER);
         db.set_max_bytes_for_level_base(128 << 20);
         db.set_level_zero_slowdown_writes_trigger(28);
+        db.set_max_sequential_skip_in_iterations(MAX_VERSIONS_BEFORE_SEEK);
         db.set_arena_block_size(64 << 10);
         db.set_max_open_files(STATE_FILES as i32);
         db.set_table_cache_num_shard_bits(0);
