@@ -2,7 +2,7 @@
 //!
 //! RocksDB drops a deleted record only when it compacts the files that contain it, and compactions are driven
 //! by writes. If clients delete data and then go idle, the space is never freed. Each replica is therefore
-//! checked once a second, and its files are compacted if all of these hold:
+//! checked once a second, or less often while it is small and unchanged. Its files are compacted if all of these hold:
 //!
 //! 1. No history compaction is pending and the write rate is low. Otherwise RocksDB compacts by itself.
 //! 2. A large enough fraction of the files is garbage, which bounds write amplification regardless of the
