@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use server::Config;
 use storage::memory::MemoryDisk;
 use tokio::sync::Notify;
+use types::NodeId;
 
 use crate::clock::{ClockSkew, SimClock};
 use crate::net::{Links, SimNet};
@@ -63,6 +64,7 @@ pub struct Controller {
     snapshotter: Mutex<Option<Arc<Snapshotter>>>,
     exits: Mutex<VecDeque<ProcessExit>>,
     stop: Notify,
+    is_stopping: AtomicBool,
 }
 
 /// Sets all listen addresses in `config` to the standard ports on `host`.
@@ -117,6 +119,7 @@ impl Controller {
             snapshotter: Mutex::default(),
             exits: Mutex::default(),
             stop: Notify::new(),
+            is_stopping: AtomicBool::new(false),
         })
     }
 
@@ -157,6 +160,14 @@ impl Controller {
     pub fn clear_core(&self) {
         *self.core.lock() = None;
         *self.snapshotter.lock() = None;
+        self.is_stopping.store(false, Ordering::Relaxed);
+    }
+
+    /// Returns the node id while the process is shutting down gracefully.
+    pub fn stopping(&self) -> Option<NodeId> {
+        self.is_stopping
+            .load(Ordering::Relaxed)
+            .then(|| NodeId(self.id()))
     }
 
     /// Requests a graceful shutdown of the current process, or of the next one if none is running.
@@ -224,7 +235,9 @@ impl Controller {
         *self.snapshotter.lock() = node.snapshotter().cloned();
         self.stop.notified().await;
         self.clear_core();
+        self.is_stopping.store(true, Ordering::Relaxed);
         node.shutdown().await;
+        self.is_stopping.store(false, Ordering::Relaxed);
         self.exits.lock().push_back(ProcessExit::Stopped);
     }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use node::hashes::StateHashes;
 use raft::{LogIndexes, ReplicaStatus};
 use storage::memory::MemoryDisk;
-use types::{PartitionId, ReplicaId};
+use types::{NodeId, PartitionId, ReplicaId};
 
 mod clock;
 mod committed;
@@ -34,6 +34,8 @@ pub struct Host<'a> {
     pub disk: &'a MemoryDisk,
     /// The running process's Raft node and state hashes.
     pub process: Option<(&'a raft::Node, &'a StateHashes)>,
+    /// The node id during a graceful shutdown. `process` is `None` by then, but the node may still be part of a quorum.
+    pub stopping: Option<NodeId>,
 }
 
 /// The cluster state that invariants inspect.

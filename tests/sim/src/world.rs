@@ -485,6 +485,7 @@ fn host<'a>((controller, core): (&'a Arc<Controller>, &'a Option<Arc<Core>>)) ->
         boots: controller.boots(),
         disk: &controller.disk,
         process: core.as_ref().map(|core| (&**core.raft(), &**core.hashes())),
+        stopping: controller.stopping(),
     }
 }
 

@@ -96,6 +96,8 @@ regression_seeds! {
     seed_1282: ["--seeds", "1282..1283"];
     // Leadership was transferred to a replica that had just been removed.
     seed_1126: ["--seeds", "1126..1127"];
+    // The clock invariant counted a voter as down while it was still shutting down.
+    seed_1015: ["--seeds", "1015..1016"];
     // Frequent leader changes held back the lease clock, so a lease outlived its TTL.
     seed_148: ["--seeds", "148..149"];
     // A simulator bug: operations of clients that were slow to stop were missing from the history.

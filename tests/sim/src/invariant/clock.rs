@@ -51,7 +51,8 @@ impl Invariant for ClockStops {
             .now_ms
             .saturating_sub(std::mem::replace(&mut self.checked_at_ms, view.now_ms));
         let processes = view.hosts.iter().filter_map(|host| host.process);
-        let running: Vec<NodeId> = processes.map(|(raft, _)| raft.node_id()).collect();
+        let mut running: Vec<NodeId> = processes.map(|(raft, _)| raft.node_id()).collect();
+        running.extend(view.hosts.iter().filter_map(|host| host.stopping));
         self.leaders
             .retain(|_, leader| view.hosts[leader.host_index].process.is_some());
         for leader in self.leaders.values_mut() {

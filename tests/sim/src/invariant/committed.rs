@@ -117,6 +117,7 @@ mod tests {
             boots: 1,
             disk,
             process: None,
+            stopping: None,
         });
         let hosts: Vec<_> = hosts.collect();
         let open = OpenReplica {

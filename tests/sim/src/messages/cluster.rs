@@ -184,6 +184,7 @@ impl Cluster {
                 boots: member.boots(),
                 disk: &member.disk,
                 process: running.as_ref().map(|(node, hashes)| (&**node, &**hashes)),
+                stopping: None,
             })
             .collect();
         let open = self.changes.changed(&hosts);
