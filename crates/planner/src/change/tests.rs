@@ -185,3 +185,46 @@ fn graph_of_ten_thousand_instances_has_a_linear_number_of_edges() {
     assert!(steps.iter().map(|step| step.after.len()).sum::<usize>() < 3 * steps.len());
     assert!(steps.iter().all(|step| step.after.iter().all(|id| *id < step.id)));
 }
+
+#[test]
+fn site_wave_does_not_end_before_any_instance_is_placed() {
+    let component = Component {
+        name: "db".to_owned(),
+        shards: 1,
+        ..Component::default()
+    };
+    let spec = Spec {
+        components: vec![component],
+        plan: rules(&["site west"], 0),
+        ..Spec::default()
+    };
+    let mut group = Group {
+        instances: vec![1],
+        ..Group::default()
+    };
+    group.id.component = "db".to_owned();
+    group.set_stage(Stage::Bootstrapping);
+    let mut all = ServiceRecords::default();
+    all.service.restarts = 1;
+    all.groups.insert(group.id.clone(), group);
+    all.versions.push(Version {
+        spec: spec.with_defaults(),
+        ..Version::default()
+    });
+    all.instances.push(Instance {
+        id: 1,
+        component: "db".to_owned(),
+        ..Instance::default()
+    });
+    let has_ended = |all: &ServiceRecords| {
+        let components = super::waves::derive(all, &ChangePlan::default());
+        assert!(components[0].members().any(|member| member.is_stale));
+        components[0].healthy_since_ms().is_some()
+    };
+    assert!(!has_ended(&all), "the instance may still be placed in the site");
+    all.instances[0].host = 1;
+    for (site, is_wave_empty) in [("west", false), ("east", true)] {
+        all.instances[0].site = site.to_owned();
+        assert_eq!(has_ended(&all), is_wave_empty, "{site}");
+    }
+}

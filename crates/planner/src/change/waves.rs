@@ -381,7 +381,14 @@ impl<'a> Waves<'a> {
             };
             member.has_finished().then_some(ready_ms.max(since_ms))
         });
-        since_ms.filter(|_| self.is_due && self.is_approved)
+        since_ms.filter(|_| self.is_due && self.is_approved && !self.is_unplaced())
+    }
+
+    /// Whether it is new and no instance has a host yet, so that a wave by site only appears to be empty. Waiting
+    /// delays nothing, because a bootstrapping shard is never held.
+    fn is_unplaced(&self) -> bool {
+        self.shards.iter().all(Shard::is_bootstrapping)
+            && self.members().all(|member| member.instance.host == 0)
     }
 
     /// How messages refer to a wave.
