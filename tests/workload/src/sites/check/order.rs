@@ -35,6 +35,9 @@ pub(super) struct Order {
     finished: BTreeMap<u64, Member>,
     /// The components whose second wave has begun.
     past_gate: BTreeSet<String>,
+    /// The instances that were replaced while they were down, under any plan or none. One that becomes ready again is
+    /// surplus, so stopping it is no step, although its permit names an update if its version is old.
+    surplus: BTreeSet<u64>,
 }
 
 fn open_rollout(records: &Records) -> Option<(&Plan, (u64, u64))> {
@@ -55,8 +58,17 @@ impl Order {
             after,
             disrupted,
         } = transition;
-        let is_step =
-            |member: &&Member| matches!(member.permit.as_deref(), Some(action::UPDATE | action::RESTART));
+        for member in &before.members {
+            if !member.is_replaced {
+                self.surplus.remove(&member.id);
+            } else if member.state == State::Down {
+                self.surplus.insert(member.id);
+            }
+        }
+        let is_step = |member: &&Member| {
+            matches!(member.permit.as_deref(), Some(action::UPDATE | action::RESTART))
+                && !self.surplus.contains(&member.id)
+        };
         let stopped: Vec<&Member> = disrupted.iter().copied().filter(is_step).collect();
         let rollout = open_rollout(before);
         if let Some(member) = stopped
@@ -102,6 +114,7 @@ impl Order {
                 plan,
                 original: members.map(|member| member.id).collect(),
                 inherited: unready.map(|member| member.id).collect(),
+                surplus: std::mem::take(&mut self.surplus),
                 ..Order::default()
             };
         }

@@ -178,6 +178,26 @@ fn waves_and_components_wait_for_their_predecessors() {
 }
 
 #[test]
+fn removing_an_instance_that_returned_after_its_replacement_is_no_step() {
+    let returned = |is_replaced| {
+        let lost = Run::new().edit(6, |proxy| (proxy.state, proxy.is_replaced) = (State::Down, true));
+        lost.edit(6, |proxy| {
+            (proxy.state, proxy.is_replaced) = (State::Ready, is_replaced)
+        })
+    };
+    returned(true).stop(6).expect("");
+    returned(true)
+        .commit(|records| records.plans[0].is_paused = true)
+        .stop(6)
+        .expect("");
+    returned(false).stop(6).expect("the database has been updated");
+    Run::new()
+        .edit(6, |proxy| proxy.is_replaced = true)
+        .stop(6)
+        .expect("the database has been updated");
+}
+
+#[test]
 fn a_primary_is_restarted_last_and_after_a_switchover() {
     let roles = |run: Run, is_handing_over| {
         run.commit(|records| {
