@@ -98,6 +98,8 @@ regression_seeds! {
     seed_1126: ["--seeds", "1126..1127"];
     // The clock invariant counted a voter as down while it was still shutting down.
     seed_1015: ["--seeds", "1015..1016"];
+    // The repository rejected a controller's credentials, and the checker reported a denial of the client.
+    seed_1090: ["--seeds", "1090..1091"];
     // Frequent leader changes held back the lease clock, so a lease outlived its TTL.
     seed_148: ["--seeds", "148..149"];
     // A simulator bug: operations of clients that were slow to stop were missing from the history.

@@ -20,7 +20,13 @@ pub(super) const REQUEST_LABEL: &str = "request";
 
 /// Treats an error as an unknown outcome, because the repository may have applied the change.
 fn unknown(status: &Status) -> Outcome<()> {
-    Outcome::Unknown(format!("{:?}: {}", status.code(), status.message()))
+    let (code, message) = (status.code(), status.message());
+    // A repository that rejects the controller's credentials is an injected fault. It has the same code as a denial of
+    // the client, which the recorder reports as a violation if the text starts with that code.
+    if code == Code::PermissionDenied && message.contains(&snapshot::Cause::Credentials.to_string()) {
+        return Outcome::Unknown(format!("repository: {message}"));
+    }
+    Outcome::Unknown(format!("{code:?}: {message}"))
 }
 
 /// Returns a client for the service on the given controller.
