@@ -181,7 +181,7 @@ impl LoadReporter {
             in_flight,
             latency_us: counts.latency_us,
             answered: counts.answered,
-            own: Default::default(),
+            ..v1::LoadReport::default()
         };
         let result = self.client.report_load(&self.service, report).await;
         match &result {

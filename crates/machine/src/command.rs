@@ -10,14 +10,14 @@ mod restore;
 
 use bytes::Bytes;
 use types::ClusterVersion;
-use types::epoch::{LARGE_VALUES_SINCE, LINKED_HISTORY_SINCE, SERVICE_SESSIONS_SINCE};
+use types::epoch::{LARGE_VALUES_SINCE, LINKED_HISTORY_SINCE, ROLLOUTS_SINCE, SERVICE_SESSIONS_SINCE};
 
 pub use key_ranges::KeyRanges;
 pub use properties::Properties;
 pub use restore::{Restore, RestoreBegin, RestoreFill, RestoreImport, RestoreStep, RestoredLease};
 
 /// The newest [`Batch`] format that this build writes. A node that reads a newer format stops.
-pub const BATCH_FORMAT: u32 = 4;
+pub const BATCH_FORMAT: u32 = 5;
 
 /// From the first batch of this format on, each put or delete in a partition records the position of the put
 /// it supersedes. Compaction can then find that put with a point read instead of a reverse seek.
@@ -32,9 +32,15 @@ pub const BOUNDED_RANGES_FORMAT: u32 = 3;
 /// keep large records in blob files.
 pub const LARGE_VALUES_FORMAT: u32 = 4;
 
+/// From the first batch of this format on, every update and restart of a service has a change plan, a service records
+/// the versions that never became stable, and the guard treats a rollback as an action of its own.
+pub const ROLLOUTS_FORMAT: u32 = 5;
+
 /// Returns the newest [`Batch`] format that every node of a cluster at `version` understands.
 pub fn batch_format(version: ClusterVersion) -> u32 {
-    if version >= LARGE_VALUES_SINCE {
+    if version >= ROLLOUTS_SINCE {
+        ROLLOUTS_FORMAT
+    } else if version >= LARGE_VALUES_SINCE {
         LARGE_VALUES_FORMAT
     } else if version >= SERVICE_SESSIONS_SINCE {
         BOUNDED_RANGES_FORMAT

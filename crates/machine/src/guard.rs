@@ -5,14 +5,14 @@
 mod policy;
 mod validation;
 
-pub use policy::{Budgets, Freeze, GuardPolicy, Quantity, WindowLimit};
+pub use policy::{Budgets, Freeze, GuardPolicy, Quantity, Wave, WaveKind, WindowLimit};
 
 /// The subject of a caller without credentials.
 pub const ANONYMOUS: &str = "anonymous";
 
 /// The kinds of voluntary change.
 pub mod action {
-    /// A new or an earlier version.
+    /// A new version.
     pub const UPDATE: &str = "update";
     /// A restart of instances.
     pub const RESTART: &str = "restart";
@@ -32,10 +32,12 @@ pub mod action {
     pub const REBALANCE: &str = "rebalance";
     /// A stop by the infrastructure, such as the deletion of a Pod.
     pub const EVICT: &str = "evict";
+    /// A return to a version that is or was stable.
+    pub const ROLLBACK: &str = "rollback";
 
     /// All actions.
-    pub const ALL: [&str; 10] = [
-        UPDATE, RESTART, SCALE, PAUSE, DELETE, REMOVE, SWITCHOVER, DRAIN, REBALANCE, EVICT,
+    pub const ALL: [&str; 11] = [
+        UPDATE, RESTART, SCALE, PAUSE, DELETE, REMOVE, SWITCHOVER, DRAIN, REBALANCE, EVICT, ROLLBACK,
     ];
 
     /// Looks up an action by name.

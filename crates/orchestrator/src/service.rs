@@ -267,7 +267,10 @@ impl Services for Service {
 
     async fn report_load(&self, request: Request<v1::ReportLoadRequest>) -> RpcResult<v1::ServiceResponse> {
         let request = request.into_inner();
-        let report = request.report.ok_or_else(|| missing("report"))?;
+        let mut report = request.report.ok_or_else(|| missing("report"))?;
+        if self.core.map().version() < types::epoch::ROLLOUTS_SINCE {
+            report.versions.clear();
+        }
         let change = Change::Report(transcode(&report));
         self.change(&request.namespace, &request.name, change).await
     }

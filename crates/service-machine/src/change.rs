@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::guard::{Initiator, action};
+use super::reason::ReasonKind;
 use super::record::Service;
 use super::spec::Spec;
 
@@ -87,6 +88,9 @@ pub struct Progress {
     /// For a drain, its hosts in ascending order. An aborted drain keeps those that are still draining.
     #[prost(uint64, repeated, tag = "5")]
     pub hosts: Vec<u64>,
+    /// The kind of `reason`, if the plan is waiting for something that may need an operator.
+    #[prost(enumeration = "ReasonKind", tag = "6")]
+    pub reason_kind: i32,
 }
 
 /// What a plan changes. A change that does several of these things is of the first kind that applies.

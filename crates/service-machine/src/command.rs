@@ -6,7 +6,7 @@ mod job;
 mod operation;
 
 use types::ClusterVersion;
-use types::epoch::{AUTH_SINCE, ENTITIES_SINCE, SERVICES_SINCE, SITES_SINCE, VOLUMES_SINCE};
+use types::epoch::{AUTH_SINCE, ENTITIES_SINCE, ROLLOUTS_SINCE, SERVICES_SINCE, SITES_SINCE, VOLUMES_SINCE};
 
 use super::change::{BeginRebalance, ControlPlan, PlanUpdate};
 use super::group::{Group, GroupId, SwitchoverRequest};
@@ -208,6 +208,13 @@ impl ServiceCommand {
 
     /// See [`machine::command::Properties::min_cluster_version`].
     pub(crate) fn min_cluster_version(&self) -> ClusterVersion {
+        let copied = self
+            .policies
+            .as_ref()
+            .is_some_and(SetPolicies::has_rollout_fields);
+        if copied || self.change.as_ref().is_some_and(Change::has_rollout_fields) {
+            return ROLLOUTS_SINCE;
+        }
         if matches!(&self.change, Some(Change::Apply(apply)) if apply.spec.has_entities()) {
             return ENTITIES_SINCE;
         }
@@ -236,6 +243,25 @@ impl ServiceCommand {
 }
 
 impl Change {
+    /// Whether controllers before [`ROLLOUTS_SINCE`] would drop one of the change's fields.
+    fn has_rollout_fields(&self) -> bool {
+        let in_step =
+            |step: &Step| step.keeps_settings || has_rollout_fields(step.status.as_ref(), &step.instances);
+        match self {
+            Change::Apply(apply) => apply.spec.has_rollout_fields(),
+            Change::Step(step) => in_step(step),
+            Change::Reconcile(request) => {
+                let in_group =
+                    |step: &GroupStep| has_rollout_fields(Some(&step.group.status), &step.instances);
+                in_step(&request.step)
+                    || request.groups.iter().any(in_group)
+                    || request.plans.iter().any(|plan| plan.progress.reason_kind != 0)
+            }
+            Change::Report(report) => !report.versions.is_empty(),
+            Change::SetPolicies(request) => request.has_rollout_fields(),
+            _ => false,
+        }
+    }
     /// Whether controllers before [`SITES_SINCE`] would not know the change, or would drop one of its fields.
     fn has_site_fields(&self) -> bool {
         match self {
@@ -252,6 +278,13 @@ impl Change {
             _ => false,
         }
     }
+}
+
+fn has_rollout_fields(status: Option<&Status>, instances: &[Instance]) -> bool {
+    status.is_some_and(|status| status.reason_kind != 0 || !status.schemas.is_empty())
+        || instances
+            .iter()
+            .any(|instance| instance.stop_reason != 0 || instance.unplaceable)
 }
 
 /// See [`Change::Apply`].
@@ -391,6 +424,9 @@ pub struct Step {
     /// Rolls back to this version because the desired one failed; 0 for no rollback.
     #[prost(uint64, tag = "8")]
     pub version: u64,
+    /// Takes only the template from `version`, and keeps the desired settings.
+    #[prost(bool, tag = "9")]
+    pub keeps_settings: bool,
 }
 
 /// See [`Change::Reconcile`].

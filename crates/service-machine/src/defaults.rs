@@ -25,6 +25,9 @@ impl Spec {
     /// Fills in the default for every omitted field.
     pub fn with_defaults(mut self) -> Spec {
         self.fill();
+        if let Some(gate) = self.plan.as_mut().and_then(|plan| plan.gate.as_mut()) {
+            fill(&mut gate.min_requests, 100);
+        }
         for component in &mut self.components {
             fill(&mut component.shards, 1);
             component.spec.fill_component();

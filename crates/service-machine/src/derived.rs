@@ -141,6 +141,17 @@ impl Spec {
             || self.components.iter().any(|part| part.spec.has_site_fields())
     }
 
+    /// Whether the spec or a component has a field that needs [`types::epoch::ROLLOUTS_SINCE`].
+    pub(crate) fn has_rollout_fields(&self) -> bool {
+        !self.launch.artifacts.is_empty()
+            || self.plan.as_ref().is_some_and(|plan| plan.gate.is_some())
+            || self
+                .guard
+                .as_ref()
+                .is_some_and(|guard| guard.has_rollout_fields())
+            || self.components.iter().any(|part| part.spec.has_rollout_fields())
+    }
+
     /// Whether the spec or a component has an `[entities]` table, which needs [`types::epoch::ENTITIES_SINCE`].
     pub(crate) fn has_entities(&self) -> bool {
         self.entities.is_some() || self.components.iter().any(|part| part.spec.has_entities())

@@ -26,6 +26,7 @@ pub mod load;
 pub mod operation;
 pub mod policy;
 pub mod read;
+pub mod reason;
 pub mod record;
 mod records;
 pub mod schedule;
@@ -43,11 +44,12 @@ pub use job::{Job, JobState};
 pub use load::Load;
 pub use machine::apply::truncate_text;
 pub use operation::{Operation, OperationState};
+pub use reason::{ReasonKind, StopReason};
 pub use record::{
     Endpoint, Event, Family, HostFailure, IdAllocators, Instance, InstanceIntent, Owner, Rollout, Service,
     Status, Version,
 };
-pub use records::{ServiceRecords, instance_name};
+pub use records::{EntitySchemas, ServiceRecords, instance_name};
 pub use spec::Spec;
 pub use state::{Cause, Desired, Health, InstanceState, MISSING_ON_HOST, Phase};
 pub use validation::ValidationError;

@@ -55,6 +55,23 @@ pub struct Report {
     /// Custom metrics ([`Measure::Custom`]) by name, in thousandths.
     #[prost(btree_map = "string, uint64", tag = "6")]
     pub custom: std::collections::BTreeMap<String, u64>,
+    /// What the instances of each version have answered since the start of the bucket.
+    #[prost(btree_map = "uint64, message", tag = "7")]
+    pub versions: std::collections::BTreeMap<u64, VersionLoad>,
+}
+
+/// The requests that a load balancer has sent to the instances of one version.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub struct VersionLoad {
+    /// Requests that were answered or have failed.
+    #[prost(uint64, tag = "1")]
+    pub requests: u64,
+    /// Those that got a 5xx status or no response.
+    #[prost(uint64, tag = "2")]
+    pub errors: u64,
+    /// Their total latency.
+    #[prost(uint64, tag = "3")]
+    pub latency_us: u64,
 }
 
 /// A change in the number of instances, with its reason.

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-pub use machine::guard::{Budgets, Freeze, GuardPolicy, Quantity, WindowLimit};
+pub use machine::guard::{Budgets, Freeze, GuardPolicy, Quantity, Wave, WaveKind, WindowLimit};
 pub use machine::record::meta::SITE_LABEL;
 
 /// The driver of an agent that stands for a Kubernetes cluster.
@@ -66,29 +66,35 @@ pub struct PlanRules {
     /// The waves in which each component is updated or restarted, at most 32. A last wave takes the rest.
     #[prost(message, repeated, tag = "1")]
     pub waves: Vec<Wave>,
-    /// How long the instances of all earlier waves must have been ready before a wave starts, in milliseconds.
+    /// Replaces the bake time between waves, unless it is 0.
     #[prost(uint64, tag = "2")]
     pub min_healthy_ms: u64,
     /// How many instances may be disrupted concurrently.
     #[prost(message, optional, tag = "3")]
     pub concurrency: Option<Budgets>,
+    /// What every wave must show in the load balancers' reports. Requires [`types::epoch::ROLLOUTS_SINCE`].
+    #[prost(message, optional, tag = "4")]
+    pub gate: Option<TrafficGate>,
 }
 
-/// Selects the instances of one wave from those that no earlier wave has selected.
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct Wave {
-    /// `instances`, `shards`, `site`, `role` or `rest`.
-    #[prost(string, tag = "1")]
-    pub kind: String,
-    /// For `instances` and `shards`, how many. A percentage refers to the whole component.
-    #[prost(message, optional, tag = "2")]
-    pub size: Option<Quantity>,
-    /// For `site` and `role`, the name.
-    #[prost(string, tag = "3")]
-    pub value: String,
-    /// Whether the wave waits for `Changes.Approve`.
-    #[prost(bool, tag = "4")]
-    pub needs_approval: bool,
+/// Limits on the errors and the latency of a new version. An unset limit does not apply.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub struct TrafficGate {
+    /// The highest share of failed requests, in parts per million.
+    #[prost(uint64, optional, tag = "1")]
+    pub max_error_ppm: Option<u64>,
+    /// How far that share may be above that of the stable instances.
+    #[prost(uint64, optional, tag = "2")]
+    pub max_error_increase_ppm: Option<u64>,
+    /// The highest mean response time.
+    #[prost(uint64, optional, tag = "3")]
+    pub max_latency_ms: Option<u64>,
+    /// How far the mean response time may be above that of the stable instances, in parts per million of theirs.
+    #[prost(uint64, optional, tag = "4")]
+    pub max_latency_increase_ppm: Option<u64>,
+    /// Fewer requests neither pass nor fail the gate.
+    #[prost(uint32, tag = "5")]
+    pub min_requests: u32,
 }
 
 /// Allows one voluntary disruption of an instance. It counts against the budgets until the instance is ready again or

@@ -101,6 +101,7 @@ pub fn service_records(view: &dyn View, space: Space) -> Result<Option<ServiceRe
             .collect(),
         guard: guard(view, space)?,
         plans: plans(view, space)?,
+        schemas: crate::EntitySchemas::default(),
     }))
 }
 

@@ -27,6 +27,7 @@ use bytes::Bytes;
 
 use super::job::Jobs;
 use super::policy::Permit;
+use super::reason::{ReasonKind, StopReason};
 use super::spec::{Mode, Spec};
 use super::state::{Cause, Desired, Health, InstanceState, Phase};
 
@@ -141,6 +142,9 @@ pub struct Service {
     /// Why the latest rotation of a secret was rejected. Cleared when the desired version changes.
     #[prost(string, tag = "13")]
     pub rotation_error: String,
+    /// The retained versions that were replaced before they had become stable, in ascending order.
+    #[prost(uint64, repeated, tag = "14")]
+    pub unproven: Vec<u64>,
 }
 
 /// The controller that manages a service.
@@ -172,7 +176,7 @@ pub struct Status {
     /// [`Status::routes_to`].
     #[prost(uint64, tag = "4")]
     pub serving: u64,
-    /// The last known good version; 0 if there is none yet.
+    /// The stable version, whose template has passed every gate; 0 if there is none yet.
     #[prost(uint64, tag = "5")]
     pub last_good: u64,
     /// The rollout in progress.
@@ -184,6 +188,12 @@ pub struct Status {
     /// Recent host failures, oldest first. Placement avoids those hosts and zones for a while.
     #[prost(message, repeated, tag = "8")]
     pub host_failures: Vec<HostFailure>,
+    /// The kind of `reason`.
+    #[prost(enumeration = "ReasonKind", tag = "9")]
+    pub reason_kind: i32,
+    /// The schema version of each entity type in the code of the stable version.
+    #[prost(btree_map = "string, uint32", tag = "10")]
+    pub schemas: BTreeMap<String, u32>,
 }
 
 /// A host was lost or failed to start an instance.
@@ -383,6 +393,12 @@ pub struct Instance {
     /// In a Kubernetes site, the node of its Pod.
     #[prost(string, tag = "32")]
     pub node: String,
+    /// Read it with [`Instance::stopped_for`].
+    #[prost(enumeration = "StopReason", tag = "33")]
+    pub stop_reason: i32,
+    /// Whether it is pending because no host can take it.
+    #[prost(bool, tag = "34")]
+    pub unplaceable: bool,
 }
 
 /// The desired state of one instance.

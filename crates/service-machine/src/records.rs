@@ -32,6 +32,17 @@ pub struct ServiceRecords {
     pub guard: Option<GuardState>,
     /// The open and recent change plans, sorted by id.
     pub plans: Vec<ChangePlan>,
+    /// Not a record of the service: the caller of the planner reads it from the entities' records.
+    pub schemas: EntitySchemas,
+}
+
+/// The schema versions in an application of entities, by type.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub struct EntitySchemas {
+    /// The newest in the stored states.
+    pub stored: BTreeMap<String, u32>,
+    /// The newest in the code of the current members.
+    pub declared: BTreeMap<String, u32>,
 }
 
 impl ServiceRecords {

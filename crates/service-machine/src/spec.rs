@@ -10,7 +10,7 @@ use super::policy::{GuardPolicy, KubernetesOptions, PlanRules, SiteShare};
 use super::schedule::{ScalingSchedule, Window};
 use super::secret::SecretRef;
 use super::workload::{
-    BackupPolicy, Canary, Component, FileTemplate, Hook, HttpOptions, InstanceOverride, Listener,
+    Artifact, BackupPolicy, Canary, Component, FileTemplate, Hook, HttpOptions, InstanceOverride, Listener,
     Preemptible, ResourceLimits, Roles, Setup, VolumePolicy,
 };
 
@@ -138,6 +138,9 @@ pub struct Launch {
     /// Lets the instance run in a Kubernetes site.
     #[prost(message, optional, tag = "17")]
     pub kubernetes: Option<KubernetesOptions>,
+    /// Files that the agent fetches before the first start on a host.
+    #[prost(message, repeated, tag = "18")]
+    pub artifacts: Vec<Artifact>,
 }
 
 /// A port that the instance listens on. It is passed in the variable `PORT_NAME`, and the first one also in
@@ -328,7 +331,7 @@ pub struct Update {
     /// Failures of the new version that trigger a rollback. 0 disables automatic rollback.
     #[prost(uint32, optional, tag = "4")]
     pub max_failures: Option<u32>,
-    /// How long all new instances must be ready before the version counts as good.
+    /// How long the new instances must have been ready before the next wave starts or the version is stable.
     #[prost(uint64, optional, tag = "5")]
     pub bake_ms: Option<u64>,
     /// After a rollback, keeps one failed instance for debugging.

@@ -92,6 +92,20 @@ pub struct Setup {
     pub timeout_ms: u64,
 }
 
+/// A file that the agent fetches, verifies and caches. Requires [`types::epoch::ROLLOUTS_SINCE`].
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Artifact {
+    /// An `http://`, `https://`, `s3://` or `file://` URL.
+    #[prost(string, tag = "1")]
+    pub url: String,
+    /// The SHA-256 digest of the file, in hexadecimal.
+    #[prost(string, tag = "2")]
+    pub sha256: String,
+    /// Whether the file is an archive, whose contents are placed instead.
+    #[prost(bool, tag = "3")]
+    pub unpack: bool,
+}
+
 /// Enforced limits on all processes of an instance together.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ResourceLimits {

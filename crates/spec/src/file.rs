@@ -9,7 +9,9 @@ mod stateful;
 
 pub use entities::Entities;
 pub use forms::Ordered;
-pub use policy::{Concurrency, Freeze, Guard, Kubernetes, Ordinals, Quantity, Site, WindowLimit};
+pub use policy::{
+    Concurrency, Freeze, Guard, Kubernetes, Ordinals, Percent, Quantity, Site, TrafficGate, WindowLimit,
+};
 pub use secret::Secret;
 pub use stateful::{Backup, Hook, Listener, Retention, Roles, Template, Volume};
 
@@ -242,6 +244,7 @@ pub struct Update {
     #[serde(deserialize_with = "feature")]
     pub canary: Option<Canary>,
     pub waves: Option<Vec<String>>,
+    pub gate: Option<TrafficGate>,
     pub min_healthy_time: Option<Millis>,
     pub concurrency: Option<Concurrency>,
 }

@@ -48,7 +48,8 @@ epoch!(
 /// 11. Sites, change plans and the guard.
 /// 12. Entities.
 /// 13. Large values that are stored once, in blob files, and batched lease renewals.
-pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(13);
+/// 14. Rollouts between templates, typed reasons, artifacts, gates on traffic and waves by policy.
+pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(14);
 
 /// The first version with snapshot jobs.
 pub const SNAPSHOT_JOBS_SINCE: ClusterVersion = ClusterVersion(2);
@@ -110,3 +111,6 @@ pub const LARGE_VALUES_SINCE: ClusterVersion = ClusterVersion(13);
 
 /// The first version with a command that renews several leases.
 pub const BATCHED_RENEWALS_SINCE: ClusterVersion = ClusterVersion(13);
+
+/// The first version with rollouts between templates, typed reasons, artifacts, gates on traffic and waves by policy.
+pub const ROLLOUTS_SINCE: ClusterVersion = ClusterVersion(14);

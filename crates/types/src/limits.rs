@@ -313,6 +313,8 @@ pub const LOAD_BUCKETS: usize = 60;
 pub const LOAD_REPORTERS: usize = 256;
 /// Maximum number of custom metrics in one load report.
 pub const LOAD_CUSTOM_METRICS: usize = 16;
+/// Versions in one load report.
+pub const LOAD_VERSIONS: usize = 16;
 /// Maximum number of client connections per load balancer.
 pub const LB_CONNECTIONS: usize = 16 * 1024;
 /// Maximum number of requests that a load balancer has in flight or queued.

@@ -3,7 +3,7 @@
 use types::ClusterVersion;
 use types::epoch::{
     ALARMS_SINCE, AUTH_SINCE, BATCHED_RENEWALS_SINCE, CLUSTER_VERSION_OLDEST, NAMESPACE_DELETE_SINCE,
-    SERVICE_SESSIONS_SINCE, SITES_SINCE,
+    ROLLOUTS_SINCE, SERVICE_SESSIONS_SINCE, SITES_SINCE,
 };
 
 use super::{Body, Command, Operation, RestoreStep, TxnRequest};
@@ -67,6 +67,7 @@ fn min_cluster_version(body: &Body) -> ClusterVersion {
             Some(Change::DeleteNamespace(_)) => NAMESPACE_DELETE_SINCE,
             Some(Change::SetAlarm(_) | Change::PinLeader(_)) => ALARMS_SINCE,
             Some(Change::UpdateAuth(_) | Change::Audit(_)) => AUTH_SINCE,
+            Some(Change::PutGuardPolicy(policy)) if policy.has_rollout_fields() => ROLLOUTS_SINCE,
             Some(
                 Change::PutSite(_)
                 | Change::SetSiteDraining(_)

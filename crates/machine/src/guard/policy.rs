@@ -1,7 +1,7 @@
 //! Guard policies. They match `proto/holdfast/v1/policies.proto` tag for tag, and require
 //! [`types::epoch::SITES_SINCE`].
 
-use super::Initiator;
+use super::{Initiator, action};
 use crate::week::Window;
 
 /// Rules for voluntary changes. A change must pass every policy that applies to its service.
@@ -20,7 +20,7 @@ pub struct GuardPolicy {
     #[prost(bool, tag = "4")]
     pub audit_only: bool,
     /// The actions to which `allow` and `freezes` apply: `update`, `restart`, `scale`, `pause`, `delete`, `remove`,
-    /// `switchover`, `drain`, `rebalance` and `evict`. Empty means all.
+    /// `switchover`, `drain`, `rebalance`, `evict` and `rollback`. Empty means all.
     #[prost(string, repeated, tag = "5")]
     pub actions: Vec<String>,
     /// Patterns of the initiators that may act: a subject such as `user:NAME`, `token:NAME` or `kubernetes:NAME`,
@@ -42,6 +42,58 @@ pub struct GuardPolicy {
     /// If true, neither the service nor its volumes can be deleted.
     #[prost(bool, tag = "11")]
     pub deletion_protection: bool,
+    /// Waves that every update passes in addition to the service's own. Their approvals need a second principal.
+    #[prost(message, repeated, tag = "12")]
+    pub waves: Vec<Wave>,
+    /// The shortest bake time between `waves`.
+    #[prost(uint64, tag = "13")]
+    pub bake_ms: u64,
+}
+
+/// Selects the instances of one wave from those that no earlier wave has selected.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Wave {
+    /// `instances`, `shards`, `site`, `role` or `rest`.
+    #[prost(string, tag = "1")]
+    pub kind: String,
+    /// For `instances` and `shards`, how many. A percentage refers to the whole component.
+    #[prost(message, optional, tag = "2")]
+    pub size: Option<Quantity>,
+    /// For `site` and `role`, the name.
+    #[prost(string, tag = "3")]
+    pub value: String,
+    /// Whether the wave waits for `Changes.Approve`.
+    #[prost(bool, tag = "4")]
+    pub needs_approval: bool,
+}
+
+/// The values of [`Wave::kind`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WaveKind {
+    /// A number or a share of the instances.
+    Instances,
+    /// A number or a share of the shards.
+    Shards,
+    /// The instances in a site.
+    Site,
+    /// The instances with a role.
+    Role,
+    /// All remaining instances.
+    Rest,
+}
+
+impl Wave {
+    /// What the wave selects. `None` if it is invalid.
+    pub fn kind(&self) -> Option<WaveKind> {
+        match self.kind.as_str() {
+            "instances" => Some(WaveKind::Instances),
+            "shards" => Some(WaveKind::Shards),
+            "site" => Some(WaveKind::Site),
+            "role" => Some(WaveKind::Role),
+            "rest" => Some(WaveKind::Rest),
+            _ => None,
+        }
+    }
 }
 
 /// Limits on the number of instances that are unavailable or hold a permit. An unset limit does not apply.
@@ -109,9 +161,25 @@ impl GuardPolicy {
         selects(&self.namespaces, namespace) && selects(&self.services, service)
     }
 
-    /// Whether `allow` and `freezes` apply to an action.
+    /// Whether `allow` applies to an action. A rollback is also an update.
     pub fn covers(&self, action: &str) -> bool {
-        self.actions.is_empty() || self.actions.iter().any(|listed| listed == action)
+        self.actions.is_empty()
+            || self.lists(action)
+            || (action == action::ROLLBACK && self.lists(action::UPDATE))
+    }
+
+    /// Whether `freezes` apply to an action. A rollback ends an incident, so it is frozen only if it is listed.
+    pub fn freezes(&self, action: &str) -> bool {
+        self.lists(action) || (self.actions.is_empty() && action != action::ROLLBACK)
+    }
+
+    fn lists(&self, action: &str) -> bool {
+        self.actions.iter().any(|listed| listed == action)
+    }
+
+    /// Whether controllers before [`types::epoch::ROLLOUTS_SINCE`] would drop or reject a part of the policy.
+    pub fn has_rollout_fields(&self) -> bool {
+        !self.waves.is_empty() || self.bake_ms != 0 || self.lists(action::ROLLBACK)
     }
 
     pub fn allows(&self, initiator: &Initiator) -> bool {

@@ -4,7 +4,7 @@
 
 use types::limits;
 
-use super::{GuardPolicy, WindowLimit, action, class};
+use super::{GuardPolicy, WaveKind, WindowLimit, action, class};
 use crate::validation::{ValidationError, ValidationErrors, validate_quantity, validate_window};
 
 /// What can precede the colon in an entry of [`GuardPolicy::allow`].
@@ -50,6 +50,30 @@ impl GuardPolicy {
         for (name, limit) in [("rate", self.rate), ("blast_radius", self.blast_radius)] {
             if let Some(limit) = limit {
                 validate_window_limit(limit, &field(name), errors);
+            }
+        }
+        errors.at_most(self.waves.len(), limits::PLAN_WAVES, &field("waves"));
+        errors.at_most(self.bake_ms, limits::GUARD_WINDOW_MS, &field("bake"));
+        errors.require(
+            self.bake_ms == 0 || !self.waves.is_empty(),
+            &field("bake"),
+            "requires `waves`",
+        );
+        for (n, wave) in self.waves.iter().enumerate().take(limits::PLAN_WAVES) {
+            match wave.kind() {
+                Some(WaveKind::Instances) => {
+                    validate_quantity(wave.size.unwrap_or_default(), 1, &field("waves"), errors)
+                }
+                Some(WaveKind::Rest) => errors.require(
+                    n + 1 == self.waves.len(),
+                    &field("waves"),
+                    "`rest` must be the last wave",
+                ),
+                _ => errors.require(
+                    false,
+                    &field("waves"),
+                    "a policy's waves select a number or a share of the instances, or the rest",
+                ),
             }
         }
         errors.at_most(self.freezes.len(), limits::GUARD_FREEZES, &field("freezes"));

@@ -15,7 +15,7 @@ use prost::Message;
 use proto::v1;
 use service_machine::guard::GUARD;
 use service_machine::record::{LOAD, SERVICE};
-use service_machine::{Family, Group, ServiceRecords};
+use service_machine::{Family, Group, ReasonKind, ServiceRecords};
 use tonic::Status;
 use types::stored_text::reword;
 use watch::Hub;
@@ -213,10 +213,28 @@ pub(super) async fn read_view(core: &Core, space: &KeySpace) -> Result<v1::Servi
             _ => {}
         }
     }
-    let current = view.service.as_ref().ok_or_else(|| not_found(space))?.version;
+    let service = view.service.as_ref().ok_or_else(|| not_found(space))?;
+    let current = service.version;
+    view.remedy = remedy(space, service);
     let version = view.versions.iter().find(|version| version.number == current);
     view.spec = version.and_then(|version| version.spec.clone());
     Ok(view)
+}
+
+fn remedy(space: &KeySpace, service: &v1::Service) -> String {
+    let kind = service.status.as_ref().map_or(0, |status| status.reason_kind);
+    remedy_for(space, ReasonKind::try_from(kind).unwrap_or_default())
+}
+
+/// The command that helps with a reason of this kind, or an empty string.
+pub(super) fn remedy_for(space: &KeySpace, kind: ReasonKind) -> String {
+    let (namespace, name) = service_name(space);
+    let service = if namespace == super::namespace_or_default("") {
+        name.to_owned()
+    } else {
+        format!("{namespace}/{name}")
+    };
+    kind.remedy(&service).unwrap_or_default()
 }
 
 /// Replaces the stored text of an event with its display wording.
@@ -231,6 +249,7 @@ pub(super) async fn list(core: &Core, namespace: &str) -> Result<v1::ListService
     let views = futures::stream::iter(spaces).map(|space| async move {
         let found = read_desired(core, &space).await?;
         Ok(found.map(|(service, spec)| v1::ServiceView {
+            remedy: remedy(&space, &service),
             service: Some(service),
             spec: Some(spec),
             ..empty_view(core, &space)

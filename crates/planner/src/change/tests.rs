@@ -35,7 +35,7 @@ pub(crate) fn rules(waves: &[&str], min_healthy_ms: u64) -> Option<PlanRules> {
     Some(PlanRules {
         waves: waves.iter().map(parse).collect(),
         min_healthy_ms,
-        concurrency: None,
+        ..PlanRules::default()
     })
 }
 

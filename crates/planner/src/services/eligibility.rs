@@ -146,7 +146,9 @@ impl Reserved {
 impl ObservedHost {
     /// Whether its agent would ignore one of the settings.
     pub(super) fn is_too_old_for(&self, launch: &Launch) -> bool {
-        (self.legacy && launch.has_newer_fields()) || (self.ignores_secrets && !launch.secrets.is_empty())
+        (self.legacy && launch.has_newer_fields())
+            || (self.ignores_secrets && !launch.secrets.is_empty())
+            || (self.ignores_artifacts && !launch.artifacts.is_empty())
     }
 }
 

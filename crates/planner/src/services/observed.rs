@@ -35,6 +35,8 @@ pub struct ObservedHost {
     pub legacy: bool,
     /// The agent is older than protocol 2, and would start an instance without its secrets.
     pub ignores_secrets: bool,
+    /// The agent would start an instance without its artifacts.
+    pub ignores_artifacts: bool,
     /// Names of its drivers; empty if unknown.
     pub drivers: Vec<String>,
     /// Fixed ports in use, across all services.

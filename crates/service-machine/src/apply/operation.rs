@@ -189,6 +189,13 @@ impl Edit<'_, '_> {
             );
             return Err(refusal(RefusalKind::Invalid, text).into());
         }
+        if report.versions.len() > limits::LOAD_VERSIONS {
+            let text = format!(
+                "a load report can have at most {} versions",
+                limits::LOAD_VERSIONS
+            );
+            return Err(refusal(RefusalKind::Invalid, text).into());
+        }
         let mut load = read::load(&self.context.overlay, self.space)?;
         let now_ms = self.context.clock_ms();
         let started_ms = now_ms - now_ms % limits::LOAD_BUCKET_MS;

@@ -61,3 +61,9 @@ pub struct OverrideId {
     #[prost(uint64, tag = "1")]
     pub id: u64,
 }
+
+impl SetPolicies {
+    pub(super) fn has_rollout_fields(&self) -> bool {
+        self.policies.iter().any(GuardPolicy::has_rollout_fields)
+    }
+}

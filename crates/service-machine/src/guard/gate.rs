@@ -275,7 +275,7 @@ impl Gate {
 
     /// The freeze of `policy` that lasts longest.
     fn freeze(&self, policy: &GuardPolicy, action: &str) -> Option<Rule> {
-        let freezes = policy.freezes.iter().filter(|_| policy.covers(action));
+        let freezes = policy.freezes.iter().filter(|_| policy.freezes(action));
         let active = freezes.flat_map(|freeze| {
             let times = [self.wall_ms, self.wall_ms.saturating_add(self.margin_ms)];
             times.map(|at_ms| Some((freeze.end_ms(at_ms)?, &freeze.reason)))

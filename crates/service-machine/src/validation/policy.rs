@@ -3,7 +3,7 @@
 use machine::validation::{ValidationErrors, validate_quantity};
 use types::limits;
 
-use crate::policy::Wave;
+use crate::policy::{TrafficGate, Wave, WaveKind};
 use crate::spec::{Mode, Spec};
 use crate::workload::{PRIMARY, REPLICA};
 
@@ -14,7 +14,7 @@ impl Spec {
             errors.at_most(plan.waves.len(), limits::PLAN_WAVES, "update.waves");
             for (n, wave) in plan.waves.iter().enumerate().take(limits::PLAN_WAVES) {
                 let field = format!("update.waves[{n}]");
-                let is_reachable = wave.kind != "rest" || n + 1 == plan.waves.len();
+                let is_reachable = wave.kind() != Some(WaveKind::Rest) || n + 1 == plan.waves.len();
                 errors.require(is_reachable, &field, "`rest` must be the last wave");
                 self.validate_wave(wave, &field, errors);
             }
@@ -30,6 +30,9 @@ impl Spec {
                 limits::GUARD_WINDOW_MS,
                 "update.min_healthy_time",
             );
+            if let Some(gate) = plan.gate {
+                self.validate_gate(gate, errors);
+            }
             for (scope, limit) in plan.concurrency.unwrap_or_default().scopes() {
                 validate_quantity(limit, 1, &format!("update.concurrency.{scope}"), errors);
             }
@@ -43,13 +46,36 @@ impl Spec {
         }
     }
 
+    fn validate_gate(&self, gate: TrafficGate, errors: &mut ValidationErrors) {
+        let rates = [gate.max_error_ppm, gate.max_error_increase_ppm];
+        let mut limits = rates
+            .into_iter()
+            .chain([gate.max_latency_ms, gate.max_latency_increase_ppm]);
+        errors.require(
+            limits.any(|limit| limit.is_some()),
+            "update.gate",
+            "needs a limit on errors or on latency",
+        );
+        let are_shares = rates.into_iter().flatten().all(|rate| rate <= 1_000_000);
+        errors.require(are_shares, "update.gate", "an error rate must be at most 100%");
+        let serving = self.part(&self.published_traffic().component);
+        let has_port = serving.is_some_and(|part| !part.launch.ports.is_empty());
+        errors.require(
+            has_port,
+            "update.gate",
+            "requires a port that receives HTTP requests",
+        );
+    }
+
     fn validate_wave(&self, wave: &Wave, field: &str, errors: &mut ValidationErrors) {
-        match wave.kind.as_str() {
-            "shards" if self.components.is_empty() => {
+        match wave.kind() {
+            Some(WaveKind::Shards) if self.components.is_empty() => {
                 errors.require(false, field, "a service without components has no shards");
             }
-            "instances" | "shards" => validate_quantity(wave.size.unwrap_or_default(), 1, field, errors),
-            "site" => {
+            Some(WaveKind::Instances | WaveKind::Shards) => {
+                validate_quantity(wave.size.unwrap_or_default(), 1, field, errors)
+            }
+            Some(WaveKind::Site) => {
                 errors.name(&wave.value, field);
                 let is_listed =
                     self.sites.is_empty() || self.sites.iter().any(|site| site.name == wave.value);
@@ -59,7 +85,7 @@ impl Spec {
                     format!("site {:?} is not in `sites`", wave.value),
                 );
             }
-            "role" => {
+            Some(WaveKind::Role) => {
                 let has_roles = self.components.iter().any(|part| part.spec.roles.is_some());
                 let is_valid = has_roles && [PRIMARY, REPLICA].contains(&wave.value.as_str());
                 errors.require(
@@ -68,8 +94,8 @@ impl Spec {
                     "role must be primary or replica, and requires `roles`",
                 );
             }
-            "rest" => {}
-            _ => errors.require(
+            Some(WaveKind::Rest) => {}
+            None => errors.require(
                 false,
                 field,
                 "must select instances, shards, a site, a role or the rest",

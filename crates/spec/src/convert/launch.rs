@@ -22,6 +22,7 @@ impl File {
         // Spelling out the default must not replace the instances.
         let stop_signal = self.stop_signal.take().filter(|signal| signal != "SIGTERM");
         Ok(v1::Launch {
+            artifacts: Vec::new(),
             driver: self.driver.take().unwrap_or_default(),
             command: self.command.take().unwrap_or_default(),
             environment: self.environment.take().unwrap_or_default(),

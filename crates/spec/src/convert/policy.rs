@@ -2,7 +2,10 @@
 
 use super::{ms, some};
 use crate::FieldError;
-use crate::file::{Concurrency, Freeze, Guard, Kubernetes, Ordinals, Quantity, Site, Update, WindowLimit};
+use crate::file::{
+    Concurrency, Freeze, Guard, Kubernetes, Ordinals, Percent, Quantity, Site, TrafficGate, Update,
+    WindowLimit,
+};
 use crate::units::{Millis, Size, Timestamp};
 use crate::week::Window;
 use holdfast_api::v1;
@@ -89,12 +92,15 @@ impl Update {
             self.waves.take(),
             self.min_healthy_time.take(),
             self.concurrency.take(),
+            self.gate.take(),
         );
-        let Some((entries, min_healthy_time, concurrency)) = some(fields) else {
+        let Some((entries, min_healthy_time, concurrency, gate)) = some(fields) else {
             return Ok(None);
         };
         Ok(Some(v1::PlanRules {
-            waves: waves(&entries.unwrap_or_default(), has_components)?,
+            waves: waves(&entries.unwrap_or_default(), has_components)
+                .map_err(|error| error.within("update"))?,
+            gate: gate.map(Into::into),
             min_healthy_ms: ms(min_healthy_time),
             concurrency: concurrency.map(v1::Budgets::from).and_then(some),
         }))
@@ -104,26 +110,57 @@ impl Update {
         let Some(plan) = plan else {
             return self;
         };
-        let entries = plan.waves.iter().flat_map(|wave| {
-            let approval = wave.needs_approval.then(|| APPROVE.to_owned());
-            approval.into_iter().chain([format_wave(wave, has_components)])
-        });
         Update {
-            waves: some(entries.collect()),
-            min_healthy_time: Some(Millis(plan.min_healthy_ms)),
+            waves: format_waves(&plan.waves, has_components),
+            gate: plan.gate.map(Into::into),
+            // Empty rules differ from none, so they need a key.
+            min_healthy_time: (plan.min_healthy_ms != 0 || plan == v1::PlanRules::default())
+                .then_some(Millis(plan.min_healthy_ms)),
             concurrency: plan.concurrency.map(Into::into),
             ..self
         }
     }
 }
 
-/// Parses `update.waves`. An approval at the end applies to the remaining instances.
+impl From<TrafficGate> for v1::TrafficGate {
+    fn from(gate: TrafficGate) -> v1::TrafficGate {
+        v1::TrafficGate {
+            max_error_ppm: gate.max_error_rate.map(|rate| rate.0),
+            max_error_increase_ppm: gate.max_error_rate_increase.map(|rate| rate.0),
+            max_latency_ms: gate.max_latency.map(|time| time.0),
+            max_latency_increase_ppm: gate.max_latency_increase.map(|share| share.0),
+            min_requests: gate.min_requests.unwrap_or_default(),
+        }
+    }
+}
+
+impl From<v1::TrafficGate> for TrafficGate {
+    fn from(gate: v1::TrafficGate) -> TrafficGate {
+        TrafficGate {
+            max_error_rate: gate.max_error_ppm.map(Percent),
+            max_error_rate_increase: gate.max_error_increase_ppm.map(Percent),
+            max_latency: gate.max_latency_ms.map(Millis),
+            max_latency_increase: gate.max_latency_increase_ppm.map(Percent),
+            min_requests: some(gate.min_requests),
+        }
+    }
+}
+
+fn format_waves(waves: &[v1::Wave], has_components: bool) -> Option<Vec<String>> {
+    let entries = waves.iter().flat_map(|wave| {
+        let approval = wave.needs_approval.then(|| APPROVE.to_owned());
+        approval.into_iter().chain([format_wave(wave, has_components)])
+    });
+    some(entries.collect())
+}
+
+/// Parses a list `waves`. An approval at the end applies to the remaining instances.
 fn waves(entries: &[String], has_components: bool) -> Result<Vec<v1::Wave>, FieldError> {
     let mut waves = Vec::new();
     let mut needs_approval = false;
     for (index, entry) in entries.iter().enumerate() {
         let is_approval = entry.trim().eq_ignore_ascii_case(APPROVE);
-        let invalid = |text| FieldError::new(&format!("update.waves[{index}]"), text);
+        let invalid = |text| FieldError::new(&format!("waves[{index}]"), text);
         if !is_approval {
             let wave = parse_wave(entry, has_components).map_err(invalid)?;
             waves.push(v1::Wave {
@@ -244,6 +281,8 @@ impl Guard {
             blast_radius: self.blast_radius.map(Into::into),
             freezes: freezes.collect::<Result<_, _>>()?,
             deletion_protection: self.deletion_protection.unwrap_or_default(),
+            waves: waves(&self.waves.unwrap_or_default(), false)?,
+            bake_ms: ms(self.bake),
         })
     }
 }
@@ -266,6 +305,8 @@ impl From<v1::GuardPolicy> for Guard {
             rate: policy.rate.map(Into::into),
             blast_radius: policy.blast_radius.map(Into::into),
             freezes: some(super::convert_all(policy.freezes)),
+            waves: format_waves(&policy.waves, false),
+            bake: some(Millis(policy.bake_ms)),
         }
     }
 }

@@ -37,7 +37,7 @@ impl File {
         if let Some(field) = self.find_field(|name| !SERVICE_FIELDS.contains(&name)) {
             let text = "belongs under [components.NAME], because the service has components";
             let text = match field.as_str() {
-                "update" => format!("{text}; only `waves`, `min_healthy_time` and `concurrency` stay here"),
+                "update" => format!("{text}; only `waves`, `gate` and `concurrency` stay here"),
                 _ => text.to_owned(),
             };
             return Err(FieldError::new(&field, text));
@@ -57,6 +57,7 @@ impl File {
     fn into_component(mut self, name: String) -> Result<v1::Component, FieldError> {
         let plan_fields = [
             ("update.waves", self.update.waves.is_some()),
+            ("update.gate", self.update.gate.is_some()),
             ("update.min_healthy_time", self.update.min_healthy_time.is_some()),
             ("update.concurrency", self.update.concurrency.is_some()),
         ];

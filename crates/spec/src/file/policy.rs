@@ -78,6 +78,48 @@ pub struct Concurrency {
     pub total: Option<Quantity>,
 }
 
+/// What a new version must show in the load balancers' reports.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(
+    default,
+    deny_unknown_fields,
+    expecting = "a table such as { max_error_rate = \"1%\" }"
+)]
+pub struct TrafficGate {
+    pub max_error_rate: Option<Percent>,
+    pub max_error_rate_increase: Option<Percent>,
+    pub max_latency: Option<Millis>,
+    pub max_latency_increase: Option<Percent>,
+    #[serde(deserialize_with = "non_zero")]
+    pub min_requests: Option<u32>,
+}
+
+/// A percentage such as `0.5%`, in parts per million. The sign is required, because `0.5` could also mean half.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Percent(pub u64);
+
+impl Serialize for Percent {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_str(&format_args!("{}%", self.0 as f64 / 10_000.0))
+    }
+}
+
+impl<'de> Deserialize<'de> for Percent {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Percent, D::Error> {
+        let text = String::deserialize(from)?;
+        let number = text
+            .trim()
+            .strip_suffix('%')
+            .and_then(|number| number.trim().parse::<f64>().ok());
+        match number.filter(|number| (0.0..=1e6).contains(number)) {
+            Some(number) => Ok(Percent((number * 10_000.0).round() as u64)),
+            None => Err(de::Error::custom(format!(
+                "expected a percentage such as \"0.5%\", got {text:?}"
+            ))),
+        }
+    }
+}
+
 /// A guard policy: the table `guard` of a service file, or a policy file. Only the latter has `name`, `namespaces`
 /// and `services`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -102,6 +144,8 @@ pub struct Guard {
     pub rate: Option<WindowLimit>,
     pub blast_radius: Option<WindowLimit>,
     pub freezes: Option<Vec<Freeze>>,
+    pub waves: Option<Vec<String>>,
+    pub bake: Option<Millis>,
 }
 
 /// Deserializes a list that must not be empty, because the cluster would take that for "all" and not for "none".

@@ -174,6 +174,7 @@ impl Rules {
         v1::PlanRules {
             waves: vec![first, rest],
             min_healthy_ms: self.min_healthy_ms,
+            gate: None,
             concurrency: Some(v1::Budgets {
                 zone: self.zone.quantity(),
                 ..v1::Budgets::default()
