@@ -294,6 +294,7 @@ impl Hosts {
             agent_exited: state.has_exited,
             legacy: state.hello.protocol == 0,
             ignores_secrets: state.hello.protocol < 2,
+            ignores_artifacts: state.hello.protocol < 4,
             drivers: state.hello.drivers.clone(),
             ports: used.ports.keys().copied().collect(),
             free_devices: state.hello.devices.iter().map(free).collect(),
