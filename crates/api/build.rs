@@ -23,7 +23,7 @@ const FILES: [&str; 15] = [
 ];
 
 /// The enum fields, which are numbers in messages and names in JSON, each with its serializer in `v1::named`.
-const NAMED: [(&str, &str); 18] = [
+const NAMED: [(&str, &str); 25] = [
     ("Target.measure", "measure"),
     ("Roles.election", "election"),
     ("Update.mode", "mode"),
@@ -42,6 +42,13 @@ const NAMED: [(&str, &str); 18] = [
     ("Job.state", "job_state"),
     ("TellJobRequest.state", "job_state"),
     ("Supervision.strategy", "strategy"),
+    ("ServiceStatus.reason_kind", "reason_kind"),
+    ("Instance.stop_reason", "stop_reason"),
+    ("ChangePlan.change_kind", "change_kind"),
+    ("ChangePlan.change_state", "change_state"),
+    ("ChangePlan.reason_kind", "reason_kind"),
+    ("ChangeStep.step_action", "step_action"),
+    ("ChangeStep.step_state", "step_state"),
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {

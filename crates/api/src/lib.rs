@@ -22,6 +22,14 @@ pub use holdfast_id as id;
 
 /// Holdfast's native API.
 pub mod v1 {
+    mod change;
+    mod state;
+
+    pub use state::{
+        AuditOutcome, GroupStage, InstanceRole, Integrity, Liveness, NodeState, RaftRole, RestoreState,
+        RolePhase, SiteState, SnapshotState, VolumeState,
+    };
+
     tonic::include_proto!("holdfast.v1");
 
     /// The encoded descriptors of this package, for gRPC reflection.
@@ -64,6 +72,26 @@ pub mod v1 {
             job_state JobState;
             strategy SupervisionStrategy;
         }
+
+        /// For the enums whose values start with the enum's whole name, which their Rust variants omit.
+        macro_rules! named_as_variant {
+            ($($function:ident $kind:ident;)*) => {
+                $(pub(crate) fn $function<S: serde::Serializer>(number: &i32, json: S) -> Result<S::Ok, S::Error> {
+                    match super::$kind::try_from(*number) {
+                        Ok(value) => serde::Serialize::serialize(&value, json),
+                        Err(_) => json.serialize_i32(*number),
+                    }
+                })*
+            };
+        }
+        named_as_variant! {
+            reason_kind ReasonKind;
+            stop_reason StopReason;
+            change_kind ChangeKind;
+            change_state ChangeState;
+            step_action StepAction;
+            step_state StepState;
+        }
     }
 }
 
@@ -91,6 +119,8 @@ pub mod metadata {
     /// In a change to a stateful service or a host drain: proceed although the only copy of some data is
     /// abandoned. Any value counts.
     pub const FORCE: &str = "holdfast-force";
+    /// In `Cluster.WatchMap`: send only the nodes, and only when they change. Any value counts.
+    pub const NODES_ONLY: &str = "holdfast-nodes-only";
     /// In an error: the specific cause, where the status message is a fixed text that etcd defines.
     pub const DETAIL: &str = "holdfast-detail";
     /// In an error of `Entities.Call`: the protobuf name of an `EntityErrorKind`.

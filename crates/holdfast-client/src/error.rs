@@ -92,6 +92,20 @@ impl ErrorKind {
     }
 }
 
+/// Why a call has failed with [`ErrorKind::Denied`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum Denial {
+    /// The caller lacks a permission.
+    Permission,
+    /// The cluster requires a credential, and the caller has sent none.
+    NoCredential,
+    /// The credential is invalid, revoked or expired.
+    BadCredential,
+    /// Any other cause, such as a failed TLS handshake.
+    Other,
+}
+
 /// The error of a failed call, after any retries.
 #[derive(Clone, Debug, thiserror::Error)]
 pub struct Error {
@@ -126,6 +140,18 @@ impl Error {
     /// to retry.
     pub fn is_guard_denial(&self) -> bool {
         self.kind == ErrorKind::Refused && self.message.starts_with(GUARD_DENIAL)
+    }
+
+    /// Returns the cause of an error of the kind [`ErrorKind::Denied`].
+    pub fn denial(&self) -> Option<Denial> {
+        // The status codes do not tell these apart, but the start of the message is fixed.
+        let denial = match self.message.split(':').next() {
+            Some("permission denied") => Denial::Permission,
+            Some("authentication is required") => Denial::NoCredential,
+            Some("authentication failed") => Denial::BadCredential,
+            _ => Denial::Other,
+        };
+        (self.kind == ErrorKind::Denied).then_some(denial)
     }
 
     /// Returns why the call of an entity did not succeed, if the controller has said so.

@@ -101,7 +101,7 @@ pub use call::stateful::EndpointFilter;
 pub use credentials::Credentials;
 #[allow(deprecated)]
 pub use deprecated::{Answers, unless_missing};
-pub use error::{Error, ErrorKind, GUARD_DENIAL, chain, ignore_not_found};
+pub use error::{Denial, Error, ErrorKind, GUARD_DENIAL, chain, ignore_not_found};
 pub use holdfast_api::Backoff;
 pub use holdfast_api::id::{NodeId, PartitionId, ReplicaId, SnapshotJobId, SnapshotSetId};
 /// The gRPC metadata keys of requests and responses.

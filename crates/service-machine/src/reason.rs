@@ -68,14 +68,14 @@ impl ReasonKind {
             ReasonKind::InstanceFailed => format!("service restart {service}"),
             ReasonKind::HookFailing => format!("service topology {service}"),
             ReasonKind::NoPrimary => format!("service topology {service}"),
-            ReasonKind::Availability => format!("service describe {service}"),
+            ReasonKind::Availability => format!("instance list {service}"),
             ReasonKind::OnlyCopy => format!("volume list {service}"),
             ReasonKind::RollingBack => format!("service history {service}"),
             ReasonKind::RollbackHeld => format!("change abort {service}"),
             ReasonKind::UnreadableData => format!("service history {service}"),
             ReasonKind::NoInstances => format!("service scale {service} 1"),
             ReasonKind::ServicePaused => format!("service resume {service}"),
-            ReasonKind::Stalled => format!("service describe {service}"),
+            ReasonKind::Stalled => format!("change show {service}"),
         };
         Some(format!("holdfast {command}"))
     }

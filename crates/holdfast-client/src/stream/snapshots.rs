@@ -107,7 +107,7 @@ impl StreamRequest<v1::NamespaceRestore> for RestoreRequest {
     }
 
     fn record(&mut self, response: &v1::NamespaceRestore) {
-        self.finished = self.request.dry_run || response.state == "done";
+        self.finished = self.request.dry_run || response.state() == v1::RestoreState::Done;
     }
 
     fn remaining(&self) -> Remaining {

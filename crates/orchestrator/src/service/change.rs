@@ -5,12 +5,12 @@ use futures::{StreamExt, TryStreamExt};
 use machine::outcome::RefusalKind;
 use node::rpc::{RpcResult, into_rpc_result};
 use node::{KeySpace, ServerError};
-use planner::change::{Dag, PlanStep, Proposal};
+use planner::change::{Dag, PlanStep, Proposal, StepState};
 use proto::v1;
 use proto::v1::changes_server::Changes;
-use service_machine::change::{ChangePlan, ControlPlan, PLANS, PlanControl};
+use service_machine::change::{ChangePlan, ControlPlan, PLANS, PlanControl, PlanKind, PlanState};
 use service_machine::guard::{Verdict, action};
-use service_machine::{Change, ServiceRecords};
+use service_machine::{Change, ReasonKind, ServiceRecords};
 use tonic::{Request, Response};
 use types::limits::SERVICE_INSTANCES;
 
@@ -19,9 +19,16 @@ use crate::reconciler::wire::transcode;
 use crate::service_name;
 
 fn describe_step(step: PlanStep) -> v1::ChangeStep {
+    let action = v1::StepAction::from_name(step.action);
+    let state = match step.state {
+        StepState::Waiting => v1::StepState::Waiting,
+        StepState::Running => v1::StepState::Running,
+        StepState::Done => v1::StepState::Done,
+    };
     v1::ChangeStep {
         id: step.id,
         action: step.action.to_owned(),
+        step_action: action.into(),
         target: step.target,
         component: step.component,
         shard: step.shard,
@@ -30,11 +37,60 @@ fn describe_step(step: PlanStep) -> v1::ChangeStep {
         wave: step.wave,
         after: step.after,
         state: step.state.name().to_owned(),
+        step_state: state.into(),
+    }
+}
+
+fn change_kind(plan: &ChangePlan) -> v1::ChangeKind {
+    match plan.kind() {
+        PlanKind::Update => v1::ChangeKind::Update,
+        PlanKind::Restart => v1::ChangeKind::Restart,
+        PlanKind::Resize | PlanKind::Scale => v1::ChangeKind::Scale,
+        PlanKind::Reshard => v1::ChangeKind::Reshard,
+        PlanKind::Drain => v1::ChangeKind::Drain,
+        PlanKind::Rebalance => v1::ChangeKind::Rebalance,
+    }
+}
+
+fn change_state(plan: &ChangePlan) -> v1::ChangeState {
+    match plan.state() {
+        PlanState::Running if plan.progress.is_blocked => v1::ChangeState::Blocked,
+        PlanState::Running => v1::ChangeState::Running,
+        PlanState::Paused => v1::ChangeState::Paused,
+        PlanState::Done => v1::ChangeState::Done,
+        PlanState::Aborted => v1::ChangeState::Aborted,
+        PlanState::Failed => v1::ChangeState::Failed,
+        PlanState::Superseded => v1::ChangeState::Superseded,
+    }
+}
+
+/// What a plan is waiting for. Its progress is the planner's last word, which a pause or its end may have overtaken.
+fn reason_kind(plan: &ChangePlan) -> ReasonKind {
+    match plan.state() {
+        PlanState::Running => plan.progress.reason_kind(),
+        PlanState::Paused => ReasonKind::ChangePaused,
+        PlanState::Done | PlanState::Aborted | PlanState::Failed | PlanState::Superseded => {
+            ReasonKind::Unspecified
+        }
+    }
+}
+
+/// The command that helps with the plan `id`.
+fn remedy(space: &KeySpace, id: u64, kind: ReasonKind) -> String {
+    match kind {
+        // Without an ID, these commands select the newest open plan, which may be another one.
+        ReasonKind::Approval | ReasonKind::ChangePaused | ReasonKind::RollbackHeld => {
+            format!("{} {id}", view::remedy_for(space, kind))
+        }
+        // A service refers to its plan for these, so the plan refers to the instances.
+        ReasonKind::NoEvidence | ReasonKind::Stalled => view::remedy_for(space, ReasonKind::Availability),
+        _ => view::remedy_for(space, kind),
     }
 }
 
 fn describe(space: &KeySpace, plan: &ChangePlan, dag: Dag) -> v1::ChangePlan {
     let (namespace, service) = service_name(space);
+    let reason_kind = reason_kind(plan);
     v1::ChangePlan {
         namespace: namespace.to_owned(),
         service: service.to_owned(),
@@ -50,6 +106,15 @@ fn describe(space: &KeySpace, plan: &ChangePlan, dag: Dag) -> v1::ChangePlan {
         steps: dag.steps.into_iter().map(describe_step).collect(),
         limits: dag.limits,
         rollback: plan.is_rollback,
+        change_kind: change_kind(plan).into(),
+        change_state: change_state(plan).into(),
+        reason_kind: reason_kind.into(),
+        remedy: remedy(space, plan.id, reason_kind),
+        version: if plan.kind().is_rollout() {
+            plan.to.version
+        } else {
+            0
+        },
     }
 }
 
@@ -170,15 +235,21 @@ impl Changes for Service {
         let space = self.space(&request.namespace, &request.name).await?;
         let records = view::read_records(&self.core, &space).await?;
         let (proposal, verdict) = service.proposal(request, &space, &records).await?;
+        let denial_remedy = view::remedy_for(&space, ReasonKind::Permit);
         let derived = self.derive(move || {
             let (plan, dag) = planner::change::preview(&records, proposal);
             describe(&space, &plan, dag)
         });
         let mut plan = derived.await?;
-        plan.state = "preview".to_owned();
+        plan.state = v1::ChangeState::Preview.name().to_owned();
+        plan.set_change_state(v1::ChangeState::Preview);
         plan.initiator = self.initiator().subject;
         if verdict != Verdict::default() {
             plan.reason = verdict.decision().message;
+        }
+        if verdict.denial.is_some() {
+            plan.set_reason_kind(v1::ReasonKind::Permit);
+            plan.remedy = denial_remedy;
         }
         Ok(Response::new(plan))
     }
