@@ -113,7 +113,7 @@ pub enum Command {
     Volume(command::volume::Args),
     /// Set, list or delete the secrets that services refer to
     Secret(command::secret::Args),
-    /// List or cancel a service's operations
+    /// List or cancel backups and the operations of external controllers
     Operation(command::operation::Args),
     /// Submit, inspect and process a service's jobs
     Job(command::job::Args),

@@ -1,6 +1,6 @@
 //! Command failures: a message, a hint, and an exit status.
 
-use holdfast_client::ErrorKind;
+use holdfast_client::{Denial, ErrorKind};
 use std::fmt;
 use std::process::ExitCode;
 
@@ -113,31 +113,43 @@ impl From<holdfast_client::Error> for Failure {
             | ErrorKind::Corrupt
             | ErrorKind::Internal => Outcome::Failed,
         };
-        let hint = match error.kind {
-            ErrorKind::Denied => denial_hint(&error.message),
-            _ if error.is_guard_denial() => {
-                "`holdfast guard status SERVICE` shows the rules; `holdfast guard override` requests an exemption"
-            }
-            kind => kind.advice(),
+        let hint = match error.denial() {
+            Some(denial) => denial_hint(denial).to_owned(),
+            None if error.is_guard_denial() => guard_hint("SERVICE"),
+            None => error.kind.advice().to_owned(),
         };
         Failure {
             outcome,
             message: error.to_string(),
-            hint: hint.to_owned(),
+            hint,
         }
     }
 }
 
-/// The next step after a denial. The client has one error kind for all of them, so this goes by the reason.
-fn denial_hint(reason: &str) -> &'static str {
-    match reason.split(':').next() {
-        Some("permission denied") => {
+/// The next steps after a denial by the guard.
+pub fn guard_hint(service: impl fmt::Display) -> String {
+    let way_out = override_hint(&service);
+    format!("`holdfast guard status {service}` shows the rules; {way_out}")
+}
+
+/// The commands that exempt the caller from the guard of a service.
+pub fn override_hint(service: impl fmt::Display) -> String {
+    format!(
+        "an exemption takes `holdfast guard override request {service} --reason TEXT` and then \
+         `holdfast guard override approve {service} ID`"
+    )
+}
+
+/// The next step after a denial.
+fn denial_hint(denial: Denial) -> &'static str {
+    match denial {
+        Denial::Permission => {
             "`holdfast auth whoami` shows your roles; an administrator grants one with `holdfast auth bind`"
         }
-        Some("authentication is required") => {
+        Denial::NoCredential => {
             "pass --cert and --key, --token-file or --context; explicit endpoints turn off the current context"
         }
-        Some("authentication failed") => "ask an administrator for a new certificate or token",
+        Denial::BadCredential => "ask an administrator for a new certificate or token",
         _ => "check --cacert, --cert and --key; explicit endpoints turn off the current context",
     }
 }

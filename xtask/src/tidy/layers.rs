@@ -77,7 +77,7 @@ pub const LAYERS: &[Row] = &[
     row(9, "backup", &["+kernel", "planner", "snapshot", "cluster", "etcd-snapshot", "auth", "keyring", "service-machine", "entity-machine"]),
     row(9, "console", &["+kernel", "auth", "spec", "holdfast-client", "service-machine"]),
     row(10, "server", &["+kernel", "console", "watch", "housekeeping", "cluster", "etcd", "orchestrator", "entities", "backup", "logsink", "auth", "keyring", "entity-machine"]),
-    row(11, "holdfast", &["+kernel", "backup", "server", "agent", "kubernetes", "lb", "spec", "holdfast-client", "holdfast-entity", "logsink", "keyring", "holdfast-tls", "pki"]),
+    row(11, "holdfast", &["+kernel", "backup", "server", "agent", "kubernetes", "lb", "spec", "service-machine", "holdfast-client", "holdfast-entity", "logsink", "keyring", "holdfast-tls", "pki"]),
     row(11, "released-client", &["types", "env", "client", "holdfast-client", "holdfast-entity"]),
     row(11, "examples", &["holdfast-client", "holdfast-entity"]),
     row(11, "bench", &["types", "holdfast-client", "holdfast-entity", "holdfast-tls", "testkit"]),

@@ -353,3 +353,22 @@ fn every_command_has_examples_that_parse() {
         }
     }
 }
+
+#[test]
+fn every_remedy_is_a_command() {
+    let kinds = (1..).map_while(|number| service_machine::ReasonKind::try_from(number).ok());
+    for kind in kinds {
+        for service in ["web", "team-a/web"] {
+            let line = kind.remedy(service).expect("every reason has a remedy");
+            if let Err(error) = Args::try_parse_from(line.split_whitespace()) {
+                panic!("{line}: {error}");
+            }
+        }
+    }
+}
+
+#[test]
+fn promote_is_a_hidden_alias() {
+    assert!(Args::try_parse_from(["holdfast", "service", "promote", "web", "--wait"]).is_ok());
+    assert!(!render("holdfast service --help").contains("promote"));
+}

@@ -123,7 +123,7 @@ fn last_id(entries: &[v1::AuditEntry]) -> u64 {
 fn hold_back_in_flight(entries: &mut Vec<v1::AuditEntry>, last_seen: &mut u64) {
     let in_flight = entries
         .iter()
-        .position(|entry| entry.outcome == "unknown" && entry.id > *last_seen);
+        .position(|entry| entry.outcome() == v1::AuditOutcome::Unknown && entry.id > *last_seen);
     *last_seen = last_id(entries).max(*last_seen);
     entries.truncate(in_flight.unwrap_or(entries.len()));
 }
@@ -175,9 +175,9 @@ fn table(output: &Output, entries: &[v1::AuditEntry]) -> String {
                 escaped(text)
             })
         };
-        let severity = match entry.outcome.as_str() {
-            "ok" => Severity::Good,
-            "denied" => Severity::Bad,
+        let severity = match entry.outcome() {
+            v1::AuditOutcome::Succeeded => Severity::Good,
+            v1::AuditOutcome::Denied => Severity::Bad,
             _ => Severity::Warn,
         };
         let outcome = match entry.count {

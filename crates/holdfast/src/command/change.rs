@@ -1,11 +1,12 @@
 //! `holdfast change`: previews, follows and controls change plans.
 
-mod render;
+pub mod render;
 
 use super::Session;
 use super::service::change::Force;
 use super::service::display::missing;
 use super::service::show::with_service_hint;
+use super::service::warnings;
 use crate::failure::{Failure, Result};
 use crate::output::print;
 use crate::progress::plan::{self, Reporter};
@@ -25,8 +26,8 @@ Examples:
   holdfast change watch cache
   holdfast change approve cache
 
-Every update, restart, scale, reshard, drain or rebalance of a service that is stateful, or has waves or a guard, is a
-plan. `holdfast service example --sites` shows how to set its waves and limits.")]
+Every update and restart has a plan. So does a scale, reshard, drain or rebalance of a service that is stateful, or has
+waves or a guard. `holdfast service example --sites` shows how to set waves and limits.")]
 pub struct Args {
     #[command(subcommand)]
     pub command: Option<Command>,
@@ -80,10 +81,13 @@ Examples:
 Examples:
   holdfast change resume cache")]
     Resume(Target),
-    /// Start the wave that is waiting for an approval
+    /// Let a change continue that is waiting at a wave or at its canary
     #[command(after_help = "\
 Examples:
-  holdfast change approve cache 3")]
+  holdfast change approve cache
+  holdfast change approve cache 3
+
+`holdfast service promote` is a deprecated alias. Below cluster version 14, a canary needs that command.")]
     Approve(Target),
     /// End a plan; an update or a resize returns to the previous desired state
     #[command(after_help = "\
@@ -283,14 +287,28 @@ async fn preview(session: &Session, args: &Preview) -> Result<v1::ChangePlan> {
         let hosts = session.call(session.cluster.hosts()).await?;
         request.drain_host = super::host::find(&hosts, host)?.id;
     }
+    let service = ServiceName::new(&request.namespace, &request.name);
+    let proposed = request.spec.clone();
     let plan = session.call(session.cluster.preview_change(request)).await;
-    plan.map_err(|error| match args.file {
+    let plan = plan.map_err(|error| match args.file {
         Some(_) => missing(
             error,
             "a new service has no plan; see: holdfast service apply FILE --dry-run",
         ),
         None => error.into(),
-    })
+    })?;
+    // Only updates and restarts go through waves.
+    if proposed.is_some() || args.restart {
+        let view = session.call(session.cluster.service(&service)).await.ok();
+        let current = view.as_ref().and_then(|view| view.spec.as_ref());
+        if let Some(spec) = proposed.as_ref().or(current) {
+            warnings::of_empty_waves(session, &service, spec, view.as_ref()).await;
+        }
+    }
+    if let Some(spec) = &proposed {
+        warnings::of_lockout(session, &service, spec).await;
+    }
+    Ok(plan)
 }
 
 /// Polls a plan until it ends.
@@ -299,7 +317,7 @@ async fn watch(session: &Session, target: &Target) -> Result {
     let mut current = target.get(session).await?;
     let mut reporter = Reporter::new(&format!("{} {service}", current.kind));
     let mut ticks = plan::ticks();
-    while plan::is_open(&current) {
+    while current.is_open() {
         if reporter.step(progress(&current)) {
             session.output.json_only(&current)?;
         }
@@ -307,7 +325,7 @@ async fn watch(session: &Session, target: &Target) -> Result {
         current = session.cluster.change(service, Some(current.id)).await?;
     }
     drop(reporter);
-    if current.state == "done" {
+    if current.state() == v1::ChangeState::Done {
         return session.output.done(&current, plan::summary(&current));
     }
     session.output.json_only(&current)?;
@@ -316,7 +334,10 @@ async fn watch(session: &Session, target: &Target) -> Result {
 }
 
 fn progress(current: &v1::ChangePlan) -> v1::Progress {
-    let running = current.steps.iter().filter(|step| step.state == "running");
+    let running = current
+        .steps
+        .iter()
+        .filter(|step| step.state() == v1::StepState::Running);
     let mut named: Vec<String> = running.map(render::label).collect();
     if named.len() > NAMED_STEPS {
         named[NAMED_STEPS] = format!("and {} more", named.len() - NAMED_STEPS);

@@ -92,7 +92,9 @@ Examples:
     #[command(after_help = "\
 Examples:
   holdfast guard status cache   read the request first
-  holdfast guard override approve cache 1")]
+  holdfast guard override approve cache 1
+
+Where callers need no credentials, an anonymous caller may approve its own request.")]
     Approve(OverrideId),
     /// End an override early
     #[command(after_help = "\

@@ -154,15 +154,15 @@ fn table(output: &Output, nodes: &[v1::Node]) -> String {
 }
 
 fn row(node: &v1::Node) -> Vec<Text> {
-    let state = match node.state.as_str() {
-        "active" => Severity::Good,
-        "draining" => Severity::Warn,
+    let state = match node.state() {
+        v1::NodeState::Active => Severity::Good,
+        v1::NodeState::Draining => Severity::Warn,
         _ => Severity::Plain,
     };
-    let detector = match node.detector.as_str() {
-        "alive" => Severity::Good,
-        "silent" => Severity::Warn,
-        "dead" => Severity::Bad,
+    let detector = match node.detector() {
+        v1::Liveness::Alive => Severity::Good,
+        v1::Liveness::Silent => Severity::Warn,
+        v1::Liveness::Dead => Severity::Bad,
         _ => Severity::Plain,
     };
     let mut notes = Vec::new();
@@ -180,7 +180,7 @@ fn row(node: &v1::Node) -> Vec<Text> {
         cell(&node.name),
         Text::styled(&node.state, state),
         Text::styled(
-            if node.detector == "silent" {
+            if node.detector() == v1::Liveness::Silent {
                 "unreachable"
             } else {
                 &node.detector
@@ -205,7 +205,7 @@ async fn add(session: &Session) -> Result {
     let nodes = session.call(session.cluster.nodes()).await?;
     let join: Vec<String> = nodes
         .iter()
-        .filter(|node| node.state == "active")
+        .filter(|node| node.state() == v1::NodeState::Active)
         .map(|node| node.peer_address.clone())
         .collect();
     let (config, security) = if session.uses_tls {

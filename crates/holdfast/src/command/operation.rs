@@ -12,11 +12,11 @@ use serde::Serialize;
 #[derive(clap::Args, Debug)]
 #[command(after_help = "\
 Examples:
-  holdfast operation list web                list running and recent operations
-  holdfast operation cancel web 9            cancel an update and return to the previous version
+  holdfast operation list db                 list running and recent operations
+  holdfast operation cancel db 9             cancel a backup
 
-An operation is a multi-step change, such as an update. It is recorded before it starts, so that a new leader can
-resume it.")]
+An operation is a backup, or a task of an external controller. It is recorded before it starts, so that a new leader
+can resume it. To follow or abort an update, use `holdfast change`.")]
 pub struct Args {
     #[command(subcommand)]
     pub command: Command,
@@ -42,8 +42,10 @@ Examples:
     /// Cancel an operation, undoing its steps where necessary
     #[command(after_help = "\
 Examples:
-  holdfast operation cancel web 9
-  holdfast operation show web 9              shows when the cancellation is complete")]
+  holdfast operation cancel db 9
+  holdfast operation show db 9               shows when the cancellation is complete
+
+Cancelling the operation of an update is a deprecated alias of `holdfast change abort`.")]
     Cancel(Target),
 }
 

@@ -12,6 +12,7 @@ pub mod names;
 mod scale;
 pub mod show;
 pub mod table;
+pub mod warnings;
 mod watch;
 
 use super::Session;
@@ -26,7 +27,7 @@ use holdfast_client::ServiceName;
 Examples:
   holdfast service                           list services
   holdfast service example > web.toml        write a service file with every field documented
-  holdfast service apply web.toml --wait     show the changes, apply them, and wait for the rollout
+  holdfast service apply web.toml --wait     show the changes, apply them, and wait for the update
   holdfast service describe web              show status, instances and events
 
 A service is named NAMESPACE/NAME, or NAME in the namespace `default`. Without a subcommand, lists services.")]
@@ -45,7 +46,7 @@ Examples:
   holdfast service apply web.yaml --if-version 4
 
 Applying an unchanged file has no effect. `holdfast service example` prints a file with every field.
-Exit status with --wait: 0 the rollout completed; 1 it failed; 3 the outcome is unknown.")]
+Exit status with --wait: 0 the change is complete, or its canary is ready; 1 it failed; 3 the outcome is unknown.")]
     Apply(apply::Apply),
     /// Convert a SkyServe YAML file into a service file
     Convert(convert::Convert),
@@ -90,7 +91,7 @@ Examples:
         #[arg(long)]
         namespace: Option<String>,
     },
-    /// Show a service's status, instances, operations, scaling decisions and events
+    /// Show a service's status, instances, changes, scaling decisions and events
     #[command(after_help = "\
 Examples:
   holdfast service describe web
@@ -165,11 +166,15 @@ Examples:
     Resume(Target),
     /// Override the number of instances, or resize a component
     Scale(scale::Scale),
-    /// Let a canary update continue with the remaining instances
-    #[command(after_help = "\
+    /// Deprecated alias of `holdfast change approve`
+    #[command(
+        hide = true,
+        after_help = "\
 Examples:
-  holdfast service promote web --wait
-  holdfast service rollback web              abandon the update instead")]
+  holdfast change approve web
+
+Below cluster version 14, only this command lets a canary continue."
+    )]
     Promote(Target),
     /// Make a replica the primary of its group, and wait for the outcome
     Switchover(groups::Switchover),

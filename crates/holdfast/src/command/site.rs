@@ -205,7 +205,7 @@ async fn await_empty(session: &Session, mut site: v1::SiteInfo) -> Result<v1::Si
         notes.extend(
             plans
                 .iter()
-                .filter(|plan| plan.kind == "drain")
+                .filter(|plan| plan.kind() == v1::ChangeKind::Drain)
                 .filter_map(plan::obstacle),
         );
         reporter.step(v1::Progress {

@@ -153,7 +153,7 @@ fn list_hint(service: &ServiceName) -> String {
 
 fn table(output: &Output, volumes: &[v1::Volume]) -> String {
     let rows = volumes.iter().map(|volume| {
-        let is_retained = volume.state == "retained";
+        let is_retained = volume.state() == v1::VolumeState::Retained;
         let ordinal = match volume.component.as_str() {
             "" => volume.ordinal.to_string(),
             component => format!("{component}-{}-{}", volume.shard, volume.ordinal),

@@ -58,7 +58,10 @@ fn stream_failure(job: u64, error: holdfast_client::Error) -> Failure {
 }
 
 fn is_finished(task: &v1::SnapshotTask) -> bool {
-    !matches!(task.state.as_str(), "waiting" | "running")
+    !matches!(
+        task.state(),
+        v1::SnapshotState::Waiting | v1::SnapshotState::Running
+    )
 }
 
 enum View {
@@ -120,7 +123,7 @@ impl Bars {
         let running: BTreeMap<u32, &v1::SnapshotTask> = job
             .tasks
             .iter()
-            .filter(|task| task.state == "running")
+            .filter(|task| task.state() == v1::SnapshotState::Running)
             .take(MAX_BARS)
             .map(|task| (task.partition, task))
             .collect();
@@ -154,12 +157,16 @@ impl Bars {
 
 /// The message beside the overall bar.
 fn overall(job: &v1::SnapshotJob) -> String {
-    let failed = job.tasks.iter().filter(|task| task.state == "failed").count();
+    let failed = job
+        .tasks
+        .iter()
+        .filter(|task| task.state() == v1::SnapshotState::Failed)
+        .count();
     let mut text = format!("{} sent, {} reused", size(job.bytes_sent), size(job.bytes_reused));
     if failed > 0 {
         text.push_str(&format!(", {failed} failed"));
     }
-    if job.state == "publishing" {
+    if job.state() == v1::SnapshotState::Publishing {
         text.push_str(", publishing the set");
     }
     text
@@ -196,7 +203,8 @@ impl Lines {
         let head = format!("snapshot job {}: {finished}/{}", job.id, job.tasks.len());
         let mut updates = Vec::new();
         for task in &job.tasks {
-            let is_delayed = task.state == "running" && task.attempts == 1 && !task.error.is_empty();
+            let is_delayed =
+                task.state() == v1::SnapshotState::Running && task.attempts == 1 && !task.error.is_empty();
             if is_delayed && self.warnings.insert(task.error.clone()) {
                 updates.push(format!("{head} warning: {}", task.error));
             }
@@ -205,8 +213,8 @@ impl Lines {
             if now == before || before.1 {
                 continue;
             }
-            let text = match task.state.as_str() {
-                "done" => format!(
+            let text = match task.state() {
+                v1::SnapshotState::Done => format!(
                     "taken by node {} at log index {}, {} sent, {} reused",
                     task.node,
                     task.log_index,
@@ -219,7 +227,7 @@ impl Lines {
             };
             updates.push(format!("{head} partition {} {text}", task.partition));
         }
-        if job.state == "publishing" && !self.publishing {
+        if job.state() == v1::SnapshotState::Publishing && !self.publishing {
             self.publishing = true;
             updates.push(format!("{head} publishing the set"));
         }

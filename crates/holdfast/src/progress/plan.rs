@@ -9,8 +9,6 @@ use tokio::time::{Interval, MissedTickBehavior};
 
 /// Time between requests for the state of plans.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Part of the reason of a plan that the guard is holding up.
-const NO_PERMIT: &str = "waiting for a permit";
 
 /// Returns a timer for polling, whose first tick is immediate.
 pub fn ticks() -> Interval {
@@ -96,11 +94,6 @@ pub async fn until_interrupted<T>(work: impl Future<Output = Result<T>>, hint: S
     }
 }
 
-/// Whether a plan has not ended.
-pub fn is_open(plan: &v1::ChangePlan) -> bool {
-    matches!(plan.state.as_str(), "running" | "paused" | "blocked")
-}
-
 /// The service of a plan.
 pub fn service_of(plan: &v1::ChangePlan) -> ServiceName {
     ServiceName::new(&plan.namespace, &plan.service)
@@ -108,9 +101,9 @@ pub fn service_of(plan: &v1::ChangePlan) -> ServiceName {
 
 /// `plan 3 of cache is blocked: REASON`.
 pub fn summary(plan: &v1::ChangePlan) -> String {
-    let verb = match plan.state.as_str() {
-        "failed" => "has",
-        "aborted" | "superseded" => "was",
+    let verb = match plan.state() {
+        v1::ChangeState::Failed => "has",
+        v1::ChangeState::Aborted | v1::ChangeState::Superseded => "was",
         _ => "is",
     };
     let head = format!("plan {} of {} {verb} {}", plan.id, service_of(plan), plan.state);
@@ -124,28 +117,22 @@ pub fn summary(plan: &v1::ChangePlan) -> String {
     }
 }
 
-/// The command that lets a waiting plan continue, or that explains why it cannot.
-pub fn next_command(plan: &v1::ChangePlan) -> Option<String> {
-    let service = service_of(plan);
-    let id = plan.id;
-    match plan.state.as_str() {
-        _ if !is_open(plan) => None,
-        "paused" => Some(format!("continue with: holdfast change resume {service} {id}")),
-        _ if plan.reason.contains(NO_PERMIT) => Some(format!("for details: holdfast guard status {service}")),
-        _ if plan.reason.contains("approval") => {
-            Some(format!("continue with: holdfast change approve {service} {id}"))
-        }
-        _ if plan.reason.contains("promotion") && plan.state == "blocked" => {
-            Some(format!("continue with: holdfast service promote {service}"))
-        }
-        _ => None,
+/// Introduces the command that helps with a reason of this kind.
+pub fn advice(kind: v1::ReasonKind, command: &str) -> String {
+    if kind.needs_decision() {
+        format!("continue with: {command}")
+    } else {
+        format!("for details: {command}")
     }
 }
 
 /// Says what an open plan is waiting for, and what to do about it. `None` while it is simply making progress.
 pub fn obstacle(plan: &v1::ChangePlan) -> Option<String> {
-    let is_waiting = is_open(plan) && (plan.state != "running" || !plan.reason.is_empty());
-    let parts = [summary(plan)].into_iter().chain(next_command(plan));
+    let is_waiting = plan.is_open() && (plan.state() != v1::ChangeState::Running || !plan.reason.is_empty());
+    let next = plan
+        .next_command()
+        .map(|command| advice(plan.waits_for(), &command));
+    let parts = [summary(plan)].into_iter().chain(next);
     is_waiting.then(|| parts.collect::<Vec<_>>().join("; "))
 }
 
@@ -154,10 +141,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn obstacles_name_the_next_step() {
+    fn enums_take_precedence_over_texts() {
+        let plan = v1::ChangePlan {
+            service: "db".to_owned(),
+            id: 3,
+            state: "blocked".to_owned(),
+            reason: "site `waiting for a permit` is cut off".to_owned(),
+            reason_kind: v1::ReasonKind::SiteCutOff.into(),
+            remedy: "holdfast site list".to_owned(),
+            ..Default::default()
+        };
+        assert_eq!(plan.waits_for(), v1::ReasonKind::SiteCutOff);
+        let text = obstacle(&plan).expect("blocked");
+        assert!(text.ends_with("; for details: holdfast site list"), "{text}");
+    }
+
+    #[test]
+    fn obstacles_name_the_next_step_from_the_texts_of_released_controllers() {
         for (state, reason, expected) in [
             ("running", "", None),
             ("done", "all steps are done", None),
+            (
+                "blocked",
+                "the canary is waiting for its promotion",
+                Some(
+                    "plan 3 of db is blocked: the canary is waiting for its promotion; \
+                     continue with: holdfast service promote db",
+                ),
+            ),
             (
                 "paused",
                 "paused by user:ann",
@@ -165,9 +176,9 @@ mod tests {
             ),
             (
                 "blocked",
-                "wave 2 needs an approval",
+                "wave 2 is waiting for an approval",
                 Some(
-                    "plan 3 of db is blocked: wave 2 needs an approval; continue with: holdfast change approve db 3",
+                    "plan 3 of db is blocked: wave 2 is waiting for an approval; continue with: holdfast change approve db 3",
                 ),
             ),
             (

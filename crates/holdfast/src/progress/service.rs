@@ -21,8 +21,10 @@ pub struct Goal {
 pub enum Convergence {
     /// It is still converging.
     Converging(v1::Progress),
-    /// It has reached the desired state, or a canary that only an operator can promote.
+    /// It has reached the desired state, or a canary that only an operator can approve.
     Converged,
+    /// The awaited version is no longer the desired one, for this reason.
+    Replaced(String),
     /// It will not converge without intervention, for this reason.
     Failed(String),
 }
@@ -60,56 +62,101 @@ pub async fn follow(
                     .with_hint(format!("the change continues; follow it with: holdfast service watch {service}")));
             }
         }
-        let state = view.as_ref().map(|view| convergence(view, goal, wall_ms()));
-        // An aborted restart looks complete, possibly before the next poll.
-        if state == Some(Convergence::Converged) && plans.0.iter().any(plan::is_open) {
+        let Some(view) = &view else { continue };
+        let state = convergence(view, goal, wall_ms());
+        // An aborted restart looks complete, and a version may fail, before the next poll.
+        let needs_plans = match state {
+            Convergence::Converged => plans.watched.iter().any(v1::ChangePlan::is_open),
+            Convergence::Replaced(_) => true,
+            Convergence::Converging(_) | Convergence::Failed(_) => false,
+        };
+        if needs_plans {
             plans.update(cluster.changes(Some(service)).await.unwrap_or_default());
         }
-        match state.map(|state| plans.explain(state)) {
-            None => {}
-            Some(Convergence::Converging(step)) => {
+        match plans.explain(state, view, goal) {
+            Convergence::Converging(step) => {
                 reporter.step(step);
             }
-            Some(Convergence::Converged) => return Ok(view),
-            Some(Convergence::Failed(reason)) => {
+            Convergence::Converged => return Ok(Some(view.clone())),
+            Convergence::Replaced(reason) | Convergence::Failed(reason) => {
+                let next = view.next_command().map(|command| format!("next: {command}; "));
+                let next = next.unwrap_or_default();
                 return Err(Failure::failed(format!("service {service}: {reason}"))
-                    .with_hint(format!("for details: holdfast service describe {service}")));
+                    .with_hint(format!("{next}for details: holdfast service describe {service}")));
             }
         }
     }
 }
 
-/// The change plans that have been open during a wait.
+/// What is known about a service's change plans during a wait.
 #[derive(Default)]
-struct Plans(Vec<v1::ChangePlan>);
+struct Plans {
+    /// Those that have been open during the wait.
+    watched: Vec<v1::ChangePlan>,
+    /// The latest list, with those that ended before they were seen.
+    listed: Vec<v1::ChangePlan>,
+}
 
 impl Plans {
-    fn update(&mut self, mut plans: Vec<v1::ChangePlan>) {
-        plans.retain(|new| plan::is_open(new) || self.0.iter().any(|old| old.id == new.id));
+    fn update(&mut self, plans: Vec<v1::ChangePlan>) {
+        let is_watched =
+            |new: &&v1::ChangePlan| new.is_open() || self.watched.iter().any(|old| old.id == new.id);
+        let watched: Vec<_> = plans.iter().filter(is_watched).cloned().collect();
+        if !watched.is_empty() {
+            self.watched = watched;
+        }
         if !plans.is_empty() {
-            self.0 = plans;
+            self.listed = plans;
         }
     }
 
     /// Adds what the plans are waiting for. An aborted restart ends the wait, because it leaves instances as they are.
-    fn explain(&self, convergence: Convergence) -> Convergence {
+    fn explain(&self, convergence: Convergence, view: &v1::ServiceView, goal: Goal) -> Convergence {
         let is_aborted = |plan: &&v1::ChangePlan| {
-            plan.state == "aborted" && !["drain", "rebalance"].contains(&plan.kind.as_str())
+            let only_moves = matches!(plan.kind(), v1::ChangeKind::Drain | v1::ChangeKind::Rebalance);
+            plan.state() == v1::ChangeState::Aborted && !only_moves
         };
-        let mut step = match (convergence, self.0.iter().find(is_aborted)) {
+        let mut step = match (convergence, self.watched.iter().find(is_aborted)) {
+            (Convergence::Replaced(reason), _) => {
+                return Convergence::Replaced(self.fate(view, goal.version).unwrap_or(reason));
+            }
             (Convergence::Failed(reason), _) => return Convergence::Failed(reason),
             (_, Some(aborted)) => return Convergence::Failed(plan::summary(aborted)),
             (Convergence::Converged, None) => return Convergence::Converged,
             (Convergence::Converging(step), None) => step,
         };
-        for one in &self.0 {
-            if let Some(obstacle) = plan::obstacle(one) {
+        for plan in &self.watched {
+            if let Some(obstacle) = plan::obstacle(plan) {
                 // The service's status may give the same reason.
-                let text = step.text.strip_suffix(&format!("; {}", one.reason));
+                let text = step.text.strip_suffix(&format!("; {}", plan.reason));
                 step.text = format!("{}; {obstacle}", text.unwrap_or(&step.text));
             }
         }
+        let has_advice = self.watched.iter().any(|plan| plan.next_command().is_some());
+        if let Some(command) = view.next_command().filter(|_| !has_advice) {
+            step.text = format!("{}; {}", step.text, plan::advice(view.waits_for(), &command));
+        }
         Convergence::Converging(step)
+    }
+
+    /// Says what became of the version `awaited` if the desired one is higher. A rollback keeps the current settings,
+    /// so it may add a version. The status shows that only until the rollback is complete, but the plan records it.
+    fn fate(&self, view: &v1::ServiceView, awaited: u64) -> Option<String> {
+        let desired = view.service.as_ref()?.version;
+        if desired < awaited {
+            return None;
+        }
+        let own = self
+            .listed
+            .iter()
+            .filter(|plan| plan.version == awaited && !plan.rollback);
+        let plan = own.max_by_key(|plan| plan.id)?;
+        match plan.state() {
+            v1::ChangeState::Failed => Some(rolled_back(awaited, desired, &plan.reason)),
+            v1::ChangeState::Aborted => Some(plan::summary(plan)),
+            v1::ChangeState::Superseded => Some(superseded(awaited, desired)),
+            _ => None,
+        }
     }
 }
 
@@ -135,7 +182,18 @@ pub fn convergence(view: &v1::ServiceView, goal: Goal, wall_ms: u64) -> Converge
         })
     };
     if is_observed && goal.version != 0 && service.version != goal.version {
-        return Convergence::Failed(superseded(goal.version, service.version, &status.reason));
+        let is_rollback = service.version < goal.version
+            || status.rollout.is_some_and(|rollout| rollout.back)
+            || view.waits_for() == v1::ReasonKind::RollingBack;
+        return Convergence::Replaced(if is_rollback {
+            rolled_back(goal.version, service.version, &status.reason)
+        } else {
+            superseded(goal.version, service.version)
+        });
+    }
+    let is_awaited = goal.version != 0 && status.rollout.is_some_and(|rollout| rollout.to == goal.version);
+    if is_observed && is_awaited && view.waits_for() == v1::ReasonKind::RollbackHeld {
+        return Convergence::Failed(status.reason.clone());
     }
     let placed = view.instances.iter().filter(|instance| is_active(instance));
     let (current, old): (Vec<_>, Vec<_>) = placed
@@ -170,7 +228,7 @@ pub fn convergence(view: &v1::ServiceView, goal: Goal, wall_ms: u64) -> Converge
         as usize;
     let is_stable = status.rollout.is_none() && status.phase() == v1::Phase::Running && old.is_empty();
     let is_complete = is_stable && done == desired && current.len() == desired;
-    if is_observed && (is_complete || awaits_promotion(view)) {
+    if is_observed && (is_complete || view.has_waiting_canary()) {
         Convergence::Converged
     } else {
         // Old instances that still serve count as ready, but not as updated.
@@ -196,34 +254,22 @@ fn desired_count(spec: Option<&v1::Spec>, reported: u32, wall_ms: u64) -> u32 {
     }
 }
 
-/// Whether the desired version's canary is ready, and waits for `holdfast service promote`.
-pub fn awaits_promotion(view: &v1::ServiceView) -> bool {
-    let canary = view.spec.as_ref().and_then(|spec| spec.update?.canary);
-    let is_held = |service: &v1::Service| {
-        let rollout = service
-            .status
-            .as_ref()
-            .and_then(|status| status.rollout)
-            .unwrap_or_default();
-        let is_current = rollout.to == service.version && rollout.restarts == service.restarts;
-        rollout.canary && rollout.ready_ms != 0 && is_current && service.promoted != rollout.operation
-    };
-    canary.is_some_and(|canary| canary.promote_after_ms == 0) && view.service.as_ref().is_some_and(is_held)
-}
-
 /// The number of ready instances, of any version.
 pub fn ready_count(view: &v1::ServiceView) -> usize {
     let is_ready = |instance: &&v1::Instance| instance.state() == v1::InstanceState::InstanceReady;
     view.instances.iter().filter(is_ready).count()
 }
 
-/// Explains why the awaited version is no longer the desired one.
-fn superseded(awaited: u64, desired: u64, reason: &str) -> String {
-    match (desired < awaited, reason) {
-        (true, "") => format!("version {awaited} was rolled back to version {desired}"),
-        (true, _) => format!("version {awaited} failed; rolled back to version {desired}: {reason}"),
-        (false, _) => format!("version {awaited} was superseded by version {desired}"),
+fn rolled_back(awaited: u64, desired: u64, reason: &str) -> String {
+    if reason.is_empty() {
+        format!("version {awaited} was rolled back to version {desired}")
+    } else {
+        format!("version {awaited} failed; rolled back to version {desired}: {reason}")
     }
+}
+
+fn superseded(awaited: u64, desired: u64) -> String {
+    format!("version {awaited} was superseded by version {desired}")
 }
 
 /// Whether an instance counts towards the desired number, by the same rule as the controllers use.

@@ -66,9 +66,8 @@ async fn shows(cli: &Cli, line: &str, parts: &[&str]) -> Result<()> {
 
 /// Starts one host in each site, and applies the example. The hosts are east's and west's.
 async fn deploy(cluster: &Cluster, cli: &Cli) -> Result<[Daemon; 2]> {
-    let text = EXAMPLE.replace("[update]\n", "[update]\nbake = \"0s\"\n");
-    cli.write("cache.toml", &text)?;
-    cli.write("next.toml", &text.replace("\"86400\"", "\"86401\""))?;
+    cli.write("cache.toml", EXAMPLE)?;
+    cli.write("next.toml", &EXAMPLE.replace("\"86400\"", "\"86401\""))?;
     cli.check(
         "site add east --label region=us",
         0,
@@ -128,6 +127,19 @@ async fn example_is_updated_in_waves() -> Result<()> {
     apply
         .prints("continue with: holdfast change resume cache 1")
         .await?;
+    let paused = cli.json("change show cache")?;
+    for (key, value) in [
+        ("kind", "update"),
+        ("change_kind", "update"),
+        ("state", "paused"),
+        ("change_state", "paused"),
+        ("reason_kind", "change_paused"),
+        ("remedy", "holdfast change resume cache 1"),
+    ] {
+        assert_eq!(paused[key], value, "{paused}");
+    }
+    assert_eq!(paused["version"], 2);
+    assert_eq!(paused["steps"][0]["step_action"], "restart");
     let watch = Background::start(&cli, "change watch cache")?;
     watch.prints("plan 1 of cache is paused").await?;
     cli.check("change resume cache 1", 0, &["resumed"])?;
@@ -141,6 +153,63 @@ async fn example_is_updated_in_waves() -> Result<()> {
     cli.check("change abort cache", 0, &["plan 2 of cache aborted"])?;
     restart.ends(1, "plan 2 of cache was aborted").await?;
     cli.check("change watch cache 2", 1, &["plan 2 of cache was aborted by"])?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn waves_without_instances_are_warned_of() -> Result<()> {
+    let cluster = Cluster::start(1, 1).await?;
+    let cli = Cli::new(&cluster.nodes[0].client)?;
+    let _hosts = deploy(&cluster, &cli).await?;
+    let _idle = Daemon::site_agent(&cluster, "n1", "north")?;
+    shows(&cli, "host list", &["n1"]).await?;
+    cli.write("typo.toml", &EXAMPLE.replace("site:west", "site:wets"))?;
+    cli.write("idle.toml", &EXAMPLE.replace("site:west", "site:north"))?;
+    let typo = "an update will wait at the wave `site:wets`, because site wets has no host (did you mean `site:west`?)";
+    for line in [
+        "service apply typo.toml --dry-run",
+        "change plan -f typo.toml",
+        "service apply typo.toml",
+        "change plan cache --restart",
+    ] {
+        cli.check(line, 0, &[typo])?;
+    }
+    cli.check(
+        "service apply idle.toml --dry-run",
+        0,
+        &["site north is not among the service's `sites`"],
+    )?;
+    let correct = cli.command("service apply cache.toml --dry-run")?.output()?;
+    assert_eq!(String::from_utf8(correct.stderr)?, "");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn guard_that_excludes_its_author_is_warned_of() -> Result<()> {
+    let cluster = Cluster::start(1, 1).await?;
+    let cli = Cli::new(&cluster.nodes[0].client)?;
+    let service = "name = 'web'\ncommand = 'sleep 60'\n";
+    cli.write("open.toml", &format!("{service}guard.allow = ['class:person']"))?;
+    cli.write("closed.toml", &format!("{service}guard.allow = ['group:ops']"))?;
+    let open = cli.command("service apply open.toml")?.output()?;
+    assert_eq!(String::from_utf8(open.stderr)?, "");
+    let request = "holdfast guard override request web --reason TEXT";
+    let approve = "holdfast guard override approve web ID";
+    let warning = "`guard.allow` does not include you (anonymous)";
+    cli.check("service apply closed.toml --dry-run", 0, &[warning])?;
+    cli.check("service apply closed.toml", 0, &[warning, request, approve])?;
+    for line in ["service apply open.toml", "service restart web"] {
+        cli.check(line, 1, &["rule allow", request, approve])?;
+    }
+    let preview = cli.json("change plan web --restart")?;
+    assert_eq!(preview["reason_kind"], "permit");
+    assert_eq!(preview["remedy"], "holdfast guard status web");
+    cli.write("policy.yaml", "name: ops\nallow: ['group:ops']\n")?;
+    cli.check(
+        "guard policy set -f policy.yaml",
+        0,
+        &["`allow` does not include you"],
+    )?;
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 use crate::command::service::display::or_dash;
 use crate::command::service::table::number_or;
 use crate::output::{Output, Severity, Text, cell, date};
-use crate::progress::plan::{is_open, next_command, service_of};
+use crate::progress::plan::service_of;
 use holdfast_client::v1;
 
 /// Renders a list of plans.
@@ -14,7 +14,7 @@ pub fn list(output: &Output, plans: &[v1::ChangePlan]) -> String {
             cell(plan.id),
             cell(&plan.kind),
             cell(&plan.target),
-            state(&plan.state),
+            state(plan),
             or_dash(&plan.initiator),
             cell(date(plan.started_wall_ms)),
             cell(&plan.reason),
@@ -26,14 +26,22 @@ pub fn list(output: &Output, plans: &[v1::ChangePlan]) -> String {
     output.table(&header, rows.collect())
 }
 
-fn state(state: &str) -> Text {
-    let severity = match state {
-        "done" => Severity::Good,
-        "paused" | "blocked" | "aborted" => Severity::Warn,
-        "failed" => Severity::Bad,
+fn state(plan: &v1::ChangePlan) -> Text {
+    let severity = match plan.state() {
+        v1::ChangeState::Done => Severity::Good,
+        v1::ChangeState::Paused | v1::ChangeState::Blocked | v1::ChangeState::Aborted => Severity::Warn,
+        v1::ChangeState::Failed => Severity::Bad,
         _ => Severity::Plain,
     };
-    Text::styled(state, severity)
+    Text::styled(&plan.state, severity)
+}
+
+fn step_state(step: &v1::ChangeStep) -> Text {
+    let severity = match step.state() {
+        v1::StepState::Done => Severity::Good,
+        _ => Severity::Plain,
+    };
+    Text::styled(&step.state, severity)
 }
 
 /// Renders a plan and its steps.
@@ -45,7 +53,7 @@ pub fn plan(output: &Output, plan: &v1::ChangePlan) -> String {
             date(wall_ms)
         }
     };
-    let steps = match (plan.id, is_open(plan)) {
+    let steps = match (plan.id, plan.is_open()) {
         (0, _) => plan.steps.len().to_string(),
         (_, true) => format!("{} of {} done", plan.steps_done, plan.steps.len()),
         (_, false) => String::new(),
@@ -57,7 +65,7 @@ pub fn plan(output: &Output, plan: &v1::ChangePlan) -> String {
         ("target", plan.target.clone()),
         ("state", plan.state.clone()),
         ("reason", plan.reason.clone()),
-        ("next", next_command(plan).unwrap_or_default()),
+        ("next", plan.next_command().unwrap_or_default()),
         ("initiator", plan.initiator.clone()),
         ("started", time(plan.started_wall_ms)),
         ("ended", time(plan.ended_wall_ms)),
@@ -71,11 +79,7 @@ pub fn plan(output: &Output, plan: &v1::ChangePlan) -> String {
     let rows = rows.map(|(name, value)| {
         vec![
             cell(name),
-            if name == "state" {
-                state(&value)
-            } else {
-                cell(value)
-            },
+            if name == "state" { state(plan) } else { cell(value) },
         ]
     });
     let summary = output.table(&["PLAN", ""], rows.collect());
@@ -91,7 +95,7 @@ pub fn plan(output: &Output, plan: &v1::ChangePlan) -> String {
             cell(&step.target),
         ];
         row.extend(has_sites.then(|| or_dash(&step.site)));
-        row.extend([state(&step.state), or_dash(&ranges(&step.after))]);
+        row.extend([step_state(step), or_dash(&ranges(&step.after))]);
         row
     });
     let mut header = vec!["STEP", "WAVE", "ACTION", "TARGET", "SITE", "STATE", "AFTER"];
@@ -126,13 +130,10 @@ pub fn mermaid(plan: &v1::ChangePlan) -> String {
             "" => label(step),
             site => format!("{} in {site}", label(step)),
         });
-        let (open, close) = match step.action.as_str() {
-            "health-gate" | "approval" => ("{{", "}}"),
-            _ => ("[", "]"),
-        };
-        let class = match step.state.as_str() {
-            "done" => ":::done",
-            "running" => ":::running",
+        let (open, close) = if step.is_gate() { ("{{", "}}") } else { ("[", "]") };
+        let class = match step.state() {
+            v1::StepState::Done => ":::done",
+            v1::StepState::Running => ":::running",
             _ => "",
         };
         lines.push(format!("s{}{open}\"{text}\"{close}{class}", step.id));
@@ -142,7 +143,7 @@ pub fn mermaid(plan: &v1::ChangePlan) -> String {
                 .map(|earlier| format!("s{earlier} --> s{}", step.id)),
         );
     }
-    if is_open(plan) {
+    if plan.is_open() {
         lines.push("classDef done fill:#c8e6c9,color:#000".to_owned());
         lines.push("classDef running fill:#fff59d,color:#000".to_owned());
     }

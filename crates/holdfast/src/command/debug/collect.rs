@@ -84,7 +84,7 @@ pub(super) async fn collect(client: &Client, timeout: Duration) -> Result<Bundle
 }
 
 fn members(nodes: &[v1::Node]) -> impl Iterator<Item = &v1::Node> {
-    nodes.iter().filter(|node| node.state != "removed")
+    nodes.iter().filter(|node| node.state() != v1::NodeState::Removed)
 }
 
 /// Lists the nodes and queries each. The client's own endpoints are queried too, since the list may be unavailable

@@ -3,8 +3,9 @@
 use super::positive_duration;
 use crate::command::confirm::confirm;
 use crate::command::service::show::find;
+use crate::command::service::warnings::excluded_caller;
 use crate::command::{Session, now_ms};
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, override_hint};
 use crate::output::{Output, Severity, Text, cell, count, date, print};
 use clap::Subcommand;
 use holdfast_client::{ServiceName, v1};
@@ -87,7 +88,7 @@ Examples:
   holdfast guard freeze --namespace prod --reason launch --until 2030-01-02T06:00
   holdfast guard freeze cache --reason migration --for 2h
 
-Failovers and the replacement of failed instances continue. The freeze is a cluster policy named freeze,
+Failovers, rollbacks and the replacement of failed instances continue. The freeze is a cluster policy named freeze,
 freeze.NAMESPACE or freeze.NAMESPACE.SERVICE. For recurring freezes, use `holdfast guard policy set`.")]
 pub struct Freeze {
     #[command(flatten)]
@@ -126,6 +127,14 @@ pub async fn run(session: &Session, args: &Args) -> Result {
             let hint = "`holdfast guard policy example` prints a policy file";
             for policy in spec::policy::load(file).map_err(|error| Failure::from(error).with_hint(hint))? {
                 let mode = if policy.audit_only { "audited" } else { "enforced" };
+                if let Some(caller) = excluded_caller(session, &policy).await {
+                    eprintln!(
+                        "warning: policy {}: `allow` does not include you ({caller}), so the guard will deny your \
+                         changes to its services; {}",
+                        policy.name,
+                        override_hint("SERVICE")
+                    );
+                }
                 put(session, &policy, &format!("policy {} is {mode}", policy.name)).await?;
             }
             Ok(())

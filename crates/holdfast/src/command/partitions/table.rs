@@ -11,14 +11,15 @@ fn leader(partition: &v1::Partition) -> Text {
 }
 
 fn brief(replica: &v1::Replica) -> String {
-    let role = match replica.role.as_str() {
-        "leader" => "L",
-        "follower" => "F",
-        "learner" => "l",
+    let role = match replica.role() {
+        v1::RaftRole::Leader => "L",
+        v1::RaftRole::Follower => "F",
+        v1::RaftRole::Learner => "l",
         _ => "-",
     };
     // The lag of an absent replica is unknown.
-    let known = role != "-" && replica.lag > 0;
+    let known =
+        !matches!(replica.role(), v1::RaftRole::Absent | v1::RaftRole::Unspecified) && replica.lag > 0;
     let lag = if known {
         format!("(-{})", replica.lag)
     } else {
@@ -89,9 +90,9 @@ pub fn partition(output: &Output, partition: &v1::Partition) -> String {
         ]],
     );
     let rows = by_node(partition).into_iter().map(|replica| {
-        let role = match replica.role.as_str() {
-            "leader" | "follower" => Severity::Good,
-            "learner" => Severity::Warn,
+        let role = match replica.role() {
+            v1::RaftRole::Leader | v1::RaftRole::Follower => Severity::Good,
+            v1::RaftRole::Learner => Severity::Warn,
             _ => Severity::Bad,
         };
         vec![

@@ -89,14 +89,14 @@ fn stream_failure(error: holdfast_client::Error) -> Failure {
 
 /// The progress of the current phase, in percent.
 fn progress(status: &v1::NamespaceRestore) -> v1::Progress {
-    let (done, all) = match status.state.as_str() {
-        "fetching" => (status.bytes_fetched, status.bytes),
+    let (done, all) = match status.state() {
+        v1::RestoreState::Fetching => (status.bytes_fetched, status.bytes),
         _ => (status.keys_restored, status.keys),
     };
-    let text = match status.state.as_str() {
-        "fetching" => format!("% fetching {}", size(status.bytes)),
-        "filling" => format!("% writing {} keys", status.keys),
-        state => state.to_owned(),
+    let text = match status.state() {
+        v1::RestoreState::Fetching => format!("% fetching {}", size(status.bytes)),
+        v1::RestoreState::Filling => format!("% writing {} keys", status.keys),
+        _ => status.state.clone(),
     };
     v1::Progress {
         done: (done.min(all) * 100).checked_div(all).unwrap_or(0) as u32,
@@ -128,8 +128,8 @@ fn table(output: &Output, done: &Done) -> String {
     } else {
         format!(", with {} keys", status.keys_restored)
     };
-    rows.push(match status.state.as_str() {
-        "done" => vec![cell("restored as"), cell(format!("{}{with}", done.new_name))],
+    rows.push(match status.state() {
+        v1::RestoreState::Done => vec![cell("restored as"), cell(format!("{}{with}", done.new_name))],
         _ => vec![
             cell("to download"),
             cell(format!("{} (the entire partition)", size(status.bytes))),

@@ -1,9 +1,10 @@
-//! `holdfast service apply`: shows the changes, applies them, and optionally waits for the rollout.
+//! `holdfast service apply`: shows the changes, applies them, and optionally waits for the change.
 
 use super::super::Session;
 use super::change::Wait;
+use super::warnings;
 use crate::command::host::sites_of;
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, guard_hint};
 use crate::output::{Output, Severity, Text, cell, count};
 use crate::progress::service::Goal;
 use holdfast_client::{ErrorKind, ServiceName, v1};
@@ -293,15 +294,21 @@ async fn dry_run(session: &Session, request: &v1::ApplyServiceRequest) -> Result
     {
         super::backup::check_restore_from(session, spec).await?;
     }
-    if !plan.created {
-        // The override is only a remark, so failing to read it does not stop the change.
-        let view = session.call(session.cluster.service(service)).await;
-        plan.scale_override = view.ok().and_then(|view| view.service?.scaled);
+    // The rest is only remarks, so failing to read the service does not stop the change.
+    let view = if plan.created {
+        None
+    } else {
+        session.call(session.cluster.service(service)).await.ok()
+    };
+    if let Some(spec) = &request.spec {
+        warnings::of_empty_waves(session, service, spec, view.as_ref()).await;
+        warnings::of_lockout(session, service, spec).await;
     }
+    plan.scale_override = view.and_then(|view| view.service?.scaled);
     Ok(plan)
 }
 
-/// Waits for the rollout if requested, and prints the outcome.
+/// Waits for the change if requested, and prints the outcome.
 async fn finish(session: &Session, plan: &Plan, wait: Wait, has_several: bool) -> Result {
     let service = &plan.service();
     let prefix = if has_several {
@@ -315,7 +322,7 @@ async fn finish(session: &Session, plan: &Plan, wait: Wait, has_several: bool) -
         (Some(end), _) => format!("\n{prefix}version {version} {end}"),
         (None, false) => {
             format!(
-                "\n{prefix}version {version} applied; follow the rollout with: holdfast service watch {service}"
+                "\n{prefix}version {version} applied; follow the change with: holdfast service watch {service}"
             )
         }
         // The table output is already complete.
@@ -333,9 +340,8 @@ fn apply_failure(error: holdfast_client::Error, service: &ServiceName) -> Failur
             "create it: holdfast namespaces create {}",
             service.namespace
         )),
-        ErrorKind::Refused if !is_guard_denial => {
-            failure.with_hint(format!("for details: holdfast service describe {service}"))
-        }
+        ErrorKind::Refused if is_guard_denial => failure.with_hint(guard_hint(service)),
+        ErrorKind::Refused => failure.with_hint(format!("for details: holdfast service describe {service}")),
         _ => failure,
     }
 }

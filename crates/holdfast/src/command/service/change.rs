@@ -6,7 +6,7 @@ use crate::command::confirm::confirm;
 use crate::command::entity::shards::{application_of, is_application};
 use crate::failure::Result;
 use crate::output::count;
-use crate::progress::service::{Goal, awaits_promotion, follow};
+use crate::progress::service::{Goal, follow};
 use holdfast_client::{ServiceName, ignore_not_found, v1};
 use serde::Serialize;
 use std::str::FromStr;
@@ -45,18 +45,28 @@ impl Wait {
             None => None,
             Some(stream) => follow(&session.cluster, service, stream, goal, now_ms).await?,
         };
-        if end.as_ref().is_some_and(awaits_promotion) {
+        let Some(view) = end else {
+            return Ok(Some("was deleted".to_owned()));
+        };
+        if view.has_waiting_canary() {
             return Ok(Some(format!(
-                "has a canary that is ready; continue with `holdfast service promote {service}`, \
-                 or abandon it with `holdfast service rollback {service}`"
+                "has a canary that is ready; continue with `{}`, or abandon it with `holdfast service rollback {service}`",
+                view.approval_command()
             )));
         }
-        let text = match end
-            .and_then(|view| view.service)
-            .and_then(|service| service.status)
-        {
+        let status = view.service.as_ref().and_then(|service| service.status.as_ref());
+        let text = match status {
             None => "was deleted".to_owned(),
             Some(status) if status.phase() == v1::Phase::Stopped => "has stopped".to_owned(),
+            Some(_) if view.waits_for() == v1::ReasonKind::NoInstances => {
+                let next = view
+                    .next_command()
+                    .map(|command| format!("; try it with: {command}"));
+                format!(
+                    "is running with 0 instances, so the update is untested{}",
+                    next.unwrap_or_default()
+                )
+            }
             Some(status) => format!("is running with {}", count(status.instances as usize, "instance")),
         };
         Ok(Some(text))

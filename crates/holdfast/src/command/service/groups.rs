@@ -243,6 +243,7 @@ async fn await_change(
 /// The latest change after `term`, once its primary has taken the role.
 fn completed_change(group: &v1::GroupInfo, term: u64) -> Option<&v1::PrimaryChange> {
     let change = group.changes.last().filter(|change| change.term > term)?;
-    let has_role = instances(group).any(|instance| instance.id == change.to && instance.role == "primary");
+    let has_role = instances(group)
+        .any(|instance| instance.id == change.to && instance.role() == v1::InstanceRole::Primary);
     has_role.then_some(change)
 }

@@ -5,7 +5,7 @@ use super::display::{missing, or_dash};
 use super::{apply, table};
 use crate::command::entity::shards;
 use crate::command::site::view::ServiceSites;
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, guard_hint};
 use crate::output::{Output, Text, cell, date};
 use crate::progress::service::ready_count;
 use futures::{StreamExt, TryStreamExt};
@@ -67,6 +67,7 @@ pub async fn with_service_hint<T>(
             find(session, service).await?;
             Err(missing(error, hint))
         }
+        Err(error) if error.is_guard_denial() => Err(Failure::from(error).with_hint(guard_hint(service))),
         response => response.map_err(Failure::from),
     }
 }
@@ -136,12 +137,15 @@ pub async fn describe(session: &Session, service: &ServiceName) -> Result {
     let view = find(session, service).await?;
     let sites = ServiceSites::fetch(session, &view).await;
     let application = shards::application_of(session, &view).await;
+    // An older controller has no plans, and the caller may not be allowed to list them.
+    let plans = session.call(session.cluster.changes(Some(service))).await;
+    let plans = plans.unwrap_or_default();
     let description = Description {
         view: &view,
         application: application.as_ref().map(shards::to_json),
     };
     sites.show(&session.output, &description, |output| {
-        table::service(output, &view, &sites, application.as_ref(), now_ms())
+        table::service(output, &view, &sites, &plans, application.as_ref(), now_ms())
     })
 }
 

@@ -2,11 +2,12 @@
 
 use super::display::{component_size, desired, health, or_dash, state};
 use super::names::name;
+use crate::command::change::render;
 use crate::command::entity::shards;
 use crate::command::site::view::ServiceSites;
 use crate::output::{Output, Severity, Text, cell, count, date, time, word};
-use crate::progress::service::awaits_promotion;
 use holdfast_client::{ServiceName, v1};
+use service_machine::group::BACKUP_OPERATION;
 use spec::week;
 use std::collections::BTreeMap;
 use types::limits::HOST_FAILURE_TTL_MS;
@@ -16,10 +17,11 @@ const EVENTS: usize = 10;
 
 /// Renders a list of services. `ready` holds the number of ready instances of each.
 pub fn services(output: &Output, services: &[v1::ServiceView], ready: &[usize]) -> String {
+    let has_remedies = services.iter().any(|view| view.next_command().is_some());
     let rows = services.iter().zip(ready).map(|(view, ready)| {
         let service = view.service.clone().unwrap_or_default();
         let status = service.status.clone().unwrap_or_default();
-        vec![
+        let mut row = vec![
             cell(ServiceName::new(&view.namespace, &view.name)),
             cell(desired(&service)),
             cell(word(status.phase().as_str_name())),
@@ -27,9 +29,12 @@ pub fn services(output: &Output, services: &[v1::ServiceView], ready: &[usize]) 
             cell(format!("{ready}/{}", status.instances)),
             cell(service.version),
             cell(&status.reason),
-        ]
+        ];
+        row.extend(has_remedies.then(|| cell(view.next_command().unwrap_or_default())));
+        row
     });
-    let header = ["NAME", "DESIRED", "PHASE", "HEALTH", "READY", "VERSION", "REASON"];
+    let mut header = vec!["NAME", "DESIRED", "PHASE", "HEALTH", "READY", "VERSION", "REASON"];
+    header.extend(has_remedies.then_some("NEXT"));
     output.table(&header, rows.collect())
 }
 
@@ -38,6 +43,7 @@ pub fn service(
     output: &Output,
     view: &v1::ServiceView,
     sites: &ServiceSites,
+    plans: &[v1::ChangePlan],
     application: Option<&v1::Application>,
     wall_ms: u64,
 ) -> String {
@@ -47,8 +53,15 @@ pub fn service(
     if !view.instances.is_empty() {
         parts.push(instances(output, view, sites));
     }
-    if !view.operations.is_empty() {
-        parts.push(operations(output, &view.operations));
+    let mut shown = view.operations.clone();
+    if !plans.is_empty() {
+        parts.push(render::list(output, plans));
+        // The other operations of a managed service are its updates, which the plans already show.
+        let is_external = view.spec.as_ref().is_some_and(|spec| spec.external);
+        shown.retain(|operation| is_external || operation.kind == BACKUP_OPERATION);
+    }
+    if !shown.is_empty() {
+        parts.push(operations(output, &shown));
     }
     let decisions = view
         .load
@@ -107,8 +120,12 @@ fn summary(view: &v1::ServiceView, wall_ms: u64) -> Vec<Vec<Text>> {
     if !status.reason.is_empty() {
         rows.push(vec![cell("reason"), Text::styled(&status.reason, Severity::Warn)]);
     }
+    rows.extend(
+        view.next_command()
+            .map(|command| vec![cell("next"), cell(command)]),
+    );
     if let Some(rollout) = &status.rollout {
-        rows.push(vec![cell("rollout"), cell(describe_rollout(rollout))]);
+        rows.push(vec![cell("change"), cell(describe_rollout(rollout))]);
     }
     rows.extend(describe_canary(view).map(|text| vec![cell("canary"), cell(text)]));
     if status.serving != 0 {
@@ -208,13 +225,15 @@ fn describe_canary(view: &v1::ServiceView) -> Option<String> {
         0 => String::new(),
         percent => format!(" with {percent}% of the traffic"),
     };
-    let service = ServiceName::new(&view.namespace, &view.name);
     let progress = match rollout.ready_ms {
         0 => "not ready yet".to_owned(),
-        _ if awaits_promotion(view) => format!("ready; continue with: holdfast service promote {service}"),
+        _ if view.has_waiting_canary() => "ready; waiting for an approval".to_owned(),
         ready_ms => {
             let due_ms = ready_ms.saturating_add(canary.promote_after_ms);
-            format!("ready; promoted in {}", time(due_ms.saturating_sub(view.now_ms)))
+            format!(
+                "ready; the update continues in {}",
+                time(due_ms.saturating_sub(view.now_ms))
+            )
         }
     };
     Some(format!(
@@ -289,8 +308,8 @@ pub fn note(instance: &v1::Instance) -> String {
     };
     let failures = instance.failures_ms.len();
     let failures = (failures > 0).then(|| count(failures, "failure"));
-    // The planner's text may repeat the desired state ("put offline").
-    let text = Some(instance.text.clone()).filter(|text| !text.is_empty() && intent.as_ref() != Some(text));
+    let repeats_intent = instance.wish() == v1::Wish::Offline && instance.text_says_offline();
+    let text = Some(instance.text.clone()).filter(|text| !text.is_empty() && !repeats_intent);
     let parts: Vec<String> = intent.into_iter().chain(failures).chain(text).collect();
     parts.join("; ")
 }

@@ -4,7 +4,8 @@ use super::super::Session;
 use super::display::missing;
 use super::table::describe_event;
 use crate::failure::Result;
-use crate::output::{date, word};
+use crate::output::{date, one_line, word};
+use crate::progress::plan::advice;
 use crate::progress::service::ready_count;
 use holdfast_client::{ErrorKind, ServiceName, v1};
 
@@ -41,10 +42,15 @@ fn summary(view: &v1::ServiceView) -> String {
     let phase = word(phase);
     let health = word(health);
     let desired = status.instances;
-    format!(
-        "version {}: {phase}, {health}, {ready} of {desired} ready",
-        service.version
-    )
+    let version = service.version;
+    let mut parts = vec![format!(
+        "version {version}: {phase}, {health}, {ready} of {desired} ready"
+    )];
+    if let Some(command) = view.next_command() {
+        parts.extend((!status.reason.is_empty()).then(|| one_line(&status.reason)));
+        parts.push(advice(view.waits_for(), &command));
+    }
+    parts.join("; ")
 }
 
 /// Prints changes until the service is deleted.
@@ -81,6 +87,15 @@ pub async fn run(session: &Session, service: &ServiceName) -> Result {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn summary_names_the_remedy() {
+        let view = v1::ServiceView {
+            remedy: "holdfast host list".to_owned(),
+            ..Default::default()
+        };
+        assert!(summary(&view).ends_with("ready; for details: holdfast host list"));
+    }
 
     #[test]
     fn prints_each_change_once() {

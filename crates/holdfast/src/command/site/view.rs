@@ -146,15 +146,16 @@ pub fn state(site: &v1::SiteInfo) -> Text {
 }
 
 fn state_cell(state: &str, is_draining: bool) -> Text {
-    let severity = match (state, is_draining) {
-        ("unreachable", _) => Severity::Bad,
-        ("degraded", _) | (_, true) => Severity::Warn,
-        ("ready", _) => Severity::Good,
+    let known = v1::SiteState::from_name(state);
+    let severity = match (known, is_draining) {
+        (v1::SiteState::Unreachable, _) => Severity::Bad,
+        (v1::SiteState::Degraded, _) | (_, true) => Severity::Warn,
+        (v1::SiteState::Ready, _) => Severity::Good,
         _ => Severity::Plain,
     };
-    match (state, is_draining) {
+    match (known, is_draining) {
         (_, false) => Text::styled(state, severity),
-        ("ready", true) => Text::styled("draining", severity),
+        (v1::SiteState::Ready, true) => Text::styled("draining", severity),
         (_, true) => Text::styled(format!("{state}, draining"), severity),
     }
 }
@@ -170,13 +171,13 @@ pub fn warning(site: &v1::SiteInfo) -> Option<String> {
 }
 
 fn describe_outage(name: &str, state: &str, age_ms: Option<u64>) -> Option<String> {
-    match (state, age_ms) {
-        ("unreachable", Some(age_ms)) => Some(format!(
+    match (v1::SiteState::from_name(state), age_ms) {
+        (v1::SiteState::Unreachable, Some(age_ms)) => Some(format!(
             "site {name} is unreachable; its status is {} old",
             time(age_ms)
         )),
-        ("unreachable", None) => Some(format!("site {name} is unreachable")),
-        ("degraded", _) => Some(format!("some hosts of site {name} are unreachable")),
+        (v1::SiteState::Unreachable, None) => Some(format!("site {name} is unreachable")),
+        (v1::SiteState::Degraded, _) => Some(format!("some hosts of site {name} are unreachable")),
         _ => None,
     }
 }

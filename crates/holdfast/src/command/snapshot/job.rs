@@ -176,17 +176,17 @@ pub async fn cancel(session: &Session, job: SnapshotJobId) -> Result {
     session
         .output
         .done(&after, format!("snapshot job {job} is {}", after.state))?;
-    if after.state == "cancelled" {
+    if after.state() == v1::SnapshotState::Cancelled {
         return Ok(());
     }
     Err(Failure::failed(format!("snapshot job {job} was not cancelled"))
-        .with_hint(too_late(job, &after.state)))
+        .with_hint(too_late(job, after.state())))
 }
 
 /// The hint for a job that is too far along to be cancelled.
-fn too_late(job: SnapshotJobId, state: &str) -> String {
+fn too_late(job: SnapshotJobId, state: v1::SnapshotState) -> String {
     match state {
-        "publishing" => {
+        v1::SnapshotState::Publishing => {
             format!("it is already publishing its set; follow it with: holdfast snapshot watch {job}")
         }
         _ => "it had already ended; check its result with: holdfast snapshot list".to_owned(),
@@ -220,7 +220,7 @@ fn check_result(job: &v1::SnapshotJob) -> Result {
             failed.entry(reason).or_default().push(task.partition);
         }
     }
-    if failed.is_empty() && job.state == "done" {
+    if failed.is_empty() && job.state() == v1::SnapshotState::Done {
         return Ok(());
     }
     let id = job.id;
@@ -327,7 +327,10 @@ mod tests {
 
     #[test]
     fn late_cancel_has_a_hint() {
-        assert!(too_late(SnapshotJobId(12), "publishing").ends_with("holdfast snapshot watch 12"));
+        assert!(
+            too_late(SnapshotJobId(12), v1::SnapshotState::Publishing)
+                .ends_with("holdfast snapshot watch 12")
+        );
     }
 
     #[test]

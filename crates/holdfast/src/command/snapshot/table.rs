@@ -7,18 +7,18 @@ use std::collections::BTreeMap;
 
 /// Why a partition's snapshot failed. `None` if it succeeded or is still pending.
 pub fn failure_reason(task: &v1::SnapshotTask) -> Option<String> {
-    match task.state.as_str() {
-        "done" | "waiting" | "running" => None,
-        state if state == "cancelled" || task.error.is_empty() => Some(state.to_owned()),
+    match task.state() {
+        v1::SnapshotState::Done | v1::SnapshotState::Waiting | v1::SnapshotState::Running => None,
+        state if state == v1::SnapshotState::Cancelled || task.error.is_empty() => Some(task.state.clone()),
         _ => Some(task.error.clone()),
     }
 }
 
-fn severity(state: &str) -> Severity {
+fn severity(state: v1::SnapshotState) -> Severity {
     match state {
-        "done" => Severity::Good,
-        "failed" => Severity::Bad,
-        "cancelled" => Severity::Warn,
+        v1::SnapshotState::Done => Severity::Good,
+        v1::SnapshotState::Failed => Severity::Bad,
+        v1::SnapshotState::Cancelled => Severity::Warn,
         _ => Severity::Plain,
     }
 }
@@ -55,7 +55,7 @@ pub fn job(output: &Output, job: &v1::SnapshotJob) -> String {
             cell(size(task.bytes_sent)),
             cell(size(task.bytes_reused)),
             cell(time(task.ms)),
-            Text::styled(&task.state, severity(&task.state)),
+            Text::styled(&task.state, severity(task.state())),
             cell(note.trim_end()),
         ]
     });
@@ -78,7 +78,10 @@ pub fn job(output: &Output, job: &v1::SnapshotJob) -> String {
     format!(
         "{table}\n\nJob {}: {set}, {} of {} partitions, {} sent, {} reused, in {}.",
         job.id,
-        job.tasks.iter().filter(|task| task.state == "done").count(),
+        job.tasks
+            .iter()
+            .filter(|task| task.state() == v1::SnapshotState::Done)
+            .count(),
         job.tasks.len(),
         sum(|task| task.bytes_sent),
         sum(|task| task.bytes_reused),
@@ -105,7 +108,7 @@ pub fn jobs(output: &Output, jobs: &[v1::SnapshotJob], now_ms: u64) -> String {
         };
         vec![
             cell(job.id),
-            Text::styled(&job.state, severity(&job.state)),
+            Text::styled(&job.state, severity(job.state())),
             cell(&job.cause),
             cell(ago(now_ms, job.created_ms)),
             cell(time(until.saturating_sub(job.created_ms))),
@@ -201,22 +204,22 @@ pub fn set(output: &Output, set: &v1::SnapshotSet, now_ms: u64) -> String {
 }
 
 /// The display name of a verification state. JSON output has the API's names.
-pub fn verify_result(state: &str) -> &str {
-    match state {
-        "whole" => "ok",
-        "damaged" => "corrupt",
-        "hashed" => "checksums only",
-        "unread" => "unreadable",
-        other => other,
+pub fn verify_result(checked: &v1::VerifiedSnapshot) -> &str {
+    match checked.state() {
+        v1::Integrity::Whole => "ok",
+        v1::Integrity::Damaged => "corrupt",
+        v1::Integrity::Hashed => "checksums only",
+        v1::Integrity::Unread => "unreadable",
+        _ => &checked.state,
     }
 }
 
 /// Renders verification results, one row per partition.
 pub fn checked(output: &Output, set: u64, all: &[v1::VerifiedSnapshot]) -> String {
     let rows = all.iter().map(|checked| {
-        let verdict = match checked.state.as_str() {
-            "whole" | "sampled" => Severity::Good,
-            "damaged" => Severity::Bad,
+        let verdict = match checked.state() {
+            v1::Integrity::Whole | v1::Integrity::Sampled => Severity::Good,
+            v1::Integrity::Damaged => Severity::Bad,
             _ => Severity::Warn,
         };
         vec![
@@ -228,7 +231,7 @@ pub fn checked(output: &Output, set: u64, all: &[v1::VerifiedSnapshot]) -> Strin
             } else {
                 "not compared"
             }),
-            Text::styled(verify_result(&checked.state), verdict),
+            Text::styled(verify_result(checked), verdict),
             cell(&checked.error),
         ]
     });

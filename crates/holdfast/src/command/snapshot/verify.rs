@@ -4,7 +4,7 @@ use super::values::{self, Range, Set};
 use super::{Session, read, table};
 use crate::failure::{Failure, Result};
 use crate::progress::View;
-use holdfast_client::v1;
+use holdfast_client::v1::{self, Integrity};
 use holdfast_client::{PartitionId, SnapshotSetId};
 use serde::Serialize;
 
@@ -95,29 +95,29 @@ fn describe_step(last: Option<&v1::VerifiedSnapshot>) -> String {
         format!(
             "partition {} {}",
             verified.partition,
-            table::verify_result(&verified.state)
+            table::verify_result(verified)
         )
     })
 }
 
 /// Whether every requested check of a partition ran and passed.
 fn is_intact(one: &v1::VerifiedSnapshot) -> bool {
-    matches!(one.state.as_str(), "whole" | "sampled")
+    matches!(one.state(), Integrity::Whole | Integrity::Sampled)
 }
 
 /// Corruption is a failure. A partition that could not be read or opened makes the outcome unknown.
 fn check_result(checked: &Verification) -> Result {
-    let partitions_where = |selected: fn(&str) -> bool| {
+    let partitions_where = |selected: fn(Integrity) -> bool| {
         let found = checked
             .partitions
             .iter()
-            .filter(|verified| selected(&verified.state));
+            .filter(|verified| selected(verified.state()));
         let found: Vec<u32> = found.map(|verified| verified.partition).collect();
         values::ranges(&found)
     };
-    let corrupt = partitions_where(|state| state == "damaged");
-    let hashed = partitions_where(|state| state == "hashed");
-    let unread = partitions_where(|state| !matches!(state, "whole" | "sampled" | "hashed" | "damaged"));
+    let corrupt = partitions_where(|state| state == Integrity::Damaged);
+    let hashed = partitions_where(|state| state == Integrity::Hashed);
+    let unread = partitions_where(|state| matches!(state, Integrity::Unread | Integrity::Unspecified));
     let set = checked.set;
     if !corrupt.is_empty() {
         return Err(

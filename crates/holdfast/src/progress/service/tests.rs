@@ -46,7 +46,7 @@ fn check(change: impl FnOnce(&mut v1::Service), instances: &[(u64, v1::InstanceS
     let actual = match convergence(&view, goal, 0) {
         Convergence::Converged => "converged".to_owned(),
         Convergence::Converging(step) => format!("{}/{} {}", step.done, step.total, step.text),
-        Convergence::Failed(reason) => reason,
+        Convergence::Replaced(reason) | Convergence::Failed(reason) => reason,
     };
     assert_eq!(actual, expected);
 }
@@ -198,4 +198,87 @@ fn stops_waiting_only_at_a_ready_canary_that_needs_an_operator() {
         let has_stopped = convergence(&view, Goal::default(), 0) == Convergence::Converged;
         assert_eq!(has_stopped, expected, "{canary} {ready_ms} {promoted}");
     }
+}
+
+#[test]
+fn a_rollback_to_a_higher_version_is_not_called_superseded() {
+    let higher = |change: fn(&mut v1::ServiceStatus)| {
+        move |service: &mut v1::Service| {
+            service.version = 3;
+            change(service.status.as_mut().expect("set"));
+        }
+    };
+    let rolled_back = "version 2 was rolled back to version 3";
+    check(higher(|_| {}), &READY, "version 2 was superseded by version 3");
+    let by_kind = higher(|status| status.set_reason_kind(v1::ReasonKind::RollingBack));
+    check(by_kind, &READY, rolled_back);
+    let by_rollout = higher(|status| status.rollout.get_or_insert_default().back = true);
+    check(by_rollout, &READY, rolled_back);
+}
+
+#[test]
+fn the_plan_tells_of_a_rollback_that_has_already_ended() {
+    let mut view = view(&READY);
+    view.service.as_mut().expect("set").version = 3;
+    let goal = Goal {
+        revision: 0,
+        version: 2,
+    };
+    for (state, expected) in [
+        (v1::ChangeState::Failed, "version 2 was rolled back to version 3"),
+        (
+            v1::ChangeState::Superseded,
+            "version 2 was superseded by version 3",
+        ),
+    ] {
+        let mut plans = Plans::default();
+        plans.update(vec![v1::ChangePlan {
+            version: 2,
+            change_state: state.into(),
+            ..Default::default()
+        }]);
+        let explained = plans.explain(convergence(&view, goal, 0), &view, goal);
+        assert_eq!(explained, Convergence::Replaced(expected.to_owned()));
+    }
+}
+
+#[test]
+fn a_held_rollback_ends_the_wait() {
+    let held = |service: &mut v1::Service| {
+        let status = service.status.as_mut().expect("set");
+        status.rollout.get_or_insert_default().to = 2;
+        status.set_reason_kind(v1::ReasonKind::RollbackHeld);
+        status.reason = "not rolled back".to_owned();
+    };
+    check(held, &READY, "not rolled back");
+}
+
+#[test]
+fn an_open_plan_without_instances_does_not_prolong_the_wait() {
+    let mut view = view(&[]);
+    view.service.as_mut().expect("set").scaled = Some(0);
+    let mut plans = Plans::default();
+    plans.update(vec![v1::ChangePlan {
+        change_state: v1::ChangeState::Blocked.into(),
+        reason_kind: v1::ReasonKind::NoInstances.into(),
+        ..Default::default()
+    }]);
+    let goal = Goal::default();
+    let explained = plans.explain(convergence(&view, goal, 0), &view, goal);
+    assert_eq!(explained, Convergence::Converged);
+}
+
+#[test]
+fn progress_names_the_remedy() {
+    let mut view = view(&[]);
+    view.remedy = "holdfast service explain web".to_owned();
+    let goal = Goal::default();
+    let Convergence::Converging(step) = Plans::default().explain(convergence(&view, goal, 0), &view, goal)
+    else {
+        panic!("expected the service to be converging");
+    };
+    assert!(
+        step.text.ends_with("; for details: holdfast service explain web"),
+        "{step:?}"
+    );
 }

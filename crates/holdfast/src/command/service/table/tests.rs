@@ -106,6 +106,7 @@ fn describe_shows_all_sections() {
         &output(),
         &view,
         &ServiceSites::default(),
+        &[],
         None,
         4 * 24 * 60 * 60 * 1000,
     );
@@ -148,4 +149,35 @@ fn operations_show_their_result() {
     let text = operations(&output(), &[operation]);
     let expected = "9           update   version 4   failed   1970-01-01 00:00:00   -       3 failures";
     assert!(text.ends_with(expected), "{text}");
+}
+
+#[test]
+fn list_and_describe_show_the_remedy() {
+    let mut view = view();
+    view.remedy = "holdfast service logs team-a/web".to_owned();
+    let list = services(&output(), &[view.clone()], &[1]);
+    assert!(list.contains("NEXT") && list.ends_with(&view.remedy), "{list}");
+    let text = service(&output(), &view, &ServiceSites::default(), &[], None, 0);
+    let next = text.lines().find(|line| line.starts_with("next "));
+    assert!(next.is_some_and(|line| line.ends_with(&view.remedy)), "{text}");
+}
+
+#[test]
+fn describe_shows_an_update_once() {
+    let mut view = view();
+    let operation = |kind: &str| v1::Operation {
+        kind: kind.to_owned(),
+        target: format!("the {kind} operation"),
+        ..Default::default()
+    };
+    view.operations = vec![operation("update"), operation("backup")];
+    let describe =
+        |plans: &[v1::ChangePlan]| service(&output(), &view, &ServiceSites::default(), plans, None, 0);
+    assert!(describe(&[]).contains("the update operation"));
+    let text = describe(&[v1::ChangePlan::default()]);
+    assert!(
+        text.contains("PLAN") && text.contains("the backup operation"),
+        "{text}"
+    );
+    assert!(!text.contains("the update operation"), "{text}");
 }
