@@ -110,6 +110,11 @@ pub(crate) fn command(arguments: &[impl AsRef<str>]) -> Markup {
     html! { pre .command { code { "holdfast " (line) } } }
 }
 
+/// The command line that the API names as the next step, if there is one.
+pub(crate) fn remedy(command: Option<String>) -> Markup {
+    html! { @if let Some(command) = command { div { "Next: " code { (command) } } } }
+}
+
 /// A bar for the share that is in use, with a text that says the same.
 pub(crate) fn meter(tone: Tone, used: f64, total: f64, text: impl Render) -> Markup {
     let share = if total > 0.0 {

@@ -31,9 +31,7 @@ class Populated(ConsoleTest):
     def test_overview(self) -> None:
         self.open()
         self.expect("The cluster is healthy", "Nodes 3 of 3", "Partitions 9 of 9", "Services 4 of 4", "set 2")
-        self.expect(
-            "The update of default/cache needs an approval", "holdfast change approve default/cache 1"
-        )
+        self.expect("The update of default/cache needs an approval", "holdfast change approve cache 1")
         until(
             "requests are counted",
             lambda: self.assertRegex(self.browser.text(), r"[1-9][\d.]* requests/s") or 1,

@@ -263,10 +263,11 @@ impl Sites {
 
 /// The request that a plan's visible state calls for. A plan that claims to be running gets no help.
 fn remedy(plan: &OpenPlan) -> Option<Request> {
-    match plan.state.as_str() {
-        "paused" => Some(Request::Resume(plan.id)),
-        _ if plan.reason.contains("approv") => Some(Request::Approve(plan.id)),
-        "blocked" if plan.kind == "drain" => Some(Request::Drain(None)),
+    let is_drain = v1::ChangeKind::from_name(&plan.kind) == v1::ChangeKind::Drain;
+    match v1::ChangeState::from_name(&plan.state) {
+        v1::ChangeState::Paused => Some(Request::Resume(plan.id)),
+        _ if plan.needs_approval => Some(Request::Approve(plan.id)),
+        v1::ChangeState::Blocked if is_drain => Some(Request::Drain(None)),
         _ => None,
     }
 }

@@ -116,9 +116,9 @@ fn hide_data(entry: &mut v1::AuditEntry) {
 fn row(context: &Context, entry: &v1::AuditEntry) -> Markup {
     let text = |text: &str| escape(text.as_bytes());
     let filtered = |name: &str, value: &str| context.here.clone().with("before", "").with(name, value);
-    let tone = match entry.outcome.as_str() {
-        "ok" => Tone::Good,
-        "denied" => Tone::Bad,
+    let tone = match entry.outcome() {
+        v1::AuditOutcome::Succeeded => Tone::Good,
+        v1::AuditOutcome::Denied => Tone::Bad,
         _ => Tone::Warn,
     };
     html! {

@@ -12,7 +12,6 @@ use axum::extract::Path;
 use axum::routing::get;
 use maud::{Markup, html};
 use proto::v1;
-use service_machine::guard::NO_PERMIT;
 use tonic::Status;
 
 use self::control::Control;
@@ -26,8 +25,8 @@ use crate::{action, format};
 /// Number of plans on one page.
 const PAGE_PLANS: usize = 25;
 /// The hint of an empty list of plans.
-const NO_PLANS: &str = "An update, restart, scale or drain is a plan if its service is stateful, or has waves or a \
-    guard policy. Start one with `holdfast service apply FILE`.";
+const NO_PLANS: &str = "Every update and restart has a plan. So does a scale or a drain if its service is stateful, or \
+    has waves or a guard policy. Start one with `holdfast service apply FILE`.";
 
 pub(super) fn routes() -> Router {
     let control = action::route(control::serve);
@@ -42,13 +41,14 @@ async fn all_page(context: Context) -> PageResult {
     let plans = visible::list(&context, |namespace| list(&context, namespace, String::new()));
     let (plans, denials) = tokio::join!(plans, guard::denials(&context, None));
     let plans = plans?;
-    let count = |state: &str| format::number(plans.iter().filter(|plan| plan.state == state).count());
+    let count =
+        |state: v1::ChangeState| format::number(plans.iter().filter(|plan| plan.state() == state).count());
     let body = html! {
         div .stats {
-            (ui::stat("Running", count("running"), "making progress"))
-            (ui::stat("Blocked", count("blocked"), "need an approval or a repair"))
-            (ui::stat("Paused", count("paused"), "start no further steps"))
-            (ui::stat("Failed", count("failed"), "among the recent plans"))
+            (ui::stat("Running", count(v1::ChangeState::Running), "making progress"))
+            (ui::stat("Blocked", count(v1::ChangeState::Blocked), "need an approval or a repair"))
+            (ui::stat("Paused", count(v1::ChangeState::Paused), "start no further steps"))
+            (ui::stat("Failed", count(v1::ChangeState::Failed), "among the recent plans"))
         }
         (ui::card("Plans", plan_table(&context, &plans, true)))
         (denials)
@@ -87,7 +87,7 @@ async fn plan_page(
     );
     let plan = plan?.into_inner();
     let service = service_name(&namespace, &name);
-    let steps = match (is_open(&plan), plan.steps.is_empty()) {
+    let steps = match (plan.is_open(), plan.steps.is_empty()) {
         (false, _) => ui::empty("The plan has ended", "Only an open plan has steps."),
         (true, true) => ui::empty("No steps are left", "The plan ends once the service has settled."),
         (true, false) => dag::render(&context, &plan.steps),
@@ -97,7 +97,7 @@ async fn plan_page(
         (ui::card("Steps", steps))
         div .columns {
             (ui::card("Plan", details(&context, &plan)))
-            @if is_open(&plan) { (guard::budgets(&status)) }
+            @if plan.is_open() { (guard::budgets(&status)) }
         }
     };
     let toolbar = html! {
@@ -146,16 +146,12 @@ fn plan_link(plan: &v1::ChangePlan) -> Link {
     Link::new(&["changes", &plan.namespace, &plan.service]).join(plan.id)
 }
 
-fn is_open(plan: &v1::ChangePlan) -> bool {
-    matches!(plan.state.as_str(), "running" | "paused" | "blocked")
-}
-
 fn tone(plan: &v1::ChangePlan) -> Tone {
-    match plan.state.as_str() {
-        "done" => Tone::Good,
-        "running" => Tone::Busy,
-        "paused" | "blocked" => Tone::Warn,
-        "failed" => Tone::Bad,
+    match plan.state() {
+        v1::ChangeState::Done => Tone::Good,
+        v1::ChangeState::Running => Tone::Busy,
+        v1::ChangeState::Paused | v1::ChangeState::Blocked => Tone::Warn,
+        v1::ChangeState::Failed => Tone::Bad,
         _ => Tone::Neutral,
     }
 }
@@ -174,7 +170,7 @@ fn plan_table(context: &Context, plans: &[v1::ChangePlan], names_service: bool) 
         return ui::empty("No change plans", NO_PLANS);
     }
     let mut plans: Vec<_> = plans.iter().collect();
-    plans.sort_by_key(|plan| Reverse((is_open(plan).then(|| tone(plan)), plan.started_wall_ms, plan.id)));
+    plans.sort_by_key(|plan| Reverse((plan.is_open().then(|| tone(plan)), plan.started_wall_ms, plan.id)));
     let (plans, pager) = ui::paginate(context, "page", &plans, PAGE_PLANS);
     let rows = html! {
         @for plan in plans {
@@ -198,27 +194,22 @@ fn plan_table(context: &Context, plans: &[v1::ChangePlan], names_service: bool) 
 
 /// Says what the plan is waiting for, and what lets it continue.
 fn obstacle(context: &Context, plan: &v1::ChangePlan) -> Markup {
-    let service = service_name(&plan.namespace, &plan.service);
-    let hint = match plan.state.as_str() {
-        "paused" => html! { "It starts no further steps until it is resumed." },
-        _ if !is_open(plan) => html! {},
-        _ if control::awaiting_approval(plan).next().is_some() => {
-            html! { "It continues once it is approved." }
-        }
-        _ if plan.reason.contains(NO_PERMIT) => {
-            html! { "It continues once the guard allows another disruption." }
-        }
-        "blocked" if plan.reason.contains("promotion") => {
-            ui::prose(&format!("Continue with `holdfast service promote {service}`."))
-        }
-        "blocked" => html! {
+    let hint = match plan.waits_for() {
+        v1::ReasonKind::ChangePaused => html! { "It starts no further steps until it is resumed." },
+        v1::ReasonKind::Approval => html! { "It continues once it is approved." },
+        v1::ReasonKind::Permit => html! { "It continues once the guard allows another disruption." },
+        _ if plan.state() == v1::ChangeState::Blocked => html! {
             "See the " a href=(Link::service(&plan.namespace, &plan.service, "events")) { "service's events" } "."
         },
         _ => html! {},
     };
     html! {
         @if !plan.reason.is_empty() && plan.reason != plan.state {
-            (ui::notice(tone(plan), html! { strong { (reason(context, plan)) } div { (hint) } }))
+            (ui::notice(tone(plan), html! {
+                strong { (reason(context, plan)) }
+                div { (hint) }
+                (ui::remedy(plan.next_command()))
+            }))
         }
     }
 }

@@ -63,7 +63,7 @@ async fn load(
 
 async fn cluster(context: Context) -> PageResult {
     let (mut nodes, partitions) = load(&context, Vec::new()).await?;
-    nodes.retain(|node| node.state != "removed");
+    nodes.retain(|node| node.state() != v1::NodeState::Removed);
     let can_drain = context.can(Verb::Write, Resource::Cluster, "", "").await;
     let headings = [
         ">ID",
@@ -91,18 +91,18 @@ async fn cluster(context: Context) -> PageResult {
 
 /// The state of a node in this controller's failure detector.
 fn node_health(node: &v1::Node) -> (Tone, &'static str) {
-    match node.detector.as_str() {
-        "alive" if node.starting => (Tone::Busy, "starting"),
-        "alive" => (Tone::Good, "alive"),
-        "dead" => (Tone::Bad, "dead"),
-        "silent" => (Tone::Bad, "unreachable"),
+    match node.detector() {
+        v1::Liveness::Alive if node.starting => (Tone::Busy, "starting"),
+        v1::Liveness::Alive => (Tone::Good, "alive"),
+        v1::Liveness::Dead => (Tone::Bad, "dead"),
+        v1::Liveness::Silent => (Tone::Bad, "unreachable"),
         _ => (Tone::Neutral, "unknown"),
     }
 }
 
 fn node_row(context: &Context, node: &v1::Node, can_drain: bool) -> Markup {
     let (tone, health) = node_health(node);
-    let is_active = node.state == "active";
+    let is_active = node.state() == v1::NodeState::Active;
     html! {
         tr #{ "node-" (node.id) } {
             td .number { (node.id) }
@@ -116,7 +116,7 @@ fn node_row(context: &Context, node: &v1::Node, can_drain: bool) -> Markup {
             td .number { (format::number(node.replicas)) }
             td .mono.wrap.node-address { (node.client_address) }
             td .nowrap {
-                @if node.detector == "alive" && node.last_heard_ms < 1000 { "now" }
+                @if node.detector() == v1::Liveness::Alive && node.last_heard_ms < 1000 { "now" }
                 @else if node.last_heard_ms == 0 { "–" }
                 @else { (format::age(node.last_heard_ms)) }
             }
@@ -202,11 +202,13 @@ async fn drain(context: Context, Path(id): Path<String>) -> PageResult<Response>
         .await?
         .into_inner()
         .nodes;
-    let node = nodes.iter().find(|node| node.id == id && node.state != "removed");
+    let node = nodes
+        .iter()
+        .find(|node| node.id == id && node.state() != v1::NodeState::Removed);
     let node = node.ok_or_else(|| Status::not_found(format!("Node {id} is not a member of the cluster.")))?;
     let others = nodes
         .iter()
-        .filter(|other| other.id != id && other.state == "active")
+        .filter(|other| other.id != id && other.state() == v1::NodeState::Active)
         .count();
     let effect = html! {
         p {

@@ -98,10 +98,10 @@ fn host_state(host: &v1::Host) -> (Tone, &'static str) {
 }
 
 fn site_state(site: &v1::SiteInfo) -> Markup {
-    let tone = match site.state.as_str() {
-        "ready" => Tone::Good,
-        "degraded" => Tone::Warn,
-        "unreachable" => Tone::Bad,
+    let tone = match site.state() {
+        v1::SiteState::Ready => Tone::Good,
+        v1::SiteState::Degraded => Tone::Warn,
+        v1::SiteState::Unreachable => Tone::Bad,
         _ => Tone::Neutral,
     };
     html! { (ui::badge(tone, &site.state)) @if site.draining { " " (ui::badge(Tone::Warn, "draining")) } }

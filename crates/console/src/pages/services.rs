@@ -114,17 +114,20 @@ fn row(context: &Context, view: &v1::ServiceView, (tone, health): &(Tone, String
             td { (phase(&status)) }
             td .number { (format::number(status.instances)) }
             td .number { (record.version) }
-            td .wrap.muted { (visible::message(context, &status.reason)) }
+            td .wrap.muted { (visible::message(context, &status.reason)) (ui::remedy(view.next_command())) }
         }
     }
 }
 
+fn is_stateful(spec: &v1::Spec) -> bool {
+    spec::parts(spec).any(|(_, part)| part.volume.is_some() || part.roles.is_some())
+}
+
 fn kind(view: &v1::ServiceView) -> &'static str {
-    let has_state = |(_, part): (&str, &v1::Spec)| part.volume.is_some() || part.roles.is_some();
     match &view.spec {
         Some(spec) if spec.external => "external",
         Some(spec) if spec.entities.is_some() => "entities",
-        Some(spec) if spec::parts(spec).any(has_state) => "stateful",
+        Some(spec) if is_stateful(spec) => "stateful",
         _ => "stateless",
     }
 }
@@ -254,12 +257,15 @@ impl Service {
                 (ui::action(context, "Roll back", self.link("rollback").with("to", to)))
             }
         };
+        let prose = |text: &str| ui::prose(&visible::message(context, text));
         let body = html! {
             div {
-                @for text in [&self.status.reason, &self.record.rotation_error] {
-                    @if !text.is_empty() {
-                        (ui::notice(tone.max(Tone::Warn), ui::prose(&visible::message(context, text))))
-                    }
+                @let next = self.view.next_command();
+                @if !self.status.reason.is_empty() || next.is_some() {
+                    (ui::notice(tone.max(Tone::Warn), html! { (prose(&self.status.reason)) (ui::remedy(next)) }))
+                }
+                @if !self.record.rotation_error.is_empty() {
+                    (ui::notice(tone.max(Tone::Warn), prose(&self.record.rotation_error)))
                 }
             }
             (self.summary(context))
@@ -307,7 +313,7 @@ impl Service {
                     @let done = ready.filter(|instance| (instance.version, instance.restarts) == (rollout.to, rollout.restarts)).count();
                     @let tone = if rollout.back || rollout.failures > 0 { Tone::Warn } else { Tone::Busy };
                     (ui::stat(
-                        if rollout.back { "Rollback" } else { "Rollout" },
+                        if rollout.back { "Rollback" } else { "Update" },
                         ui::meter(tone, done as f64, status.instances.into(), of_desired(done)),
                         html! {
                             "To version " (rollout.to) ", started " (self.elapsed(rollout.begun_ms))

@@ -48,11 +48,11 @@ fn set_link(set: u64) -> Markup {
 }
 
 /// The tone of a job's or a task's state.
-fn tone(state: &str) -> Tone {
+fn tone(state: v1::SnapshotState) -> Tone {
     match state {
-        "done" => Tone::Good,
-        "running" | "publishing" => Tone::Busy,
-        "failed" => Tone::Bad,
+        v1::SnapshotState::Done => Tone::Good,
+        v1::SnapshotState::Running | v1::SnapshotState::Publishing => Tone::Busy,
+        v1::SnapshotState::Failed => Tone::Bad,
         _ => Tone::Neutral,
     }
 }
@@ -120,7 +120,7 @@ fn job_table(context: &Context, mut jobs: Vec<v1::SnapshotJob>) -> Markup {
     let (shown, pager) = ui::paginate(context, "jobs", &jobs, ROWS_PER_PAGE);
     let rows = html! {
         @for job in shown {
-            @let (tone, done, total) = (tone(&job.state), job.partitions_done, job.partitions);
+            @let (tone, done, total) = (tone(job.state()), job.partitions_done, job.partitions);
             tr {
                 td .nowrap { (job_link(job.id)) }
                 td { (ui::badge(tone, &job.state)) }

@@ -62,6 +62,7 @@ pub struct OpenPlan {
     pub id: u64,
     pub kind: String,
     pub state: String,
+    pub needs_approval: bool,
     pub reason: String,
 }
 
@@ -84,20 +85,13 @@ pub async fn open_plans(channel: Channel) -> Result<Vec<OpenPlan>, Status> {
         .await?
         .into_inner()
         .plans;
-    let open = plans
-        .into_iter()
-        .filter(|plan| ["running", "paused", "blocked"].contains(&plan.state.as_str()));
-    let convert = |v1::ChangePlan {
-                       id,
-                       kind,
-                       state,
-                       reason,
-                       ..
-                   }| OpenPlan {
-        id,
-        kind,
-        state,
-        reason,
+    let open = plans.into_iter().filter(v1::ChangePlan::is_open);
+    let convert = |plan: v1::ChangePlan| OpenPlan {
+        id: plan.id,
+        needs_approval: plan.waits_for() == v1::ReasonKind::Approval,
+        kind: plan.kind,
+        state: plan.state,
+        reason: plan.reason,
     };
     Ok(open.map(convert).collect())
 }

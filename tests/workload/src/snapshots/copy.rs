@@ -64,9 +64,9 @@ async fn restore(client: &Client, set: u64) -> Result<i64, String> {
     while let Some(progress) = steps.message().await.map_err(status_text)? {
         last = progress;
     }
-    match last.state.as_str() {
-        "done" => Ok(last.revision),
-        state => Err(format!("the restore stream ended in state {state}")),
+    match last.state() {
+        v1::RestoreState::Done => Ok(last.revision),
+        _ => Err(format!("the restore stream ended in state {}", last.state)),
     }
 }
 

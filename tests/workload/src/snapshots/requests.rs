@@ -68,7 +68,7 @@ pub(super) async fn take(
             node = client.any_node();
             continue;
         };
-        if ended.state != "done" {
+        if ended.state() != v1::SnapshotState::Done {
             return Err(Outcome::Unknown(format!(
                 "snapshot job {}: {}",
                 ended.state, ended.error

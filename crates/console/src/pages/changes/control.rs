@@ -6,7 +6,7 @@ use maud::html;
 use proto::v1;
 use tonic::Status;
 
-use super::{command, is_open, plan_link, plan_request, service_name};
+use super::{command, plan_link, plan_request, service_name};
 use crate::action::Action;
 use crate::context::Context;
 use crate::link::Link;
@@ -29,9 +29,9 @@ impl Control {
 
     /// The actions that apply to a plan now.
     pub(super) fn offered(plan: &v1::ChangePlan) -> impl Iterator<Item = Control> {
-        let is_paused = plan.state == "paused";
+        let is_paused = plan.state() == v1::ChangeState::Paused;
         Control::ALL.into_iter().filter(move |control| match control {
-            _ if !is_open(plan) => false,
+            _ if !plan.is_open() => false,
             Control::Approve => !is_paused && awaiting_approval(plan).next().is_some(),
             Control::Pause => !is_paused,
             Control::Resume => is_paused,
@@ -57,13 +57,13 @@ impl Control {
     }
 
     fn effect(self, plan: &v1::ChangePlan, waves: &str) -> String {
-        let text = match (self, plan.kind.as_str()) {
+        let text = match (self, plan.kind()) {
             (Control::Approve, _) => return format!("The approval starts {waves}."),
             (Control::Pause, _) => {
                 "The steps in progress finish, and no others start until the plan is resumed."
             }
             (Control::Resume, _) => "The plan continues with its next steps.",
-            (Control::Abort, "update" | "scale" | "reshard") => {
+            (Control::Abort, v1::ChangeKind::Update | v1::ChangeKind::Scale | v1::ChangeKind::Reshard) => {
                 "The plan ends, and the service returns to its previous version and size. This can restart or \
                  remove instances."
             }
@@ -73,11 +73,13 @@ impl Control {
     }
 }
 
-/// The waves that are waiting for an approval.
-pub(super) fn awaiting_approval(plan: &v1::ChangePlan) -> impl Iterator<Item = &str> {
-    let steps = plan.steps.iter();
-    let waiting = steps.filter(|step| step.action == "approval" && step.state == "running");
-    waiting.map(|step| step.target.as_str())
+/// What is waiting for an approval: waves, or else a canary, which need not have a step of its own.
+fn awaiting_approval(plan: &v1::ChangePlan) -> impl Iterator<Item = &str> {
+    let waves = plan.steps.iter().filter(|step| step.awaits_approval());
+    // Below cluster version 14, `Changes.Approve` does not promote a canary, and the plan has no kind of reason.
+    let is_canary = plan.reason_kind() == v1::ReasonKind::Approval && waves.clone().next().is_none();
+    let waves = waves.map(|step| step.target.as_str());
+    waves.chain(is_canary.then_some("the instances after the canary"))
 }
 
 fn unapproved_waves(plan: &v1::ChangePlan) -> String {
@@ -161,6 +163,14 @@ mod tests {
         let mut rollback = plan("running", &[]);
         rollback.rollback = true;
         assert_eq!(offered(rollback), [Pause]);
+    }
+
+    #[test]
+    fn a_canary_can_be_approved() {
+        let mut canary = plan("blocked", &[]);
+        canary.set_reason_kind(v1::ReasonKind::Approval);
+        assert_eq!(Control::offered(&canary).next(), Some(Approve));
+        assert!(check_approval(&canary, Approve.link(&canary).param(WAVES)).is_ok());
     }
 
     #[test]

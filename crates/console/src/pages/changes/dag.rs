@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use maud::{Markup, html};
-use proto::v1::ChangeStep;
+use proto::v1::{ChangeStep, StepAction, StepState};
 
 use crate::context::Context;
 use crate::format;
@@ -63,29 +63,24 @@ struct Layout<'a> {
     bands: Vec<(usize, usize)>,
 }
 
-fn is_gate(step: &ChangeStep) -> bool {
-    matches!(step.action.as_str(), "approval" | "health-gate")
-}
-
 fn is_rollout(step: &ChangeStep) -> bool {
-    is_gate(step) || matches!(step.action.as_str(), "restart" | "switchover")
+    step.is_gate() || matches!(step.action(), StepAction::Restart | StepAction::Switchover)
 }
 
-fn count(steps: &[ChangeStep], state: &str) -> usize {
-    steps.iter().filter(|step| step.state == state).count()
+fn count(steps: &[ChangeStep], state: StepState) -> usize {
+    steps.iter().filter(|step| step.state() == state).count()
 }
 
 /// Whether a step is running, and not merely waiting for an approval.
 fn is_working(step: &ChangeStep) -> bool {
-    step.state == "running" && step.action != "approval"
+    step.state() == StepState::Running && step.action() != StepAction::Approval
 }
 
 /// The progress of some steps together.
 fn progress(steps: &[ChangeStep]) -> (Tone, &'static str) {
-    let needs_approval = |step: &ChangeStep| step.action == "approval" && step.state == "running";
-    match count(steps, "waiting") {
-        _ if steps.iter().any(needs_approval) => (Tone::Warn, "needs approval"),
-        _ if count(steps, "done") == steps.len() => (Tone::Good, "done"),
+    match count(steps, StepState::Waiting) {
+        _ if steps.iter().any(ChangeStep::awaits_approval) => (Tone::Warn, "needs approval"),
+        _ if count(steps, StepState::Done) == steps.len() => (Tone::Good, "done"),
         waiting if waiting == steps.len() => (Tone::Neutral, "waiting"),
         _ => (Tone::Busy, "running"),
     }
@@ -100,13 +95,18 @@ impl<'a> Wave<'a> {
     }
 
     fn new(steps: &'a [ChangeStep]) -> Wave<'a> {
-        let shards =
-            steps.chunk_by(|a, b| !a.component.is_empty() && (a.shard, is_gate(a)) == (b.shard, is_gate(b)));
-        let lanes = shards.filter(|shard| !is_gate(&shard[0]));
+        let shards = steps
+            .chunk_by(|a, b| !a.component.is_empty() && (a.shard, a.is_gate()) == (b.shard, b.is_gate()));
+        let lanes = shards.filter(|shard| !shard[0].is_gate());
         let lanes = lanes.flat_map(|shard| shard.chunks(LANE_STEPS)).collect();
         let mut wave = Wave { steps, lanes };
         if wave.lanes.len() > wave.page_size() {
-            let order = |lane: &&[ChangeStep]| (count(lane, "running") == 0, count(lane, "waiting") == 0);
+            let order = |lane: &&[ChangeStep]| {
+                (
+                    count(lane, StepState::Running) == 0,
+                    count(lane, StepState::Waiting) == 0,
+                )
+            };
             wave.lanes.sort_by_cached_key(order);
         }
         wave
@@ -122,9 +122,9 @@ impl<'a> Wave<'a> {
 
     fn title(&self) -> String {
         let first = &self.steps[0];
-        let what = match first.action.as_str() {
+        let what = match first.action() {
             _ if is_rollout(first) => format!("Wave {}", first.wave),
-            "add-shard" | "remove-shard" => "Shards".to_owned(),
+            StepAction::AddShard | StepAction::RemoveShard => "Shards".to_owned(),
             _ => "Instances".to_owned(),
         };
         match first.component.as_str() {
@@ -160,7 +160,7 @@ impl<'a> Layout<'a> {
             right = self.add_node(step, right).x + COLUMN_PITCH;
         }
         let height = (y - top - HEADING_HEIGHT).max(ROW_PITCH);
-        for step in wave.steps.iter().filter(|step| is_gate(step)) {
+        for step in wave.steps.iter().filter(|step| step.is_gate()) {
             self.centre(&[step.id], top + HEADING_HEIGHT, height);
         }
         self.bands.push((top, top + HEADING_HEIGHT + height + 4));
@@ -231,7 +231,7 @@ impl<'a> Layout<'a> {
                 }
                 @for node in self.nodes.values() {
                     @for from in node.edges.iter().map(|id| &self.nodes[id]) {
-                        path .pending[from.step.state != "done"] d=(self.edge(from, node)) {}
+                        path .pending[from.step.state() != StepState::Done] d=(self.edge(from, node)) {}
                     }
                 }
                 @for node in self.nodes.values() { (draw_node(node)) }
@@ -249,7 +249,7 @@ fn draw_node(node: &Node) -> Markup {
     html! {
         g .step.(tone.class()) transform={ "translate(" (node.x) " " (node.y) ")" } {
             title { (step.action) " " (step.target) @if !step.site.is_empty() { " in " (step.site) } ": " (state) }
-            rect width=(BOX_WIDTH) height=(BOX_HEIGHT) rx=(if is_gate(step) { BOX_HEIGHT / 2 } else { 6 }) {}
+            rect width=(BOX_WIDTH) height=(BOX_HEIGHT) rx=(if step.is_gate() { BOX_HEIGHT / 2 } else { 6 }) {}
             text .symbol x="16" y="25" { (tone.symbol()) }
             text .action x="29" y="17" { (step.action.replace('-', " ")) }
             text x="29" y="32" { @if excess > 0 { "…" } (tail) }
@@ -260,7 +260,7 @@ fn draw_node(node: &Node) -> Markup {
 /// Renders the summary of the waves, the drawing and its legend.
 pub(super) fn render(context: &Context, steps: &[ChangeStep]) -> Markup {
     let done_of = |steps: &[ChangeStep]| {
-        let done = count(steps, "done");
+        let done = count(steps, StepState::Done);
         let all = steps.len();
         (
             done,
@@ -277,7 +277,7 @@ pub(super) fn render(context: &Context, steps: &[ChangeStep]) -> Markup {
         layout.add_band(wave, lanes);
         let shown: usize = lanes.iter().map(|lane| lane.len()).sum();
         titles.push(
-            match wave.steps.iter().filter(|step| !is_gate(step)).count() - shown {
+            match wave.steps.iter().filter(|step| !step.is_gate()).count() - shown {
                 0 => wave.title(),
                 hidden => format!("{} · {} not shown", wave.title(), format::count(hidden, "step")),
             },

@@ -42,14 +42,14 @@ impl ReplicaState {
 
     pub(super) fn of(partition: &v1::Partition, replica: &v1::Replica) -> ReplicaState {
         let is_moving = || partition.replicas.iter().any(|other| !other.wanted);
-        match replica.role.as_str() {
-            "absent" => Absent,
+        match replica.role() {
+            v1::RaftRole::Absent => Absent,
             _ if !replica.wanted => Leaving,
-            "leader" => Leader,
+            v1::RaftRole::Leader => Leader,
             // The meta partition has a permanent learner on every node that is not one of its voters.
-            "learner" if partition.id != types::PartitionId::META.0 && is_moving() => Joining,
+            v1::RaftRole::Learner if partition.id != types::PartitionId::META.0 && is_moving() => Joining,
             _ if replica.lag > TRANSFER_LAG_ENTRIES => Lagging,
-            "learner" => Learner,
+            v1::RaftRole::Learner => Learner,
             _ => Follower,
         }
     }
@@ -177,7 +177,7 @@ fn replica_cell(partition: &v1::Partition, replica: &v1::Replica) -> Markup {
         (Absent, _) | (_, 0) => state.look().2.to_owned(),
         (_, lag) => format!("{}, lag {}", state.look().2, format::number(lag)),
     };
-    state.cell(replica.role == "leader", &label)
+    state.cell(replica.role() == v1::RaftRole::Leader, &label)
 }
 
 /// One square for each partition. The grid's headings have the same links, so these are not tab stops.

@@ -81,6 +81,14 @@ impl Item {
         self.quotes_output = true;
         self
     }
+
+    /// Replaces the command by the one that the API names, if there is one. Its words never need quotes.
+    fn with_remedy(mut self, remedy: Option<String>) -> Item {
+        if let Some(line) = remedy {
+            self.command = line.split_whitespace().skip(1).map(str::to_owned).collect();
+        }
+        self
+    }
 }
 
 /// What is known about the latest snapshot set.
@@ -177,9 +185,11 @@ pub(super) fn shards(view: &v1::ServiceView, groups: &[v1::GroupInfo]) -> Option
             .is_some_and(|s| s.health() == v1::Health::Idle)
     };
     let expected = groups.iter().filter(|group| {
-        group.stage == "active" && !is_idle(group) && components.contains(&group.component.as_str())
+        group.stage() == v1::GroupStage::Active
+            && !is_idle(group)
+            && components.contains(&group.component.as_str())
     });
-    let vacant = expected.filter(|group| group.primary == 0 || group.role_phase == "fencing");
+    let vacant = expected.filter(|group| group.primary == 0 || group.role_phase() == v1::RolePhase::Fencing);
     let mut names: Vec<String> = vacant
         .map(|group| format!("{}-{}", group.component, group.shard))
         .collect();
@@ -219,6 +229,7 @@ pub(super) fn services(services: &[v1::ServiceView], mut shards: Vec<Item>) -> V
         let step = "Check the state and the logs of its instances. If an update caused this, roll it back.";
         let item =
             Item::new(tone, title, link, step, "service describe").about(namespace, name, reason(view));
+        let item = item.with_remedy(view.next_command());
         shards.iter().all(|other| other.link != item.link).then_some(item)
     });
     shards.extend(bounded(unhealthy, "services are unhealthy", "services"));
@@ -228,18 +239,18 @@ pub(super) fn services(services: &[v1::ServiceView], mut shards: Vec<Item>) -> V
 /// The plans that do not continue by themselves.
 pub(super) fn plans(plans: &[v1::ChangePlan]) -> Vec<Item> {
     let waiting = plans.iter().filter_map(|plan| {
-        let (state, step, command) = match plan.state.as_str() {
-            "blocked" if plan.reason.ends_with("waiting for an approval") => (
+        let (state, step, command) = match plan.state() {
+            v1::ChangeState::Blocked if plan.waits_for() == v1::ReasonKind::Approval => (
                 "needs an approval",
                 "Check the waves so far, and then approve the next.",
                 "change approve",
             ),
-            "blocked" => (
+            v1::ChangeState::Blocked => (
                 "is blocked",
                 "Resolve what it is waiting for, or abort it.",
                 "change show",
             ),
-            "paused" => ("is paused", "Resume or abort it.", "change resume"),
+            v1::ChangeState::Paused => ("is paused", "Resume or abort it.", "change resume"),
             _ => return None,
         };
         let namespace = &plan.namespace;
@@ -249,7 +260,7 @@ pub(super) fn plans(plans: &[v1::ChangePlan]) -> Vec<Item> {
         let mut item =
             Item::new(Tone::Warn, title, link, step, command).about(namespace, service, &plan.reason);
         item.command.push(plan.id.to_string());
-        Some(item)
+        Some(item.with_remedy(plan.next_command()))
     });
     bounded(waiting, "changes are waiting", "changes")
 }

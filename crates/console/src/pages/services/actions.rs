@@ -237,7 +237,7 @@ pub(super) async fn switchover(mut context: Context, path: ServicePath) -> PageR
         .iter()
         .filter_map(|member| Some((member.lag, member.instance.as_ref()?)));
     let replicas: Vec<_> = members
-        .filter(|(_, instance)| instance.role == "replica" && instances::is_ready(instance))
+        .filter(|(_, instance)| instance.role() == v1::InstanceRole::Replica && instances::is_ready(instance))
         .collect();
     let best = replicas.iter().min_by_key(|(lag, _)| lag.unwrap_or(u64::MAX));
     let to = pinned(&mut context, "to", best.map(|(_, instance)| instance.id))?.filter(|to| *to != 0);
@@ -299,7 +299,7 @@ pub(super) async fn rollback(mut context: Context, path: ServicePath) -> PageRes
         title: format!("Roll {} back to version {version}?", service.name()),
         label: "Roll back",
         effect: html! {
-            @if super::kind(&service.view) == "stateful" {
+            @if super::is_stateful(&service.spec) {
                 (ui::notice(Tone::Warn, "The data is not rolled back. That version must be able to read it as it is now."))
             }
             p { "The specification changes from version " (service.record.version) " as follows:" }

@@ -104,15 +104,29 @@ fn state_words(state: &str) -> String {
     words
 }
 
+/// The tone of a state in words, which is that of an instance, or the phase or the health of a service.
+fn state_tone(words: &str) -> Tone {
+    use v1::InstanceState as State;
+    let name = words.replace(' ', "_").to_uppercase();
+    let state = State::from_str_name(&format!("INSTANCE_{name}"));
+    let phase = v1::Phase::from_str_name(&format!("PHASE_{name}"));
+    let health = v1::Health::from_str_name(&format!("HEALTH_{name}"));
+    match (state, phase, health) {
+        (Some(State::InstanceReady), ..) | (_, Some(v1::Phase::Running), _) => Tone::Good,
+        (Some(State::InstanceNotReady | State::InstanceQuarantined), ..)
+        | (_, Some(v1::Phase::RollingBack), _)
+        | (.., Some(v1::Health::Degraded)) => Tone::Warn,
+        (Some(State::InstanceFailed | State::InstanceLost), ..) | (.., Some(v1::Health::NoneReady)) => {
+            Tone::Bad
+        }
+        _ => Tone::Neutral,
+    }
+}
+
 fn transition(event: &v1::Event) -> Markup {
     let from = state_words(&event.from);
     let to = state_words(&event.to);
-    let tone = match to.as_str() {
-        "ready" | "running" => Tone::Good,
-        "not ready" | "degraded" | "quarantined" | "rolling back" => Tone::Warn,
-        "failed" | "lost" | "none ready" => Tone::Bad,
-        _ => Tone::Neutral,
-    };
+    let tone = state_tone(&to);
     html! {
         @if !from.is_empty() { span .muted { (from) " → " } }
         @if !to.is_empty() { (ui::badge(tone, to)) }

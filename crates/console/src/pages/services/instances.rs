@@ -208,7 +208,11 @@ pub(super) async fn volumes(context: Context, path: ServicePath) -> PageResult {
     let (shown, pager) = ui::paginate(&context, "page", &volumes, PAGE_SIZE);
     let rows = html! {
         @for volume in shown {
-            @let tone = match volume.state.as_str() { "attached" => Tone::Good, "released" => Tone::Busy, _ => Tone::Neutral };
+            @let tone = match volume.state() {
+                v1::VolumeState::Attached => Tone::Good,
+                v1::VolumeState::Released => Tone::Busy,
+                _ => Tone::Neutral,
+            };
             tr {
                 td .mono { (volume.id) }
                 td { (ui::badge(tone, &volume.state)) }

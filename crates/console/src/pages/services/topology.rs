@@ -67,10 +67,10 @@ async fn sites(context: &Context, service: &Service) -> Markup {
         .flatten()
         .flat_map(|response| &response.get_ref().sites);
     let known: BTreeMap<&str, &v1::SiteInfo> = known.map(|site| (&*site.name, site)).collect();
-    let tone = |name: &str| match known.get(name).map(|site| (site.state.as_str(), site.draining)) {
-        Some(("unreachable", _)) => Tone::Bad,
-        Some(("degraded", _) | (_, true)) => Tone::Warn,
-        Some(("ready", _)) => Tone::Good,
+    let tone = |name: &str| match known.get(name).map(|site| (site.state(), site.draining)) {
+        Some((v1::SiteState::Unreachable, _)) => Tone::Bad,
+        Some((v1::SiteState::Degraded, _) | (_, true)) => Tone::Warn,
+        Some((v1::SiteState::Ready, _)) => Tone::Good,
         _ => Tone::Neutral,
     };
     let mut counts: Vec<_> = counts.into_iter().collect();
@@ -104,7 +104,7 @@ async fn sites(context: &Context, service: &Service) -> Markup {
 fn tile(service: &Service, instance: &v1::Instance, details: Markup) -> Markup {
     let tone = instances::tone(instance);
     html! {
-        li .member.(tone.class()).leads[instance.role == "primary"] {
+        li .member.(tone.class()).leads[instance.role() == v1::InstanceRole::Primary] {
             div {
                 a href=(service.link("instances").with("q", instance.id)) { (instances::name(instance)) }
                 @if !instance.role.is_empty() { " " span .role { (instance.role) } }
@@ -156,15 +156,19 @@ async fn by_host(context: &Context, service: &Service) -> Markup {
 fn shard_state(group: &v1::GroupInfo, has_roles: bool) -> (Tone, String) {
     let (tone, health) = visible::health_of(group.status.as_ref().unwrap_or(&v1::ServiceStatus::default()));
     let expects_primary = has_roles && tone != Tone::Neutral;
-    let (tone, word) = match group.role_phase.as_str() {
-        "fencing" if expects_primary => (Tone::Bad, "failing over"),
-        "vacant" if expects_primary && group.stage == "active" => (Tone::Bad, "no primary"),
-        "demoting" if expects_primary => (Tone::Warn, "switching over"),
-        "promoting" if expects_primary && group.stage == "active" => (Tone::Warn, "promoting"),
+    let (tone, word) = match group.role_phase() {
+        v1::RolePhase::Fencing if expects_primary => (Tone::Bad, "failing over"),
+        v1::RolePhase::Vacant if expects_primary && group.stage() == v1::GroupStage::Active => {
+            (Tone::Bad, "no primary")
+        }
+        v1::RolePhase::Demoting if expects_primary => (Tone::Warn, "switching over"),
+        v1::RolePhase::Promoting if expects_primary && group.stage() == v1::GroupStage::Active => {
+            (Tone::Warn, "promoting")
+        }
         _ if group.hook.as_ref().is_some_and(|hook| hook.failures > 0) => {
             (tone.max(Tone::Warn), "hook failing")
         }
-        _ if group.stage != "active" => (tone.max(Tone::Busy), group.stage.as_str()),
+        _ if group.stage() != v1::GroupStage::Active => (tone.max(Tone::Busy), group.stage.as_str()),
         _ => (tone, health.as_str()),
     };
     (tone, word.to_owned())
@@ -272,7 +276,7 @@ fn shard(
                 h3 { a href=(link("")) { (group.component) " shard " (group.shard) } }
                 (ui::badge(*tone, state))
                 @if group.term != 0 { span .muted { " term " (group.term) } }
-                @if service.can_operate && group.role_phase == "serving" && members.len() > 1 {
+                @if service.can_operate && group.role_phase() == v1::RolePhase::Serving && members.len() > 1 {
                     div { (ui::action(context, "Switch over", link("switchover"))) }
                 }
             }
@@ -284,8 +288,8 @@ fn shard(
                                 (instances::host(service, instance.host, Some(&member.host_name)))
                                 @for place in [&instance.site, &instance.node] { @if !place.is_empty() { " · " (place) } }
                             }
-                            @match (instance.role.as_str(), member.lag, member.position) {
-                                ("replica", Some(lag), _) => div { "lag " (format::number(lag)) },
+                            @match (instance.role(), member.lag, member.position) {
+                                (v1::InstanceRole::Replica, Some(lag), _) => div { "lag " (format::number(lag)) },
                                 (_, _, Some(position)) => div { "position " (format::number(position)) },
                                 _ => {},
                             }

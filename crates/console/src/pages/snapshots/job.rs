@@ -80,7 +80,7 @@ impl<'a> Row<'a> {
             }
             idle_since = end;
         }
-        if task.state == "waiting" {
+        if task.state() == v1::SnapshotState::Waiting {
             stages.push((Stage::Queued, idle_since..span.end));
         }
         let bytes_sent = attempts
@@ -101,12 +101,16 @@ impl<'a> Row<'a> {
             .reduce(|a, b| a + b)
     }
 
+    /// The stage of a task that is running.
+    fn running_stage(&self) -> Option<Stage> {
+        let (stage, _) = self.stages.last()?;
+        (self.task.state() == v1::SnapshotState::Running && *stage != Stage::Failed).then_some(*stage)
+    }
+
     /// The task's state, or its stage while it runs.
     fn state(&self) -> &str {
-        match self.stages.last() {
-            Some((stage, _)) if self.task.state == "running" && *stage != Stage::Failed => stage.look().0,
-            _ => &self.task.state,
-        }
+        self.running_stage()
+            .map_or(self.task.state.as_str(), |stage| stage.look().0)
     }
 
     /// The stages as rectangles, between `y` and `y + 1`.
@@ -180,7 +184,7 @@ pub(super) async fn job(context: Context, Path(id): Path<String>) -> PageResult 
         (ui::card("Timeline", timeline(&context, &job, &activity.attempts, now_ms)))
     };
     let page = Page::new(format!("Snapshot job {id}"), body).parent("Snapshots", section());
-    let page = page.toolbar(ui::badge(tone(&job.state), &job.state));
+    let page = page.toolbar(ui::badge(tone(job.state()), &job.state));
     Ok(if job.ended_ms == 0 {
         page.refresh(Some(RUNNING_REFRESH))
     } else {
@@ -251,12 +255,12 @@ fn table_row(row: &Row<'_>, span: &Range<u64>) -> Markup {
     html! {
         tr {
             td { a href=(partition_link(task.partition)) { (task.partition) } }
-            td { (ui::badge(if row.state() == "queued" { Tone::Neutral } else { tone(&task.state) }, row.state())) }
+            td { (ui::badge(if row.running_stage() == Some(Stage::Queued) { Tone::Neutral } else { tone(task.state()) }, row.state())) }
             td { @if task.node == 0 { "–" } @else { (task.node) } }
             td .bars {
                 @if !row.stages.is_empty() {
                     svg .stages viewBox={ "0 0 " (WIDTH) " 1" } preserveAspectRatio="none" aria-hidden="true" { (row.rectangles(span, 0)) }
-                } @else if task.state == "done" {
+                } @else if task.state() == v1::SnapshotState::Done {
                     span .muted { "Took " (format::duration(task.ms)) ". Its node no longer has the stages." }
                 }
                 @if task.joined != 0 { div .muted { "Shared with " (super::job_link(task.joined)) } }

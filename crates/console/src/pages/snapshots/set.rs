@@ -182,10 +182,10 @@ pub(super) async fn verify(context: Context, Path(id): Path<String>) -> PageResu
 }
 
 fn verdict(result: &v1::VerifiedSnapshot) -> (Tone, &'static str) {
-    match result.state.as_str() {
-        "whole" => (Tone::Good, "ok"),
-        "damaged" => (Tone::Bad, "corrupt"),
-        "hashed" => (Tone::Warn, "checksums only"),
+    match result.state() {
+        v1::Integrity::Whole => (Tone::Good, "ok"),
+        v1::Integrity::Damaged => (Tone::Bad, "corrupt"),
+        v1::Integrity::Hashed => (Tone::Warn, "checksums only"),
         _ => (Tone::Warn, "unreadable"),
     }
 }
