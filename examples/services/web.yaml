@@ -7,6 +7,6 @@ ports:
 readiness:
   http: /
 placement:
-  spread_by: zone
+  spread: [zone]
 traffic:
   listen: ["127.0.0.1:8080"]

@@ -66,8 +66,8 @@ fn reference_examples_have_every_field() {
     omitted.retain(|name| field(&json, name).is_null());
     omitted.sort();
     omitted.dedup();
-    // These appear only in comments, because they exclude other fields.
-    assert_eq!(omitted, ["exec", "tcp"]);
+    // `exec` and `tcp` appear only in comments, because they exclude other fields. The others are deprecated.
+    assert_eq!(omitted, ["exec", "min_healthy_time", "spread_by", "tcp"]);
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn reference_example_shows_the_defaults() {
     let examples = "command devices.gpu directory downtime environment.GREETING instances instances.max \
         instances.min instances.target.custom.queue instances.target.in_flight instances.target.jobs \
         instances.target.latency instances.target.requests limits.cpu limits.memory listeners overrides \
-        placement.anti_affinity placement.labels.disk placement.preemptible.min_regular placement.spread_by \
+        placement.anti_affinity placement.labels.disk placement.preemptible.min_regular placement.spread \
         ports.admin ports.http readiness.body readiness.headers.authorization readiness.http readiness.method \
         readiness.port resources.cpu resources.memory retain_data schedule settings.colour setup \
         traffic.affinity traffic.balance traffic.listen traffic.port update.canary.promote_after \
