@@ -1,5 +1,7 @@
 //! Converts a SkyServe YAML file into a service file, and lists the fields that have no counterpart.
 
+mod port;
+
 use crate::node::Node;
 use crate::parse::{Document, child};
 use crate::source::Source;
@@ -10,6 +12,15 @@ use toml::{Table, Value};
 
 /// SkyServe's default timeout of one readiness check, in seconds.
 const DEFAULT_PROBE_TIMEOUT: &str = "15";
+
+/// The comments that say what an update needs, by how the port was converted.
+const ALLOCATED_PORT_NOTE: &str = "\
+# Each instance gets a free port on its host, so that an update can start a new one beside the old one.
+";
+const FIXED_PORT_NOTE: &str = "\
+# An update starts a new instance before it stops an old one. The port is fixed, so it waits for a host on which that
+# port is free. To update on the same host, set `ports.http = 0` and listen on $PORT.
+";
 
 /// Advice for omitted fields, by the start of their path.
 const ADVICE: [(&str, &str); 12] = [
@@ -103,8 +114,10 @@ fn convert_text(text: &str, name: Option<&str>, default_name: &str) -> Result<Co
         )]);
     };
     let own_name = converter.take("name");
-    converter.convert_program(script);
+    let (script, port_note) = converter.convert_port(script);
+    converter.convert_program(&script);
     converter.convert_resources();
+    converter.convert_update();
     converter.convert_accelerators();
     converter.convert_spot();
     converter.convert_service();
@@ -120,7 +133,7 @@ fn convert_text(text: &str, name: Option<&str>, default_name: &str) -> Result<Co
         )
     };
     let comments: String = omitted.iter().map(comment).collect();
-    let file = format!("{comments}name = {name}\n{}", converter.file);
+    let file = format!("{comments}{port_note}name = {name}\n{}", converter.file);
     match crate::parse(&file, Syntax::Toml) {
         Ok(_) => Ok(Conversion { file, omitted }),
         Err(errors) => {
@@ -318,11 +331,44 @@ impl<'a> Converter<'a> {
         }
         self.copy_number("resources.cpus", "resources.cpu", "");
         self.copy_number("resources.memory", "resources.memory", "GiB");
+    }
+
+    /// SkyServe starts a new replica before it stops an old one, whatever their number.
+    fn convert_update(&mut self) {
+        self.set("update.max_surge", 1);
+        self.set("update.max_unavailable", 0);
+    }
+
+    /// SkyServe gives each replica a machine, so its port is fixed. Here the agent allocates the port if the program
+    /// can be made to follow. Returns the script to run, and a comment for the file.
+    fn convert_port(&mut self, script: &str) -> (String, &'static str) {
+        let is_number = |text: &str| text.parse::<i64>().is_ok();
+        let opened = self.take_if("resources.ports", is_number);
         // The service's own port, if it names one, is the one that receives traffic.
-        let has_port = self.copy_number("resources.ports", "ports.http", "");
-        if !self.copy_number("service.ports", "ports.http", "") && !has_port {
-            self.set("ports.http", 0);
+        let port = self.take_if("service.ports", is_number).or(opened);
+        self.set("ports.http", 0);
+        let Some(port) = port else {
+            return (script.to_owned(), "");
+        };
+        let image = self.root.get("resources.image_id").and_then(Node::text);
+        if image.is_some_and(|id| id.starts_with("docker:")) && matches!(port.parse::<u16>(), Ok(1..)) {
+            self.set(
+                "settings",
+                Table::from_iter([("port.http".to_owned(), port.into())]),
+            );
+            return (script.to_owned(), ALLOCATED_PORT_NOTE);
         }
+        let variables = self.root.get("envs").map_or(&[][..], Node::fields);
+        let mut others = variables
+            .iter()
+            .map(|(_, value)| value)
+            .chain(self.root.get("setup"));
+        let is_used_elsewhere = others.any(|node| node.text().is_some_and(|text| text.contains(port)));
+        if !is_used_elsewhere && let Some(script) = port::with_allocated_port(script, port) {
+            return (script, ALLOCATED_PORT_NOTE);
+        }
+        self.set("ports.http", port.parse::<i64>().unwrap_or_default());
+        (script.to_owned(), FIXED_PORT_NOTE)
     }
 
     fn convert_service(&mut self) {

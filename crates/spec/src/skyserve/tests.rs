@@ -4,9 +4,10 @@ use super::*;
 
 fn check(skyserve: &str, expected: &str, omitted: &[&str]) {
     let conversion = convert_text(skyserve, None, "a").expect("converted");
+    let expected = expected.replacen('{', "{update: {max_surge: 1, max_unavailable: 0}, ", 1);
     assert_eq!(
         crate::parse(&conversion.file, Syntax::Toml),
-        crate::parse(expected, Syntax::Yaml)
+        crate::parse(&expected, Syntax::Yaml)
     );
     let fields: Vec<&str> = conversion
         .omitted
@@ -23,6 +24,34 @@ fn converts_a_fixed_service() {
         "{name: a, command: [bash, -c, ./serve], instances: 4, ports: {http: 8080}, readiness: {http: /ping, timeout: 15s}}",
         &[],
     );
+}
+
+#[test]
+fn port_is_allocated_only_if_the_program_follows() {
+    check(
+        "{resources: {ports: 8080}, run: serve --port 8080 -v}",
+        "{name: a, command: [bash, -c, 'serve --port ${PORT_HTTP} -v'], ports: {http: 0}}",
+        &[],
+    );
+    check(
+        "{resources: {ports: 8080, image_id: 'docker:b'}, run: serve}",
+        "{name: a, image: b, command: [bash, -c, serve], ports: {http: 0}, settings: {port.http: '8080'}}",
+        &[],
+    );
+    for fields in [
+        "run: serve",
+        "run: serve --tokens 8080",
+        "run: serve --port 80801",
+        "run: serve --port 8080 & curl localhost:8080",
+        "run: serve --port 8080, envs: {SELF: 'localhost:8080'}",
+    ] {
+        let text = format!("{{resources: {{ports: 8080}}, {fields}}}");
+        let file = convert_text(&text, None, "a").expect(fields).file;
+        assert!(
+            file.contains("http = 8080") && file.contains(FIXED_PORT_NOTE),
+            "{file}"
+        );
+    }
 }
 
 #[test]
