@@ -4,6 +4,7 @@
 //! `apply` validates the spec too, so the rules must be the same on every replica. The messages about a spec are
 //! never stored.
 
+mod artifacts;
 mod policy;
 mod sites;
 mod workload;
@@ -60,6 +61,7 @@ impl Spec {
         let has_external_members = self.external && self.entities.is_some();
         errors.require(runs || has_external_members, "command", "is required");
         validate_launch(launch, errors);
+        artifacts::validate(launch, errors);
         self.validate_scaling(errors);
         let restarts = &self.restarts;
         errors.require(

@@ -1,12 +1,14 @@
 //! The schema of a service file. `every-field.toml`, `components.toml`, `sites.toml` and `entities.toml` in
 //! `examples/services` document each field. Omitted fields take the cluster's defaults.
 
+mod artifact;
 mod entities;
 mod forms;
 mod policy;
 mod secret;
 mod stateful;
 
+pub use artifact::Artifact;
 pub use entities::Entities;
 pub use forms::Ordered;
 pub use policy::{
@@ -60,6 +62,7 @@ pub struct File {
     pub setup: Option<Vec<String>>,
     #[serde(deserialize_with = "non_zero")]
     pub setup_timeout: Option<Millis>,
+    pub artifacts: Option<Vec<Artifact>>,
     pub retain_data: Option<Millis>,
     pub start: Option<Start>,
     pub instances: Option<Instances>,

@@ -1,5 +1,6 @@
 //! Tests of the example files, of error messages and of diffs.
 
+mod artifacts;
 mod components;
 mod entities;
 mod sites;
@@ -66,8 +67,12 @@ fn reference_examples_have_every_field() {
     omitted.retain(|name| field(&json, name).is_null());
     omitted.sort();
     omitted.dedup();
-    // `exec` and `tcp` appear only in comments, because they exclude other fields. The others are deprecated.
-    assert_eq!(omitted, ["exec", "min_healthy_time", "spread_by", "tcp"]);
+    // `exec` and `tcp` appear only in comments, because they exclude other fields, and `artifacts` because it needs a
+    // file that exists. The others are deprecated.
+    assert_eq!(
+        omitted,
+        ["artifacts", "exec", "min_healthy_time", "spread_by", "tcp"]
+    );
 }
 
 #[test]

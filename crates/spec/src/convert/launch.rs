@@ -19,10 +19,11 @@ impl File {
         let limits = some(amounts(self.limits.take()));
         let ports = self.ports.take().unwrap_or_default().0.into_iter();
         let secrets = self.secrets.take().unwrap_or_default().into_iter();
+        let artifacts = self.artifacts.take().unwrap_or_default().into_iter();
         // Spelling out the default must not replace the instances.
         let stop_signal = self.stop_signal.take().filter(|signal| signal != "SIGTERM");
         Ok(v1::Launch {
-            artifacts: Vec::new(),
+            artifacts: artifacts.map(Into::into).collect(),
             driver: self.driver.take().unwrap_or_default(),
             command: self.command.take().unwrap_or_default(),
             environment: self.environment.take().unwrap_or_default(),
@@ -83,6 +84,7 @@ impl File {
             user: some(launch.user),
             setup: some(setup.command),
             setup_timeout: time(setup.timeout_ms),
+            artifacts: some(launch.artifacts.into_iter().map(Into::into).collect()),
             environment: some(launch.environment),
             secrets: some(launch.secrets.into_iter().map(Secret::from_api).collect()),
             ports: some(Ordered(ports.collect())),
