@@ -35,9 +35,11 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tonic::{Request, Status};
 use types::limits::HOST_LAUNCHES;
 
+use crate::artifact::Artifacts;
 use crate::backup::Transfer;
 use crate::command_runner::CommandRunner;
 use crate::config::Config;
+use crate::disk::PrepareError;
 use crate::drivers::{Backends, Drivers};
 use crate::environment::HostEnvironment;
 use crate::error::Error;
@@ -70,7 +72,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// of the agent, and may still be sending it requests.
 const MIN_DRAIN: Duration = Duration::from_secs(1);
 /// The value of `HostHello.protocol`.
-const PROTOCOL: u32 = 3;
+const PROTOCOL: u32 = 4;
 
 /// The service's key space and the instance id.
 type InstanceKey = (u32, u64);
@@ -109,11 +111,10 @@ pub enum Event {
         start: StartId,
         outcome: Result<SecretValues, secrets::FetchError>,
     },
-    /// The setup for the launch spec with this digest has finished.
+    /// The setup or the collection of a service's templates has finished.
     SetupFinished {
         space: u32,
-        digest: u64,
-        outcome: Result<(), String>,
+        outcome: Result<(), PrepareError>,
     },
     /// An attempt to erase a directory has finished.
     ErasureFinished {
@@ -188,6 +189,7 @@ struct Agent {
     /// Instances with a request for their secrets in flight.
     fetching: BTreeSet<InstanceKey>,
     setups: Setups,
+    artifacts: Artifacts,
     volumes: Volumes,
     attached_volumes: AttachedVolumes,
     services: BTreeMap<u32, Service>,
@@ -295,6 +297,7 @@ impl Agent {
             secrets: SecretStore::open(client.clone(), loaded.host.uid, instances),
             fetching: BTreeSet::new(),
             host_environment: HostEnvironment::new(&config),
+            artifacts: Artifacts::new(config.download_stall_timeout, env.blocking),
             transfer: Transfer::new(client, env.clone()),
             config,
             env,
@@ -307,7 +310,7 @@ impl Agent {
             extensions: backends.extensions,
             sandboxed: backends.sandboxed,
             runner: backends.runner,
-            setups: Setups::default(),
+            setups: Setups::new(loaded.templates),
             volumes: Volumes::default(),
             attached_volumes: AttachedVolumes::default(),
             services: loaded.services,

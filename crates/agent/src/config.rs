@@ -62,6 +62,8 @@ pub struct Config {
     /// How long instances of a service without assignments keep running. A controller that has not been
     /// reached yet may still claim them. Default: one minute.
     pub orphan_grace: Duration,
+    /// How long the source of an artifact may send nothing before the start fails. Default: one minute.
+    pub download_stall_timeout: Duration,
 }
 
 impl Default for Config {
@@ -86,6 +88,7 @@ impl Default for Config {
             rotated_logs: 4,
             poll_interval: Duration::from_millis(500),
             orphan_grace: Duration::from_secs(60),
+            download_stall_timeout: Duration::from_secs(60),
         }
     }
 }

@@ -77,7 +77,8 @@ impl HostEnvironment {
 /// | `HOLDFAST_VERSION` | the service's version |
 /// | `HOLDFAST_HOST`, `HOLDFAST_ADDRESS` | the host's name and advertised address |
 /// | `HOLDFAST_DATA` | a directory that persists across restarts of the instance |
-/// | `HOLDFAST_SHARED` | a directory that the service's instances on this host share |
+/// | `HOLDFAST_SHARED` | the directory of the template's artifacts and `setup`; without those, `HOLDFAST_CACHE` |
+/// | `HOLDFAST_CACHE` | a directory that all versions of the service share on this host |
 /// | `HOLDFAST_DEVICES_KIND` | the indices of the instance's devices, separated by commas |
 /// | `CUDA_VISIBLE_DEVICES` | the same for the kind `gpu`, on a host that declares it |
 /// | `HOLDFAST_TERM`, `HOLDFAST_FILES`, `HOLDFAST_TOPOLOGY` | in a group, with [`Topology::variables`] |
@@ -107,6 +108,7 @@ pub fn environment(
     set("HOLDFAST_ADDRESS", host.address.clone());
     set("HOLDFAST_DATA", text(paths.data()));
     set("HOLDFAST_SHARED", text(paths.shared.clone()));
+    set("HOLDFAST_CACHE", text(paths.cache.clone()));
     if let Some(group) = &order.group {
         set("HOLDFAST_TERM", group.term.to_string());
         set("HOLDFAST_FILES", text(paths.group().join(FILES)));

@@ -26,6 +26,9 @@
 //! **Data outlives assignments.** Omitting an instance only stops it. Its directory is retained and reported
 //! until a controller names it for erasure or deletes the service (`agent::volumes`).
 //!
+//! **Each template has its own files.** Artifacts and `setup` fill a directory that no other version writes to
+//! (`template`).
+//!
 //! **Roles are desired state.** For a member of a group, the agent probes the role, runs hooks until the
 //! probe agrees with the assignment, and keeps the topology and rendered files up to date (`group`).
 //!
@@ -38,11 +41,14 @@
 //! in Pods, is a [`SandboxDriver`].
 
 mod agent;
+mod artifact;
 mod backup;
+mod cancel;
 mod command;
 mod command_runner;
 mod config;
 mod devices;
+mod disk;
 mod docker;
 mod drivers;
 mod environment;
@@ -66,6 +72,7 @@ mod step;
 mod store;
 pub mod suite;
 mod task;
+mod template;
 mod utilization;
 mod variables;
 mod volume;

@@ -65,6 +65,7 @@ impl Sandbox {
         InstancePaths {
             home: self.root.clone(),
             shared: self.root.join("shared"),
+            cache: self.root.join("shared"),
             secrets: Some(self.root.join("run")),
         }
     }

@@ -53,7 +53,7 @@ pub struct Service {
     /// The groups that the instances see.
     #[prost(message, repeated, tag = "8")]
     pub groups: Vec<GroupView>,
-    /// Whether the service's shared directory may exist.
+    /// Whether the service's shared directory and those of its templates may exist.
     #[prost(bool, tag = "9")]
     pub has_shared: bool,
 }
@@ -96,6 +96,9 @@ pub struct Instance {
     /// Whether hooks or role probes may have run, which must not outlive the instance.
     #[prost(bool, tag = "7")]
     pub has_commands: bool,
+    /// The digest of the latest start's template, whose files it may still be running.
+    #[prost(fixed64, tag = "8")]
+    pub template: u64,
 }
 
 /// Why assignments were rejected.

@@ -8,8 +8,9 @@
 //! DATA/instances/SPACE-ID an instance's directory: `log`, the working directory `data`, and in a group also
 //!                         `group` and `backup`; ID is the instance that created it
 //! DATA/secrets/SPACE-ID   the files of an instance that has secrets, and its `group`; removed with the instance
-//! DATA/shared/SPACE       the directory that a service's instances share
-//! DATA/setups/SPACE/      one file for each `setup` that has succeeded
+//! DATA/shared/SPACE       the directory that all versions of a service share
+//! DATA/templates/SPACE/   a directory for each template with `setup` or artifacts; see `template`
+//! DATA/setups/SPACE/      a released agent's records of `setup`, which are converted at startup
 //! ```
 //!
 //! Invariant: a service is persisted before the agent acts on it, so a restarted agent knows about every
@@ -24,7 +25,8 @@ use rustix::fs::{FlockOperation, flock};
 
 use crate::error::Error;
 use crate::files::{self, FileError, io_error};
-use crate::service::Service;
+use crate::service::{Instance, Service};
+use crate::template::{self, Records, TemplateStore};
 
 /// Name of the data directory within an instance's directory.
 pub const DATA: &str = "data";
@@ -37,7 +39,10 @@ pub const FILES: &str = "files";
 #[derive(Clone, Debug, Default)]
 pub struct InstancePaths {
     pub home: PathBuf,
+    /// The template's directory, or `cache` if it has none.
     pub shared: PathBuf,
+    /// The directory that all versions of the service share.
+    pub cache: PathBuf,
     /// `None` if the instance has no secrets.
     pub secrets: Option<PathBuf>,
 }
@@ -82,6 +87,7 @@ pub struct Store {
 pub struct LoadedState {
     pub host: Host,
     pub services: BTreeMap<u32, Service>,
+    pub templates: BTreeMap<u32, Records>,
 }
 
 /// Returns the instance directory with this id.
@@ -106,10 +112,8 @@ fn find_directories(dir: &Path, services: &mut BTreeMap<u32, Service>) -> Result
                 .or_default();
         }
     }
-    for space in names(&dir.join("shared"))?
-        .iter()
-        .filter_map(|name| name.parse().ok())
-    {
+    let spaces = [names(&dir.join("shared"))?, names(&dir.join("templates"))?].concat();
+    for space in spaces.iter().filter_map(|name| name.parse().ok()) {
         services.entry(space).or_default().has_shared = true;
     }
     Ok(())
@@ -162,7 +166,25 @@ impl Store {
             blocking: env.blocking,
             lock,
         };
-        Ok((store, LoadedState { host, services }))
+        let templates = store.load_templates(&services);
+        Ok((
+            store,
+            LoadedState {
+                host,
+                services,
+                templates,
+            },
+        ))
+    }
+
+    fn load_templates(&self, services: &BTreeMap<u32, Service>) -> BTreeMap<u32, Records> {
+        let with_files = services.iter().filter(|(_, service)| service.has_shared);
+        let loaded = with_files.map(|(space, service)| {
+            let launches = service.instances.values().filter_map(Instance::launch);
+            let assigned: Vec<u64> = launches.map(template::digest).collect();
+            (*space, self.templates(*space).load(&assigned))
+        });
+        loaded.filter(|(_, records)| !records.is_empty()).collect()
     }
 
     /// Returns the `exec` driver's directory.
@@ -174,7 +196,8 @@ impl Store {
     pub fn paths(&self, space: u32, id: u64) -> InstancePaths {
         InstancePaths {
             home: home(&self.dir, space, id),
-            shared: self.dir.join("shared").join(space.to_string()),
+            shared: self.shared(space),
+            cache: self.shared(space),
             secrets: None,
         }
     }
@@ -184,9 +207,17 @@ impl Store {
         self.dir.join("secrets").join(format!("{space}-{instance}"))
     }
 
-    /// Returns the directory that records a service's successful setups.
-    pub fn setups(&self, space: u32) -> PathBuf {
-        self.dir.join("setups").join(space.to_string())
+    /// Returns the place of a service's templates.
+    pub fn templates(&self, space: u32) -> TemplateStore {
+        TemplateStore {
+            root: self.dir.join("templates").join(space.to_string()),
+            service: self.shared(space),
+            legacy_records: self.dir.join("setups").join(space.to_string()),
+        }
+    }
+
+    fn shared(&self, space: u32) -> PathBuf {
+        self.dir.join("shared").join(space.to_string())
     }
 
     /// Persists a service.

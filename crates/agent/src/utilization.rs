@@ -1,7 +1,8 @@
 //! Measures the host's CPU, memory and disk utilisation, by which controllers rank hosts.
 //!
 //! Samples are smoothed with an exponentially weighted moving average. Each report wakes every controller, so one
-//! is made only after a noticeable change, and at a bounded rate.
+//! is made only after a noticeable change, and at a bounded rate. A disk that has become full is reported at once,
+//! because the host then rejects starts.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,6 +20,10 @@ const SAMPLE_WEIGHT: f64 = 0.08;
 const REPORT_SAMPLES: u32 = 6;
 /// Minimum change that is reported, in percentage points.
 const REPORT_THRESHOLD: f64 = 5.0;
+/// The share from which a disk counts as full. It is reported as 100.
+const FULL_PERCENT: f64 = 99.5;
+/// The index of the disk in [`Percentages`].
+const DISK: usize = 2;
 
 /// CPU, memory and disk, in percent.
 type Percentages = [f64; 3];
@@ -39,11 +44,17 @@ impl Smoother {
         for (average, sample) in self.average.iter_mut().zip(sample) {
             *average += weight * (sample - *average);
         }
+        if sample[DISK] >= FULL_PERCENT {
+            self.average[DISK] = sample[DISK];
+        }
+        let is_full = self.average[DISK] >= FULL_PERCENT;
         self.samples_since_report = self.samples_since_report.saturating_add(1);
         let is_due = self.reported.is_none_or(|reported| {
             let mut pairs = reported.iter().zip(self.average);
-            self.samples_since_report >= REPORT_SAMPLES
-                && pairs.any(|(old, new)| (old - new).abs() >= REPORT_THRESHOLD)
+            let was_full = reported[DISK] >= FULL_PERCENT;
+            let has_changed =
+                was_full != is_full || pairs.any(|(old, new)| (old - new).abs() >= REPORT_THRESHOLD);
+            (is_full && !was_full) || (self.samples_since_report >= REPORT_SAMPLES && has_changed)
         });
         is_due.then(|| {
             self.reported = Some(self.average);
@@ -84,10 +95,16 @@ fn read(dir: &Path) -> Option<[Usage; 3]> {
     let disk = rustix::fs::statvfs(dir).ok()?;
     // As in `df`, blocks that are reserved for root count as neither used nor available.
     let used = disk.f_blocks.saturating_sub(disk.f_bfree);
+    let blocks = (used, used + disk.f_bavail);
+    let inodes = (disk.f_files.saturating_sub(disk.f_ffree), disk.f_files);
     Some([
         cpu_ticks(&fs::read_to_string("/proc/stat").ok()?)?,
         memory(&fs::read_to_string("/proc/meminfo").ok()?)?,
-        (used, used + disk.f_bavail),
+        if percent(inodes) > percent(blocks) {
+            inodes
+        } else {
+            blocks
+        },
     ])
 }
 
@@ -124,6 +141,18 @@ mod tests {
         let rising = feed(90.0, 10 * REPORT_SAMPLES);
         assert!(rising.len() <= 10 && rising.is_sorted(), "{rising:?}");
         assert!(rising.last() >= Some(&85), "{rising:?}");
+    }
+
+    #[test]
+    fn full_disk_is_reported_at_once_and_its_recovery_soon() {
+        let mut smoother = Smoother::default();
+        let mut feed = |disk: f64, count: u32| -> Vec<u32> {
+            let reports = (0..count).filter_map(|_| smoother.add([10.0, 40.0, disk]));
+            reports.map(|report| report.disk_percent).collect()
+        };
+        assert_eq!(feed(97.0, 1), [97]);
+        assert_eq!(feed(100.0, 1), [100]);
+        assert_eq!(feed(97.0, REPORT_SAMPLES), [99]);
     }
 
     #[test]

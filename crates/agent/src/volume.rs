@@ -56,7 +56,7 @@ pub fn erase(path: &Path) -> io::Result<()> {
 }
 
 /// Visits `root` and everything below it, each directory before its content. Skips what cannot be read.
-fn walk(root: &Path, mut visit: impl FnMut(&Path, &Metadata)) {
+pub fn walk(root: &Path, mut visit: impl FnMut(&Path, &Metadata)) {
     let mut pending = vec![root.to_owned()];
     while let Some(path) = pending.pop() {
         let Ok(metadata) = fs::symlink_metadata(&path) else {

@@ -9,10 +9,12 @@ use proto::v1::Launch;
 
 use super::{Agent, InstanceKey};
 use crate::devices::{self, Device};
+use crate::disk::PrepareError;
 use crate::ports;
 use crate::service::Instance;
 use crate::start::StartId;
 use crate::step::ObservedState;
+use crate::template;
 
 /// Why a start is not launched.
 pub enum Denial {
@@ -106,6 +108,11 @@ impl Agent {
         }
         let net = self.env.net.clone();
         let is_sandboxed = self.sandboxed.contains(driver);
+        if is_sandboxed && !launch.artifacts.is_empty() {
+            return Err(Denial::Failed(format!(
+                "driver {driver:?} does not support `artifacts`, because its instances do not share the agent's files"
+            )));
+        }
         if !is_sandboxed {
             let checked = ports::check_fixed(&*net, &self.config.address, &launch.ports).await;
             checked.map_err(Denial::Refused)?;
@@ -127,6 +134,11 @@ impl Agent {
         instance.ports = assigned.map_err(Denial::Failed)?;
         instance.driver = driver.clone();
         instance.devices = devices;
+        instance.template = if template::has_files(launch) {
+            template::digest(launch)
+        } else {
+            0
+        };
         instance.volume = instance.assignment.as_ref().map_or(0, |order| order.volume);
         if is_sandboxed && instance.needs_volume() {
             let directory = service.directories.entry(instance.directory(key.1)).or_default();
@@ -184,16 +196,24 @@ impl Agent {
 impl Denial {
     /// Returns the state in which this leaves a start.
     pub fn outcome(self, start: StartId) -> ObservedState {
+        let (Denial::Refused(text) | Denial::Failed(text)) = &self;
+        let text = text[..text.floor_char_boundary(types::limits::SERVICE_TEXT_BYTES)].to_owned();
         match self {
-            Denial::Refused(text) => ObservedState::Rejected { start, text },
-            Denial::Failed(mut text) => {
-                text.truncate(text.floor_char_boundary(types::limits::SERVICE_TEXT_BYTES));
-                ObservedState::Finished {
-                    start,
-                    has_run: false,
-                    text,
-                }
-            }
+            Denial::Refused(_) => ObservedState::Rejected { start, text },
+            Denial::Failed(_) => ObservedState::Finished {
+                start,
+                has_run: false,
+                text,
+            },
+        }
+    }
+}
+
+impl From<&PrepareError> for Denial {
+    fn from(error: &PrepareError) -> Denial {
+        match error {
+            PrepareError::DiskFull(_) => Denial::Refused(error.to_string()),
+            PrepareError::Failed(_) => Denial::Failed(error.to_string()),
         }
     }
 }

@@ -1,5 +1,6 @@
 //! What an instance's process, probes and hooks are given: directories, environment, user and topology.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use proto::v1::Peer;
@@ -46,14 +47,29 @@ impl InstanceContext {
 }
 
 impl Agent {
-    pub(super) fn context(&self, (space, id): InstanceKey, instance: &Instance) -> InstanceContext {
+    pub(super) fn context(&self, key: InstanceKey, instance: &Instance) -> InstanceContext {
+        let template = instance
+            .launch()
+            .and_then(|launch| self.template_directory(key.0, launch));
+        self.context_in(key, instance, template)
+    }
+
+    /// Like [`Agent::context`], with the directory of the instance's template.
+    pub(super) fn context_in(
+        &self,
+        (space, id): InstanceKey,
+        instance: &Instance,
+        template: Option<PathBuf>,
+    ) -> InstanceContext {
         let service = &self.services[&space];
         let order = instance.assignment.clone().unwrap_or_default();
         let launch = order.launch.unwrap_or_default();
         let secrets = self.secrets.get((space, id));
+        let own = self.store.paths(space, instance.directory(id));
         let paths = InstancePaths {
+            shared: template.unwrap_or(own.shared),
             secrets: (!launch.secrets.is_empty()).then(|| self.store.secrets(space, id)),
-            ..self.store.paths(space, instance.directory(id))
+            ..own
         };
         let sandbox = self
             .sandbox((space, id), instance)

@@ -55,11 +55,7 @@ impl Agent {
                 self.change_watchers(key, start, |watchers| watchers.group = Some(*status));
             }
             Event::SecretsFetched { key, start, outcome } => self.finish_fetch(key, start, outcome),
-            Event::SetupFinished {
-                space,
-                digest,
-                outcome,
-            } => self.finish_setup(space, digest, outcome),
+            Event::SetupFinished { space, outcome } => self.finish_setup(space, outcome),
             Event::ErasureFinished {
                 space,
                 target,

@@ -14,6 +14,7 @@ use tonic::{Request, Response, Status};
 use super::admission::Denial;
 use super::context::InstanceContext;
 use super::{Agent, InstanceKey};
+use crate::disk::{self, PrepareError};
 use crate::drivers;
 use crate::expand::expand_command;
 use crate::group::files;
@@ -64,11 +65,11 @@ impl Agent {
             // A hook of the previous start must not act on this one.
             leftovers.await;
             let _permit = launches.acquire_owned().await;
-            let prepared = blocking.run(move || prepare_files(&context)).await.flatten();
+            let prepared = blocking.run(move || prepare_host(&context)).await.flatten();
             let prepared =
                 prepared.map_err(|error| format!("cannot create the instance's files: {error}"))?;
-            if let Err(reason) = prepared {
-                return Ok(Denial::Failed(reason).outcome(start));
+            if let Err(error) = prepared {
+                return Ok(Denial::from(&error).outcome(start));
             }
             let process = driver?
                 .launch(Request::new(request))
@@ -96,6 +97,8 @@ impl Agent {
             .map(|secret| text(&secrets::file_path(&secrets_dir, secret)))
             .collect();
         let values = (!secret_files.is_empty()).then(|| text(&secrets_dir.join(secrets::VALUES)));
+        // A template's directory can have links into those of earlier templates.
+        let templates = paths.shared.parent().filter(|_| paths.shared != paths.cache);
         LaunchRequest {
             call,
             start,
@@ -116,8 +119,9 @@ impl Agent {
             cpu_limit_milli: limits.cpu_milli,
             memory_limit_bytes: limits.memory_bytes,
             stop_signal: launch.stop_signal,
-            mounts: [text(&paths.shared)]
+            mounts: [text(&paths.cache)]
                 .into_iter()
+                .chain(templates.map(text))
                 .chain(group)
                 .chain(values)
                 .collect(),
@@ -180,6 +184,17 @@ impl Agent {
     }
 }
 
+/// Like [`prepare_files`] for an instance that runs on this host, whose start a full disk ends.
+fn prepare_host(context: &InstanceContext) -> io::Result<Result<(), PrepareError>> {
+    if let Err(error) = disk::require_space(&context.paths.data(), 0) {
+        return Ok(Err(error));
+    }
+    match prepare_files(context) {
+        Err(error) if disk::is_full_error(&error) => Ok(Err(error.into())),
+        prepared => Ok(prepared?.map_err(PrepareError::Failed)),
+    }
+}
+
 /// Creates what a start expects on disk. An I/O error is retried. The inner error fails the start.
 pub fn prepare_files(context: &InstanceContext) -> io::Result<Result<(), String>> {
     fs::create_dir_all(context.paths.data())?;
@@ -189,9 +204,9 @@ pub fn prepare_files(context: &InstanceContext) -> io::Result<Result<(), String>
     {
         return Ok(Err(error));
     }
-    fs::create_dir_all(&context.paths.shared)?;
+    fs::create_dir_all(&context.paths.cache)?;
     // If the user is unknown or out of reach, the driver says so. It may also have users of its own.
-    let _ = create_owned_directory(&context.paths.shared, &context.user);
+    let _ = create_owned_directory(&context.paths.cache, &context.user);
     Ok(Ok(()))
 }
 

@@ -20,7 +20,16 @@ impl Agent {
                 self.orphaned.remove(&space);
             }
             let has_changed = self.unsaved.contains(&space);
-            if self.persist(space).await {
+            if let Err(error) = self.persist(space).await {
+                let launches = steps.into_iter().filter(|(_, step)| *step == Step::Launch);
+                let waiting = self.awaiting_setup(space).into_iter().map(|(key, _)| key);
+                for key in launches.map(|(id, _)| (space, id)).chain(waiting) {
+                    self.deny(
+                        key,
+                        Denial::Refused(format!("the host failed to persist its state: {error}")),
+                    );
+                }
+            } else {
                 steps
                     .into_iter()
                     .for_each(|(id, step)| self.start_step((space, id), step));
@@ -29,11 +38,6 @@ impl Agent {
                 self.sync_sandboxes(space);
                 self.sync_setup(space);
                 self.sync_volumes(space);
-            } else {
-                for (id, _) in steps.into_iter().filter(|(_, step)| *step == Step::Launch) {
-                    let text = "the host failed to persist its state; see the agent's log";
-                    self.deny((space, id), Denial::Refused(text.to_owned()));
-                }
             }
             self.publish_status(space);
         }
@@ -97,24 +101,21 @@ impl Agent {
         }
     }
 
-    async fn persist(&mut self, space: u32) -> bool {
+    async fn persist(&mut self, space: u32) -> Result<(), String> {
         if !self.unsaved.contains(&space) {
-            return true;
+            return Ok(());
         }
         let saved = match self.services.get(&space) {
             Some(service) => self.store.save(space, service).await,
             None => self.store.remove(space).await,
         };
-        match saved {
-            Ok(()) => self.unsaved.remove(&space),
-            Err(error) => {
-                tracing::error!(
-                    error = holdfast_client::chain(&error),
-                    "failed to persist service state; postponing all steps"
-                );
-                false
-            }
+        if let Err(error) = saved {
+            let error = holdfast_client::chain(&error);
+            tracing::error!(error, "failed to persist service state; postponing all steps");
+            return Err(error);
         }
+        self.unsaved.remove(&space);
+        Ok(())
     }
 
     fn start_step(&mut self, key: InstanceKey, step: Step) {

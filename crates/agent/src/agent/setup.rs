@@ -1,108 +1,173 @@
-//! The `setup` command, which runs once per distinct launch spec before its first start on this host.
+//! Decides when the directories of templates are set up and collected. `template` describes them on disk.
 //!
-//! Admitted instances wait for it without a step in flight, so that they can be stopped meanwhile. A
-//! service's setups share a directory and therefore run one at a time. Success is recorded on disk. After a
-//! failure, the next start tries again.
+//! Admitted instances wait for their template without a step in flight, so that they can be stopped meanwhile. After a
+//! failure, the next start tries again in a new directory.
+//!
+//! Invariants:
+//!
+//! - A service has one job at a time, a setup or a collection, and a cancelled job still runs to its end. So they can
+//!   share the service's directory and its cache of artifacts without locks.
+//! - A template is not collected while an instance is assigned to it or may still be running it.
 
+mod attempt;
+
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::time::Duration;
+use std::path::PathBuf;
 
-use prost::Message;
 use proto::v1::Launch;
-use xxhash_rust::xxh3::xxh3_64;
 
 use super::admission::Denial;
 use super::{Agent, Event, InstanceKey};
-use crate::command_runner::duration_or;
-use crate::files;
-use crate::group::hooks::create_owned_directory;
+use crate::artifact;
+use crate::cancel::{CancelGuard, Cancellation};
+use crate::disk::PrepareError;
+use crate::service::Instance;
 use crate::start::StartId;
 use crate::task::ScopedTask;
+use crate::template::{self, Record, Records, State};
+use attempt::Attempt;
+pub use attempt::DEFAULT_TIMEOUT;
 
-pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+/// Number of templates of a service that are kept for a rollback, although no instance uses them.
+const IDLE_TEMPLATES: usize = 2;
 
-/// The setups of all services, identified by key space and by the digest of the launch spec.
-#[derive(Default)]
+/// The templates of all services, by key space.
 pub struct Setups {
-    running: BTreeMap<u32, (u64, ScopedTask)>,
-    /// A cache of the records on disk.
-    done: BTreeSet<(u32, u64)>,
+    records: BTreeMap<u32, Records>,
+    jobs: BTreeMap<u32, Job>,
+}
+
+struct Job {
+    /// The directory that is being set up. `None` for a collection.
+    name: Option<String>,
+    /// `None` once the setup has been cancelled.
+    guard: Option<CancelGuard>,
+    _task: ScopedTask,
 }
 
 impl Setups {
-    /// Records that a service's shared directory is being erased.
+    pub fn new(records: BTreeMap<u32, Records>) -> Setups {
+        Setups {
+            records,
+            jobs: BTreeMap::new(),
+        }
+    }
+
+    pub fn is_busy(&self, space: u32) -> bool {
+        self.jobs.contains_key(&space)
+    }
+
+    /// Records that all files of a service are being erased.
     pub fn reset(&mut self, space: u32) {
-        self.running.remove(&space);
-        self.done.retain(|(other, _)| *other != space);
+        self.records.remove(&space);
+    }
+
+    /// Returns the directory that a template's instances use.
+    fn usable(&self, space: u32, digest: u64) -> Option<(&String, &Record)> {
+        let records = self.records.get(&space)?.iter();
+        // After a downgrade and another upgrade there are two, and the instances run in the released agent's.
+        records
+            .filter(|(_, record)| record.digest == digest && record.is_usable())
+            .min_by_key(|(_, record)| record.state() == State::Ready)
     }
 }
 
-fn digest(launch: &Launch) -> u64 {
-    xxh3_64(&launch.encode_to_vec())
+/// Marks the templates in `used` as the most recent ones, and returns the directories that are no longer needed.
+fn find_garbage(records: &mut Records, used: &BTreeSet<u64>) -> Vec<String> {
+    let now = next_use(records);
+    let mut idle = Vec::new();
+    let mut garbage = Vec::new();
+    for (name, record) in records {
+        if record.is_usable() && used.contains(&record.digest) {
+            record.last_used = now;
+        } else if matches!(record.state(), State::Ready | State::Legacy) {
+            idle.push((Reverse(record.last_used), name.clone()));
+        } else {
+            garbage.push(name.clone());
+        }
+    }
+    idle.sort();
+    garbage.extend(idle.into_iter().skip(IDLE_TEMPLATES).map(|(_, name)| name));
+    garbage
+}
+
+fn next_use(records: &Records) -> u64 {
+    records
+        .values()
+        .map(|record| record.last_used + 1)
+        .max()
+        .unwrap_or(0)
+}
+
+fn artifact_names(launch: &Launch) -> impl Iterator<Item = String> {
+    launch
+        .artifacts
+        .iter()
+        .filter_map(|artifact| artifact::cache_name(artifact).ok())
 }
 
 impl Agent {
     /// Returns whether the host must be prepared for a launch. A sandbox runs `setup` as part of each launch.
     pub(super) fn needs_setup(&self, space: u32, launch: &Launch) -> bool {
-        launch.setup.is_some()
+        template::has_files(launch)
             && !self.sandboxed.contains(&launch.driver)
-            && !self.setups.done.contains(&(space, digest(launch)))
+            && self.setups.usable(space, template::digest(launch)).is_none()
     }
 
-    /// Starts a setup that an instance waits for, and cancels one that none waits for.
+    /// Returns a template's own directory, if it has one that is ready.
+    pub(super) fn template_directory(&self, space: u32, launch: &Launch) -> Option<PathBuf> {
+        let digest = template::has_files(launch).then(|| template::digest(launch))?;
+        let (name, record) = self.setups.usable(space, digest)?;
+        (record.state() == State::Ready).then(|| self.store.templates(space).directory(name))
+    }
+
+    /// Cancels a setup that no instance waits for, or starts the next job. Collections go first, to make room.
     pub(super) fn sync_setup(&mut self, space: u32) {
         let waiting = self.awaiting_setup(space);
-        let running = self.setups.running.get(&space);
-        if running.is_some_and(|(running, _)| waiting.iter().any(|(_, digest)| digest == running)) {
-            return;
-        }
-        self.setups.running.remove(&space);
-        if let Some((key, digest)) = waiting.first().copied() {
-            let setup = self.setup(key, digest);
-            let events = self.events.clone();
-            let task = ScopedTask::spawn(async move {
-                let outcome = setup.await;
-                // Fails only if the agent has stopped.
-                let _ = events
-                    .send(Event::SetupFinished {
-                        space,
-                        digest,
-                        outcome,
-                    })
-                    .await;
-            });
-            self.setups.running.insert(space, (digest, task));
+        if let Some(job) = self.setups.jobs.get_mut(&space) {
+            let record = job
+                .name
+                .as_ref()
+                .and_then(|name| self.setups.records.get(&space)?.get(name));
+            if record.is_none_or(|record| waiting.iter().all(|(_, digest)| *digest != record.digest)) {
+                job.guard = None;
+            }
+        } else if !self.start_collection(space)
+            && let Some((key, digest)) = waiting.first().copied()
+        {
+            self.start_setup(key, digest);
         }
     }
 
-    pub(super) fn finish_setup(&mut self, space: u32, digest: u64, outcome: Result<(), String>) {
-        if self
-            .setups
-            .running
-            .get(&space)
-            .is_none_or(|(running, _)| *running != digest)
-        {
-            return;
-        }
-        self.setups.running.remove(&space);
+    pub(super) fn finish_setup(&mut self, space: u32, outcome: Result<(), PrepareError>) {
         self.dirty.insert(space);
-        let Err(error) = outcome else {
-            self.setups.done.insert((space, digest));
+        let Some(job) = self.setups.jobs.remove(&space) else {
             return;
         };
-        tracing::warn!(space, error, "setup failed");
-        for (key, _) in self
-            .awaiting_setup(space)
-            .into_iter()
-            .filter(|(_, other)| *other == digest)
-        {
-            self.deny(key, Denial::Failed(format!("setup failed: {error}")));
+        let record = job
+            .name
+            .and_then(|name| self.setups.records.get_mut(&space)?.get_mut(&name));
+        let Some(record) = record else {
+            return;
+        };
+        let digest = record.digest;
+        match outcome {
+            Ok(()) => record.set_state(State::Ready),
+            // An instance that has come to wait since the cancellation gets a new attempt.
+            Err(_) if job.guard.is_none() => {}
+            Err(error) => {
+                tracing::warn!(space, %error, "failed to set up a template");
+                let waiting = self.awaiting_setup(space).into_iter();
+                for (key, _) in waiting.filter(|(_, other)| *other == digest) {
+                    self.deny(key, Denial::from(&error));
+                }
+            }
         }
     }
 
-    /// Returns the instances that wait for a setup, each with the digest of its launch spec.
-    fn awaiting_setup(&self, space: u32) -> Vec<(InstanceKey, u64)> {
+    /// Returns the instances that wait for a setup, each with the digest of its template.
+    pub(super) fn awaiting_setup(&self, space: u32) -> Vec<(InstanceKey, u64)> {
         let instances = self
             .services
             .get(&space)
@@ -114,49 +179,116 @@ impl Agent {
             let is_waiting = live.admitted == Some(StartId(instance.start))
                 && !live.is_busy
                 && self.needs_setup(space, launch);
-            is_waiting.then(|| ((space, *id), digest(launch)))
+            is_waiting.then(|| ((space, *id), template::digest(launch)))
         });
         waiting.collect()
     }
 
-    /// Runs a setup with the environment and the log of one of the instances that wait for it.
-    fn setup(&self, key: InstanceKey, digest: u64) -> impl Future<Output = Result<(), String>> + use<> {
-        let instance = &self.services[&key.0].instances[&key.1];
+    /// Sets a template up with the environment and the log of one of the instances that wait for it.
+    fn start_setup(&mut self, key: InstanceKey, digest: u64) {
+        let space = key.0;
+        let instance = &self.services[&space].instances[&key.1];
         let launch = instance.launch().cloned().unwrap_or_default();
-        let context = self.context(key, instance);
-        let mut commands = self.commands(&context, self.setup_tag(key.0));
-        let paths = context.paths.clone();
-        let environment = context.environment.clone();
-        if launch.directory != context.directory {
-            commands.directory = paths.shared.to_string_lossy().into_owned();
+        let store = self.store.templates(space);
+        let name = format!("{:016x}", self.env.rng.next_u64());
+        let context = self.context_in(key, instance, Some(store.directory(&name)));
+        let commands = self.commands(&context, self.setup_tag(space));
+        let records = self.setups.records.entry(space).or_default();
+        let mut earlier: Vec<String> = records.keys().cloned().collect();
+        earlier.sort_by_key(|name| Reverse(records[name].last_used));
+        let record = Record {
+            digest,
+            state: State::Incomplete.into(),
+            last_used: next_use(records),
+            artifacts: artifact_names(&launch).collect(),
+        };
+        records.insert(name.clone(), record.clone());
+        let (guard, cancellation) = Cancellation::new();
+        let attempt = Attempt {
+            name: name.clone(),
+            record,
+            earlier,
+            launch,
+            store,
+            context,
+            commands,
+            artifacts: self.artifacts.clone(),
+            blocking: self.env.blocking,
+            cancellation,
+        };
+        let job = Job {
+            name: Some(name),
+            guard: Some(guard),
+            _task: self.spawn_setup_job(space, attempt.run()),
+        };
+        self.setups.jobs.insert(space, job);
+    }
+
+    /// Starts to collect the templates that are no longer needed. Returns whether there are any.
+    fn start_collection(&mut self, space: u32) -> bool {
+        let (Some(service), Some(records)) = (self.services.get(&space), self.setups.records.get_mut(&space))
+        else {
+            return false;
+        };
+        // Without its assignments, the agent cannot tell what the instances run.
+        if !service.is_assigned() {
+            return false;
         }
-        let setup = launch.setup.unwrap_or_default();
+        let launches = || service.instances.values().filter_map(Instance::launch);
+        let started = service.instances.values().map(|instance| instance.template);
+        let used = launches().map(template::digest).chain(started).collect();
+        let garbage = find_garbage(records, &used);
+        let garbage: Records = garbage
+            .iter()
+            .filter_map(|name| records.remove_entry(name))
+            .collect();
+        if garbage.is_empty() {
+            return false;
+        }
+        // A template whose `setup` has failed keeps its downloads for the next attempt.
+        let kept = records.values().flat_map(|record| record.artifacts.clone());
+        let kept: BTreeSet<String> = kept.chain(launches().flat_map(artifact_names)).collect();
+        let has_incomplete = garbage.values().any(|record| record.state() == State::Incomplete);
+        let store = self.store.templates(space);
+        let collect = move || {
+            let collected: Vec<_> = garbage
+                .iter()
+                .map(|(name, record)| store.collect(name, record))
+                .collect();
+            artifact::trim_cache(&store.artifacts(), &kept)?;
+            collected.into_iter().collect::<std::io::Result<()>>()
+        };
+        let runner = self.runner.clone();
+        let tag = self.setup_tag(space);
         let blocking = self.env.blocking;
-        let records = self.store.setups(key.0);
-        let record = records.join(format!("{digest:016x}"));
-        async move {
-            let path = record.clone();
-            let prepare = move || {
-                if path.exists() {
-                    return Ok(true);
-                }
-                fs::create_dir_all(&records)
-                    .map_err(|error| format!("cannot create {}: {error}", records.display()))?;
-                context
-                    .write_secrets()
-                    .map_err(|error| format!("cannot write the instance's secrets: {error}"))?;
-                create_owned_directory(&paths.shared, &context.user)?;
-                create_owned_directory(&paths.data(), &context.user).map(|()| false)
-            };
-            if blocking.run(prepare).await.map_err(|error| error.to_string())?? {
-                return Ok(());
+        let collection = async move {
+            if has_incomplete {
+                runner.kill_tagged(tag).await;
             }
-            commands.kill_leftovers().await;
-            let limit = duration_or(setup.timeout_ms, DEFAULT_TIMEOUT);
-            commands.run(&setup.command, &environment, limit, |_| {}).await?;
-            let written = blocking.run(move || files::write(&record, &())).await;
-            let written = written.map_err(|error| error.to_string())?;
-            written.map_err(|error| holdfast_client::chain(&error))
-        }
+            if let Err(error) = blocking.run(collect).await.flatten() {
+                tracing::warn!(space, %error, "failed to collect a template; the agent retries when it restarts");
+            }
+            Ok(())
+        };
+        let job = Job {
+            name: None,
+            guard: None,
+            _task: self.spawn_setup_job(space, collection),
+        };
+        self.setups.jobs.insert(space, job);
+        true
+    }
+
+    fn spawn_setup_job(
+        &self,
+        space: u32,
+        work: impl Future<Output = Result<(), PrepareError>> + Send + 'static,
+    ) -> ScopedTask {
+        let events = self.events.clone();
+        ScopedTask::spawn(async move {
+            let outcome = work.await;
+            // Fails only if the agent has stopped.
+            let _ = events.send(Event::SetupFinished { space, outcome }).await;
+        })
     }
 }

@@ -31,7 +31,7 @@ const ERASE_RETRY_DELAY: Duration = Duration::from_secs(10);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Target {
     Data(u64),
-    /// `HOLDFAST_SHARED`, with the records of the setups that filled it.
+    /// The directory that all versions share, with the directories of the templates.
     Shared,
 }
 
@@ -179,7 +179,11 @@ impl Agent {
                 due.push((id, is_retained));
             }
         }
-        if service.has_shared && service.is_deleted() && service.instances.is_empty() {
+        if service.has_shared
+            && service.is_deleted()
+            && service.instances.is_empty()
+            && !self.setups.is_busy(space)
+        {
             targets.push(Target::Shared);
         }
         // If records were lost, only a driver knows which instances are still running.
@@ -246,26 +250,26 @@ impl Agent {
         if !self.volumes.erasing.insert((space, target)) {
             return;
         }
-        let (paths, setup_tag) = match target {
-            Target::Data(id) => (vec![self.store.paths(space, id).home], None),
+        let home = match target {
+            Target::Data(id) => Some(self.store.paths(space, id).home),
             Target::Shared => {
                 self.setups.reset(space);
-                // The records go first, so that none outlasts the files that it stands for.
-                let paths = vec![self.store.setups(space), self.store.paths(space, 0).shared];
-                (paths, Some(self.setup_tag(space)))
+                None
             }
         };
+        let templates = self.store.templates(space);
+        let setup_tag = home.is_none().then(|| self.setup_tag(space));
         let blocking = self.env.blocking;
         let runner = self.runner.clone();
         let erase_volume = self.erase_volume(space, target);
         self.spawn_job(async move {
-            let records = paths[0].clone();
+            let records = templates.root.clone();
             if let Some(tag) = setup_tag
                 && blocking.run(move || records.exists()).await.unwrap_or(true)
             {
                 runner.kill_tagged(tag).await;
             }
-            let erase = move || paths.iter().try_for_each(|path| volume::erase(path));
+            let erase = move || home.map_or_else(|| templates.erase(), |home| volume::erase(&home));
             let erased = match erase_volume.await {
                 Ok(()) => blocking
                     .run(erase)

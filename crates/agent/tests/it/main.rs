@@ -1,6 +1,8 @@
 //! Integration tests: a real agent and real processes, driven by a fake controller.
 
+mod artifacts;
 mod controller;
+mod disk;
 mod docker;
 mod drivers;
 mod groups;
@@ -14,4 +16,5 @@ mod restarts;
 mod roles;
 mod sandboxes;
 mod setup;
+mod templates;
 mod volumes;

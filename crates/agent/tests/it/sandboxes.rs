@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use proto::driver::driver_server::{Driver, DriverServer};
 use proto::driver::sandboxes_server::{Sandboxes, SandboxesServer};
 use proto::driver::*;
-use proto::v1::ProcessState::ProcessRunning;
+use proto::v1::ProcessState::{ProcessNotStarted, ProcessRunning};
 use proto::v1::to_host::What;
 use proto::v1::{FileTemplate, GroupAssignment, HostOrders, Probe, probe};
 use tonic::{Request, Response, Status, async_trait};
@@ -232,4 +232,18 @@ async fn external_sandbox_gets_files_and_probes_and_keeps_its_volume() {
     host.wait_for_report("it is erased", |report| (report.erased == [1]).then_some(()))
         .await;
     assert_eq!(driver.backend.lock().volume, None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sandbox_does_not_start_without_its_artifacts() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let mut host = TestHost::start().await;
+    serve(dir.path(), &mut host).await;
+    let assignment = with_launch(order(1, 1, "exec /bin/sleep 60"), |launch| {
+        launch.driver = "boxes".into();
+        launch.artifacts.push(proto::v1::Artifact::default());
+    });
+    host.assign(1, vec![assignment]);
+    let status = host.wait(1, (1, ProcessNotStarted, false)).await;
+    assert!(status.text.contains("does not support `artifacts`"), "{status:?}");
 }

@@ -7,16 +7,16 @@ use proto::v1::{Order, Setup};
 
 use crate::host::{SPACE, TestHost, is_alive, order, shell, with_launch};
 
-/// Builds an assignment whose process copies the file `runs` from the shared directory.
+/// Builds an assignment whose process copies the file `runs` from the directory that all versions share.
 fn prepared(instance: u64, incarnation: u64, script: &str, timeout_ms: u64) -> Order {
     let order = order(
         instance,
         incarnation,
-        "cp \"$HOLDFAST_SHARED/runs\" seen; exec sleep 60",
+        "cp \"$HOLDFAST_CACHE/runs\" seen; exec sleep 60",
     );
     with_launch(order, |launch| {
         launch.setup = Some(Setup {
-            command: shell(script),
+            command: shell(&format!("cd \"$HOLDFAST_CACHE\"; {script}")),
             timeout_ms,
         });
     })
@@ -37,7 +37,7 @@ async fn setup_runs_once_per_launch_spec() {
     host.assign(3, vec![prepared(4, 1, "echo b >> runs", 0)]);
     assert_eq!(host.read(4, "seen").await, "a\nb\n");
     host.delete_service().await;
-    for name in ["shared", "setups"] {
+    for name in ["shared", "templates"] {
         host.wait_until_erased(&host.config.data_dir.join(format!("{name}/{SPACE}")))
             .await;
     }
