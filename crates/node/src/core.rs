@@ -21,8 +21,9 @@ use crate::disk_guard::DiskGuard;
 use crate::error::ServerError;
 use crate::hashes::StateHashes;
 use crate::hooks::Hooks;
-use crate::key_space::{KeySpace, MapIndex};
+use crate::key_space::KeySpace;
 use crate::leaders::Leaders;
+use crate::map_index::{MapIndex, MapUpdate};
 use crate::metrics::Metrics;
 use crate::read_batch::ReadIndexBatcher;
 use crate::reads::Reads;
@@ -300,20 +301,32 @@ impl Core {
     /// Reloads the cluster map from the local meta replica. Returns the map's revision there, or 0 if there
     /// is no map yet.
     pub fn refresh_map(&self) -> Result<u64, ServerError> {
-        let Some(map) = self.read_meta(machine::record::meta::read)? else {
+        let known = self.map_index.read().map.cluster.clone();
+        let Some(update) = self.read_meta(|view| MapUpdate::read(view, known.as_ref()))? else {
             return Ok(0);
         };
-        let revision = map.cluster.as_ref().map_or(0, |cluster| cluster.map_revision);
-        let mut names = self.map_index.write();
-        if revision > names.revision() || names.map.cluster.is_none() {
-            let newest = Arc::new(MapIndex::new(map));
-            *names = newest.clone();
-            drop(names);
-            // Hooks run after the swap, so that a deleted namespace can no longer be resolved once they have
-            // cleaned up after it.
-            self.hooks().for_each(|hooks| hooks.map_changed(&newest.ids));
-            self.map_revision.send_replace(revision);
+        let revision = update.revision();
+        if matches!(update, MapUpdate::None(_)) {
+            return Ok(revision);
         }
+        let mut names = self.map_index.write();
+        match update {
+            MapUpdate::Created(cluster, created) if revision > names.revision() => {
+                Arc::make_mut(&mut names).add_created(cluster, created);
+                drop(names);
+            }
+            MapUpdate::Replaced(newest) if revision > names.revision() || names.map.cluster.is_none() => {
+                let newest = Arc::new(newest);
+                *names = newest.clone();
+                drop(names);
+                // Hooks run after the swap, so that a deleted namespace can no longer be resolved once they have
+                // cleaned up after it.
+                self.hooks().for_each(|hooks| hooks.map_changed(&newest.ids));
+            }
+            // A concurrent refresh has got at least as far.
+            _ => return Ok(revision),
+        }
+        self.map_revision.send_replace(revision);
         Ok(revision)
     }
 

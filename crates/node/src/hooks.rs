@@ -29,7 +29,8 @@ pub trait Hooks: Send + Sync {
     /// A partition's leader or term changed. `leading` says whether this node is now the leader.
     fn leadership_changed(&self, _partition: PartitionId, _leading: bool) {}
 
-    /// A newer cluster map is in use. `key_spaces` says which key space ids exist and which were deleted.
+    /// A newer cluster map is in use. `key_spaces` says which key space ids exist and which were deleted. It is
+    /// not called if the map has only gained key spaces.
     fn map_changed(&self, _key_spaces: &NamespaceIds) {}
 
     /// Fills in the feature's fields of this node's status report.

@@ -32,6 +32,7 @@ pub mod leaders;
 pub mod lifecycle;
 mod listener;
 mod locate;
+mod map_index;
 pub mod meta;
 pub mod metrics;
 mod peer_handler;

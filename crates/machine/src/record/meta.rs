@@ -19,7 +19,7 @@ pub use host::{Host, PutHost, RemoveHost, SetHostLeaving};
 pub use namespace_ids::NamespaceIds;
 pub use read::{
     cluster, guard_policies, host, hosts, namespace, namespaces, node, nodes, partition, partitions, read,
-    sites,
+    sites, visit_namespaces,
 };
 pub use site::{DeleteGuardPolicy, RemoveSite, SITE_LABEL, SetSiteDraining, Site};
 pub use slots::{SlotMap, SlotRange};

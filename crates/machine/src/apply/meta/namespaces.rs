@@ -58,18 +58,28 @@ impl Edit<'_, '_> {
             }
         }
         check_settings(request.settings.as_ref())?;
-        let namespaces = records::namespaces(&self.context.overlay)?;
+        // The records are keyed by id. An index of names would be a new record, and so a new cluster version.
+        let mut count = 0;
+        let mut has_parent = false;
+        let mut existing = None;
+        records::visit_namespaces(&self.context.overlay, |other| {
+            count += 1;
+            has_parent |= namespace == Some(other.name.as_str());
+            if other.name == *name {
+                existing.get_or_insert(other.id);
+            }
+        })?;
         if let Some(parent) = namespace
-            && !namespaces.iter().any(|existing| existing.name == parent)
+            && !has_parent
         {
             let text = format!("namespace {parent} does not exist");
             return Err(refusal(RefusalKind::NotFound, text).into());
         }
-        if let Some(existing) = namespaces.iter().find(|existing| existing.name == *name) {
+        if let Some(id) = existing {
             let text = format!("namespace {name} exists");
-            return Err(refusal_with_detail(RefusalKind::AlreadyExists, text, i64::from(existing.id)).into());
+            return Err(refusal_with_detail(RefusalKind::AlreadyExists, text, i64::from(id)).into());
         }
-        if namespaces.len() >= limits::NAMESPACES as usize {
+        if count >= limits::NAMESPACES {
             let text = format!("the cluster has {} namespaces, the limit", limits::NAMESPACES);
             return Err(refusal(RefusalKind::LimitReached, text).into());
         }

@@ -30,6 +30,14 @@ impl NamespaceIds {
         }
     }
 
+    /// Records the creation of a namespace with the next id.
+    pub fn add_created(&mut self, namespace: u32) {
+        self.live.insert(namespace);
+        if self.next != 0 {
+            self.next = self.next.max(namespace + 1);
+        }
+    }
+
     /// Whether the namespace with this id was deleted.
     pub fn is_deleted(&self, namespace: u32) -> bool {
         namespace != 0 && namespace < self.next && !self.live.contains(&namespace)

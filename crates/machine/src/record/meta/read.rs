@@ -1,5 +1,9 @@
 //! Functions that read the cluster map.
 
+use std::ops::ControlFlow;
+
+use prost::Message;
+
 use super::{Cluster, ClusterMap, Host, Namespace, Node, Partition, Site, SlotMap};
 use crate::guard::GuardPolicy;
 use crate::record::key::{self, Kind};
@@ -88,4 +92,21 @@ pub fn partitions(view: &dyn View) -> Result<Vec<Partition>, ViewError> {
 /// Reads all namespaces, sorted by id.
 pub fn namespaces(view: &dyn View) -> Result<Vec<Namespace>, ViewError> {
     read_all(view, key::family(Space::PARTITION, Kind::NamespaceEntry))
+}
+
+/// Calls `visit` for each namespace, in the order of their ids. Unlike [`namespaces`], it does not allocate for each.
+pub fn visit_namespaces(view: &dyn View, mut visit: impl FnMut(&Namespace)) -> Result<(), ViewError> {
+    let (from, to) = key::family(Space::PARTITION, Kind::NamespaceEntry);
+    let mut namespace = Namespace::default();
+    let mut decoded = Ok(());
+    view.scan(&from, &to, false, &mut |_, value| {
+        namespace.clear();
+        decoded = namespace.merge(value);
+        if decoded.is_err() {
+            return ControlFlow::Break(());
+        }
+        visit(&namespace);
+        ControlFlow::Continue(())
+    })?;
+    decoded.map_err(|error| ViewError::new(format!("cannot decode a record: {error}")))
 }
