@@ -181,7 +181,7 @@ impl ControllerLinks {
         controllers: &[String],
         links: &mut BTreeMap<String, ScopedTask>,
     ) -> Result<(), holdfast_client::Error> {
-        let mut map = self.client(controllers)?.watch_map();
+        let mut map = self.client(controllers)?.watch_map().nodes_only();
         let mut nodes = BTreeMap::new();
         let mut lookups = Vec::new();
         loop {

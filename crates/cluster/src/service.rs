@@ -7,6 +7,7 @@ mod change;
 mod inspect;
 pub(crate) mod namespace;
 mod progress;
+mod watch_nodes;
 
 use std::sync::Arc;
 
@@ -60,8 +61,13 @@ impl Cluster for ClusterService {
         into_rpc_result(inspect::map(&self.meta.core))
     }
 
-    async fn watch_map(&self, _: Request<v1::GetMapRequest>) -> RpcResult<Self::WatchMapStream> {
-        let maps = inspect::watch_map(self.meta.core.clone());
+    async fn watch_map(&self, request: Request<v1::GetMapRequest>) -> RpcResult<Self::WatchMapStream> {
+        let core = self.meta.core.clone();
+        let maps = if request.metadata().contains_key(proto::metadata::NODES_ONLY) {
+            watch_nodes::watch_nodes(core)
+        } else {
+            inspect::watch_map(core)
+        };
         Ok(Response::new(end_without_leader(
             &self.meta.core,
             PartitionId::META,

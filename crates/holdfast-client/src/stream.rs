@@ -12,11 +12,12 @@ use crate::error::{Error, ErrorKind};
 use crate::pinning::PinnedChannel;
 use crate::pool::Connection;
 use crate::retry::stub;
-use crate::{Client, v1};
+use crate::{Client, metadata, v1};
 use futures::future::BoxFuture;
 use holdfast_api::v1::cluster_client::ClusterClient;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
+use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 
 /// The delay between attempts to reopen a stream.
@@ -249,6 +250,7 @@ pub struct MapStream {
     open: Option<(Connection, Streaming<v1::Map>)>,
     /// The last revision returned, or 0 before the first.
     revision: u64,
+    nodes_only: bool,
 }
 
 impl MapStream {
@@ -257,6 +259,17 @@ impl MapStream {
             client,
             open: None,
             revision: 0,
+            nodes_only: false,
+        }
+    }
+
+    /// Requests only the nodes, and only when they change, which costs the same however many services there are. An
+    /// older controller still sends every map in full.
+    #[must_use]
+    pub fn nodes_only(self) -> MapStream {
+        MapStream {
+            nodes_only: true,
+            ..self
         }
     }
 
@@ -312,7 +325,12 @@ impl MapStream {
     async fn open_once(&self, deadline: Instant) -> Result<(Connection, Streaming<v1::Map>), Error> {
         let connection = self.client.inner.pool.pick("WatchMap", deadline).await?;
         let mut stub: ClusterClient<PinnedChannel> = stub(&connection);
-        match timeout_at(deadline, stub.watch_map(Request::new(v1::GetMapRequest {}))).await {
+        let mut request = Request::new(v1::GetMapRequest {});
+        if self.nodes_only {
+            let value = MetadataValue::from_static("true");
+            request.metadata_mut().insert(metadata::NODES_ONLY, value);
+        }
+        match timeout_at(deadline, stub.watch_map(request)).await {
             Ok(Ok(response)) => Ok((connection, response.into_inner())),
             Ok(Err(status)) => Err(self.client.handle_status("WatchMap", &connection, &status)),
             Err(_) => Err(Error::new(

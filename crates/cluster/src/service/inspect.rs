@@ -191,7 +191,11 @@ pub(super) async fn nodes(core: &Core) -> v1::ListNodesResponse {
     }
 }
 
-fn describe_nodes(core: &Core, map: &ClusterMap, observed_state: Option<&ObservedCluster>) -> Vec<v1::Node> {
+pub(super) fn describe_nodes(
+    core: &Core,
+    map: &ClusterMap,
+    observed_state: Option<&ObservedCluster>,
+) -> Vec<v1::Node> {
     let peers = core.raft().peers();
     let describe = |node: &machine::record::meta::Node| {
         let id = NodeId(node.id);

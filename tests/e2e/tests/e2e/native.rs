@@ -258,3 +258,15 @@ async fn new_namespace_is_immediately_visible_on_every_node() -> Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watch_of_the_nodes_skips_new_key_spaces() -> Result<()> {
+    let mut cluster = Cluster::start(1, 1).await?;
+    let mut maps = client(&cluster)?.watch_map().nodes_only();
+    let first = maps.next().await?;
+    assert_eq!((first.nodes.len(), first.namespaces.len()), (1, 0));
+    cluster.holdfast(0, &["namespaces", "create", "team"])?;
+    cluster.add_node()?;
+    assert_eq!(maps.next().await?.nodes.len(), 2);
+    Ok(())
+}
