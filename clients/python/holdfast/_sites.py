@@ -52,6 +52,10 @@ class SiteMethods(Transport):
         request = sites_pb2.ExplainRequest(namespace=namespace, name=name, instance=instance)
         return list(self._unary("Scheduling.Explain", request, sites_pb2.ExplainResponse).instances)
 
+    def get_capacity(self) -> sites_pb2.CapacityResponse:
+        """Returns what is pending for lack of a host, and the idle hosts. Read-only, and never partial."""
+        return self._unary("Scheduling.Capacity", sites_pb2.CapacityRequest(), sites_pb2.CapacityResponse)
+
     def rebalance(
         self,
         name: str = "",

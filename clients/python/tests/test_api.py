@@ -251,6 +251,9 @@ class ApiTest(unittest.TestCase):
         self.assertIn((name, 2), [(site.name, site.weight) for site in client.list_sites()])
         self.assertEqual([one.site for one in client.explain(name)], [name])
         self.assertFalse(client.rebalance(name, dry_run=True).moves)
+        capacity = client.get_capacity()
+        self.assertNotIn(name, [pending.service for pending in capacity.pending])
+        self.assertNotIn(name, [host.name for host in capacity.idle])
 
         self.assertIn("restart", [step.action for step in client.preview_change(name, restart=True).steps])
         client.restart_service(name)

@@ -3,6 +3,7 @@
 //! partition.
 
 mod agents;
+mod capacity;
 mod reconciler;
 mod service;
 
@@ -38,7 +39,7 @@ pub fn register(registry: &mut Registry<'_>, hub: &Arc<Hub>, authorizer: &Arc<Au
     registry.grpc(agents::server(core.clone(), services.clone(), api.clone()));
     services.metrics.register(registry.metrics());
     let state = services.clone();
-    registry.collector(move |core, page| state.metrics.collect(core, page));
+    registry.collector(move |core, page| state.metrics.collect(core, &state.hosts, page));
     registry.task(reconciler::run(core.clone(), services));
     api
 }

@@ -6,6 +6,7 @@
 //! service's partition.
 
 mod apply;
+mod capacity;
 mod change;
 mod endpoints;
 mod envoy;

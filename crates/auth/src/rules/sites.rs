@@ -31,6 +31,14 @@ fn rebalance(request: v1::RebalanceRequest) -> Demand {
     demand.unaudited_if(request.dry_run)
 }
 
+/// The response names hosts, and the services of all namespaces.
+fn capacity(_: v1::CapacityRequest) -> Demand {
+    let mut demand = on_all_services("");
+    let hosts = Permission::everywhere(Read, Hosts);
+    demand.requirements.push(Requirement::Permission(hosts));
+    demand
+}
+
 /// The preview of a specification needs what its dry run needs.
 fn preview(request: v1::PreviewChangeRequest) -> Demand {
     let mut demand = on_service(Read, Services, &request.namespace, &request.name, "");
@@ -108,6 +116,7 @@ pub(super) fn workloads() -> [(&'static str, Vec<Rule>); 2] {
     let scheduling = vec![
         service!("Explain", ExplainRequest, Read Services),
         Rule::by_request("Rebalance", rebalance).audited(),
+        Rule::by_request("Capacity", capacity),
     ];
     [
         ("holdfast.v1.Scheduling", scheduling),

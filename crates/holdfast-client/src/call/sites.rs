@@ -64,6 +64,17 @@ impl Client {
         Ok(read!(self, "Scheduling.Explain", explain, message)?.instances)
     }
 
+    /// Returns the instances that are pending for lack of a host, and the hosts that are idle, in all namespaces.
+    /// Read-only.
+    ///
+    /// # Errors
+    ///
+    /// Fails if any service cannot be read. The result is never partial.
+    pub async fn capacity(&self) -> Result<v1::CapacityResponse, Error> {
+        type Stub = v1::scheduling_client::SchedulingClient<PinnedChannel>;
+        read!(self, "Scheduling.Capacity", capacity, v1::CapacityRequest {})
+    }
+
     /// Proposes moves off overloaded hosts and, unless it is a dry run, starts a change plan in each affected
     /// service. Deduplicated.
     ///

@@ -1,4 +1,6 @@
-//! `holdfast host`: list, drain, undrain, remove.
+//! `holdfast host`: list, capacity, drain, undrain, remove.
+
+mod capacity;
 
 use super::Session;
 use super::confirm::confirm;
@@ -17,6 +19,7 @@ use std::fmt::Display;
 #[command(after_help = "\
 Examples:
   holdfast host                     list hosts
+  holdfast host capacity            show missing capacity and idle hosts
   holdfast host drain a1            move its instances to other hosts
   holdfast host remove a1           remove it permanently, after stopping its agent")]
 pub struct Args {
@@ -32,6 +35,14 @@ Examples:
   holdfast host list
   holdfast host list -o json | jq '.hosts[].labels'")]
     List,
+    /// Show the instances that are pending for lack of a host, and the hosts that are idle
+    #[command(after_help = "\
+Examples:
+  holdfast host capacity
+  holdfast host capacity -o json | jq -r '.idle[].name'
+
+An idle host has neither an instance nor a retained volume. The command fails if any service cannot be read.")]
+    Capacity,
     /// Move a host's instances to other hosts, and place no new ones on it
     #[command(after_help = "\
 Examples:
@@ -84,20 +95,23 @@ struct Removed {
 
 /// Runs the command.
 pub async fn run(session: Session, args: Args) -> Result {
-    let hosts = session.call(session.cluster.hosts()).await?;
+    let hosts = async || session.call(session.cluster.hosts()).await;
     match args.command.unwrap_or(Command::List) {
         Command::List => {
+            let hosts = hosts().await?;
             let sites = sites_of(&session, &hosts).await;
             let list = List { hosts, sites };
             session
                 .output
                 .show(&list, |output| table(output, &list.hosts, &list.sites))
         }
+        Command::Capacity => capacity::run(&session).await,
         Command::Drain { host, force } => {
+            let hosts = hosts().await?;
             set_draining(&force.apply(session), find(&hosts, &host)?, true).await
         }
-        Command::Undrain { host } => set_draining(&session, find(&hosts, &host)?, false).await,
-        Command::Remove { host, yes } => remove(&session, find(&hosts, &host)?, yes).await,
+        Command::Undrain { host } => set_draining(&session, find(&hosts().await?, &host)?, false).await,
+        Command::Remove { host, yes } => remove(&session, find(&hosts().await?, &host)?, yes).await,
     }
 }
 

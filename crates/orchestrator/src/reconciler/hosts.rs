@@ -15,6 +15,7 @@
 //! - An instance's status is taken only from the host that the records assign it to.
 
 mod connection;
+mod occupancy;
 mod report;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,6 +32,7 @@ use service_machine::{Instance, Spec};
 use tokio::time::Instant;
 
 pub use connection::HostConnection;
+pub use occupancy::Occupancy;
 pub use report::wire_action;
 use report::{ServiceReport, Usage};
 

@@ -1,5 +1,7 @@
 //! The metrics of services, change plans, the guard and mailboxes that operators alert on.
 
+mod capacity;
+
 use std::collections::BTreeMap;
 
 use entity_machine as entity;
@@ -8,8 +10,12 @@ use node::{Core, MetricsPage};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
+use proto::v1;
 use service_machine::guard::{GuardEvent, GuardEventKind};
 use service_machine::{Desired, Health, Reconcile, ServiceRecords};
+
+use super::hosts::Hosts;
+use crate::capacity::pending_instances;
 
 /// The values of the label `health`.
 const HEALTH_LABELS: [(Health, &str); 5] = [
@@ -27,6 +33,7 @@ struct Summary {
     is_halted: bool,
     /// The state of each open plan.
     plans: Vec<&'static str>,
+    pending: Vec<v1::PendingInstances>,
 }
 
 /// Metrics of the services that this node leads, and of the requests that it has served.
@@ -61,7 +68,7 @@ impl ServiceMetrics {
     }
 
     /// Writes the gauges of the services that this node still leads.
-    pub fn collect(&self, core: &Core, page: &mut MetricsPage) {
+    pub fn collect(&self, core: &Core, hosts: &Hosts, page: &mut MetricsPage) {
         let mut summaries = self.summaries.lock();
         summaries.retain(|id, _| {
             core.key_space_by_id(*id)
@@ -92,6 +99,9 @@ impl ServiceMetrics {
             .sum();
         let help = "Parked messages of the entities of the services that this node leads";
         page.gauge("holdfast_entity_parked_messages", help, parked as f64);
+        let pending = summaries.values().flat_map(|summary| &summary.pending);
+        capacity::write_pending(core, hosts, pending, page);
+        capacity::write_idle(core, hosts, page);
     }
 
     /// Updates the gauges from a service's current records.
@@ -105,6 +115,7 @@ impl ServiceMetrics {
                 .as_ref()
                 .is_some_and(|guard| !guard.halted.is_empty()),
             plans: open.map(|plan| plan.state_name()).collect(),
+            pending: pending_instances(records),
         };
         if records.service.desired() == Desired::Deleted {
             self.summaries.lock().remove(&space)

@@ -34,6 +34,10 @@ impl Scheduling for Service {
         }
         into_rpc_result(Ok(response))
     }
+
+    async fn capacity(&self, _: Request<v1::CapacityRequest>) -> RpcResult<v1::CapacityResponse> {
+        into_rpc_result(self.read_capacity().await)
+    }
 }
 
 /// A service, and the destination of each instance that is to move.

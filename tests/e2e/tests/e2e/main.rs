@@ -2,6 +2,7 @@
 
 mod bad_input;
 mod canary;
+mod capacity;
 mod changes;
 mod clients;
 mod connections;
