@@ -160,11 +160,16 @@ async fn example_is_updated_in_waves() -> Result<()> {
 async fn waves_without_instances_are_warned_of() -> Result<()> {
     let cluster = Cluster::start(1, 1).await?;
     let cli = Cli::new(&cluster.nodes[0].client)?;
-    let _hosts = deploy(&cluster, &cli).await?;
-    let _idle = Daemon::site_agent(&cluster, "n1", "north")?;
+    let file = |site: &str| {
+        format!("name = 'cache'\ncommand = 'sleep 600'\nupdate = {{ bake = '0s', waves = ['site:{site}'] }}")
+    };
+    cli.write("cache.toml", &file("west"))?;
+    cli.write("typo.toml", &file("wets"))?;
+    cli.write("idle.toml", &file("north"))?;
+    let _west = Daemon::site_agent(&cluster, "w1", "west")?;
+    cli.check("service apply cache.toml --wait", 0, &[])?;
+    let _north = Daemon::site_agent(&cluster, "n1", "north")?;
     shows(&cli, "host list", &["n1"]).await?;
-    cli.write("typo.toml", &EXAMPLE.replace("site:west", "site:wets"))?;
-    cli.write("idle.toml", &EXAMPLE.replace("site:west", "site:north"))?;
     let typo = "an update will wait at the wave `site:wets`, because site wets has no host (did you mean `site:west`?)";
     for line in [
         "service apply typo.toml --dry-run",
@@ -177,7 +182,7 @@ async fn waves_without_instances_are_warned_of() -> Result<()> {
     cli.check(
         "service apply idle.toml --dry-run",
         0,
-        &["site north is not among the service's `sites`"],
+        &["site north has no instance of the service"],
     )?;
     let correct = cli.command("service apply cache.toml --dry-run")?.output()?;
     assert_eq!(String::from_utf8(correct.stderr)?, "");

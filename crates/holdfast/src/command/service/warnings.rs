@@ -23,8 +23,6 @@ struct Sites {
     with_hosts: Option<BTreeSet<String>>,
     /// The sites of the service's instances. `None` if it has no placed instance.
     with_instances: Option<BTreeSet<String>>,
-    /// The sites to which the specification confines the service. Empty allows all.
-    allowed: BTreeSet<String>,
 }
 
 impl Sites {
@@ -39,19 +37,17 @@ impl Sites {
                 "site {site} has no host{}",
                 suggestion.unwrap_or_default()
             ))
-        } else if !self.allowed.is_empty() && !self.allowed.contains(site) {
-            Some(format!("site {site} is not among the service's `sites`"))
         } else {
             lacks(&self.with_instances).then(|| format!("site {site} has no instance of the service"))
         }
     }
 
-    /// The site that `misspelt` most likely stands for. A name that the file's `sites` repeat is taken as intended.
+    /// The site that `misspelt` most likely stands for.
     fn nearest(&self, misspelt: &str) -> Option<&str> {
-        let known = self.with_hosts.iter().flatten().chain(&self.allowed);
+        let known = self.with_hosts.iter().flatten();
         let scored = known.map(|name| (strsim::jaro(misspelt, name), name.as_str()));
         let (similarity, name) = scored.max_by(|a, b| a.0.total_cmp(&b.0))?;
-        (similarity >= MIN_SIMILARITY && name != misspelt).then_some(name)
+        (similarity >= MIN_SIMILARITY).then_some(name)
     }
 }
 
@@ -76,7 +72,6 @@ pub async fn of_empty_waves(
     let sites = Sites {
         with_hosts: hosts.map(|hosts| hosts.into_iter().filter_map(site_of).collect()),
         with_instances: (!occupied.is_empty()).then_some(occupied),
-        allowed: spec.sites.iter().map(|share| share.name.clone()).collect(),
     };
     for wave in waves {
         if let Some(problem) = sites.problem(&wave.value) {
@@ -157,12 +152,6 @@ mod tests {
             problem(&sites, "west"),
             "site west has no instance of the service"
         );
-        sites.allowed = names("east best");
-        assert_eq!(
-            problem(&sites, "west"),
-            "site west is not among the service's `sites`"
-        );
-        assert_eq!(problem(&sites, "best"), "site best has no host");
         assert_eq!(problem(&Sites::default(), "wets"), "");
     }
 }
