@@ -64,6 +64,7 @@ mod site_commands;
 mod sites;
 mod snapshot_commands;
 mod snapshots;
+mod templates;
 mod tls;
 mod traces;
 mod volumes;
