@@ -37,7 +37,7 @@ fn spellings_of_a_digest_are_one_template() {
 
 #[test]
 fn example_round_trips() {
-    let spec = super::example("artifacts.toml").spec;
+    let spec = super::with_defaults(&super::example("artifacts.toml").spec);
     let file = crate::file::File {
         name: Some("a".to_owned()),
         ..crate::file::File::from_spec(&spec)
