@@ -262,9 +262,14 @@ pub fn ready_count(view: &v1::ServiceView) -> usize {
 
 fn rolled_back(awaited: u64, desired: u64, reason: &str) -> String {
     if reason.is_empty() {
-        format!("version {awaited} was rolled back to version {desired}")
+        return format!("version {awaited} was rolled back to version {desired}");
+    }
+    let summary = format!("version {awaited} failed; rolled back to version {desired}");
+    // Do not say it twice. The reason names the stable version, which need not be the desired one.
+    if reason.starts_with(&summary) {
+        reason.to_owned()
     } else {
-        format!("version {awaited} failed; rolled back to version {desired}: {reason}")
+        format!("{summary}: {reason}")
     }
 }
 

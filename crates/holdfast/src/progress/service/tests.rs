@@ -243,6 +243,12 @@ fn the_plan_tells_of_a_rollback_that_has_already_ended() {
 }
 
 #[test]
+fn a_rollback_is_not_reported_twice() {
+    let reason = "version 2 failed; rolled back to version 1 (instance failures: 3)";
+    assert_eq!(rolled_back(2, 1, reason), reason);
+}
+
+#[test]
 fn a_held_rollback_ends_the_wait() {
     let held = |service: &mut v1::Service| {
         let status = service.status.as_mut().expect("set");
