@@ -68,10 +68,10 @@ fn reference_examples_have_every_field() {
     omitted.sort();
     omitted.dedup();
     // `exec` and `tcp` appear only in comments, because they exclude other fields, and `artifacts` because it needs a
-    // file that exists. The others are deprecated.
+    // file that exists. `gate` would hold updates without traffic. The others are deprecated.
     assert_eq!(
         omitted,
-        ["artifacts", "exec", "min_healthy_time", "spread_by", "tcp"]
+        ["artifacts", "exec", "gate", "min_healthy_time", "spread_by", "tcp"]
     );
 }
 
