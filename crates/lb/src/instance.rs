@@ -11,6 +11,7 @@ use crate::balance::{self, Candidate};
 use crate::connections::ConnectionPool;
 use crate::health::Health;
 use crate::load::InFlightGuard;
+use crate::version_load::{VersionCounters, VersionRegistry};
 
 /// Identifies an incarnation. The address is included because the service can switch traffic to another port
 /// of a running instance.
@@ -43,22 +44,45 @@ pub struct Instance {
     weight: AtomicU32,
     in_flight: Arc<AtomicU32>,
     /// Its failure history and ejection state.
-    pub health: Health,
+    pub health: Arc<Health>,
     /// Its connection pool.
-    pub connections: ConnectionPool,
+    pub connections: Arc<ConnectionPool>,
+    version: u64,
+    /// The counters of its version.
+    pub version_load: Arc<VersionCounters>,
 }
 
 impl Instance {
     /// Creates the entry for a new endpoint. `zone` is the load balancer's zone.
-    pub fn new(endpoint: &v1::Endpoint, zone: &str) -> Instance {
+    pub fn new(endpoint: &v1::Endpoint, zone: &str, versions: &VersionRegistry) -> Instance {
         Instance {
             key: InstanceKey::from_endpoint(endpoint),
             is_local: Candidate::idle(endpoint, zone).is_local,
             weight: AtomicU32::new(balance::weight(endpoint)),
             in_flight: Arc::default(),
-            health: Health::default(),
-            connections: ConnectionPool::default(),
+            health: Arc::default(),
+            connections: Arc::default(),
+            version: endpoint.version,
+            version_load: versions.counters(endpoint.version),
         }
+    }
+
+    /// Returns the entry for `version`, which can change without a restart. A new entry shares the state of this one,
+    /// whose requests in flight still count for the old version.
+    pub fn with_version(self: Arc<Self>, version: u64, versions: &VersionRegistry) -> Arc<Instance> {
+        if version == self.version {
+            return self;
+        }
+        Arc::new(Instance {
+            key: self.key.clone(),
+            is_local: self.is_local,
+            weight: AtomicU32::new(self.weight.load(Relaxed)),
+            in_flight: self.in_flight.clone(),
+            health: self.health.clone(),
+            connections: self.connections.clone(),
+            version,
+            version_load: versions.counters(version),
+        })
     }
 
     /// Returns the inputs to the balancing algorithm.

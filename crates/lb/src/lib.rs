@@ -42,6 +42,7 @@ mod table;
 mod tcp;
 mod tls;
 mod tunnel;
+mod version_load;
 mod watcher;
 
 use std::sync::Arc;
@@ -133,7 +134,8 @@ pub async fn run_monitored(
     tasks.spawn(proxy.clone().finish_orphans());
     tasks.spawn({
         let proxy = proxy.clone();
-        async move { reporter.run(&proxy.load).await }
+        let versions = proxy.table.borrow().versions.clone();
+        async move { reporter.run(&proxy.load, &versions).await }
     });
     tasks.spawn(async move { watcher.follow(&watch_client, &service).await });
 

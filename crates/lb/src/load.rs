@@ -1,4 +1,4 @@
-//! Counts requests and reports the load to the service's autoscaler.
+//! Counts requests and reports the load to the service's autoscaler and its gates on traffic.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use types::limits;
 
 use crate::open_files::WarningLimiter;
+use crate::version_load::{VersionCursor, VersionLoads, VersionRegistry};
 
 /// Counts one request as in flight until dropped.
 #[derive(Debug)]
@@ -132,8 +133,9 @@ pub struct LoadReporter {
 
 impl LoadReporter {
     /// Reports load until the future is dropped.
-    pub async fn run(self, load: &LoadCounters) {
+    pub async fn run(self, load: &LoadCounters, versions: &VersionRegistry) {
         let mut cursor = ReportCursor::default();
+        let mut version_cursor = VersionCursor::default();
         let mut ahead_ms = 0;
         let mut until_clock_sync = 0_u32;
         let mut empty = 0_u32;
@@ -153,15 +155,18 @@ impl LoadReporter {
             }
             let now_ms = self.env.clock.now_ms().wrapping_add(ahead_ms);
             let totals = load.totals();
-            let counts = cursor.pending(totals, now_ms / limits::LOAD_BUCKET_MS);
+            let bucket = now_ms / limits::LOAD_BUCKET_MS;
+            let counts = cursor.pending(totals, bucket);
+            let by_version = version_cursor.pending(versions.take(), bucket);
             let in_flight = u64::from(load.in_flight.load(Relaxed));
-            empty = if counts == Totals::default() && in_flight == 0 {
+            empty = if counts == Totals::default() && in_flight == 0 && by_version.is_empty() {
                 empty + 1
             } else {
                 0
             };
-            if empty <= MAX_EMPTY_REPORTS && self.send(counts, in_flight).await {
+            if empty <= MAX_EMPTY_REPORTS && self.send(counts, in_flight, by_version.clone()).await {
                 cursor.acknowledge(totals);
+                version_cursor.acknowledge(by_version);
             }
             until_clock_sync -= 1;
             sleep(MIN_REPORT_INTERVAL).await;
@@ -174,13 +179,14 @@ impl LoadReporter {
         Some(view.now_ms.wrapping_sub(self.env.clock.now_ms()))
     }
 
-    async fn send(&self, counts: Totals, in_flight: u64) -> bool {
+    async fn send(&self, counts: Totals, in_flight: u64, versions: VersionLoads) -> bool {
         let report = v1::LoadReport {
             reporter: self.name.clone(),
             requests: counts.requests,
             in_flight,
             latency_us: counts.latency_us,
             answered: counts.answered,
+            versions,
             ..v1::LoadReport::default()
         };
         let result = self.client.report_load(&self.service, report).await;

@@ -338,14 +338,20 @@ impl Proxy {
         let started = self.env.clock.now();
         let connections = &instance.connections;
         let address = &instance.key.address;
-        let (response, connection) = if plan.grpc {
-            connections.send_http2(&self.env, address, request).await?
+        let sent = if plan.grpc {
+            connections.send_http2(&self.env, address, request).await
         } else {
             connections
                 .send_http1(&self.env, address, plan.max_idle, request)
-                .await?
+                .await
         };
         let latency = self.env.clock.now() - started;
+        match &sent {
+            Ok((response, _)) => instance.version_load.record_response(response, latency),
+            Err(error) if is_instance_error(error) => instance.version_load.record_error(latency),
+            Err(_) => {}
+        }
+        let (response, connection) = sent?;
         self.load.answered(latency);
         self.metrics.response_seconds.observe(latency.as_secs_f64());
         match response.status() {
@@ -390,6 +396,14 @@ impl Proxy {
             let address = &instance.key.address;
             tracing::warn!(instance = id, address, %reason, "temporarily ejecting failing instance");
         }
+    }
+}
+
+/// Returns whether the instance is to blame, and neither the client nor the load balancer.
+fn is_instance_error(error: &SendError) -> bool {
+    match error {
+        SendError::Unsent(_, error) => !open_files::is_exhausted(error),
+        SendError::MaybeSent(error) => !is_client_error(error),
     }
 }
 

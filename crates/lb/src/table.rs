@@ -10,6 +10,7 @@ use holdfast_client::v1;
 use crate::affinity::BalancePolicy;
 use crate::instance::{Instance, InstanceKey};
 use crate::journal::JournalConfig;
+use crate::version_load::VersionRegistry;
 
 /// Defaults for a service that is not known yet or omits these settings. They match the controllers'
 /// defaults.
@@ -41,6 +42,8 @@ pub struct RoutingTable {
     pub drain: Duration,
     /// Journal settings, if the service has a request journal.
     pub journal: Option<JournalConfig>,
+    /// The request counters by version. All tables share them.
+    pub versions: Arc<VersionRegistry>,
 }
 
 impl RoutingTable {
@@ -56,6 +59,7 @@ impl RoutingTable {
             (None, Some(previous)) => previous.traffic.clone(),
             (traffic, _) => Arc::new(traffic.clone().unwrap_or_default()),
         };
+        let versions = previous.map_or_else(Arc::default, |previous| previous.versions.clone());
         let listed = change.endpoints.iter().map(|endpoint| &endpoint.instance);
         let changed: BTreeSet<&u64> = listed.chain(&change.gone).collect();
         let mut ready = Vec::new();
@@ -93,8 +97,8 @@ impl RoutingTable {
             .filter(|endpoint| endpoint.component == traffic.component)
         {
             let instance = match existing.remove(&InstanceKey::from_endpoint(endpoint)) {
-                Some((_, instance)) => instance,
-                None => Arc::new(Instance::new(endpoint, zone)),
+                Some((_, instance)) => instance.with_version(endpoint.version, &versions),
+                None => Arc::new(Instance::new(endpoint, zone, &versions)),
             };
             instance.update(endpoint);
             let list = if endpoint.draining {
@@ -122,6 +126,7 @@ impl RoutingTable {
             drain: Duration::from_millis(traffic.drain_ms.unwrap_or(DEFAULT_DRAIN_MS)),
             journal: traffic.journal.as_ref().and_then(JournalConfig::from_proto),
             traffic,
+            versions,
         }
     }
 
