@@ -177,6 +177,7 @@ impl Run {
             reproduce_command: command,
             store,
             site: ClientContext {
+                clock_lead_ms: Arc::default(),
                 fault_free: false,
                 env,
                 endpoints,

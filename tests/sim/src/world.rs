@@ -94,6 +94,8 @@ pub struct World {
     done: Vec<Arc<AtomicBool>>,
     clock: Arc<TrueClock>,
     skewed: bool,
+    /// See [`ClientContext::clock_lead_ms`].
+    pub(crate) clock_lead_ms: Arc<std::sync::atomic::AtomicU64>,
     /// The replicas that lost data, once a data-loss fault was injected.
     lost: Option<Vec<ReplicaId>>,
     pub(crate) links: Links,
@@ -160,6 +162,7 @@ impl World {
             done: Vec::new(),
             clock: Arc::default(),
             skewed: false,
+            clock_lead_ms: Arc::default(),
             lost: None,
             links,
             repository_link: clients_link,
@@ -339,6 +342,7 @@ impl World {
             blocking: Blocking::Inline,
         };
         let context = ClientContext {
+            clock_lead_ms: self.clock_lead_ms.clone(),
             identity: None,
             snapshots: self
                 .repository_link

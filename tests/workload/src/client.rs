@@ -1,7 +1,7 @@
 //! A workload client: connections to the controllers, request timeouts and its own random numbers.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -32,6 +32,8 @@ pub struct ClientContext {
     pub think_time_factor: u64,
     /// Whether the run injects no faults. If so, no request may time out.
     pub fault_free: bool,
+    /// How far emulated pauses have advanced the controllers' clocks beyond that of the clients, in milliseconds.
+    pub clock_lead_ms: Arc<AtomicU64>,
     /// Set to stop the clients.
     pub stop: Arc<AtomicBool>,
     /// Direct access to the snapshot repository, if the cluster has one.

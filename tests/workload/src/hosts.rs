@@ -98,6 +98,7 @@ impl Hosts {
     pub fn start(client: &Client, pool: &Pool) -> std::io::Result<Hosts> {
         let dir = create_temp_dir()?;
         let effects = Arc::<Effects>::default();
+        effects.directories.lock().clock_lead_ms = client.context.clock_lead_ms.clone();
         let ended = AgentExits::default();
         let healed = Arc::new(AtomicBool::new(client.context.fault_free));
         let mut instances = Vec::new();

@@ -4,6 +4,8 @@
 //! other controllers are blocked, and their clocks run many times faster. When the pause ends, the node's
 //! clock jumps forward by the time it missed.
 
+use std::sync::atomic::Ordering;
+
 use super::{ActiveFault, Fault, FaultTarget};
 use crate::world::World;
 use workload::random::RandomStream;
@@ -39,6 +41,13 @@ impl Fault<World> for Pause {
             skew.set_speedup((SPEEDUP - 1) * 1000);
         }
         let duration_ms = rng.between(10, 250);
+        // Counted at both ends, so that it covers a span that begins or ends within the pause.
+        let lead = move |world: &World| {
+            world
+                .clock_lead_ms
+                .fetch_add(duration_ms * (SPEEDUP - 1), Ordering::Relaxed)
+        };
+        lead(world);
         Some(ActiveFault {
             duration_ms,
             text: format!("{} ms pause of node index {node}", duration_ms * SPEEDUP),
@@ -46,6 +55,7 @@ impl Fault<World> for Pause {
                 for other in &others {
                     world.controllers[*other].skew.set_speedup(0);
                 }
+                lead(world);
                 let missed_ms = duration_ms * (SPEEDUP - 1);
                 world.controllers[node].skew.jump(missed_ms);
                 links.iter().for_each(|link| world.unblock(*link));

@@ -251,6 +251,7 @@ impl Cluster {
             blocking: Blocking::Inline,
         };
         let context = ClientContext {
+            clock_lead_ms: Arc::default(),
             identity: None,
             snapshots: None,
             env,

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::{Deserialize, Serialize};
 
@@ -22,12 +24,18 @@ pub struct Directory {
     pub used_ns: u64,
     /// When its data was found missing.
     pub erased_ns: Option<u64>,
+    /// How much more time has passed for the controllers between the two.
+    #[serde(default)]
+    pub gained_ns: u64,
 }
 
 /// The data directories of all hosts.
 #[derive(Default)]
 pub struct Directories {
-    existing: BTreeMap<PathBuf, Directory>,
+    /// See [`crate::ClientContext::clock_lead_ms`].
+    pub clock_lead_ms: Arc<AtomicU64>,
+    /// Each with the lead at its last use.
+    existing: BTreeMap<PathBuf, (Directory, u64)>,
     erased: Vec<Directory>,
 }
 
@@ -46,9 +54,13 @@ impl Directories {
             id: id.ok_or_else(|| io::Error::other(format!("unexpected data directory {path:?}")))?,
             used_ns: now_ns,
             erased_ns: None,
+            gained_ns: 0,
         };
         std::fs::write(path.join(DATA_FILE), service)?;
-        self.existing.insert(path.to_owned(), directory);
+        self.existing.insert(
+            path.to_owned(),
+            (directory, self.clock_lead_ms.load(Ordering::Relaxed)),
+        );
         Ok(())
     }
 
@@ -57,17 +69,19 @@ impl Directories {
         let missing = self
             .existing
             .extract_if(.., |path, _| !path.join(DATA_FILE).exists());
-        self.erased.extend(missing.map(|(_, directory)| Directory {
-            erased_ns: Some(now_ns),
-            ..directory
-        }));
+        self.erased
+            .extend(missing.map(|(_, (directory, lead_ms))| Directory {
+                erased_ns: Some(now_ns),
+                gained_ns: (self.clock_lead_ms.load(Ordering::Relaxed) - lead_ms) * 1_000_000,
+                ..directory
+            }));
     }
 
     /// Returns the erased and the existing directories.
     pub fn all(&self) -> Vec<Directory> {
         self.erased
             .iter()
-            .chain(self.existing.values())
+            .chain(self.existing.values().map(|(directory, _)| directory))
             .cloned()
             .collect()
     }

@@ -29,7 +29,8 @@ pub fn check(
                 volume.host == directory.host && volume.directory() == Some(directory.id)
             }
             Request::Apply(version) => version.storage.retain_ms.is_some_and(|retain_ms| {
-                directory.used_ns + retain_ms * 1_000_000 * MIN_RETAINED_PERCENT / 100 <= erased_ns
+                directory.used_ns + retain_ms * 1_000_000 * MIN_RETAINED_PERCENT / 100
+                    <= erased_ns + directory.gained_ns
             }),
             _ => false,
         });
@@ -54,7 +55,8 @@ mod tests {
 
     const SECOND_NS: u64 = 1_000_000_000;
 
-    /// Whether a request at `second` justifies erasing a directory at second 10 that was used at second 2.
+    /// Whether a request at `second` justifies erasing a directory at second 9, which is 10 for the controllers,
+    /// that was used at second 2.
     fn justifies(service: &str, request: Request, second: u64, outcome: Outcome<Response>) -> bool {
         let operation = Operation {
             client: 1,
@@ -69,7 +71,8 @@ mod tests {
             service: "web".to_owned(),
             id: 7,
             used_ns: 2 * SECOND_NS,
-            erased_ns: Some(10 * SECOND_NS),
+            erased_ns: Some(9 * SECOND_NS),
+            gained_ns: SECOND_NS,
         };
         check(&[operation], &[directory]).is_empty()
     }
@@ -107,7 +110,7 @@ mod tests {
         ));
         assert!(!justifies("web", delete("1-8", "a"), 5, done()));
         assert!(!justifies("web", delete("2-7", "b"), 5, done()));
-        assert!(justifies("web", retain(Some(8000)), 1, done()));
+        assert!(justifies("web", retain(Some(10_000)), 1, done()));
         assert!(!justifies("web", retain(Some(20_000)), 1, done()));
         assert!(!justifies("web", retain(None), 1, done()));
     }
