@@ -51,6 +51,7 @@ use crate::rejection::Rejection;
 use crate::table::RoutingTable;
 use crate::tls::TlsTerminator;
 use crate::tunnel;
+use crate::version_load::PendingAttempt;
 
 /// How long a connection may have been idle to carry a request that cannot be retried. Servers' keep-alive
 /// timeouts are at least a second.
@@ -336,6 +337,7 @@ impl Proxy {
     ) -> Result<UpstreamResponse, SendError> {
         let in_flight = instance.begin();
         let started = self.env.clock.now();
+        let attempt = PendingAttempt::new(&instance.version_load, || self.env.clock.now() - started);
         let connections = &instance.connections;
         let address = &instance.key.address;
         let sent = if plan.grpc {
@@ -345,7 +347,7 @@ impl Proxy {
                 .send_http1(&self.env, address, plan.max_idle, request)
                 .await
         };
-        let latency = self.env.clock.now() - started;
+        let latency = attempt.finish();
         match &sent {
             Ok((response, _)) => instance.version_load.record_response(response, latency),
             Err(error) if is_instance_error(error) => instance.version_load.record_error(latency),

@@ -16,6 +16,8 @@ use crate::head;
 
 /// Maximum number of versions whose counts wait for a report. Beyond it, those of the oldest are dropped.
 const MAX_UNREPORTED_VERSIONS: usize = 4 * LOAD_VERSIONS;
+/// How long an attempt must have waited for its cancellation to count as an error. It is then taken for a client's timeout.
+const MIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The gRPC status codes that map to a 5xx status: UNKNOWN, DEADLINE_EXCEEDED, UNIMPLEMENTED, INTERNAL, UNAVAILABLE
 /// and DATA_LOSS.
 const GRPC_SERVER_FAULTS: [&str; 6] = ["2", "4", "12", "13", "14", "15"];
@@ -54,6 +56,40 @@ impl VersionCounters {
             requests: errors + self.successes.swap(0, Relaxed),
             errors,
             latency_us: self.latency_us.swap(0, Relaxed),
+        }
+    }
+}
+
+/// An attempt that is waiting for its response. Dropping it means that the request was cancelled, which is all that a
+/// version that hangs ever shows.
+pub struct PendingAttempt<'a, F: Fn() -> Duration> {
+    counters: Option<&'a VersionCounters>,
+    elapsed: F,
+}
+
+impl<'a, F: Fn() -> Duration> PendingAttempt<'a, F> {
+    /// `elapsed` returns the time since the start of the attempt.
+    pub fn new(counters: &'a VersionCounters, elapsed: F) -> Self {
+        PendingAttempt {
+            counters: Some(counters),
+            elapsed,
+        }
+    }
+
+    /// Ends the wait, and returns how long it was.
+    pub fn finish(mut self) -> Duration {
+        self.counters = None;
+        (self.elapsed)()
+    }
+}
+
+impl<F: Fn() -> Duration> Drop for PendingAttempt<'_, F> {
+    fn drop(&mut self) {
+        if let Some(counters) = self.counters {
+            let latency = (self.elapsed)();
+            if latency >= MIN_TIMEOUT {
+                counters.record_error(latency);
+            }
         }
     }
 }

@@ -114,3 +114,13 @@ async fn client_that_goes_away_is_no_error() {
     assert_eq!(world.get("/").await.0, 200);
     assert_eq!(settled(&world, 1).await, (1, 0));
 }
+
+#[tokio::test(start_paused = true)]
+async fn request_that_a_client_gives_up_on_is_an_error() {
+    let world = World::new(1, v1::Traffic::default()).await;
+    set_versions(&world, &[1]).await;
+    let timeout = std::time::Duration::from_secs(2);
+    assert!(tokio::time::timeout(timeout, world.get("/wait")).await.is_err());
+    eventually("it is reported", || reported(&world, 1).errors == 1).await;
+    assert!(reported(&world, 1).latency_us >= 1_000_000);
+}
