@@ -195,6 +195,9 @@ sim-messages: deps ## simulate Raft alone, without gRPC, for ten times as long p
 	$(CARGO) build --profile sim --locked --workspace --bin sim
 	$(CARGO_TARGET_DIR)/sim/sim --messages --seeds $(SEEDS) --jobs $(JOBS)
 
+rollouts: deps ## check the invariants of rollouts on model hosts: SEEDS=0..20000 takes about ten minutes
+	HOLDFAST_SEEDS=$(SEEDS) $(CARGO) test --locked --lib -p planner $(BINARY_PACKAGES) -- rollout_model --nocapture
+
 injected-bugs: deps ## inject each known bug and check that the simulator finds it within 500 seeds
 	scripts/injected-bugs.sh
 

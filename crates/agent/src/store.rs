@@ -27,9 +27,8 @@ use crate::error::Error;
 use crate::files::{self, FileError, io_error};
 use crate::service::{Instance, Service};
 use crate::template::{self, Records, TemplateStore};
+pub use crate::volume::DATA;
 
-/// Name of the data directory within an instance's directory.
-pub const DATA: &str = "data";
 /// Name of the topology file within an instance's group directory.
 pub const TOPOLOGY: &str = "topology.json";
 /// Name of the directory of rendered files within an instance's group directory.

@@ -6,7 +6,8 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
-use crate::store::DATA;
+/// Name of the data directory within an instance's directory.
+pub const DATA: &str = "data";
 
 /// The unit of `st_blocks`.
 const BLOCK_BYTES: u64 = 512;

@@ -6,7 +6,8 @@
 //!
 //! ```text
 //! records --> waves --+--> Holds ------> the stages of each group
-//!                     +--> progress ---> PlanUpdate: next wave, blocked, done
+//!                     +--> gates ------> the next wave, approvals, evidence
+//!                     +--> progress ---> PlanUpdate: blocked, done
 //!                     `--> dag --------> what users see
 //! ```
 //!
@@ -14,17 +15,23 @@
 //! holds come from the same `waves`, and a wave is released only after the step that opens it has been committed.
 
 mod dag;
+mod gates;
 mod progress;
 #[cfg(test)]
 pub(crate) mod tests;
+mod track;
+mod traffic;
 mod waves;
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-use service_machine::change::{ChangePlan, PlanKind, PlanState};
+use service_machine::change::{ChangePlan, DesiredState, PlanKind, PlanState};
 use service_machine::{Group, Instance, InstanceIntent, InstanceState, ServiceRecords, Spec};
 
-pub use dag::{Dag, PlanStep, Proposal, StepState, dag, preview};
+use crate::reason::Reason;
+pub use dag::{Dag, PlanStep, Proposal, StepAction, StepState, dag, preview};
+pub(crate) use gates::Gates;
 use waves::Waves;
 
 /// What the plans of a service ask of one group, or of a service without components.
@@ -32,8 +39,22 @@ use waves::Waves;
 pub(crate) struct Holds {
     /// The instances that stay on their version and restart count, in ascending order.
     pub(crate) versions: Vec<u64>,
-    /// Some of them wait for a later wave or an operator, so the new version must not spread through new instances.
+    /// Whether the exposure is limited: a gate is closed, or the plan is paused. New instances then get `stable`, and the
+    /// next pass gives them the target if a wave has room.
     pub(crate) is_partial: bool,
+    /// The version of a start outside the exposure, or 0 without a rollout.
+    pub(crate) stable: u64,
+    /// The instances that have the target although no open wave has room for them, in ascending order.
+    pub(crate) excess: Vec<u64>,
+    /// Whether the exposure depends on an instance's site.
+    pub(crate) is_by_site: bool,
+    /// Whether the group takes no part in the rollout yet. Its own version may then be an abandoned target.
+    pub(crate) is_waiting: bool,
+    pub(crate) is_rollback: bool,
+    /// Whether the primary hands over its role before its turn.
+    pub(crate) demotes_primary: bool,
+    /// Whether the old instances of a blue-green update stay, because the gate on traffic has not passed.
+    pub(crate) keeps_blue: bool,
     /// The restart has been aborted: instances take the new restart count without restarting.
     pub(crate) waives_restart: bool,
     /// No instance is removed to reach a smaller size.
@@ -47,12 +68,16 @@ pub(crate) struct Holds {
 /// The plans of a service, as one pass sees them.
 pub(crate) struct Changes<'a> {
     all: &'a ServiceRecords,
-    /// The waves of each component in the open rollout plan. Empty if there is none.
+    /// See [`rollout_plan`].
+    rollout: Option<Cow<'a, ChangePlan>>,
+    /// The waves of each component in `rollout`.
     components: Vec<Waves<'a>>,
     /// See [`Holds::waives_restart`].
     pub(crate) waives_restart: bool,
     /// Whether a plan that can change the number of instances or shards is paused.
     pub(crate) keeps_size: bool,
+    /// See [`Gates::awaits_traffic`].
+    pub(crate) awaits_traffic: bool,
     pauses_drain: bool,
     /// The hosts whose drain has been aborted.
     kept_hosts: BTreeSet<u64>,
@@ -62,16 +87,17 @@ pub(crate) struct Changes<'a> {
 impl<'a> Changes<'a> {
     pub(crate) fn new(all: &'a ServiceRecords) -> Changes<'a> {
         let in_state = |state| all.plans.iter().filter(move |plan| plan.state() == state);
-        let rollout = all
-            .plans
-            .iter()
-            .find(|plan| plan.is_open() && plan.kind().is_rollout());
+        let rollout = rollout_plan(all);
         Changes {
             all,
-            components: rollout.map_or_else(Vec::new, |plan| waves::derive(all, plan)),
+            components: rollout
+                .as_ref()
+                .map_or_else(Vec::new, |plan| waves::derive(all, plan)),
+            rollout,
             waives_restart: waives_restart(all),
             keeps_size: in_state(PlanState::Paused)
                 .any(|plan| !matches!(plan.kind(), PlanKind::Drain | PlanKind::Rebalance)),
+            awaits_traffic: false,
             pauses_drain: in_state(PlanState::Paused).any(|plan| plan.kind() == PlanKind::Drain),
             kept_hosts: in_state(PlanState::Aborted)
                 .flat_map(|plan| plan.progress.hosts.iter().copied())
@@ -80,34 +106,64 @@ impl<'a> Changes<'a> {
         }
     }
 
-    fn shard(&self, group: Option<&Group>) -> Option<&waves::Shard<'a>> {
-        let (name, number) = group.map_or(("", 0), |group| (group.id.component.as_str(), group.id.shard));
-        let shards = &self.components.iter().find(|waves| waves.name == name)?.shards;
-        let index = shards.binary_search_by_key(&number, |shard| shard.number);
-        shards.get(index.ok()?)
+    /// Keeps the target from every instance that does not have it yet.
+    pub(crate) fn halt(&mut self) {
+        self.components.iter_mut().for_each(Waves::halt);
     }
 
-    /// Whether a group may begin its rollout. `None` if no plan decides that.
+    /// The newest paused plan.
+    pub(crate) fn paused(&self) -> Option<Reason> {
+        let paused = self
+            .all
+            .plans
+            .iter()
+            .rfind(|plan| plan.state() == PlanState::Paused);
+        paused.map(|plan| Reason::ChangePaused(plan.id))
+    }
+
+    fn component(&self, group: Option<&Group>) -> Option<&Waves<'a>> {
+        let name = group.map_or("", |group| group.id.component.as_str());
+        self.components.iter().find(|waves| waves.name == name)
+    }
+
+    /// Whether a group may begin its rollout. `None` if it is not one of the desired shards.
     pub(crate) fn may_begin(&self, group: &Group) -> Option<bool> {
-        let mut stale = self.shard(Some(group))?.stale().peekable();
+        let mut stale = self
+            .component(Some(group))?
+            .shard(group.id.shard)?
+            .stale()
+            .peekable();
         Some(stale.peek().is_none() || stale.any(|member| !member.is_held))
     }
 
-    /// The holds of a group, or with `None` of a service without components.
-    pub(crate) fn holds(&self, group: Option<&Group>) -> Holds {
-        let shard = self.shard(group);
-        let held = shard
-            .iter()
-            .flat_map(|shard| shard.stale())
-            .filter(|member| member.is_held);
+    /// The holds of a group, or with `None` of a service without components. `is_behind` says whether the group stays on an
+    /// earlier version in this pass.
+    pub(crate) fn holds(&self, group: Option<&Group>, is_behind: bool) -> Holds {
         let mut holds = Holds {
-            versions: held.map(|member| member.instance.id).collect(),
-            is_partial: shard.is_some_and(|shard| shard.is_partial),
             waives_restart: self.waives_restart,
             keeps_size: self.keeps_size,
             ..Holds::default()
         };
-        holds.versions.sort_unstable();
+        if let Some(waves) = self.component(group) {
+            let number = group.map_or(0, |group| group.id.shard);
+            for member in waves.shard(number).into_iter().flat_map(|shard| &shard.members) {
+                holds
+                    .versions
+                    .extend((member.is_stale && member.is_held).then_some(member.instance.id));
+                holds
+                    .excess
+                    .extend((member.has_target() && !member.is_exposed).then_some(member.instance.id));
+            }
+            holds.versions.sort_unstable();
+            holds.excess.sort_unstable();
+            holds.stable = waves.stable;
+            holds.demotes_primary = waves.yielding == Some(number);
+            holds.keeps_blue = self.awaits_traffic && waves.is_gated;
+            holds.is_partial = waves.is_partial || is_behind;
+            holds.is_by_site = waves.own.is_by_site();
+            holds.is_waiting = is_behind || (waves.is_partial && number >= waves.desired_shards);
+            holds.is_rollback = self.rollout.as_ref().is_some_and(|plan| plan.is_rollback);
+        }
         if self.pauses_drain || !self.kept_hosts.is_empty() || self.rebalance.is_some() {
             for instance in instances_of(self.all, group) {
                 if self.pauses_drain || self.kept_hosts.contains(&instance.host) {
@@ -121,6 +177,45 @@ impl<'a> Changes<'a> {
         }
         holds
     }
+}
+
+/// The open plan of an update or a restart. One that began below cluster version 14 may have none, and then gets a plan
+/// that is never stored.
+fn rollout_plan(all: &ServiceRecords) -> Option<Cow<'_, ChangePlan>> {
+    if let Some(stored) = all
+        .plans
+        .iter()
+        .find(|plan| plan.is_open() && plan.kind().is_rollout())
+    {
+        return Some(Cow::Borrowed(stored));
+    }
+    let service = &all.service;
+    let to = DesiredState::of(service);
+    let holders = all.instances.iter().filter(|instance| instance.holds_ordinal());
+    let instances = holders.map(|instance| (instance.version, instance.restarts));
+    let groups = all.groups.values().map(|group| (group.version, group.restarts));
+    let oldest = instances
+        .chain(groups)
+        .filter(|found| *found != (to.version, to.restarts))
+        .min();
+    let stable = service.status.last_good;
+    let (version, restarts) =
+        oldest.or((stable != 0 && stable != to.version).then_some((stable, to.restarts)))?;
+    let mut plan = ChangePlan::new(
+        PlanKind::Update,
+        DesiredState {
+            version,
+            restarts,
+            ..to
+        },
+        to,
+    );
+    plan.is_rollback = service
+        .status
+        .rollout
+        .as_ref()
+        .is_some_and(|rollout| rollout.is_rollback);
+    Some(Cow::Owned(plan))
 }
 
 /// Whether the plan that requested the latest restart has been aborted.
@@ -162,7 +257,7 @@ fn is_up(instance: &Instance) -> bool {
 }
 
 /// Whether an instance has given up its ordinal, and the planner has yet to stop and delete it.
-fn is_leaving(instance: &Instance) -> bool {
+pub(crate) fn is_leaving(instance: &Instance) -> bool {
     !instance.holds_ordinal() && !matches!(instance.state(), InstanceState::Lost | InstanceState::Quarantined)
 }
 

@@ -11,7 +11,7 @@
 mod order;
 mod summary;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,7 +21,8 @@ use service_machine::{
     Desired, Group, GroupId, Instance, InstanceState, Service, ServiceRecords, Spec, Version, Volume,
 };
 
-use crate::change::{Changes, Holds};
+use crate::change::Holds;
+use crate::driver::{Outcome, Pass, Snapshot};
 use crate::services::permits::{self, PermitQueue};
 use crate::services::sites::SiteCounts;
 use crate::services::volumes::plan_volumes;
@@ -106,10 +107,19 @@ impl ComponentPlanner {
         let mut hosts = input.hosts;
         self.detect_changes(all, &hosts);
         count_instances(all, &mut hosts);
-        let changes = Changes::new(all);
-        let mut created = order::missing_groups(all, spec, wall_ms);
+        let snapshot = Snapshot {
+            all,
+            spec,
+            limits,
+            now_ms,
+            wall_ms,
+        };
+        let mut status = summary::health(snapshot);
+        let pass = Pass::begin(snapshot, &hosts, &mut status);
+        let changes = &pass.changes;
+        let mut created = order::missing_groups(snapshot);
         created.retain(|_| !changes.keeps_size);
-        let directives = order::directives(all, spec, &created, &changes, wall_ms);
+        let directives = order::directives(snapshot, &created, changes);
         if self.planned.len() > directives.len() {
             self.planned.retain(|id, _| all.groups.contains_key(id));
         }
@@ -130,9 +140,7 @@ impl ComponentPlanner {
                 gate: &mut gate,
                 sites: &sites,
             };
-            let result = plan_one(
-                all, group, directive, &mut hosts, now_ms, wall_ms, limits, service,
-            );
+            let result = plan_one(snapshot, group, directive, &mut hosts, service);
             self.waiting.update(&group.id, result.denied, now_ms, &mut plan);
             let resync_ms = if group.status.reason.is_empty() {
                 u64::MAX
@@ -157,10 +165,19 @@ impl ComponentPlanner {
         self.changed
             .retain(|id| all.groups.contains_key(id) || created.iter().any(|group| group.id == *id));
         plan_volumes(all, &hosts, now_ms, &mut plan);
-        let step = summary::plan_service(all, spec, now_ms, wall_ms, &mut plan);
-        changes.advance(&hosts, now_ms, wall_ms, limits, true, &mut plan);
+        let step = summary::advance(snapshot, &mut status, &mut plan);
+        let problems = Vec::from_iter(summary::problem(all));
+        let plan = pass.finish(
+            &hosts,
+            Outcome {
+                status,
+                step,
+                plan,
+                problems,
+            },
+        );
         self.hosts = hosts;
-        plan.with_step(all, step)
+        plan
     }
 
     /// Returns the groups that have to be planned now, the most urgent first, and schedules a pass for the others.
@@ -265,15 +282,19 @@ fn count_instances(all: &ServiceRecords, hosts: &mut BTreeMap<u64, ObservedHost>
 
 /// Plans one group, and deducts the instances that it starts from their hosts, for the groups that follow.
 fn plan_one(
-    all: &ServiceRecords,
+    snapshot: Snapshot<'_>,
     group: &Group,
     directive: &Directive,
     hosts: &mut BTreeMap<u64, ObservedHost>,
-    now_ms: u64,
-    wall_ms: u64,
-    limits: &ServiceLimits,
     service: ServiceContext<'_>,
 ) -> ServicePlan {
+    let Snapshot {
+        all,
+        limits,
+        now_ms,
+        wall_ms,
+        ..
+    } = snapshot;
     let records = group_records(all, group, directive);
     let report = |instance: &Instance| {
         let report = hosts.get(&instance.host)?.report.instances.get(&instance.id)?;
@@ -293,7 +314,10 @@ fn plan_one(
             .is_some_and(|old| old.incarnation != next.incarnation)
     };
     for started in plan.groups.iter().flat_map(|step| &step.instances).filter(starts) {
-        if let Some((host, spec)) = hosts.get_mut(&started.host).zip(records.spec()) {
+        if let Some((host, spec)) = hosts
+            .get_mut(&started.host)
+            .zip(records.part(started.version, ""))
+        {
             let launch = spec.launch_for(started.ordinal);
             host.load += 1;
             host.starting += 1;
@@ -319,13 +343,25 @@ fn group_records(all: &ServiceRecords, group: &Group, directive: &Directive) -> 
     let numbers: BTreeSet<u64> = instances
         .iter()
         .map(|instance| instance.version)
-        .chain([directive.version])
+        .chain([directive.version, directive.holds.stable])
         .collect();
     let version = |number: u64| {
         let spec: &Spec = all.part(number, &group.id.component)?;
+        // A group that is waiting for its turn keeps its template, but not its settings. Its members were started for its
+        // roles, so those wait too, and with them a size that they rule out.
+        let desired = all
+            .part(all.service.version, &group.id.component)
+            .filter(|desired| {
+                let acks = spec.roles.as_ref().map_or(0, |roles| roles.acks);
+                number == directive.version && directive.holds.is_waiting && desired.scaling.min > acks
+            });
+        let with_settings = desired.map(|desired| Spec {
+            roles: spec.roles.clone(),
+            ..desired.part_with_template_of(spec)
+        });
         Some(Version {
             number,
-            spec: spec.clone(),
+            spec: with_settings.unwrap_or_else(|| spec.clone()),
             ..Version::default()
         })
     };

@@ -9,10 +9,15 @@
 pub mod balance;
 pub mod change;
 pub mod components;
+mod driver;
 pub mod entities;
 pub mod input;
 pub mod membership;
 pub mod placement;
+mod reason;
+mod rollout;
+#[cfg(test)]
+mod rollout_model;
 pub mod services;
 pub mod snapshots;
 #[cfg(test)]

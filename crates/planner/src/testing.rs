@@ -1,8 +1,11 @@
 //! Shared test fixture: an in-memory partition driven by the real state machine.
 
-use machine::command::{BATCH_FORMAT, Batch};
+pub mod agent;
+
+use machine::command::{Batch, batch_format};
 use machine::outcome::CommandResult;
 use machine::{Command, LogPosition, MemView};
+use types::epoch::{CLUSTER_VERSION, ClusterVersion};
 
 /// The state of one partition.
 #[derive(Default)]
@@ -12,6 +15,8 @@ pub struct Partition {
     index: u64,
     /// Number of commands that skip the invariant check between two that run it.
     pub skipped_checks: u64,
+    /// The cluster version, if it is not the newest. A command that needs a later one fails the test.
+    pub version: Option<ClusterVersion>,
 }
 
 impl Partition {
@@ -25,8 +30,18 @@ impl Partition {
     /// `skipped_checks`.
     pub fn apply(&mut self, clock_ms: u64, command: Command) -> Option<CommandResult> {
         self.index += 1;
+        let version = self.version.unwrap_or(CLUSTER_VERSION);
+        if self.version.is_some() {
+            let properties = service_machine::MACHINE
+                .properties(&command)
+                .expect("the command is known");
+            assert!(
+                properties.min_cluster_version <= version,
+                "{command:?} needs a later cluster version"
+            );
+        }
         let batch = Batch {
-            format: BATCH_FORMAT,
+            format: batch_format(version),
             clock_ms,
             wall_ms: clock_ms,
             commands: vec![command],

@@ -19,13 +19,14 @@ use std::rc::Rc;
 use bytes::Bytes;
 use types::limits;
 
+use crate::change::{ChangePlan, PlanKind, PlanState};
 use crate::guard::Initiator;
 use crate::record::SERVICE;
 use crate::{Change, Event, Family, Service, ServiceCommand, Spec, read, truncate_text};
 use guard::GuardEdit;
 use machine::apply::kv_write::Write;
 use machine::apply::{CommandError, Context, refusal, refusal_with_detail};
-use machine::command::{DeleteRangeRequest, PutRequest};
+use machine::command::{DeleteRangeRequest, PutRequest, ROLLOUTS_FORMAT};
 use machine::outcome::{Allocated, CommandResult, Effect, Refusal, RefusalKind};
 use machine::record::{Space, encode};
 use machine::view::ViewError;
@@ -161,6 +162,41 @@ impl Edit<'_, '_> {
         let spec = version.map(|version| Rc::new(version.spec));
         self.specs.insert(number, spec.clone());
         Ok(spec)
+    }
+
+    /// Whether the log has reached [`ROLLOUTS_FORMAT`].
+    fn has_rollouts(&self) -> bool {
+        self.context.state.format >= ROLLOUTS_FORMAT
+    }
+
+    /// Whether `spec` has the stable template.
+    fn is_stable(&mut self, spec: &Spec) -> Result<bool, ViewError> {
+        let stable = self.spec(self.service.status.last_good)?;
+        Ok(stable.is_some_and(|stable| spec.has_template_of(&stable)))
+    }
+
+    /// Whether the service has a stable template, and `spec` has another. Never true before [`ROLLOUTS_FORMAT`].
+    fn is_unproven(&mut self, spec: &Spec) -> Result<bool, ViewError> {
+        Ok(self.has_rollouts() && self.service.status.last_good != 0 && !self.is_stable(spec)?)
+    }
+
+    /// Whether the command has made a version desired that is or was stable, and whose template was not desired before.
+    fn is_rollback(&mut self) -> Result<bool, CommandError> {
+        let from = self.stored.as_ref().map_or(0, |stored| stored.version);
+        let old = require_found("version", from, self.spec(from))?;
+        let new = self.desired_spec()?;
+        Ok(!new.has_template_of(&old) && (self.is_stable(&new)? || self.was_stable(from)?))
+    }
+
+    /// Whether the desired version has been stable before, so that returning to it from version `from` needs no waves.
+    fn was_stable(&self, from: u64) -> Result<bool, CommandError> {
+        let version = self.service.version;
+        // A later version may be new, or may have failed before `unproven` was recorded.
+        let has_completed = |plan: &ChangePlan| {
+            plan.to.version == version && plan.kind() == PlanKind::Update && plan.state() == PlanState::Done
+        };
+        Ok(!self.service.unproven.contains(&version)
+            && (version < from || self.plans()?.iter().any(has_completed)))
     }
 
     /// The spec of the desired version of an existing service.

@@ -11,12 +11,38 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::guard::{Initiator, action};
+use super::policy::GuardPolicy;
 use super::reason::ReasonKind;
 use super::record::Service;
 use super::spec::Spec;
 
 /// The key range of all [`ChangePlan`] records: inclusive start, exclusive end.
 pub const PLANS: (&[u8], &[u8]) = (b"change/", b"change0");
+
+/// The key of the canary in [`Progress::waves`] and [`ChangePlan::approved`]. The service's own waves have the name of
+/// their component, which contains no colon.
+pub const CANARY_TRACK: &str = ":canary";
+
+/// The start of the keys of policies' waves.
+const POLICY_TRACK: &str = ":policy:";
+
+/// The key of a policy's waves in a component. It changes with the waves, so that their progress starts again.
+pub fn policy_track(policy: &GuardPolicy, component: &str) -> String {
+    let encoded = policy
+        .waves
+        .iter()
+        .flat_map(prost::Message::encode_length_delimited_to_vec);
+    // FNV-1a.
+    let hash = encoded.fold(0x811C_9DC5_u32, |hash, byte| {
+        (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193)
+    });
+    format!("{POLICY_TRACK}{}:{hash:08x}:{component}", policy.name)
+}
+
+/// Whether an approval under this key must come from a second principal.
+pub(crate) fn is_policy_track(key: &str) -> bool {
+    key.starts_with(POLICY_TRACK)
+}
 
 /// A change to a service, in progress or ended.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -46,7 +72,7 @@ pub struct ChangePlan {
     /// A rollback has no waves and cannot be aborted.
     #[prost(bool, tag = "10")]
     pub is_rollback: bool,
-    /// The index of the last approved wave, by component.
+    /// The index of the last approved wave, by the keys of [`Progress::waves`].
     #[prost(btree_map = "string, uint32", tag = "11")]
     pub approved: BTreeMap<String, u32>,
     /// For a rebalance, the destination host by instance id.
@@ -57,6 +83,9 @@ pub struct ChangePlan {
     /// Partition clock at which it began, or was last resumed or approved.
     #[prost(uint64, tag = "14")]
     pub resumed_ms: u64,
+    /// The subjects that have changed the template since the stable one. They cannot give a policy's approval.
+    #[prost(string, repeated, tag = "15")]
+    pub authors: Vec<String>,
 }
 
 /// The fields of [`Service`] whose change opens a plan.
@@ -73,10 +102,10 @@ pub struct DesiredState {
 /// The part of a plan that the planner writes.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Progress {
-    /// The index of the current wave, by component. A missing entry means 0.
+    /// The index of the current wave, by component, [`CANARY_TRACK`] or [`policy_track`]. A missing entry means 0.
     #[prost(btree_map = "string, uint32", tag = "1")]
     pub waves: BTreeMap<String, u32>,
-    /// The components whose current wave is waiting for an approval.
+    /// The keys of `waves` whose current wave is waiting for an approval.
     #[prost(string, repeated, tag = "2")]
     pub unapproved: Vec<String>,
     /// What the plan is waiting for, or why it ended.
@@ -282,13 +311,14 @@ impl ChangePlan {
 /// The open plan on whose behalf the planner performs one of the guard's actions.
 pub fn plan_for<'a>(plans: &'a [ChangePlan], action: &str) -> Option<&'a ChangePlan> {
     let mut open = plans.iter().rev().filter(|plan| plan.is_open());
-    let is_part_of_rollout = [action::UPDATE, action::RESTART, action::SCALE].contains(&action);
+    let is_part_of_rollout =
+        [action::UPDATE, action::ROLLBACK, action::RESTART, action::SCALE].contains(&action);
     let exact = open.clone().find(|plan| plan.kind().action() == action);
     exact.or_else(|| open.find(|plan| is_part_of_rollout && plan.kind().is_rollout()))
 }
 
 impl Spec {
-    /// Whether the service's changes are plans even if no cluster policy applies to it.
+    /// Whether the service's scaling and drains are plans too, even if no cluster policy applies to it.
     pub fn has_change_plans(&self) -> bool {
         let is_stateful = |spec: &Spec| spec.volume.is_some() || spec.roles.is_some();
         let mut parts = self.components.iter().map(|component| &component.spec);

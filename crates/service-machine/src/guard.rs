@@ -144,7 +144,7 @@ pub fn actions_between(old: &Spec, new: &Spec) -> Vec<&'static str> {
 
 impl GuardState {
     /// The policies of a service whose desired spec is `spec`.
-    pub(crate) fn policies_with(&self, spec: &Spec) -> Vec<GuardPolicy> {
+    pub fn policies_with(&self, spec: &Spec) -> Vec<GuardPolicy> {
         let concurrency = spec.plan.as_ref().and_then(|plan| plan.concurrency);
         let implicit = concurrency.map(|budgets| GuardPolicy {
             name: CONCURRENCY_POLICY.to_owned(),

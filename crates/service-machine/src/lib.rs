@@ -33,6 +33,7 @@ pub mod schedule;
 pub mod secret;
 pub mod spec;
 pub mod state;
+mod template;
 pub mod validation;
 pub mod volume;
 pub mod workload;

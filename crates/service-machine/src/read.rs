@@ -117,6 +117,9 @@ pub fn refresh(
     if records.guard.is_some() {
         records.guard = guard(view, space)?;
     }
+    if step.step.keeps_settings {
+        records.versions = versions(view, space)?;
+    }
     if !step.plans.is_empty() || step.step.version != 0 {
         records.plans = plans(view, space)?;
     }
@@ -207,7 +210,7 @@ fn one<M: prost::Message + Default>(
 }
 
 /// Reads all records of a family.
-pub(crate) fn all<M: prost::Message + Default>(
+pub fn all<M: prost::Message + Default>(
     view: &dyn View,
     space: Space,
     family: Family,

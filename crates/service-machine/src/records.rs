@@ -78,6 +78,21 @@ impl ServiceRecords {
         timed.min_by_key(|operation| operation.deadline_ms)
     }
 
+    /// The spec of the stable version, if there is one.
+    pub fn stable_spec(&self) -> Option<&Spec> {
+        self.version(self.service.status.last_good)
+            .map(|version| &version.spec)
+    }
+
+    /// Whether the desired version has the stable template.
+    pub fn is_proven(&self) -> bool {
+        self.service.version == self.service.status.last_good
+            || self
+                .spec()
+                .zip(self.stable_spec())
+                .is_some_and(|(desired, stable)| desired.has_template_of(stable))
+    }
+
     /// The spec of the desired version.
     pub fn spec(&self) -> Option<&Spec> {
         self.version(self.service.version).map(|version| &version.spec)
@@ -109,6 +124,13 @@ impl Instance {
             state => state == InstanceState::Quarantined,
         };
         self.intent() != InstanceIntent::Gone && !is_replaced
+    }
+
+    /// Whether it is ready, is not about to go offline, and its host is not known to be unreachable.
+    pub fn is_serving(&self) -> bool {
+        self.state() == InstanceState::Ready
+            && self.intent() != InstanceIntent::Offline
+            && self.unreachable_since_ms == 0
     }
 
     /// Whether its host was lost while stopping it. Such an instance keeps the cause of that stop, which remains in

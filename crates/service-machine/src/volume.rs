@@ -134,6 +134,8 @@ pub struct DesiredChange<'a> {
     pub scaled: Option<u32>,
     /// Whether all instances are restarted.
     pub restarts: bool,
+    /// Whether an earlier change is still replacing instances, and would continue with the new strategy.
+    pub is_updating: bool,
 }
 
 impl DesiredChange<'_> {
@@ -170,7 +172,9 @@ impl DesiredChange<'_> {
         }
         let count = self.scaled.unwrap_or(new.scaling.min) as usize;
         let has_copies = new.is_replicated() && group.len() > 1 && count > 0;
-        let restarts = self.restarts || new.restarts_any(old);
+        let has_new_strategy =
+            new.update.mode != old.update.mode || new.update.max_surge > old.update.max_surge;
+        let restarts = self.restarts || new.restarts_any(old) || (self.is_updating && has_new_strategy);
         let election = |spec: &Spec| spec.roles.as_ref().map(|roles| roles.election);
         if new.volume.is_none() {
             old.volume.as_ref().map(|_| "removing `volume`")

@@ -71,7 +71,14 @@ fn reference_examples_have_every_field() {
     // file that exists. `gate` would hold updates without traffic. The others are deprecated.
     assert_eq!(
         omitted,
-        ["artifacts", "exec", "gate", "min_healthy_time", "spread_by", "tcp"]
+        [
+            "artifacts",
+            "exec",
+            "gate",
+            "min_healthy_time",
+            "spread_by",
+            "tcp"
+        ]
     );
 }
 

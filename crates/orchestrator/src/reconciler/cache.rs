@@ -17,7 +17,9 @@ use prost::Message;
 use service_machine::group::GROUPS;
 use service_machine::guard::{GUARD, GuardState};
 use service_machine::record::SERVICE;
-use service_machine::{Family, Group, GroupId, GroupStep, Reconcile, Service, ServiceRecords, read};
+use service_machine::{
+    EntitySchemas, Family, Group, GroupId, GroupStep, Reconcile, Service, ServiceRecords, read,
+};
 use tokio::task::JoinHandle;
 
 use super::assignments::{GroupExcerpt, other_affected_hosts, used_hosts};
@@ -64,7 +66,16 @@ impl ServiceCache {
             && step.as_ref().is_none_or(|step| step.step.version == 0);
         if !is_current {
             let Some(changed) = self.changed_groups(view, space, revision)? else {
-                return Ok(read::service_records(view, space)?.map(|records| ServiceCache {
+                let mut records = read::service_records(view, space)?;
+                if let Some(records) = records.as_mut().filter(|records| {
+                    records
+                        .versions
+                        .iter()
+                        .any(|version| version.spec.entities.is_some())
+                }) {
+                    records.schemas = entity_schemas(view, space)?;
+                }
+                return Ok(records.map(|records| ServiceCache {
                     used_hosts: used_hosts(&records),
                     records,
                     revision,
@@ -160,6 +171,22 @@ impl ServiceCache {
         Ok(service.as_ref() == Some(old)
             && read::guard(view, space)?.map(rules) == self.records.guard.clone().map(rules))
     }
+}
+
+/// Reads which schemas an application's entities have, and which its members can read.
+fn entity_schemas(view: &dyn View, space: Space) -> Result<EntitySchemas, ViewError> {
+    let mut schemas = EntitySchemas {
+        stored: entity_machine::read::usage(view, space)?.schemas,
+        ..EntitySchemas::default()
+    };
+    for (kind, schema) in entity_machine::read::members(view, space)?
+        .into_iter()
+        .flat_map(|member| member.schemas)
+    {
+        let newest = schemas.declared.entry(kind).or_default();
+        *newest = schema.max(*newest);
+    }
+    Ok(schemas)
 }
 
 /// A step that names these groups, and nothing else.

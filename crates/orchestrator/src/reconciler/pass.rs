@@ -37,7 +37,7 @@ use service_machine::guard::{Initiator, class};
 use service_machine::{Phase, ServiceCommand, ServiceRecords, Step, Version};
 use tokio::task::JoinHandle;
 use types::PartitionId;
-use types::epoch::{SITES_SINCE, VOLUMES_SINCE};
+use types::epoch::{ROLLOUTS_SINCE, SITES_SINCE, VOLUMES_SINCE};
 use types::id::journal_namespace;
 use types::injected_bug::{self, InjectedBug};
 
@@ -319,6 +319,7 @@ impl ReconcilePass<'_> {
         ServiceLimits {
             volumes: self.core.map().version() >= VOLUMES_SINCE,
             sites: self.core.map().version() >= SITES_SINCE,
+            rollouts: self.core.map().version() >= ROLLOUTS_SINCE,
             ..ServiceLimits::default()
         }
     }

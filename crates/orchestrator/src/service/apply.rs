@@ -147,12 +147,14 @@ impl Service {
         scaled: Option<u32>,
         restarts: bool,
     ) -> Result<(), ServerError> {
+        let status = &records.service.status;
         let abandonment = records.spec().filter(|_| !self.force).and_then(|old| {
             DesiredChange {
                 old,
                 new,
                 scaled,
                 restarts,
+                is_updating: status.last_good != 0 && (status.rollout.is_some() || !records.is_proven()),
             }
             .abandonment(&records.instances)
         });

@@ -5,7 +5,7 @@ use futures::{StreamExt, TryStreamExt};
 use machine::outcome::RefusalKind;
 use node::rpc::{RpcResult, into_rpc_result};
 use node::{KeySpace, ServerError};
-use planner::change::{Dag, PlanStep, Proposal, StepState};
+use planner::change::{Dag, PlanStep, Proposal, StepAction, StepState};
 use proto::v1;
 use proto::v1::changes_server::Changes;
 use service_machine::change::{ChangePlan, ControlPlan, PLANS, PlanControl, PlanKind, PlanState};
@@ -19,7 +19,17 @@ use crate::reconciler::wire::transcode;
 use crate::service_name;
 
 fn describe_step(step: PlanStep) -> v1::ChangeStep {
-    let action = v1::StepAction::from_name(step.action);
+    let action = match step.action {
+        StepAction::Restart => v1::StepAction::Restart,
+        StepAction::Switchover => v1::StepAction::Switchover,
+        StepAction::Add => v1::StepAction::Add,
+        StepAction::Remove => v1::StepAction::Remove,
+        StepAction::Move => v1::StepAction::Move,
+        StepAction::AddShard => v1::StepAction::AddShard,
+        StepAction::RemoveShard => v1::StepAction::RemoveShard,
+        StepAction::HealthGate => v1::StepAction::HealthGate,
+        StepAction::Approval => v1::StepAction::Approval,
+    };
     let state = match step.state {
         StepState::Waiting => v1::StepState::Waiting,
         StepState::Running => v1::StepState::Running,
@@ -27,7 +37,7 @@ fn describe_step(step: PlanStep) -> v1::ChangeStep {
     };
     v1::ChangeStep {
         id: step.id,
-        action: step.action.to_owned(),
+        action: step.action.name().to_owned(),
         step_action: action.into(),
         target: step.target,
         component: step.component,

@@ -3,13 +3,14 @@
 //! An edge is an order that execution guarantees. Steps without a path between them may run concurrently, within
 //! the limits. Gates join the waves, so the number of edges is linear in the number of steps.
 
+mod limits;
 mod restarts;
 
 use std::collections::BTreeMap;
 
 use service_machine::change::{ChangePlan, DesiredState, PlanKind};
 use service_machine::group::Stage;
-use service_machine::policy::Budgets;
+use service_machine::guard::Initiator;
 use service_machine::workload::hook;
 use service_machine::{
     Group, GroupId, Instance, InstanceIntent, ServiceRecords, Spec, Version, instance_name,
@@ -33,8 +34,8 @@ pub struct Dag {
 pub struct PlanStep {
     /// Position in [`Dag::steps`], starting at 1.
     pub id: u32,
-    /// What it does, such as `restart` or `health-gate`.
-    pub action: &'static str,
+    /// What it does.
+    pub action: StepAction,
     /// The instance, shard or wave that it acts on.
     pub target: String,
     /// Empty for a service without components.
@@ -51,6 +52,30 @@ pub struct PlanStep {
     pub after: Vec<u32>,
     /// How far it is.
     pub state: StepState,
+}
+
+/// What a step does.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum StepAction {
+    /// Restarts or replaces an instance.
+    #[default]
+    Restart,
+    /// Makes a replica the primary.
+    Switchover,
+    /// Adds an instance.
+    Add,
+    /// Removes an instance.
+    Remove,
+    /// Replaces an instance on another host.
+    Move,
+    /// Adds a shard.
+    AddShard,
+    /// Removes a shard.
+    RemoveShard,
+    /// Waits until a wave has been ready for the bake time.
+    HealthGate,
+    /// Waits for an operator.
+    Approval,
 }
 
 /// How far a step is.
@@ -78,6 +103,23 @@ pub enum Proposal {
     Drain(Vec<u64>),
     /// Moves: the destination host by instance id.
     Rebalance(BTreeMap<u64, u64>),
+}
+
+impl StepAction {
+    /// The name that users see.
+    pub fn name(self) -> &'static str {
+        match self {
+            StepAction::Restart => "restart",
+            StepAction::Switchover => "switchover",
+            StepAction::Add => "add",
+            StepAction::Remove => "remove",
+            StepAction::Move => "move",
+            StepAction::AddShard => "add-shard",
+            StepAction::RemoveShard => "remove-shard",
+            StepAction::HealthGate => "health-gate",
+            StepAction::Approval => "approval",
+        }
+    }
 }
 
 impl StepState {
@@ -135,6 +177,7 @@ pub fn preview(all: &ServiceRecords, proposal: Proposal) -> (ChangePlan, Dag) {
         }
     };
     let plan = ChangePlan {
+        initiator: Initiator::anonymous(),
         progress: details.progress,
         moves: details.moves,
         ..ChangePlan::new(
@@ -154,7 +197,7 @@ pub fn dag(all: &ServiceRecords, plan: &ChangePlan) -> Dag {
     };
     let mut dag = Dag {
         steps: Vec::new(),
-        limits: limits(all, spec, plan.kind()),
+        limits: limits::describe(all, spec, plan.kind()),
     };
     match plan.kind() {
         PlanKind::Drain | PlanKind::Rebalance => dag.add_moves(all, plan),
@@ -170,7 +213,7 @@ pub fn dag(all: &ServiceRecords, plan: &ChangePlan) -> Dag {
 }
 
 impl PlanStep {
-    fn of_instance(action: &'static str, instance: &Instance, state: StepState) -> PlanStep {
+    fn of_instance(action: StepAction, instance: &Instance, state: StepState) -> PlanStep {
         PlanStep {
             target: instance_name(instance),
             instance: instance.id,
@@ -179,7 +222,7 @@ impl PlanStep {
         }
     }
 
-    fn of_shard(action: &'static str, component: &str, shard: u32, state: StepState) -> PlanStep {
+    fn of_shard(action: StepAction, component: &str, shard: u32, state: StepState) -> PlanStep {
         let id = GroupId {
             component: component.to_owned(),
             shard,
@@ -200,9 +243,9 @@ impl PlanStep {
         }
     }
 
-    fn of_wave(action: &'static str, waves: &Waves, index: usize, state: StepState) -> PlanStep {
+    fn of_wave(action: StepAction, waves: &Waves, index: usize, state: StepState) -> PlanStep {
         PlanStep {
-            target: waves.wave_name(index),
+            target: waves.wave_name(&waves.own, index),
             wave: index as u32 + 1,
             ..PlanStep::of_shard(action, waves.name, 0, state)
         }
@@ -269,14 +312,19 @@ impl Dag {
             .count();
         for size in old..new {
             self.push(
-                PlanStep::of_shard("add", name, shard, StepState::new(existing > size, up > size)),
+                PlanStep::of_shard(
+                    StepAction::Add,
+                    name,
+                    shard,
+                    StepState::new(existing > size, up > size),
+                ),
                 &[],
             );
         }
         // Which instances go is decided when they do, from their states at that time.
         for size in (new..old).rev() {
             let state = StepState::new(existing <= size, existing + leaving <= size);
-            self.push(PlanStep::of_shard("remove", name, shard, state), &[]);
+            self.push(PlanStep::of_shard(StepAction::Remove, name, shard, state), &[]);
         }
     }
 
@@ -303,10 +351,14 @@ impl Dag {
                 });
                 let stage = group.map(Group::stage);
                 let (action, hook, is_done) = if shard < new {
-                    ("add-shard", hook::SHARD_ADD, stage == Some(Stage::Active))
+                    (
+                        StepAction::AddShard,
+                        hook::SHARD_ADD,
+                        stage == Some(Stage::Active),
+                    )
                 } else {
                     (
-                        "remove-shard",
+                        StepAction::RemoveShard,
                         hook::SHARD_REMOVE,
                         stage.is_none_or(|stage| stage == Stage::Removed),
                     )
@@ -333,7 +385,7 @@ impl Dag {
             .keys()
             .filter(|id| !all.instance(**id).is_some_and(needs_move))
         {
-            let step = PlanStep::of_shard("move", "", 0, StepState::Done);
+            let step = PlanStep::of_shard(StepAction::Move, "", 0, StepState::Done);
             self.push(
                 PlanStep {
                     target: format!("instance {id}"),
@@ -360,7 +412,8 @@ impl Dag {
             let mut replicas = Vec::new();
             for instance in moved {
                 let has_started = instance.intent() == InstanceIntent::Gone || instance.moving;
-                let mut step = PlanStep::of_instance("move", instance, StepState::new(has_started, false));
+                let mut step =
+                    PlanStep::of_instance(StepAction::Move, instance, StepState::new(has_started, false));
                 if let Some(host) = plan.moves.get(&instance.id) {
                     step.target = format!("{} to host {host}", step.target);
                 }
@@ -369,61 +422,4 @@ impl Dag {
             }
         }
     }
-}
-
-fn limits(all: &ServiceRecords, spec: &Spec, kind: PlanKind) -> Vec<String> {
-    let mut limits = Vec::new();
-    for (name, _, part) in parts(spec).into_iter().filter(|_| kind.is_rollout()) {
-        let update = &part.update;
-        let surge = part.update.max_surge;
-        let unavailable = if part.roles.is_some() {
-            1
-        } else {
-            update.max_unavailable
-        };
-        limits.push(match name {
-            "" => format!("update: max_unavailable {unavailable}, max_surge {surge}"),
-            _ => format!(
-                "{name}: max_shards {}, in each max_unavailable {unavailable}",
-                update.max_shards
-            ),
-        });
-    }
-    let mut describe = |source: &str, budgets: Option<Budgets>| {
-        let Budgets {
-            shard,
-            zone,
-            site,
-            total,
-        } = budgets.unwrap_or_default();
-        for (scope, limit) in [
-            ("per shard", shard),
-            ("per zone", zone),
-            ("per site", site),
-            ("in total", total),
-        ] {
-            limits.extend(limit.map(|limit| {
-                format!(
-                    "{source}: at most {}{} unavailable {scope}",
-                    limit.value,
-                    if limit.percent { "%" } else { "" }
-                )
-            }));
-        }
-    };
-    describe(
-        "concurrency",
-        spec.plan.as_ref().and_then(|rules| rules.concurrency),
-    );
-    let policies = spec
-        .guard
-        .iter()
-        .chain(all.guard.iter().flat_map(|guard| &guard.policies));
-    for policy in policies.filter(|policy| !policy.audit_only) {
-        describe(
-            format!("guard {}", policy.name).trim_end(),
-            policy.max_unavailable,
-        );
-    }
-    limits
 }

@@ -1,4 +1,4 @@
-//! Advances the stored plans: opens health gates, opens drain plans, ends plans, and says what blocks them.
+//! Advances the stored plans: records the gates that have passed, opens drain plans, ends plans, and says what blocks them.
 //!
 //! A plan that makes no progress becomes blocked after [`STALL_MS`] even if the cause is unknown, so none can stay
 //! `running` for ever.
@@ -7,13 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use service_machine::change::{ChangePlan, PlanKind, PlanState, PlanUpdate, Progress};
 use service_machine::group::RolePhase;
-use service_machine::guard::NO_PERMIT;
-use service_machine::{Desired, Health, Instance, InstanceState, Spec, instance_name, truncate_text};
+use service_machine::{Desired, Instance, InstanceState, ReasonKind, instance_name, truncate_text};
 
 use super::waves::Shard;
-use super::{Changes, is_leaving, is_up, needs_move, parts};
+use super::{Changes, Gates, is_leaving, is_up, needs_move, parts};
 use crate::components::has_all_shards;
-use crate::services::{ObservedHost, ServiceLimits, ServicePlan};
+use crate::driver::Snapshot;
+use crate::reason::{self, Reason};
+use crate::services::{ObservedHost, ServicePlan};
 
 /// Time without a change of any instance's state, in addition to the bake time, after which a plan is blocked.
 const STALL_MS: u64 = 60_000;
@@ -21,31 +22,33 @@ const STALL_MS: u64 = 60_000;
 /// What an open plan is doing.
 enum Activity {
     Running(String),
-    Blocked(String),
+    /// It is waiting for something that is no fault.
+    Idle(Reason),
+    Blocked(Vec<Reason>),
 }
 
 impl Changes<'_> {
-    /// Adds the changes of plans to `output`. `is_idle` says whether the pass leaves the instances of a service without
-    /// components unchanged.
+    /// Adds the changes of plans to `output`. `problems` are those of the instances, and `is_idle` says whether the pass leaves
+    /// all of them unchanged.
     pub(crate) fn advance(
         &self,
+        snapshot: Snapshot<'_>,
         hosts: &BTreeMap<u64, ObservedHost>,
-        now_ms: u64,
-        wall_ms: u64,
-        limits: &ServiceLimits,
+        gates: &Gates,
+        problems: &[Reason],
         is_idle: bool,
         output: &mut ServicePlan,
     ) {
-        let Some(spec) = self.all.spec().filter(|_| limits.sites) else {
+        if !snapshot.limits.sites {
             return;
-        };
-        let has_more_work = output.wake_ms.is_some_and(|at_ms| at_ms <= now_ms);
-        let mut pass = Pass {
+        }
+        let has_more_work = output.wake_ms.is_some_and(|at_ms| at_ms <= snapshot.now_ms);
+        let mut tracker = Tracker {
             changes: self,
-            spec,
-            now_ms,
-            wall_ms,
-            is_idle: is_idle && output.groups.is_empty() && !has_more_work,
+            snapshot,
+            gates,
+            problems,
+            is_idle: is_idle && !has_more_work,
             output,
         };
         let is_draining = |id: &u64| hosts.get(id).is_some_and(|host| host.draining);
@@ -61,33 +64,33 @@ impl Changes<'_> {
             if plan.is_open() && plan.kind() == PlanKind::Drain {
                 progress.hosts = Vec::from_iter(&drained | &progress.hosts.iter().copied().collect());
             }
-            let is_done = plan.is_open() && pass.is_done(plan, &drained);
+            let is_done = plan.is_open() && tracker.is_done(plan, &drained);
             if plan.state() == PlanState::Running && !is_done {
-                pass.update(plan, &mut progress);
+                tracker.update(plan, &mut progress);
             }
             if is_done || progress != plan.progress {
-                pass.output.plans.push(PlanUpdate {
+                tracker.output.plans.push(PlanUpdate {
                     id: plan.id,
                     progress,
                     is_done,
                 });
             }
         }
-        pass.open_drain(drained);
+        tracker.open_drain(drained);
     }
 }
 
-struct Pass<'a> {
+struct Tracker<'a> {
     changes: &'a Changes<'a>,
-    spec: &'a Spec,
-    now_ms: u64,
-    wall_ms: u64,
+    snapshot: Snapshot<'a>,
+    gates: &'a Gates,
+    problems: &'a [Reason],
     /// Whether the pass has found nothing to do.
     is_idle: bool,
     output: &'a mut ServicePlan,
 }
 
-impl Pass<'_> {
+impl Tracker<'_> {
     fn open_drain(&mut self, hosts: BTreeSet<u64>) {
         let all = self.changes.all;
         let is_guarded = all.guard.as_ref().is_some_and(|guard| !guard.policies.is_empty());
@@ -95,8 +98,8 @@ impl Pass<'_> {
             .plans
             .iter()
             .any(|plan| plan.is_open() && plan.kind() == PlanKind::Drain);
-        let is_wanted =
-            (self.spec.has_change_plans() || is_guarded) && all.service.desired() == Desired::Running;
+        let is_wanted = (self.snapshot.spec.has_change_plans() || is_guarded)
+            && all.service.desired() == Desired::Running;
         if is_wanted && !is_open && !hosts.is_empty() {
             let mut update = PlanUpdate::default();
             update.progress.hosts.extend(hosts);
@@ -110,9 +113,9 @@ impl Pass<'_> {
         let service = &all.service;
         let status = &all.service.status;
         let has_size = || {
-            let (min, max) = self.spec.bounds(self.wall_ms);
+            let (min, max) = self.snapshot.spec.bounds(self.snapshot.wall_ms);
             let is_desired = match service.scaled {
-                _ if !self.spec.components.is_empty() => has_all_shards(all, self.spec),
+                _ if !self.snapshot.spec.components.is_empty() => has_all_shards(all, self.snapshot.spec),
                 Some(instances) => status.instances == instances,
                 None => (min..=max.max(min)).contains(&status.instances),
             };
@@ -134,11 +137,23 @@ impl Pass<'_> {
             PlanKind::Scale => has_size(),
             _ => {
                 status.rollout.is_none()
+                    && (status.last_good == 0 || all.is_proven())
                     && self.changes.components.iter().all(|waves| waves.is_updated)
                     && self.holders().all(is_current)
                     && has_size()
             }
         }
+    }
+
+    /// The size of a service whose update defers a scale-down.
+    fn kept_for_update(&self) -> Option<u32> {
+        let all = self.changes.all;
+        let asked = all
+            .service
+            .scaled
+            .unwrap_or_else(|| self.snapshot.spec.bounds(self.snapshot.wall_ms).1);
+        let kept = all.service.status.instances;
+        (self.snapshot.spec.components.is_empty() && kept > asked && !all.is_proven()).then_some(kept)
     }
 
     fn holders(&self) -> impl Iterator<Item = &Instance> {
@@ -150,63 +165,49 @@ impl Pass<'_> {
     }
 
     fn update(&mut self, plan: &ChangePlan, progress: &mut Progress) {
-        let is_stopped =
-            self.changes.all.service.desired() != Desired::Running || self.spec.in_downtime(self.wall_ms);
-        let activity = if is_stopped {
-            Activity::Blocked("the service is paused".to_owned())
+        let activity = if self.snapshot.desired() != Desired::Running {
+            Activity::Blocked(vec![Reason::ServicePaused])
         } else if plan.kind().is_rollout() {
             self.advance_waves(plan, progress)
+        } else if let Some(kept) = self.kept_for_update().filter(|_| plan.kind() == PlanKind::Scale) {
+            Activity::Running(format!("{kept} instances stay until the update is complete"))
         } else {
             self.diagnose(plan, String::new())
         };
-        (progress.reason, progress.is_blocked) = match activity {
-            Activity::Running(text) => (truncate_text(&text), false),
-            Activity::Blocked(text) => (truncate_text(&text), true),
+        progress.is_blocked = matches!(activity, Activity::Blocked(_));
+        let (text, kind) = match activity {
+            Activity::Running(text) => (truncate_text(&text), ReasonKind::Unspecified),
+            Activity::Idle(reason) => reason::render(&[reason], self.snapshot.limits),
+            Activity::Blocked(reasons) => reason::render(&reasons, self.snapshot.limits),
         };
+        progress.reason = text;
+        progress.set_reason_kind(kind);
     }
 
     fn advance_waves(&mut self, plan: &ChangePlan, progress: &mut Progress) -> Activity {
-        let min_healthy_ms = self.spec.plan.as_ref().map_or(0, |rules| rules.min_healthy_ms);
-        let mut blocked = None;
-        let mut gated = None;
-        let mut running = None;
-        progress.unapproved.clear();
-        for waves in self.changes.components.iter().filter(|waves| waves.is_due) {
-            if !waves.members().any(|member| member.is_stale) {
-                continue;
+        let gates = self.gates;
+        let all = self.changes.all;
+        progress.waves.extend(gates.waves.clone());
+        progress.unapproved.clone_from(&gates.unapproved);
+        let mut shards = self.changes.components.iter().flat_map(|waves| &waves.shards);
+        let blocked = gates
+            .approval
+            .clone()
+            .or_else(|| shards.find_map(Shard::failed_switchover));
+        match (blocked, &gates.obstacle, &gates.baking) {
+            (Some(reason), ..) => Activity::Blocked(vec![reason]),
+            (None, Some(reason), _) => {
+                Activity::Blocked(self.problems.iter().chain([reason]).cloned().collect())
             }
-            let name = waves.wave_name(waves.current);
-            blocked = blocked.or_else(|| waves.shards.iter().find_map(Shard::failed_switchover));
-            match waves.healthy_since_ms() {
-                _ if !waves.is_approved => {
-                    progress.unapproved.push(waves.name.to_owned());
-                    blocked = Some(format!("{name} is waiting for an approval"));
-                }
-                Some(since_ms) => {
-                    let at_ms = since_ms.saturating_add(min_healthy_ms);
-                    if since_ms == 0 || at_ms <= self.now_ms {
-                        progress
-                            .waves
-                            .insert(waves.name.to_owned(), waves.current as u32 + 1);
-                    } else {
-                        self.output.wake(at_ms);
-                    }
-                    gated = Some(format!("{name} has to stay healthy for {min_healthy_ms} ms"));
-                }
-                None => running = running.or((!waves.rules.is_empty()).then_some(name)),
+            (None, None, Some(text)) => Activity::Running(text.clone()),
+            _ if all.service.status.rollout.is_none()
+                && !self.holders().any(|instance| instance.state().should_run())
+                && self.problems.is_empty()
+                && !all.is_proven() =>
+            {
+                Activity::Idle(Reason::NoInstances)
             }
-        }
-        let rollout = self.changes.all.service.status.rollout.as_ref();
-        if rollout.is_some_and(|rollout| rollout.canary && rollout.ready_ms != 0) {
-            let canary = self.spec.update.canary.as_ref();
-            let is_timed = canary.is_some_and(|canary| canary.promote_after_ms != 0);
-            *(if is_timed { &mut gated } else { &mut blocked }) =
-                Some("the canary is waiting for its promotion".to_owned());
-        }
-        match (blocked, gated) {
-            (Some(text), _) => Activity::Blocked(text),
-            (None, Some(text)) => Activity::Running(text),
-            (None, None) => self.diagnose(plan, running.unwrap_or_default()),
+            _ => self.diagnose(plan, gates.running.clone().unwrap_or_default()),
         }
     }
 
@@ -222,7 +223,7 @@ impl Pass<'_> {
             .clone()
             .map(|instance| instance.since_ms)
             .fold(plan.resumed_ms, u64::max);
-        let bake_ms = parts(self.spec)
+        let bake_ms = parts(self.snapshot.spec)
             .iter()
             .map(|(.., part)| part.update.bake_ms())
             .max();
@@ -234,49 +235,42 @@ impl Pass<'_> {
             .values()
             .filter_map(|group| group.task.as_ref())
             .any(|task| task.failures == 0 && all.instance(task.instance).is_some_and(is_up));
-        if stalled_ms > self.now_ms {
+        if stalled_ms > self.snapshot.now_ms {
             self.output.wake(stalled_ms);
         }
         // The pass may be about to remove the cause, but a plan that is blocked stays so until that shows.
         if runs_hook || !(self.is_idle || plan.progress.is_blocked) {
             return Activity::Running(text);
         }
-        if stalled_ms <= self.now_ms {
-            let causes: Vec<String> = self.obstacle(plan).into_iter().chain(self.problem()).collect();
-            let cause = if causes.is_empty() {
-                "see `holdfast service describe`".to_owned()
-            } else {
-                causes.join("; ")
-            };
-            return Activity::Blocked(format!("no progress: {cause}"));
+        let problems = self.problems();
+        if stalled_ms <= self.snapshot.now_ms {
+            // A known problem says more than the lack of progress, and decides the remedy.
+            let stalled = Reason::Stalled(self.obstacle(plan));
+            return Activity::Blocked(problems.into_iter().chain([stalled]).collect());
         }
         let mut phases = all.groups.values().map(|group| group.replication.phase());
         let is_active = sound.into_iter().any(is_in_flight)
             || phases.any(|phase| matches!(phase, RolePhase::Demoting | RolePhase::Promoting));
-        let problem = if is_active { None } else { self.problem() };
-        problem.map_or(Activity::Running(text), Activity::Blocked)
+        if is_active || problems.is_empty() {
+            Activity::Running(text)
+        } else {
+            Activity::Blocked(problems)
+        }
     }
 
-    /// What the service's status reports as wrong.
-    fn problem(&self) -> Option<String> {
-        let all = self.changes.all;
-        let status = &self.changes.all.service.status;
-        // During a rollback, the service's reason says why that began.
-        let is_history = status.rollout.as_ref().is_some_and(|rollout| rollout.is_rollback)
-            && status.health() == Health::Ready
-            && !status.reason.contains(NO_PERMIT);
-        if !status.reason.is_empty() && !is_history {
-            return Some(status.reason.clone());
+    /// What is wrong with the instances.
+    fn problems(&self) -> Vec<Reason> {
+        let mut failing = self
+            .holders()
+            .filter(|instance| !is_up(instance) && !instance.failures_ms.is_empty());
+        match failing.next().filter(|_| self.problems.is_empty()) {
+            Some(instance) => vec![Reason::Instance {
+                name: instance_name(instance),
+                kind: ReasonKind::InstanceUnready,
+                text: "it keeps failing".to_owned(),
+            }],
+            None => self.problems.to_vec(),
         }
-        let group = all.groups.values().find(|group| !group.status.reason.is_empty());
-        group
-            .map(|group| format!("{}: {}", group.id, group.status.reason))
-            .or_else(|| {
-                let failing = self
-                    .holders()
-                    .find(|instance| !is_up(instance) && !instance.failures_ms.is_empty())?;
-                Some(format!("{} keeps failing", instance_name(failing)))
-            })
     }
 
     /// What a plan is likely to be waiting for.

@@ -5,11 +5,11 @@ use service_machine::group::{RolePhase, Stage};
 use service_machine::policy::{PlanRules, Quantity, Wave};
 use service_machine::workload::{Component, Roles, hook};
 use service_machine::{
-    Change, Group, GroupId, Instance, InstanceIntent, InstanceState, ServiceRecords, Spec, Version,
+    Change, Group, GroupId, Instance, InstanceIntent, InstanceState, ServiceRecords, Spec, StopReason,
+    Version,
 };
 
-use super::{Dag, PlanStep, Proposal, StepState, dag, preview};
-use crate::services::REPLACING;
+use super::{Dag, PlanStep, Proposal, StepAction, StepState, dag, preview};
 
 /// Parses waves such as `2 instances`, `50% shards`, `site west` and `approve rest`.
 pub(crate) fn rules(waves: &[&str], min_healthy_ms: u64) -> Option<PlanRules> {
@@ -63,7 +63,7 @@ pub(crate) fn history(all: &ServiceRecords) -> Vec<String> {
 pub(crate) fn outline(dag: &Dag) -> Vec<String> {
     dag.steps
         .iter()
-        .map(|step| format!("{} {} {:?}", step.action, step.target, step.after))
+        .map(|step| format!("{} {} {:?}", step.action.name(), step.target, step.after))
         .collect()
 }
 
@@ -88,7 +88,7 @@ pub(crate) fn check_order(before: &ServiceRecords, after: &ServiceRecords) {
             );
             let wave = |plan: &ChangePlan| plan.progress.waves.get(&step.component).copied().unwrap_or(0);
             let is_left_behind =
-                step.action == "restart" && wave(next) > wave(plan) && step.wave <= wave(next);
+                step.action == StepAction::Restart && wave(next) > wave(plan) && step.wave <= wave(next);
             assert!(!is_left_behind, "the next wave began before {step:?}");
         }
     }
@@ -107,20 +107,20 @@ fn has_started(step: &PlanStep, before: &ServiceRecords, after: &ServiceRecords)
     };
     let instances = before.instance(step.instance).zip(after.instance(step.instance));
     match (step.action, instances) {
-        ("restart", Some((old, new))) => {
+        (StepAction::Restart, Some((old, new))) => {
             (new.version, new.restarts) == (before.service.version, before.service.restarts)
-                || (new.text == REPLACING
+                || (new.stopped_for() == StopReason::Rollout
                     && new.state() != old.state()
                     && old.state() == InstanceState::Ready)
         }
-        ("switchover", _) => group.is_some_and(|group| {
+        (StepAction::Switchover, _) => group.is_some_and(|group| {
             let old = &before.groups[&group.id].replication;
             let new = &group.replication;
             new.term > old.term && new.reason.contains("is restarted")
         }),
-        ("move", Some((_, new))) => new.intent() == InstanceIntent::Gone,
-        ("add-shard", _) => runs(hook::SHARD_ADD),
-        ("remove-shard", _) => runs(hook::SHARD_REMOVE),
+        (StepAction::Move, Some((_, new))) => new.intent() == InstanceIntent::Gone,
+        (StepAction::AddShard, _) => runs(hook::SHARD_ADD),
+        (StepAction::RemoveShard, _) => runs(hook::SHARD_REMOVE),
         _ => false,
     }
 }
@@ -181,54 +181,11 @@ fn graph_of_ten_thousand_instances_has_a_linear_number_of_edges() {
     let restarts = |wave| {
         steps
             .iter()
-            .filter(|step| step.action == "restart" && step.wave == wave)
+            .filter(|step| step.action == StepAction::Restart && step.wave == wave)
             .count()
     };
     assert_eq!([1, 2, 3, 4].map(restarts), [5, 1000, 1799, 7196]);
     assert_eq!(steps.len(), 10_000 + 2000 + 3 + 1);
     assert!(steps.iter().map(|step| step.after.len()).sum::<usize>() < 3 * steps.len());
     assert!(steps.iter().all(|step| step.after.iter().all(|id| *id < step.id)));
-}
-
-#[test]
-fn site_wave_does_not_end_before_any_instance_is_placed() {
-    let component = Component {
-        name: "db".to_owned(),
-        shards: 1,
-        ..Component::default()
-    };
-    let spec = Spec {
-        components: vec![component],
-        plan: rules(&["site west"], 0),
-        ..Spec::default()
-    };
-    let mut group = Group {
-        instances: vec![1],
-        ..Group::default()
-    };
-    group.id.component = "db".to_owned();
-    group.set_stage(Stage::Bootstrapping);
-    let mut all = ServiceRecords::default();
-    all.service.restarts = 1;
-    all.groups.insert(group.id.clone(), group);
-    all.versions.push(Version {
-        spec: spec.with_defaults(),
-        ..Version::default()
-    });
-    all.instances.push(Instance {
-        id: 1,
-        component: "db".to_owned(),
-        ..Instance::default()
-    });
-    let has_ended = |all: &ServiceRecords| {
-        let components = super::waves::derive(all, &ChangePlan::default());
-        assert!(components[0].members().any(|member| member.is_stale));
-        components[0].healthy_since_ms().is_some()
-    };
-    assert!(!has_ended(&all), "the instance may still be placed in the site");
-    all.instances[0].host = 1;
-    for (site, is_wave_empty) in [("west", false), ("east", true)] {
-        all.instances[0].site = site.to_owned();
-        assert_eq!(has_ended(&all), is_wave_empty, "{site}");
-    }
 }

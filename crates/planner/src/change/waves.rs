@@ -1,63 +1,49 @@
 //! Assigns the instances of an update or a restart to waves, and decides which of them are held.
 //!
-//! Membership is not stored. A wave of a given size takes the instances that have started their step first, so it
-//! never grows, whatever has failed over or been replaced since it began. An instance that has yet to start is never
-//! in a wave that has ended.
+//! The plan stores which waves are open, and they define the *exposure*. Membership is derived: a wave of a given size takes
+//! the instances that have the target first, so it never grows, whatever has failed over or been replaced since it began.
+//! If it loses one, another takes its place.
 
-use std::cmp::Reverse;
-use std::collections::BTreeMap;
+mod members;
+
+use std::borrow::Cow;
 
 use service_machine::change::{ChangePlan, PlanState};
-use service_machine::group::{RolePhase, Stage};
-use service_machine::policy::Wave;
+use service_machine::policy::WaveKind;
 use service_machine::spec::Mode;
-use service_machine::workload::PRIMARY;
-use service_machine::{Group, Instance, InstanceState, ServiceRecords, Spec};
+use service_machine::workload::Component;
+use service_machine::{Group, InstanceIntent, ServiceRecords, Spec};
 use types::injected_bug::{self, InjectedBug};
 
-use super::{instances_of, is_up, parts, waives_restart};
-use crate::components::groups_of;
-use crate::services::REPLACING;
-
-/// The wave of a member that no wave has selected yet.
-const UNASSIGNED: usize = usize::MAX;
-
-/// An instance that the plan restarts or has restarted.
-pub(super) struct Member<'a> {
-    pub(super) instance: &'a Instance,
-    /// Whether it has to be restarted, or is being stopped for that.
-    pub(super) is_stale: bool,
-    pub(super) is_primary: bool,
-    /// Index of its wave.
-    pub(super) wave: usize,
-    /// Whether it must stay on its version for now.
-    pub(super) is_held: bool,
-}
-
-/// A group, or all instances of a service without components.
-pub(super) struct Shard<'a> {
-    pub(super) number: u32,
-    pub(super) group: Option<&'a Group>,
-    /// In the order of a rollout: those that are not ready, then from the highest ordinal down, the primary last.
-    pub(super) members: Vec<Member<'a>>,
-    /// Whether it has begun its rollout.
-    has_begun: bool,
-    /// Whether a member that is not ready waits for the earlier components too. A rollback repairs it immediately.
-    pub(super) keeps_order: bool,
-    /// See [`super::Holds::is_partial`].
-    pub(super) is_partial: bool,
-}
+use super::parts;
+use super::track::{Source, Track};
+pub(super) use members::{Member, Shard};
+use members::{Priority, read_shards, select};
 
 /// One component in a plan.
 pub(super) struct Waves<'a> {
     pub(super) name: &'a str,
     pub(super) part: &'a Spec,
-    /// A further wave takes whatever these leave.
-    pub(super) rules: &'a [Wave],
-    /// Index of the wave that is running, or waiting for its approval.
-    pub(super) current: usize,
-    pub(super) is_approved: bool,
-    /// Whether all of its groups have finished their rollouts.
+    /// The service's own waves.
+    pub(super) own: Track<'a>,
+    /// The canary and the policies' waves.
+    counting: Vec<Track<'a>>,
+    /// See [`crate::change::Holds::stable`].
+    pub(super) stable: u64,
+    /// Whether its template differs from the stable one, so that every gate must pass even if no instance is left to wait.
+    pub(super) is_gated: bool,
+    /// See [`is_minor`].
+    pub(super) is_minor: bool,
+    /// Whether the change concerns only some ordinals.
+    pub(super) spares_most: bool,
+    /// See [`crate::change::Holds::is_partial`].
+    pub(super) is_partial: bool,
+    /// The number of members that it should have.
+    pub(super) desired: usize,
+    pub(super) desired_shards: u32,
+    /// See [`Waves::yielding_shard`].
+    pub(super) yielding: Option<u32>,
+    /// Whether all of its groups have finished their rollouts, and its gates have passed.
     pub(super) is_updated: bool,
     /// Whether the components that it comes after are updated.
     pub(super) is_due: bool,
@@ -72,178 +58,103 @@ pub(super) fn derive<'a>(all: &'a ServiceRecords, plan: &ChangePlan) -> Vec<Wave
     };
     let mut components: Vec<Waves> = Vec::new();
     for (name, shards, part) in parts(spec) {
-        let has_waves = !plan.is_rollback && part.update.mode() == Mode::Rolling;
+        let base = all.part(base_version(all, plan), name);
+        let has_stable = all.service.status.last_good != 0 && base.is_some();
+        let is_changed = base.is_some_and(|base| part.restarts_any(base));
+        let spares_most = is_changed && base.is_some_and(|base| !part.restarts_instance(base, u32::MAX));
+        let (read, unaffected) = read_shards(all, plan, name, shards, has_stable);
+        let total = if name.is_empty() {
+            all.service.status.instances
+        } else {
+            shards * part.scaling.min
+        };
+        let has_members = read.iter().any(|shard| !shard.members.is_empty());
+        let is_gated = has_stable && is_changed && !plan.is_rollback && (has_members || !spares_most);
+        let has_waves = !plan.is_rollback
+            && base.is_some()
+            && !plan.initiator.subject.is_empty()
+            && part.update.mode() == Mode::Rolling;
         let rules = spec
             .plan
             .as_ref()
             .filter(|_| has_waves)
             .map_or(&[][..], |rules| &rules.waves);
-        let current = (plan.progress.waves.get(name).copied().unwrap_or(0) as usize).min(rules.len());
         let earlier = spec.predecessors(name);
-        let shards = read_shards(all, plan, name, shards, part);
-        let mut groups = shards.iter().filter_map(|shard| shard.group);
         let mut waves = Waves {
             name,
             part,
-            rules,
-            current,
-            is_approved: rules.get(current).is_none_or(|wave| !wave.needs_approval)
-                || plan
-                    .approved
-                    .get(name)
-                    .is_some_and(|wave| *wave as usize >= current),
-            is_updated: groups.all(|group| is_at_target(all, group) && group.status.rollout.is_none()),
+            own: Track::new(Source::Service, name.to_owned(), Cow::Borrowed(rules), plan),
+            counting: if is_gated {
+                Track::counting(all, plan, name, part)
+            } else {
+                Vec::new()
+            },
+            stable: if is_changed {
+                base_version(all, plan)
+            } else {
+                all.service.version
+            },
+            is_gated,
+            spares_most,
+            is_minor: is_gated && is_minor(all, spec, name),
+            is_partial: false,
+            desired: (total as usize).saturating_sub(unaffected),
+            desired_shards: shards,
+            yielding: None,
+            is_updated: false,
             is_due: components
                 .iter()
                 .all(|other| other.is_updated || !earlier.contains(other.name)),
-            shards,
+            shards: read,
         };
+        if waves.is_minor && !waves.members().any(|member| member.is_stale) {
+            waves.own.current = waves.own.rules.len();
+            waves.own.is_approved = true;
+        }
+        let is_open = waves.tracks().all(Track::is_open);
+        let mut groups = waves.shards.iter().filter_map(|shard| shard.group);
+        waves.is_updated = groups.all(|group| is_at_target(all, group) && group.status.rollout.is_none())
+            && (is_open || !is_gated);
+        waves.is_partial = plan.state() == PlanState::Paused || !is_open || (is_gated && !waves.is_due);
         waves.assign();
         waves.hold(plan);
+        waves.yielding = waves
+            .yielding_shard()
+            .filter(|_| plan.state() == PlanState::Running)
+            .map(|shard| shard.number);
         components.push(waves);
     }
     components
 }
 
+/// Whether a larger component changes too, and this one has not shrunk. Once all of its instances are updated, it then
+/// leaves the remaining gates to that one, so that a single proxy needs no approval of its own.
+fn is_minor(all: &ServiceRecords, spec: &Spec, name: &str) -> bool {
+    let size = |component: &Component| component.shards * component.spec.scaling.min;
+    let stable = |name: &str| all.stable_spec()?.component(name);
+    let Some((own, before)) = spec.component(name).zip(stable(name)) else {
+        return false;
+    };
+    let is_changed =
+        |other: &Component| stable(&other.name).is_some_and(|old| other.spec.restarts_any(&old.spec));
+    size(own) >= size(before)
+        && spec
+            .components
+            .iter()
+            .any(|other| size(other) > size(own) && is_changed(other))
+}
+
+/// The stable version. Until a service has one, the version from before the plan stands in for it.
+fn base_version(all: &ServiceRecords, plan: &ChangePlan) -> u64 {
+    match all.service.status.last_good {
+        0 if plan.is_rollback => all.service.version,
+        0 => plan.from.version,
+        stable => stable,
+    }
+}
+
 fn is_at_target(all: &ServiceRecords, group: &Group) -> bool {
     (group.version, group.restarts) == (all.service.version, all.service.restarts)
-}
-
-fn read_shards<'a>(
-    all: &'a ServiceRecords,
-    plan: &ChangePlan,
-    name: &str,
-    shards: u32,
-    part: &Spec,
-) -> Vec<Shard<'a>> {
-    let service = &all.service;
-    let waives_restart = waives_restart(all);
-    let mut cache: BTreeMap<(u64, u32), bool> = BTreeMap::new();
-    let mut needs_restart = |version: u64, restarts: u64, ordinal: u32| {
-        let differs = || {
-            all.part(version, name)
-                .is_none_or(|old| part.restarts_instance(old, ordinal))
-        };
-        (restarts != service.restarts && !waives_restart)
-            || (version != service.version && *cache.entry((version, ordinal)).or_insert_with(differs))
-    };
-    let groups = groups_of(all, name).filter(|group| group.id.shard < shards);
-    let groups = groups.map(Some).chain(name.is_empty().then_some(None));
-    let read = |group: Option<&'a Group>| {
-        let holders = instances_of(all, group).filter(|instance| instance.holds_ordinal());
-        let mut members = Vec::new();
-        let mut count = 0_usize;
-        for instance in holders {
-            count += 1;
-            let is_stale = needs_restart(instance.version, instance.restarts, instance.ordinal);
-            if is_stale || needs_restart(plan.from.version, plan.from.restarts, instance.ordinal) {
-                members.push(Member {
-                    instance,
-                    is_stale,
-                    is_primary: group.is_some_and(|group| group.replication.primary == instance.id),
-                    wave: UNASSIGNED,
-                    is_held: false,
-                });
-            }
-        }
-        // A surge instance joins a wave only when the instance that it replaces has left it.
-        let desired = group.map_or(&service.status, |group| &group.status).instances as usize;
-        for _ in 0..count.saturating_sub(desired).min(part.update.max_surge as usize) {
-            if let Some(newest) = members.iter().rposition(|member| !member.is_stale) {
-                members.remove(newest);
-            }
-        }
-        members.sort_by_key(|member| {
-            (
-                member.is_primary,
-                member.is_ready(),
-                Reverse(member.instance.ordinal),
-            )
-        });
-        Shard {
-            number: group.map_or(0, |group| group.id.shard),
-            group,
-            members,
-            has_begun: group.is_none_or(|group| group.status.rollout.is_some() || is_at_target(all, group)),
-            keeps_order: !plan.is_rollback && group.is_some_and(|group| group.started),
-            is_partial: false,
-        }
-    };
-    groups.map(read).collect()
-}
-
-impl Member<'_> {
-    /// Whether its step is running or done.
-    pub(super) fn has_started(&self) -> bool {
-        let is_stopping = matches!(
-            self.instance.state(),
-            InstanceState::Draining | InstanceState::Terminating
-        );
-        !self.is_stale || (is_stopping && self.instance.text == REPLACING)
-    }
-
-    pub(super) fn is_ready(&self) -> bool {
-        self.instance.state() == InstanceState::Ready
-    }
-
-    /// Whether it has been restarted and is available again.
-    pub(super) fn has_finished(&self) -> bool {
-        !self.is_stale && is_up(self.instance)
-    }
-}
-
-impl<'a> Shard<'a> {
-    pub(super) fn stale(&self) -> impl Iterator<Item = &Member<'a>> + Clone {
-        self.members.iter().filter(|member| member.is_stale)
-    }
-
-    /// Whether it has never held data, so that no wave needs to protect it.
-    pub(super) fn is_bootstrapping(&self) -> bool {
-        self.group
-            .is_some_and(|group| group.stage() == Stage::Bootstrapping)
-    }
-
-    /// Whether its primary is handing over its role.
-    pub(super) fn is_demoting(&self) -> bool {
-        self.group
-            .is_some_and(|group| group.replication.phase() == RolePhase::Demoting)
-    }
-
-    /// Whether it has been ready, so that restarting it counts against `max_shards`.
-    fn is_started(&self) -> bool {
-        self.group.is_some_and(|group| group.started)
-    }
-
-    /// Whether a member that is not ready has to wait for the shard's turn too. Otherwise it has nothing to lose.
-    pub(super) fn waits_as_a_whole(&self) -> bool {
-        self.is_started() && !self.has_begun
-    }
-
-    /// Whether a step is in progress in it, or it is baking.
-    fn is_busy(&self) -> bool {
-        let mut members = self.members.iter();
-        self.group.is_some_and(|group| {
-            group.status.rollout.is_some()
-                && (self.stale().next().is_none()
-                    || members.any(|member| member.has_started() && !member.has_finished())
-                    || matches!(
-                        group.replication.phase(),
-                        RolePhase::Demoting | RolePhase::Promoting
-                    ))
-        })
-    }
-
-    /// Why the primary could not hand over its role during this rollout, if it still has to.
-    pub(super) fn failed_switchover(&self) -> Option<String> {
-        let group = self.group?;
-        let replication = &group.replication;
-        let rollout = group.status.rollout.as_ref()?;
-        let is_needed =
-            self.stale().all(|member| member.is_primary) && self.stale().any(|member| !member.has_started());
-        let change = replication.changes.last()?;
-        (is_needed && replication.retry_ms > rollout.started_ms && change.from == change.to)
-            .then(|| format!("{}: {}; retrying", group.id, change.reason))
-    }
 }
 
 impl<'a> Waves<'a> {
@@ -251,100 +162,148 @@ impl<'a> Waves<'a> {
         self.shards.iter().flat_map(|shard| &shard.members)
     }
 
+    pub(super) fn tracks(&self) -> impl Iterator<Item = &Track<'a>> {
+        std::iter::once(&self.own).chain(&self.counting)
+    }
+
+    pub(super) fn shard(&self, number: u32) -> Option<&Shard<'a>> {
+        let index = self.shards.binary_search_by_key(&number, |shard| shard.number);
+        self.shards.get(index.ok()?)
+    }
+
+    /// The shard whose primary has to hand over its role, because the current wave selects a site that has only primaries.
+    /// Each would otherwise wait for its replicas in later waves, and the wave could show nothing.
+    fn yielding_shard(&self) -> Option<&Shard<'a>> {
+        let own = &self.own;
+        let rule = own
+            .rules
+            .get(own.current)
+            .filter(|rule| rule.kind() == Some(WaveKind::Site) && own.is_approved && self.is_due)?;
+        let is_in_site = |member: &Member| member.instance.site == rule.value;
+        if self
+            .members()
+            .any(|member| is_in_site(member) && member.wave <= own.current)
+        {
+            return None;
+        }
+        let has_primary_there = |shard: &&Shard| {
+            shard
+                .members
+                .last()
+                .is_some_and(|last| last.is_primary && is_in_site(last))
+        };
+        self.shards
+            .iter()
+            .filter(has_primary_there)
+            .find(|shard| shard.can_switch_over(self.part))
+    }
+
+    /// How many members should be ready.
+    pub(super) fn expected_ready(&self) -> usize {
+        let offline = self
+            .members()
+            .filter(|member| member.instance.intent() == InstanceIntent::Offline);
+        self.desired.saturating_sub(offline.count())
+    }
+
+    /// Gives each member its wave and its rank, and decides whether the exposure has room for it.
     fn assign(&mut self) {
-        for (index, rule) in self.rules.iter().enumerate() {
-            self.select(index, rule);
+        for (index, rule) in self.own.rules.iter().enumerate() {
+            select(
+                &mut self.shards,
+                index,
+                rule,
+                self.part,
+                self.desired,
+                self.desired_shards,
+            );
+        }
+        let own = &self.own;
+        let mut open_waves = own.open_waves();
+        if injected_bug::is_enabled(InjectedBug::WaveSkipped) {
+            open_waves += 1;
         }
         for shard in &mut self.shards {
             // The members end with the primary, so it follows the last of its replicas.
-            let mut latest = self.current;
+            let mut latest = 0;
             for member in &mut shard.members {
-                let wave = member.wave.min(self.rules.len());
-                member.wave = if member.has_started() && member.has_finished() {
-                    wave.min(self.current)
-                } else if member.has_started() {
-                    self.current
-                } else if member.is_primary {
-                    wave.max(latest)
+                let mut wave = member.wave.min(own.rules.len());
+                // Roles change, so a wave by role that has ended takes no former primary.
+                let is_by_role = own
+                    .rules
+                    .get(wave)
+                    .is_some_and(|rule| rule.kind() == Some(WaveKind::Role));
+                if !member.has_started() {
+                    wave = wave
+                        .max(if is_by_role { own.current } else { 0 })
+                        .max(if member.follows_replicas() { latest } else { 0 });
+                }
+                member.is_exposed = wave < open_waves || own.is_open();
+                member.wave = if member.has_started() && (member.is_exposed || !member.is_stale) {
+                    wave.min(own.current)
                 } else {
-                    wave.max(self.current)
+                    wave
                 };
                 latest = latest.max(member.wave);
             }
         }
-    }
-
-    /// Puts the unassigned members that `rule` selects in wave `index`.
-    fn select(&mut self, index: usize, rule: &Wave) {
-        let size = |total: usize| rule.size.map_or(0, |size| size.of(total as u32) as usize);
-        let is_free = |member: &&mut Member| member.wave == UNASSIGNED;
-        if rule.kind == "shards" && !self.name.is_empty() {
-            let mut left = size(self.shards.len());
-            for wants_started in [true, false] {
-                for shard in &mut self.shards {
-                    let mut free = shard.members.iter().filter(|member| member.wave == UNASSIGNED);
-                    if left > 0 && free.any(|member| member.has_started() || !wants_started) {
-                        left -= 1;
-                        shard
-                            .members
-                            .iter_mut()
-                            .filter(is_free)
-                            .for_each(|member| member.wave = index);
-                    }
-                }
-            }
-            return;
-        }
-        let is_counted = ["instances", "shards"].contains(&rule.kind.as_str());
-        let mut left = if is_counted {
-            size(self.members().count())
-        } else {
-            usize::MAX
-        };
-        let has_roles = self.part.roles.is_some();
-        let is_selected = |member: &Member| match rule.kind.as_str() {
-            "site" => member.instance.site == rule.value,
-            "role" => has_roles && member.is_primary == (rule.value == PRIMARY),
-            _ => true,
-        };
-        for wants_started in [true, false] {
-            let free = self
+        if let Some(room) = self
+            .counting
+            .iter()
+            .map(|track| track.room(self.desired))
+            .min()
+            .filter(|room| *room != usize::MAX)
+        {
+            let mut members: Vec<&mut Member> = self
                 .shards
                 .iter_mut()
                 .flat_map(|shard| &mut shard.members)
-                .filter(is_free);
-            let selected = free.filter(|member| member.has_started() == wants_started && is_selected(member));
-            for member in selected.take(left) {
-                member.wave = index;
-                left -= 1;
+                .collect();
+            members.sort_by_key(|member| {
+                (
+                    member.priority.min(Priority::Abandoned),
+                    member.wave,
+                    member.priority,
+                )
+            });
+            for (rank, member) in members.into_iter().enumerate() {
+                member.rank = rank;
+                member.is_exposed &= rank < room;
             }
+        }
+    }
+
+    /// Holds every member that does not have the target yet.
+    pub(super) fn halt(&mut self) {
+        self.is_partial = true;
+        self.yielding = None;
+        for member in self.shards.iter_mut().flat_map(|shard| &mut shard.members) {
+            member.is_held = member.is_stale;
         }
     }
 
     fn hold(&mut self, plan: &ChangePlan) {
-        let is_open = plan.state() != PlanState::Paused && self.is_approved;
-        let mut last = self.current;
-        if injected_bug::is_enabled(InjectedBug::WaveSkipped) {
-            last += 1;
-        }
-        for shard in self.shards.iter_mut().filter(|shard| !shard.is_bootstrapping()) {
-            let is_open = is_open && (self.is_due || !shard.keeps_order);
+        for shard in &mut self.shards {
+            let may_start = plan.state() != PlanState::Paused && (self.is_due || !shard.keeps_order);
             for member in &mut shard.members {
-                member.is_held = !member.has_started() && (!is_open || member.wave > last);
+                member.is_exposed |= shard.is_exempt;
+                member.is_held = member.is_stale
+                    && !shard.is_exempt
+                    && (!member.is_exposed || !(may_start || member.has_started()));
             }
-            shard.is_partial = !plan.is_rollback && shard.members.iter().any(|member| member.is_held);
         }
         let turns = self.turns();
         for (shard, has_turn) in self.shards.iter_mut().zip(turns) {
             let waits_as_a_whole = shard.waits_as_a_whole();
             let is_demoting = shard.is_demoting();
             let mut are_replicas_done = true;
+            let skips_later = shard.members.last().is_some_and(|last| !last.follows_replicas());
             for member in &mut shard.members {
                 let waits_for_turn = !has_turn && (member.is_ready() || waits_as_a_whole);
                 let waits_for_replicas =
                     member.is_primary && (is_demoting || (member.is_ready() && !are_replicas_done));
                 member.is_held |= !member.has_started() && (waits_for_turn || waits_for_replicas);
-                are_replicas_done &= member.has_finished();
+                are_replicas_done &= member.has_finished() || (skips_later && !member.is_exposed);
             }
         }
     }
@@ -378,33 +337,17 @@ impl<'a> Waves<'a> {
         turns
     }
 
-    /// The partition clock since which the current and all earlier waves have been restarted and ready. `None` while
-    /// they are not, and 0 if they are empty.
-    pub(super) fn healthy_since_ms(&self) -> Option<u64> {
-        let mut members = self.members().filter(|member| member.wave <= self.current);
-        let since_ms = members.try_fold(0, |since_ms, member| {
-            let ready_ms = if member.is_ready() {
-                member.instance.since_ms
-            } else {
-                0
-            };
-            member.has_finished().then_some(ready_ms.max(since_ms))
-        });
-        since_ms.filter(|_| self.is_due && self.is_approved && !self.is_unplaced())
-    }
-
-    /// Whether it is new and no instance has a host yet, so that a wave by site only appears to be empty. Waiting
-    /// delays nothing, because a bootstrapping shard is never held.
-    fn is_unplaced(&self) -> bool {
-        self.shards.iter().all(Shard::is_bootstrapping)
-            && self.members().all(|member| member.instance.host == 0)
-    }
-
     /// How messages refer to a wave.
-    pub(super) fn wave_name(&self, index: usize) -> String {
+    pub(super) fn wave_name(&self, track: &Track<'_>, index: usize) -> String {
+        let wave = match track.source {
+            Source::Service => format!("wave {}", index + 1),
+            Source::Canary(_) => return "the canary".to_owned(),
+            Source::Policy(policy) if policy.name.is_empty() => format!("the guard's wave {}", index + 1),
+            Source::Policy(policy) => format!("policy {}'s wave {}", policy.name, index + 1),
+        };
         match self.name {
-            "" => format!("wave {}", index + 1),
-            name => format!("wave {} of {name}", index + 1),
+            "" => wave,
+            name => format!("{wave} of {name}"),
         }
     }
 }

@@ -8,30 +8,23 @@
 //! | Stop and delete | The reverse of the start order |
 //! | Resharding | One shard per component at a time: new ones from the lowest, then old ones from the highest |
 //!
-//! While an update or a restart has a change plan, [`crate::change`] decides whose turn it is.
+//! [`crate::change`] decides whose turn it is in an update or a restart.
 
 use std::collections::BTreeMap;
 
-use service_machine::group::{BACKUP_OPERATION, Stage};
+use service_machine::group::{BACKUP_OPERATION, RolePhase, Stage};
 use service_machine::workload::hook;
 use service_machine::{Desired, Group, GroupId, Operation, OperationState, Phase, ServiceRecords, Spec};
 
 use super::Directive;
 use crate::change::Changes;
+use crate::driver::Snapshot;
 
 /// Maximum number of groups that one step creates.
 const NEW_GROUPS_PER_STEP: usize = 64;
 /// Maximum number of groups that run their `dump` hook concurrently. The snapshot scheduler's permits usually
 /// allow fewer.
 const CONCURRENT_DUMPS: usize = 64;
-
-/// The desired state of the service, counting a downtime window as a pause.
-pub(super) fn desired(all: &ServiceRecords, spec: &Spec, wall_ms: u64) -> Desired {
-    match all.service.desired() {
-        Desired::Running if spec.in_downtime(wall_ms) => Desired::Paused,
-        desired => desired,
-    }
-}
 
 /// The groups of one component, by shard.
 pub(crate) fn groups_of<'a>(
@@ -72,12 +65,13 @@ pub(super) fn open_backup(all: &ServiceRecords) -> Option<&Operation> {
 }
 
 /// Returns initial records for some of the groups that the spec has and the service lacks.
-pub(super) fn missing_groups(all: &ServiceRecords, spec: &Spec, wall_ms: u64) -> Vec<Group> {
+pub(super) fn missing_groups(snapshot: Snapshot<'_>) -> Vec<Group> {
+    let Snapshot { all, spec, .. } = snapshot;
     let mut missing = Vec::new();
     for component in spec
         .components
         .iter()
-        .filter(|_| desired(all, spec, wall_ms) == Desired::Running)
+        .filter(|_| snapshot.desired() == Desired::Running)
     {
         let existing = groups_of(all, &component.name);
         let initial = existing
@@ -109,10 +103,9 @@ pub(super) fn missing_groups(all: &ServiceRecords, spec: &Spec, wall_ms: u64) ->
 struct Progress {
     /// All of its shards are in service and have been ready.
     is_available: bool,
-    is_updated: bool,
+
     is_stopped: bool,
-    /// Number of shards that are restarting their instances.
-    updating: usize,
+
     /// The shard that is added or removed next.
     resharding: Option<u32>,
 }
@@ -137,16 +130,9 @@ fn progress(all: &ServiceRecords, spec: &Spec, name: &str, is_paused: bool) -> P
             && wanted
                 .clone()
                 .all(|group| group.started && group.stage() == Stage::Active),
-        is_updated: wanted.clone().all(|group| {
-            (group.version, group.restarts) == (service.version, service.restarts)
-                && group.status.rollout.is_none()
-        }),
         is_stopped: groups
             .clone()
             .all(|group| group.status.phase() == Phase::Stopped && service.desired() != Desired::Deleted),
-        updating: wanted
-            .filter(|group| group.started && group.status.rollout.is_some())
-            .count(),
         resharding: groups
             .clone()
             .find(is_resharding)
@@ -157,12 +143,11 @@ fn progress(all: &ServiceRecords, spec: &Spec, name: &str, is_paused: bool) -> P
 
 /// Returns every existing or `created` group with its directive.
 pub(super) fn directives<'a>(
-    all: &'a ServiceRecords,
-    spec: &Spec,
+    snapshot: Snapshot<'a>,
     created: &'a [Group],
     changes: &Changes,
-    wall_ms: u64,
 ) -> Vec<(&'a Group, Directive)> {
+    let Snapshot { all, spec, .. } = snapshot;
     let mut names: Vec<&str> = all.groups.keys().map(|id| id.component.as_str()).collect();
     names.dedup();
     names.extend(spec.components.iter().map(|component| component.name.as_str()));
@@ -179,7 +164,7 @@ pub(super) fn directives<'a>(
         CONCURRENT_DUMPS.saturating_sub(all.groups.values().filter(|group| is_dumping(group)).count());
     let mut directives = Vec::with_capacity(all.groups.len() + created.len());
     for name in components.keys() {
-        let mut coordinator = Coordinator::new(all, spec, name, &components, wall_ms);
+        let mut coordinator = Coordinator::new(snapshot, name, &components);
         let has_dump = spec
             .part(name)
             .is_some_and(|part| part.hooks.contains_key(hook::DUMP));
@@ -208,20 +193,14 @@ struct Coordinator<'a> {
     waits_for: Option<&'a str>,
     may_stop: bool,
     resharding: Option<u32>,
-    /// Number of further shards that may begin to restart their instances.
-    update_slots: usize,
+
     /// Whether updating from a version restarts instances.
     restarts: BTreeMap<u64, bool>,
 }
 
 impl<'a> Coordinator<'a> {
-    fn new(
-        all: &'a ServiceRecords,
-        spec: &'a Spec,
-        name: &str,
-        components: &BTreeMap<&str, Progress>,
-        wall_ms: u64,
-    ) -> Coordinator<'a> {
+    fn new(snapshot: Snapshot<'a>, name: &str, components: &BTreeMap<&str, Progress>) -> Coordinator<'a> {
+        let Snapshot { all, spec, .. } = snapshot;
         let earlier = spec.predecessors(name);
         let part = spec.part(name);
         let own = &components[name];
@@ -229,19 +208,15 @@ impl<'a> Coordinator<'a> {
             .components
             .iter()
             .filter(|other| spec.predecessors(&other.name).contains(name));
-        let may_update = earlier.iter().all(|name| components[name].is_updated);
-        let slots = part
-            .filter(|_| may_update)
-            .map_or(0, |part| part.update.max_shards as usize);
         Coordinator {
             all,
             spec,
             part,
-            desired: desired(all, spec, wall_ms),
+            desired: snapshot.desired(),
             waits_for: earlier.into_iter().find(|name| !components[name].is_available),
             may_stop: later.all(|other| components[other.name.as_str()].is_stopped),
             resharding: own.resharding,
-            update_slots: slots.saturating_sub(own.updating),
+
             restarts: BTreeMap::new(),
         }
     }
@@ -250,11 +225,23 @@ impl<'a> Coordinator<'a> {
         let service = &self.all.service;
         let retires = !is_wanted(self.spec, group);
         let is_stopping = matches!(group.status.phase(), Phase::Stopping | Phase::Stopped);
+        // A pause would delete a primary that is being replaced, and no member could then resume. It hands over first.
+        let is_primary_leaving = self.desired == Desired::Paused
+            && !is_stopping
+            && matches!(
+                group.replication.phase(),
+                RolePhase::Serving | RolePhase::Demoting | RolePhase::Promoting
+            )
+            && self
+                .all
+                .instance(group.replication.primary)
+                .is_some_and(|primary| !primary.holds_ordinal());
         let desired = match self.desired {
             _ if group.stage() == Stage::Removed || group.status.phase() == Phase::Terminating => {
                 Desired::Deleted
             }
             Desired::Running => Desired::Running,
+            Desired::Paused if is_primary_leaving => Desired::Running,
             desired if self.may_stop => desired,
             _ if is_stopping || !group.started => Desired::Paused,
             _ => Desired::Running,
@@ -264,6 +251,11 @@ impl<'a> Coordinator<'a> {
         } else {
             (group.version, group.restarts)
         };
+        let mut holds = changes.holds(
+            Some(group),
+            version != service.version || restarts != service.restarts,
+        );
+        holds.demotes_primary |= is_primary_leaving;
         Directive {
             version,
             restarts,
@@ -275,7 +267,7 @@ impl<'a> Coordinator<'a> {
             may_reshard: self.resharding == Some(group.id.shard),
             restores: !self.spec.restore_from.is_empty(),
             backup: None,
-            holds: changes.holds(Some(group)),
+            holds,
         }
     }
 
@@ -299,9 +291,6 @@ impl<'a> Coordinator<'a> {
         if !restarts || group.status.rollout.is_some() || (!group.started && may_begin != Some(false)) {
             return true;
         }
-        let has_slot =
-            may_begin.unwrap_or(self.update_slots > 0) && !retires && self.desired == Desired::Running;
-        self.update_slots = self.update_slots.saturating_sub(usize::from(has_slot));
-        has_slot
+        may_begin == Some(true) && !retires && self.desired == Desired::Running
     }
 }

@@ -1,12 +1,11 @@
 //! Tests of services with components, against the real state machine, model agents and a model database.
 
-mod agent;
 mod change;
 mod double_faults;
 mod failover;
 mod guard;
 mod lifecycle;
-mod random;
+pub(crate) mod random;
 mod world;
 
 use service_machine::spec::Port;

@@ -4,272 +4,372 @@ use std::cmp::Reverse;
 
 use service_machine::guard::action;
 use service_machine::spec::Mode;
-use service_machine::{Cause, Instance, InstanceIntent, InstanceState};
+use service_machine::{Cause, Instance, InstanceIntent, InstanceState, StopReason};
 
-use super::{Goal, ServicePlanner};
+use super::{
+    Context, Draft, Goal, ObservedHost, Permits, disruption, exposure, lifecycle, permits, relocate, replace,
+    sites, volumes,
+};
 
-impl ServicePlanner<'_> {
-    pub(super) fn reconcile_count(&mut self) {
-        self.reinstate_lost();
-        match self.goal() {
-            Goal::Run(desired) => {
-                self.apply_instance_requests();
-                self.relocate(desired);
-                self.restart_for_files();
-                self.resize(desired);
-            }
-            Goal::Pause => {
-                // A quarantined instance keeps its state. Its host still stops it; see `assignments`.
-                for id in self.ids(|instance| instance.state() != InstanceState::Quarantined) {
-                    self.take_offline(id, "service paused");
-                }
-            }
-            Goal::Delete => {
-                let is_shard = self.directive.is_some_and(|directive| !directive.erases);
-                for id in self.ids(|_| true) {
-                    self.remove(
-                        id,
-                        if is_shard {
-                            "shard removed"
-                        } else {
-                            "service deleted"
-                        },
-                    );
-                }
-            }
+/// Deletes the records of removed instances that are known not to be running, and of lost instances whose
+/// host has been removed. An instance that may still be running is kept.
+pub(super) fn delete_finished(context: &Context<'_>, draft: &mut Draft<'_>) {
+    let is_deletable = |instance: &&Instance| match instance.state() {
+        InstanceState::Pending | InstanceState::Offline | InstanceState::Failed => {
+            instance.intent() == InstanceIntent::Gone && !draft.has_transitioned(instance.id)
         }
-        for id in self.ids(|instance| instance.intent() == InstanceIntent::Gone) {
-            self.remove(id, "marked for removal");
+        InstanceState::Lost => {
+            let is_replaced = !instance.holds_ordinal();
+            is_replaced
+                && !context.input.hosts.contains_key(&instance.host)
+                && !draft.has_transitioned(instance.id)
+        }
+        _ => false,
+    };
+    draft.removed = draft
+        .instances
+        .values()
+        .filter(is_deletable)
+        .filter(|instance| lifecycle::pending_hook(context, draft, instance).is_none())
+        .map(|instance| instance.id)
+        .collect();
+    for id in draft.removed.clone() {
+        if let Some(instance) = draft.instances.remove(&id) {
+            volumes::leave_volume(context, draft, &instance);
         }
     }
+}
 
-    pub(super) fn ids(&self, predicate: impl Fn(&Instance) -> bool) -> Vec<u64> {
-        let instances = self.instances.values().filter(|instance| predicate(instance));
-        instances.map(|instance| instance.id).collect()
-    }
-
-    /// Applies operators' requests to take single instances offline or bring them back.
-    fn apply_instance_requests(&mut self) {
-        for id in self.ids(|instance| instance.intent() == InstanceIntent::Offline) {
-            // The CLI compares this text with its own label for offline instances, to avoid printing it
-            // twice.
-            self.take_offline(id, "put offline");
+pub(super) fn reconcile_count(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permits) {
+    reinstate_lost(context, draft, permits);
+    match context.goal {
+        Goal::Run(desired) => {
+            apply_instance_requests(context, draft, permits);
+            relocate::relocate(context, draft, permits, desired);
+            disruption::restart_for_files(context, draft, permits);
+            resize(context, draft, permits, desired);
         }
-        let should_resume = |instance: &Instance| {
-            let desired = instance.intent() == InstanceIntent::Same;
-            let was_reset = instance.state() == InstanceState::Failed && instance.failures_ms.is_empty();
-            desired && (was_reset || instance.state() == InstanceState::Offline)
-        };
-        for id in self.ids(should_resume) {
-            self.transition(
-                id,
-                InstanceState::Pending,
-                Cause::Requested,
-                "brought back online",
-            );
-        }
-    }
-
-    /// Stops an instance and keeps its record.
-    fn take_offline(&mut self, id: u64, text: &str) {
-        match self.instances[&id].state() {
-            InstanceState::Pending | InstanceState::Failed => {
-                self.transition(id, InstanceState::Offline, Cause::Requested, text);
-            }
-            _ => self.stop(id, text),
-        }
-    }
-
-    /// Stops an instance and marks it for deletion once it has stopped.
-    fn remove(&mut self, id: u64, text: &str) {
-        self.instances
-            .entry(id)
-            .and_modify(|removed| removed.set_intent(InstanceIntent::Gone));
-        self.stop(id, text);
-    }
-
-    /// Adds missing instances and removes surplus ones. Rollouts and drains may exceed the desired count.
-    fn resize(&mut self, desired: usize) {
-        let needed = desired.saturating_sub(self.awaited_ordinals().len());
-        let drain_surge = self.drain_hosts(needed);
-        let active = self.ids(Instance::holds_ordinal);
-        let missing = (needed + drain_surge).saturating_sub(active.len() + self.added.len());
-        let surge = match &self.status.rollout {
-            Some(_) if self.is_canary_waiting() => 0,
-            Some(rollout) if rollout.mode() == Mode::Rolling => self.spec.update.max_surge as usize,
-            _ => 0,
-        };
-        let headroom = match &self.status.rollout {
-            None if drain_surge == 0 => missing,
-            // A removed instance waits for its replacement to copy the data.
-            _ if self.spec.is_replicated() && surge == 0 => missing,
-            _ => (desired + surge + drain_surge).saturating_sub(self.count_for_surge()),
-        };
-        self.add_many(missing.min(headroom));
-        // In a blue-green rollout, old and new instances are trimmed separately. Counted together, they would
-        // be created and removed forever.
-        let is_green = |id: &u64| {
-            let rollout = self.status.rollout.as_ref();
-            let rollout = rollout.filter(|rollout| rollout.mode() == Mode::BlueGreen);
-            rollout.is_some_and(|rollout| rollout.includes(&self.instances[id]))
-        };
-        let (new, others): (Vec<u64>, Vec<u64>) = active.into_iter().partition(is_green);
-        self.trim(new, desired);
-        self.trim(others, desired + surge + drain_surge);
-    }
-
-    /// Removes instances from draining hosts as their replacements become ready, and returns how many extra
-    /// instances may exist for that purpose. Does nothing during a rollout, whose new instances avoid
-    /// draining hosts anyway.
-    fn drain_hosts(&mut self, desired: usize) -> usize {
-        let on_draining_host = |instance: &Instance| {
-            instance.holds_ordinal() && instance.state().should_run() && self.is_leaving_host(instance)
-        };
-        let mut draining = self.ids(on_draining_host);
-        if draining.is_empty() || (self.status.rollout.is_some() && !self.is_canary_waiting()) {
-            return 0;
-        }
-        let is_retained = |instance: &Instance| {
-            instance.holds_ordinal()
-                && instance.state() == InstanceState::Ready
-                && !on_draining_host(instance)
-        };
-        let needed = self
-            .expected_ready(desired)
-            .saturating_sub(self.ids(is_retained).len());
-        draining.sort_by_key(|id| Reverse(scale_down_rank(self.instances[id].state())));
-        let unneeded = draining.split_off(needed.min(draining.len()));
-        let mut denied = 0;
-        for id in unneeded {
-            let (action, text) = if self.instances[&id].moving {
-                (action::REBALANCE, "replaced on a more suitable host")
-            } else {
-                (action::DRAIN, "host is draining")
-            };
-            if self.take_permit(id, action) {
-                self.remove(id, text)
-            } else {
-                denied += 1
+        Goal::Pause => {
+            // A quarantined instance keeps its state. Its host still stops it; see `assignments`.
+            for id in draft.ids(|instance| instance.state() != InstanceState::Quarantined) {
+                take_offline(context, draft, permits, id, "service paused");
             }
         }
-        let step = (self.spec.update.max_surge as usize).max(1);
-        let extra = (draining.len() + denied).min(step).max(denied);
-        // A paused plan keeps the replacements that exist, and starts no others.
-        if draining.iter().any(|id| self.may_move(*id)) {
-            extra
-        } else {
-            extra.min(self.holders().count().saturating_sub(desired))
-        }
-    }
-
-    /// Scales `ids` down to `desired` instances, removing the least valuable first.
-    fn trim(&mut self, mut ids: Vec<u64>, desired: usize) {
-        let surplus = ids.len().saturating_sub(desired);
-        if surplus == 0 || !self.may_scale_down() {
-            return;
-        }
-        let site_ranks = self.surplus_ranks(&ids);
-        let has_ranges = self.root.has_ordinal_ranges();
-        ids.sort_by_key(|id| {
-            let instance = &self.instances[id];
-            // Without copies, each ordinal has data of its own, so the highest goes whatever its state.
-            let is_unique = instance.pinned && !self.spec.is_replicated();
-            (
-                instance.id == self.group.replication.primary,
-                Reverse(site_ranks.get(id).filter(|_| is_unique && has_ranges)),
-                Reverse(if is_unique { instance.ordinal } else { 0 }),
-                scale_down_rank(instance.state()),
-                // Idle instances are removed before those working on a job.
-                instance.job != 0,
-                instance.version,
-                Reverse(site_ranks.get(id)),
-                Reverse(instance.ordinal),
-            )
-        });
-        for id in ids.into_iter().take(surplus.min(self.limits.stopping)) {
-            let is_rollout = self.status.rollout.is_some() && !self.is_current(&self.instances[&id]);
-            self.edit(id, |instance| {
-                instance.removed_permanently |= instance.pinned && !is_rollout
-            });
-            self.remove(id, "scaled down");
-        }
-    }
-
-    /// Reinstates lost instances whose host is reachable again, or removes them if their ordinal is taken.
-    fn reinstate_lost(&mut self) {
-        for id in
-            self.ids(|instance| instance.state() == InstanceState::Lost && self.is_reachable(instance.host))
-        {
-            let ordinal = self.instances[&id].ordinal;
-            let mut others = self.instances.values().chain(&self.added);
-            let is_replaced =
-                others.any(|other| other.id != id && other.holds_ordinal() && other.ordinal == ordinal);
-            if self.instances[&id].is_lost_while_stopping() {
-                if is_replaced {
-                    self.edit(id, |lost| lost.set_intent(InstanceIntent::Gone));
-                }
-                let cause = self.instances[&id].cause();
-                self.transition(id, InstanceState::Terminating, cause, "host is reachable again");
-            } else if is_replaced {
-                self.remove(id, "replaced while its host was unreachable");
-            } else {
-                self.transition(
+        Goal::Delete => {
+            let is_shard = context.directive.is_some_and(|directive| !directive.erases);
+            for id in draft.ids(|_| true) {
+                remove(
+                    context,
+                    draft,
+                    permits,
                     id,
-                    InstanceState::NotReady,
-                    Cause::None,
-                    "host is reachable again",
+                    if is_shard {
+                        "shard removed"
+                    } else {
+                        "service deleted"
+                    },
                 );
             }
         }
     }
-
-    /// Adds an instance of the desired version with the lowest free ordinal.
-    pub(super) fn add(&mut self) {
-        self.add_many(1);
+    for id in draft.ids(|instance| instance.intent() == InstanceIntent::Gone) {
+        remove(context, draft, permits, id, "marked for removal");
     }
+}
 
-    fn add_many(&mut self, count: usize) {
-        let Some(mut choice) = (count > 0).then(|| self.ordinal_choice()).flatten() else {
-            return;
-        };
-        let mut moved = self.ids(|old| old.destination != 0 && (old.moving || !old.holds_ordinal()));
-        for _ in 0..count {
-            let replaced = moved.pop();
-            let destination = replaced.map_or(0, |id| self.instances[&id].destination);
-            let ordinal = self.choose_ordinal(&mut choice, destination);
-            if !ordinal.is_some_and(|ordinal| self.add_at(ordinal, destination)) {
-                return;
-            }
-            if let Some(id) = replaced {
-                self.edit(id, |old| old.destination = 0);
-            }
+/// Applies operators' requests to take single instances offline or bring them back.
+fn apply_instance_requests(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permits) {
+    for id in draft.ids(|instance| instance.intent() == InstanceIntent::Offline) {
+        take_offline(context, draft, permits, id, StopReason::Offline.text());
+        if context.limits.rollouts
+            && draft.has_transitioned(id)
+            && draft.instances[&id].cause() == Cause::Requested
+        {
+            draft.edit(id, |offline| offline.set_stop_reason(StopReason::Offline));
         }
     }
+    let should_resume = |instance: &Instance| {
+        let desired = instance.intent() == InstanceIntent::Same;
+        let was_reset = instance.state() == InstanceState::Failed && instance.failures_ms.is_empty();
+        desired && (was_reset || instance.state() == InstanceState::Offline)
+    };
+    for id in draft.ids(should_resume) {
+        draft.transition(
+            id,
+            InstanceState::Pending,
+            Cause::Requested,
+            "brought back online",
+        );
+    }
+}
 
-    /// Returns false if the instance has to wait for its predecessor.
-    fn add_at(&mut self, ordinal: u32, destination: u64) -> bool {
-        let service = &self.input.records.service;
+/// Stops an instance and keeps its record.
+fn take_offline(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permits, id: u64, text: &str) {
+    match draft.instances[&id].state() {
+        InstanceState::Pending | InstanceState::Failed => {
+            draft.transition(id, InstanceState::Offline, Cause::Requested, text);
+        }
+        _ => disruption::stop(context, draft, permits, id, text),
+    }
+}
+
+/// Stops an instance and marks it for deletion once it has stopped.
+fn remove(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permits, id: u64, text: &str) {
+    draft
+        .instances
+        .entry(id)
+        .and_modify(|removed| removed.set_intent(InstanceIntent::Gone));
+    disruption::stop(context, draft, permits, id, text);
+}
+
+/// Adds missing instances and removes surplus ones. Rollouts and drains may exceed the desired count.
+fn resize(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permits, desired: usize) {
+    // Awaited instances serve nobody, so they never take the place of the last one that does.
+    let is_serving = draft.holders().any(Instance::is_serving);
+    let awaited = sites::awaited_ordinals(context, draft).len();
+    let needed = desired
+        .saturating_sub(awaited)
+        .max(desired.min(usize::from(is_serving)));
+    let drain_surge = drain_hosts(context, draft, permits, needed);
+    let active = draft.ids(Instance::holds_ordinal);
+    let missing = (needed + drain_surge).saturating_sub(active.len() + draft.added.len());
+    let surge = match &draft.status.rollout {
+        Some(_) if replace::is_resting(context, draft) => 0,
+        Some(rollout) if rollout.mode() == Mode::Rolling => context.spec.update.max_surge as usize,
+        _ => 0,
+    };
+    let headroom = match &draft.status.rollout {
+        None if drain_surge == 0 => missing,
+        // A removed instance waits for its replacement to copy the data.
+        _ if context.spec.is_replicated() && surge == 0 => missing,
+        _ => (desired + surge + drain_surge).saturating_sub(replace::count_for_surge(draft)),
+    };
+    add(
+        context,
+        draft,
+        missing.min(headroom),
+        exposure::version_for_gap(context),
+        "",
+    );
+    // In a blue-green rollout, old and new instances are trimmed separately. Counted together, they would
+    // be created and removed forever.
+    let is_green = |id: &u64| {
+        let rollout = draft.status.rollout.as_ref();
+        let rollout = rollout.filter(|rollout| rollout.mode() == Mode::BlueGreen);
+        rollout.is_some_and(|rollout| rollout.includes(&draft.instances[id]))
+    };
+    let (new, others): (Vec<u64>, Vec<u64>) = active.into_iter().partition(is_green);
+    trim(context, draft, permits, new, desired);
+    trim(context, draft, permits, others, desired + surge + drain_surge);
+}
+
+/// Removes instances from draining hosts as their replacements become ready, and returns how many extra
+/// instances may exist for that purpose. Does nothing while a rollout replaces instances, since the new ones
+/// avoid draining hosts anyway.
+fn drain_hosts(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permits, desired: usize) -> usize {
+    let on_draining_host = |instance: &Instance| {
+        instance.holds_ordinal()
+            && instance.state().should_run()
+            && (relocate::is_leaving_host(context, instance) || exposure::is_superseded(context, instance))
+    };
+    let mut draining = draft.ids(on_draining_host);
+    let existing = draft.holders().count().saturating_sub(desired);
+    if draining.is_empty() || !replace::is_resting(context, draft) {
+        // The rollout may be updating a replacement, which must not be trimmed meanwhile.
+        let is_in_place = context.spec.update.mode() == Mode::Rolling && context.spec.update.max_surge == 0;
+        return existing.min(draining.len()).min(usize::from(is_in_place));
+    }
+    let is_retained = |instance: &Instance| {
+        instance.holds_ordinal() && instance.is_serving() && !on_draining_host(instance)
+    };
+    let needed = draft
+        .expected_ready(desired)
+        .saturating_sub(draft.ids(is_retained).len());
+    draining.sort_by_key(|id| Reverse(scale_down_rank(draft.instances[id].state())));
+    let unneeded = draining.split_off(needed.min(draining.len()));
+    let mut denied = 0;
+    for id in unneeded {
+        let (action, text) = if draft.instances[&id].moving {
+            (action::REBALANCE, "replaced on a more suitable host")
+        } else if exposure::is_superseded(context, &draft.instances[&id]) {
+            (
+                permits::stop_action(context, &draft.instances[&id]),
+                "replaced by a restarted instance",
+            )
+        } else {
+            (action::DRAIN, "host is draining")
+        };
+        if permits::take_permit(context, draft, permits, id, action) {
+            remove(context, draft, permits, id, text)
+        } else {
+            denied += 1
+        }
+    }
+    let step = (context.spec.update.max_surge as usize).max(1);
+    let extra = (draining.len() + denied).min(step).max(denied);
+    // A paused plan keeps the replacements that exist, and starts no others.
+    if draining.iter().any(|id| context.may_move(&draft.instances[id])) {
+        extra
+    } else {
+        extra.min(existing)
+    }
+}
+
+/// Scales `ids` down to `desired` instances, removing the least valuable first.
+fn trim(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permits, ids: Vec<u64>, desired: usize) {
+    let surplus = ids.len().saturating_sub(desired);
+    if surplus == 0 || context.holds.keeps_size {
+        return;
+    }
+    for id in removal_order(context, draft, ids, desired)
+        .into_iter()
+        .take(surplus.min(context.limits.stopping))
+    {
+        // The choice is made again until the guard permits it, because the others may have failed by then.
+        let mut removed = draft.instances[&id].clone();
+        removed.set_intent(InstanceIntent::Gone);
+        let action = permits::stop_action(context, &removed);
+        if !removed.pinned && !permits::take_permit(context, draft, permits, id, action) {
+            continue;
+        }
+        let is_rollout = draft.status.rollout.is_some() && !context.is_current(&removed);
+        draft.edit(id, |instance| {
+            instance.removed_permanently |= instance.pinned && !is_rollout
+        });
+        remove(context, draft, permits, id, "scaled down");
+    }
+}
+
+/// Sorts `ids`, of which `desired` remain, so that the least valuable come first.
+fn removal_order(context: &Context<'_>, draft: &Draft<'_>, mut ids: Vec<u64>, desired: usize) -> Vec<u64> {
+    let site_ranks = sites::surplus_ranks(context, draft, &ids);
+    let has_ranges = context.root.has_ordinal_ranges();
+    let select = |predicate: &dyn Fn(&Instance) -> bool| -> Vec<u64> {
+        ids.iter()
+            .copied()
+            .filter(|id| predicate(&draft.instances[id]))
+            .collect()
+    };
+    // While a gate is closed, the target shrinks with the service instead of being all that is left of it.
+    let mut shed = select(&|instance| context.holds.is_partial && exposure::is_exposed(context, instance));
+    let before = ids
+        .len()
+        .saturating_sub(context.spec.update.max_surge as usize)
+        .max(desired)
+        .max(1);
+    shed.drain(..(shed.len() * desired).div_ceil(before));
+    // An operator expects to bring an offline instance back, but the service needs some that are online.
+    let mut offline = select(&|instance| instance.intent() == InstanceIntent::Offline);
+    offline.drain(
+        ..offline
+            .len()
+            .min(desired.saturating_sub(context.needed_to_serve())),
+    );
+    ids.sort_by_cached_key(|id| {
+        let instance = &draft.instances[id];
+        // Without copies, each ordinal has data of its own, so the highest goes whatever its state.
+        let is_unique = instance.pinned && !context.spec.is_replicated();
+        let state = if instance.state() == InstanceState::Ready && !instance.is_serving() {
+            InstanceState::NotReady
+        } else {
+            instance.state()
+        };
+        (
+            instance.id == draft.group.replication.primary,
+            Reverse(site_ranks.get(id).filter(|_| is_unique && has_ranges)),
+            Reverse(if is_unique { instance.ordinal } else { 0 }),
+            offline.binary_search(id).is_err(),
+            if instance.intent() == InstanceIntent::Offline {
+                scale_down_rank(InstanceState::Offline)
+            } else {
+                scale_down_rank(state)
+            },
+            // Idle instances are removed before those working on a job.
+            instance.job != 0,
+            shed.binary_search(id).is_err() && !exposure::is_abandoned(context, instance),
+            context.is_current(instance),
+            Reverse(site_ranks.get(id)),
+            Reverse(instance.ordinal),
+        )
+    });
+    ids
+}
+
+/// Reinstates lost instances whose host is reachable again, or removes them if their ordinal is taken.
+fn reinstate_lost(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permits) {
+    for id in
+        draft.ids(|instance| instance.state() == InstanceState::Lost && context.is_reachable(instance.host))
+    {
+        let ordinal = draft.instances[&id].ordinal;
+        let mut others = draft.instances.values().chain(&draft.added);
+        let is_replaced =
+            others.any(|other| other.id != id && other.holds_ordinal() && other.ordinal == ordinal);
+        if draft.instances[&id].is_lost_while_stopping() {
+            if is_replaced {
+                draft.edit(id, |lost| lost.set_intent(InstanceIntent::Gone));
+            }
+            let cause = draft.instances[&id].cause();
+            draft.transition(id, InstanceState::Terminating, cause, "host is reachable again");
+        } else if is_replaced {
+            remove(
+                context,
+                draft,
+                permits,
+                id,
+                "replaced while its host was unreachable",
+            );
+        } else {
+            draft.transition(
+                id,
+                InstanceState::NotReady,
+                Cause::None,
+                "host is reachable again",
+            );
+        }
+    }
+}
+
+/// Adds an instance of the desired version, in `site` unless that is empty.
+pub(super) fn add_target(context: &Context<'_>, draft: &mut Draft<'_>, site: &str) {
+    add(context, draft, 1, context.input.records.service.version, site);
+}
+
+/// Adds instances with the lowest free ordinals.
+fn add(context: &Context<'_>, draft: &mut Draft<'_>, count: usize, version: u64, site: &str) {
+    let Some(mut choice) = (count > 0)
+        .then(|| sites::ordinal_choice(context, draft))
+        .flatten()
+    else {
+        return;
+    };
+    let mut moved = draft.ids(|old| old.destination != 0 && (old.moving || !old.holds_ordinal()));
+    for _ in 0..count {
+        let replaced = moved.pop();
+        let destination = replaced.map_or(0, |id| draft.instances[&id].destination);
+        let preferred = context.input.hosts.get(&destination).map(ObservedHost::site_name);
+        let Some(ordinal) = sites::choose_ordinal(context, draft, &mut choice, preferred.or(Some(site)))
+        else {
+            return;
+        };
         let mut new = Instance {
             ordinal,
             destination,
-            site: self.root.site_of_ordinal(ordinal).unwrap_or_default().to_owned(),
-            version: service.version,
-            restarts: service.restarts,
-            pinned: self.spec.volume.is_some(),
-            component: self.group.id.component.clone(),
-            shard: self.group.id.shard,
+            site: context.root.site_of_ordinal(ordinal).unwrap_or(site).to_owned(),
+            version,
+            restarts: context.input.records.service.restarts,
+            pinned: context.spec.volume.is_some(),
+            component: draft.group.id.component.clone(),
+            shard: draft.group.id.shard,
             ..Instance::default()
         };
-        if self.canary_budget() == 0 {
-            new.version = self
-                .status
-                .rollout
-                .as_ref()
-                .map_or(new.version, |rollout| rollout.from);
+        // It may have to wait for its predecessor.
+        if !volumes::reuse_volume(context, draft, &mut new) {
+            return;
         }
-        let may_add = self.reuse_volume(&mut new);
-        self.added.extend(may_add.then_some(new));
-        may_add
+        draft.added.push(new);
+        if let Some(id) = replaced {
+            draft.edit(id, |old| old.destination = 0);
+        }
     }
 }
 

@@ -9,7 +9,10 @@ use service_machine::workload::BY_HOST;
 use service_machine::{Cause, Instance, InstanceState, Spec};
 
 use super::sites::SiteCounts;
-use super::{ObservedHost, ServicePlanner};
+use super::{Context, Draft, ObservedHost, relocate, sites};
+
+/// The use of a disk at which a crash is blamed on the host.
+const FULL_DISK_PERCENT: u32 = 99;
 
 /// Why a host cannot take an instance. A later variant means that the host came closer to being suitable.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -144,6 +147,14 @@ impl Reserved {
 }
 
 impl ObservedHost {
+    /// Whether the instance's last start has failed for a cause that lies with this host, which is its previous one.
+    pub(super) fn has_failed(&self, instance: &Instance) -> bool {
+        let is_full = self
+            .utilization
+            .is_some_and(|used| used.disk >= FULL_DISK_PERCENT);
+        instance.cause() == Cause::Launch || (instance.cause() == Cause::Exited && is_full)
+    }
+
     /// Whether its agent would ignore one of the settings.
     pub(super) fn is_too_old_for(&self, launch: &Launch) -> bool {
         (self.legacy && launch.has_newer_fields())
@@ -171,56 +182,55 @@ pub(super) struct Constraints<'a> {
     occupied: (BTreeSet<u64>, BTreeSet<&'a String>),
 }
 
-impl ServicePlanner<'_> {
-    /// Returns the constraints for an instance, which with `site` may run only there.
-    pub(super) fn constraints<'c>(
-        &'c self,
-        instance: &'c Instance,
-        site: Option<&'c str>,
-    ) -> Constraints<'c> {
-        let spec = self.spec;
-        let label = &self.spec.placement.anti_affinity;
-        let overridden = spec
-            .overrides_for(instance.ordinal)
-            .flat_map(|entry| &entry.labels);
-        let is_stuck =
-            |other: &&Instance| other.state() == InstanceState::Terminating && other.cause() == Cause::Launch;
-        // An instance that is being replaced does not count, or its replacement could not stay in its zone.
-        let stays = |other: &&Instance| {
-            let is_placed = other.state() != InstanceState::Pending || other.has_pinned_data();
-            other.id != instance.id && is_placed && !self.is_leaving_host(other)
-        };
-        let hosts: BTreeSet<u64> = if label.is_empty() {
-            BTreeSet::new()
-        } else {
-            self.holders().filter(stays).map(|other| other.host).collect()
-        };
-        let values = hosts
+/// Returns the constraints for an instance, which with `site` may run only there.
+pub(super) fn constraints<'c>(
+    context: &'c Context<'_>,
+    draft: &'c Draft<'_>,
+    instance: &'c Instance,
+    site: Option<&'c str>,
+) -> Constraints<'c> {
+    let spec = context.spec;
+    let label = &context.spec.placement.anti_affinity;
+    let overridden = spec
+        .overrides_for(instance.ordinal)
+        .flat_map(|entry| &entry.labels);
+    let is_stuck =
+        |other: &&Instance| other.state() == InstanceState::Terminating && other.cause() == Cause::Launch;
+    // An instance that is being replaced does not count, or its replacement could not stay in its zone.
+    let stays = |other: &&Instance| {
+        let is_placed = other.state() != InstanceState::Pending || other.has_pinned_data();
+        other.id != instance.id && is_placed && !relocate::is_leaving_host(context, other)
+    };
+    let hosts: BTreeSet<u64> = if label.is_empty() {
+        BTreeSet::new()
+    } else {
+        draft.holders().filter(stays).map(|other| other.host).collect()
+    };
+    let values = hosts
+        .iter()
+        .filter_map(|id| context.input.hosts.get(id)?.labels.get(label))
+        .collect();
+    Constraints {
+        instance,
+        spec,
+        launch: context.launch_of(instance),
+        counts: sites::site_counts(context, draft, Some(instance.id).filter(|id| *id != 0)),
+        shares: context
+            .root
+            .sites
             .iter()
-            .filter_map(|id| self.input.hosts.get(id)?.labels.get(label))
-            .collect();
-        Constraints {
-            instance,
-            spec,
-            launch: spec.launch_for(instance.ordinal),
-            counts: self.site_counts(Some(instance.id).filter(|id| *id != 0)),
-            shares: self
-                .root
-                .sites
-                .iter()
-                .map(|share| (share.name.as_str(), share))
-                .collect(),
-            site,
-            labels: spec.placement.labels.iter().chain(overridden).collect(),
-            needs_newer_agent: instance.pinned || self.is_shard(),
-            stuck: self
-                .instances
-                .values()
-                .filter(is_stuck)
-                .map(|other| other.host)
-                .collect(),
-            occupied: (hosts, values),
-        }
+            .map(|share| (share.name.as_str(), share))
+            .collect(),
+        site,
+        labels: spec.placement.labels.iter().chain(overridden).collect(),
+        needs_newer_agent: instance.pinned || context.is_shard(),
+        stuck: draft
+            .instances
+            .values()
+            .filter(is_stuck)
+            .map(|other| other.host)
+            .collect(),
+        occupied: (hosts, values),
     }
 }
 

@@ -6,7 +6,8 @@ use service_machine::{GroupId, Instance, InstanceIntent, InstanceState, Service,
 
 use super::eligibility::Reserved;
 use super::sites::SiteCounts;
-use super::{ObservedHost, ServiceInput, ServiceLimits, ServicePlanner};
+use super::{Context, Draft, ObservedHost, ServiceInput, ServiceLimits, eligibility, rank};
+use crate::change::Holds;
 
 /// Maximum number of instances that are explained if none is named.
 const INSTANCES: usize = 100;
@@ -64,7 +65,7 @@ impl PlacedService {
         });
         let counts = self.site_counts();
         let explain = |instance| {
-            let compare = |planner: &ServicePlanner<'_>| planner.verdicts(instance);
+            let compare = |context: &Context<'_>, draft: &Draft<'_>| verdicts(context, draft, instance);
             let hosts = (only.is_some() || is_pending(instance))
                 .then(|| self.in_group(&instance.group_id(), &counts, compare));
             Explanation {
@@ -81,13 +82,13 @@ impl PlacedService {
         self.records.spec().map(counts).unwrap_or_default()
     }
 
-    /// Calls `inspect` with a planner for one group, or for the whole service if it has no components. Returns `None`
+    /// Calls `inspect` with the context and the records of one group, or for the whole service if it has no components. Returns `None`
     /// if the desired version lacks the component.
     pub(super) fn in_group<T>(
         &self,
         id: &GroupId,
         counts: &SiteCounts,
-        inspect: impl FnOnce(&ServicePlanner<'_>) -> T,
+        inspect: impl FnOnce(&Context<'_>, &Draft<'_>) -> T,
     ) -> Option<T> {
         let all = &self.records;
         let root = self.records.spec()?;
@@ -116,11 +117,17 @@ impl PlacedService {
             wall_ms: 0,
         };
         let limits = ServiceLimits::default();
-        let mut planner = ServicePlanner::new(input, &limits, spec);
-        planner.root = root;
-        planner.service_sites = Some(counts);
-        planner.group = group.cloned().unwrap_or_default();
-        Some(inspect(&planner))
+        let holds = Holds::default();
+        let status = records.service.status.clone();
+        let context = Context {
+            root,
+            service_sites: Some(counts),
+            ..Context::new(input, &limits, spec, &holds, status.instances)
+        };
+        Some(inspect(
+            &context,
+            &Draft::new(&context, status, group.cloned().unwrap_or_default()),
+        ))
     }
 }
 
@@ -141,37 +148,40 @@ fn reason(instance: &Instance) -> String {
     }
 }
 
-impl ServicePlanner<'_> {
-    fn verdicts(&self, instance: &Instance) -> Vec<HostVerdict> {
-        let constraints = self.constraints(instance, self.root.site_of_ordinal(instance.ordinal));
-        let nothing = Reserved::default();
-        let mut eligible = Vec::new();
-        let mut excluded = Vec::new();
-        for (id, host) in self.input.hosts {
-            let obstacle = if *id == instance.host && instance.state().should_run() {
-                // Its own use of the host is not held against it.
-                constraints.obstacle(*id, host)
-            } else {
-                constraints.check(*id, host, &nothing)
-            };
-            match obstacle {
-                Some(obstacle) => excluded.push((obstacle, *id, host)),
-                None => eligible.push((*id, host)),
-            }
+fn verdicts(context: &Context<'_>, draft: &Draft<'_>, instance: &Instance) -> Vec<HostVerdict> {
+    let constraints = eligibility::constraints(
+        context,
+        draft,
+        instance,
+        context.root.site_of_ordinal(instance.ordinal),
+    );
+    let nothing = Reserved::default();
+    let mut eligible = Vec::new();
+    let mut excluded = Vec::new();
+    for (id, host) in context.input.hosts {
+        let obstacle = if *id == instance.host && instance.state().should_run() {
+            // Its own use of the host is not held against it.
+            constraints.obstacle(*id, host)
+        } else {
+            constraints.check(*id, host, &nothing)
+        };
+        match obstacle {
+            Some(obstacle) => excluded.push((obstacle, *id, host)),
+            None => eligible.push((*id, host)),
         }
-        let ranking = self.ranking(&constraints, &eligible);
-        eligible.sort_by_cached_key(|(id, host)| ranking.rank(*id, host, &nothing));
-        excluded.sort_by(|a, b| b.0.cmp(&a.0));
-        let eligible = eligible.into_iter().map(|(id, host)| HostVerdict {
-            host: id,
-            eligible: true,
-            reason: ranking.describe(host, &ranking.rank(id, host, &nothing)),
-        });
-        let excluded = excluded.into_iter().map(|(obstacle, id, host)| HostVerdict {
-            host: id,
-            eligible: false,
-            reason: obstacle.on_host(host),
-        });
-        eligible.chain(excluded).take(HOSTS).collect()
     }
+    let ranking = rank::ranking(context, draft, &constraints, &eligible);
+    eligible.sort_by_cached_key(|(id, host)| ranking.rank(*id, host, &nothing));
+    excluded.sort_by(|a, b| b.0.cmp(&a.0));
+    let eligible = eligible.into_iter().map(|(id, host)| HostVerdict {
+        host: id,
+        eligible: true,
+        reason: ranking.describe(host, &ranking.rank(id, host, &nothing)),
+    });
+    let excluded = excluded.into_iter().map(|(obstacle, id, host)| HostVerdict {
+        host: id,
+        eligible: false,
+        reason: obstacle.on_host(host),
+    });
+    eligible.chain(excluded).take(HOSTS).collect()
 }

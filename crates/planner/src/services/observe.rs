@@ -6,430 +6,481 @@ use service_machine::{
 };
 use types::limits::{HOST_FAILURE_TTL_MS, HOST_FAILURES};
 
-use super::{Goal, ObservedInstance, ProcessStatus, ServicePlanner};
+use super::{
+    Context, Draft, Goal, ObservedInstance, ProcessStatus, disruption, election, lifecycle, place, replace,
+};
 
 /// The shortest drain. Load balancers learn of a drain independently of the agent, and may lag behind it.
 const DRAIN_MIN_MS: u64 = 1000;
 
-impl ServicePlanner<'_> {
-    pub(super) fn observe(&mut self) {
-        let ids: Vec<u64> = self.instances.keys().copied().collect();
-        let is_stateful = self.spec.volume.is_some();
-        for id in ids {
-            // An instance that is being removed keeps its setting.
-            self.edit(id, |instance| {
-                if instance.holds_ordinal() {
-                    instance.pinned = is_stateful;
-                }
-            });
-            self.observe_host(id);
-            self.observe_location(id);
-            self.observe_instance(id);
+/// The time that an agent allows itself for fetching artifacts.
+const FETCH_MS: u64 = 60 * 60 * 1000;
+
+pub(super) fn observe(context: &Context<'_>, draft: &mut Draft<'_>) {
+    let ids: Vec<u64> = draft.instances.keys().copied().collect();
+    let is_stateful = context.spec.volume.is_some();
+    for id in ids {
+        // An instance that is being removed keeps its setting.
+        draft.edit(id, |instance| {
+            if instance.holds_ordinal() {
+                instance.pinned = is_stateful;
+            }
+        });
+        observe_host(context, draft, id);
+        observe_location(context, draft, id);
+        observe_instance(context, draft, id);
+    }
+}
+
+/// Marks an instance as lost once its host has been unreachable for the grace period, so that it is
+/// replaced, or waits for its host if it is pinned. Until then the instance keeps its state.
+fn observe_host(context: &Context<'_>, draft: &mut Draft<'_>, id: u64) {
+    let instance = &draft.instances[&id];
+    let may_run = instance.state().should_run() || instance.state() == InstanceState::Terminating;
+    if !may_run && !instance.has_pinned_data() {
+        return;
+    }
+    let state = instance.state();
+    let host = instance.host;
+    let unreachable_since_ms = instance.unreachable_since_ms;
+    if context
+        .input
+        .hosts
+        .get(&host)
+        .is_some_and(|host| host.reachability_unknown)
+    {
+        return;
+    }
+    let now_ms = context.input.now_ms.max(1);
+    let is_known = context.input.hosts.contains_key(&host);
+    let unreachable_since_ms = match (context.is_reachable(host), unreachable_since_ms) {
+        (true, _) => 0,
+        (false, 0) => now_ms,
+        (false, since_ms) => since_ms,
+    };
+    draft
+        .instances
+        .entry(id)
+        .and_modify(|instance| instance.unreachable_since_ms = unreachable_since_ms);
+    if unreachable_since_ms == 0 || state == InstanceState::Lost || !may_run {
+        return;
+    }
+    if !is_known || draft.has_elapsed(unreachable_since_ms, context.spec.placement.host_grace_ms) {
+        let text = if draft.instances[&id].has_pinned_data() {
+            place::waiting_for_volume(context, host)
+        } else {
+            format!("host {host} is unreachable")
+        };
+        let cause = match state {
+            InstanceState::Terminating => draft.instances[&id].cause(),
+            _ => Cause::HostLost,
+        };
+        draft.transition(id, InstanceState::Lost, cause, &text);
+        // Record one loss per outage, however many instances the host had, and none if the host was
+        // reachable until an operator removed it.
+        let mut entry = draft.status.host_failures.iter();
+        if unreachable_since_ms < now_ms
+            && !entry.any(|entry| entry.host == host && entry.at_ms >= unreachable_since_ms)
+        {
+            record_host_failure(context, draft, id);
         }
     }
+}
 
-    /// Marks an instance as lost once its host has been unreachable for the grace period, so that it is
-    /// replaced, or waits for its host if it is pinned. Until then the instance keeps its state.
-    fn observe_host(&mut self, id: u64) {
-        let instance = &self.instances[&id];
-        let may_run = instance.state().should_run() || instance.state() == InstanceState::Terminating;
-        if !may_run && !instance.has_pinned_data() {
-            return;
+/// Keeps an instance's site, node and zone current. A host can join a site, and a Pod gets its node after its start.
+fn observe_location(context: &Context<'_>, draft: &mut Draft<'_>, id: u64) {
+    let Some(host) = context
+        .input
+        .hosts
+        .get(&draft.instances[&id].host)
+        .filter(|_| context.limits.sites)
+    else {
+        return;
+    };
+    let report = context
+        .input
+        .reports
+        .get(&id)
+        .filter(|report| !report.node.is_empty());
+    draft.edit(id, |instance| {
+        host.site_name().clone_into(&mut instance.site);
+        if let Some(report) = report.filter(|report| report.incarnation == instance.incarnation) {
+            instance.node = truncate_text(&report.node);
+            if !report.zone.is_empty() {
+                instance.zone = truncate_text(&report.zone);
+            }
         }
-        let state = instance.state();
-        let host = instance.host;
-        let unreachable_since_ms = instance.unreachable_since_ms;
-        if self
-            .input
-            .hosts
-            .get(&host)
-            .is_some_and(|host| host.reachability_unknown)
-        {
-            return;
+    });
+}
+
+fn observe_instance(context: &Context<'_>, draft: &mut Draft<'_>, id: u64) {
+    use InstanceState::*;
+    let instance = draft.instances[&id].clone();
+    let report = context.input.reports.get(&id);
+    let Some(report) = report.filter(|report| report.incarnation >= instance.incarnation) else {
+        return check_timeout(context, draft, &instance);
+    };
+    if report.incarnation > instance.incarnation && instance.state() != Terminating {
+        return restart_after_restore(draft, &instance);
+    }
+    if !report.addresses.is_empty() {
+        let entry = draft.instances.entry(id);
+        entry.and_modify(|instance| instance.addresses.clone_from(&report.addresses));
+    }
+    match (instance.state(), &report.process) {
+        (Pending | Offline | Failed | Quarantined, _) | (Lost, ProcessStatus::Running { .. }) => {}
+        // It is reinstated when its host is reachable, and then restarted like any other.
+        (Lost, _) if instance.holds_ordinal() || instance.is_lost_while_stopping() => {}
+        (Provisioning | Starting | Ready | NotReady, ProcessStatus::Running { ready }) => {
+            observe_readiness(context, draft, &instance, report, *ready);
         }
-        let now_ms = self.input.now_ms.max(1);
-        let is_known = self.input.hosts.contains_key(&host);
-        let unreachable_since_ms = match (self.is_reachable(host), unreachable_since_ms) {
-            (true, _) => 0,
-            (false, 0) => now_ms,
-            (false, since_ms) => since_ms,
-        };
-        self.instances
-            .entry(id)
-            .and_modify(|instance| instance.unreachable_since_ms = unreachable_since_ms);
-        if unreachable_since_ms == 0 || state == InstanceState::Lost || !may_run {
-            return;
+        (_, ProcessStatus::Running { .. }) => check_timeout(context, draft, &instance),
+        (Terminating, _) => handle_stopped(context, draft, &instance),
+        (Draining, _) => draft.transition(id, Terminating, Cause::Requested, &instance.text),
+        // The instance should run, so "stopped" is either a stale report or means that the host lost it.
+        (Provisioning, ProcessStatus::Stopped) => check_timeout(context, draft, &instance),
+        (_, ProcessStatus::Stopped) => {
+            handle_failure(context, draft, &instance, Cause::Exited, MISSING_ON_HOST)
         }
-        if !is_known || self.has_elapsed(unreachable_since_ms, self.spec.placement.host_grace_ms) {
-            let text = if self.instances[&id].has_pinned_data() {
-                self.waiting_for_volume(host)
-            } else {
-                format!("host {host} is unreachable")
-            };
-            let cause = match state {
-                InstanceState::Terminating => self.instances[&id].cause(),
-                _ => Cause::HostLost,
-            };
-            self.transition(id, InstanceState::Lost, cause, &text);
-            // Record one loss per outage, however many instances the host had, and none if the host was
-            // reachable until an operator removed it.
-            let mut entry = self.status.host_failures.iter();
-            if unreachable_since_ms < now_ms
-                && !entry.any(|entry| entry.host == host && entry.at_ms >= unreachable_since_ms)
+        (_, ProcessStatus::Rejected(text)) => {
+            let start_ms = context
+                .input
+                .now_ms
+                .saturating_add(context.spec.restarts.backoff_min_ms);
+            let entry = draft.instances.entry(id);
+            entry.and_modify(|instance| instance.start_ms = start_ms);
+            // It would otherwise return to its data there for ever.
+            if instance.has_run && !instance.pinned {
+                record_host_failure(context, draft, id);
+            }
+            draft.transition(id, Pending, Cause::Launch, text);
+        }
+        (_, ProcessStatus::LaunchFailed(text)) => {
+            handle_failure(context, draft, &instance, Cause::Launch, text)
+        }
+        (_, ProcessStatus::Exited(text)) => handle_failure(context, draft, &instance, Cause::Exited, text),
+    }
+}
+
+/// A running instance is ready if its probe succeeds and its group needs nothing more from it. Only a failing
+/// probe times out, because a restart would not help with the rest.
+fn observe_readiness(
+    context: &Context<'_>,
+    draft: &mut Draft<'_>,
+    instance: &Instance,
+    report: &ObservedInstance,
+    passes_probe: bool,
+) {
+    use InstanceState::*;
+    let gate = lifecycle::lifecycle_gate(context, draft, instance)
+        .or_else(|| election::role_gate(context, draft, instance).map(str::to_owned));
+    let is_gated = gate.is_some();
+    let unready = match report.probe_error.as_str() {
+        _ if passes_probe => gate,
+        "" if instance.was_ready || instance.state() == Ready => Some("readiness probe failed".to_owned()),
+        "" => Some(String::new()),
+        error => Some(format!("readiness probe failed: {error}")),
+    };
+    let id = instance.id;
+    draft.edit(id, |instance| instance.has_run = true);
+    match (instance.state(), unready) {
+        (Ready, None) => {}
+        (_, None) => {
+            draft.transition(id, Ready, Cause::None, "");
+            draft.edit(id, |instance| instance.was_ready = true);
+        }
+        (Provisioning, Some(text)) => draft.transition(id, Starting, Cause::None, &text),
+        (Ready, Some(text)) => draft.transition(id, NotReady, Cause::None, &text),
+        (_, Some(text)) => {
+            if !text.is_empty() && !draft.has_transitioned(id) {
+                draft.edit(id, |instance| instance.text = truncate_text(&text));
+            }
+            if !passes_probe && !is_gated {
+                check_timeout(context, draft, instance);
+            }
+        }
+    }
+}
+
+/// How long an instance drains. That is much less than its limit once it has no connections.
+fn drain_ms(context: &Context<'_>, instance: &Instance, spec: &Spec) -> u64 {
+    let limit_ms = spec.traffic.drain_ms();
+    let report = context.input.reports.get(&instance.id);
+    let is_legacy = context
+        .input
+        .hosts
+        .get(&instance.host)
+        .is_some_and(|host| host.legacy);
+    if spec.launch.ports.is_empty() {
+        0
+    } else if report.is_some_and(|report| report.idle && report.incarnation == instance.incarnation) {
+        limit_ms.min(DRAIN_MIN_MS)
+    } else if limit_ms == DRAIN_MS && (is_legacy || context.goal == Goal::Delete) {
+        SHORT_DRAIN_MS
+    } else {
+        limit_ms
+    }
+}
+
+/// Restarts an instance whose host reports a later incarnation than the record, which happens after a
+/// restore from an older state. The configuration of that later process is unknown.
+fn restart_after_restore(draft: &mut Draft<'_>, instance: &Instance) {
+    use InstanceState::*;
+    if matches!(
+        instance.state(),
+        Provisioning | Starting | Ready | NotReady | Draining
+    ) {
+        let text = "restarting: host has a later incarnation from before a restore";
+        draft.transition(instance.id, Pending, Cause::Requested, text);
+    }
+}
+
+/// Applies the timeout of the instance's current state.
+fn check_timeout(context: &Context<'_>, draft: &mut Draft<'_>, instance: &Instance) {
+    use InstanceState::*;
+    let id = instance.id;
+    let since_ms = instance.since_ms;
+    let spec = context
+        .input
+        .records
+        .version(instance.version)
+        .map_or(context.spec, |version| &version.spec);
+    let probe = spec.launch.probe.as_ref();
+    match instance.state() {
+        Draining => {
+            // A failover may have chosen it since it passed the disruption gate.
+            let has_no_role =
+                !matches!(context.goal, Goal::Run(_)) || disruption::hand_over(context, draft, instance);
+            if has_no_role
+                && draft.has_elapsed(since_ms, drain_ms(context, instance, spec))
+                && disruption::may_stop(context, draft, instance.host)
             {
-                self.record_host_failure(id);
+                draft.transition(id, Terminating, Cause::Requested, &instance.text);
+            }
+        }
+        Starting => {
+            if let Some(probe) = probe
+                && draft.has_elapsed(since_ms, probe.deadline_ms)
+            {
+                stop_unhealthy(
+                    context,
+                    draft,
+                    instance,
+                    Cause::Deadline,
+                    "not ready within the startup deadline",
+                );
+            }
+        }
+        NotReady => {
+            if let Some(probe) = probe
+                && draft.has_elapsed(since_ms, probe.unready_timeout_ms)
+            {
+                stop_unhealthy(
+                    context,
+                    draft,
+                    instance,
+                    Cause::Probe,
+                    "readiness probe failed for too long",
+                );
+            }
+        }
+        Provisioning => {
+            let setup_ms = spec.launch.setup.as_ref().map_or(0, |setup| setup.timeout_ms);
+            let setup_ms = setup_ms.saturating_add(if spec.launch.artifacts.is_empty() {
+                0
+            } else {
+                FETCH_MS
+            });
+            if context.is_reachable(instance.host)
+                && !instance.has_pinned_data()
+                && draft.has_elapsed(
+                    since_ms,
+                    context.limits.launch_timeout_ms.saturating_add(setup_ms),
+                )
+            {
+                count_failure(context, draft, instance);
+                record_host_failure(context, draft, id);
+                let entry = draft.instances.entry(id);
+                entry.and_modify(|instance| instance.set_intent(InstanceIntent::Gone));
+                draft.transition(
+                    id,
+                    Terminating,
+                    Cause::Launch,
+                    "timed out waiting for the host to launch it",
+                );
+            }
+        }
+        Pending | Ready | Terminating | Offline | Quarantined | Failed | Lost => {}
+    }
+}
+
+/// Stops or quarantines an instance that is running but unhealthy.
+fn stop_unhealthy(
+    context: &Context<'_>,
+    draft: &mut Draft<'_>,
+    instance: &Instance,
+    cause: Cause,
+    text: &str,
+) {
+    let next = if should_quarantine(context, draft, instance) {
+        InstanceState::Quarantined
+    } else if disruption::may_stop(context, draft, instance.host) {
+        InstanceState::Terminating
+    } else {
+        return;
+    };
+    count_failure(context, draft, instance);
+    let text = match context
+        .input
+        .reports
+        .get(&instance.id)
+        .map(|report| report.probe_error.as_str())
+    {
+        None | Some("") => text.to_owned(),
+        Some(error) => format!("{text}: {error}"),
+    };
+    draft.transition(instance.id, next, cause, &text);
+}
+
+/// Whether to keep a failed instance for inspection. With `keep_failed`, a service keeps at most one, and
+/// only one that a rollout created.
+fn should_quarantine(context: &Context<'_>, draft: &Draft<'_>, instance: &Instance) -> bool {
+    let mut others = draft.instances.values();
+    let has_quarantined = others.any(|other| other.state() == InstanceState::Quarantined);
+    context.spec.update.keep_failed
+        && !instance.pinned
+        && !has_quarantined
+        && is_rollout_target(draft, instance)
+}
+
+/// Handles an instance that should be running but is not. It is restarted if its restart budget allows.
+fn handle_failure(
+    context: &Context<'_>,
+    draft: &mut Draft<'_>,
+    instance: &Instance,
+    cause: Cause,
+    text: &str,
+) {
+    if instance.state() == InstanceState::Lost {
+        // It has been replaced by now.
+        draft
+            .instances
+            .entry(instance.id)
+            .and_modify(|lost| lost.set_intent(InstanceIntent::Gone));
+        return draft.transition(instance.id, InstanceState::Terminating, cause, text);
+    }
+    count_failure(context, draft, instance);
+    if cause == Cause::Exited && instance.pinned {
+        draft.edit(instance.id, |instance| instance.has_run = true);
+    }
+    if cause == Cause::Launch {
+        record_host_failure(context, draft, instance.id);
+    }
+    if cause == Cause::Exited && should_quarantine(context, draft, instance) {
+        draft.transition(instance.id, InstanceState::Quarantined, cause, text)
+    } else {
+        schedule_restart(context, draft, instance.id, cause, text)
+    }
+}
+
+/// Handles a host's confirmation that a terminating instance has stopped.
+fn handle_stopped(context: &Context<'_>, draft: &mut Draft<'_>, instance: &Instance) {
+    let id = instance.id;
+    if instance.intent() == InstanceIntent::Gone || context.goal == Goal::Delete {
+        draft
+            .instances
+            .entry(id)
+            .and_modify(|removed| removed.set_intent(InstanceIntent::Gone));
+        return draft.transition(id, InstanceState::Offline, Cause::Requested, &instance.text);
+    }
+    match instance.cause() {
+        Cause::Deadline | Cause::Probe => {
+            schedule_restart(context, draft, id, instance.cause(), &instance.text)
+        }
+        _ if instance.intent() == InstanceIntent::Offline || context.goal == Goal::Pause => {
+            draft.transition(id, InstanceState::Offline, Cause::Requested, &instance.text);
+        }
+        _ => {
+            draft.transition(id, InstanceState::Pending, Cause::Requested, &instance.text);
+            if context.is_current(instance) || context.is_held(id) {
+                // The stop was revoked, for example by a resume. Earlier failures still count.
+                let entry = draft.instances.entry(id);
+                entry.and_modify(|restarted| (restarted.start_ms, restarted.was_ready) = (0, false));
+            } else {
+                replace::update_in_place(context, draft, id);
             }
         }
     }
+}
 
-    /// Keeps an instance's site, node and zone current. A host can join a site, and a Pod gets its node after its start.
-    fn observe_location(&mut self, id: u64) {
-        let Some(host) = self
-            .input
-            .hosts
-            .get(&self.instances[&id].host)
-            .filter(|_| self.limits.sites)
-        else {
-            return;
-        };
-        let report = self
-            .input
-            .reports
-            .get(&id)
-            .filter(|report| !report.node.is_empty());
-        self.edit(id, |instance| {
-            host.site_name().clone_into(&mut instance.site);
-            if let Some(report) = report.filter(|report| report.incarnation == instance.incarnation) {
-                instance.node = truncate_text(&report.node);
-                if !report.zone.is_empty() {
-                    instance.zone = truncate_text(&report.zone);
-                }
-            }
-        });
+/// Schedules a restart with exponential backoff and jitter, or fails the instance if its budget is spent.
+fn schedule_restart(context: &Context<'_>, draft: &mut Draft<'_>, id: u64, cause: Cause, text: &str) {
+    let restarts = &context.spec.restarts;
+    let max = restarts.max() as usize;
+    let window_ms = restarts.window_ms;
+    let now_ms = context.input.now_ms;
+    let Some(instance) = draft.instances.get_mut(&id) else {
+        return;
+    };
+    instance
+        .failures_ms
+        .retain(|failed_ms| failed_ms.saturating_add(window_ms) > now_ms);
+    let failures = instance.failures_ms.len();
+    if failures > max {
+        let text = format!("{text}; failed {failures} times, not restarting");
+        return draft.transition(id, InstanceState::Failed, cause, &text);
     }
+    let doublings = failures.saturating_sub(1).min(16);
+    let backoff_ms = (restarts.backoff_min_ms << doublings).min(restarts.backoff_max_ms);
+    let backoff_ms =
+        backoff_ms - backoff_ms * u64::from(restarts.jitter_percent()) * jitter_permille(instance) / 100_000;
+    instance.start_ms = now_ms.saturating_add(backoff_ms);
+    instance.was_ready = false;
+    draft.transition(id, InstanceState::Pending, cause, text);
+}
 
-    fn observe_instance(&mut self, id: u64) {
-        use InstanceState::*;
-        let instance = self.instances[&id].clone();
-        let report = self.input.reports.get(&id);
-        let Some(report) = report.filter(|report| report.incarnation >= instance.incarnation) else {
-            return self.check_timeout(&instance);
-        };
-        if report.incarnation > instance.incarnation && instance.state() != Terminating {
-            return self.restart_after_restore(&instance);
+fn count_failure(context: &Context<'_>, draft: &mut Draft<'_>, instance: &Instance) {
+    let now_ms = context.input.now_ms;
+    let max_history = types::limits::RESTART_BUDGET_MAX + 1;
+    // Earlier failures are cleared if the instance has since been ready for `reset_ms`.
+    let reset_ms = context.spec.restarts.reset_ms;
+    let resets_failures = reset_ms > 0
+        && instance.state() == InstanceState::Ready
+        && instance.since_ms.saturating_add(reset_ms) <= now_ms;
+    draft.instances.entry(instance.id).and_modify(|failed| {
+        if resets_failures {
+            failed.failures_ms.clear();
         }
-        if !report.addresses.is_empty() {
-            let entry = self.instances.entry(id);
-            entry.and_modify(|instance| instance.addresses.clone_from(&report.addresses));
-        }
-        match (instance.state(), &report.process) {
-            (Pending | Offline | Failed | Quarantined, _) | (Lost, ProcessStatus::Running { .. }) => {}
-            // It is reinstated when its host is reachable, and then restarted like any other.
-            (Lost, _) if instance.holds_ordinal() || instance.is_lost_while_stopping() => {}
-            (Provisioning | Starting | Ready | NotReady, ProcessStatus::Running { ready }) => {
-                self.observe_readiness(&instance, report, *ready);
-            }
-            (_, ProcessStatus::Running { .. }) => self.check_timeout(&instance),
-            (Terminating, _) => self.handle_stopped(&instance),
-            (Draining, _) => self.transition(id, Terminating, Cause::Requested, &instance.text),
-            // The instance should run, so "stopped" is either a stale report or means that the host lost it.
-            (Provisioning, ProcessStatus::Stopped) => self.check_timeout(&instance),
-            (_, ProcessStatus::Stopped) => self.handle_failure(&instance, Cause::Exited, MISSING_ON_HOST),
-            (_, ProcessStatus::Rejected(text)) => {
-                let start_ms = self
-                    .input
-                    .now_ms
-                    .saturating_add(self.spec.restarts.backoff_min_ms);
-                let entry = self.instances.entry(id);
-                entry.and_modify(|instance| instance.start_ms = start_ms);
-                self.transition(id, Pending, Cause::Launch, text);
-            }
-            (_, ProcessStatus::LaunchFailed(text)) => self.handle_failure(&instance, Cause::Launch, text),
-            (_, ProcessStatus::Exited(text)) => self.handle_failure(&instance, Cause::Exited, text),
-        }
+        failed.failures_ms.push(now_ms);
+        let surplus = failed.failures_ms.len().saturating_sub(max_history);
+        failed.failures_ms.drain(..surplus);
+    });
+    if is_rollout_target(draft, instance)
+        && let Some(rollout) = &mut draft.status.rollout
+    {
+        rollout.failures += 1;
     }
+}
 
-    /// A running instance is ready if its probe succeeds and its group needs nothing more from it. Only a failing
-    /// probe times out, because a restart would not help with the rest.
-    fn observe_readiness(&mut self, instance: &Instance, report: &ObservedInstance, passes_probe: bool) {
-        use InstanceState::*;
-        let gate = self
-            .lifecycle_gate(instance)
-            .or_else(|| self.role_gate(instance).map(str::to_owned));
-        let is_gated = gate.is_some();
-        let unready = match report.probe_error.as_str() {
-            _ if passes_probe => gate,
-            "" if instance.was_ready || instance.state() == Ready => {
-                Some("readiness probe failed".to_owned())
-            }
-            "" => Some(String::new()),
-            error => Some(format!("readiness probe failed: {error}")),
-        };
-        let id = instance.id;
-        self.edit(id, |instance| instance.has_run = true);
-        match (instance.state(), unready) {
-            (Ready, None) => {}
-            (_, None) => {
-                self.transition(id, Ready, Cause::None, "");
-                self.edit(id, |instance| instance.was_ready = true);
-            }
-            (Provisioning, Some(text)) => self.transition(id, Starting, Cause::None, &text),
-            (Ready, Some(text)) => self.transition(id, NotReady, Cause::None, &text),
-            (_, Some(text)) => {
-                if !text.is_empty() && !self.has_transitioned(id) {
-                    self.edit(id, |instance| instance.text = truncate_text(&text));
-                }
-                if !passes_probe && !is_gated {
-                    self.check_timeout(instance);
-                }
-            }
-        }
-    }
+/// Records a lost host or a failed launch, so that placement prefers other hosts and zones for a while.
+fn record_host_failure(context: &Context<'_>, draft: &mut Draft<'_>, id: u64) {
+    let now_ms = context.input.now_ms;
+    let instance = &draft.instances[&id];
+    let host_failures = &mut draft.status.host_failures;
+    host_failures.retain(|entry| entry.at_ms.saturating_add(HOST_FAILURE_TTL_MS) > now_ms);
+    host_failures.push(HostFailure {
+        host: instance.host,
+        zone: instance.zone.clone(),
+        at_ms: now_ms,
+    });
+    let surplus = host_failures.len().saturating_sub(HOST_FAILURES);
+    host_failures.drain(..surplus);
+}
 
-    /// How long an instance drains. That is much less than its limit once it has no connections.
-    fn drain_ms(&self, instance: &Instance, spec: &Spec) -> u64 {
-        let limit_ms = spec.traffic.drain_ms();
-        let report = self.input.reports.get(&instance.id);
-        let is_legacy = self
-            .input
-            .hosts
-            .get(&instance.host)
-            .is_some_and(|host| host.legacy);
-        if spec.launch.ports.is_empty() {
-            0
-        } else if report.is_some_and(|report| report.idle && report.incarnation == instance.incarnation) {
-            limit_ms.min(DRAIN_MIN_MS)
-        } else if limit_ms == DRAIN_MS && (is_legacy || self.goal() == Goal::Delete) {
-            SHORT_DRAIN_MS
-        } else {
-            limit_ms
-        }
-    }
-
-    /// Restarts an instance whose host reports a later incarnation than the record, which happens after a
-    /// restore from an older state. The configuration of that later process is unknown.
-    fn restart_after_restore(&mut self, instance: &Instance) {
-        use InstanceState::*;
-        if matches!(
-            instance.state(),
-            Provisioning | Starting | Ready | NotReady | Draining
-        ) {
-            let text = "restarting: host has a later incarnation from before a restore";
-            self.transition(instance.id, Pending, Cause::Requested, text);
-        }
-    }
-
-    /// Applies the timeout of the instance's current state.
-    fn check_timeout(&mut self, instance: &Instance) {
-        use InstanceState::*;
-        let id = instance.id;
-        let since_ms = instance.since_ms;
-        let spec = self
-            .input
-            .records
-            .version(instance.version)
-            .map_or(self.spec, |version| &version.spec);
-        let probe = spec.launch.probe.as_ref();
-        match instance.state() {
-            Draining => {
-                // A failover may have chosen it since it passed the disruption gate.
-                let has_no_role = !matches!(self.goal(), Goal::Run(_)) || self.hand_over(instance);
-                if has_no_role
-                    && self.has_elapsed(since_ms, self.drain_ms(instance, spec))
-                    && self.may_stop(instance.host)
-                {
-                    self.transition(id, Terminating, Cause::Requested, &instance.text);
-                }
-            }
-            Starting => {
-                if let Some(probe) = probe
-                    && self.has_elapsed(since_ms, probe.deadline_ms)
-                {
-                    self.stop_unhealthy(instance, Cause::Deadline, "not ready within the startup deadline");
-                }
-            }
-            NotReady => {
-                if let Some(probe) = probe
-                    && self.has_elapsed(since_ms, probe.unready_timeout_ms)
-                {
-                    self.stop_unhealthy(instance, Cause::Probe, "readiness probe failed for too long");
-                }
-            }
-            Provisioning => {
-                let setup_ms = spec.launch.setup.as_ref().map_or(0, |setup| setup.timeout_ms);
-                if self.is_reachable(instance.host)
-                    && !instance.has_pinned_data()
-                    && self.has_elapsed(since_ms, self.limits.launch_timeout_ms.saturating_add(setup_ms))
-                {
-                    self.count_failure(instance);
-                    self.record_host_failure(id);
-                    let entry = self.instances.entry(id);
-                    entry.and_modify(|instance| instance.set_intent(InstanceIntent::Gone));
-                    self.transition(
-                        id,
-                        Terminating,
-                        Cause::Launch,
-                        "timed out waiting for the host to launch it",
-                    );
-                }
-            }
-            Pending | Ready | Terminating | Offline | Quarantined | Failed | Lost => {}
-        }
-    }
-
-    /// Stops or quarantines an instance that is running but unhealthy.
-    fn stop_unhealthy(&mut self, instance: &Instance, cause: Cause, text: &str) {
-        let next = if self.should_quarantine(instance) {
-            InstanceState::Quarantined
-        } else if self.may_stop(instance.host) {
-            InstanceState::Terminating
-        } else {
-            return;
-        };
-        self.count_failure(instance);
-        let text = match self
-            .input
-            .reports
-            .get(&instance.id)
-            .map(|report| report.probe_error.as_str())
-        {
-            None | Some("") => text.to_owned(),
-            Some(error) => format!("{text}: {error}"),
-        };
-        self.transition(instance.id, next, cause, &text);
-    }
-
-    /// Whether to keep a failed instance for inspection. With `keep_failed`, a service keeps at most one, and
-    /// only one that a rollout created.
-    fn should_quarantine(&self, instance: &Instance) -> bool {
-        let mut others = self.instances.values();
-        let has_quarantined = others.any(|other| other.state() == InstanceState::Quarantined);
-        self.spec.update.keep_failed
-            && !instance.pinned
-            && !has_quarantined
-            && self.is_rollout_target(instance)
-    }
-
-    /// Handles an instance that should be running but is not. It is restarted if its restart budget allows.
-    fn handle_failure(&mut self, instance: &Instance, cause: Cause, text: &str) {
-        if instance.state() == InstanceState::Lost {
-            // It has been replaced by now.
-            self.instances
-                .entry(instance.id)
-                .and_modify(|lost| lost.set_intent(InstanceIntent::Gone));
-            return self.transition(instance.id, InstanceState::Terminating, cause, text);
-        }
-        self.count_failure(instance);
-        if cause == Cause::Exited && instance.pinned {
-            self.edit(instance.id, |instance| instance.has_run = true);
-        }
-        if cause == Cause::Launch {
-            self.record_host_failure(instance.id);
-        }
-        if cause == Cause::Exited && self.should_quarantine(instance) {
-            self.transition(instance.id, InstanceState::Quarantined, cause, text)
-        } else {
-            self.schedule_restart(instance.id, cause, text)
-        }
-    }
-
-    /// Handles a host's confirmation that a terminating instance has stopped.
-    fn handle_stopped(&mut self, instance: &Instance) {
-        let id = instance.id;
-        if instance.intent() == InstanceIntent::Gone || self.goal() == Goal::Delete {
-            self.instances
-                .entry(id)
-                .and_modify(|removed| removed.set_intent(InstanceIntent::Gone));
-            return self.transition(id, InstanceState::Offline, Cause::Requested, &instance.text);
-        }
-        match instance.cause() {
-            Cause::Deadline | Cause::Probe => self.schedule_restart(id, instance.cause(), &instance.text),
-            _ if instance.intent() == InstanceIntent::Offline || self.goal() == Goal::Pause => {
-                self.transition(id, InstanceState::Offline, Cause::Requested, &instance.text);
-            }
-            _ => {
-                self.transition(id, InstanceState::Pending, Cause::Requested, &instance.text);
-                if self.is_current(instance) || self.is_held(id) {
-                    // The stop was revoked, for example by a resume. Earlier failures still count.
-                    let entry = self.instances.entry(id);
-                    entry.and_modify(|restarted| (restarted.start_ms, restarted.was_ready) = (0, false));
-                } else {
-                    self.update_in_place(id);
-                }
-            }
-        }
-    }
-
-    /// Schedules a restart with exponential backoff and jitter, or fails the instance if its budget is spent.
-    fn schedule_restart(&mut self, id: u64, cause: Cause, text: &str) {
-        let restarts = &self.spec.restarts;
-        let max = restarts.max() as usize;
-        let window_ms = restarts.window_ms;
-        let now_ms = self.input.now_ms;
-        let Some(instance) = self.instances.get_mut(&id) else {
-            return;
-        };
-        instance
-            .failures_ms
-            .retain(|failed_ms| failed_ms.saturating_add(window_ms) > now_ms);
-        let failures = instance.failures_ms.len();
-        if failures > max {
-            let text = format!("{text}; failed {failures} times, not restarting");
-            return self.transition(id, InstanceState::Failed, cause, &text);
-        }
-        let doublings = failures.saturating_sub(1).min(16);
-        let backoff_ms = (restarts.backoff_min_ms << doublings).min(restarts.backoff_max_ms);
-        let backoff_ms = backoff_ms
-            - backoff_ms * u64::from(restarts.jitter_percent()) * jitter_permille(instance) / 100_000;
-        instance.start_ms = now_ms.saturating_add(backoff_ms);
-        instance.was_ready = false;
-        self.transition(id, InstanceState::Pending, cause, text);
-    }
-
-    fn count_failure(&mut self, instance: &Instance) {
-        let now_ms = self.input.now_ms;
-        let max_history = types::limits::RESTART_BUDGET_MAX + 1;
-        // Earlier failures are cleared if the instance has since been ready for `reset_ms`.
-        let reset_ms = self.spec.restarts.reset_ms;
-        let resets_failures = reset_ms > 0
-            && instance.state() == InstanceState::Ready
-            && instance.since_ms.saturating_add(reset_ms) <= now_ms;
-        self.instances.entry(instance.id).and_modify(|failed| {
-            if resets_failures {
-                failed.failures_ms.clear();
-            }
-            failed.failures_ms.push(now_ms);
-            let surplus = failed.failures_ms.len().saturating_sub(max_history);
-            failed.failures_ms.drain(..surplus);
-        });
-        if self.is_rollout_target(instance)
-            && let Some(rollout) = &mut self.status.rollout
-        {
-            rollout.failures += 1;
-            rollout.ready_ms = 0;
-        }
-    }
-
-    /// Records a lost host or a failed launch, so that placement prefers other hosts and zones for a while.
-    fn record_host_failure(&mut self, id: u64) {
-        let now_ms = self.input.now_ms;
-        let instance = &self.instances[&id];
-        let host_failures = &mut self.status.host_failures;
-        host_failures.retain(|entry| entry.at_ms.saturating_add(HOST_FAILURE_TTL_MS) > now_ms);
-        host_failures.push(HostFailure {
-            host: instance.host,
-            zone: instance.zone.clone(),
-            at_ms: now_ms,
-        });
-        let surplus = host_failures.len().saturating_sub(HOST_FAILURES);
-        host_failures.drain(..surplus);
-    }
-
-    /// Whether the instance belongs to the target of the current rollout.
-    pub(super) fn is_rollout_target(&self, instance: &Instance) -> bool {
-        let rollout = self.status.rollout.as_ref();
-        rollout.is_some_and(|rollout| rollout.includes(instance))
-    }
+/// Whether the instance belongs to the target of the current rollout.
+pub(super) fn is_rollout_target(draft: &Draft<'_>, instance: &Instance) -> bool {
+    let rollout = draft.status.rollout.as_ref();
+    rollout.is_some_and(|rollout| rollout.includes(instance))
 }
 
 /// Returns a deterministic jitter below 1000 that differs for each incarnation, so that instances that failed

@@ -4,13 +4,14 @@
 //! therefore never more lenient than `apply`: it asks the same [`Gate`] about the same stored records, and also counts
 //! the failures that it has just observed. All groups of a pass share one gate.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use service_machine::guard::{Gate, NO_PERMIT, Tally, action};
+use service_machine::guard::{Gate, Tally, action};
 use service_machine::{GroupId, Instance, InstanceIntent, InstanceState, ServiceRecords, instance_name};
 
 use super::disruption::BROKEN_AFTER_MS;
-use super::{Goal, ServicePlan, ServicePlanner};
+use super::{Context, Draft, Goal, ServicePlan};
+use crate::reason::Reason;
 
 /// The time that a step may take to commit without being overtaken by a freeze or by the end of an override.
 const COMMIT_MARGIN_MS: u64 = 5000;
@@ -18,6 +19,32 @@ const COMMIT_MARGIN_MS: u64 = 5000;
 /// The gate for one pass.
 pub(crate) fn gate(all: &ServiceRecords, now_ms: u64, wall_ms: u64) -> Gate {
     Gate::of(all, now_ms, wall_ms).with_margin(COMMIT_MARGIN_MS)
+}
+
+/// The voluntary stops of one group in one pass.
+pub(super) struct Permits {
+    /// The guard, including what this pass has granted.
+    pub(super) gate: Gate,
+    /// The instances that this pass has added to the guard's count of disrupted ones.
+    disrupted: BTreeSet<u64>,
+    /// The first stop that the guard has denied, for the status.
+    pub(super) denial: Option<Reason>,
+    /// The stops that are waiting for something outside the group.
+    pub(super) denied: Vec<DeniedStop>,
+    /// Instances whose removal is waiting only for their hooks.
+    pub(super) cleared: BTreeSet<u64>,
+}
+
+impl Permits {
+    pub(super) fn new(gate: Gate) -> Permits {
+        Permits {
+            gate,
+            disrupted: BTreeSet::new(),
+            denial: None,
+            denied: Vec::new(),
+            cleared: BTreeSet::new(),
+        }
+    }
 }
 
 /// A stop that is waiting for something outside its own group.
@@ -89,130 +116,144 @@ impl PermitQueue {
     }
 }
 
-impl ServicePlanner<'_> {
-    /// Counts the instances that this pass has found unavailable against the budgets.
-    pub(super) fn count_new_failures(&mut self) {
-        if !self.gate.requires_permits() {
-            return;
-        }
-        for stored in &self.input.records.instances {
-            if stored.holds_ordinal() && self.instances[&stored.id].state() != InstanceState::Ready {
-                self.reserve(stored.id);
-            }
+/// Counts the instances that this pass has found unavailable against the budgets.
+pub(super) fn count_new_failures(context: &Context<'_>, draft: &Draft<'_>, permits: &mut Permits) {
+    if !permits.gate.requires_permits() {
+        return;
+    }
+    for stored in &context.input.records.instances {
+        if stored.holds_ordinal() && draft.instances[&stored.id].state() != InstanceState::Ready {
+            reserve(context, permits, stored.id);
         }
     }
+}
 
-    /// Counts an instance as disrupted for the rest of this pass.
-    pub(super) fn reserve(&mut self, id: u64) {
-        let stored = self.input.records.instance(id);
-        if let Some(stored) = stored.filter(|stored| !stored.is_disrupted() && self.disrupted.insert(id)) {
-            self.gate.reserve(stored);
-        }
+/// Counts an instance as disrupted for the rest of this pass.
+pub(super) fn reserve(context: &Context<'_>, permits: &mut Permits, id: u64) {
+    let stored = context.input.records.instance(id);
+    if let Some(stored) = stored.filter(|stored| !stored.is_disrupted() && permits.disrupted.insert(id)) {
+        permits.gate.reserve(stored);
     }
+}
 
-    /// Returns whether the instance may be disrupted, and records its permit if it needs one.
-    pub(super) fn take_permit(&mut self, id: u64, action: &'static str) -> bool {
-        if !self.needs_permit(id) {
-            return true;
-        }
-        let Some(stored) = self
-            .input
-            .records
-            .instance(id)
-            .filter(|_| self.would_permit(id, action))
-        else {
-            return false;
-        };
-        let subject = self.gate.principal(action).to_owned();
-        let permit = self.gate.grant(action, &subject, stored);
-        self.disrupted.extend((!stored.is_disrupted()).then_some(id));
-        self.edit(id, |instance| instance.permit = Some(permit));
-        true
+/// Returns whether the instance may be disrupted, and records its permit if it needs one.
+pub(super) fn take_permit(
+    context: &Context<'_>,
+    draft: &mut Draft<'_>,
+    permits: &mut Permits,
+    id: u64,
+    action: &'static str,
+) -> bool {
+    if !needs_permit(context, draft, permits, id) {
+        return true;
     }
+    let Some(stored) = context
+        .input
+        .records
+        .instance(id)
+        .filter(|_| would_permit(context, draft, permits, id, action))
+    else {
+        return false;
+    };
+    let subject = permits.gate.principal(action).to_owned();
+    let permit = permits.gate.grant(action, &subject, stored);
+    permits.disrupted.extend((!stored.is_disrupted()).then_some(id));
+    draft.edit(id, |instance| instance.permit = Some(permit));
+    true
+}
 
-    /// Whether [`ServicePlanner::take_permit`] would succeed. If not, the status says why.
-    pub(super) fn would_permit(&mut self, id: u64, action: &'static str) -> bool {
-        if !self.needs_permit(id) {
-            return true;
-        }
-        let stored = self.input.records.instance(id);
-        // What has changed in this pass is decided in the next one, from the committed record.
-        let Some(stored) = stored.filter(|_| !self.has_transitioned(id) && !self.disrupted.contains(&id))
-        else {
-            return false;
-        };
-        let shard = (self.directive.is_some() && self.goal() != Goal::Delete).then(|| {
-            let mut tally = Tally::of(&self.input.records.instances);
-            tally.disrupted += self.disrupted.len() as u32;
-            tally
-        });
-        let subject = self.gate.principal(action);
-        let Some(denial) = self.gate.permit(action, subject, stored, shard).denial else {
-            return true;
-        };
-        let retry_ms = denial.retry_ms().filter(|retry_ms| *retry_ms != 0);
-        match (self.directive, retry_ms) {
-            (None, Some(retry_ms)) => self.plan.wake(self.input.now_ms.saturating_add(retry_ms)),
-            (None, None) => {}
-            // The group is planned again anyway when its own instances change.
-            _ if self.gate.permit(action, subject, stored, None).denial.is_none() => {}
-            _ => self.plan.denied.push(DeniedStop {
-                instance: id,
-                action,
-                retry_ms,
-            }),
-        }
-        self.denial
-            .get_or_insert_with(|| format!("{}: {NO_PERMIT}; {}", instance_name(stored), denial.summary()));
-        false
+/// Whether [`take_permit`] would succeed. If not, the status says why.
+pub(super) fn would_permit(
+    context: &Context<'_>,
+    draft: &mut Draft<'_>,
+    permits: &mut Permits,
+    id: u64,
+    action: &'static str,
+) -> bool {
+    if !needs_permit(context, draft, permits, id) {
+        return true;
     }
-
-    /// A member with a full copy needs a permit even while it is briefly not ready, as it is after a switchover.
-    fn needs_permit(&mut self, id: u64) -> bool {
-        let instance = &self.instances[&id];
-        if !self.gate.requires_permits() || instance.has_permit() {
-            return false;
-        }
-        let has_copy = self
-            .group
-            .replication
-            .member(id)
-            .is_some_and(|member| member.in_sync);
-        match (instance.state(), instance.since_ms) {
-            (InstanceState::NotReady, since_ms) => has_copy && !self.has_elapsed(since_ms, BROKEN_AFTER_MS),
-            (state, _) => state == InstanceState::Ready,
-        }
+    let stored = context.input.records.instance(id);
+    // What has changed in this pass is decided in the next one, from the committed record.
+    let Some(stored) = stored.filter(|_| !draft.has_transitioned(id) && !permits.disrupted.contains(&id))
+    else {
+        return false;
+    };
+    let shard = (context.directive.is_some() && context.goal != Goal::Delete).then(|| {
+        let mut tally = Tally::of(&context.input.records.instances);
+        tally.disrupted += permits.disrupted.len() as u32;
+        tally
+    });
+    let subject = permits.gate.principal(action);
+    let Some(denial) = permits.gate.permit(action, subject, stored, shard).denial else {
+        return true;
+    };
+    let retry_ms = denial.retry_ms().filter(|retry_ms| *retry_ms != 0);
+    match (context.directive, retry_ms) {
+        (None, Some(retry_ms)) => draft.plan.wake(context.input.now_ms.saturating_add(retry_ms)),
+        (None, None) => {}
+        // The group is planned again anyway when its own instances change.
+        _ if permits
+            .gate
+            .permit(action, subject, stored, None)
+            .denial
+            .is_none() => {}
+        _ => permits.denied.push(DeniedStop {
+            instance: id,
+            action,
+            retry_ms,
+        }),
     }
+    permits.denial.get_or_insert_with(|| Reason::Permit {
+        subject: instance_name(stored),
+        rule: denial.summary(),
+    });
+    false
+}
 
-    /// Why the planner stops an instance that has no permit yet.
-    pub(super) fn stop_action(&self, instance: &Instance) -> &'static str {
-        let service = &self.input.records.service;
-        let is_draining = self
-            .input
-            .hosts
-            .get(&instance.host)
-            .is_some_and(|host| host.draining);
-        match instance.intent() {
-            _ if self.goal() == Goal::Delete || instance.removed_permanently => action::SCALE,
-            InstanceIntent::Offline => action::PAUSE,
-            _ if instance.version != service.version => action::UPDATE,
-            InstanceIntent::Same => action::RESTART,
-            InstanceIntent::Gone if instance.restarts != service.restarts => action::RESTART,
-            InstanceIntent::Gone if is_draining => action::DRAIN,
-            InstanceIntent::Gone => action::SCALE,
-        }
+/// A member with a full copy needs a permit even while it is briefly not ready, as it is after a switchover.
+fn needs_permit(context: &Context<'_>, draft: &mut Draft<'_>, permits: &Permits, id: u64) -> bool {
+    let instance = &draft.instances[&id];
+    if !permits.gate.requires_permits() || instance.has_permit() {
+        return false;
     }
-
-    /// Restarts the instances whose disruption was admitted. The disruption may be late or may never come, and only
-    /// a later incarnation shows that it can do no more harm.
-    pub(super) fn restart_permit_holders(&mut self) {
-        let is_admitted = |instance: &Instance| {
-            instance.has_permit() && instance.holds_ordinal() && instance.intent() == InstanceIntent::Same
-        };
-        if matches!(self.goal(), Goal::Run(_)) {
-            for id in self.ids(|instance| is_admitted(instance) && instance.state() != InstanceState::Lost) {
-                self.stop(id, "restarting because its disruption was permitted");
-            }
+    let has_copy = draft
+        .group
+        .replication
+        .member(id)
+        .is_some_and(|member| member.in_sync);
+    match (instance.state(), instance.since_ms) {
+        (InstanceState::NotReady, since_ms) => has_copy && !draft.has_elapsed(since_ms, BROKEN_AFTER_MS),
+        // The idle side of a blue-green update serves nothing.
+        (InstanceState::Ready, _) => {
+            let all = context.input.records;
+            !context.limits.rollouts
+                || all
+                    .instance(id)
+                    .is_none_or(|stored| all.service.status.routes_to(stored))
         }
+        _ => false,
+    }
+}
+
+/// Why the planner stops an instance that has no permit yet.
+pub(super) fn stop_action(context: &Context<'_>, instance: &Instance) -> &'static str {
+    let service = &context.input.records.service;
+    let is_draining = context
+        .input
+        .hosts
+        .get(&instance.host)
+        .is_some_and(|host| host.draining);
+    match instance.intent() {
+        _ if context.goal == Goal::Delete || instance.removed_permanently => action::SCALE,
+        InstanceIntent::Offline => action::PAUSE,
+        _ if instance.version != service.version && context.holds.is_rollback && context.limits.rollouts => {
+            action::ROLLBACK
+        }
+        _ if instance.version != service.version => action::UPDATE,
+        InstanceIntent::Same => action::RESTART,
+        InstanceIntent::Gone if instance.restarts != service.restarts => action::RESTART,
+        InstanceIntent::Gone if is_draining => action::DRAIN,
+        InstanceIntent::Gone => action::SCALE,
     }
 }

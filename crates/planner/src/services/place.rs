@@ -10,11 +10,18 @@
 
 use std::collections::BTreeMap;
 
-use service_machine::{Cause, Instance, InstanceIntent, InstanceState, truncate_text};
+use service_machine::{Cause, HostFailure, Instance, InstanceIntent, InstanceState, truncate_text};
 
 use super::eligibility::{Constraints, Obstacle, Reserved};
 use super::rank::Rank;
-use super::{Goal, HOST_LIMIT_RECHECK_MS, InFlightCounts, ObservedHost, ProcessStatus, ServicePlanner};
+use super::{
+    Context, Draft, Goal, HOST_LIMIT_RECHECK_MS, InFlightCounts, ObservedHost, ProcessStatus, election,
+    eligibility, exposure, rank, volumes,
+};
+
+/// A stateless instance leaves a host on which this many launches have failed within [`LAUNCH_FAILURE_WINDOW_MS`].
+const LAUNCH_FAILURES: usize = 2;
+const LAUNCH_FAILURE_WINDOW_MS: u64 = 5 * 60 * 1000;
 
 /// A Kubernetes cluster may start as many instances concurrently as this many hosts.
 const KUBERNETES_START_FACTOR: usize = 8;
@@ -26,7 +33,9 @@ enum HostChoice {
     On(u64, Option<String>),
     /// Retry later: the suitable hosts are at their start limit, or a host's reachability is still unknown.
     Later,
-    /// With the reason.
+    /// It waits for something that another host would not provide, with the reason.
+    Waits(String),
+    /// No host can take it, with the reason.
     Nowhere(String),
 }
 
@@ -37,279 +46,325 @@ struct HostCapacity {
     starting: InFlightCounts,
 }
 
-impl ServicePlanner<'_> {
-    pub(super) fn place(&mut self) {
-        if !matches!(self.goal(), Goal::Run(_)) {
-            return;
-        }
-        let waiting: Vec<(u64, u64)> = self
-            .instances
-            .values()
-            .filter(|instance| {
-                instance.state() == InstanceState::Pending && instance.intent() == InstanceIntent::Same
-            })
-            .filter(|instance| !self.has_transitioned(instance.id))
-            .map(|instance| (instance.id, instance.start_ms))
-            .collect();
-        if waiting.is_empty() {
-            return;
-        }
-        let root = self.root;
-        let mut capacity = self.host_capacity();
-        // Other services release ports, devices and room in a site without notifying this one.
-        let polls = self.directive.is_some()
-            || self.spec.launch.has_newer_fields()
-            || self.spec.launch.ports.iter().any(|port| port.port != 0)
-            || !self.spec.placement.separate_from.is_empty()
-            || self.input.hosts.values().any(|host| host.site.is_some());
-        // Why a new instance found no host, by its site. That holds for the next one too.
-        let mut failed: BTreeMap<Option<&str>, HostChoice> = BTreeMap::new();
-        for (id, start_ms) in waiting {
-            if capacity.starting.in_service >= self.limits.starting {
-                break;
-            }
-            if !self.has_elapsed(start_ms, 0) {
-                continue;
-            }
-            let instance = &self.instances[&id];
-            let site = root.site_of_ordinal(instance.ordinal);
-            let is_typical = (instance.host, instance.destination) == (0, 0)
-                && self.spec.overrides_for(instance.ordinal).next().is_none();
-            let known = self.start_blocker(instance).map(HostChoice::Nowhere);
-            let known = known.or_else(|| failed.get(&site).filter(|_| is_typical).cloned());
-            let choice = known.unwrap_or_else(|| {
-                let choice = self.choose_host(&self.constraints(instance, site), &capacity);
-                if is_typical && !matches!(choice, HostChoice::On(..)) {
-                    failed.insert(site, choice.clone());
-                }
-                choice
-            });
-            match choice {
-                HostChoice::On(host, reason) => self.start(id, host, reason, &mut capacity),
-                HostChoice::Later => self.wake(self.input.now_ms.saturating_add(HOST_LIMIT_RECHECK_MS)),
-                HostChoice::Nowhere(reason) => {
-                    self.edit(id, |waiting| waiting.text = reason);
-                    if polls {
-                        self.wake(self.input.now_ms.saturating_add(5 * HOST_LIMIT_RECHECK_MS));
-                    }
-                }
-            }
-        }
+pub(super) fn place(context: &Context<'_>, draft: &mut Draft<'_>) {
+    if !matches!(context.goal, Goal::Run(_)) {
+        return;
     }
-
-    /// Returns what an instance has to wait for before it starts, on any host.
-    fn start_blocker(&self, instance: &Instance) -> Option<String> {
-        if let Some(component) = self.directive.and_then(|directive| directive.waits_for.as_ref()) {
-            return Some(format!("waiting for component {component}"));
-        }
-        let is_predecessor = |other: &Instance| {
-            let may_run = other.state().should_run() || other.state() == InstanceState::Terminating;
-            other.id != instance.id
-                && other.ordinal == instance.ordinal
-                && may_run
-                && other.state() != InstanceState::Lost
-        };
-        if instance.pinned && !self.spec.is_replicated() && self.instances.values().any(is_predecessor) {
-            return Some("waiting for the instance that it replaces to stop".to_owned());
-        }
-        if !self.spec.ordered_start {
-            return None;
-        }
-        // Readiness can depend on a primary with a higher ordinal, so only the probe counts.
-        let is_up = |other: &&Instance| {
-            self.live(other.id)
-                .is_some_and(|report| report.process == ProcessStatus::Running { ready: true })
-        };
-        let is_earlier =
-            |other: &&Instance| other.ordinal < instance.ordinal && other.intent() == InstanceIntent::Same;
-        let first = self.holders().filter(is_earlier).find(|other| !is_up(other));
-        first.map(|other| format!("waiting for ordinal {} to start", other.ordinal))
-    }
-
-    /// Why a stateful instance cannot run while `host` is away.
-    pub(super) fn waiting_for_volume(&self, host: u64) -> String {
-        if self.input.hosts.contains_key(&host) {
-            format!("waiting for host {host}, which has its volume")
-        } else {
-            format!(
-                "host {host} was removed with its volume; use `holdfast instance replace` or `holdfast volume attach`"
-            )
-        }
-    }
-
-    fn host_capacity(&self) -> HostCapacity {
-        let being_started = |instance: &&Instance| {
-            matches!(
-                instance.state(),
-                InstanceState::Provisioning | InstanceState::Starting
-            )
-        };
-        let starting = self.instances.values().filter(being_started);
-        let mut reserved: BTreeMap<u64, Reserved> = BTreeMap::new();
-        let is_launching = |instance: &&Instance| instance.state() == InstanceState::Provisioning;
-        for instance in self.instances.values().filter(is_launching) {
-            reserved
-                .entry(instance.host)
-                .or_default()
-                .add_exclusive(&self.spec.launch);
-        }
-        HostCapacity {
-            reserved,
-            starting: InFlightCounts::new(starting, self.input.hosts, |host| host.starting),
-        }
-    }
-
-    fn is_below_start_limit(&self, id: u64, host: &ObservedHost, capacity: &HostCapacity) -> bool {
-        let factor = if host.is_kubernetes() {
-            KUBERNETES_START_FACTOR
-        } else {
-            1
-        };
-        capacity.starting.on_host(id) < self.limits.starting_on_host.saturating_mul(factor)
-    }
-
-    /// Decides for an instance that has to, or is able to, return to its previous host.
-    fn keep_host(&self, constraints: &Constraints<'_>, capacity: &HostCapacity) -> Option<HostChoice> {
-        let instance = constraints.instance;
-        let launch = &constraints.launch;
-        let is_bound = instance.has_pinned_data() || (instance.incarnation == 0 && instance.volume != 0);
-        let previous = self.input.hosts.get(&instance.host);
-        let previous = previous.filter(|_| instance.incarnation > 0 || is_bound);
-        let is_reusable = |host: &ObservedHost| {
-            if is_bound {
-                host.is_reachable() && !host.is_too_old_for(launch) && (!host.legacy || instance.volume == 0)
-            } else {
-                // The previous host checks capacity itself, because its last report may still count this instance.
-                let reserved = capacity.reserved.get(&instance.host).cloned().unwrap_or_default();
-                let may_retry = || instance.has_run && reserved.shortage(host, launch).is_none();
-                constraints.obstacle(instance.host, host).is_none()
-                    && (instance.cause() != Cause::Launch || may_retry())
-            }
-        };
-        Some(match previous {
-            Some(host) if host.reachability_unknown => HostChoice::Later,
-            Some(host) if is_reusable(host) && self.is_below_start_limit(instance.host, host, capacity) => {
-                let reason = (instance.incarnation == 0)
-                    .then(|| "the host has the volume that it took over".to_owned());
-                HostChoice::On(instance.host, reason)
-            }
-            Some(host) if is_reusable(host) => HostChoice::Later,
-            Some(host) if is_bound && host.is_reachable() => {
-                HostChoice::Nowhere(Obstacle::LegacyAgent.reason())
-            }
-            _ if is_bound => HostChoice::Nowhere(self.waiting_for_volume(instance.host)),
-            _ => return None,
+    let waiting: Vec<(u64, u64)> = draft
+        .instances
+        .values()
+        .filter(|instance| {
+            instance.state() == InstanceState::Pending && instance.intent() == InstanceIntent::Same
         })
+        .filter(|instance| !draft.has_transitioned(instance.id))
+        .map(|instance| (instance.id, instance.start_ms))
+        .collect();
+    if waiting.is_empty() {
+        return;
     }
+    let root = context.root;
+    let mut capacity = host_capacity(context, draft);
+    // Other services release ports, devices and room in a site without notifying this one.
+    let polls = context.directive.is_some()
+        || context.spec.launch.has_newer_fields()
+        || context.spec.launch.ports.iter().any(|port| port.port != 0)
+        || !context.spec.placement.separate_from.is_empty()
+        || context.input.hosts.values().any(|host| host.site.is_some());
+    // Why a new instance found no host, by its version and site. That holds for the next one too.
+    let mut failed: BTreeMap<(u64, Option<String>), HostChoice> = BTreeMap::new();
+    for (id, start_ms) in waiting {
+        if capacity.starting.in_service >= context.limits.starting {
+            break;
+        }
+        if !draft.has_elapsed(start_ms, 0) {
+            continue;
+        }
+        let instance = &draft.instances[&id];
+        let site = root
+            .site_of_ordinal(instance.ordinal)
+            .or(exposure::bound_site(context, instance));
+        let kind = (instance.version, site.map(str::to_owned));
+        let is_typical = (instance.host, instance.destination) == (0, 0)
+            && context.spec.overrides_for(instance.ordinal).next().is_none();
+        let known = start_blocker(context, draft, instance).map(HostChoice::Waits);
+        let known = known.or_else(|| failed.get(&kind).filter(|_| is_typical).cloned());
+        let choice = known.unwrap_or_else(|| {
+            let choice = choose_host(
+                context,
+                draft,
+                &eligibility::constraints(context, draft, instance, site),
+                &capacity,
+            );
+            if is_typical && !matches!(choice, HostChoice::On(..)) {
+                failed.insert(kind, choice.clone());
+            }
+            choice
+        });
+        let is_unplaceable = context.limits.rollouts && matches!(choice, HostChoice::Nowhere(_));
+        match choice {
+            HostChoice::On(host, reason) => start(context, draft, id, host, reason, &mut capacity),
+            HostChoice::Later => draft.wake(context.input.now_ms.saturating_add(HOST_LIMIT_RECHECK_MS)),
+            HostChoice::Waits(reason) | HostChoice::Nowhere(reason) => {
+                draft.edit(id, |waiting| {
+                    waiting.text = reason;
+                    waiting.unplaceable = is_unplaceable;
+                });
+                if polls {
+                    draft.wake(context.input.now_ms.saturating_add(5 * HOST_LIMIT_RECHECK_MS));
+                }
+            }
+        }
+    }
+}
 
-    fn choose_host(&self, constraints: &Constraints<'_>, capacity: &HostCapacity) -> HostChoice {
-        if let Some(choice) = self.keep_host(constraints, capacity) {
-            return choice;
-        }
-        let hosts = self.input.hosts;
-        let placement = &self.spec.placement;
-        let nothing = Reserved::default();
-        let reserved = |id: u64| capacity.reserved.get(&id).unwrap_or(&nothing);
-        // A host that is only busy or late is waited for if another would not give what the spec asks for.
-        let is_strict = !self.root.sites.is_empty()
-            || !placement.spread.is_empty()
-            || !placement.colocate_with.is_empty()
-            || constraints.instance.destination != 0;
-        let mut closest = constraints.no_host();
-        let mut eligible = Vec::new();
-        for (id, host) in hosts {
-            match constraints.check(*id, host, reserved(*id)) {
-                Some(obstacle) => closest = closest.max(obstacle),
-                None => eligible.push((*id, host)),
-            }
-        }
-        if (is_strict || eligible.is_empty()) && hosts.values().any(|host| host.reachability_unknown) {
-            return HostChoice::Later;
-        }
-        let ranking = self.ranking(constraints, &eligible);
-        let mut ideal: Option<Rank> = None;
-        let mut best: Option<Rank> = None;
-        let mut second: Option<Rank> = None;
-        for (id, host) in &eligible {
-            let rank = ranking.rank(*id, host, reserved(*id));
-            if ideal.is_none_or(|ideal| rank < ideal) {
-                ideal = Some(rank);
-            }
-            if second.is_none_or(|second| rank < second) && self.is_below_start_limit(*id, host, capacity) {
-                second = if best.is_none_or(|best| rank < best) {
-                    best.replace(rank)
-                } else {
-                    Some(rank)
-                };
-            }
-        }
-        match (best, ideal) {
-            (Some(best), Some(ideal)) if !is_strict || best.priority == ideal.priority => {
-                let why = match second {
-                    Some(second) => format!(
-                        "best of {} suitable hosts, by {}",
-                        eligible.len(),
-                        best.advantage_over(&second)
-                    ),
-                    None if eligible.len() == 1 => "the only suitable host".to_owned(),
-                    None => "the only suitable host below its start limit".to_owned(),
-                };
-                let figures = ranking.describe(&hosts[&best.host], &best);
-                HostChoice::On(best.host, Some(format!("{why}; {figures}")))
-            }
-            (_, Some(_)) => HostChoice::Later,
-            (_, None) => HostChoice::Nowhere(closest.reason()),
-        }
+/// Returns what an instance has to wait for before it starts, on any host.
+fn start_blocker(context: &Context<'_>, draft: &Draft<'_>, instance: &Instance) -> Option<String> {
+    if let Some(component) = context
+        .directive
+        .and_then(|directive| directive.waits_for.as_ref())
+    {
+        return Some(format!("waiting for component {component}"));
     }
+    let is_predecessor = |other: &Instance| {
+        let may_run = other.state().should_run() || other.state() == InstanceState::Terminating;
+        other.id != instance.id
+            && other.ordinal == instance.ordinal
+            && may_run
+            && other.state() != InstanceState::Lost
+    };
+    if instance.pinned && !context.spec.is_replicated() && draft.instances.values().any(is_predecessor) {
+        return Some("waiting for the instance that it replaces to stop".to_owned());
+    }
+    if !context.spec.ordered_start {
+        return None;
+    }
+    // Readiness can depend on a primary with a higher ordinal, so only the probe counts.
+    let is_up = |other: &&Instance| {
+        election::live(context, draft, other.id)
+            .is_some_and(|report| report.process == ProcessStatus::Running { ready: true })
+    };
+    let is_earlier =
+        |other: &&Instance| other.ordinal < instance.ordinal && other.intent() == InstanceIntent::Same;
+    let first = draft.holders().filter(is_earlier).find(|other| !is_up(other));
+    first.map(|other| format!("waiting for ordinal {} to start", other.ordinal))
+}
 
-    fn start(&mut self, id: u64, host: u64, reason: Option<String>, capacity: &mut HostCapacity) {
-        let spread_by = &self.spec.placement.spread_by;
-        let observed = &self.input.hosts[&host];
-        let zone = observed
-            .labels
-            .get(if spread_by.is_empty() { "zone" } else { spread_by });
-        if let Some(moved) = self
-            .instances
-            .get(&id)
-            .filter(|instance| instance.host != host)
-            .cloned()
-        {
-            self.leave_volume(&moved);
-        }
-        let Some(instance) = self.instances.get_mut(&id) else {
-            return;
-        };
-        let launch = self.spec.launch_for(instance.ordinal);
-        if instance.host != host {
-            // On a new host the instance has different ports and no data.
-            instance.addresses.clear();
-            instance.has_run = false;
-            instance.volume = 0;
-            instance.moving = false;
-            instance.completed_hooks.clear();
-            instance.node.clear();
-        }
-        instance.host = host;
-        // A Pod's zone is that of its node, which the agent reports.
-        if instance.node.is_empty() {
-            instance.zone = zone.cloned().unwrap_or_default();
-        }
-        if self.limits.sites {
-            instance.site = observed.site_name().to_owned();
-            instance.destination = 0;
-            if let Some(reason) = reason {
-                instance.placement_reason = truncate_text(&reason);
-            }
-        }
-        let reported = self
-            .input
-            .reports
-            .get(&id)
-            .map_or(0, |reported| reported.incarnation);
-        instance.incarnation = instance.incarnation.max(reported) + 1;
-        instance.was_ready = false;
-        self.transition(id, InstanceState::Provisioning, Cause::None, "");
-        capacity.starting.add(host);
-        capacity.reserved.entry(host).or_default().add(&launch);
+/// Why a stateful instance cannot run while `host` is away.
+pub(super) fn waiting_for_volume(context: &Context<'_>, host: u64) -> String {
+    if context.input.hosts.contains_key(&host) {
+        format!("waiting for host {host}, which has its volume")
+    } else {
+        format!(
+            "host {host} was removed with its volume; use `holdfast instance replace` or `holdfast volume attach`"
+        )
     }
+}
+
+fn host_capacity(context: &Context<'_>, draft: &Draft<'_>) -> HostCapacity {
+    let being_started = |instance: &&Instance| {
+        matches!(
+            instance.state(),
+            InstanceState::Provisioning | InstanceState::Starting
+        )
+    };
+    let starting = draft.instances.values().filter(being_started);
+    let mut reserved: BTreeMap<u64, Reserved> = BTreeMap::new();
+    let is_launching = |instance: &&Instance| instance.state() == InstanceState::Provisioning;
+    for instance in draft.instances.values().filter(is_launching) {
+        reserved
+            .entry(instance.host)
+            .or_default()
+            .add_exclusive(&context.launch_of(instance));
+    }
+    HostCapacity {
+        reserved,
+        starting: InFlightCounts::new(starting, context.input.hosts, |host| host.starting),
+    }
+}
+
+fn is_below_start_limit(
+    context: &Context<'_>,
+    id: u64,
+    host: &ObservedHost,
+    capacity: &HostCapacity,
+) -> bool {
+    let factor = if host.is_kubernetes() {
+        KUBERNETES_START_FACTOR
+    } else {
+        1
+    };
+    capacity.starting.on_host(id) < context.limits.starting_on_host.saturating_mul(factor)
+}
+
+/// Decides for an instance that has to, or is able to, return to its previous host.
+fn keep_host(
+    context: &Context<'_>,
+    draft: &Draft<'_>,
+    constraints: &Constraints<'_>,
+    capacity: &HostCapacity,
+) -> Option<HostChoice> {
+    let instance = constraints.instance;
+    let launch = &constraints.launch;
+    let is_bound = instance.has_pinned_data() || (instance.incarnation == 0 && instance.volume != 0);
+    let previous = context.input.hosts.get(&instance.host);
+    let previous = previous.filter(|_| instance.incarnation > 0 || is_bound);
+    let is_reusable = |host: &ObservedHost| {
+        if is_bound {
+            host.is_reachable() && !host.is_too_old_for(launch) && (!host.legacy || instance.volume == 0)
+        } else {
+            // The previous host checks capacity itself, because its last report may still count this instance.
+            let reserved = capacity.reserved.get(&instance.host).cloned().unwrap_or_default();
+            let is_recent = |failure: &&HostFailure| {
+                failure.host == instance.host
+                    && failure.at_ms.saturating_add(LAUNCH_FAILURE_WINDOW_MS) > context.input.now_ms
+            };
+            let failures = draft.status.host_failures.iter().filter(is_recent).count();
+            let may_retry = instance.has_run
+                && instance.cause() == Cause::Launch
+                && failures < LAUNCH_FAILURES
+                && reserved.shortage(host, launch).is_none();
+            constraints.obstacle(instance.host, host).is_none() && (may_retry || !host.has_failed(instance))
+        }
+    };
+    Some(match previous {
+        Some(host) if host.reachability_unknown => HostChoice::Later,
+        Some(host) if is_reusable(host) && is_below_start_limit(context, instance.host, host, capacity) => {
+            let reason =
+                (instance.incarnation == 0).then(|| "the host has the volume that it took over".to_owned());
+            HostChoice::On(instance.host, reason)
+        }
+        Some(host) if is_reusable(host) => HostChoice::Later,
+        Some(host) if is_bound && host.is_reachable() => HostChoice::Waits(Obstacle::LegacyAgent.reason()),
+        _ if is_bound => HostChoice::Waits(waiting_for_volume(context, instance.host)),
+        _ => return None,
+    })
+}
+
+fn choose_host(
+    context: &Context<'_>,
+    draft: &Draft<'_>,
+    constraints: &Constraints<'_>,
+    capacity: &HostCapacity,
+) -> HostChoice {
+    if let Some(choice) = keep_host(context, draft, constraints, capacity) {
+        return choice;
+    }
+    let hosts = context.input.hosts;
+    let placement = &context.spec.placement;
+    let nothing = Reserved::default();
+    let reserved = |id: u64| capacity.reserved.get(&id).unwrap_or(&nothing);
+    // A host that is only busy or late is waited for if another would not give what the spec asks for.
+    let is_strict = !context.root.sites.is_empty()
+        || !placement.spread.is_empty()
+        || !placement.colocate_with.is_empty()
+        || constraints.instance.destination != 0;
+    let mut closest = constraints.no_host();
+    let mut eligible = Vec::new();
+    for (id, host) in hosts {
+        match constraints.check(*id, host, reserved(*id)) {
+            Some(obstacle) => closest = closest.max(obstacle),
+            None => eligible.push((*id, host)),
+        }
+    }
+    if (is_strict || eligible.is_empty()) && hosts.values().any(|host| host.reachability_unknown) {
+        return HostChoice::Later;
+    }
+    let ranking = rank::ranking(context, draft, constraints, &eligible);
+    let mut ideal: Option<Rank> = None;
+    let mut best: Option<Rank> = None;
+    let mut second: Option<Rank> = None;
+    for (id, host) in &eligible {
+        let rank = ranking.rank(*id, host, reserved(*id));
+        if ideal.is_none_or(|ideal| rank < ideal) {
+            ideal = Some(rank);
+        }
+        if second.is_none_or(|second| rank < second) && is_below_start_limit(context, *id, host, capacity) {
+            second = if best.is_none_or(|best| rank < best) {
+                best.replace(rank)
+            } else {
+                Some(rank)
+            };
+        }
+    }
+    match (best, ideal) {
+        (Some(best), Some(ideal)) if !is_strict || best.priority == ideal.priority => {
+            let why = match second {
+                Some(second) => format!(
+                    "best of {} suitable hosts, by {}",
+                    eligible.len(),
+                    best.advantage_over(&second)
+                ),
+                None if eligible.len() == 1 => "the only suitable host".to_owned(),
+                None => "the only suitable host below its start limit".to_owned(),
+            };
+            let figures = ranking.describe(&hosts[&best.host], &best);
+            HostChoice::On(best.host, Some(format!("{why}; {figures}")))
+        }
+        (_, Some(_)) => HostChoice::Later,
+        (_, None) => HostChoice::Nowhere(closest.reason()),
+    }
+}
+
+fn start(
+    context: &Context<'_>,
+    draft: &mut Draft<'_>,
+    id: u64,
+    host: u64,
+    reason: Option<String>,
+    capacity: &mut HostCapacity,
+) {
+    let spread_by = &context.spec.placement.spread_by;
+    let observed = &context.input.hosts[&host];
+    let zone = observed
+        .labels
+        .get(if spread_by.is_empty() { "zone" } else { spread_by });
+    if let Some(moved) = draft
+        .instances
+        .get(&id)
+        .filter(|instance| instance.host != host)
+        .cloned()
+    {
+        volumes::leave_volume(context, draft, &moved);
+    }
+    exposure::check_site(context, draft, id, observed.site_name());
+    let Some(instance) = draft.instances.get_mut(&id) else {
+        return;
+    };
+    let launch = context.launch_of(instance);
+    if instance.host != host {
+        // On a new host the instance has different ports and no data.
+        instance.addresses.clear();
+        instance.has_run = false;
+        instance.volume = 0;
+        instance.moving = false;
+        instance.completed_hooks.clear();
+        instance.node.clear();
+    }
+    instance.host = host;
+    // A Pod's zone is that of its node, which the agent reports.
+    if instance.node.is_empty() {
+        instance.zone = zone.cloned().unwrap_or_default();
+    }
+    if context.limits.sites {
+        instance.site = observed.site_name().to_owned();
+        instance.destination = 0;
+        if let Some(reason) = reason {
+            instance.placement_reason = truncate_text(&reason);
+        }
+    }
+    let reported = context
+        .input
+        .reports
+        .get(&id)
+        .map_or(0, |reported| reported.incarnation);
+    instance.incarnation = instance.incarnation.max(reported) + 1;
+    instance.was_ready = false;
+    draft.transition(id, InstanceState::Provisioning, Cause::None, "");
+    capacity.starting.add(host);
+    capacity.reserved.entry(host).or_default().add(&launch);
+}
+
+/// Whether an earlier pass found no host for a new instance, or made it wait.
+pub(super) fn is_unplaceable(instance: &Instance) -> bool {
+    instance.state() == InstanceState::Pending && instance.host == 0 && !instance.text.is_empty()
 }

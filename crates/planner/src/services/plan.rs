@@ -22,6 +22,8 @@ pub struct ServiceLimits {
     pub volumes: bool,
     /// Whether the cluster version allows sites, change plans and the guard.
     pub sites: bool,
+    /// Whether the cluster version allows typed reasons, and rollbacks that keep the settings.
+    pub rollouts: bool,
 }
 
 impl Default for ServiceLimits {
@@ -34,6 +36,7 @@ impl Default for ServiceLimits {
             launch_timeout_ms: 10 * 60 * 1000,
             volumes: true,
             sites: true,
+            rollouts: true,
         }
     }
 }
@@ -97,6 +100,14 @@ impl ServicePlan {
     /// Schedules another pass no later than `at_ms`.
     pub(crate) fn wake(&mut self, at_ms: u64) {
         self.wake_ms = Some(self.wake_ms.map_or(at_ms, |existing| existing.min(at_ms)));
+    }
+
+    /// Whether `at_ms` has come. If not, schedules a pass for that time.
+    pub(crate) fn has_elapsed(&mut self, now_ms: u64, at_ms: u64) -> bool {
+        if at_ms > now_ms {
+            self.wake(at_ms);
+        }
+        at_ms <= now_ms
     }
 
     /// Sets the step, unless it and the rest of the plan change nothing.

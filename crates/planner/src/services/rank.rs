@@ -8,12 +8,12 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use service_machine::workload::BY_HOST;
-use service_machine::{Cause, HostFailure, Instance, InstanceState};
+use service_machine::{HostFailure, Instance, InstanceState};
 use types::limits::{HOST_FAILURE_TTL_MS, PLACEMENT_TERMS};
 
 use super::eligibility::{Constraints, Reserved};
 use super::sites::{ShareRank, weight};
-use super::{ObservedHost, ServicePlanner};
+use super::{Context, Draft, ObservedHost, relocate};
 
 /// Utilisation counts in steps of this many percentage points above that of the idlest candidate, so that noise in
 /// the measurements does not decide.
@@ -69,68 +69,62 @@ pub(super) struct Ranking<'a> {
     idlest: u32,
 }
 
-impl ServicePlanner<'_> {
-    /// Whether this is a group of a component, as opposed to a service without components.
-    pub(super) fn is_shard(&self) -> bool {
-        !self.group.id.component.is_empty()
+pub(super) fn ranking<'r>(
+    context: &'r Context<'_>,
+    draft: &'r Draft<'_>,
+    constraints: &'r Constraints<'r>,
+    candidates: &[(u64, &ObservedHost)],
+) -> Ranking<'r> {
+    let placement = &context.spec.placement;
+    let hosts = context.input.hosts;
+    let has_levels = !placement.spread.is_empty();
+    let peaks = candidates.iter().filter_map(|(_, host)| host.peak_utilization());
+    let mut ranking = Ranking {
+        constraints,
+        levels: if has_levels {
+            &placement.spread
+        } else {
+            std::slice::from_ref(&placement.spread_by)
+        },
+        domains: BTreeMap::new(),
+        weights: vec![SpreadWeight::default()],
+        on_host: BTreeMap::new(),
+        prefers_preemptible: relocate::prefers_preemptible(context, draft),
+        is_shard: context.is_shard(),
+        shard: draft.group.id.shard,
+        idlest: peaks.min().unwrap_or(0),
+    };
+    let is_placed = |other: &&Instance| {
+        let is_leaving = has_levels && relocate::is_leaving_host(context, other);
+        other.id != constraints.instance.id && other.state() != InstanceState::Pending && !is_leaving
+    };
+    for other in draft.holders().filter(is_placed) {
+        let weight = ranking.on_host.entry(other.host).or_default();
+        weight.weight += 1;
+        weight.instances += 1;
     }
-
-    pub(super) fn ranking<'r>(
-        &'r self,
-        constraints: &'r Constraints<'r>,
-        candidates: &[(u64, &ObservedHost)],
-    ) -> Ranking<'r> {
-        let placement = &self.spec.placement;
-        let hosts = self.input.hosts;
-        let has_levels = !placement.spread.is_empty();
-        let peaks = candidates.iter().filter_map(|(_, host)| host.peak_utilization());
-        let mut ranking = Ranking {
-            constraints,
-            levels: if has_levels {
-                &placement.spread
-            } else {
-                std::slice::from_ref(&placement.spread_by)
+    for (id, weight) in ranking.on_host.clone() {
+        if let Some(host) = hosts.get(&id) {
+            ranking.add(ranking.path(host), weight);
+        }
+    }
+    let now_ms = context.input.now_ms;
+    let is_recent = |failure: &&HostFailure| failure.at_ms.saturating_add(HOST_FAILURE_TTL_MS) > now_ms;
+    for failure in draft.status.host_failures.iter().filter(is_recent) {
+        let path = match hosts.get(&failure.host) {
+            _ if !has_levels => vec![Some(failure.zone.as_str()).filter(|zone| !zone.is_empty())],
+            host => host.map(|host| ranking.path(host)).unwrap_or_default(),
+        };
+        ranking.add(
+            path,
+            SpreadWeight {
+                weight: 1,
+                instances: 0,
             },
-            domains: BTreeMap::new(),
-            weights: vec![SpreadWeight::default()],
-            on_host: BTreeMap::new(),
-            prefers_preemptible: self.prefers_preemptible(),
-            is_shard: self.is_shard(),
-            shard: self.group.id.shard,
-            idlest: peaks.min().unwrap_or(0),
-        };
-        let is_placed = |other: &&Instance| {
-            let is_leaving = has_levels && self.is_leaving_host(other);
-            other.id != constraints.instance.id && other.state() != InstanceState::Pending && !is_leaving
-        };
-        for other in self.holders().filter(is_placed) {
-            let weight = ranking.on_host.entry(other.host).or_default();
-            weight.weight += 1;
-            weight.instances += 1;
-        }
-        for (id, weight) in ranking.on_host.clone() {
-            if let Some(host) = hosts.get(&id) {
-                ranking.add(ranking.path(host), weight);
-            }
-        }
-        let now_ms = self.input.now_ms;
-        let is_recent = |failure: &&HostFailure| failure.at_ms.saturating_add(HOST_FAILURE_TTL_MS) > now_ms;
-        for failure in self.status.host_failures.iter().filter(is_recent) {
-            let path = match hosts.get(&failure.host) {
-                _ if !has_levels => vec![Some(failure.zone.as_str()).filter(|zone| !zone.is_empty())],
-                host => host.map(|host| ranking.path(host)).unwrap_or_default(),
-            };
-            ranking.add(
-                path,
-                SpreadWeight {
-                    weight: 1,
-                    instances: 0,
-                },
-            );
-            ranking.on_host.entry(failure.host).or_default().weight += 1;
-        }
-        ranking
+        );
+        ranking.on_host.entry(failure.host).or_default().weight += 1;
     }
+    ranking
 }
 
 impl<'a> Ranking<'a> {
@@ -184,7 +178,7 @@ impl<'a> Ranking<'a> {
         let excess = host.peak_utilization().unwrap_or(0).saturating_sub(self.idlest);
         Rank {
             priority: Priority {
-                has_rejected: instance.cause() == Cause::Launch && id == instance.host,
+                has_rejected: id == instance.host && host.has_failed(instance),
                 is_not_destination: id != instance.destination,
                 is_wrong_kind: host.is_preemptible() != self.prefers_preemptible,
                 share_before_spread: if self.is_shard {

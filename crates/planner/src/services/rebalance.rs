@@ -13,7 +13,7 @@ use service_machine::{Desired, Instance, InstanceIntent, InstanceState, instance
 use super::eligibility::Reserved;
 use super::explain::PlacedService;
 use super::sites::SiteCounts;
-use super::{ObservedHost, ServicePlanner};
+use super::{Context, Draft, ObservedHost, eligibility, rank};
 
 /// Maximum number of instances for which one proposal searches a target.
 const SEARCHES: usize = 1024;
@@ -164,8 +164,8 @@ impl Projection {
             return Err("some instances have the only copy of their data");
         }
         self.searches += 1;
-        let to = service.in_group(&instance.group_id(), counts, |planner| {
-            self.target(planner, instance, part)
+        let to = service.in_group(&instance.group_id(), counts, |context, draft| {
+            self.target(context, draft, instance, part)
         });
         let to = to
             .flatten()
@@ -185,12 +185,18 @@ impl Projection {
         Ok(to)
     }
 
-    fn target(&self, planner: &ServicePlanner<'_>, instance: &Instance, part: u32) -> Option<u64> {
-        let hosts = planner.input.hosts;
+    fn target(
+        &self,
+        context: &Context<'_>,
+        draft: &Draft<'_>,
+        instance: &Instance,
+        part: u32,
+    ) -> Option<u64> {
+        let hosts = context.input.hosts;
         let nothing = Reserved::default();
         let current = hosts.get(&instance.host)?;
-        let constraints = planner.constraints(instance, None);
-        let ranking = planner.ranking(&constraints, &[]);
+        let constraints = eligibility::constraints(context, draft, instance, None);
+        let ranking = rank::ranking(context, draft, &constraints, &[]);
         let before = ranking.rank(instance.host, current, &nothing);
         let candidates = hosts.iter().filter_map(|(id, host)| {
             let peak = self.peaks.get(id).filter(|peak| **peak + part < self.threshold)?;
@@ -203,7 +209,7 @@ impl Projection {
             let rank = ranking.rank(*id, host, reserved);
             let is_no_worse = rank.priority.spread <= before.priority.spread
                 && rank.priority.missing_neighbors <= before.priority.missing_neighbors
-                && (!planner.is_shard() || rank.on_host.instances <= before.on_host.instances);
+                && (!context.is_shard() || rank.on_host.instances <= before.on_host.instances);
             is_no_worse.then_some((*peak, rank))
         });
         candidates.min().map(|(_, rank)| rank.host)

@@ -6,73 +6,155 @@
 //! recommendation has stayed above it for `up_delay_ms` or below it for `down_delay_ms`. Scaling up from zero
 //! and moving into changed bounds are immediate. The guard can keep the autoscaler from scaling down, but not up.
 //!
+//! An update in progress may keep more instances than a scale-down asks for, so that a stable one is left.
+//!
 //! Load samples and the delay timers are replicated records, so a new leader continues with the same windows
 //! and delays.
 
-use service_machine::guard::{Initiator, NO_PERMIT, action};
+use service_machine::guard::{Gate, Initiator, action};
 use service_machine::load::{Bucket, Decision};
-use service_machine::spec::{Measure, Target};
+use service_machine::spec::{Measure, Mode, Target};
+use service_machine::{Load, ServiceRecords, Spec};
 use types::limits;
 
-use super::ServicePlanner;
+use super::{ServiceInput, ServicePlan};
+use crate::reason::Reason;
 
-impl ServicePlanner<'_> {
-    pub(super) fn scale(&mut self) {
-        let service = &self.input.records.service;
-        let scaling = &self.spec.scaling;
-        if let Some(next_ms) = self.spec.next_window_ms(self.input.wall_ms) {
-            self.wake(self.input.now_ms.saturating_add(next_ms));
+/// The desired size of a service without components.
+pub(super) struct Size {
+    pub(super) instances: u32,
+    /// The autoscaler's state after this pass.
+    pub(super) load: Load,
+    pub(super) wake_ms: Option<u64>,
+    /// Why the guard keeps the autoscaler from scaling down.
+    pub(super) denial: Option<Reason>,
+    /// See [`update_floor`].
+    floor: u32,
+}
+
+pub(super) fn decide(input: ServiceInput<'_>, spec: &Spec, gate: &Gate) -> Size {
+    let service = &input.records.service;
+    let (min, max) = spec.bounds(input.wall_ms);
+    let mut size = Size {
+        floor: update_floor(input.records, spec, max),
+        instances: service.status.instances,
+        load: input.records.load.clone(),
+        wake_ms: None,
+        denial: None,
+    };
+    let mut timers = ServicePlan::default();
+    if let Some(next_ms) = spec.next_window_ms(input.wall_ms) {
+        timers.wake(input.now_ms.saturating_add(next_ms));
+    }
+    let bounded = size.with_floor(size.instances.clamp(min, max.max(min)));
+    if let Some(fixed) = service.scaled.or((min >= max).then_some(min)) {
+        size.load.scale_up_since_ms = 0;
+        size.load.scale_down_since_ms = 0;
+        size.instances = size.with_floor(fixed);
+    } else if bounded != size.instances {
+        let text = if (min..=max).contains(&size.instances) {
+            "the canary needs a stable instance beside it"
+        } else {
+            "scaling bounds changed"
+        };
+        size.record(input.wall_ms, bounded, Measure::Requests, text.to_owned());
+    } else {
+        size.follow_load(input, spec, gate, &mut timers);
+    }
+    Size {
+        wake_ms: timers.wake_ms,
+        ..size
+    }
+}
+
+/// The fewest instances with which a rolling update can try its target while a stable instance serves, or 0 without one.
+/// It only defers a scale-down, except that an autoscaled service grows up to `max` to make room for a canary.
+fn update_floor(all: &ServiceRecords, spec: &Spec, max: u32) -> u32 {
+    let service = &all.service;
+    if service.status.last_good == 0 || spec.update.mode() != Mode::Rolling || all.is_proven() {
+        return 0;
+    }
+    let is_rollback = all
+        .plans
+        .iter()
+        .any(|plan| plan.is_open() && plan.kind().is_rollout() && plan.is_rollback);
+    let canary = spec
+        .update
+        .canary
+        .as_ref()
+        .filter(|_| !is_rollback)
+        .map_or(0, |canary| canary.instances);
+    // The scale-down may be the operator's answer to missing capacity.
+    let unplaceable = all
+        .instances
+        .iter()
+        .filter(|instance| instance.holds_ordinal() && instance.unplaceable);
+    let mut available = service
+        .status
+        .instances
+        .saturating_sub(unplaceable.count() as u32);
+    if canary > 0 && service.scaled.is_none() {
+        available = available.max(max);
+    }
+    let exposed = canary.max(spec.update.max_unavailable).max(1);
+    available.min(exposed.saturating_add(1))
+}
+
+impl Size {
+    /// Raises a count to the floor. A service may still scale to zero.
+    fn with_floor(&self, instances: u32) -> u32 {
+        if instances == 0 {
+            0
+        } else {
+            instances.max(self.floor)
         }
-        let (min, max) = self.spec.bounds(self.input.wall_ms);
-        if let Some(desired) = service.scaled.or((min >= max).then_some(min)) {
-            self.load.scale_up_since_ms = 0;
-            self.load.scale_down_since_ms = 0;
-            self.status.instances = desired;
-            return;
-        }
-        let current = self.status.instances;
-        let clamped = current.clamp(min, max);
-        if clamped != current {
-            return self.record_decision(clamped, Measure::Requests, "scaling bounds changed".to_owned());
-        }
-        self.wake(self.input.now_ms.saturating_add(limits::LOAD_BUCKET_MS));
-        let recommendations = scaling.targets.iter().map(|target| self.recommend(target));
-        let recommendations = recommendations.chain(self.recommend_from_zero());
+    }
+    fn follow_load(&mut self, input: ServiceInput<'_>, spec: &Spec, gate: &Gate, timers: &mut ServicePlan) {
+        let scaling = &spec.scaling;
+        timers.wake(input.now_ms.saturating_add(limits::LOAD_BUCKET_MS));
+        let recommendations = scaling
+            .targets
+            .iter()
+            .map(|target| recommend(input, scaling.window_ms, target));
+        let recommendations = recommendations.chain(recommend_from_zero(input));
         let Some((desired, measure, text)) = recommendations.max_by_key(|(desired, ..)| *desired) else {
             return;
         };
-        let desired = desired.clamp(min, max);
-        let now_ms = self.input.now_ms.max(1);
+        let (min, max) = spec.bounds(input.wall_ms);
+        let desired = self.with_floor(desired.clamp(min, max));
+        let current = self.instances;
         let since = |previous_ms: u64, holds: bool| match (holds, previous_ms) {
             (false, _) => 0,
-            (true, 0) => now_ms,
+            (true, 0) => input.now_ms.max(1),
             (true, previous_ms) => previous_ms,
         };
         self.load.scale_up_since_ms = since(self.load.scale_up_since_ms, desired > current);
         self.load.scale_down_since_ms = since(self.load.scale_down_since_ms, desired < current);
+        let mut has_elapsed = |since_ms: u64, delay_ms: u64| {
+            timers.has_elapsed(input.now_ms, since_ms.saturating_add(delay_ms))
+        };
         // Scale up from zero without delay, because requests or jobs are waiting.
-        let from_zero = current == 0 && desired > 0;
         let grows = desired > current
-            && (from_zero || self.has_elapsed(self.load.scale_up_since_ms, scaling.up_delay_ms));
-        let shrinks =
-            desired < current && self.has_elapsed(self.load.scale_down_since_ms, scaling.down_delay_ms);
-        if grows || (shrinks && self.may_autoscale_down()) {
-            self.record_decision(desired, measure, text);
+            && (current == 0 || has_elapsed(self.load.scale_up_since_ms, scaling.up_delay_ms));
+        let shrinks = desired < current && has_elapsed(self.load.scale_down_since_ms, scaling.down_delay_ms);
+        let denial = shrinks
+            .then(|| gate.request(action::SCALE, &Initiator::autoscaler()).denial)
+            .flatten();
+        self.denial = denial.map(|denial| Reason::Permit {
+            subject: "autoscaler".to_owned(),
+            rule: denial.summary(),
+        });
+        if grows || (shrinks && self.denial.is_none()) {
+            self.record(input.wall_ms, desired, measure, text);
         }
     }
 
-    fn may_autoscale_down(&mut self) -> bool {
-        let denial = self.gate.request(action::SCALE, &Initiator::autoscaler()).denial;
-        self.denial = denial.map(|denial| format!("autoscaler: {NO_PERMIT}; {}", denial.summary()));
-        self.denial.is_none()
-    }
-
-    fn record_decision(&mut self, to: u32, measure: Measure, text: String) {
-        let from = std::mem::replace(&mut self.status.instances, to);
+    fn record(&mut self, wall_ms: u64, to: u32, measure: Measure, text: String) {
+        let from = std::mem::replace(&mut self.instances, to);
         self.load.scale_up_since_ms = 0;
         self.load.scale_down_since_ms = 0;
         self.load.decisions.push(Decision {
-            wall_ms: self.input.wall_ms,
+            wall_ms,
             from,
             to,
             measure: measure as i32,
@@ -81,75 +163,74 @@ impl ServicePlanner<'_> {
         let surplus = self.load.decisions.len().saturating_sub(limits::SCALE_DECISIONS);
         self.load.decisions.drain(..surplus);
     }
+}
 
-    /// Recommends one instance if there is none and requests are waiting. Some metrics, such as latency,
-    /// cannot be measured without an instance.
-    fn recommend_from_zero(&self) -> Option<(u32, Measure, String)> {
-        let newest = self.load.buckets.last().filter(|_| self.status.instances == 0)?;
-        let until_ms = newest.started_ms.saturating_add(2 * limits::LOAD_BUCKET_MS);
-        let waiting: u64 = newest.reports.iter().map(|report| report.in_flight).sum();
-        let text = format!("requests waiting for the first instance: {waiting}");
-        (until_ms > self.input.now_ms && waiting > 0).then_some((1, Measure::InFlight, text))
-    }
+/// Recommends one instance if there is none and requests are waiting. Some metrics, such as latency,
+/// cannot be measured without an instance.
+fn recommend_from_zero(input: ServiceInput<'_>) -> Option<(u32, Measure, String)> {
+    let newest = input
+        .records
+        .load
+        .buckets
+        .last()
+        .filter(|_| input.records.service.status.instances == 0)?;
+    let until_ms = newest.started_ms.saturating_add(2 * limits::LOAD_BUCKET_MS);
+    let waiting: u64 = newest.reports.iter().map(|report| report.in_flight).sum();
+    let text = format!("requests waiting for the first instance: {waiting}");
+    (until_ms > input.now_ms && waiting > 0).then_some((1, Measure::InFlight, text))
+}
 
-    /// Returns the instance count that a target recommends, with its metric and an explanation.
-    fn recommend(&self, target: &Target) -> (u32, Measure, String) {
-        let window_ms = self.spec.scaling.window_ms;
-        let from_ms = self.input.now_ms.saturating_sub(window_ms);
-        let recent: Vec<&Bucket> = self
-            .load
-            .buckets
-            .iter()
-            .filter(|bucket| bucket.started_ms.saturating_add(limits::LOAD_BUCKET_MS) > from_ms)
-            .collect();
-        let sum = |field: &dyn Fn(&service_machine::load::Report) -> u64| -> u64 {
-            recent.iter().flat_map(|bucket| &bucket.reports).map(field).sum()
-        };
-        let buckets = (recent.len() as u64).max(1);
-        let measure = target.measure();
-        let (load_milli, unit) = match measure {
-            Measure::Requests => {
-                // Average over the whole span: a period without reports had no requests.
-                let start_ms = recent
-                    .first()
-                    .map_or(self.input.now_ms, |bucket| bucket.started_ms);
-                let span_ms =
-                    (self.input.now_ms - start_ms.min(self.input.now_ms)).max(limits::LOAD_BUCKET_MS);
-                let milli = sum(&|report| report.requests).saturating_mul(1_000_000) / span_ms;
-                (milli, "requests per second")
-            }
-            Measure::InFlight => (
-                sum(&|report| report.in_flight).saturating_mul(1000) / buckets,
-                "requests in flight",
-            ),
-            Measure::Jobs => (
-                u64::from(self.input.records.service.jobs.open) * 1000,
-                "open jobs",
-            ),
-            Measure::Custom => (
-                sum(&|report| report.custom.get(&target.name).copied().unwrap_or(0)) / buckets,
-                target.name.as_str(),
-            ),
-            Measure::Latency => {
-                let responses = sum(&|report| report.completed).max(1);
-                let mean_us = sum(&|report| report.latency_us) / responses;
-                // Scale the current count by the ratio of observed to target latency.
-                let current = u64::from(self.status.instances.max(1));
-                let desired = mean_us.saturating_mul(current).div_ceil(target.milli.max(1));
-                let text = format!("mean latency {mean_us} us, target {} us", target.milli);
-                return (saturating_u32(desired), measure, text);
-            }
-        };
-        let desired = load_milli.div_ceil(target.milli.max(1));
-        let text = format!(
-            "{}.{:03} {unit}, target {}.{:03} per instance",
-            load_milli / 1000,
-            load_milli % 1000,
-            target.milli / 1000,
-            target.milli % 1000
-        );
-        (saturating_u32(desired), measure, text)
-    }
+/// Returns the instance count that a target recommends, with its metric and an explanation.
+fn recommend(input: ServiceInput<'_>, window_ms: u64, target: &Target) -> (u32, Measure, String) {
+    let from_ms = input.now_ms.saturating_sub(window_ms);
+    let recent: Vec<&Bucket> = input
+        .records
+        .load
+        .buckets
+        .iter()
+        .filter(|bucket| bucket.started_ms.saturating_add(limits::LOAD_BUCKET_MS) > from_ms)
+        .collect();
+    let sum = |field: &dyn Fn(&service_machine::load::Report) -> u64| -> u64 {
+        recent.iter().flat_map(|bucket| &bucket.reports).map(field).sum()
+    };
+    let buckets = (recent.len() as u64).max(1);
+    let measure = target.measure();
+    let (load_milli, unit) = match measure {
+        Measure::Requests => {
+            // Average over the whole span: a period without reports had no requests.
+            let start_ms = recent.first().map_or(input.now_ms, |bucket| bucket.started_ms);
+            let span_ms = (input.now_ms - start_ms.min(input.now_ms)).max(limits::LOAD_BUCKET_MS);
+            let milli = sum(&|report| report.requests).saturating_mul(1_000_000) / span_ms;
+            (milli, "requests per second")
+        }
+        Measure::InFlight => (
+            sum(&|report| report.in_flight).saturating_mul(1000) / buckets,
+            "requests in flight",
+        ),
+        Measure::Jobs => (u64::from(input.records.service.jobs.open) * 1000, "open jobs"),
+        Measure::Custom => (
+            sum(&|report| report.custom.get(&target.name).copied().unwrap_or(0)) / buckets,
+            target.name.as_str(),
+        ),
+        Measure::Latency => {
+            let responses = sum(&|report| report.completed).max(1);
+            let mean_us = sum(&|report| report.latency_us) / responses;
+            // Scale the current count by the ratio of observed to target latency.
+            let current = u64::from(input.records.service.status.instances.max(1));
+            let desired = mean_us.saturating_mul(current).div_ceil(target.milli.max(1));
+            let text = format!("mean latency {mean_us} us, target {} us", target.milli);
+            return (saturating_u32(desired), measure, text);
+        }
+    };
+    let desired = load_milli.div_ceil(target.milli.max(1));
+    let text = format!(
+        "{}.{:03} {unit}, target {}.{:03} per instance",
+        load_milli / 1000,
+        load_milli % 1000,
+        target.milli / 1000,
+        target.milli % 1000
+    );
+    (saturating_u32(desired), measure, text)
 }
 
 fn saturating_u32(desired: u64) -> u32 {

@@ -14,7 +14,8 @@ use service_machine::spec::Mode;
 use service_machine::{Instance, InstanceIntent, InstanceState, ServiceRecords, Spec};
 
 use super::eligibility::Reserved;
-use super::{HOST_LIMIT_RECHECK_MS, ObservedHost, ObservedSite, ServicePlanner};
+use super::{Context, Draft, HOST_LIMIT_RECHECK_MS, ObservedHost, ObservedSite, eligibility};
+use crate::reason::Reason;
 
 /// Interval at which a service checks whether a site is still cut off, which may concern none of its own hosts.
 const CUT_OFF_RECHECK_MS: u64 = 10_000;
@@ -176,7 +177,7 @@ fn stays_on(instance: &Instance, host: &ObservedHost) -> bool {
 }
 
 /// Whether a stateless instance is lost only because its site is cut off.
-fn is_awaited(instance: &Instance, host: &ObservedHost) -> bool {
+pub(crate) fn is_awaited(instance: &Instance, host: &ObservedHost) -> bool {
     instance.state() == InstanceState::Lost
         && !instance.pinned
         && instance.intent() != InstanceIntent::Gone
@@ -214,7 +215,7 @@ pub(super) fn weight(share: &SiteShare, site: Option<ObservedSite>) -> u32 {
     }
 }
 
-/// What [`ServicePlanner::choose_ordinal`] needs, so that many instances can be added in one pass.
+/// What [`choose_ordinal`] needs, so that many instances can be added in one pass.
 pub(super) struct OrdinalChoice<'a> {
     /// Over the whole service.
     counts: SiteCounts,
@@ -228,133 +229,143 @@ pub(super) struct OrdinalChoice<'a> {
     taken: BTreeSet<u32>,
 }
 
-impl<'a> ServicePlanner<'a> {
-    /// The service's instances by site as of now, without the instance `except`.
-    pub(super) fn site_counts(&self, except: Option<u64>) -> SiteCounts {
-        let root = self.root;
-        let hosts = self.input.hosts;
-        if !uses_sites(root, hosts) {
-            return SiteCounts::default();
-        }
-        let mut counts = self.service_sites.cloned().unwrap_or_default();
-        counts.adjust(root, hosts, &self.input.records.instances, -1);
-        // Instances that a rollout replaces by new ones do not count, or those could not stay in a full site.
-        let rollout = self.status.rollout.as_ref();
-        let surges = rollout
-            .is_some_and(|rollout| rollout.mode() == Mode::BlueGreen || self.spec.update.max_surge > 0);
-        let own = self.instances.values().chain(&self.added);
-        let own = own.filter(|other| Some(other.id) != except && (!surges || self.is_current(other)));
-        counts.adjust(root, hosts, own, 1);
-        counts
+/// The service's instances by site as of now, without the instance `except`.
+pub(super) fn site_counts(context: &Context<'_>, draft: &Draft<'_>, except: Option<u64>) -> SiteCounts {
+    let root = context.root;
+    let hosts = context.input.hosts;
+    if !uses_sites(root, hosts) {
+        return SiteCounts::default();
     }
+    let mut counts = context.service_sites.cloned().unwrap_or_default();
+    counts.adjust(root, hosts, &context.input.records.instances, -1);
+    // Instances that a rollout replaces by new ones do not count, or those could not stay in a full site.
+    let rollout = draft.status.rollout.as_ref();
+    let surges =
+        rollout.is_some_and(|rollout| rollout.mode() == Mode::BlueGreen || context.spec.update.max_surge > 0);
+    let own = draft.instances.values().chain(&draft.added);
+    let own = own.filter(|other| Some(other.id) != except && (!surges || context.is_current(other)));
+    counts.adjust(root, hosts, own, 1);
+    counts
+}
 
-    /// The status of the registered sites that have a host.
-    fn observed_sites(&self) -> BTreeMap<&'a str, ObservedSite> {
-        let hosts = self.input.hosts.values();
-        hosts
-            .filter_map(|host| Some((host.site_name(), host.site?)))
-            .collect()
+/// The status of the registered sites that have a host.
+fn observed_sites<'a>(context: &Context<'a>) -> BTreeMap<&'a str, ObservedSite> {
+    let hosts = context.input.hosts.values();
+    hosts
+        .filter_map(|host| Some((host.site_name(), host.site?)))
+        .collect()
+}
+
+/// Returns the ordinals of lost instances that are not replaced, because their site is cut off.
+pub(super) fn awaited_ordinals(context: &Context<'_>, draft: &mut Draft<'_>) -> BTreeSet<u32> {
+    let awaited = draft.instances.values().filter_map(|instance| {
+        let host = context.input.hosts.get(&instance.host)?;
+        is_awaited(instance, host).then(|| (instance.ordinal, host.site_name()))
+    });
+    let mut awaited: BTreeMap<u32, &str> = awaited.collect();
+    for holder in draft.holders().chain(&draft.added) {
+        awaited.remove(&holder.ordinal);
     }
-
-    /// Returns the ordinals of lost instances that are not replaced, because their site is cut off.
-    pub(super) fn awaited_ordinals(&mut self) -> BTreeSet<u32> {
-        let awaited = self.instances.values().filter_map(|instance| {
-            let host = self.input.hosts.get(&instance.host)?;
-            is_awaited(instance, host).then(|| (instance.ordinal, host.site_name()))
-        });
-        let mut awaited: BTreeMap<u32, &str> = awaited.collect();
-        for holder in self.holders().chain(&self.added) {
-            awaited.remove(&holder.ordinal);
-        }
-        if let Some(site) = awaited.values().next() {
-            self.wait_for_site(site);
-        }
-        awaited.into_keys().collect()
+    if let Some(site) = awaited.values().next() {
+        wait_for_site(context, draft, site);
     }
+    awaited.into_keys().collect()
+}
 
-    pub(super) fn wait_for_site(&mut self, site: &str) {
-        self.blocked.get_or_insert_with(|| {
-            format!("site {site} is cut off; its instances are replaced only if you run `holdfast site drain {site}`")
-        });
-        self.wake(self.input.now_ms.saturating_add(CUT_OFF_RECHECK_MS));
+pub(super) fn wait_for_site(context: &Context<'_>, draft: &mut Draft<'_>, site: &str) {
+    draft
+        .blocked
+        .get_or_insert_with(|| Reason::SiteCutOff(site.to_owned()));
+    draft.wake(context.input.now_ms.saturating_add(CUT_OFF_RECHECK_MS));
+}
+
+/// Prepares the choice of ordinals. Returns `None` while it is unknown which sites are reachable.
+pub(super) fn ordinal_choice<'a>(context: &Context<'a>, draft: &mut Draft<'_>) -> Option<OrdinalChoice<'a>> {
+    let root = context.root;
+    let hosts = context.input.hosts;
+    let mut taken = awaited_ordinals(context, draft);
+    taken.extend(draft.holders().chain(&draft.added).map(|holder| holder.ordinal));
+    let mut choice = OrdinalChoice {
+        counts: SiteCounts::default(),
+        spread: None,
+        sites: BTreeMap::new(),
+        open: BTreeSet::new(),
+        next: vec![0; root.sites.len().max(1)],
+        taken,
+    };
+    if !root.has_ordinal_ranges() {
+        return Some(choice);
     }
-
-    /// Prepares the choice of ordinals. Returns `None` while it is unknown which sites are reachable.
-    pub(super) fn ordinal_choice(&mut self) -> Option<OrdinalChoice<'a>> {
-        let root = self.root;
-        let hosts = self.input.hosts;
-        let mut taken = self.awaited_ordinals();
-        taken.extend(self.holders().chain(&self.added).map(|holder| holder.ordinal));
-        let mut choice = OrdinalChoice {
-            counts: SiteCounts::default(),
-            spread: None,
-            sites: BTreeMap::new(),
-            open: BTreeSet::new(),
-            next: vec![0; root.sites.len().max(1)],
-            taken,
-        };
-        if !root.has_ordinal_ranges() {
-            return Some(choice);
-        }
-        if hosts.values().any(|host| host.reachability_unknown) {
-            self.wake(self.input.now_ms.saturating_add(HOST_LIMIT_RECHECK_MS));
-            return None;
-        }
-        let placement = &self.spec.placement;
-        let spreads =
-            placement.spread_by == SITE_LABEL || placement.spread.iter().any(|label| label == SITE_LABEL);
-        if placement.anti_affinity == SITE_LABEL || (spreads && self.is_shard()) {
-            let own = self.instances.values().chain(&self.added);
-            choice
-                .spread
-                .insert(SiteCounts::default())
-                .adjust(root, hosts, own, 1);
-        }
-        let probe = Instance {
-            ordinal: u32::MAX,
-            pinned: self.spec.volume.is_some(),
-            ..Instance::default()
-        };
-        let constraints = self.constraints(&probe, None);
-        let suitable = hosts
-            .iter()
-            .filter(|(id, host)| constraints.check(**id, host, &Reserved::default()).is_none());
-        choice.open = suitable.map(|(_, host)| host.site_name()).collect();
-        choice.counts = self.site_counts(None);
-        choice.sites = self.observed_sites();
-        Some(choice)
+    if hosts.values().any(|host| host.reachability_unknown) {
+        draft.wake(context.input.now_ms.saturating_add(HOST_LIMIT_RECHECK_MS));
+        return None;
     }
-
-    /// Takes the lowest free ordinal, with ranges that of the site that is next. `destination` is a host that the
-    /// instance prefers, or 0.
-    pub(super) fn choose_ordinal(&mut self, choice: &mut OrdinalChoice<'_>, destination: u64) -> Option<u32> {
-        let index = if self.root.has_ordinal_ranges() {
-            self.choose_site(choice, destination).map(|(index, _)| index)
-        } else {
-            choice.advance(0, 0, u32::MAX).then_some(0)
-        };
-        let Some(index) = index else {
-            let text =
-                "no instance can be added: every site has reached its maximum or the end of its ordinals";
-            self.blocked.get_or_insert_with(|| text.to_owned());
-            return None;
-        };
-        let ordinal = u32::try_from(choice.next[index]).ok()?;
-        choice.taken.insert(ordinal);
-        let new = Instance {
-            ordinal,
-            ..Instance::default()
-        };
-        for counts in std::iter::once(&mut choice.counts).chain(&mut choice.spread) {
-            counts.adjust(self.root, self.input.hosts, [&new], 1);
-        }
-        Some(ordinal)
+    let placement = &context.spec.placement;
+    let spreads =
+        placement.spread_by == SITE_LABEL || placement.spread.iter().any(|label| label == SITE_LABEL);
+    if placement.anti_affinity == SITE_LABEL || (spreads && context.is_shard()) {
+        let own = draft.instances.values().chain(&draft.added);
+        choice
+            .spread
+            .insert(SiteCounts::default())
+            .adjust(root, hosts, own, 1);
     }
+    let probe = Instance {
+        ordinal: u32::MAX,
+        pinned: context.spec.volume.is_some(),
+        ..Instance::default()
+    };
+    let constraints = eligibility::constraints(context, draft, &probe, None);
+    let suitable = hosts
+        .iter()
+        .filter(|(id, host)| constraints.check(**id, host, &Reserved::default()).is_none());
+    choice.open = suitable.map(|(_, host)| host.site_name()).collect();
+    choice.counts = site_counts(context, draft, None);
+    choice.sites = observed_sites(context);
+    Some(choice)
+}
 
-    /// Returns the index of the site for the next instance, and whether it could be placed there now.
-    fn choose_site(&self, choice: &mut OrdinalChoice<'_>, destination: u64) -> Option<(usize, bool)> {
-        let preferred = self.input.hosts.get(&destination).map(ObservedHost::site_name);
-        let ranks = self.root.sites.iter().enumerate().filter_map(|(index, share)| {
+/// Takes the lowest free ordinal, with ranges that of the site that is next. `preferred` is a site that the
+/// instance prefers.
+pub(super) fn choose_ordinal(
+    context: &Context<'_>,
+    draft: &mut Draft<'_>,
+    choice: &mut OrdinalChoice<'_>,
+    preferred: Option<&str>,
+) -> Option<u32> {
+    let index = if context.root.has_ordinal_ranges() {
+        choose_site(context, choice, preferred).map(|(index, _)| index)
+    } else {
+        choice.advance(0, 0, u32::MAX).then_some(0)
+    };
+    let Some(index) = index else {
+        draft.blocked.get_or_insert(Reason::SitesFull);
+        return None;
+    };
+    let ordinal = u32::try_from(choice.next[index]).ok()?;
+    choice.taken.insert(ordinal);
+    let new = Instance {
+        ordinal,
+        ..Instance::default()
+    };
+    for counts in std::iter::once(&mut choice.counts).chain(&mut choice.spread) {
+        counts.adjust(context.root, context.input.hosts, [&new], 1);
+    }
+    Some(ordinal)
+}
+
+/// Returns the index of the site for the next instance, and whether it could be placed there now.
+fn choose_site(
+    context: &Context<'_>,
+    choice: &mut OrdinalChoice<'_>,
+    preferred: Option<&str>,
+) -> Option<(usize, bool)> {
+    let ranks = context
+        .root
+        .sites
+        .iter()
+        .enumerate()
+        .filter_map(|(index, share)| {
             let name = share.name.as_str();
             let range = share.ordinals?;
             let count = choice.counts.total(name);
@@ -370,66 +381,65 @@ impl<'a> ServicePlanner<'a> {
             );
             (is_allowed && choice.advance(index, range.first, range.last)).then_some(rank)
         });
-        ranks.min().map(|(is_closed, .., index)| (index, !is_closed))
-    }
+    ranks.min().map(|(is_closed, .., index)| (index, !is_closed))
+}
 
-    /// Removes instances without data that wait for their ordinal's site while another could take a replacement.
-    pub(super) fn release_bound_instances(&mut self) {
-        if !self.root.has_ordinal_ranges() {
-            return;
+/// Removes instances without data that wait for their ordinal's site while another could take a replacement.
+pub(super) fn release_bound_instances(context: &Context<'_>, draft: &mut Draft<'_>) {
+    if !context.root.has_ordinal_ranges() {
+        return;
+    }
+    let stuck = draft.ids(|instance| {
+        let host = context.input.hosts.get(&instance.host);
+        let has_no_host = host.is_none_or(|host| host.draining || (host.unreachable && !host.is_cut_off()));
+        let is_waiting = instance.state() == InstanceState::Pending && !instance.text.is_empty();
+        let is_plain = instance.volume == 0 && context.spec.overrides_for(instance.ordinal).next().is_none();
+        has_no_host
+            && is_waiting
+            && is_plain
+            && instance.intent() == InstanceIntent::Same
+            && !instance.has_pinned_data()
+    });
+    let Some(mut choice) = stuck.first().and_then(|_| ordinal_choice(context, draft)) else {
+        return;
+    };
+    if choose_site(context, &mut choice, None).is_none_or(|(_, is_open)| !is_open) {
+        return;
+    }
+    for id in stuck {
+        let site = context.root.site_of_ordinal(draft.instances[&id].ordinal);
+        if site.is_some_and(|site| !choice.open.contains(site)) {
+            draft.edit(id, |waiting| waiting.set_intent(InstanceIntent::Gone));
         }
-        let stuck = self.ids(|instance| {
-            let host = self.input.hosts.get(&instance.host);
-            let has_no_host =
-                host.is_none_or(|host| host.draining || (host.unreachable && !host.is_cut_off()));
-            let is_waiting = instance.state() == InstanceState::Pending && !instance.text.is_empty();
-            let is_plain = instance.volume == 0 && self.spec.overrides_for(instance.ordinal).next().is_none();
-            has_no_host
-                && is_waiting
-                && is_plain
-                && instance.intent() == InstanceIntent::Same
-                && !instance.has_pinned_data()
+    }
+}
+
+/// Ranks instances for a scale-down, by how far their site exceeds its share with them. The highest goes first.
+pub(super) fn surplus_ranks(
+    context: &Context<'_>,
+    draft: &Draft<'_>,
+    ids: &[u64],
+) -> BTreeMap<u64, (bool, ShareRank)> {
+    if context.root.sites.is_empty() {
+        return BTreeMap::new();
+    }
+    let sites = observed_sites(context);
+    let mut counts = site_counts(context, draft, None);
+    let mut instances: Vec<&Instance> = ids.iter().map(|id| &draft.instances[id]).collect();
+    instances.sort_by_key(|instance| std::cmp::Reverse(instance.ordinal));
+    let rank = |instance: &Instance| {
+        let host = context.input.hosts.get(&instance.host);
+        let name = host.map_or(instance.site.as_str(), ObservedHost::site_name);
+        counts.adjust(context.root, context.input.hosts, [instance], -1);
+        let count = counts.total(name);
+        let share = context.root.sites.iter().find(|share| share.name == name);
+        let rank = share.map_or((true, ShareRank::default()), |share| {
+            let is_excess = share.max.is_some_and(|max| count >= max as usize);
+            (is_excess, ShareRank::new(share, sites.get(name).copied(), count))
         });
-        let Some(mut choice) = stuck.first().and_then(|_| self.ordinal_choice()) else {
-            return;
-        };
-        if self
-            .choose_site(&mut choice, 0)
-            .is_none_or(|(_, is_open)| !is_open)
-        {
-            return;
-        }
-        for id in stuck {
-            let site = self.root.site_of_ordinal(self.instances[&id].ordinal);
-            if site.is_some_and(|site| !choice.open.contains(site)) {
-                self.edit(id, |waiting| waiting.set_intent(InstanceIntent::Gone));
-            }
-        }
-    }
-
-    /// Ranks instances for a scale-down, by how far their site exceeds its share with them. The highest goes first.
-    pub(super) fn surplus_ranks(&self, ids: &[u64]) -> BTreeMap<u64, (bool, ShareRank)> {
-        if self.root.sites.is_empty() {
-            return BTreeMap::new();
-        }
-        let sites = self.observed_sites();
-        let mut counts = self.site_counts(None);
-        let mut instances: Vec<&Instance> = ids.iter().map(|id| &self.instances[id]).collect();
-        instances.sort_by_key(|instance| std::cmp::Reverse(instance.ordinal));
-        let rank = |instance: &Instance| {
-            let host = self.input.hosts.get(&instance.host);
-            let name = host.map_or(instance.site.as_str(), ObservedHost::site_name);
-            counts.adjust(self.root, self.input.hosts, [instance], -1);
-            let count = counts.total(name);
-            let share = self.root.sites.iter().find(|share| share.name == name);
-            let rank = share.map_or((true, ShareRank::default()), |share| {
-                let is_excess = share.max.is_some_and(|max| count >= max as usize);
-                (is_excess, ShareRank::new(share, sites.get(name).copied(), count))
-            });
-            (instance.id, rank)
-        };
-        instances.into_iter().map(rank).collect()
-    }
+        (instance.id, rank)
+    };
+    instances.into_iter().map(rank).collect()
 }
 
 impl OrdinalChoice<'_> {

@@ -18,6 +18,7 @@ mod scene;
 mod sites;
 mod status;
 mod stops;
+mod traffic;
 mod updates;
 mod volumes;
 mod world;

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use service_machine::{Desired, Instance, ServiceRecords, Volume, VolumeId};
 use types::limits::RETAINED_VOLUMES;
 
-use super::{ObservedHost, ServicePlan, ServicePlanner};
+use super::{Context, Draft, ObservedHost, ServicePlan};
 
 /// The partition clock survives a change of leader only up to the last log entry. Rewriting an expiring record
 /// at this interval bounds the time that an idle partition loses.
@@ -20,67 +20,65 @@ const CLOCK_CHECKPOINT_MS: u64 = 60 * 60 * 1000;
 /// Maximum number of volume records that one step changes.
 const CHANGES_PER_STEP: usize = 256;
 
-impl ServicePlanner<'_> {
-    /// Records the volume of an instance that is leaving it. Most stateless instances leave nothing behind, so
-    /// theirs are recorded only if their host reports them, or cannot be relied on to.
-    pub(super) fn leave_volume(&mut self, instance: &Instance) {
-        let (Some(id), Some(host)) = (instance.volume_id(), self.input.hosts.get(&instance.host)) else {
-            return;
-        };
-        let service = &self.input.records.service;
-        let erases = self
-            .directive
-            .map_or(service.desired() == Desired::Deleted, |directive| {
-                directive.erases
-            });
-        let may_have_data = instance.has_run || instance.volume != 0;
-        let is_recorded = if erases {
-            host.is_reachable() && !host.legacy
-        } else {
-            may_have_data && (instance.pinned || host.legacy || !host.is_reachable())
-        };
-        if is_recorded && self.limits.volumes {
-            self.plan.volumes.push(Volume {
-                id,
-                component: instance.component.clone(),
-                shard: instance.shard,
-                ordinal: instance.ordinal,
-                released: erases,
-                since_ms: self.input.now_ms,
-                written_ms: self.input.now_ms,
-                stateful: instance.pinned,
-                reusable: instance.pinned && instance.removed_permanently && !self.spec.is_replicated(),
-                restore_epoch: service.restore_epoch,
-            });
-        }
+/// Records the volume of an instance that is leaving it. Most stateless instances leave nothing behind, so
+/// theirs are recorded only if their host reports them, or cannot be relied on to.
+pub(super) fn leave_volume(context: &Context<'_>, draft: &mut Draft<'_>, instance: &Instance) {
+    let (Some(id), Some(host)) = (instance.volume_id(), context.input.hosts.get(&instance.host)) else {
+        return;
+    };
+    let service = &context.input.records.service;
+    let erases = context
+        .directive
+        .map_or(service.desired() == Desired::Deleted, |directive| {
+            directive.erases
+        });
+    let may_have_data = instance.has_run || instance.volume != 0;
+    let is_recorded = if erases {
+        host.is_reachable() && !host.legacy
+    } else {
+        may_have_data && (instance.pinned || host.legacy || !host.is_reachable())
+    };
+    if is_recorded && context.limits.volumes {
+        draft.plan.volumes.push(Volume {
+            id,
+            component: instance.component.clone(),
+            shard: instance.shard,
+            ordinal: instance.ordinal,
+            released: erases,
+            since_ms: context.input.now_ms,
+            written_ms: context.input.now_ms,
+            stateful: instance.pinned,
+            reusable: instance.pinned && instance.removed_permanently && !context.spec.is_replicated(),
+            restore_epoch: service.restore_epoch,
+        });
     }
+}
 
-    /// Gives a new instance the volume that its ordinal had before the service was scaled down. Returns false if
-    /// the instance must wait, because its predecessor has not stopped yet.
-    pub(super) fn reuse_volume(&mut self, new: &mut Instance) -> bool {
-        if !new.pinned || self.spec.is_replicated() {
-            return true;
-        }
-        if self
-            .instances
-            .values()
-            .any(|old| old.removed_permanently && old.ordinal == new.ordinal)
-        {
-            return false;
-        }
-        let is_own = |volume: &&Volume| {
-            let is_available =
-                volume.reusable && !volume.released && self.input.hosts.contains_key(&volume.id.host);
-            is_available && volume.ordinal == new.ordinal
-        };
-        let volumes = self.input.records.volumes.iter().filter(is_own);
-        if let Some(volume) = volumes.max_by_key(|volume| volume.since_ms) {
-            new.host = volume.id.host;
-            new.volume = volume.id.directory;
-            self.plan.removed_volumes.push(volume.id);
-        }
-        true
+/// Gives a new instance the volume that its ordinal had before the service was scaled down. Returns false if
+/// the instance must wait, because its predecessor has not stopped yet.
+pub(super) fn reuse_volume(context: &Context<'_>, draft: &mut Draft<'_>, new: &mut Instance) -> bool {
+    if !new.pinned || context.spec.is_replicated() {
+        return true;
     }
+    if draft
+        .instances
+        .values()
+        .any(|old| old.removed_permanently && old.ordinal == new.ordinal)
+    {
+        return false;
+    }
+    let is_own = |volume: &&Volume| {
+        let is_available =
+            volume.reusable && !volume.released && context.input.hosts.contains_key(&volume.id.host);
+        is_available && volume.ordinal == new.ordinal
+    };
+    let volumes = context.input.records.volumes.iter().filter(is_own);
+    if let Some(volume) = volumes.max_by_key(|volume| volume.since_ms) {
+        new.host = volume.id.host;
+        new.volume = volume.id.directory;
+        draft.plan.removed_volumes.push(volume.id);
+    }
+    true
 }
 
 /// Adds the changes that follow from the hosts' reports and from the retention periods to `plan`.

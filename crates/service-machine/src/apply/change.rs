@@ -8,12 +8,12 @@ use types::limits;
 
 use super::{Edit, allocated, require_found};
 use crate::change::{
-    BeginRebalance, ChangePlan, ControlPlan, DesiredState, PLANS, PlanControl, PlanKind, PlanState,
-    PlanUpdate,
+    BeginRebalance, CANARY_TRACK, ChangePlan, ControlPlan, DesiredState, PLANS, PlanControl, PlanKind,
+    PlanState, PlanUpdate, is_policy_track,
 };
 use crate::command::Scale;
-use crate::guard::{Initiator, class};
-use crate::{Change, Desired, OperationState, Spec, Step, read, truncate_text};
+use crate::guard::{ANONYMOUS, Initiator, action, class};
+use crate::{Change, Desired, OperationState, ReasonKind, Spec, Step, read, truncate_text};
 use machine::apply::{CommandError, refusal};
 use machine::outcome::{CommandResult, RefusalKind};
 use machine::record::decode;
@@ -51,8 +51,12 @@ impl Edit<'_, '_> {
             return Ok(());
         }
         // Each of these shows that all replicas know about plans.
-        let is_supported = self.initiator.is_some() || !plans.is_empty() || new.plan.is_some();
-        let is_wanted = old.has_change_plans()
+        let is_supported =
+            self.has_rollouts() || self.initiator.is_some() || !plans.is_empty() || new.plan.is_some();
+        let is_rollout =
+            from.restarts != to.restarts || !new.has_template_of(&old) || self.is_unproven(&new)?;
+        let is_wanted = (self.has_rollouts() && from.scaled == to.scaled && is_rollout)
+            || old.has_change_plans()
             || new.has_change_plans()
             || plans.iter().any(ChangePlan::is_open)
             || read::guard(&self.context.overlay, self.space)?
@@ -79,11 +83,32 @@ impl Edit<'_, '_> {
         let mut plans = self.plans()?.into_iter();
         let open = plans.find(|plan| plan.is_open() && plan.kind().is_rollout());
         let own = PlanKind::between(old, new).or((from.restarts != to.restarts).then_some(PlanKind::Restart));
-        let Some(kind) = own.into_iter().chain(open.as_ref().map(ChangePlan::kind)).min() else {
+        // An update that began below cluster version 14 may have no plan yet.
+        let is_adopted = open.is_none() && self.is_unproven(old)? && self.is_unproven(new)?;
+        let from = DesiredState {
+            version: if is_adopted {
+                self.service.status.last_good
+            } else {
+                from.version
+            },
+            ..from
+        };
+        let continued = open
+            .as_ref()
+            .map(ChangePlan::kind)
+            .or(is_adopted.then_some(PlanKind::Update));
+        let Some(kind) = own.into_iter().chain(continued).min() else {
             return Ok(());
         };
         let mut plan = ChangePlan::new(kind, from, to);
         plan.is_rollback = match change {
+            Change::Apply(_) | Change::Rollback(_) | Change::ControlPlan(_)
+                if self.has_rollouts() && !new.has_template_of(old) =>
+            {
+                self.is_rollback()?
+            }
+            // Without another template, it must not release an update that is waiting.
+            Change::Rollback(_) if self.has_rollouts() && !self.is_stable(new)? => false,
             Change::Apply(_) | Change::Restart(_) => false,
             Change::Rollback(_) => to.version < from.version || to.version == self.service.status.last_good,
             _ => true,
@@ -107,11 +132,31 @@ impl Edit<'_, '_> {
                 }
                 if !open.is_rollback {
                     plan.from = open.from;
+                    plan.authors = open.authors;
                 }
             }
             _ => {}
         }
+        if self.has_rollouts() && (own == Some(PlanKind::Update) || is_adopted) && !plan.is_rollback {
+            self.add_authors(&mut plan)?;
+        }
         self.open_plan(plan).map(drop)
+    }
+
+    /// Adds the caller to the plan's authors, and whoever has applied the version to which the caller may be returning.
+    fn add_authors(&self, plan: &mut ChangePlan) -> Result<(), CommandError> {
+        let version = read::version(&self.context.overlay, self.space, plan.to.version)?;
+        let applier = version
+            .map(|version| version.principal)
+            .filter(|principal| !principal.is_empty());
+        for author in applier.into_iter().chain([self.caller().subject]) {
+            if !plan.authors.contains(&author) {
+                plan.authors.push(author);
+            }
+        }
+        plan.authors
+            .drain(..plan.authors.len().saturating_sub(limits::SERVICE_PLANS));
+        Ok(())
     }
 
     /// Ends the plan whose version `step` takes back, and attributes the `rollback` to the same initiator.
@@ -167,6 +212,7 @@ impl Edit<'_, '_> {
         plan.ended_wall_ms = self.context.state.wall_ms;
         plan.progress.reason = truncate_text(reason);
         plan.progress.is_blocked = false;
+        plan.progress.set_reason_kind(ReasonKind::Unspecified);
         plan.progress.unapproved.clear();
         plan.moves.clear();
         if state != PlanState::Aborted {
@@ -176,7 +222,7 @@ impl Edit<'_, '_> {
     }
 
     /// Reads all plans, as this command has left them so far.
-    fn plans(&self) -> Result<Vec<ChangePlan>, CommandError> {
+    pub(super) fn plans(&self) -> Result<Vec<ChangePlan>, CommandError> {
         let mut plans = read::plans(&self.context.overlay, self.space)?;
         plans.retain(|plan| !self.records.contains_key(&plan.key()));
         let range = bytes::Bytes::from_static(PLANS.0)..bytes::Bytes::from_static(PLANS.1);
@@ -195,6 +241,21 @@ impl Edit<'_, '_> {
                 .rfind(ChangePlan::is_open)
                 .ok_or_else(|| refusal(RefusalKind::Stale, "the service has no change in progress").into()),
             id => require_found("plan", id, Ok(plans.find(|plan| plan.id == id))),
+        }
+    }
+
+    /// Reads the plan that an operator means. Without an id, an approval or a resumption goes to the plan that is waiting
+    /// for it, even if a scale or a drain has begun since, and an abort passes over rollbacks.
+    fn select_plan(&self, request: &ControlPlan) -> Result<ChangePlan, CommandError> {
+        let is_waiting = |plan: &ChangePlan| match request.control() {
+            PlanControl::Approve => plan.is_open() && !plan.progress.unapproved.is_empty(),
+            PlanControl::Resume => plan.state() == PlanState::Paused,
+            PlanControl::Abort => plan.is_open() && !plan.is_rollback,
+            PlanControl::Pause => false,
+        };
+        match self.plans()?.into_iter().rfind(is_waiting) {
+            Some(plan) if request.id == 0 && self.has_rollouts() => Ok(plan),
+            _ => self.find_plan(request.id),
         }
     }
 
@@ -257,17 +318,50 @@ impl Edit<'_, '_> {
 
     /// The action as which the guard checks `request`. `None` if the request only stops a plan, which is never denied.
     pub(super) fn plan_action(&self, request: &ControlPlan) -> Result<Option<&'static str>, CommandError> {
-        let plan = self.find_plan(request.id)?;
+        let plan = self.select_plan(request)?;
         let starts_steps = match request.control() {
             PlanControl::Pause => false,
             PlanControl::Resume | PlanControl::Approve => true,
             PlanControl::Abort => plan.kind() == PlanKind::Scale || plan.from.version != plan.to.version,
         };
-        Ok((starts_steps && plan.is_open()).then(|| plan.kind().action()))
+        let is_rollback = self.has_rollouts() && plan.is_rollback && plan.kind() == PlanKind::Update;
+        let action = if is_rollback {
+            action::ROLLBACK
+        } else {
+            plan.kind().action()
+        };
+        Ok((starts_steps && plan.is_open()).then_some(action))
+    }
+
+    /// The approvals that the plan is waiting for and that the caller may give.
+    fn approvable(&self, plan: &ChangePlan) -> Vec<String> {
+        let caller = self.caller().subject;
+        let is_second = caller != ANONYMOUS && !plan.authors.contains(&caller);
+        let tracks = plan.progress.unapproved.iter();
+        tracks
+            .filter(|track| is_second || !is_policy_track(track))
+            .cloned()
+            .collect()
+    }
+
+    /// Gives the open rollout plan the approvals that the caller may give. Returns whether there were any.
+    pub(super) fn approve_rollout(&mut self) -> Result<bool, CommandError> {
+        let plans = self.plans()?;
+        let Some(plan) = plans
+            .iter()
+            .find(|plan| plan.is_open() && !self.approvable(plan).is_empty())
+        else {
+            return Ok(false);
+        };
+        self.control_plan(&ControlPlan {
+            id: plan.id,
+            control: PlanControl::Approve.into(),
+        })?;
+        Ok(true)
     }
 
     pub(super) fn control_plan(&mut self, request: &ControlPlan) -> Result<CommandResult, CommandError> {
-        let stored = self.find_plan(request.id)?;
+        let stored = self.select_plan(request)?;
         let mut plan = stored.clone();
         let id = stored.id;
         let stale = |problem: &str| Err(refusal(RefusalKind::Stale, format!("plan {id} {problem}")).into());
@@ -284,10 +378,25 @@ impl Edit<'_, '_> {
             PlanControl::Approve if plan.progress.unapproved.is_empty() => {
                 return stale("is not waiting for an approval");
             }
+            PlanControl::Approve if self.approvable(&plan).is_empty() => {
+                return stale(
+                    "needs the approval of a second principal: one with credentials, who has not written the update",
+                );
+            }
             PlanControl::Approve => {
-                for component in std::mem::take(&mut plan.progress.unapproved) {
-                    let wave = plan.progress.waves.get(&component).copied().unwrap_or(0);
-                    plan.approved.insert(component, wave);
+                for track in self.approvable(&plan) {
+                    plan.progress.unapproved.retain(|other| *other != track);
+                    if let Some(rollout) = self
+                        .service
+                        .status
+                        .rollout
+                        .as_ref()
+                        .filter(|_| track == CANARY_TRACK && self.has_rollouts())
+                    {
+                        self.service.promoted = rollout.operation;
+                    }
+                    let wave = plan.progress.waves.get(&track).copied().unwrap_or(0);
+                    plan.approved.insert(track, wave);
                 }
                 "approved"
             }
@@ -310,6 +419,12 @@ impl Edit<'_, '_> {
             if plan.is_open() {
                 plan.progress.reason = truncate_text(&text);
                 plan.progress.is_blocked = false;
+                let is_paused = self.has_rollouts() && plan.state() == PlanState::Paused;
+                plan.progress.set_reason_kind(if is_paused {
+                    ReasonKind::ChangePaused
+                } else {
+                    ReasonKind::Unspecified
+                });
                 plan.resumed_ms = self.context.clock_ms();
                 self.put(plan.key(), &plan);
             } else {

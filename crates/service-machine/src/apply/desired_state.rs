@@ -30,7 +30,13 @@ impl Edit<'_, '_> {
             return Err(refusal.into());
         }
         let number = match self.check_spec(&request.spec) {
-            Ok(()) => self.new_version(request)?,
+            Ok(()) => {
+                let reason = match request.rotation.as_str() {
+                    "" => "applied".to_owned(),
+                    rotation => format!("applied for {rotation}"),
+                };
+                self.new_version(request.spec.clone(), request.principal.clone(), &reason)?
+            }
             Err(CommandError::Refused(refusal)) if !request.rotation.is_empty() && self.stored.is_some() => {
                 let text = rejected_rotation(&request.rotation, &refusal.text);
                 self.record_event(0, "", "", &text);
@@ -54,24 +60,63 @@ impl Edit<'_, '_> {
         Ok(())
     }
 
-    fn new_version(&mut self, request: &Apply) -> Result<u64, CommandError> {
+    fn new_version(&mut self, spec: Spec, principal: String, reason: &str) -> Result<u64, CommandError> {
         self.service.last.version += 1;
         let number = self.service.last.version;
         let version = Version {
             number,
-            spec: request.spec.clone(),
+            spec,
             created_wall_ms: self.context.state.wall_ms,
-            principal: request.principal.clone(),
+            principal,
         };
         self.put(Family::Version.key(number), &version);
-        self.specs.insert(number, Some(Rc::new(request.spec.clone())));
-        let reason = match request.rotation.as_str() {
-            "" => "applied".to_owned(),
-            rotation => format!("applied for {rotation}"),
-        };
-        self.set_desired_version(&version, &reason)?;
+        self.specs.insert(number, Some(Rc::new(version.spec.clone())));
+        self.set_desired_version(&version, reason)?;
         self.prune_versions()?;
         Ok(number)
+    }
+
+    /// Makes the desired settings with the template of `stable` the desired version.
+    pub(super) fn restore_template(&mut self, stable: Version, reason: &str) -> Result<(), CommandError> {
+        let text = || {
+            format!(
+                "the desired settings do not fit the template of version {}",
+                stable.number
+            )
+        };
+        let spec = self.desired_spec()?.with_template_of(&stable.spec);
+        let spec = spec.ok_or_else(|| refusal(RefusalKind::Invalid, text()))?;
+        let retained = read::versions(&self.context.overlay, self.space)?;
+        let reason_for_new = format!(
+            "the template of version {} with the settings of version {}",
+            stable.number, self.service.version
+        );
+        match retained
+            .iter()
+            .chain([&stable])
+            .rfind(|version| version.spec == spec)
+        {
+            Some(version) => self.set_desired_version(version, reason),
+            None => self
+                .new_version(spec, stable.principal.clone(), &reason_for_new)
+                .map(drop),
+        }
+    }
+
+    /// Records whether the version that stops being desired has become stable.
+    fn note_if_unproven(&mut self, number: u64) -> Result<(), CommandError> {
+        let Some(spec) = self.spec(number)?.filter(|_| self.has_rollouts()) else {
+            return Ok(());
+        };
+        let is_stable = self.is_stable(&spec)?;
+        // A rollback that is abandoned takes nothing from what its version has proven.
+        let is_new = number > self.service.status.last_good;
+        match self.service.unproven.binary_search(&number) {
+            Ok(index) if is_stable => drop(self.service.unproven.remove(index)),
+            Err(index) if !is_stable && is_new => self.service.unproven.insert(index, number),
+            _ => {}
+        }
+        Ok(())
     }
 
     pub(super) fn set_desired_version(
@@ -81,6 +126,7 @@ impl Edit<'_, '_> {
     ) -> Result<(), CommandError> {
         let from = self.service.version;
         let to = version.number;
+        self.note_if_unproven(from)?;
         self.service.version = to;
         self.service.rotation_error.clear();
         self.record_event(0, &format!("version {from}"), &format!("version {to}"), reason);
@@ -109,6 +155,7 @@ impl Edit<'_, '_> {
         for version in versions.iter().filter(|version| version.number <= old) {
             if !kept.contains(&version.number) {
                 self.remove(Family::Version.key(version.number));
+                self.service.unproven.retain(|number| *number != version.number);
             }
         }
         Ok(())
@@ -151,9 +198,26 @@ impl Edit<'_, '_> {
         Ok(CommandResult::Empty(Empty {}))
     }
 
+    /// The stable version. If that is the desired one and has changed only settings, it is the one before.
+    fn default_rollback(&mut self) -> Result<u64, CommandError> {
+        let stable = self.service.status.last_good;
+        if !self.has_rollouts() || stable != self.service.version || stable != self.service.last.version {
+            return Ok(stable);
+        }
+        let previous = self
+            .spec(stable - 1)?
+            .filter(|previous| previous.components.is_empty());
+        let has_same_template = previous.map(|previous| self.is_stable(&previous)).transpose()?;
+        Ok(if has_same_template == Some(true) {
+            stable - 1
+        } else {
+            stable
+        })
+    }
+
     pub(super) fn rollback(&mut self, request: &Rollback) -> Result<CommandResult, CommandError> {
         self.check_not_deleted()?;
-        let number = match (request.version, self.service.status.last_good) {
+        let number = match (request.version, self.default_rollback()?) {
             (0, good) if good == 0 || good == self.service.version => {
                 let text = "no previous known-good version; specify the version to roll back to";
                 return Err(refusal(RefusalKind::Stale, text).into());
@@ -223,17 +287,23 @@ impl Edit<'_, '_> {
         Ok(CommandResult::Empty(Empty {}))
     }
 
+    /// Promotes the canary. It is an alias of an approval, so it also gives any other that is due.
     pub(super) fn promote(&mut self) -> Result<CommandResult, CommandError> {
         self.check_not_deleted()?;
+        let is_approved = self.has_rollouts() && self.approve_rollout()?;
         let rollout = self.service.status.rollout.as_ref();
-        let Some(rollout) = rollout.filter(|rollout| rollout.canary && rollout.to == self.service.version)
-        else {
-            return Err(refusal(RefusalKind::Stale, "no canary update is waiting to be promoted").into());
-        };
-        let operation = rollout.operation;
-        let version = rollout.to;
-        if std::mem::replace(&mut self.service.promoted, operation) != operation {
-            self.record_event(0, "", "", &format!("version {version} promoted"));
+        match rollout.filter(|rollout| rollout.canary && rollout.to == self.service.version) {
+            Some(rollout) => {
+                let operation = rollout.operation;
+                let version = rollout.to;
+                if std::mem::replace(&mut self.service.promoted, operation) != operation {
+                    self.record_event(0, "", "", &format!("version {version} promoted"));
+                }
+            }
+            None if is_approved => {}
+            None => {
+                return Err(refusal(RefusalKind::Stale, "no canary update is waiting to be promoted").into());
+            }
         }
         Ok(CommandResult::Empty(Empty {}))
     }

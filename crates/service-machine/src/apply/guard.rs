@@ -55,7 +55,7 @@ impl GuardEdit {
 }
 
 impl Edit<'_, '_> {
-    fn caller(&self) -> Initiator {
+    pub(super) fn caller(&self) -> Initiator {
         self.initiator.clone().unwrap_or_else(Initiator::anonymous)
     }
 
@@ -100,7 +100,8 @@ impl Edit<'_, '_> {
                 self.guard_state()?.initiators.remove(action::UPDATE);
                 return Ok(());
             }
-            Change::Apply(_) | Change::Rollback(_) => return self.check_new_spec(),
+            Change::Apply(_) => return self.check_new_spec(),
+            Change::Rollback(_) => return self.check_rollback(),
             Change::SetDesired(request) if request.desired() == Desired::Paused => action::PAUSE,
             Change::SetDesired(request) if request.desired() == Desired::Deleted => action::DELETE,
             Change::Instance(request) if request.intent() == InstanceIntent::Offline => action::PAUSE,
@@ -115,8 +116,13 @@ impl Edit<'_, '_> {
             // Cancelling a rollout starts a rollback.
             Change::Cancel(request) => {
                 let rollout = self.service.status.rollout.as_ref();
+                let action = if self.has_rollouts() {
+                    action::ROLLBACK
+                } else {
+                    action::UPDATE
+                };
                 return if rollout.is_some_and(|rollout| rollout.operation == request.operation) {
-                    self.require(|gate, caller| gate.request(action::UPDATE, caller))
+                    self.require(|gate, caller| gate.request(action, caller))
                 } else {
                     Ok(())
                 };
@@ -137,7 +143,7 @@ impl Edit<'_, '_> {
         let version = self.service.version;
         let result = self.control_plan(request)?;
         match action.filter(|_| self.has_changes()) {
-            _ if self.service.version != version => self.check_new_spec()?,
+            _ if self.service.version != version => self.check_rollback()?,
             Some(action) => self.require(|gate, caller| gate.request(action, caller))?,
             None => {}
         }
@@ -171,6 +177,22 @@ impl Edit<'_, '_> {
         if let Some(state) = &mut self.guard.state {
             state.initiators.insert(action.to_owned(), subject);
         }
+    }
+
+    /// Checks the return to an earlier version. Only one that is or was stable is exempt from freezes.
+    fn check_rollback(&mut self) -> Result<(), CommandError> {
+        let from = self.stored.as_ref().map_or(0, |service| service.version);
+        let new = self.desired_spec()?;
+        let is_earlier = self.service.version <= self.service.status.last_good;
+        if !self.has_rollouts() || !(self.is_rollback()? || (is_earlier && self.is_stable(&new)?)) {
+            return self.check_new_spec();
+        }
+        let old = require_found("version", from, self.spec(from))?;
+        self.require(|gate, caller| gate.request_rollback(&old, &new, caller))?;
+        crate::guard::actions_between(&old, &new)
+            .into_iter()
+            .for_each(|action| self.attribute(action));
+        Ok(())
     }
 
     fn check_new_spec(&mut self) -> Result<(), CommandError> {
@@ -264,7 +286,11 @@ impl Edit<'_, '_> {
 
     /// Decides the permit of an instance that a step changes from `existing` to `next`. The step can ask for a permit
     /// but cannot drop one, which ends only when a later incarnation is ready.
-    pub(super) fn carry_permit(&mut self, existing: &Instance, next: &mut Instance) {
+    pub(super) fn carry_permit(
+        &mut self,
+        existing: &Instance,
+        next: &mut Instance,
+    ) -> Result<(), CommandError> {
         use InstanceState::{Draining, Ready, Terminating};
         let asked = next
             .permit
@@ -272,7 +298,10 @@ impl Edit<'_, '_> {
             .filter(|permit| permit.incarnation == existing.incarnation);
         let is_voluntary = next.state() == Draining
             || (next.state() == Terminating && matches!(next.cause(), Cause::None | Cause::Requested));
-        if !existing.has_permit() && (asked.is_some() || (existing.state() == Ready && is_voluntary)) {
+        if !existing.has_permit()
+            && (asked.is_some()
+                || (existing.state() == Ready && is_voluntary && self.gets_traffic(existing)?))
+        {
             let named = asked.as_ref().and_then(|permit| action::parse(&permit.action));
             self.guard.requests.push(PermitRequest {
                 instance: existing.clone(),
@@ -291,6 +320,20 @@ impl Edit<'_, '_> {
         if injected_bug::is_enabled(InjectedBug::PermitExpires) && next.state() == Terminating {
             next.permit = None;
         }
+        Ok(())
+    }
+
+    /// Whether a ready instance got traffic before this command. The idle side of a blue-green update needs no permits.
+    fn gets_traffic(&self, instance: &Instance) -> Result<bool, CommandError> {
+        if !self.has_rollouts() || self.guard.stored.is_none() {
+            return Ok(true);
+        }
+        let group = read::group(&self.context.overlay, self.space, &instance.group_id())?;
+        let stored = self.stored.as_ref().unwrap_or(&self.service);
+        Ok(group
+            .as_ref()
+            .map_or(&stored.status, |group| &group.status)
+            .routes_to(instance))
     }
 
     /// Grants the permits that the command needs, or rejects it. Each is checked against the stored instances and the

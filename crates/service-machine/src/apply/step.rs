@@ -136,7 +136,12 @@ impl Edit<'_, '_> {
         if request.version != 0 {
             let existing = read::version(&self.context.overlay, self.space, request.version);
             let version = require_found("version", request.version, existing)?;
-            self.set_desired_version(&version, "the newer one was taken back")?;
+            let reason = "the newer one was taken back";
+            if request.keeps_settings {
+                self.restore_template(version, reason)?;
+            } else {
+                self.set_desired_version(&version, reason)?;
+            }
         }
         Ok(())
     }
@@ -187,7 +192,7 @@ impl Edit<'_, '_> {
             let existing = require_found("instance", next.id, Ok(instances.get(&next.id)))?;
             let old = existing.state();
             check_transition(existing, &next)?;
-            self.carry_permit(existing, &mut next);
+            self.carry_permit(existing, &mut next)?;
             next.job = existing.job;
             next.since_ms = if old == state { existing.since_ms } else { now_ms };
             if old != state {

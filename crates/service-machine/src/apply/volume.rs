@@ -28,11 +28,15 @@ impl Edit<'_, '_> {
             return Ok(());
         }
         check_acks(&old, new)?;
+        let status = &self.service.status;
+        let is_restarting = self.has_rollouts() && status.last_good != 0 && status.rollout.is_some();
+        let is_updating = is_restarting || self.is_unproven(&old)?;
         let change = DesiredChange {
             old: &old,
             new,
             scaled,
             restarts,
+            is_updating,
         };
         let instances = read::instances(&self.context.overlay, self.space)?;
         change

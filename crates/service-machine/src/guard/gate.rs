@@ -92,7 +92,13 @@ impl Gate {
 
     /// The subject to which the planner's permits for `action` are attributed: the last one that requested it.
     pub fn principal(&self, action: &str) -> &str {
-        match self.state.initiators.get(action) {
+        // A rollback acts for the subject whose update it takes back, or who has requested it.
+        let requested = if action == action::ROLLBACK {
+            action::UPDATE
+        } else {
+            action
+        };
+        match self.state.initiators.get(requested) {
             _ if action == action::SCALE && self.is_autoscaled => class::AUTOSCALER,
             Some(subject) => subject,
             None => UNKNOWN_PRINCIPAL,
@@ -132,20 +138,35 @@ impl Gate {
     }
 
     /// Checks a request to replace the desired spec `old` by `new`.
-    ///
-    /// A change of `guard` is subject to the `allow` of the service's own policy, whatever actions that lists.
-    /// No freeze or halt applies to it, or the policy could lock out its owner.
     pub fn request_spec(&self, old: &Spec, new: &Spec, initiator: &Initiator) -> Verdict {
-        let mut verdict = Verdict::default();
-        if old.guard != new.guard {
-            verdict = self.judge(action::UPDATE, &initiator.subject, |policy, rules| {
-                let covers = policy.name.is_empty() || policy.covers(action::UPDATE);
-                rules.extend((covers && !policy.allows(initiator)).then_some(Rule::Allow));
-            });
-        }
         let actions = crate::guard::actions_between(old, new).into_iter();
-        actions.fold(verdict, |verdict, action| {
+        actions.fold(self.request_guard(old, new, initiator), |verdict, action| {
             verdict.and(self.request(action, initiator))
+        })
+    }
+
+    /// Checks a request to return from `old` to the stable spec `new`. The settings that return with it need their `allow`,
+    /// but no freeze applies to them.
+    pub(crate) fn request_rollback(&self, old: &Spec, new: &Spec, initiator: &Initiator) -> Verdict {
+        let verdict = self
+            .request_guard(old, new, initiator)
+            .and(self.request(action::ROLLBACK, initiator));
+        let actions = crate::guard::actions_between(old, new)
+            .into_iter()
+            .filter(|action| *action != action::UPDATE);
+        actions.fold(verdict, |verdict, action| {
+            verdict.and(self.request_repair(action, initiator))
+        })
+    }
+
+    /// A change of `guard` is subject to the `allow` of the service's own policy, whatever actions that lists. No freeze or
+    /// halt applies to it, or the policy could lock out its owner.
+    fn request_guard(&self, old: &Spec, new: &Spec, initiator: &Initiator) -> Verdict {
+        self.judge(action::UPDATE, &initiator.subject, |policy, rules| {
+            let covers = policy.name.is_empty() || policy.covers(action::UPDATE);
+            rules.extend(
+                (old.guard != new.guard && covers && !policy.allows(initiator)).then_some(Rule::Allow),
+            );
         })
     }
 

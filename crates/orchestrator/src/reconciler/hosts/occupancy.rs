@@ -48,7 +48,7 @@ mod tests {
         assert_eq!(hosts.occupancy(1), Occupancy::Unknown);
         let connection = hosts.connect(1, v1::HostHello::default());
         assert_eq!(hosts.occupancy(1), Occupancy::Unknown);
-        tokio::time::sleep(RECONNECT_GRACE).await;
+        tokio::time::advance(RECONNECT_GRACE).await;
         assert_eq!(hosts.occupancy(1), Occupancy::Empty);
         let mut report = v1::HostFacts {
             space: 7,

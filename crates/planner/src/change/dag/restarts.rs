@@ -1,9 +1,8 @@
 //! The steps of an update or a restart: restarts, switchovers, and the gates between waves and components.
 
-use service_machine::workload::{Election, hook};
-use service_machine::{InstanceIntent, Spec};
+use service_machine::Spec;
 
-use super::{Dag, PlanStep, StepState};
+use super::{Dag, PlanStep, StepAction, StepState};
 use crate::change::waves::{Shard, Waves};
 
 impl Dag {
@@ -19,7 +18,10 @@ impl Dag {
                 let state = StepState::new(self.are_done(&steps), waves.is_updated);
                 ends.push((
                     waves.name,
-                    self.push(PlanStep::of_wave("health-gate", waves, last, state), &steps),
+                    self.push(
+                        PlanStep::of_wave(StepAction::HealthGate, waves, last, state),
+                        &steps,
+                    ),
                 ));
             }
         }
@@ -27,14 +29,29 @@ impl Dag {
 
     /// Adds the waves of a component after the steps `gates`. Returns the index and the steps of the last wave.
     fn add_waves(&mut self, waves: &Waves, mut gates: Vec<u32>) -> (usize, Vec<u32>) {
-        let last = waves.members().map(|member| member.wave).max().unwrap_or(0);
+        // An approval is needed even if no instance is left for its wave.
+        let approval = waves
+            .own
+            .rules
+            .iter()
+            .rposition(|wave| wave.needs_approval && waves.is_gated && !waves.is_minor);
+        let last = waves
+            .members()
+            .map(|member| member.wave)
+            .chain(approval)
+            .max()
+            .unwrap_or(0);
         let mut steps = Vec::new();
         let mut is_gated = false;
         for index in 0..=last {
-            if waves.rules.get(index).is_some_and(|wave| wave.needs_approval) {
-                let is_done = index < waves.current || (index == waves.current && waves.is_approved);
-                let state = StepState::new(index == waves.current && waves.is_due, is_done);
-                gates = vec![self.push(PlanStep::of_wave("approval", waves, index, state), &gates)];
+            if waves.own.rules.get(index).is_some_and(|wave| wave.needs_approval) {
+                let is_done =
+                    index < waves.own.current || (index == waves.own.current && waves.own.is_approved);
+                let state = StepState::new(index == waves.own.current && waves.is_due, is_done);
+                gates = vec![self.push(
+                    PlanStep::of_wave(StepAction::Approval, waves, index, state),
+                    &gates,
+                )];
                 is_gated = true;
             }
             steps.clear();
@@ -42,8 +59,11 @@ impl Dag {
                 self.add_restarts(waves, shard, index, &gates, is_gated, &mut steps);
             }
             if index < last && !steps.is_empty() {
-                let state = StepState::new(self.are_done(&steps), index < waves.current);
-                gates = vec![self.push(PlanStep::of_wave("health-gate", waves, index, state), &steps)];
+                let state = StepState::new(self.are_done(&steps), index < waves.own.current);
+                gates = vec![self.push(
+                    PlanStep::of_wave(StepAction::HealthGate, waves, index, state),
+                    &steps,
+                )];
                 is_gated = true;
             }
         }
@@ -64,8 +84,7 @@ impl Dag {
         let first = steps.len();
         let wave = index as u32 + 1;
         let is_demoting = shard.is_demoting();
-        let all_wait =
-            (is_gated || shard.keeps_order || shard.waits_as_a_whole()) && !shard.is_bootstrapping();
+        let all_wait = (is_gated || shard.keeps_order || shard.waits_as_a_whole()) && !shard.is_exempt;
         let has_ended = shard
             .group
             .is_some_and(|group| group.status.rollout.is_none() && group.started);
@@ -74,11 +93,11 @@ impl Dag {
             let mut after = gates[..if waits { gates.len() } else { 0 }].to_vec();
             if member.is_primary && (member.is_ready() || is_demoting) && !member.has_started() {
                 after.extend(&steps[first..]);
-                if is_demoting || switches_over(waves.part, shard) {
+                if is_demoting || shard.can_switch_over(waves.part) {
                     // An operator may have requested one before its time.
                     let is_running = is_demoting && self.are_done(&after);
                     let step = PlanStep::of_instance(
-                        "switchover",
+                        StepAction::Switchover,
                         member.instance,
                         StepState::new(is_running, false),
                     );
@@ -87,22 +106,11 @@ impl Dag {
             }
             let is_done = member.has_finished() || (has_ended && !member.is_stale);
             let step = PlanStep::of_instance(
-                "restart",
+                StepAction::Restart,
                 member.instance,
                 StepState::new(member.has_started(), is_done),
             );
             steps.push(self.push(PlanStep { wave, ..step }, &after));
         }
     }
-}
-
-/// Whether the primary hands over its role before it is restarted.
-fn switches_over(part: &Spec, shard: &Shard) -> bool {
-    let can_switch = |election| election == Election::Holdfast || part.hooks.contains_key(hook::SWITCHOVER);
-    let mut replicas = shard.members.iter().filter(|member| !member.is_primary);
-    replicas.any(|member| member.instance.intent() == InstanceIntent::Same)
-        && part
-            .roles
-            .as_ref()
-            .is_some_and(|roles| can_switch(roles.election()))
 }

@@ -10,12 +10,12 @@ use service_machine::policy::{Budgets, Quantity, SITE_LABEL};
 use service_machine::workload::{Component, hook};
 use service_machine::{Change, InstanceState, ServiceCommand, Spec, instance_name};
 
-use super::agent::Random;
 use super::random::{check_seeds, unblock};
 use super::world::{CUT, HOSTS, World, apply};
 use super::{DB, component, database, shard};
 use crate::change::tests::{control, history, last_plan, outline, rules};
 use crate::change::{Proposal, StepState, dag, preview};
+use crate::testing::agent::Random;
 
 /// A database that runs `command`, with a health gate of 3 s between the waves.
 fn waved(shards: u32, instances: u32, command: &str, waves: &[&str]) -> Spec {
@@ -192,7 +192,11 @@ fn crash_does_not_update_a_component_before_those_that_it_comes_after() {
     world.kill(proxy(&world).expect("it exists").id, Loss::Nothing);
     world.run_for(5000);
     let restarted = proxy(&world).expect("it exists");
-    assert_eq!((restarted.version, restarted.state()), (2, InstanceState::Ready));
+    assert_eq!(
+        (restarted.version, restarted.state()),
+        (1, InstanceState::Ready),
+        "version 2 was abandoned"
+    );
     world.commit(control(PlanControl::Approve));
     finish(&mut world);
 }
@@ -278,7 +282,7 @@ fn remainder_is_planned_again_after_a_failover() {
     let switchovers = |world: &World| -> Vec<u64> {
         let steps = dag(&world.records, &last_plan(&world.records)).steps.into_iter();
         steps
-            .filter(|step| step.action == "switchover")
+            .filter(|step| step.action.name() == "switchover")
             .map(|step| step.instance)
             .collect()
     };

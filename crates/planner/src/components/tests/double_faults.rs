@@ -5,10 +5,10 @@ use service_machine::group::{RolePhase, Stage};
 use service_machine::workload::{Component, VolumePolicy, hook};
 use service_machine::{InstanceIntent, InstanceState, Spec};
 
-use super::agent::PROBE;
 use super::failover::{assert_blocked, assert_writable, with_laggard};
 use super::world::{CUT, World, apply};
 use super::{database, shard};
+use crate::testing::agent::PROBE;
 
 #[test]
 fn restarted_primary_does_not_overwrite_replicas_that_it_cannot_be_compared_with() {

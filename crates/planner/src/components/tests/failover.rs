@@ -5,9 +5,9 @@ use service_machine::group::RolePhase;
 use service_machine::workload::{Component, Election, hook};
 use service_machine::{InstanceIntent, InstanceState};
 
-use super::agent::{PROBE, elect};
 use super::world::{CUT, HOSTS, World};
 use super::{database, shard};
+use crate::testing::agent::{PROBE, elect};
 
 /// Returns a group of three with one acknowledgement, as its primary, the replica that has all writes, and the
 /// replica that lags.

@@ -10,9 +10,9 @@ use service_machine::group::RolePhase;
 use service_machine::workload::{Component, VolumePolicy, hook};
 use service_machine::{Desired, Group, InstanceIntent, Spec, instance_name};
 
-use super::agent::{PROBE, Random};
 use super::world::{CUT, HOSTS, World, apply};
 use super::{DB, component, database, shard};
+use crate::testing::agent::{PROBE, Random};
 
 /// The group sizes and numbers of acknowledgements.
 const SHAPES: [(u32, u32); 10] = [
@@ -30,7 +30,7 @@ const SHAPES: [(u32, u32); 10] = [
 const LOSSES: [Loss; 4] = [Loss::Nothing, Loss::Position, Loss::Everything, Loss::Tail];
 
 /// Runs a scenario for each seed, and then fails with the list of those that failed.
-pub(super) fn check_seeds(default: Range<u64>, scenario: impl Fn(u64) + std::panic::RefUnwindSafe) {
+pub(crate) fn check_seeds(default: Range<u64>, scenario: impl Fn(u64) + std::panic::RefUnwindSafe) {
     let seeds = std::env::var("HOLDFAST_SEEDS").map_or(default, |seeds| {
         let (from, to) = seeds.split_once("..").expect("HOLDFAST_SEEDS is FROM..TO");
         from.parse().expect("a seed")..to.parse().expect("a seed")

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use checker::database::{Loss, Role};
+use checker::database::Loss;
 use machine::command::Body;
 use machine::outcome::{CommandResult, Refusal};
 use machine::record::Space;
@@ -26,10 +26,10 @@ use service_machine::{
 };
 use types::{NamespaceId, Slot};
 
-use super::agent::{Agent, Programs};
 use crate::components::{ComponentInput, ComponentPlanner};
 use crate::services::{HostReport, ObservedHost, ServiceLimits, ServicePlan};
 use crate::testing::Partition;
+use crate::testing::agent::{Agent, Programs};
 
 const SPACE: Space = Space {
     slot: Slot(3),
@@ -262,27 +262,10 @@ impl World {
                 .map(move |(instance, group)| (instance, (group, network)))
         });
         let running: BTreeMap<u64, (&GroupId, u64)> = running.collect();
-        let Programs {
-            databases,
-            random,
-            is_noisy,
-            ..
-        } = &mut self.programs;
-        for (id, (group, network)) in &running {
-            let Some(database) = databases.get_mut(group) else {
-                continue;
-            };
-            match database.status(*id).map(|status| status.role) {
-                Some(Role::Replica(upstream)) if running.get(&upstream) != Some(&(group, *network)) => {
-                    database.unlink(*id)
-                }
-                Some(Role::Replica(_)) if self.stalled.contains(id) || (*is_noisy && random.once_in(2)) => {}
-                Some(Role::Replica(_)) => database.replicate(*id, 50),
-                _ => drop(database.write(*id)),
-            }
-            assert_eq!(database.violations(), [""; 0], "in group {group}");
-        }
-        databases.retain(|id, _| self.records.groups.contains_key(id));
+        self.programs.run_databases(&running, &self.stalled);
+        self.programs
+            .databases
+            .retain(|id, _| self.records.groups.contains_key(id));
     }
 
     fn observe(&self, host: &Host) -> ObservedHost {

@@ -7,179 +7,183 @@ use service_machine::group::{Member, RolePhase};
 use service_machine::workload::{REPLICA, Roles, hook};
 
 use super::switchover::SWITCHOVER_RETRY_MS;
-use crate::services::{RoleAction, ServicePlanner};
+use super::{choose, confirmed, live, members, probed};
+use crate::reason::Reason;
+use crate::services::{Context, Draft, RoleAction};
 
-impl ServicePlanner<'_> {
-    /// Describes why the primary has to be replaced, if it has.
-    pub(super) fn primary_failure(&mut self, roles: &Roles) -> Option<String> {
-        let replication = &self.group.replication;
-        let instance = self.instances.get(&replication.primary);
-        let Some(instance) = instance.filter(|instance| {
-            instance.incarnation == replication.incarnation && !self.has_stopped(instance)
-        }) else {
-            return Some("the primary's process ended".to_owned());
-        };
-        let is_available = |member: &&Member| member.trusted != 0 && self.probed(member.instance).is_some();
-        let available: Vec<Member> = replication.replicas().filter(is_available).copied().collect();
-        let is_linked = |member: &Member| {
-            self.probed(member.instance)
-                .is_some_and(|role| role.role == REPLICA && role.linked)
-        };
-        let can_replace = available.len() >= replication.quorum(roles.acks)
-            && available.iter().any(|member| member.in_sync);
-        let is_isolated = !replication.replicas().any(is_linked);
-        let host = self.input.hosts.get(&instance.host);
-        let is_silent = host.is_none_or(|host| host.unreachable || host.silent_ms >= roles.failover_after_ms);
-        // An agent that is being upgraded leaves its instances running, as the replicas can testify.
-        let is_agent_restart = host.is_some_and(|host| host.agent_exited)
-            && !is_isolated
-            && instance.state() != InstanceState::Lost;
-        let role = self.live(instance.id).and_then(|report| report.role.as_ref());
-        if can_replace && is_silent && !is_agent_restart {
-            return Some("the primary's host stopped responding".to_owned());
-        }
-        if can_replace
-            && role.is_some_and(|role| role.unresponsive)
-            && replication.phase() != RolePhase::Demoting
-        {
-            return Some("the primary stopped responding to its role probe".to_owned());
-        }
-        // Waiting any longer would keep an operator from forcing a failover.
-        let has_witness = replication
-            .replicas()
-            .any(|member| self.probed(member.instance).is_some());
-        if host.is_none()
-            || (instance.state() == InstanceState::Lost && is_silent && is_isolated && has_witness)
-        {
-            return Some("the primary's host is lost".to_owned());
-        }
-        match replication.phase() {
-            RolePhase::Serving => {}
-            RolePhase::Promoting if can_replace => return self.promotion_failure(roles),
-            _ => return None,
-        }
-        let follows = available
-            .iter()
-            .all(|member| self.confirmed(member.instance, RoleAction::Follow).is_some());
-        let since_ms = match (
-            can_replace && is_isolated && follows,
-            replication.waiting_since_ms,
-        ) {
-            (false, _) => 0,
-            (true, 0) => self.input.now_ms.max(1),
-            (true, since_ms) => since_ms,
-        };
-        self.group.replication.waiting_since_ms = since_ms;
-        let is_overdue = since_ms != 0 && self.has_elapsed(since_ms, 3 * roles.failover_after_ms);
-        is_overdue.then(|| "no replica could reach the primary".to_owned())
+/// Describes why the primary has to be replaced, if it has.
+pub(super) fn primary_failure(context: &Context<'_>, draft: &mut Draft<'_>, roles: &Roles) -> Option<String> {
+    let replication = &draft.group.replication;
+    let instance = draft.instances.get(&replication.primary);
+    let Some(instance) = instance.filter(|instance| {
+        instance.incarnation == replication.incarnation && !members::has_stopped(context, instance)
+    }) else {
+        return Some("the primary's process ended".to_owned());
+    };
+    let is_available =
+        |member: &&Member| member.trusted != 0 && probed(context, draft, member.instance).is_some();
+    let available: Vec<Member> = replication.replicas().filter(is_available).copied().collect();
+    let is_linked = |member: &Member| {
+        probed(context, draft, member.instance).is_some_and(|role| role.role == REPLICA && role.linked)
+    };
+    let can_replace =
+        available.len() >= replication.quorum(roles.acks) && available.iter().any(|member| member.in_sync);
+    let is_isolated = !replication.replicas().any(is_linked);
+    let host = context.input.hosts.get(&instance.host);
+    let is_silent = host.is_none_or(|host| host.unreachable || host.silent_ms >= roles.failover_after_ms);
+    // An agent that is being upgraded leaves its instances running, as the replicas can testify.
+    let is_agent_restart =
+        host.is_some_and(|host| host.agent_exited) && !is_isolated && instance.state() != InstanceState::Lost;
+    let role = live(context, draft, instance.id).and_then(|report| report.role.as_ref());
+    if can_replace && is_silent && !is_agent_restart {
+        return Some("the primary's host stopped responding".to_owned());
     }
+    if can_replace && role.is_some_and(|role| role.unresponsive) && replication.phase() != RolePhase::Demoting
+    {
+        return Some("the primary stopped responding to its role probe".to_owned());
+    }
+    // Waiting any longer would keep an operator from forcing a failover.
+    let has_witness = replication
+        .replicas()
+        .any(|member| probed(context, draft, member.instance).is_some());
+    if host.is_none() || (instance.state() == InstanceState::Lost && is_silent && is_isolated && has_witness)
+    {
+        return Some("the primary's host is lost".to_owned());
+    }
+    match replication.phase() {
+        RolePhase::Serving => {}
+        RolePhase::Promoting if can_replace => return promotion_failure(context, draft, roles),
+        _ => return None,
+    }
+    let follows = available
+        .iter()
+        .all(|member| confirmed(context, draft, member.instance, RoleAction::Follow).is_some());
+    let since_ms = match (
+        can_replace && is_isolated && follows,
+        replication.waiting_since_ms,
+    ) {
+        (false, _) => 0,
+        (true, 0) => context.input.now_ms.max(1),
+        (true, since_ms) => since_ms,
+    };
+    draft.group.replication.waiting_since_ms = since_ms;
+    let is_overdue = since_ms != 0 && draft.has_elapsed(since_ms, 3 * roles.failover_after_ms);
+    is_overdue.then(|| "no replica could reach the primary".to_owned())
+}
 
-    /// Gives a chosen primary the time for one attempt of its `promote` hook, and for the probe that confirms it.
-    fn promotion_failure(&mut self, roles: &Roles) -> Option<String> {
-        let hook_ms = self
-            .spec
-            .hooks
-            .get(hook::PROMOTE)
-            .map_or(0, |hook| hook.timeout_ms);
-        let limit_ms = hook_ms.saturating_add(roles.failover_after_ms);
-        if !self.has_elapsed(self.group.replication.since_ms, limit_ms) {
-            return None;
-        }
-        self.group.replication.retry_ms = self.input.now_ms.saturating_add(SWITCHOVER_RETRY_MS);
-        Some("the chosen primary did not confirm its promotion".to_owned())
+/// Gives a chosen primary the time for one attempt of its `promote` hook, and for the probe that confirms it.
+fn promotion_failure(context: &Context<'_>, draft: &mut Draft<'_>, roles: &Roles) -> Option<String> {
+    let hook_ms = context
+        .spec
+        .hooks
+        .get(hook::PROMOTE)
+        .map_or(0, |hook| hook.timeout_ms);
+    let limit_ms = hook_ms.saturating_add(roles.failover_after_ms);
+    if !draft.has_elapsed(draft.group.replication.since_ms, limit_ms) {
+        return None;
     }
+    draft.group.replication.retry_ms = context.input.now_ms.saturating_add(SWITCHOVER_RETRY_MS);
+    Some("the chosen primary did not confirm its promotion".to_owned())
+}
 
-    /// The positions of the trusted members that have confirmed their fence.
-    fn fenced_positions(&self) -> BTreeMap<u64, u64> {
-        let trusted = self
-            .group
-            .replication
-            .members
-            .iter()
-            .filter(|member| member.trusted != 0);
-        let position = |member: &Member| {
-            Some((
-                member.instance,
-                self.confirmed(member.instance, RoleAction::Fence)?.position,
-            ))
-        };
-        trusted.filter_map(position).collect()
-    }
+/// The positions of the trusted members that have confirmed their fence.
+fn fenced_positions(context: &Context<'_>, draft: &Draft<'_>) -> BTreeMap<u64, u64> {
+    let trusted = draft
+        .group
+        .replication
+        .members
+        .iter()
+        .filter(|member| member.trusted != 0);
+    let position = |member: &Member| {
+        Some((
+            member.instance,
+            confirmed(context, draft, member.instance, RoleAction::Fence)?.position,
+        ))
+    };
+    trusted.filter_map(position).collect()
+}
 
-    pub(super) fn finish_failover(&mut self, roles: &Roles) {
-        self.admit_successors();
-        let mut positions = self.fenced_positions();
-        let forced = self
-            .group
-            .switchover
-            .filter(|request| request.force)
-            .map(|request| request.to);
-        if let Some((to, role)) = forced.and_then(|to| Some((to, self.confirmed(to, RoleAction::Fence)?))) {
-            positions.insert(to, role.position);
-            self.choose(to, positions, "; forced by an operator");
-            self.complete_hook(to, hook::MEMBER_JOIN);
-            return;
-        }
-        let replication = self.group.replication.clone();
-        // The operator's choice gets time to confirm its fence. After that, any other choice cancels the request.
-        if forced.is_some_and(|to| self.live(to).is_some())
-            && !self.has_elapsed(replication.since_ms, 3 * roles.failover_after_ms)
-        {
-            return;
-        }
-        let is_outstanding = |member: &Member| {
-            let report = self.live(member.instance);
-            member.trusted != 0
-                && report.is_some_and(|report| report.role.as_ref().is_none_or(|role| !role.unresponsive))
-                && !positions.contains_key(&member.instance)
-        };
-        let awaits_replica = replication.replicas().any(is_outstanding);
-        // Without acknowledgements there is no quorum, so the best that can be done is to hear from everyone.
-        let awaits_any = replication.members.iter().any(is_outstanding);
-        if roles.acks == 0 && awaits_any && !self.has_elapsed(replication.since_ms, roles.failover_after_ms) {
-            return;
-        }
-        let successor = replication.successor(roles.acks, &positions);
-        let primary_is_ahead = |successor: &u64| {
-            roles.acks == 0 && positions.get(&replication.primary) > positions.get(successor)
-        };
-        if let Some(successor) = successor.filter(|successor| !primary_is_ahead(successor)) {
-            return self.choose(successor, positions, "");
-        }
-        // Even an intact primary gives the replicas time, because whatever deposed it may still apply.
-        let may_resume = !awaits_replica
-            || (positions.contains_key(&replication.primary)
-                && self.has_elapsed(replication.since_ms, roles.failover_after_ms));
-        if let Some(position) = self.resumable_position(&positions).filter(|_| may_resume) {
-            positions.insert(replication.primary, position);
-            return self.choose(replication.primary, positions, "; the last primary resumed");
-        }
-        let fenced = replication
-            .replicas()
-            .filter(|member| positions.contains_key(&member.instance));
-        self.blocked = Some(format!(
-            "no primary: {}, and {} of the {} required replicas are fenced and up to date; if the others cannot return, \
-             choose one with `holdfast service switchover --to INSTANCE --force`",
-            replication.reason,
-            fenced.count(),
-            replication.quorum(roles.acks),
-        ));
+pub(super) fn finish_failover(context: &Context<'_>, draft: &mut Draft<'_>, roles: &Roles) {
+    members::admit_successors(context, draft);
+    let mut positions = fenced_positions(context, draft);
+    let forced = draft
+        .group
+        .switchover
+        .filter(|request| request.force)
+        .map(|request| request.to);
+    if let Some((to, role)) =
+        forced.and_then(|to| Some((to, confirmed(context, draft, to, RoleAction::Fence)?)))
+    {
+        positions.insert(to, role.position);
+        choose(context, draft, to, positions, "; forced by an operator");
+        draft.complete_hook(to, hook::MEMBER_JOIN);
+        return;
     }
+    let replication = draft.group.replication.clone();
+    // The operator's choice gets time to confirm its fence. After that, any other choice cancels the request.
+    if forced.is_some_and(|to| live(context, draft, to).is_some())
+        && !draft.has_elapsed(replication.since_ms, 3 * roles.failover_after_ms)
+    {
+        return;
+    }
+    let is_outstanding = |member: &Member| {
+        let report = live(context, draft, member.instance);
+        member.trusted != 0
+            && report.is_some_and(|report| report.role.as_ref().is_none_or(|role| !role.unresponsive))
+            && !positions.contains_key(&member.instance)
+    };
+    let awaits_replica = replication.replicas().any(is_outstanding);
+    // Without acknowledgements there is no quorum, so the best that can be done is to hear from everyone.
+    let awaits_any = replication.members.iter().any(is_outstanding);
+    if roles.acks == 0 && awaits_any && !draft.has_elapsed(replication.since_ms, roles.failover_after_ms) {
+        return;
+    }
+    let successor = replication.successor(roles.acks, &positions);
+    let primary_is_ahead =
+        |successor: &u64| roles.acks == 0 && positions.get(&replication.primary) > positions.get(successor);
+    if let Some(successor) = successor.filter(|successor| !primary_is_ahead(successor)) {
+        return choose(context, draft, successor, positions, "");
+    }
+    // Even an intact primary gives the replicas time, because whatever deposed it may still apply.
+    let may_resume = !awaits_replica
+        || (positions.contains_key(&replication.primary)
+            && draft.has_elapsed(replication.since_ms, roles.failover_after_ms));
+    if let Some(position) = resumable_position(context, draft, &positions).filter(|_| may_resume) {
+        positions.insert(replication.primary, position);
+        return choose(
+            context,
+            draft,
+            replication.primary,
+            positions,
+            "; the last primary resumed",
+        );
+    }
+    let fenced = replication
+        .replicas()
+        .filter(|member| positions.contains_key(&member.instance));
+    draft.blocked = Some(Reason::NoPrimary {
+        cause: replication.reason.clone(),
+        fenced: fenced.count(),
+        required: replication.quorum(roles.acks),
+    });
+}
 
-    /// The position of the last primary if it is fenced, and nothing suggests that it has lost data.
-    fn resumable_position(&self, positions: &BTreeMap<u64, u64>) -> Option<u64> {
-        let replication = &self.group.replication;
-        let role = self.confirmed(replication.primary, RoleAction::Fence)?;
-        let is_empty = |member: &Member| {
-            self.confirmed(member.instance, RoleAction::Fence)
-                .is_some_and(|role| role.empty)
-        };
-        let is_fenced = |member: &Member| self.confirmed(member.instance, RoleAction::Fence).is_some();
-        // A restart may have cost it the end of its log, and the replicas would then copy that loss.
-        let is_unchecked =
-            replication.replicas().any(|member| member.in_sync) && !replication.replicas().any(is_fenced);
-        let may_lack_data = !positions.contains_key(&replication.primary)
-            && (is_unchecked || (role.empty && !replication.replicas().all(is_empty)));
-        (!may_lack_data && positions.values().all(|other| *other <= role.position)).then_some(role.position)
-    }
+/// The position of the last primary if it is fenced, and nothing suggests that it has lost data.
+fn resumable_position(
+    context: &Context<'_>,
+    draft: &Draft<'_>,
+    positions: &BTreeMap<u64, u64>,
+) -> Option<u64> {
+    let replication = &draft.group.replication;
+    let role = confirmed(context, draft, replication.primary, RoleAction::Fence)?;
+    let is_empty = |member: &Member| {
+        confirmed(context, draft, member.instance, RoleAction::Fence).is_some_and(|role| role.empty)
+    };
+    let is_fenced = |member: &Member| confirmed(context, draft, member.instance, RoleAction::Fence).is_some();
+    // A restart may have cost it the end of its log, and the replicas would then copy that loss.
+    let is_unchecked =
+        replication.replicas().any(|member| member.in_sync) && !replication.replicas().any(is_fenced);
+    let may_lack_data = !positions.contains_key(&replication.primary)
+        && (is_unchecked || (role.empty && !replication.replicas().all(is_empty)));
+    (!may_lack_data && positions.values().all(|other| *other <= role.position)).then_some(role.position)
 }

@@ -8,93 +8,105 @@ use service_machine::workload::{PRIMARY, REPLICA, hook};
 use service_machine::{Instance, InstanceState};
 
 use super::switchover::{CATCH_UP_TIMEOUT_MS, SWITCHOVER_RETRY_MS};
-use crate::services::ServicePlanner;
+use super::{begin_term, enter, members, probed, record_change, switchover};
+use crate::services::{Context, Draft};
 
-impl ServicePlanner<'_> {
-    pub(super) fn observe_election(&mut self) {
-        self.group.replication.members.clear();
-        if self.group.stage() == Stage::Bootstrapping {
-            return;
-        }
-        let replication = self.group.replication.clone();
-        let has_primary = matches!(replication.phase(), RolePhase::Serving | RolePhase::Demoting);
-        let claim = |instance: &Instance| {
-            let role = self
-                .probed(instance.id)
-                .filter(|role| role.role == PRIMARY && instance.has_completed(hook::MEMBER_JOIN))?;
-            let is_incumbent = instance.id == replication.primary;
-            let epoch = if is_incumbent {
-                role.epoch.max(replication.epoch)
-            } else {
-                role.epoch
-            };
-            (epoch >= replication.epoch).then_some((
-                epoch,
-                is_incumbent,
-                std::cmp::Reverse(instance.ordinal),
-                instance.id,
-            ))
+pub(super) fn observe_election(context: &Context<'_>, draft: &mut Draft<'_>) {
+    draft.group.replication.members.clear();
+    if draft.group.stage() == Stage::Bootstrapping {
+        return;
+    }
+    let replication = draft.group.replication.clone();
+    let has_primary = matches!(replication.phase(), RolePhase::Serving | RolePhase::Demoting);
+    let claim = |instance: &Instance| {
+        let role = probed(context, draft, instance.id)
+            .filter(|role| role.role == PRIMARY && instance.has_completed(hook::MEMBER_JOIN))?;
+        let is_incumbent = instance.id == replication.primary;
+        let epoch = if is_incumbent {
+            role.epoch.max(replication.epoch)
+        } else {
+            role.epoch
         };
-        match self.instances.values().filter_map(claim).max() {
-            Some((epoch, is_incumbent, _, id)) => {
-                self.group.replication.epoch = epoch;
-                if !is_incumbent {
-                    self.believe(id);
-                } else if !has_primary {
-                    self.enter(RolePhase::Serving);
-                }
-            }
-            None if replication.phase() == RolePhase::Serving && self.has_resigned(replication.primary) => {
-                self.enter(RolePhase::Vacant)
-            }
-            None => {}
-        }
-        let replication = self.group.replication.clone();
-        if replication.phase() == RolePhase::Demoting {
-            let has_failed = match replication.waiting_since_ms {
-                0 => self.has_elapsed(replication.since_ms, self.demotion_timeout_ms()),
-                since_ms => self.has_elapsed(since_ms, CATCH_UP_TIMEOUT_MS),
-            };
-            if has_failed {
-                self.record_change(
-                    replication.primary,
-                    BTreeMap::new(),
-                    "switchover failed: no other instance became primary",
-                );
-                self.group.replication.retry_ms = self.input.now_ms.saturating_add(SWITCHOVER_RETRY_MS);
-                self.enter(RolePhase::Serving);
+        (epoch >= replication.epoch).then_some((
+            epoch,
+            is_incumbent,
+            std::cmp::Reverse(instance.ordinal),
+            instance.id,
+        ))
+    };
+    match draft.instances.values().filter_map(claim).max() {
+        Some((epoch, is_incumbent, _, id)) => {
+            draft.group.replication.epoch = epoch;
+            if !is_incumbent {
+                believe(context, draft, id);
+            } else if !has_primary {
+                enter(context, draft, RolePhase::Serving);
             }
         }
-    }
-
-    /// Whether the primary is known to have lost its role. An unreachable one keeps it until another claims it.
-    fn has_resigned(&self, id: u64) -> bool {
-        let has_stopped = self
-            .instances
-            .get(&id)
-            .is_none_or(|instance| self.has_stopped(instance));
-        has_stopped || self.probed(id).is_some_and(|role| role.role != PRIMARY)
-    }
-
-    fn believe(&mut self, id: u64) {
-        if self.group.replication.phase() != RolePhase::Demoting {
-            self.begin_term(RolePhase::Serving, "elected by the instances");
+        None if replication.phase() == RolePhase::Serving
+            && has_resigned(context, draft, replication.primary) =>
+        {
+            enter(context, draft, RolePhase::Vacant)
         }
-        let position = |instance: &Instance| Some((instance.id, self.probed(instance.id)?.position));
-        let positions = self.instances.values().filter_map(position).collect();
-        self.record_change(id, positions, &self.group.replication.reason.clone());
-        self.group.replication.primary = id;
-        self.enter(RolePhase::Serving);
+        None => {}
     }
-
-    pub(super) fn observed_role_gate(&self, instance: &Instance) -> Option<&'static str> {
-        let replication = &self.group.replication;
-        match self.probed(instance.id) {
-            Some(role) if role.role == REPLICA => (!role.linked).then_some("not connected to the primary"),
-            Some(role) if role.role == PRIMARY => (replication.primary != instance.id)
-                .then_some("claims to be primary, but another instance has a newer claim"),
-            None if instance.state() == InstanceState::Ready => None,
-            _ => Some("waiting for a role"),
+    let replication = draft.group.replication.clone();
+    if replication.phase() == RolePhase::Demoting {
+        let has_failed = match replication.waiting_since_ms {
+            0 => draft.has_elapsed(replication.since_ms, switchover::demotion_timeout_ms(context)),
+            since_ms => draft.has_elapsed(since_ms, CATCH_UP_TIMEOUT_MS),
+        };
+        if has_failed {
+            record_change(
+                context,
+                draft,
+                replication.primary,
+                BTreeMap::new(),
+                "switchover failed: no other instance became primary",
+            );
+            draft.group.replication.retry_ms = context.input.now_ms.saturating_add(SWITCHOVER_RETRY_MS);
+            enter(context, draft, RolePhase::Serving);
         }
+    }
+}
+
+/// Whether the primary is known to have lost its role. An unreachable one keeps it until another claims it.
+fn has_resigned(context: &Context<'_>, draft: &Draft<'_>, id: u64) -> bool {
+    let has_stopped = draft
+        .instances
+        .get(&id)
+        .is_none_or(|instance| members::has_stopped(context, instance));
+    has_stopped || probed(context, draft, id).is_some_and(|role| role.role != PRIMARY)
+}
+
+fn believe(context: &Context<'_>, draft: &mut Draft<'_>, id: u64) {
+    if draft.group.replication.phase() != RolePhase::Demoting {
+        begin_term(context, draft, RolePhase::Serving, "elected by the instances");
+    }
+    let position = |instance: &Instance| Some((instance.id, probed(context, draft, instance.id)?.position));
+    let positions = draft.instances.values().filter_map(position).collect();
+    record_change(
+        context,
+        draft,
+        id,
+        positions,
+        &draft.group.replication.reason.clone(),
+    );
+    draft.group.replication.primary = id;
+    enter(context, draft, RolePhase::Serving);
+}
+
+pub(super) fn observed_role_gate(
+    context: &Context<'_>,
+    draft: &Draft<'_>,
+    instance: &Instance,
+) -> Option<&'static str> {
+    let replication = &draft.group.replication;
+    match probed(context, draft, instance.id) {
+        Some(role) if role.role == REPLICA => (!role.linked).then_some("not connected to the primary"),
+        Some(role) if role.role == PRIMARY => (replication.primary != instance.id)
+            .then_some("claims to be primary, but another instance has a newer claim"),
+        None if instance.state() == InstanceState::Ready => None,
+        _ => Some("waiting for a role"),
     }
 }

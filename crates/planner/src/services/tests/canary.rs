@@ -1,7 +1,9 @@
 //! Canary updates.
 
 use machine::outcome::Empty;
-use service_machine::command::Change;
+use service_machine::Spec;
+use service_machine::command::{Change, Rollback, Scale};
+use service_machine::spec::{Measure, Target};
 use service_machine::workload::Canary;
 
 use super::world::World;
@@ -64,8 +66,69 @@ fn canary_is_promoted_after_a_healthy_period() {
 #[test]
 fn failing_canary_is_rolled_back() {
     let world = update("crash", 0, 30_000);
+    let all = world.records();
+    assert_eq!(versions(&world), [3; 4]);
     assert_eq!(
-        (versions(&world), world.records().service.version),
-        (vec![1; 4], 1)
+        all.spec()
+            .map(|spec| (spec.launch.command[0].as_str(), spec.update.canary.is_some())),
+        Some(("good", true))
     );
+}
+
+#[test]
+fn a_scale_down_leaves_a_stable_instance_until_the_update_is_complete() {
+    let mut world = update("new", 0, 0);
+    world.commit(Change::Scale(Scale { instances: Some(1) }));
+    world.settle();
+    assert_eq!(versions(&world), [1, 2]);
+    world.commit(Change::Promote(Empty {}));
+    world.settle();
+    assert_eq!(versions(&world), [2]);
+}
+
+#[test]
+fn a_scale_down_with_a_broken_version_causes_no_outage() {
+    let mut world = World::new();
+    world.apply("good", |spec| spec.scaling.min = 3);
+    world.settle();
+    world.apply("stuck", |spec| spec.scaling.min = 1);
+    world.settle_with(|world| assert!(world.ready() > 0));
+    assert_eq!(world.running(), 1);
+}
+
+#[test]
+fn an_autoscaled_service_grows_to_make_room_for_its_canary() {
+    let configure = |spec: &mut Spec| {
+        spec.scaling.min = 1;
+        spec.scaling.max = 3;
+        spec.scaling.targets.push(Target {
+            measure: Measure::Requests.into(),
+            milli: 1000,
+            ..Target::default()
+        });
+        spec.update.canary = Some(Canary {
+            instances: 1,
+            traffic_percent: 10,
+            promote_after_ms: 0,
+        });
+    };
+    let mut world = World::new();
+    for behavior in ["good", "new"] {
+        world.apply(behavior, configure);
+        for _ in 0..200 {
+            world.round(5000);
+        }
+    }
+    assert_eq!(versions(&world), [1, 2]);
+}
+
+#[test]
+fn a_return_to_a_later_stable_version_needs_no_canary() {
+    let mut world = update("new", 0, 0);
+    world.commit(Change::Promote(Empty {}));
+    for version in [2, 1, 2] {
+        world.commit(Change::Rollback(Rollback { version }));
+        world.settle();
+        assert_eq!(versions(&world), [version; 4]);
+    }
 }

@@ -66,7 +66,9 @@ fn every_update_strategy_keeps_to_the_concurrency_per_zone() {
         world.settle();
         world.apply("second", configure);
         let holders = permit_holders(&mut world);
-        assert_eq!(holders.iter().map(Vec::len).max(), Some(2), "{mode:?}");
+        // The old side of a blue-green update gets no traffic when it is stopped.
+        let most = if mode == Mode::Rolling { 2 } else { 0 };
+        assert_eq!(holders.iter().map(Vec::len).max(), Some(most), "{mode:?}");
         assert!(
             holders
                 .iter()

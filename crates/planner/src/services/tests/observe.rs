@@ -183,10 +183,8 @@ fn keep_failed_quarantines_only_one_new_instance() {
         (true, false, false, Terminating),
     ] {
         let mut scene = Scene::new(1);
-        let restarts = u64::from(!new);
-        scene.records.service.status.rollout = Some(Rollout {
+        scene.records.service.status.rollout = new.then(|| Rollout {
             to: 1,
-            restarts,
             ..Rollout::default()
         });
         scene.add(Starting).since_ms = 0;

@@ -76,6 +76,7 @@ fn rollout_starts_once_with_matching_operation_kind() {
     scene.records.service.status.last_good = 0;
     check(&scene, Some(("start", 0, 1)));
     scene.add(Ready);
+    scene.records.service.status.last_good = 1;
     check(&scene, None);
     scene.records.service.restarts = 1;
     check(&scene, Some(("restart", 1, 1)));
@@ -85,14 +86,14 @@ fn rollout_starts_once_with_matching_operation_kind() {
     let mut scene = mid_rollout(Mode::Rolling, &[Ready], &[Starting]);
     check(&scene, None);
     scene.records.service.restarts = 1;
-    check(&scene, Some(("restart", 2, 2)));
+    check(&scene, Some(("update", 1, 2)));
     scene.records.service.restarts = 0;
     scene.update();
-    check(&scene, Some(("update", 2, 3)));
+    check(&scene, Some(("update", 1, 3)));
     scene.records.service.version = 1;
     check(&scene, Some(("rollback", 2, 1)));
     scene.records.instances.pop();
-    check(&scene, Some(("rollback", 0, 1)));
+    check(&scene, Some(("rollback", 1, 1)));
     // A second restart is requested while a restart is in progress.
     rollout(&mut scene).to = 1;
     scene.records.service.restarts = 1;
@@ -299,8 +300,10 @@ fn blue_green_switches_traffic_when_new_instances_are_ready() {
 fn blue_green_removes_old_instances_after_bake_time() {
     for (ready_ms, next) in [(NOW_MS - 9999, Ready), (NOW_MS - 10_000, Draining)] {
         let mut scene = mid_rollout(Mode::BlueGreen, &[Ready], &[Ready]);
-        rollout(&mut scene).ready_ms = ready_ms;
+        scene.records.instances[1].since_ms = ready_ms;
         assert_eq!(scene.states(), [next, Ready]);
+        assert_eq!(status(&scene).serving, 2);
+        scene.records.instances = scene.next();
         let after = status(&scene);
         assert_eq!(after.rollout.is_some(), next == Ready);
         assert_eq!(
@@ -309,7 +312,7 @@ fn blue_green_removes_old_instances_after_bake_time() {
         );
     }
     let mut scene = mid_rollout(Mode::BlueGreen, &[Ready], &[Starting]);
-    rollout(&mut scene).ready_ms = 1;
+    scene.records.instances[1].since_ms = NOW_MS - 10_000;
     assert_eq!(
         scene.states(),
         [Ready, Starting],
@@ -321,7 +324,11 @@ fn blue_green_removes_old_instances_after_bake_time() {
 fn version_becomes_good_after_bake_time() {
     let check = |states: &[InstanceState], ready_ms: u64, expected_ms: Option<u64>| {
         let mut scene = mid_rollout(Mode::Rolling, &[], states);
-        rollout(&mut scene).ready_ms = ready_ms;
+        scene
+            .records
+            .instances
+            .iter_mut()
+            .for_each(|instance| instance.since_ms = ready_ms);
         let after = status(&scene);
         assert_eq!(
             after.rollout.map(|rollout| rollout.ready_ms),
@@ -336,13 +343,13 @@ fn version_becomes_good_after_bake_time() {
         );
         assert_eq!(done.len(), usize::from(expected_ms.is_none()));
     };
-    check(&[Ready, Ready], 0, Some(NOW_MS));
+    check(&[Ready, Ready], NOW_MS, Some(NOW_MS));
     check(&[Ready, Ready], NOW_MS - 9999, Some(NOW_MS - 9999));
     check(&[Ready, Ready], NOW_MS - 10_000, None);
     check(&[Ready, Starting], NOW_MS - 10_000, Some(0));
     // An old instance is still draining.
     let mut scene = mid_rollout(Mode::Rolling, &[Draining], &[Ready]);
-    rollout(&mut scene).ready_ms = 1;
+    scene.records.instances[1].since_ms = 1;
     assert!(status(&scene).rollout.is_some());
 }
 

@@ -253,15 +253,13 @@ fn phase_distinguishes_first_start_update_and_rollback() {
         } else {
             Phase::Running
         });
-        current.reason = "why".into();
+
         current.rollout = Some(Rollout {
             to: 1,
             is_rollback,
             ..Rollout::default()
         });
-        let next = status(&scene);
-        assert_eq!(next.phase(), phase);
-        assert_eq!(next.reason, "why", "the reason is kept during a rollout");
+        assert_eq!(status(&scene).phase(), phase);
     }
 }
 
@@ -270,11 +268,17 @@ fn reason_describes_first_unhealthy_instance() {
     let reason = |states: &[InstanceState], cause: Cause, text: &str| {
         let mut scene = with_states(states.len() as u32, states);
         scene.records.service.status.reason = "before".into();
+        scene
+            .records
+            .service
+            .status
+            .set_reason_kind(service_machine::ReasonKind::InstanceUnready);
         // Allow no starts, so that pending instances stay pending.
         scene.limits.starting = 0;
         let last = scene.records.instances.last_mut().expect("an instance exists");
         last.set_cause(cause);
         last.text = text.into();
+        last.failures_ms.push(1);
         status(&scene).reason
     };
     assert_eq!(
@@ -285,10 +289,10 @@ fn reason_describes_first_unhealthy_instance() {
         reason(&[Ready, Pending], Cause::None, "no host"),
         "instance 2: no host"
     );
-    assert_eq!(reason(&[Ready, Pending], Cause::None, ""), "before");
+    assert_eq!(reason(&[Ready, Pending], Cause::None, ""), "");
     assert_eq!(reason(&[Ready, Starting], Cause::None, ""), "before");
     assert_eq!(reason(&[Ready, Starting], Cause::None, "x"), "instance 2: x");
-    assert_eq!(reason(&[Ready, Draining], Cause::Requested, "x"), "before");
+    assert_eq!(reason(&[Ready, Draining], Cause::Requested, "x"), "");
     assert_eq!(
         reason(&[Ready, Ready], Cause::Exited, "x"),
         "",

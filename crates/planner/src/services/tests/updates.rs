@@ -227,12 +227,15 @@ fn bad_version_is_rolled_back() {
         apply_three_instances(&mut world, behavior, mode);
         world.settle_with(|world| assert!(world.ready() >= 2, "{mode:?} {behavior}"));
         let all = world.records();
+        // The mode is a setting, which stays.
+        let good = if mode == Mode::Rolling { 1 } else { 3 };
         assert_eq!(
             (all.service.version, all.service.status.last_good),
-            (1, 1),
+            (good, good),
             "{mode:?} {behavior}"
         );
-        assert_eq!(versions(&world), [1, 1, 1], "{mode:?} {behavior}");
+        assert_eq!(all.spec().expect("it exists").launch.command, ["good"]);
+        assert_eq!(versions(&world), [good; 3], "{mode:?} {behavior}");
         let failed = all
             .operations
             .iter()
@@ -261,7 +264,7 @@ fn keep_failed_quarantines_one_instance() {
     };
     let before = quarantined(&world);
     assert_eq!((before.len(), before[0].1), (1, 2));
-    assert_eq!(versions(&world), [1, 1, 1]);
+    assert_eq!(versions(&world), [3, 3, 3]);
     assert_eq!(world.running(), 4);
     // The quarantined instance survives a pause and is not restarted afterwards.
     for (desired, phase, running) in [
@@ -323,4 +326,22 @@ fn unchanged_launch_spec_does_not_restart_instances() {
             .iter()
             .all(|instance| (instance.version, instance.incarnation) == (2, 1))
     );
+}
+
+#[test]
+fn a_change_of_settings_becomes_stable_and_can_be_taken_back() {
+    let mut world = World::new();
+    for instances in [2, 6] {
+        world.apply("good", |spec| spec.scaling.min = instances);
+        world.settle();
+    }
+    assert_eq!(
+        (world.records().service.status.last_good, world.launches()),
+        (2, 6)
+    );
+    world.commit(service_machine::Change::Rollback(
+        service_machine::command::Rollback::default(),
+    ));
+    world.settle();
+    assert_eq!((versions(&world), world.launches()), (vec![1, 1], 6));
 }

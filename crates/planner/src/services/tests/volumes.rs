@@ -187,7 +187,7 @@ fn scaling_up_again_returns_each_ordinal_to_its_volume() {
 
 #[test]
 fn failed_stateful_update_is_rolled_back_only_if_allowed() {
-    for (allowed, version) in [(false, 2), (true, 1)] {
+    for (allowed, version) in [(false, 2), (true, 3)] {
         let mut world = running(stateful(2));
         world.apply("crash", |spec| {
             stateful(2)(spec);

@@ -116,7 +116,7 @@ impl Edit<'_, '_> {
         &mut self,
         request: &RequestOverride,
     ) -> Result<CommandResult, CommandError> {
-        let requested_by = self.authenticated("request")?;
+        let requested_by = self.override_caller("request")?;
         check_size("subject", request.subject.len(), limits::POLICY_TEXT_BYTES)?;
         check_size("reason", request.reason.len(), limits::POLICY_TEXT_BYTES)?;
         if request.reason.trim().is_empty() {
@@ -172,9 +172,14 @@ impl Edit<'_, '_> {
         &mut self,
         OverrideId { id }: OverrideId,
     ) -> Result<CommandResult, CommandError> {
-        let approver = self.authenticated("approve")?;
+        let approver = self.override_caller("approve")?;
         let found = self.find_override(id)?;
-        if [&found.requested_by, &found.subject].contains(&&approver) {
+        if approver == ANONYMOUS && found.requested_by != ANONYMOUS {
+            return Err(unauthenticated("approve"));
+        }
+        // Only a cluster that lets anyone administer it admits an anonymous approver, and it has no second principal.
+        let is_unsecured = approver == ANONYMOUS && found.requested_by == ANONYMOUS;
+        if !is_unsecured && [&found.requested_by, &found.subject].contains(&&approver) {
             let text =
                 format!("override {id} needs a second principal: {approver} requested it or is its subject");
             return Err(refusal(RefusalKind::Stale, text).into());
@@ -215,14 +220,17 @@ impl Edit<'_, '_> {
         )
     }
 
-    /// The caller's subject. Without credentials, two principals could not be told from one.
-    fn authenticated(&self, verb: &str) -> Result<String, CommandError> {
+    /// The caller's subject. An override is the only way out of a policy's `allow`, so it cannot depend on credentials.
+    fn override_caller(&self, verb: &str) -> Result<String, CommandError> {
         let subject = self.caller().subject;
-        if subject == ANONYMOUS {
-            let text =
-                format!("only an authenticated caller can {verb} an override; use a certificate or a token");
-            return Err(refusal(RefusalKind::Stale, text).into());
+        if subject == ANONYMOUS && !self.has_rollouts() {
+            return Err(unauthenticated(verb));
         }
         Ok(subject)
     }
+}
+
+fn unauthenticated(verb: &str) -> CommandError {
+    let text = format!("only an authenticated caller can {verb} an override; use a certificate or a token");
+    refusal(RefusalKind::Stale, text).into()
 }

@@ -15,6 +15,11 @@ use crate::services::{
 /// Stands for the role probe in [`Programs::hanging`].
 pub const PROBE: &str = "probe";
 
+/// How long the commands `slow` and `good` take to become ready, and how long `flaky` runs.
+const SLOW_MS: u64 = 20_000;
+const GOOD_MS: u64 = 1000;
+const FLAKY_MS: u64 = 3000;
+
 /// A deterministic source of random numbers (SplitMix64).
 #[derive(Default)]
 pub struct Random(pub u64);
@@ -54,6 +59,26 @@ pub struct Programs {
 }
 
 impl Programs {
+    /// Lets each primary take a write and each replica copy. `running` has the group and the network of each instance,
+    /// and the `stalled` replicas copy nothing.
+    pub fn run_databases(&mut self, running: &BTreeMap<u64, (&GroupId, u64)>, stalled: &BTreeSet<u64>) {
+        for (id, (group, network)) in running {
+            let Some(database) = self.databases.get_mut(group) else {
+                continue;
+            };
+            match database.status(*id).map(|status| status.role) {
+                Some(Role::Replica(upstream)) if running.get(&upstream) != Some(&(group, *network)) => {
+                    database.unlink(*id)
+                }
+                Some(Role::Replica(_))
+                    if stalled.contains(id) || (self.is_noisy && self.random.once_in(2)) => {}
+                Some(Role::Replica(_)) => database.replicate(*id, 50),
+                _ => drop(database.write(*id)),
+            }
+            assert_eq!(database.violations(), [""; 0], "in group {group}");
+        }
+    }
+
     /// Whether a pending command ends in this tick.
     fn finishes(&mut self, instance: &str, command: &str) -> bool {
         !contains(&self.hanging, instance, command) && (!self.is_noisy || self.random.once_in(2))
@@ -73,6 +98,8 @@ fn contains(set: &BTreeSet<(String, &str)>, instance: &str, command: &str) -> bo
 /// The agent of one host.
 #[derive(Default)]
 pub struct Agent {
+    /// Whether every start fails, as on a full disk.
+    pub is_full: bool,
     processes: BTreeMap<u64, Process>,
     directories: BTreeMap<u64, ObservedDirectory>,
     erased: BTreeSet<u64>,
@@ -80,10 +107,12 @@ pub struct Agent {
 
 /// The latest start of an instance.
 #[derive(Default)]
-struct Process {
-    id: u64,
+pub struct Process {
+    pub id: u64,
     name: String,
-    group: GroupId,
+    pub group: GroupId,
+    pub command: Vec<String>,
+    started_ms: u64,
     /// The term, the action and the primary to follow.
     goal: (u64, RoleAction, u64),
     /// Whether the goal's hook has succeeded.
@@ -91,7 +120,7 @@ struct Process {
     /// The number of ticks until a restarted agent has found it.
     unlisted_ticks: u32,
     probed_ms: u64,
-    report: ObservedInstance,
+    pub report: ObservedInstance,
 }
 
 impl Agent {
@@ -118,12 +147,20 @@ impl Agent {
                 process.report.incarnation = instance.incarnation;
             } else if process.report.incarnation < instance.incarnation {
                 *process = Process::start(host, assignment, programs);
+                if self.is_full {
+                    process.stop(
+                        ProcessStatus::Rejected("no space left on device".to_owned()),
+                        Loss::Nothing,
+                        programs,
+                    );
+                }
                 let directory = self.directories.entry(instance.id).or_default();
                 directory.component = instance.component.clone();
                 directory.shard = instance.shard;
             } else if let Some(group) = assignment.group.filter(|_| process.is_running()) {
                 process.supervise(assignment, group, programs);
             }
+            process.behave(programs);
         }
     }
 
@@ -150,6 +187,11 @@ impl Agent {
         running.map(|process| (process.id, &process.group))
     }
 
+    /// The latest start of each assigned instance.
+    pub fn processes(&self) -> impl Iterator<Item = &Process> + Clone {
+        self.processes.values()
+    }
+
     pub fn report(&self) -> HostReport {
         let instances = self
             .processes
@@ -165,14 +207,15 @@ impl Agent {
 }
 
 impl Process {
-    /// Starts a process. The command `crash` exits immediately.
     fn start(host: u64, assignment: &Assignment<'_>, programs: &mut Programs) -> Process {
         let instance = assignment.instance;
         let spec = assignment.spec;
-        let mut process = Process {
+        let process = Process {
             id: instance.id,
             name: instance_name(instance),
             group: instance.group_id(),
+            command: spec.launch.command.clone(),
+            started_ms: programs.now_ms,
             probed_ms: programs.now_ms,
             report: ObservedInstance {
                 incarnation: instance.incarnation,
@@ -186,17 +229,41 @@ impl Process {
         let acks = spec.roles.as_ref().map_or(0, |roles| roles.acks);
         let database = programs.databases.entry(instance.group_id());
         database.or_insert_with(|| Database::new(acks)).start(instance.id);
-        if spec.launch.command == ["crash"] {
-            process.stop(
-                ProcessStatus::Exited("status 1".to_owned()),
-                Loss::Nothing,
-                programs,
-            );
-        }
         process
     }
 
-    fn is_running(&self) -> bool {
+    /// Does what the first word of the command says: `crash` exits immediately, `flaky` after a while, `stuck` is never
+    /// ready, and `good` and `slow` take their time. Any other is ready immediately.
+    fn behave(&mut self, programs: &mut Programs) {
+        if !self.is_running() {
+            return;
+        }
+        let is_due = self.next_event_ms().is_some_and(|at_ms| at_ms <= programs.now_ms);
+        match self.command[0].as_str() {
+            "good" | "slow" => self.report.process = ProcessStatus::Running { ready: is_due },
+            "stuck" => self.report.process = ProcessStatus::Running { ready: false },
+            "crash" | "flaky" if is_due => self.stop(
+                ProcessStatus::Exited("status 1".to_owned()),
+                Loss::Nothing,
+                programs,
+            ),
+            _ => {}
+        }
+    }
+
+    /// When it becomes ready or exits by itself.
+    pub fn next_event_ms(&self) -> Option<u64> {
+        let after_ms = match self.command.first()?.as_str() {
+            "good" => GOOD_MS,
+            "slow" => SLOW_MS,
+            "flaky" => FLAKY_MS,
+            "crash" => 0,
+            _ => return None,
+        };
+        self.is_running().then_some(self.started_ms + after_ms)
+    }
+
+    pub fn is_running(&self) -> bool {
         matches!(self.report.process, ProcessStatus::Running { .. })
     }
 

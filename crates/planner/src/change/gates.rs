@@ -1,0 +1,417 @@
+//! Decides which waves have passed their gate.
+//!
+//! A gate passes only on evidence: instances of the open waves that have been ready for the bake time, on hosts that are
+//! heard from, and the traffic that the spec asks for. Instances that are missing, offline or removed are none. A passed
+//! gate is stored in the plan, so nothing that happens to the instances later opens or closes one.
+
+use std::collections::BTreeMap;
+
+use service_machine::change::{CANARY_TRACK, ChangePlan, PlanState};
+use service_machine::policy::{Wave, WaveKind};
+use service_machine::workload::PRIMARY;
+use service_machine::{Desired, Instance, InstanceIntent, InstanceState, instance_name};
+
+use super::Changes;
+use super::track::{Source, Track};
+use super::traffic::{Traffic, Verdict};
+use super::waves::{Member, Shard, Waves};
+use crate::driver::Snapshot;
+use crate::reason::Reason;
+use crate::services::sites::is_awaited;
+use crate::services::{ObservedHost, ProcessStatus};
+
+/// Delay before looking again at a ready instance whose host is not heard from.
+const RECHECK_MS: u64 = 1000;
+
+/// The gates of a rollout after this pass.
+#[derive(Debug, Default)]
+pub(crate) struct Gates {
+    /// Whether an instance has to be replaced.
+    pub(crate) has_stale: bool,
+    /// Whether the target has passed every gate but the bake time of its last wave.
+    pub(crate) have_passed: bool,
+    /// While a canary holds the update, since when it has been ready, or 0 if it is not.
+    pub(crate) canary: Option<u64>,
+    /// Whether the last wave has yet to show good traffic.
+    pub(crate) awaits_traffic: bool,
+    /// How the target has violated the gate on traffic.
+    pub(crate) bad_traffic: Option<String>,
+    pub(crate) approval: Option<Reason>,
+    /// What else keeps a gate from passing by itself.
+    pub(crate) obstacle: Option<Reason>,
+    pub(crate) wake_ms: Option<u64>,
+    /// The tracks that move on, with their next wave.
+    pub(super) waves: BTreeMap<String, u32>,
+    /// The tracks that are waiting for an approval.
+    pub(super) unapproved: Vec<String>,
+    /// Describes a wave that is baking.
+    pub(super) baking: Option<String>,
+    /// The name of a wave that is running.
+    pub(super) running: Option<String>,
+}
+
+/// What the instances of the open waves show.
+enum Evidence {
+    /// Some have yet to be replaced or to become ready.
+    Pending,
+    Missing,
+    /// The wave can never have an instance in this component.
+    NotNeeded,
+    /// They have been ready since this time.
+    Since(u64),
+}
+
+impl Changes<'_> {
+    pub(crate) fn gates(&self, snapshot: Snapshot<'_>, hosts: &BTreeMap<u64, ObservedHost>) -> Gates {
+        let mut gates = Gates {
+            have_passed: true,
+            ..Gates::default()
+        };
+        let Some(plan) = &self.rollout else { return gates };
+        for waves in &self.components {
+            let has_stale = waves.members().any(|member| member.is_stale);
+            gates.has_stale |= has_stale;
+            if snapshot.desired() == Desired::Running && (has_stale || waves.is_gated) {
+                let traffic = traffic(snapshot, waves);
+                Inspection {
+                    snapshot,
+                    hosts,
+                    plan,
+                    waves,
+                    traffic,
+                    gates: &mut gates,
+                }
+                .run();
+            }
+        }
+        gates
+    }
+}
+
+/// The gate on traffic, if it applies to this component.
+fn traffic<'a>(snapshot: Snapshot<'a>, waves: &Waves<'a>) -> Option<Traffic<'a>> {
+    let Snapshot {
+        all, spec, now_ms, ..
+    } = snapshot;
+    let gate = spec
+        .plan
+        .as_ref()?
+        .gate
+        .filter(|_| waves.is_gated && spec.published_traffic().component == waves.name)?;
+    let is_routed = |shard: &Shard, member: &Member| {
+        shard
+            .group
+            .map_or(&all.service.status, |group| &group.status)
+            .routes_to(member.instance)
+    };
+    let mut shards = waves.shards.iter();
+    Some(Traffic {
+        all,
+        gate,
+        component: waves.name,
+        target: waves.part,
+        stable: all.part(waves.stable, waves.name)?,
+        has_stable_instances: shards.any(|shard| {
+            shard
+                .stale()
+                .any(|member| member.is_ready() && is_routed(shard, member))
+        }),
+        now_ms,
+    })
+}
+
+/// Looks at the tracks of one component.
+struct Inspection<'a> {
+    snapshot: Snapshot<'a>,
+    hosts: &'a BTreeMap<u64, ObservedHost>,
+    plan: &'a ChangePlan,
+    waves: &'a Waves<'a>,
+    traffic: Option<Traffic<'a>>,
+    gates: &'a mut Gates,
+}
+
+impl Inspection<'_> {
+    fn run(mut self) {
+        let waves = self.waves;
+        let started_ms = self
+            .snapshot
+            .all
+            .service
+            .status
+            .rollout
+            .as_ref()
+            .map(|rollout| rollout.started_ms);
+        if let Some(Verdict::Bad(text)) = self
+            .traffic
+            .as_ref()
+            .zip(started_ms)
+            .map(|(traffic, since_ms)| traffic.judge(since_ms))
+        {
+            self.gates.bad_traffic = Some(text);
+        }
+        for track in waves.tracks() {
+            if let Source::Canary(_) = track.source {
+                self.gates.canary = (!track.is_open()).then_some(0);
+                self.gates
+                    .waves
+                    .extend(track.is_open().then(|| (track.key.clone(), 1)));
+            }
+            self.gates.have_passed &= track.is_open();
+            if waves.is_due && self.plan.state() == PlanState::Running {
+                self.inspect(track);
+            }
+        }
+        if self.traffic.is_some() && waves.tracks().all(Track::is_open) {
+            // In a blue-green update, the old instances wait for this verdict.
+            let updated = waves
+                .members()
+                .filter(|member| member.has_finished() && member.is_ready());
+            let is_complete = updated.clone().count() >= waves.expected_ready();
+            let since_ms = updated
+                .map(|member| member.instance.since_ms)
+                .max()
+                .filter(|_| is_complete);
+            let has_passed = since_ms.is_some_and(|since_ms| self.has_good_traffic(since_ms));
+            self.gates.have_passed &= has_passed;
+            self.gates.awaits_traffic = !has_passed;
+        }
+    }
+
+    fn inspect(&mut self, track: &Track<'_>) {
+        let name = self.waves.wave_name(track, track.current);
+        if !track.is_approved {
+            return self.await_approval(track, name);
+        }
+        let evidence = track
+            .rules
+            .get(track.current)
+            .filter(|_| !track.is_open())
+            .map(|rule| self.evidence(track, rule));
+        let has_passed = match evidence {
+            Some(Evidence::Pending) if let Some(instance) = self.failed_outside().map(instance_name) => {
+                self.gates
+                    .obstacle
+                    .get_or_insert(Reason::FailedOutsideWave { wave: name, instance });
+                false
+            }
+            None | Some(Evidence::Pending) => {
+                self.gates.running = self
+                    .gates
+                    .running
+                    .take()
+                    .or((!track.rules.is_empty()).then_some(name));
+                false
+            }
+            Some(Evidence::Missing) if self.waves.desired == 0 => false,
+            Some(Evidence::Missing) => {
+                self.gates
+                    .obstacle
+                    .get_or_insert(Reason::NoEvidence { wave: name });
+                false
+            }
+            Some(Evidence::NotNeeded) => true,
+            Some(Evidence::Since(since_ms)) => self.passes(track, name, since_ms),
+        };
+        if has_passed {
+            self.gates
+                .waves
+                .insert(track.key.clone(), track.current as u32 + 1);
+            self.gates.canary.take_if(|_| track.key == CANARY_TRACK);
+        }
+    }
+
+    fn await_approval(&mut self, track: &Track<'_>, wave: String) {
+        self.gates.unapproved.push(track.key.clone());
+        let needs_second_principal = matches!(track.source, Source::Policy(_));
+        self.gates.approval = Some(Reason::Approval {
+            wave,
+            needs_second_principal,
+        });
+    }
+
+    /// Whether a wave whose instances have been ready since `since_ms` has passed its gate.
+    fn passes(&mut self, track: &Track<'_>, name: String, since_ms: u64) -> bool {
+        let service = &self.snapshot.all.service;
+        let between_ms = self
+            .snapshot
+            .spec
+            .plan
+            .as_ref()
+            .map(|rules| rules.min_healthy_ms)
+            .filter(|ms| *ms != 0);
+        let own_ms = between_ms.unwrap_or(self.waves.part.update.bake_ms());
+        let bake_ms = match track.source {
+            Source::Service => own_ms,
+            Source::Policy(policy) => own_ms.max(policy.bake_ms),
+            Source::Canary(canary) => {
+                self.gates.canary = Some(since_ms.max(1));
+                let rollout = service
+                    .status
+                    .rollout
+                    .as_ref()
+                    .filter(|rollout| rollout.to == service.version);
+                let is_promoted = rollout
+                    .is_some_and(|rollout| rollout.operation != 0 && rollout.operation == service.promoted)
+                    || self.plan.approved.contains_key(CANARY_TRACK);
+                match canary.promote_after_ms {
+                    0 if is_promoted => own_ms,
+                    0 => {
+                        self.await_approval(track, name);
+                        return false;
+                    }
+                    after_ms if is_promoted => own_ms.min(after_ms),
+                    after_ms => {
+                        // An operator may cut the wait short.
+                        self.gates.unapproved.push(track.key.clone());
+                        after_ms
+                    }
+                }
+            }
+        };
+        let at_ms = since_ms.saturating_add(bake_ms);
+        if at_ms > self.snapshot.now_ms {
+            self.wake(at_ms);
+            self.gates.baking = Some(format!("{name} has to stay healthy for {bake_ms} ms"));
+            return false;
+        }
+        self.has_good_traffic(since_ms)
+    }
+
+    fn has_good_traffic(&mut self, since_ms: u64) -> bool {
+        let Some(traffic) = &self.traffic else { return true };
+        match traffic.judge(since_ms) {
+            Verdict::Good => return self.gates.bad_traffic.is_none(),
+            Verdict::TooFewRequests => drop(self.gates.obstacle.get_or_insert(Reason::TooFewRequests {
+                needed: traffic.gate.min_requests,
+            })),
+            Verdict::Bad(text) => self.gates.bad_traffic = Some(text),
+        }
+        false
+    }
+
+    fn evidence(&mut self, track: &Track<'_>, rule: &Wave) -> Evidence {
+        let waves = self.waves;
+        let is_own = track.source == Source::Service;
+        let room = track.room(waves.desired);
+        let selected = waves.members().filter(|member| {
+            if is_own {
+                member.wave <= track.current
+            } else {
+                member.rank < room
+            }
+        });
+        let is_online = |member: &&Member| member.instance.intent() != InstanceIntent::Offline;
+        let online = selected.clone().filter(is_online);
+        if !selected.clone().all(Member::has_finished) {
+            return Evidence::Pending;
+        }
+        if !online.clone().all(|member| self.is_heard(member.instance)) {
+            self.wake(self.snapshot.now_ms.saturating_add(RECHECK_MS));
+            return Evidence::Pending;
+        }
+        let is_in_site =
+            |instance: &Instance| instance.component == waves.name && instance.site == rule.value;
+        let has_all = match rule.kind() {
+            Some(WaveKind::Site) if waves.spares_most || self.is_barred_from(&rule.value) => {
+                return Evidence::NotNeeded;
+            }
+            Some(WaveKind::Role)
+                if waves.part.roles.is_none() || rule.value == PRIMARY || waves.part.scaling.min < 2 =>
+            {
+                return Evidence::NotNeeded;
+            }
+            Some(WaveKind::Site) if self.is_switching_over() => return Evidence::Pending,
+            Some(WaveKind::Site) => {
+                let mut instances = self
+                    .snapshot
+                    .all
+                    .instances
+                    .iter()
+                    .filter(|instance| is_in_site(instance));
+                // A single proxy cannot be in every site, so the larger component provides the evidence.
+                if waves.is_minor && instances.clone().next().is_none() {
+                    return Evidence::NotNeeded;
+                }
+                let is_away = instances.any(|instance| {
+                    self.hosts
+                        .get(&instance.host)
+                        .is_some_and(|host| is_awaited(instance, host))
+                });
+                !is_away && online.clone().any(|member| is_in_site(member.instance))
+            }
+            Some(WaveKind::Instances) => {
+                let counted = if is_own { selected.count() } else { room };
+                if waves.members().count() < waves.desired.min(room) {
+                    return Evidence::Pending;
+                }
+                online.clone().count() >= counted.min(waves.members().filter(is_online).count())
+            }
+            _ => true,
+        };
+        let since_ms = online.map(|member| member.instance.since_ms).max();
+        since_ms
+            .filter(|_| has_all)
+            .map_or(Evidence::Missing, Evidence::Since)
+    }
+
+    /// An instance with data that has failed beyond the exposure, while no instance is being replaced. It keeps its template,
+    /// and uses up the unavailability that the open waves need.
+    fn failed_outside(&self) -> Option<&Instance> {
+        let mut members = self.waves.members();
+        let is_moving = members
+            .clone()
+            .any(|member| member.has_started() && !member.has_finished());
+        let failed = members.find(|member| {
+            member.is_stale
+                && !member.is_exposed
+                && member.instance.pinned
+                && member.instance.state() == InstanceState::Failed
+        });
+        failed.filter(|_| !is_moving).map(|member| member.instance)
+    }
+
+    /// Whether a primary is about to become a replica that the current wave selects.
+    fn is_switching_over(&self) -> bool {
+        let shard = self.waves.yielding.and_then(|number| self.waves.shard(number));
+        shard.is_some_and(|shard| {
+            let has_failed = shard
+                .group
+                .is_some_and(|group| group.replication.retry_ms > self.snapshot.now_ms);
+            !has_failed
+                && shard
+                    .members
+                    .iter()
+                    .any(|member| !member.is_primary && member.is_ready())
+        })
+    }
+
+    /// Whether an instance that is recorded as ready is known to be so now.
+    fn is_heard(&self, instance: &Instance) -> bool {
+        self.hosts.get(&instance.host).is_some_and(|host| {
+            let report = host.report.instances.get(&instance.id);
+            host.is_reachable()
+                && host.silent_ms == 0
+                && report.is_none_or(|report| report.process == ProcessStatus::Running { ready: true })
+        })
+    }
+
+    /// Whether the component's labels keep it from every host of a site that has some.
+    fn is_barred_from(&self, site: &str) -> bool {
+        let labels = &self.waves.part.placement.labels;
+        let mut hosts = self
+            .hosts
+            .values()
+            .filter(|host| host.site_name() == site)
+            .peekable();
+        hosts.peek().is_some()
+            && hosts.all(|host| {
+                labels
+                    .iter()
+                    .any(|(name, value)| host.labels.get(name) != Some(value))
+            })
+    }
+
+    fn wake(&mut self, at_ms: u64) {
+        self.gates.wake_ms = Some(self.gates.wake_ms.map_or(at_ms, |earlier| earlier.min(at_ms)));
+    }
+}

@@ -1,0 +1,121 @@
+//! One pass over a service, with or without components.
+//!
+//! ```text
+//!           +--> change::waves --> Holds -------------------+
+//! records --+         |                                     v
+//! hosts ----+--> change::gates --> rollout --> the stages of each group --> change::progress --> step
+//! ```
+//!
+//! [`Pass::begin`] decides what concerns the whole service, from the committed records. The caller then plans the groups,
+//! of which a service without components has one, and [`Pass::finish`] assembles the step.
+
+use std::collections::BTreeMap;
+
+use service_machine::{Desired, Health, ServiceRecords, Spec, Status, Step};
+
+use crate::change::{Changes, Gates};
+use crate::reason::{self, Reason};
+use crate::rollout::{self, Transition};
+use crate::services::{ObservedHost, ServiceLimits, ServicePlan};
+
+/// What every part of a pass reads.
+#[derive(Clone, Copy)]
+pub(crate) struct Snapshot<'a> {
+    pub(crate) all: &'a ServiceRecords,
+    /// The desired spec of the whole service.
+    pub(crate) spec: &'a Spec,
+    pub(crate) limits: &'a ServiceLimits,
+    /// The partition clock.
+    pub(crate) now_ms: u64,
+    pub(crate) wall_ms: u64,
+}
+
+impl Snapshot<'_> {
+    /// The desired state of the service, counting a downtime window as a pause.
+    pub(crate) fn desired(&self) -> Desired {
+        match self.all.service.desired() {
+            Desired::Running if self.spec.in_downtime(self.wall_ms) => Desired::Paused,
+            desired => desired,
+        }
+    }
+}
+
+/// The decisions for the whole service.
+pub(crate) struct Pass<'a> {
+    snapshot: Snapshot<'a>,
+    pub(crate) changes: Changes<'a>,
+    gates: Gates,
+    transition: Transition,
+}
+
+/// What the groups have made of a pass.
+pub(crate) struct Outcome {
+    pub(crate) status: Status,
+    /// Without the status.
+    pub(crate) step: Step,
+    pub(crate) plan: ServicePlan,
+    /// What is wrong with the instances, the most important first.
+    pub(crate) problems: Vec<Reason>,
+}
+
+impl<'a> Pass<'a> {
+    /// Opens gates, and begins, ends or takes back the rollout in `status`, which has the desired number of instances.
+    pub(crate) fn begin(
+        snapshot: Snapshot<'a>,
+        hosts: &BTreeMap<u64, ObservedHost>,
+        status: &mut Status,
+    ) -> Pass<'a> {
+        let mut changes = Changes::new(snapshot.all);
+        let gates = changes.gates(snapshot, hosts);
+        let transition = rollout::advance(snapshot, &gates, status);
+        changes.awaits_traffic = gates.awaits_traffic;
+        if transition.halts {
+            changes.halt();
+        }
+        Pass {
+            snapshot,
+            changes,
+            gates,
+            transition,
+        }
+    }
+
+    pub(crate) fn finish(self, hosts: &BTreeMap<u64, ObservedHost>, outcome: Outcome) -> ServicePlan {
+        let Snapshot { all, limits, .. } = self.snapshot;
+        let Outcome {
+            mut status,
+            mut step,
+            mut plan,
+            problems,
+        } = outcome;
+        let transition = self.transition;
+        for at_ms in transition.wake_ms.into_iter().chain(self.gates.wake_ms) {
+            plan.wake(at_ms);
+        }
+        let problems: Vec<Reason> = transition.held.into_iter().chain(problems).collect();
+        let is_idle = step.instances.is_empty() && plan.groups.is_empty();
+        self.changes
+            .advance(self.snapshot, hosts, &self.gates, &problems, is_idle, &mut plan);
+
+        let mut reasons = Vec::from_iter(transition.notice);
+        if self.snapshot.desired() == Desired::Running {
+            reasons.extend(self.changes.paused().or(self.gates.approval));
+            reasons.extend(problems.into_iter().chain(self.gates.obstacle));
+        } else {
+            reasons.extend(problems);
+        }
+        if let Some(unreadable) =
+            rollout::unreadable_entities(all).filter(|_| status.health() == Health::Ready)
+        {
+            status.set_health(Health::Degraded);
+            reasons.insert(0, unreadable);
+        }
+        reason::explain(&mut status, &reasons, limits);
+
+        step.status = (status != all.service.status).then_some(status);
+        step.operations.splice(..0, transition.operations);
+        step.version = transition.rollback_to;
+        step.keeps_settings = transition.keeps_settings;
+        plan.with_step(all, step)
+    }
+}

@@ -1,0 +1,178 @@
+//! Why a service is not converging. The stages return these values, and only the driver turns them into text.
+
+use service_machine::guard::NO_PERMIT;
+use service_machine::{ReasonKind, Status, truncate_text};
+
+use crate::services::ServiceLimits;
+
+/// One obstacle. Instances and waves are given by the names that users see.
+#[derive(Debug, Clone, PartialEq, thiserror::Error)]
+pub(crate) enum Reason {
+    #[error("{wave} is waiting for an approval{}", if *.needs_second_principal { " by a second principal" } else { "" })]
+    Approval {
+        wave: String,
+        needs_second_principal: bool,
+    },
+    #[error("change {0} is paused")]
+    ChangePaused(u64),
+    #[error(
+        "{wave} cannot pass, because its instances are missing or offline; bring them back, or apply the file without \
+         that wave"
+    )]
+    NoEvidence { wave: String },
+    #[error(
+        "{wave} is waiting for {instance}, which has failed and gets the new version only in a later wave; apply the file \
+         with waves that begin with it"
+    )]
+    FailedOutsideWave { wave: String, instance: String },
+    #[error("`update.gate` is waiting for {needed} requests through a load balancer")]
+    TooFewRequests { needed: u32 },
+    #[error("no instance is wanted, so the new version is tried when one starts")]
+    NoInstances,
+    #[error("the service is paused")]
+    ServicePaused,
+    /// With the likely cause.
+    #[error("no progress: {}", .0.as_deref().unwrap_or("see `holdfast service describe`"))]
+    Stalled(Option<String>),
+    /// With the text of the operation that has failed.
+    #[error("{0}")]
+    RollingBack(String),
+    #[error(
+        "version {version} failed and is not rolled back, because {cause}; apply a fix, or run `holdfast service \
+         rollback` ({failure})"
+    )]
+    RollbackHeld {
+        version: u64,
+        failure: String,
+        cause: HoldCause,
+    },
+    #[error(
+        "some entities of type {kind} have schema {stored}, but the running code reads only schema {readable}; apply a \
+         version that reads them"
+    )]
+    UnreadableEntities {
+        kind: String,
+        stored: u32,
+        readable: u32,
+    },
+    #[error("{subject}: {NO_PERMIT}; {rule}")]
+    Permit { subject: String, rule: String },
+    #[error("site {0} is cut off; its instances are replaced only if you run `holdfast site drain {0}`")]
+    SiteCutOff(String),
+    #[error("no instance can be added: every site has reached its maximum or the end of its ordinals")]
+    SitesFull,
+    /// With the text of its record.
+    #[error("{name}: {text}")]
+    Instance {
+        name: String,
+        kind: ReasonKind,
+        text: String,
+    },
+    #[error(
+        "{instance} is not stopped, because {needed} must stay ready; bring another back with `holdfast instance online`, \
+         or add one"
+    )]
+    Indispensable { instance: String, needed: usize },
+    #[error("{instance} stays on its {}, because it has the only copy of its data", host(*.is_draining))]
+    OnlyCopy { instance: String, is_draining: bool },
+    #[error("{instance} stays on its {} until its group has a primary", host(*.is_draining))]
+    MoveNeedsPrimary { instance: String, is_draining: bool },
+    #[error("{instance} stays on its draining host, because no other host is suitable")]
+    NoHostForDrain { instance: String },
+    #[error("{instance} stays on its host, because host {destination} is no longer suitable")]
+    UnsuitableDestination { instance: String, destination: u64 },
+    #[error("hook {hook} is failing on {runner}: {output}")]
+    TaskFailing {
+        hook: String,
+        runner: String,
+        output: String,
+    },
+    #[error(
+        "no primary: {cause}, and {fenced} of the {required} required replicas are fenced and up to date; if the others \
+         cannot return, choose one with `holdfast service switchover --to INSTANCE --force`"
+    )]
+    NoPrimary {
+        cause: String,
+        fenced: usize,
+        required: usize,
+    },
+    #[error("the cluster was restored; waiting for all instances to report their roles")]
+    AwaitingRoles,
+    #[error(
+        "the replaced {instance} may still acknowledge writes, which can block a failover; once host {host} is down \
+         permanently, run `holdfast host remove`"
+    )]
+    ReplacedMember { instance: String, host: u64 },
+    /// With the reason that the change of primary has recorded.
+    #[error("{0}; retrying")]
+    SwitchoverFailed(String),
+    /// A reason that an earlier pass has stored, for the service or for a group.
+    #[error("{text}")]
+    Stored { kind: ReasonKind, text: String },
+}
+
+/// Why a failed version is not rolled back.
+#[derive(Debug, Clone, Copy, PartialEq, thiserror::Error)]
+pub(crate) enum HoldCause {
+    #[error("it may have changed the data")]
+    Data,
+    #[error("the stable version cannot read the entities that it migrates")]
+    Entities,
+    #[error("its settings do not fit the stable version")]
+    Settings,
+    #[error("`update.max_failures` is 0")]
+    Disabled,
+}
+
+fn host(is_draining: bool) -> &'static str {
+    if is_draining { "draining host" } else { "host" }
+}
+
+impl Reason {
+    pub(crate) fn kind(&self) -> ReasonKind {
+        match self {
+            Reason::Approval { .. } => ReasonKind::Approval,
+            Reason::ChangePaused(_) => ReasonKind::ChangePaused,
+            Reason::NoEvidence { .. } | Reason::FailedOutsideWave { .. } => ReasonKind::NoEvidence,
+            Reason::TooFewRequests { .. } => ReasonKind::TooFewRequests,
+            Reason::NoInstances => ReasonKind::NoInstances,
+            Reason::ServicePaused => ReasonKind::ServicePaused,
+            Reason::Stalled(_) => ReasonKind::Stalled,
+            Reason::RollingBack(_) => ReasonKind::RollingBack,
+            Reason::RollbackHeld { .. } => ReasonKind::RollbackHeld,
+            Reason::UnreadableEntities { .. } => ReasonKind::UnreadableData,
+            Reason::Permit { .. } => ReasonKind::Permit,
+            Reason::SiteCutOff(_) => ReasonKind::SiteCutOff,
+            Reason::SitesFull | Reason::NoHostForDrain { .. } | Reason::UnsuitableDestination { .. } => {
+                ReasonKind::NoCapacity
+            }
+            Reason::Indispensable { .. } => ReasonKind::Availability,
+            Reason::OnlyCopy { .. } => ReasonKind::OnlyCopy,
+            Reason::TaskFailing { .. } => ReasonKind::HookFailing,
+            Reason::MoveNeedsPrimary { .. }
+            | Reason::NoPrimary { .. }
+            | Reason::AwaitingRoles
+            | Reason::SwitchoverFailed(_) => ReasonKind::NoPrimary,
+            Reason::ReplacedMember { .. } => ReasonKind::HostUnreachable,
+
+            Reason::Instance { kind, .. } | Reason::Stored { kind, .. } => *kind,
+        }
+    }
+}
+
+/// The text of some reasons, and the kind of the first, as far as the cluster version can store it.
+pub(crate) fn render(reasons: &[Reason], limits: &ServiceLimits) -> (String, ReasonKind) {
+    let texts: Vec<String> = reasons.iter().map(Reason::to_string).collect();
+    let first = reasons.first().filter(|_| limits.rollouts);
+    (
+        truncate_text(&texts.join("; ")),
+        first.map_or(ReasonKind::Unspecified, Reason::kind),
+    )
+}
+
+/// Replaces the reason of a service or a group.
+pub(crate) fn explain(status: &mut Status, reasons: &[Reason], limits: &ServiceLimits) {
+    let (text, kind) = render(reasons, limits);
+    status.reason = text;
+    status.set_reason_kind(kind);
+}

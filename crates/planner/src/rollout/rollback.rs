@@ -1,0 +1,176 @@
+//! Decides whether a target has failed, and whether the service can return to its stable template.
+
+use std::collections::BTreeMap;
+
+use service_machine::spec::Mode;
+use service_machine::{InstanceState, OperationState, Rollout, ServiceRecords, Spec, Status};
+
+use super::{Transition, holders};
+use crate::change::Gates;
+use crate::driver::Snapshot;
+use crate::reason::{HoldCause, Reason};
+
+/// Rolls back the rollout in `status`, whose target is not the stable template, if it has failed or was cancelled.
+pub(super) fn decide(
+    snapshot: Snapshot<'_>,
+    gates: &Gates,
+    status: &mut Status,
+    transition: &mut Transition,
+) {
+    let all = snapshot.all;
+    let (Some(rollout), Some(stable)) = (&mut status.rollout, all.stable_spec()) else {
+        return;
+    };
+    let is_cancelled = all.operations.iter().any(|operation| {
+        operation.id == rollout.operation && operation.state() == OperationState::Cancelling
+    });
+    let failure = instance_failures(snapshot, stable, rollout).or(gates.bad_traffic.clone());
+    let Some(failure) = is_cancelled.then(|| "cancelled".to_owned()).or(failure) else {
+        return;
+    };
+    let keeps_settings = snapshot.limits.rollouts && !is_cancelled;
+    let version = rollout.to;
+    if let Err(cause) = check(snapshot, stable, keeps_settings, is_cancelled) {
+        // Failing instances stop a rollout by themselves, and it continues if they recover.
+        transition.halts = gates.bad_traffic.is_some();
+        transition.held = Some(Reason::RollbackHeld {
+            version,
+            failure,
+            cause,
+        });
+        return;
+    }
+    let good = all.service.status.last_good;
+    let (state, text) = if is_cancelled {
+        (
+            OperationState::Cancelled,
+            format!("rollout of version {version} cancelled; rolled back to version {good}"),
+        )
+    } else {
+        (
+            OperationState::Failed,
+            format!("version {version} failed; rolled back to version {good} ({failure})"),
+        )
+    };
+    transition.end_operation(all, rollout.operation, state, &text);
+    transition.rollback_to = good;
+    transition.keeps_settings = keeps_settings;
+    transition.halts = true;
+    transition.notice = Some(Reason::RollingBack(text));
+    rollout.from = good;
+    rollout.operation = 0;
+}
+
+/// Describes the failures of the target's instances if they have reached a limit. In a service with components, each group
+/// has that limit, and `rollout` gets their sum.
+fn instance_failures(snapshot: Snapshot<'_>, stable: &Spec, rollout: &mut Rollout) -> Option<String> {
+    let Snapshot { all, spec, .. } = snapshot;
+    let is_changed = |name: &str, part: &Spec| stable.part(name).is_none_or(|old| part.restarts_any(old));
+    let components = spec
+        .components
+        .iter()
+        .map(|component| (component.name.as_str(), &component.spec));
+    let changed = components
+        .chain([("", spec)])
+        .filter(|(name, part)| is_changed(name, part));
+    let limits: BTreeMap<&str, u32> = changed
+        .map(|(name, part)| (name, part.update.max_failures()))
+        .collect();
+    let limit = |component: &str| limits.get(component).copied().filter(|limit| *limit > 0);
+    // A group's own count ends with its rollout, so those of its instances count too.
+    let mut counts: BTreeMap<(&str, u32), u32> = BTreeMap::new();
+    let mut has_given_up = false;
+    for instance in
+        holders(all).filter(|instance| instance.version == rollout.to && !instance.failures_ms.is_empty())
+    {
+        *counts.entry((&instance.component, instance.shard)).or_default() +=
+            instance.failures_ms.len() as u32;
+        has_given_up |= instance.state() == InstanceState::Failed && limit(&instance.component).is_some();
+    }
+    let of_groups = all.groups.values().filter_map(|group| {
+        let own = group
+            .status
+            .rollout
+            .as_ref()
+            .filter(|own| own.to == rollout.to && own.failures > 0)?;
+        Some(((group.id.component.as_str(), group.id.shard), own.failures))
+    });
+    for (group, failures) in
+        of_groups.chain(spec.components.is_empty().then_some((("", 0), rollout.failures)))
+    {
+        let count = counts.entry(group).or_default();
+        *count = failures.max(*count);
+    }
+    rollout.failures = counts.values().sum();
+    let has_failed = counts
+        .iter()
+        .any(|((component, _), count)| limit(component).is_some_and(|limit| *count >= limit));
+    (has_failed || has_given_up).then(|| format!("instance failures: {}", rollout.failures))
+}
+
+/// Checks that the planner may return to `stable`.
+fn check(
+    snapshot: Snapshot<'_>,
+    stable: &Spec,
+    keeps_settings: bool,
+    is_cancelled: bool,
+) -> Result<(), HoldCause> {
+    let Snapshot { all, spec, .. } = snapshot;
+    let mut parts = spec.components.iter().map(|component| &component.spec);
+    let is_disabled = |part: &Spec| part.update.max_failures() == 0;
+    if !is_cancelled && (is_disabled(spec) || (parts.len() > 0 && parts.all(is_disabled))) {
+        return Err(HoldCause::Disabled);
+    }
+    let combined = if keeps_settings {
+        Some(spec.with_template_of(stable).ok_or(HoldCause::Settings)?)
+    } else {
+        None
+    };
+    if !keeps_volumes(spec, combined.as_ref().unwrap_or(stable), is_cancelled) {
+        return Err(HoldCause::Data);
+    }
+    // A member that only declares a newer schema can still write it before it is stopped.
+    let readable = |kind: &String| all.service.status.schemas.get(kind).copied().unwrap_or(1);
+    let mut schemas = all.schemas.stored.iter().chain(&all.schemas.declared);
+    if !is_cancelled && !spec.update.rollback_data && schemas.any(|(kind, schema)| *schema > readable(kind)) {
+        return Err(HoldCause::Entities);
+    }
+    Ok(())
+}
+
+/// Whether the change from `failed` to `good` abandons no volume, and starts an older program on newer data only if the
+/// spec allows that or the update was cancelled.
+fn keeps_volumes(failed: &Spec, good: &Spec, is_cancelled: bool) -> bool {
+    let keeps_own = good.volume.is_some()
+        && good.scaling.min >= failed.scaling.min
+        && good.update.max_surge == 0
+        && good.update.mode() == Mode::Rolling;
+    let may_restart = is_cancelled || failed.update.rollback_data || !good.restarts_any(failed);
+    (failed.volume.is_none() || (keeps_own && may_restart))
+        && failed
+            .components
+            .iter()
+            .all(|component| match good.component(&component.name) {
+                Some(old) => {
+                    (old.shards >= component.shards || component.spec.volume.is_none())
+                        && keeps_volumes(&component.spec, &old.spec, is_cancelled)
+                }
+                None => component.spec.volume.is_none(),
+            })
+}
+
+/// Reports entities whose state is newer than the code of every member, as after a rollback by hand.
+pub(crate) fn unreadable_entities(all: &ServiceRecords) -> Option<Reason> {
+    all.schemas.stored.iter().find_map(|(kind, stored)| {
+        let readable = *all
+            .schemas
+            .declared
+            .get(kind)
+            .filter(|readable| *readable < stored)?;
+        Some(Reason::UnreadableEntities {
+            kind: kind.clone(),
+            stored: *stored,
+            readable,
+        })
+    })
+}

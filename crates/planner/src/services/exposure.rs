@@ -1,0 +1,113 @@
+//! Decides the template of each start: the target where the exposure has room for it, and otherwise the stable one.
+//!
+//! Room is counted over all groups, from the committed records. A new instance therefore gets the stable template while the
+//! exposure is limited, and [`super::replace`] gives it the target before its first start if a wave then selects it. An
+//! instance with data keeps its template, because that may have migrated the data.
+
+use service_machine::{Cause, Instance, InstanceState};
+
+use super::{Context, Draft};
+
+/// The version of a new instance that no wave has asked for.
+pub(super) fn version_for_gap(context: &Context<'_>) -> u64 {
+    let is_limited = context.holds.is_partial && stable_exists(context);
+    if is_limited {
+        context.holds.stable
+    } else {
+        context.input.records.service.version
+    }
+}
+
+fn stable_exists(context: &Context<'_>) -> bool {
+    context.input.records.version(context.holds.stable).is_some()
+}
+
+/// Whether the instance has the target, and the stable template differs.
+pub(super) fn is_exposed(context: &Context<'_>, instance: &Instance) -> bool {
+    !context.holds.is_waiting
+        && instance.version == context.input.records.service.version
+        && !is_stable(context, instance)
+}
+
+/// Whether the instance has neither the stable template nor the target.
+pub(super) fn is_abandoned(context: &Context<'_>, instance: &Instance) -> bool {
+    !is_stable(context, instance) && !is_exposed(context, instance)
+}
+
+fn is_stable(context: &Context<'_>, instance: &Instance) -> bool {
+    let all = context.input.records;
+    let versions = all
+        .version(context.holds.stable)
+        .zip(all.version(instance.version));
+    versions.is_none_or(|(stable, own)| {
+        stable.number == own.number || !stable.spec.restarts_instance(&own.spec, instance.ordinal)
+    })
+}
+
+/// Whether the instance has the target although no open wave has room for it.
+fn is_excess(context: &Context<'_>, instance: &Instance) -> bool {
+    is_exposed(context, instance) && context.holds.excess.binary_search(&instance.id).is_ok()
+}
+
+/// Whether a restart has started another instance of the target in this one's place. If that has filled the gap of a lost
+/// instance instead, a stable one has to replace this one.
+pub(super) fn is_superseded(context: &Context<'_>, instance: &Instance) -> bool {
+    context.spec.update.max_surge > 0
+        && !instance.pinned
+        && !context.is_current(instance)
+        && is_excess(context, instance)
+}
+
+/// Gives the stable template to the instances that are about to start with one that they may not have.
+pub(super) fn assign_templates(context: &Context<'_>, draft: &mut Draft<'_>) {
+    let needs_stable = |instance: &Instance| match instance.state() {
+        InstanceState::Pending => is_abandoned(context, instance) || is_excess(context, instance),
+        InstanceState::Failed => is_abandoned(context, instance),
+        _ => false,
+    };
+    for id in draft.ids(|instance| instance.holds_ordinal() && needs_stable(instance)) {
+        if return_to_stable(context, draft, id) && draft.instances[&id].state() == InstanceState::Failed {
+            draft.transition(
+                id,
+                InstanceState::Pending,
+                Cause::Requested,
+                "retrying with the stable version",
+            );
+        }
+    }
+}
+
+/// The site in which a surge instance must start, because a wave has selected the instance that it replaces by that site.
+pub(super) fn bound_site<'i>(context: &Context<'_>, instance: &'i Instance) -> Option<&'i str> {
+    let is_bound = context.holds.is_by_site
+        && instance.host == 0
+        && !instance.site.is_empty()
+        && is_exposed(context, instance);
+    is_bound.then_some(&instance.site)
+}
+
+/// Takes the target from an instance that starts in another site than the one for which it got it.
+pub(super) fn check_site(context: &Context<'_>, draft: &mut Draft<'_>, id: u64, site: &str) {
+    let instance = &draft.instances[&id];
+    if context.holds.is_by_site
+        && !instance.site.is_empty()
+        && instance.site != site
+        && is_exposed(context, instance)
+    {
+        return_to_stable(context, draft, id);
+    }
+}
+
+/// Returns false if the instance keeps its template because it has data.
+fn return_to_stable(context: &Context<'_>, draft: &mut Draft<'_>, id: u64) -> bool {
+    let instance = &draft.instances[&id];
+    let has_data = instance.has_pinned_data() && instance.incarnation > 0;
+    if !has_data {
+        draft.edit(id, |instance| {
+            instance.version = context.holds.stable;
+            instance.failures_ms.clear();
+            instance.start_ms = 0;
+        });
+    }
+    !has_data
+}
