@@ -227,7 +227,14 @@ pub fn convergence(view: &v1::ServiceView, goal: Goal, wall_ms: u64) -> Converge
         .unwrap_or_else(|| desired_count(view.spec.as_ref(), status.instances, wall_ms))
         as usize;
     let is_stable = status.rollout.is_none() && status.phase() == v1::Phase::Running && old.is_empty();
-    let is_complete = is_stable && done == desired && current.len() == desired;
+    let is_stopping = |instance: &v1::Instance| {
+        matches!(
+            instance.state(),
+            v1::InstanceState::InstanceDraining | v1::InstanceState::InstanceTerminating
+        )
+    };
+    let is_complete =
+        is_stable && done == desired && current.len() == desired && !view.instances.iter().any(is_stopping);
     if is_observed && (is_complete || view.has_waiting_canary()) {
         Convergence::Converged
     } else {
