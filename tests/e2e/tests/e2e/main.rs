@@ -52,6 +52,7 @@ mod restore;
 mod restore_namespace;
 mod retries;
 mod revocation;
+mod rollouts;
 mod scaling;
 mod secrets;
 mod security_commands;
