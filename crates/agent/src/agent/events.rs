@@ -49,7 +49,18 @@ impl Agent {
             }
             Event::StepFinished { key, step, outcome } => self.finish_step(key, step, outcome),
             Event::ReadinessChanged { key, start, ready } => {
-                self.change_watchers(key, start, |watchers| watchers.ready = Some(ready));
+                let mut has_passed = false;
+                self.change_watchers(key, start, |watchers| {
+                    has_passed = ready.is_ok();
+                    watchers.ready = Some(ready);
+                });
+                let instance = self
+                    .services
+                    .get(&key.0)
+                    .and_then(|service| service.instances.get(&key.1));
+                if let Some(instance) = instance.filter(|_| has_passed) {
+                    self.setups.note_ready(key.0, instance.template);
+                }
             }
             Event::GroupChanged { key, start, status } => {
                 self.change_watchers(key, start, |watchers| watchers.group = Some(*status));

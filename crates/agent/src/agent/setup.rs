@@ -36,6 +36,8 @@ const IDLE_TEMPLATES: usize = 2;
 pub struct Setups {
     records: BTreeMap<u32, Records>,
     jobs: BTreeMap<u32, Job>,
+    /// The template that last passed its probe. It is kept, however many broken ones follow it.
+    last_ready: BTreeMap<u32, u64>,
 }
 
 struct Job {
@@ -51,6 +53,7 @@ impl Setups {
         Setups {
             records,
             jobs: BTreeMap::new(),
+            last_ready: BTreeMap::new(),
         }
     }
 
@@ -61,6 +64,11 @@ impl Setups {
     /// Records that all files of a service are being erased.
     pub fn reset(&mut self, space: u32) {
         self.records.remove(&space);
+        self.last_ready.remove(&space);
+    }
+
+    pub fn note_ready(&mut self, space: u32, digest: u64) {
+        self.last_ready.insert(space, digest);
     }
 
     /// Returns the directory that a template's instances use.
@@ -236,7 +244,12 @@ impl Agent {
         }
         let launches = || service.instances.values().filter_map(Instance::launch);
         let started = service.instances.values().map(|instance| instance.template);
-        let used = launches().map(template::digest).chain(started).collect();
+        let last_ready = self.setups.last_ready.get(&space).copied();
+        let used = launches()
+            .map(template::digest)
+            .chain(started)
+            .chain(last_ready)
+            .collect();
         let garbage = find_garbage(records, &used);
         let garbage: Records = garbage
             .iter()

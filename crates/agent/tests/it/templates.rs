@@ -105,6 +105,32 @@ async fn old_templates_are_collected_but_what_instances_wrote_is_kept() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn last_ready_template_outlasts_broken_ones() {
+    let host = TestHost::start().await;
+    let version = |n: u64| {
+        with_launch(start(n, &format!("echo {n} > code"), ""), |launch| {
+            launch.probe = Some(Probe {
+                ask: Some(Ask::Exec(ExecAsk {
+                    command: shell(if n == 1 { "true" } else { "false" }),
+                })),
+                period_ms: 100,
+                timeout_ms: 10_000,
+                successes: 1,
+                failures: 1,
+                ..Probe::default()
+            });
+        })
+    };
+    let mut dirs = vec![run(&host, version(1)).await];
+    host.wait(1, (1, ProcessRunning, true)).await;
+    for n in 2..=6 {
+        dirs.push(run(&host, version(n)).await);
+    }
+    host.wait_until_erased(&dirs[1]).await;
+    assert_eq!(read(&dirs[0], "code"), "1\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn upgraded_agent_keeps_the_files_of_a_released_one() {
     let mut host = TestHost::start().await;
     let released = |incarnation| start(incarnation, "echo current > code", "");
