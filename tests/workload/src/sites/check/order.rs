@@ -5,7 +5,7 @@
 //! | Any restart | The plan is open and not paused |
 //! | A restart of the proxy | All restarts of the database |
 //! | A restart in the second wave | The first wave, its health gate and the approval |
-//! | A switchover | The restarts of the shard's replicas |
+//! | A switchover | The restarts of the shard's replicas, unless the first wave's site has only primaries |
 //! | A restart of the primary | The switchover, if a replica can take over |
 //!
 //! The planner may choose any instances or shards for the first wave, so the checker counts them: the second wave has
@@ -84,7 +84,7 @@ impl Order {
             return Ok(());
         };
         self.observe(plan.id, target, transition);
-        check_roles(transition, &stopped, target)?;
+        check_roles(rules, transition, &stopped, target)?;
         // An instance that is not ready needs no permit, so only its version shows that its step has begun.
         let is_updated = |member: &&Member| {
             member.runs == target
@@ -217,6 +217,7 @@ impl Order {
 
 /// Checks the order within a shard: replicas, switchover, old primary.
 fn check_roles(
+    rules: &Rules,
     Transition { before, after, .. }: &Transition<'_>,
     stopped: &[&Member],
     target: (u64, u64),
@@ -243,12 +244,25 @@ fn check_roles(
             .any(|old| old.primary == primary.id && old.is_handing_over);
         // A primary that has a permit is restarted for an eviction, and not as a step.
         let begins = shard.is_handing_over && !was_handing_over && primary.permit.is_none();
-        if begins && let Some(replica) = ready.find(|replica| replica.runs != target) {
+        if begins
+            && !must_yield(rules, before, primary)
+            && let Some(replica) = ready.find(|replica| replica.runs != target)
+        {
             return Err(format!(
-                "the primary {} hands over before its replica {} has been restarted",
-                primary.id, replica.id
+                "the primary {} in site {} hands over before its replica {} has been restarted, and the first wave is {:?}",
+                primary.id, primary.site, replica.id, rules.first_wave
             ));
         }
     }
     Ok(())
+}
+
+/// Whether the first wave selects the site of `primary`, and finds no replica there.
+fn must_yield(rules: &Rules, records: &Records, primary: &Member) -> bool {
+    let is_primary = |member: &Member| records.shards.iter().any(|shard| shard.primary == member.id);
+    let mut neighbors = records
+        .members
+        .iter()
+        .filter(|member| member.component == DATABASE && member.site == primary.site && !member.is_replaced);
+    matches!(&rules.first_wave, FirstWave::Site(site) if *site == primary.site) && neighbors.all(is_primary)
 }
