@@ -313,6 +313,21 @@ fn audit_only_records_what_it_would_deny() {
 }
 
 #[test]
+fn cluster_without_credentials_approves_its_own_override() {
+    let mut replica = guarded(frozen(Freeze::default()));
+    let request = Change::RequestOverride(RequestOverride {
+        subject: "anonymous".to_owned(),
+        reason: "why".to_owned(),
+        ..RequestOverride::default()
+    });
+    assert_eq!(denial(&mut replica, "anonymous", request), "");
+    assert_denied(&try_restart(&mut replica, "anonymous"), "freeze");
+    let approve = Change::ApproveOverride(OverrideId { id: 1 });
+    assert_eq!(denial(&mut replica, "anonymous", approve), "");
+    assert_eq!(try_restart(&mut replica, "anonymous"), "");
+}
+
+#[test]
 fn override_needs_a_second_principal_and_expires() {
     let mut replica = guarded(frozen(Freeze::default()));
     let request = |ttl_ms, reason: &str| {
@@ -324,7 +339,6 @@ fn override_needs_a_second_principal_and_expires() {
         })
     };
     let approve = || Change::ApproveOverride(OverrideId { id: 1 });
-    assert!(denial(&mut replica, "anonymous", request(0, "why")).contains("authenticated"));
     assert!(denial(&mut replica, "user:bob", request(0, " ")).contains("needs a reason"));
     assert!(denial(&mut replica, "user:bob", request(25 * HOUR_MS, "why")).contains("ttl"));
     assert_eq!(denial(&mut replica, "user:bob", request(0, "why")), "");
