@@ -79,6 +79,9 @@ pub struct Volume {
     /// The [`super::Service::restore_epoch`] in which its retention period began.
     #[prost(uint64, tag = "10")]
     pub restore_epoch: u64,
+    /// The version of its last instance. It is 0 if that is unknown, and below cluster version 14.
+    #[prost(uint64, tag = "11")]
+    pub version: u64,
 }
 
 impl Volume {

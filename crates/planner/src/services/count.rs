@@ -176,8 +176,10 @@ fn drain_hosts(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permi
     let existing = draft.holders().count().saturating_sub(desired);
     if draining.is_empty() || !replace::is_resting(context, draft) {
         // The rollout may be updating a replacement, which must not be trimmed meanwhile.
-        let is_in_place = context.spec.update.mode() == Mode::Rolling && context.spec.update.max_surge == 0;
-        return existing.min(draining.len()).min(usize::from(is_in_place));
+
+        return existing
+            .min(draining.len())
+            .min(usize::from(is_in_place(context)));
     }
     let is_retained = |instance: &Instance| {
         instance.holds_ordinal() && instance.is_serving() && !on_draining_host(instance)
@@ -215,6 +217,10 @@ fn drain_hosts(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permi
     }
 }
 
+fn is_in_place(context: &Context<'_>) -> bool {
+    context.spec.update.mode() == Mode::Rolling && context.spec.update.max_surge == 0
+}
+
 /// Scales `ids` down to `desired` instances, removing the least valuable first.
 fn trim(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permits, ids: Vec<u64>, desired: usize) {
     let surplus = ids.len().saturating_sub(desired);
@@ -232,9 +238,12 @@ fn trim(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permits, ids
         if !removed.pinned && !permits::take_permit(context, draft, permits, id, action) {
             continue;
         }
-        let is_rollout = draft.status.rollout.is_some() && !context.is_current(&removed);
+        // An update in place replaces no instance by another, so the volume has to wait for its ordinal.
+        let is_replaced = draft.status.rollout.is_some()
+            && !context.is_current(&removed)
+            && (context.spec.is_replicated() || !is_in_place(context));
         draft.edit(id, |instance| {
-            instance.removed_permanently |= instance.pinned && !is_rollout
+            instance.removed_permanently |= instance.pinned && !is_replaced
         });
         remove(context, draft, permits, id, "scaled down");
     }

@@ -101,7 +101,7 @@ pub(super) fn check_site(context: &Context<'_>, draft: &mut Draft<'_>, id: u64, 
 /// Returns false if the instance keeps its template because it has data.
 fn return_to_stable(context: &Context<'_>, draft: &mut Draft<'_>, id: u64) -> bool {
     let instance = &draft.instances[&id];
-    let has_data = instance.has_pinned_data() && instance.incarnation > 0;
+    let has_data = instance.has_pinned_data() && (instance.incarnation > 0 || instance.has_run);
     if !has_data {
         draft.edit(id, |instance| {
             instance.version = context.holds.stable;

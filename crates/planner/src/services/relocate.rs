@@ -185,7 +185,7 @@ fn wait_for_host(
 
 /// Marks one instance as moving if the service has too many or too few on regular hosts.
 fn balance_preemptible(context: &Context<'_>, draft: &mut Draft<'_>, desired: usize) {
-    if draft.holders().any(|instance| is_unplaceable(instance)) {
+    if draft.holders().any(is_unplaceable) {
         return draft
             .instances
             .values_mut()

@@ -252,7 +252,9 @@ fn advance_rolling(
             }
             draft.edit(id, |old| old.set_intent(InstanceIntent::Gone));
         }
-        if has_no_process(&draft.instances[&id]) {
+        if is_leftover(context, draft, id, desired) {
+            draft.edit(id, |leftover| leftover.set_intent(InstanceIntent::Gone));
+        } else if has_no_process(&draft.instances[&id]) {
             update_in_place(context, draft, id);
             if draft.instances[&id].state() == InstanceState::Failed {
                 draft.transition(
@@ -270,6 +272,17 @@ fn advance_rolling(
             }
         }
     }
+}
+
+/// Whether a stale instance is the surge of a version that is rolled back, and would be restarted only to be removed.
+fn is_leftover(context: &Context<'_>, draft: &Draft<'_>, id: u64, desired: usize) -> bool {
+    let instance = &draft.instances[&id];
+    context.holds.is_rollback
+        && !context.holds.is_partial
+        && has_no_process(instance)
+        && !instance.pinned
+        && instance.intent() == InstanceIntent::Same
+        && draft.holders().filter(|other| context.is_current(other)).count() >= desired
 }
 
 /// Adds instances of the target beside the `stale` ones that may be replaced.

@@ -50,6 +50,11 @@ pub(super) fn leave_volume(context: &Context<'_>, draft: &mut Draft<'_>, instanc
             stateful: instance.pinned,
             reusable: instance.pinned && instance.removed_permanently && !context.spec.is_replicated(),
             restore_epoch: service.restore_epoch,
+            version: if context.limits.rollouts {
+                instance.version
+            } else {
+                0
+            },
         });
     }
 }
@@ -76,6 +81,13 @@ pub(super) fn reuse_volume(context: &Context<'_>, draft: &mut Draft<'_>, new: &m
     if let Some(volume) = volumes.max_by_key(|volume| volume.since_ms) {
         new.host = volume.id.host;
         new.volume = volume.id.directory;
+        // A version that is newer than the stable one may have migrated the data.
+        let all = context.input.records;
+        let is_newer = volume.version > context.holds.stable && all.version(volume.version).is_some();
+        if context.holds.is_partial && is_newer {
+            new.version = volume.version;
+            new.has_run = true;
+        }
         draft.plan.removed_volumes.push(volume.id);
     }
     true

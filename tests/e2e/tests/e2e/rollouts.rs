@@ -138,11 +138,12 @@ async fn scaling_down_and_up_again_releases_nothing() -> Result<()> {
     fixture.apply("old", fields)?;
     fixture.until_stable(1).await?;
     fixture.apply("new", fields)?;
-    for instances in [4, 1, 4] {
+    // One stable instance stays beside the wave.
+    for (instances, kept) in [(4, 4), (1, 2), (4, 4)] {
         fixture
             .cli
             .check(&format!("service scale web {instances}"), 0, &[])?;
-        let view = fixture.until_reason(v1::ReasonKind::Approval, instances).await?;
+        let view = fixture.until_reason(v1::ReasonKind::Approval, kept).await?;
         assert_eq!(view.remedy, "holdfast change approve web");
     }
     assert_eq!(fixture.started("new")?, 1);

@@ -208,3 +208,25 @@ fn legacy_agents_get_no_stateful_instances() {
     world.settle();
     assert!(world.records().service.status.reason.contains("too old"));
 }
+
+#[test]
+fn a_volume_returns_after_a_scale_down_during_an_update() {
+    let mut world = running(stateful(3));
+    let original = attached(&world);
+    let held = |spec: &mut Spec| {
+        stateful(3)(spec);
+        spec.plan = crate::change::tests::rules(&["1 instances", "approve rest"], 0);
+    };
+    world.apply("new", held);
+    world.settle();
+    for instances in [0, 2] {
+        world.force(scale(instances));
+        world.settle();
+        world.commit(scale(3));
+        world.settle();
+        assert_eq!(attached(&world), original);
+        let instances = world.records().instances;
+        let updated = instances.iter().find(|instance| instance.ordinal == 2).unwrap();
+        assert_eq!(updated.version, 2, "the old version must not start on its data");
+    }
+}
