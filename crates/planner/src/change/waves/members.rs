@@ -86,6 +86,14 @@ pub(super) fn read_shards<'a>(
         };
         old != new && *cache.entry((old, new, ordinal)).or_insert_with(compare)
     };
+    // An instance that has returned to the template from before the plan is a wave's evidence like any other.
+    let is_returning = !plan.is_rollback
+        && all.instances.iter().any(|instance| {
+            instance.component == name
+                && instance.holds_ordinal()
+                && differ(instance.version, service.version, instance.ordinal)
+                && !differ(base, service.version, instance.ordinal)
+        });
     let mut unaffected = 0;
     let groups = groups_of(all, name).filter(|group| group.id.shard < shards);
     let groups = groups.map(Some).chain(name.is_empty().then_some(None));
@@ -96,6 +104,7 @@ pub(super) fn read_shards<'a>(
             let is_stale =
                 is_restarted(instance.restarts) || differ(instance.version, service.version, ordinal);
             if is_stale
+                || is_returning
                 || is_restarted(plan.from.restarts)
                 || differ(plan.from.version, service.version, ordinal)
                 || differ(base, service.version, ordinal)
