@@ -257,12 +257,14 @@ fn check_roles(
     Ok(())
 }
 
-/// Whether the first wave selects the site of `primary`, and finds no replica there.
+/// Whether the first wave selects the site of `primary`, and finds no ready replica there.
 fn must_yield(rules: &Rules, records: &Records, primary: &Member) -> bool {
     let is_primary = |member: &Member| records.shards.iter().any(|shard| shard.primary == member.id);
-    let mut neighbors = records
-        .members
-        .iter()
-        .filter(|member| member.component == DATABASE && member.site == primary.site && !member.is_replaced);
+    let mut neighbors = records.members.iter().filter(|member| {
+        member.component == DATABASE
+            && member.site == primary.site
+            && member.state == State::Ready
+            && !member.is_replaced
+    });
     matches!(&rules.first_wave, FirstWave::Site(site) if *site == primary.site) && neighbors.all(is_primary)
 }
