@@ -244,7 +244,11 @@ fn check_roles(
             .any(|old| old.primary == primary.id && old.is_handing_over);
         // A primary that has a permit is restarted for an eviction, and not as a step.
         let begins = shard.is_handing_over && !was_handing_over && primary.permit.is_none();
+        // A restart that joins an unfinished update leaves a primary that has the new version in its wave.
+        let is_exposed =
+            primary.runs.0 == target.0 && before.members.iter().any(|member| member.runs.0 != target.0);
         if begins
+            && !is_exposed
             && !must_yield(rules, before, primary)
             && let Some(replica) = ready.find(|replica| replica.runs != target)
         {
