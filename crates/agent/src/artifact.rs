@@ -53,7 +53,7 @@ impl Artifacts {
         }
     }
 
-    /// Places `artifacts` in `target`, in which nobody else may write. Downloads those that `cache` lacks.
+    /// Places `artifacts` in `target`, which must have no other writer. Downloads those that `cache` lacks.
     pub async fn provide(
         &self,
         artifacts: &[Artifact],

@@ -1,6 +1,6 @@
 //! Decides when the directories of templates are set up and collected. `template` describes them on disk.
 //!
-//! Admitted instances wait for their template without a step in flight, so that they can be stopped meanwhile. After a
+//! Admitted instances wait for their template without a step in flight, so that they can be stopped while waiting. After a
 //! failure, the next start tries again in a new directory.
 //!
 //! Invariants:

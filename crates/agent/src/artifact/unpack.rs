@@ -41,7 +41,7 @@ const OTHER_FORMATS: [(&[u8], &str); 4] = [
     (b"BZh9", "bzip2"),
 ];
 
-/// Unpacks `file` into `root`, in which nobody else may write. Blocks.
+/// Unpacks `file` into `root`, which must have no other writer. Blocks.
 pub fn unpack(file: File, root: &Path, cancellation: &Cancellation) -> Result<(), PrepareError> {
     let max_bytes = file
         .metadata()?

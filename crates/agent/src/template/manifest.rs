@@ -102,7 +102,7 @@ impl Manifest {
         let _ = self.remove_below(CWD, root.as_os_str(), Path::new(""));
     }
 
-    /// Works with descriptors, because other instances of the same user could replace a directory by a link meanwhile.
+    /// Works with descriptors, because other instances of the same user could concurrently replace a directory by a link.
     fn remove_below(&self, parent: BorrowedFd<'_>, name: &OsStr, relative: &Path) -> io::Result<()> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let dir = openat(parent, name, flags, Mode::empty())?;

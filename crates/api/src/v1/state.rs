@@ -195,7 +195,7 @@ state! {
         Ready = "ready",
         /// Some are unreachable.
         Degraded = "degraded",
-        /// So many are unreachable that its instances are not replaced.
+        /// Too many of its hosts are unreachable, so its instances are not replaced.
         Unreachable = "unreachable",
         /// It has no hosts.
         Empty = "empty",

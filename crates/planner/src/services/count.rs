@@ -124,7 +124,7 @@ fn remove(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permits, i
 
 /// Adds missing instances and removes surplus ones. Rollouts and drains may exceed the desired count.
 fn resize(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permits, desired: usize) {
-    // Awaited instances serve nobody, so they never take the place of the last one that does.
+    // Awaited instances serve no requests, so they never take the place of the last one that does.
     let is_serving = draft.holders().any(Instance::is_serving);
     let awaited = sites::awaited_ordinals(context, draft).len();
     let needed = desired
@@ -175,7 +175,7 @@ fn drain_hosts(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permi
     let mut draining = draft.ids(on_draining_host);
     let existing = draft.holders().count().saturating_sub(desired);
     if draining.is_empty() || !replace::is_resting(context, draft) {
-        // The rollout may be updating a replacement, which must not be trimmed meanwhile.
+        // The rollout may be updating a replacement, which must not be trimmed during that update.
 
         return existing
             .min(draining.len())
