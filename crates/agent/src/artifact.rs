@@ -72,8 +72,25 @@ impl Artifacts {
                 let place = move || place(&artifact, &cached, &target, &cancellation);
                 self.blocking.run(place).await?
             };
-            let subject = format!("artifact {}", without_query(&artifact.url));
-            provided.await.map_err(|error| error.context(&subject))?;
+            provided
+                .await
+                .map_err(|error| error.context(&subject(artifact)))?;
+        }
+        Ok(())
+    }
+
+    /// Downloads the artifacts that `cache` lacks.
+    pub async fn prefetch(
+        &self,
+        artifacts: &[Artifact],
+        cache: &Path,
+        cancellation: &Cancellation,
+    ) -> Result<(), PrepareError> {
+        let deadline = Instant::now() + FETCH_TIMEOUT;
+        for artifact in artifacts {
+            let cached = cache.join(cache_name(artifact)?);
+            let fetched = self.fetch(artifact, &cached, deadline, cancellation).await;
+            fetched.map_err(|error| error.context(&subject(artifact)))?;
         }
         Ok(())
     }
@@ -119,6 +136,10 @@ pub fn cache_name(artifact: &Artifact) -> Result<String, PrepareError> {
         ));
     }
     Ok(digest.to_ascii_lowercase())
+}
+
+fn subject(artifact: &Artifact) -> String {
+    format!("artifact {}", without_query(&artifact.url))
 }
 
 fn without_query(url: &str) -> &str {

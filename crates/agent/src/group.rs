@@ -45,6 +45,7 @@ pub struct GroupStatus {
     pub role: Option<RoleStatus>,
     pub task: Option<TaskStatus>,
     pub needs_restart: bool,
+    pub applied_version: u64,
     pub hook_error: String,
 }
 

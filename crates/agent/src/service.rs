@@ -56,6 +56,9 @@ pub struct Service {
     /// Whether the service's shared directory and those of its templates may exist.
     #[prost(bool, tag = "9")]
     pub has_shared: bool,
+    /// The digest of the template that last passed its probe. Its files are kept, however many broken ones follow it.
+    #[prost(fixed64, tag = "10")]
+    pub last_ready_template: u64,
 }
 
 /// The last instance that was assigned to a data directory. All fields are empty if that is unknown.

@@ -253,7 +253,8 @@ fn instances_of<'a>(
 
 /// Whether an instance is as available as it is meant to be.
 fn is_up(instance: &Instance) -> bool {
-    instance.state() == InstanceState::Ready || instance.intent() == InstanceIntent::Offline
+    (instance.state() == InstanceState::Ready && !instance.is_reloading())
+        || instance.intent() == InstanceIntent::Offline
 }
 
 /// Whether an instance has given up its ordinal, and the planner has yet to stop and delete it.

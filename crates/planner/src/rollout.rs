@@ -212,7 +212,8 @@ fn end_if_complete(
         rollout.ready_ms = 0;
         return;
     };
-    let serving = holders(all).filter(|instance| instance.is_serving() && rollout.includes(instance));
+    let serving = holders(all)
+        .filter(|instance| instance.is_serving() && !instance.is_reloading() && rollout.includes(instance));
     let is_ready = serving.clone().count() >= expected;
     let ready_ms = serving.clone().map(|instance| instance.since_ms.max(1)).max();
     let baked_ms = serving.map(|instance| {

@@ -12,7 +12,7 @@
 //! | `scale` | The desired number of instances | Returns it |
 //! | `election` | Who is primary | The draft's group |
 //! | `observe` | Instance states, from reports and timeouts | The draft |
-//! | `replace` | Which instances move to the target now | The draft, permits |
+//! | `replace` | Which instances move to the target now, with `prefetch` and `reload` | The draft, permits |
 //! | `count`, `relocate` | Which are added, removed or moved | The draft, permits |
 //! | `exposure` | The template of each start | The draft |
 //! | `place` | Hosts, with `sites`, `eligibility` and `rank` | The draft |
@@ -44,8 +44,10 @@ mod observed;
 pub(crate) mod permits;
 mod place;
 mod plan;
+mod prefetch;
 mod rank;
 mod rebalance;
+mod reload;
 mod relocate;
 mod replace;
 mod scale;
@@ -69,8 +71,8 @@ use draft::{Draft, Finished};
 pub use explain::{Explanation, HostVerdict, PlacedService};
 use in_flight::InFlightCounts;
 pub use observed::{
-    HostReport, ObservedDirectory, ObservedHost, ObservedInstance, ObservedRole, ObservedSite, ObservedTask,
-    ProcessStatus, RoleAction, Utilization,
+    HostReport, ObservedDirectory, ObservedHost, ObservedInstance, ObservedPrefetch, ObservedRole,
+    ObservedSite, ObservedTask, ProcessStatus, RoleAction, Utilization,
 };
 use permits::Permits;
 pub use plan::{ServiceLimits, ServicePlan};

@@ -235,8 +235,9 @@ impl PlanKind {
         !matches!(self, PlanKind::Scale | PlanKind::Drain | PlanKind::Rebalance)
     }
 
-    /// Classifies a change of version. `None` if it neither restarts, adds nor removes an instance.
-    pub fn between(old: &Spec, new: &Spec) -> Option<PlanKind> {
+    /// Classifies a change of version. `None` if it neither changes, adds nor removes an instance. Before cluster version
+    /// 14, only a restart counts as a change, which `counts_reloads` selects.
+    pub fn between(old: &Spec, new: &Spec, counts_reloads: bool) -> Option<PlanKind> {
         fn by_name<T>(spec: &Spec, value: fn(u32, &Spec) -> T) -> BTreeMap<&str, T> {
             let components = spec.components.iter();
             let parts = components.map(|part| (part.name.as_str(), value(part.shards, &part.spec)));
@@ -244,7 +245,7 @@ impl PlanKind {
         }
         let shards = |spec| by_name(spec, |shards, _| shards);
         let sizes = |spec| by_name(spec, |_, part| (part.scaling.min, part.scaling.max));
-        if new.restarts_any(old) {
+        if new.restarts_any(old) || (counts_reloads && new.changes_any(old)) {
             Some(PlanKind::Update)
         } else if shards(old) != shards(new) {
             Some(PlanKind::Reshard)

@@ -282,9 +282,12 @@ impl Change {
 
 fn has_rollout_fields(status: Option<&Status>, instances: &[Instance]) -> bool {
     status.is_some_and(|status| status.reason_kind != 0 || !status.schemas.is_empty())
-        || instances
-            .iter()
-            .any(|instance| instance.stop_reason != 0 || instance.unplaceable)
+        || instances.iter().any(|instance| {
+            instance.stop_reason != 0
+                || instance.unplaceable
+                || instance.is_reloading()
+                || instance.prefetch_version != 0
+        })
 }
 
 /// See [`Change::Apply`].

@@ -73,16 +73,35 @@ impl Spec {
         self.launch_for(ordinal) != old.launch_for(ordinal) || (self.files != old.files && !reloads)
     }
 
+    /// Whether an instance of `old` has another template in this spec, with or without a restart.
+    pub fn changes_instance(&self, old: &Spec, ordinal: u32) -> bool {
+        let mut roles = self.roles.iter().zip(&old.roles);
+        self.launch_for(ordinal) != old.launch_for(ordinal)
+            || self.files != old.files
+            || self.hooks != old.hooks
+            || roles.any(|(new, old)| new.probe != old.probe)
+    }
+
     /// Whether the change from `old` to this spec restarts any instance, also in a component.
     pub fn restarts_any(&self, old: &Spec) -> bool {
+        self.any_instance(old, Spec::restarts_instance)
+    }
+
+    /// Whether the change from `old` to this spec gives any instance another template, also in a component.
+    pub fn changes_any(&self, old: &Spec) -> bool {
+        self.any_instance(old, Spec::changes_instance)
+    }
+
+    fn any_instance(&self, old: &Spec, differs: fn(&Spec, &Spec, u32) -> bool) -> bool {
         let overrides = self.overrides.iter().chain(&old.overrides);
         let mut ordinals = overrides
             .flat_map(|entry| entry.ordinals.iter().copied())
             .chain([u32::MAX]);
-        let restarts_component =
-            |new: &Component| old.part(&new.name).is_some_and(|old| new.spec.restarts_any(old));
-        ordinals.any(|ordinal| self.restarts_instance(old, ordinal))
-            || self.components.iter().any(restarts_component)
+        let in_component = |new: &Component| {
+            old.part(&new.name)
+                .is_some_and(|old| new.spec.any_instance(old, differs))
+        };
+        ordinals.any(|ordinal| differs(self, old, ordinal)) || self.components.iter().any(in_component)
     }
 
     /// The traffic settings for load balancers: those of the component that serves HTTP, with the listeners of

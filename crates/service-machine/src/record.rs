@@ -399,6 +399,13 @@ pub struct Instance {
     /// Whether it is pending because no host can take it.
     #[prost(bool, tag = "34")]
     pub unplaceable: bool,
+    /// Partition clock since which it has been taking over its version's files and hooks without a restart; 0 once they
+    /// are in effect. Its time in the ready state then starts again.
+    #[prost(uint64, tag = "35")]
+    pub reloading_since_ms: u64,
+    /// The version whose artifacts its host downloads before it is stopped for an update. Otherwise 0.
+    #[prost(uint64, tag = "36")]
+    pub prefetch_version: u64,
 }
 
 /// The desired state of one instance.

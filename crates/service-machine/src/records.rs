@@ -133,6 +133,11 @@ impl Instance {
             && self.unreachable_since_ms == 0
     }
 
+    /// Whether it has been given another version without a restart, which is not in effect yet.
+    pub fn is_reloading(&self) -> bool {
+        self.reloading_since_ms != 0
+    }
+
     /// Whether its host was lost while stopping it. Such an instance keeps the cause of that stop, which remains in
     /// effect.
     pub fn is_lost_while_stopping(&self) -> bool {

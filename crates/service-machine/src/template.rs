@@ -1,7 +1,7 @@
 //! Divides a spec into its template and its settings. See docs/design/rollouts.md.
 //!
-//! The *template* is what instances run, and a rollout moves them from one template to another. Everything else is a
-//! *setting*, which takes effect when it is applied.
+//! The *template* is what instances run, with their files and hooks, and a rollout moves them from one template to another.
+//! Everything else is a *setting*, which takes effect when it is applied.
 
 use crate::Spec;
 use crate::workload::{Component, InstanceOverride};
@@ -12,7 +12,7 @@ impl Spec {
         let is_in_other = |component: &Component| other.component(&component.name).is_some();
         self.components.len() == other.components.len()
             && self.components.iter().all(is_in_other)
-            && !self.restarts_any(other)
+            && !self.changes_any(other)
     }
 
     /// These settings with the template of `stable`. `None` if they do not fit together.
@@ -31,11 +31,11 @@ impl Spec {
         spec.validate().is_empty().then_some(spec)
     }
 
-    /// Like [`Spec::with_template_of`], for one component or a service without any, and without validation. What is
-    /// written for one program goes with it, even if a change of it alone restarts nothing.
+    /// Like [`Spec::with_template_of`], for one component or a service without any, and without validation. Port
+    /// names are written for one program, so they go with it.
     pub fn part_with_template_of(&self, stable: &Spec) -> Spec {
         let mut spec = self.clone();
-        if !self.restarts_any(stable) {
+        if !self.changes_any(stable) {
             return spec;
         }
         spec.launch = stable.launch.clone();

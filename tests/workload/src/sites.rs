@@ -268,6 +268,8 @@ fn remedy(plan: &OpenPlan) -> Option<Request> {
         v1::ChangeState::Paused => Some(Request::Resume(plan.id)),
         _ if plan.needs_approval => Some(Request::Approve(plan.id)),
         v1::ChangeState::Blocked if is_drain => Some(Request::Drain(None)),
+        // No instance is in the first wave's site.
+        v1::ChangeState::Blocked if plan.lacks_evidence => Some(Request::Abort(plan.id)),
         _ => None,
     }
 }

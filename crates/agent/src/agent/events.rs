@@ -54,12 +54,12 @@ impl Agent {
                     has_passed = ready.is_ok();
                     watchers.ready = Some(ready);
                 });
-                let instance = self
-                    .services
-                    .get(&key.0)
-                    .and_then(|service| service.instances.get(&key.1));
-                if let Some(instance) = instance.filter(|_| has_passed) {
-                    self.setups.note_ready(key.0, instance.template);
+                if let Some(service) = self.services.get_mut(&key.0).filter(|_| has_passed)
+                    && let Some(instance) = service.instances.get(&key.1)
+                    && service.last_ready_template != instance.template
+                {
+                    service.last_ready_template = instance.template;
+                    self.unsaved.insert(key.0);
                 }
             }
             Event::GroupChanged { key, start, status } => {

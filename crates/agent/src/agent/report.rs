@@ -106,12 +106,14 @@ impl Agent {
         if status.state() != ProcessState::ProcessRunning {
             return Some(status);
         }
+        status.prefetch = self.prefetch_status(key.0, instance);
         status.idle = live.is_some_and(|live| live.is_idle) && instance.drain_port().is_some();
         if let Some(watchers) = watchers {
             let group = watchers.group.clone()?;
             status.role = group.role;
             status.task = group.task;
             status.needs_restart = group.needs_restart;
+            status.applied_version = Some(group.applied_version);
             status.hook_error = redactor.text(&group.hook_error);
         }
         Some(status)

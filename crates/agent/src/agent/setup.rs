@@ -5,17 +5,18 @@
 //!
 //! Invariants:
 //!
-//! - A service has one job at a time, a setup or a collection, and a cancelled job still runs to its end. So they can
-//!   share the service's directory and its cache of artifacts without locks.
+//! - A service has one job at a time, a setup, a download or a collection, and a cancelled job still runs to its end.
+//!   So they can share the service's directory and its cache of artifacts without locks.
 //! - A template is not collected while an instance is assigned to it or may still be running it.
 
 mod attempt;
+mod prefetch;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use proto::v1::Launch;
+use proto::v1::{Artifact, Launch, Prefetch, PrefetchStatus};
 
 use super::admission::Denial;
 use super::{Agent, Event, InstanceKey};
@@ -36,13 +37,19 @@ const IDLE_TEMPLATES: usize = 2;
 pub struct Setups {
     records: BTreeMap<u32, Records>,
     jobs: BTreeMap<u32, Job>,
-    /// The template that last passed its probe. It is kept, however many broken ones follow it.
-    last_ready: BTreeMap<u32, u64>,
+    /// The latest download ahead of an update, with its result.
+    prefetched: BTreeMap<u32, (Prefetch, PrefetchStatus)>,
+}
+
+enum Work {
+    /// With the name of the directory.
+    Setup(String),
+    Prefetch(Prefetch),
+    Collection,
 }
 
 struct Job {
-    /// The directory that is being set up. `None` for a collection.
-    name: Option<String>,
+    work: Work,
     /// `None` once the setup has been cancelled.
     guard: Option<CancelGuard>,
     _task: ScopedTask,
@@ -53,7 +60,7 @@ impl Setups {
         Setups {
             records,
             jobs: BTreeMap::new(),
-            last_ready: BTreeMap::new(),
+            prefetched: BTreeMap::new(),
         }
     }
 
@@ -64,11 +71,7 @@ impl Setups {
     /// Records that all files of a service are being erased.
     pub fn reset(&mut self, space: u32) {
         self.records.remove(&space);
-        self.last_ready.remove(&space);
-    }
-
-    pub fn note_ready(&mut self, space: u32, digest: u64) {
-        self.last_ready.insert(space, digest);
+        self.prefetched.remove(&space);
     }
 
     /// Returns the directory that a template's instances use.
@@ -108,9 +111,8 @@ fn next_use(records: &Records) -> u64 {
         .unwrap_or(0)
 }
 
-fn artifact_names(launch: &Launch) -> impl Iterator<Item = String> {
-    launch
-        .artifacts
+fn artifact_names(artifacts: &[Artifact]) -> impl Iterator<Item = String> {
+    artifacts
         .iter()
         .filter_map(|artifact| artifact::cache_name(artifact).ok())
 }
@@ -130,21 +132,32 @@ impl Agent {
         (record.state() == State::Ready).then(|| self.store.templates(space).directory(name))
     }
 
-    /// Cancels a setup that no instance waits for, or starts the next job. Collections go first, to make room.
+    /// Cancels a job that is no longer needed, or starts the next. Collections go first, to make room.
     pub(super) fn sync_setup(&mut self, space: u32) {
         let waiting = self.awaiting_setup(space);
-        if let Some(job) = self.setups.jobs.get_mut(&space) {
-            let record = job
-                .name
-                .as_ref()
-                .and_then(|name| self.setups.records.get(&space)?.get(name));
-            if record.is_none_or(|record| waiting.iter().all(|(_, digest)| *digest != record.digest)) {
-                job.guard = None;
+        if let Some(job) = self.setups.jobs.get(&space) {
+            let is_needed = match &job.work {
+                Work::Setup(name) => {
+                    let record = self
+                        .setups
+                        .records
+                        .get(&space)
+                        .and_then(|records| records.get(name));
+                    record.is_some_and(|record| waiting.iter().any(|(_, digest)| *digest == record.digest))
+                }
+                Work::Prefetch(prefetch) => {
+                    waiting.is_empty() && self.requested_prefetch(space) == Some(prefetch)
+                }
+                Work::Collection => true,
+            };
+            if !is_needed {
+                self.setups.jobs.entry(space).and_modify(|job| job.guard = None);
             }
-        } else if !self.start_collection(space)
-            && let Some((key, digest)) = waiting.first().copied()
-        {
-            self.start_setup(key, digest);
+        } else if !self.start_collection(space) {
+            match waiting.first().copied() {
+                Some((key, digest)) => self.start_setup(key, digest),
+                None => self.start_prefetch(space),
+            }
         }
     }
 
@@ -153,10 +166,19 @@ impl Agent {
         let Some(job) = self.setups.jobs.remove(&space) else {
             return;
         };
-        let record = job
-            .name
-            .and_then(|name| self.setups.records.get_mut(&space)?.get_mut(&name));
-        let Some(record) = record else {
+        let name = match job.work {
+            Work::Setup(name) => name,
+            Work::Prefetch(prefetch) if job.guard.is_some() => {
+                return self.finish_prefetch(space, prefetch, outcome);
+            }
+            Work::Prefetch(_) | Work::Collection => return,
+        };
+        let Some(record) = self
+            .setups
+            .records
+            .get_mut(&space)
+            .and_then(|records| records.get_mut(&name))
+        else {
             return;
         };
         let digest = record.digest;
@@ -208,7 +230,7 @@ impl Agent {
             digest,
             state: State::Incomplete.into(),
             last_used: next_use(records),
-            artifacts: artifact_names(&launch).collect(),
+            artifacts: artifact_names(&launch.artifacts).collect(),
         };
         records.insert(name.clone(), record.clone());
         let (guard, cancellation) = Cancellation::new();
@@ -225,7 +247,7 @@ impl Agent {
             cancellation,
         };
         let job = Job {
-            name: Some(name),
+            work: Work::Setup(name),
             guard: Some(guard),
             _task: self.spawn_setup_job(space, attempt.run()),
         };
@@ -244,11 +266,11 @@ impl Agent {
         }
         let launches = || service.instances.values().filter_map(Instance::launch);
         let started = service.instances.values().map(|instance| instance.template);
-        let last_ready = self.setups.last_ready.get(&space).copied();
+
         let used = launches()
             .map(template::digest)
             .chain(started)
-            .chain(last_ready)
+            .chain([service.last_ready_template])
             .collect();
         let garbage = find_garbage(records, &used);
         let garbage: Records = garbage
@@ -260,7 +282,15 @@ impl Agent {
         }
         // A template whose `setup` has failed keeps its downloads for the next attempt.
         let kept = records.values().flat_map(|record| record.artifacts.clone());
-        let kept: BTreeSet<String> = kept.chain(launches().flat_map(artifact_names)).collect();
+        let orders = service
+            .instances
+            .values()
+            .filter_map(|instance| instance.assignment.as_ref());
+        let prefetched = orders
+            .flat_map(|order| &order.prefetch)
+            .flat_map(|prefetch| artifact_names(&prefetch.artifacts));
+        let assigned = launches().flat_map(|launch| artifact_names(&launch.artifacts));
+        let kept: BTreeSet<String> = kept.chain(assigned).chain(prefetched).collect();
         let has_incomplete = garbage.values().any(|record| record.state() == State::Incomplete);
         let store = self.store.templates(space);
         let collect = move || {
@@ -284,7 +314,7 @@ impl Agent {
             Ok(())
         };
         let job = Job {
-            name: None,
+            work: Work::Collection,
             guard: None,
             _task: self.spawn_setup_job(space, collection),
         };

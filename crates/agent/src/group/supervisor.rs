@@ -355,7 +355,17 @@ impl Supervisor {
         let share = SERVICE_TEXT_BYTES / errors.len().max(1) - "; ".len();
         let errors: Vec<&str> = errors.iter().map(|error| truncated(error, share)).collect();
         let digests = rendered.zip(self.files.started);
+        let reloads = self.input.assignment.hooks.contains_key("reconfigure");
+        let is_applied = self.files.write_error.is_none()
+            && rendered.is_some_and(|rendered| {
+                rendered.error.is_none() && (!reloads || self.files.reconfigured == Some(rendered.reload))
+            });
         GroupStatus {
+            applied_version: if is_applied {
+                self.input.assignment.version
+            } else {
+                0
+            },
             role: self.role.status(now),
             task: self
                 .input

@@ -53,7 +53,8 @@ names!(ChangeKind: Update "update", Restart "restart", Scale "scale", Reshard "r
 names!(ChangeState: Preview "preview", Running "running", Paused "paused", Blocked "blocked", Done "done",
     Aborted "aborted", Failed "failed", Superseded "superseded");
 names!(StepAction: Restart "restart", Switchover "switchover", Add "add", Remove "remove", Move "move",
-    AddShard "add-shard", RemoveShard "remove-shard", HealthGate "health-gate", Approval "approval");
+    AddShard "add-shard", RemoveShard "remove-shard", HealthGate "health-gate", Approval "approval",
+    Reload "reload");
 names!(StepState: Waiting "waiting", Running "running", Done "done");
 
 impl ChangePlan {

@@ -208,6 +208,12 @@ fn order(
         group: assignment
             .group
             .map(|group| group_assignment(space_name, records, assignment, group)),
+        prefetch: records
+            .part(instance.prefetch_version, &instance.component)
+            .map(|next| v1::Prefetch {
+                version: instance.prefetch_version,
+                artifacts: next.launch.artifacts.iter().map(transcode).collect(),
+            }),
         stateful: is_kubernetes && spec.volume.is_some(),
         anti_affinity: if is_kubernetes {
             spec.placement.anti_affinity.clone()
@@ -257,6 +263,7 @@ fn group_assignment(
             .iter()
             .map(|(name, file)| (name.clone(), transcode(file)))
             .collect(),
+        version: assignment.version.number,
         action: wire_action(role.action).into(),
         term: group.replication.term,
         round: group.replication.round,

@@ -21,6 +21,7 @@ use crate::service_name;
 fn describe_step(step: PlanStep) -> v1::ChangeStep {
     let action = match step.action {
         StepAction::Restart => v1::StepAction::Restart,
+        StepAction::Reload => v1::StepAction::Reload,
         StepAction::Switchover => v1::StepAction::Switchover,
         StepAction::Add => v1::StepAction::Add,
         StepAction::Remove => v1::StepAction::Remove,

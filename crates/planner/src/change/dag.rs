@@ -60,6 +60,8 @@ pub enum StepAction {
     /// Restarts or replaces an instance.
     #[default]
     Restart,
+    /// Gives a running instance other files or hooks.
+    Reload,
     /// Makes a replica the primary.
     Switchover,
     /// Adds an instance.
@@ -110,6 +112,7 @@ impl StepAction {
     pub fn name(self) -> &'static str {
         match self {
             StepAction::Restart => "restart",
+            StepAction::Reload => "reload",
             StepAction::Switchover => "switchover",
             StepAction::Add => "add",
             StepAction::Remove => "remove",
@@ -147,7 +150,7 @@ pub fn preview(all: &ServiceRecords, proposal: Proposal) -> (ChangePlan, Dag) {
     let mut details = ChangePlan::default();
     let kind = match proposal {
         Proposal::Apply(spec) => {
-            let kind = all.spec().and_then(|old| PlanKind::between(old, &spec));
+            let kind = all.spec().and_then(|old| PlanKind::between(old, &spec, true));
             if all.spec() != Some(&spec) {
                 next.service.version = all.service.last.version + 1;
                 next.versions.push(Version {

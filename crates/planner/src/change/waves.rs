@@ -36,6 +36,8 @@ pub(super) struct Waves<'a> {
     pub(super) is_minor: bool,
     /// Whether the change concerns only some ordinals.
     pub(super) spares_most: bool,
+    /// Whether its instances take the target without a restart.
+    pub(super) reloads: bool,
     /// See [`crate::change::Holds::is_partial`].
     pub(super) is_partial: bool,
     /// The number of members that it should have.
@@ -60,8 +62,8 @@ pub(super) fn derive<'a>(all: &'a ServiceRecords, plan: &ChangePlan) -> Vec<Wave
     for (name, shards, part) in parts(spec) {
         let base = all.part(base_version(all, plan), name);
         let has_stable = all.service.status.last_good != 0 && base.is_some();
-        let is_changed = base.is_some_and(|base| part.restarts_any(base));
-        let spares_most = is_changed && base.is_some_and(|base| !part.restarts_instance(base, u32::MAX));
+        let is_changed = base.is_some_and(|base| part.changes_any(base));
+        let spares_most = is_changed && base.is_some_and(|base| !part.changes_instance(base, u32::MAX));
         let (read, unaffected) = read_shards(all, plan, name, shards, has_stable);
         let total = if name.is_empty() {
             all.service.status.instances
@@ -96,6 +98,13 @@ pub(super) fn derive<'a>(all: &'a ServiceRecords, plan: &ChangePlan) -> Vec<Wave
             },
             is_gated,
             spares_most,
+            reloads: plan.from.restarts == plan.to.restarts
+                && [plan.from.version, base_version(all, plan)]
+                    .iter()
+                    .all(|version| {
+                        all.part(*version, name)
+                            .is_some_and(|old| !part.restarts_any(old))
+                    }),
             is_minor: is_gated && is_minor(all, spec, name),
             is_partial: false,
             desired: (total as usize).saturating_sub(unaffected),
@@ -136,7 +145,7 @@ fn is_minor(all: &ServiceRecords, spec: &Spec, name: &str) -> bool {
         return false;
     };
     let is_changed =
-        |other: &Component| stable(&other.name).is_some_and(|old| other.spec.restarts_any(&old.spec));
+        |other: &Component| stable(&other.name).is_some_and(|old| other.spec.changes_any(&old.spec));
     size(own) >= size(before)
         && spec
             .components

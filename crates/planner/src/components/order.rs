@@ -4,7 +4,7 @@
 //! | Change | Order |
 //! |---|---|
 //! | Start | A component starts once those that it comes after have been ready |
-//! | Update | In the same order, `max_shards` shards at a time. A change that restarts nothing applies everywhere |
+//! | Update | In the same order, `max_shards` shards at a time. A change of settings applies everywhere |
 //! | Stop and delete | The reverse of the start order |
 //! | Resharding | One shard per component at a time: new ones from the lowest, then old ones from the highest |
 //!
@@ -194,7 +194,7 @@ struct Coordinator<'a> {
     may_stop: bool,
     resharding: Option<u32>,
 
-    /// Whether updating from a version restarts instances.
+    /// Whether updating from a version changes the template.
     restarts: BTreeMap<u64, bool>,
 }
 
@@ -282,7 +282,7 @@ impl<'a> Coordinator<'a> {
         };
         let changes_launch = || {
             all.part(group.version, &group.id.component)
-                .is_none_or(|old| part.restarts_any(old))
+                .is_none_or(|old| part.changes_any(old))
         };
         let restarts = *self.restarts.entry(group.version).or_insert_with(changes_launch)
             || (group.restarts != service.restarts && !changes.waives_restart);

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use service_machine::spec::Mode;
-use service_machine::{InstanceState, OperationState, Rollout, ServiceRecords, Spec, Status};
+use service_machine::{Instance, InstanceState, OperationState, Rollout, ServiceRecords, Spec, Status};
 
 use super::{Transition, holders};
 use crate::change::Gates;
@@ -65,7 +65,7 @@ pub(super) fn decide(
 /// has that limit, and `rollout` gets their sum.
 fn instance_failures(snapshot: Snapshot<'_>, stable: &Spec, rollout: &mut Rollout) -> Option<String> {
     let Snapshot { all, spec, .. } = snapshot;
-    let is_changed = |name: &str, part: &Spec| stable.part(name).is_none_or(|old| part.restarts_any(old));
+    let is_changed = |name: &str, part: &Spec| stable.part(name).is_none_or(|old| part.changes_any(old));
     let components = spec
         .components
         .iter()
@@ -105,7 +105,17 @@ fn instance_failures(snapshot: Snapshot<'_>, stable: &Spec, rollout: &mut Rollou
     let has_failed = counts
         .iter()
         .any(|((component, _), count)| limit(component).is_some_and(|limit| *count >= limit));
-    (has_failed || has_given_up).then(|| format!("instance failures: {}", rollout.failures))
+    // A download that fails leaves no instance behind that could show the cause.
+    let status = &all.service.status;
+    let is_download = status.reason_kind() == service_machine::ReasonKind::InstanceUnready
+        && holders(all).any(|instance| instance.prefetch_version == rollout.to)
+        && holders(all).all(|instance| instance.version != rollout.to);
+    let cause = if is_download {
+        status.reason.clone()
+    } else {
+        format!("instance failures: {}", rollout.failures)
+    };
+    (has_failed || has_given_up).then_some(cause)
 }
 
 /// Checks that the planner may return to `stable`.
@@ -126,7 +136,19 @@ fn check(
     } else {
         None
     };
-    if !keeps_volumes(spec, combined.as_ref().unwrap_or(stable), is_cancelled) {
+    // If no instance has another program yet, as when a download has failed, none has touched the data.
+    let has_stable_program = |instance: &Instance| {
+        let parts = all
+            .part(instance.version, &instance.component)
+            .zip(stable.part(&instance.component));
+        parts.is_some_and(|(own, stable)| !stable.restarts_instance(own, instance.ordinal))
+    };
+    let is_untouched = all.instances.iter().all(has_stable_program);
+    if !keeps_volumes(
+        spec,
+        combined.as_ref().unwrap_or(stable),
+        is_cancelled || is_untouched,
+    ) {
         return Err(HoldCause::Data);
     }
     // A member that only declares a newer schema can still write it before it is stopped.
@@ -139,13 +161,13 @@ fn check(
 }
 
 /// Whether the change from `failed` to `good` abandons no volume, and starts an older program on newer data only if the
-/// spec allows that or the update was cancelled.
-fn keeps_volumes(failed: &Spec, good: &Spec, is_cancelled: bool) -> bool {
+/// spec allows that or `accepts_data`.
+fn keeps_volumes(failed: &Spec, good: &Spec, accepts_data: bool) -> bool {
     let keeps_own = good.volume.is_some()
         && good.scaling.min >= failed.scaling.min
         && good.update.max_surge == 0
         && good.update.mode() == Mode::Rolling;
-    let may_restart = is_cancelled || failed.update.rollback_data || !good.restarts_any(failed);
+    let may_restart = accepts_data || failed.update.rollback_data || !good.restarts_any(failed);
     (failed.volume.is_none() || (keeps_own && may_restart))
         && failed
             .components
@@ -153,7 +175,7 @@ fn keeps_volumes(failed: &Spec, good: &Spec, is_cancelled: bool) -> bool {
             .all(|component| match good.component(&component.name) {
                 Some(old) => {
                     (old.shards >= component.shards || component.spec.volume.is_none())
-                        && keeps_volumes(&component.spec, &old.spec, is_cancelled)
+                        && keeps_volumes(&component.spec, &old.spec, accepts_data)
                 }
                 None => component.spec.volume.is_none(),
             })

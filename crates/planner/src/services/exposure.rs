@@ -40,7 +40,7 @@ fn is_stable(context: &Context<'_>, instance: &Instance) -> bool {
         .version(context.holds.stable)
         .zip(all.version(instance.version));
     versions.is_none_or(|(stable, own)| {
-        stable.number == own.number || !stable.spec.restarts_instance(&own.spec, instance.ordinal)
+        stable.number == own.number || !stable.spec.changes_instance(&own.spec, instance.ordinal)
     })
 }
 

@@ -106,6 +106,21 @@ pub struct ObservedInstance {
     pub node: String,
     /// The zone of that node; empty if unknown.
     pub zone: String,
+    /// The version whose files and hooks are in effect, or 0. `None` if the agent does not report it.
+    pub applied_version: Option<u64>,
+    /// The result of the latest attempt to download the next version's artifacts.
+    pub prefetch: Option<ObservedPrefetch>,
+}
+
+/// See `holdfast.v1.PrefetchStatus`.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct ObservedPrefetch {
+    /// The version that needs the artifacts.
+    pub version: u64,
+    /// Number of failed attempts; 0 once one has succeeded.
+    pub failures: u32,
+    /// Why the last attempt failed.
+    pub error: String,
 }
 
 /// State of an instance's process on its host.
@@ -224,6 +239,8 @@ impl ObservedInstance {
             hook_error,
             node,
             zone,
+            applied_version,
+            prefetch,
         } = previous;
         let mut role = role.clone();
         if let Some((old, new)) = role.as_mut().zip(self.role.as_ref())
@@ -238,6 +255,7 @@ impl ObservedInstance {
             && (addresses, task, needs_restart) == (&self.addresses, &self.task, &self.needs_restart)
             && (probe_error, hook_error) == (&self.probe_error, &self.hook_error)
             && (node, zone) == (&self.node, &self.zone)
+            && (applied_version, prefetch) == (&self.applied_version, &self.prefetch)
     }
 }
 

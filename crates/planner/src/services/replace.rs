@@ -4,19 +4,22 @@
 //!   or starts up to `max_surge` new instances before it removes old ones.
 //! - A blue-green update starts a full set of new instances, switches all traffic to them when they are
 //!   ready, and removes the old ones after the bake time.
+//! - An instance whose process can stay is given its new files and hooks by [`reload`].
 //!
 //! Instances that are awaited in a site that is cut off count as neither desired nor unavailable, so the other sites are
 //! updated meanwhile. [`crate::rollout`] begins and ends the rollout of the service. A group of a component also has one of
 //! its own, which marks its turn and counts its failures.
 
 use service_machine::spec::Mode;
-use service_machine::{Cause, Instance, InstanceIntent, InstanceState, Rollout, StopReason};
+use service_machine::{Cause, Instance, InstanceIntent, InstanceState, Rollout, Spec, StopReason};
 
 use super::permits::{self, Permits};
-use super::{Context, Draft, Goal, ProcessStatus, count, disruption, election, sites};
+use super::{Context, Draft, Goal, ProcessStatus, count, disruption, election, prefetch, reload, sites};
 
 pub(super) fn replace(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permits) {
     adopt_equivalent_version(context, draft);
+    reload::observe_reloads(context, draft);
+    prefetch::end_finished(context, draft);
     let Goal::Run(desired) = context.goal else {
         return;
     };
@@ -41,8 +44,12 @@ pub(super) fn replace(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mu
         return;
     };
     let reachable = desired.saturating_sub(sites::awaited_ordinals(context, draft).len());
+    let is_in_place = |id: &u64| !reload::needs_restart(context, &draft.instances[id]);
+    let outdated = stale(context, draft);
+    let only_reloads = !outdated.is_empty() && outdated.iter().all(is_in_place);
     match mode {
         Mode::Rolling => advance_rolling(context, draft, permits, desired, reachable),
+        Mode::BlueGreen if only_reloads => advance_rolling(context, draft, permits, desired, reachable),
         Mode::BlueGreen if stale(context, draft).into_iter().any(|id| context.is_held(id)) => {}
         Mode::BlueGreen => {
             update_offline(context, draft);
@@ -112,21 +119,26 @@ fn begin_group_rollout(context: &Context<'_>, draft: &mut Draft<'_>) {
 fn is_baked(context: &Context<'_>, draft: &mut Draft<'_>, expected: usize) -> bool {
     let serving = draft
         .holders()
-        .filter(|instance| context.is_current(instance) && instance.is_serving());
+        .filter(|instance| context.is_current(instance) && instance.is_serving() && !instance.is_reloading());
     let since_ms = serving.clone().map(|instance| instance.since_ms).max();
     serving.count() >= expected
         && since_ms.is_none_or(|since_ms| draft.has_elapsed(since_ms, context.spec.update.bake_ms()))
 }
 
-/// Moves instances to the desired version without a restart if its launch specification is identical,
+/// Moves instances to the desired version if its template is identical,
 /// and to the desired restart count if that restart has been aborted.
 fn adopt_equivalent_version(context: &Context<'_>, draft: &mut Draft<'_>) {
     let desired = context.input.records.service.version;
     let all = context.input.records;
+    let differs = if context.limits.rollouts {
+        Spec::changes_instance
+    } else {
+        Spec::restarts_instance
+    };
     for instance in draft.instances.values_mut() {
         let is_same = all
             .version(instance.version)
-            .is_some_and(|version| !context.spec.restarts_instance(&version.spec, instance.ordinal));
+            .is_some_and(|version| !differs(context.spec, &version.spec, instance.ordinal));
         if instance.version != desired && is_same {
             instance.version = desired;
         }
@@ -220,6 +232,11 @@ fn advance_rolling(
         update.max_unavailable as usize
     };
     let stale = replacement_order(context, draft);
+    let (reloaded, stale): (Vec<u64>, Vec<u64>) = stale.into_iter().partition(|id| {
+        let instance = &draft.instances[id];
+        !has_no_process(instance) && !reload::needs_restart(context, instance)
+    });
+    reload::begin_next(context, draft, &reloaded, count_unready_current(context, draft));
     if surge > 0 {
         add_surge(context, draft, &stale, reachable);
     }
@@ -264,6 +281,8 @@ fn advance_rolling(
                     "retrying with the desired version",
                 );
             }
+        } else if surge == 0 && !prefetch::has_artifacts(context, draft, id) {
+            break;
         } else {
             disruption::stop_for(context, draft, permits, id, StopReason::Rollout);
             // The primary's turn must not come before that of a replica that had to wait.

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use checker::database::{Database, Loss, Role};
-use service_machine::workload::{Election, PRIMARY, REPLICA, hook};
+use service_machine::workload::{Election, FileTemplate, PRIMARY, REPLICA, hook};
 use service_machine::{GroupId, ServiceRecords, instance_name};
 
 use crate::services::{
@@ -112,6 +112,7 @@ pub struct Process {
     name: String,
     pub group: GroupId,
     pub command: Vec<String>,
+    files: BTreeMap<String, FileTemplate>,
     started_ms: u64,
     /// The term, the action and the primary to follow.
     goal: (u64, RoleAction, u64),
@@ -215,11 +216,13 @@ impl Process {
             name: instance_name(instance),
             group: instance.group_id(),
             command: spec.launch.command.clone(),
+            files: spec.files.clone(),
             started_ms: programs.now_ms,
             probed_ms: programs.now_ms,
             report: ObservedInstance {
                 incarnation: instance.incarnation,
                 process: ProcessStatus::Running { ready: true },
+                applied_version: Some(assignment.version.number),
                 addresses: BTreeMap::from([("main".into(), format!("host-{host}:{}", instance.id))]),
                 ..ObservedInstance::default()
             },
@@ -309,6 +312,7 @@ impl Process {
         if let Some(roles) = roles {
             self.probe(replication.round, roles.failover_after_ms, programs);
         }
+        self.apply_files(assignment, programs);
         let mut progress = self.report.task.take().unwrap_or_default();
         let Some(task) = group.task else { return };
         if progress.id != task.id {
@@ -345,6 +349,21 @@ impl Process {
             }
         }
         self.report.task = Some(progress);
+    }
+
+    /// A file with the content `invalid` makes `reconfigure` fail.
+    fn apply_files(&mut self, assignment: &Assignment<'_>, programs: &mut Programs) {
+        let is_valid = assignment
+            .spec
+            .files
+            .values()
+            .all(|file| file.template != "invalid");
+        if self.files != assignment.spec.files {
+            self.files = assignment.spec.files.clone();
+            programs.record(hook::RECONFIGURE, &self.name);
+        }
+        self.report.applied_version = Some(if is_valid { assignment.version.number } else { 0 });
+        self.report.hook_error = if is_valid { "" } else { "hook reconfigure failed" }.to_owned();
     }
 
     /// Returns whether the goal's hook, if it has one, has succeeded.

@@ -82,7 +82,8 @@ impl Edit<'_, '_> {
     ) -> Result<(), CommandError> {
         let mut plans = self.plans()?.into_iter();
         let open = plans.find(|plan| plan.is_open() && plan.kind().is_rollout());
-        let own = PlanKind::between(old, new).or((from.restarts != to.restarts).then_some(PlanKind::Restart));
+        let own = PlanKind::between(old, new, self.has_rollouts())
+            .or((from.restarts != to.restarts).then_some(PlanKind::Restart));
         // An update that began below cluster version 14 may have no plan yet.
         let is_adopted = open.is_none() && self.is_unproven(old)? && self.is_unproven(new)?;
         let from = DesiredState {

@@ -194,7 +194,13 @@ impl Edit<'_, '_> {
             check_transition(existing, &next)?;
             self.carry_permit(existing, &mut next)?;
             next.job = existing.job;
-            next.since_ms = if old == state { existing.since_ms } else { now_ms };
+            let has_reloaded =
+                state == InstanceState::Ready && existing.is_reloading() && !next.is_reloading();
+            next.since_ms = if old == state && !has_reloaded {
+                existing.since_ms
+            } else {
+                now_ms
+            };
             if old != state {
                 self.record_event(next.id, &format!("{old:?}"), &format!("{state:?}"), &next.text);
             }

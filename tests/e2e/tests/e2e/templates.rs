@@ -94,7 +94,7 @@ async fn rollback_restores_the_files_of_setup() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wrong_checksum_is_rolled_back_to_the_cached_artifact() -> Result<()> {
+async fn wrong_checksum_is_rolled_back_without_a_restart() -> Result<()> {
     let fixture = Fixture::start().await?;
     let field = |url: &str, digest: &str| {
         format!("artifacts = [{{ url = '{url}', sha256 = '{digest}', unpack = true }}]")
@@ -104,7 +104,15 @@ async fn wrong_checksum_is_rolled_back_to_the_cached_artifact() -> Result<()> {
     fixture.apply(&field(&first_url, &first_digest), 0)?;
     fixture.wait_for("greeting", "one").await?;
     std::fs::remove_file(fixture.cluster.dir.path().join("one.tgz"))?;
+    let before = fixture.cli.check("instance list hello -o json", 0, &[])?;
     fixture.apply(&field(&second_url, &"0".repeat(64)), 1)?;
+    let after = fixture.cli.check("instance list hello -o json", 0, &[])?;
+    let starts = |list: &str| -> Vec<String> {
+        let lines = list.lines().filter(|line| line.contains("incarnation"));
+        lines.map(str::to_owned).collect()
+    };
+    assert_eq!(starts(&after), starts(&before), "an instance was stopped");
+    assert!(!starts(&before).is_empty(), "{before}");
     fixture
         .cli
         .check_output("service describe hello", &["two.tgz: wrong checksum"])?;

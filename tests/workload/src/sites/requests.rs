@@ -63,6 +63,7 @@ pub struct OpenPlan {
     pub kind: String,
     pub state: String,
     pub needs_approval: bool,
+    pub lacks_evidence: bool,
     pub reason: String,
 }
 
@@ -89,6 +90,7 @@ pub async fn open_plans(channel: Channel) -> Result<Vec<OpenPlan>, Status> {
     let convert = |plan: v1::ChangePlan| OpenPlan {
         id: plan.id,
         needs_approval: plan.waits_for() == v1::ReasonKind::Approval,
+        lacks_evidence: plan.waits_for() == v1::ReasonKind::NoEvidence,
         kind: plan.kind,
         state: plan.state,
         reason: plan.reason,

@@ -64,7 +64,11 @@ struct Layout<'a> {
 }
 
 fn is_rollout(step: &ChangeStep) -> bool {
-    step.is_gate() || matches!(step.action(), StepAction::Restart | StepAction::Switchover)
+    step.is_gate()
+        || matches!(
+            step.action(),
+            StepAction::Restart | StepAction::Reload | StepAction::Switchover
+        )
 }
 
 fn count(steps: &[ChangeStep], state: StepState) -> usize {

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use planner::services::{
-    HostReport, ObservedDirectory, ObservedInstance, ObservedRole, ObservedTask, ProcessStatus, RoleAction,
+    HostReport, ObservedDirectory, ObservedInstance, ObservedPrefetch, ObservedRole, ObservedTask,
+    ProcessStatus, RoleAction,
 };
 use proto::v1;
 
@@ -143,6 +144,12 @@ fn observe(status: v1::InstanceFact) -> ObservedInstance {
         hook_error: status.hook_error,
         node: status.node,
         zone: status.zone,
+        applied_version: status.applied_version,
+        prefetch: status.prefetch.map(|prefetch| ObservedPrefetch {
+            version: prefetch.version,
+            failures: prefetch.failures,
+            error: prefetch.error,
+        }),
     }
 }
 

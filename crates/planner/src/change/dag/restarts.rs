@@ -93,7 +93,7 @@ impl Dag {
             let mut after = gates[..if waits { gates.len() } else { 0 }].to_vec();
             if member.is_primary && (member.is_ready() || is_demoting) && !member.has_started() {
                 after.extend(&steps[first..]);
-                if is_demoting || shard.can_switch_over(waves.part) {
+                if !waves.reloads && (is_demoting || shard.can_switch_over(waves.part)) {
                     // An operator may have requested one before its time.
                     let is_running = is_demoting && self.are_done(&after);
                     let step = PlanStep::of_instance(
@@ -106,7 +106,11 @@ impl Dag {
             }
             let is_done = member.has_finished() || (has_ended && !member.is_stale);
             let step = PlanStep::of_instance(
-                StepAction::Restart,
+                if waves.reloads {
+                    StepAction::Reload
+                } else {
+                    StepAction::Restart
+                },
                 member.instance,
                 StepState::new(member.has_started(), is_done),
             );

@@ -82,7 +82,7 @@ pub(super) fn read_shards<'a>(
         let compare = || {
             all.part(new, name)
                 .zip(all.part(old, name))
-                .is_none_or(|(new, old)| new.restarts_instance(old, ordinal))
+                .is_none_or(|(new, old)| new.changes_instance(old, ordinal))
         };
         old != new && *cache.entry((old, new, ordinal)).or_insert_with(compare)
     };

@@ -1,6 +1,7 @@
 //! Change plans of services with components. The fixture checks every step against the plan's graph.
 
 mod random;
+mod reload;
 
 use std::collections::BTreeSet;
 

@@ -84,7 +84,13 @@ impl Order {
             return Ok(());
         };
         self.observe(plan.id, target, transition);
-        check_roles(rules, transition, &stopped, target)?;
+        check_roles(
+            rules,
+            transition,
+            &stopped,
+            target,
+            self.past_gate.contains(DATABASE),
+        )?;
         // An instance that is not ready needs no permit, so only its version shows that its step has begun.
         let is_updated = |member: &&Member| {
             member.runs == target
@@ -221,6 +227,7 @@ fn check_roles(
     Transition { before, after, .. }: &Transition<'_>,
     stopped: &[&Member],
     target: (u64, u64),
+    is_past_gate: bool,
 ) -> Result<(), String> {
     for shard in &after.shards {
         let Some(primary) = after.member(shard.primary) else {
@@ -244,9 +251,10 @@ fn check_roles(
             .any(|old| old.primary == primary.id && old.is_handing_over);
         // A primary that has a permit is restarted for an eviction, and not as a step.
         let begins = shard.is_handing_over && !was_handing_over && primary.permit.is_none();
-        // A restart that joins an unfinished update leaves a primary that has the new version in its wave.
-        let is_exposed =
-            primary.runs.0 == target.0 && before.members.iter().any(|member| member.runs.0 != target.0);
+        // A restart that joins an unfinished update leaves a primary that has the new version in the first wave.
+        let is_exposed = !is_past_gate
+            && primary.runs.0 == target.0
+            && before.members.iter().any(|member| member.runs.0 != target.0);
         if begins
             && !is_exposed
             && !must_yield(rules, before, primary)

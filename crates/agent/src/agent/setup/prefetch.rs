@@ -1,0 +1,86 @@
+//! Downloads the artifacts of an instance's next version into the service's cache, while the instance keeps running.
+
+use proto::v1::{Prefetch, PrefetchStatus};
+use tokio::time::sleep;
+use types::limits::SERVICE_TEXT_BYTES;
+
+use super::{Job, Work};
+use crate::agent::{Agent, RETRY_DELAY};
+use crate::cancel::Cancellation;
+use crate::disk::PrepareError;
+use crate::service::Instance;
+
+impl Agent {
+    /// Returns the download that the service's assignments ask for. That of the newest version wins.
+    pub(super) fn requested_prefetch(&self, space: u32) -> Option<&Prefetch> {
+        let instances = self.services.get(&space)?.instances.values();
+        let requests = instances.filter_map(|instance| instance.assignment.as_ref()?.prefetch.as_ref());
+        requests.max_by_key(|prefetch| prefetch.version)
+    }
+
+    pub(in crate::agent) fn prefetch_status(
+        &self,
+        space: u32,
+        instance: &Instance,
+    ) -> Option<PrefetchStatus> {
+        let requested = instance.assignment.as_ref()?.prefetch.as_ref()?;
+        let (done, status) = self.setups.prefetched.get(&space)?;
+        (done == requested).then(|| status.clone())
+    }
+
+    pub(super) fn start_prefetch(&mut self, space: u32) {
+        let requested = self.requested_prefetch(space).cloned();
+        let last = self.setups.prefetched.get(&space);
+        let last = last.filter(|(done, _)| Some(done) == requested.as_ref());
+        let failures = last.map(|(_, status)| status.failures);
+        if failures.is_none() {
+            self.setups.prefetched.remove(&space);
+        }
+        let Some(prefetch) = requested.filter(|_| failures != Some(0)) else {
+            return;
+        };
+        let (guard, cancellation) = Cancellation::new();
+        let artifacts = self.artifacts.clone();
+        let cache = self.store.templates(space).artifacts();
+        let files = prefetch.artifacts.clone();
+        let download = async move {
+            cancellation
+                .run(sleep(RETRY_DELAY * failures.unwrap_or(0).min(30)))
+                .await?;
+            artifacts.prefetch(&files, &cache, &cancellation).await
+        };
+        let job = Job {
+            work: Work::Prefetch(prefetch),
+            guard: Some(guard),
+            _task: self.spawn_setup_job(space, download),
+        };
+        self.setups.jobs.insert(space, job);
+    }
+
+    pub(super) fn finish_prefetch(
+        &mut self,
+        space: u32,
+        prefetch: Prefetch,
+        outcome: Result<(), PrepareError>,
+    ) {
+        let earlier = self
+            .setups
+            .prefetched
+            .get(&space)
+            .map_or(0, |(_, status)| status.failures);
+        let mut status = PrefetchStatus {
+            version: prefetch.version,
+            ..PrefetchStatus::default()
+        };
+        match outcome {
+            // A full disk is no fault of the version. The start is then refused, and can go to another host.
+            Ok(()) | Err(PrepareError::DiskFull(_)) => {}
+            Err(PrepareError::Failed(error)) => {
+                tracing::warn!(space, error, "failed to download the next version's artifacts");
+                status.failures = earlier.saturating_add(1);
+                status.error = error[..error.floor_char_boundary(SERVICE_TEXT_BYTES)].to_owned();
+            }
+        }
+        self.setups.prefetched.insert(space, (prefetch, status));
+    }
+}

@@ -1,0 +1,68 @@
+//! Changes of files and hooks, which restart nothing.
+
+use service_machine::Spec;
+use service_machine::change::{PlanControl, PlanState};
+use service_machine::workload::{FileTemplate, hook};
+
+use super::{finish, running, until_approval, updated, waved};
+use crate::change::tests::{control, last_plan};
+use crate::components::tests::world::apply;
+
+fn configured(content: &str, waves: &[&str]) -> Spec {
+    let mut spec = waved(1, 3, "first", waves);
+    let db = &mut spec.components[0].spec;
+    let file = FileTemplate {
+        template: content.to_owned(),
+        restart: false,
+    };
+    db.files.insert("db.conf".to_owned(), file);
+    db.hooks
+        .insert(hook::RECONFIGURE.to_owned(), db.hooks[hook::FENCE].clone());
+    spec
+}
+
+#[test]
+fn changed_file_waits_for_the_approval_and_reaches_the_primary_last() {
+    let mut world = running(&configured("old", &[]));
+    world.commit(apply(configured("new", &["1 instances", "approve rest"])));
+    until_approval(&mut world);
+    assert_eq!(world.journal(&[hook::RECONFIGURE]), ["reconfigure db-0-2"]);
+    world.commit(control(PlanControl::Approve));
+    finish(&mut world);
+    assert_eq!(
+        world.journal(&[hook::RECONFIGURE, "stop", hook::PROMOTE]),
+        ["reconfigure db-0-2", "reconfigure db-0-1", "reconfigure db-0-0"]
+    );
+}
+
+#[test]
+fn changed_hook_waits_for_the_approval() {
+    let mut world = running(&configured("old", &[]));
+    let mut spec = configured("old", &["1 instances", "approve rest"]);
+    spec.components[0]
+        .spec
+        .hooks
+        .get_mut(hook::FOLLOW)
+        .unwrap()
+        .command
+        .push("--new".to_owned());
+    world.commit(apply(spec));
+    until_approval(&mut world);
+    assert_eq!(updated(&world).len(), 1);
+    assert_eq!(world.records.service.status.last_good, 1);
+}
+
+#[test]
+fn rejected_file_reaches_one_instance_and_is_rolled_back() {
+    let mut world = running(&configured("old", &[]));
+    world.commit(apply(configured("invalid", &[])));
+    let id = last_plan(&world.records).id;
+    world.until(|world| world.records.service.version != 2);
+    world.settle();
+    let failed = world.records.plans.iter().find(|plan| plan.id == id).unwrap();
+    assert_eq!(failed.state(), PlanState::Failed);
+    assert_eq!(
+        world.journal(&[hook::RECONFIGURE, "stop"]),
+        ["reconfigure db-0-2", "reconfigure db-0-2"]
+    );
+}
