@@ -28,7 +28,8 @@ const MAX_HELD: usize = 16 * 1024;
 
 const UNKNOWN: Denial = Denial::Undecided("this node has not yet received the access policy");
 const STALE: Denial = Denial::Undecided(
-    "this node cannot confirm its copy of the access policy with the meta partition's leader; use another node",
+    "this node cannot confirm its copy of the access policy with the meta partition's leader; use another node, \
+     or run `holdfast status` with an administrator's client certificate",
 );
 /// A client reconnects after this, and is then denied only what it has lost.
 const NARROWED: Denial = Denial::Undecided("the caller's permissions have changed; reconnect");
@@ -174,6 +175,9 @@ impl Call {
         match &state.lost {
             Some(denial) => Err(denial.clone()),
             None if grants.is_controller() => Ok(grants.clone()),
+            None if self.arrival.rule.shows_health && grants.is_certified_administrator() => {
+                Ok(grants.clone())
+            }
             None if grants.is_restricted && !is_trusted => Err(STALE),
             None if !is_known && !is_diagnostic() => Err(UNKNOWN),
             None => Ok(grants.clone()),

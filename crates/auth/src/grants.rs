@@ -91,6 +91,14 @@ impl Grants {
             .is_ok_and(|principal| principal.kind == PrincipalKind::Controller)
     }
 
+    /// Whether the caller has a client certificate with which it may change the policy.
+    pub(crate) fn is_certified_administrator(&self) -> bool {
+        let permission = Permission::everywhere(Verb::Write, Resource::Access);
+        self.principal.as_ref().is_ok_and(|principal| {
+            principal.kind == PrincipalKind::Certificate && self.policy.allows(principal, &permission)
+        })
+    }
+
     /// Checks a requirement.
     pub fn check(&self, requirement: &Requirement) -> Result<(), Denial> {
         let applies = match requirement {

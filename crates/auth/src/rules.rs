@@ -74,6 +74,8 @@ pub(crate) struct Rule {
     pub(crate) is_rate_limited: bool,
     /// Whether a node serves it before it has received the cluster map.
     pub(crate) is_diagnostic: bool,
+    /// Whether a node that cannot confirm its policy serves it to the client certificate of a last known administrator.
+    pub(crate) shows_health: bool,
 }
 
 impl Rule {
@@ -118,6 +120,14 @@ impl Rule {
         Rule {
             describe: Some(Box::new(describe)),
             ..Rule::open(method)
+        }
+    }
+
+    /// Marks a method that reveals only the health of nodes and Raft groups.
+    fn showing_health(self) -> Rule {
+        Rule {
+            shows_health: true,
+            ..self
         }
     }
 

@@ -49,6 +49,11 @@ pub(crate) async fn run(context: &mut Context, mut head: Parts, body: Body, next
             next.run(Request::from_parts(head, Body::empty())).await
         }
         Ok(false) => login::form(context, &context.here.to_string(), None).into_response(),
+        Err(status) if status.code() == tonic::Code::Unavailable && head.method == Method::GET => {
+            crate::pages::cluster::without_quorum(context, status)
+                .await
+                .into_response()
+        }
         Err(status) => Page::from(status).into_response(),
     }
 }

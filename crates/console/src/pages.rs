@@ -2,7 +2,7 @@
 
 mod audit;
 mod changes;
-mod cluster;
+pub(crate) mod cluster;
 mod entities;
 mod escape;
 mod hosts;

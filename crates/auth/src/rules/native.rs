@@ -69,13 +69,18 @@ fn on_namespace(verb: Verb, name: &str, detail: &str) -> Demand {
 }
 
 fn cluster() -> Vec<Rule> {
-    let mut rules = reads(Cluster, &["ListNodes", "ListPartitions", "CheckConsistency"]);
+    let mut rules = reads(Cluster, &["CheckConsistency"]);
+    rules.extend(
+        reads(Cluster, &["ListNodes", "ListPartitions"])
+            .into_iter()
+            .map(Rule::showing_health),
+    );
     // Agents discover the controllers in the map.
     let read_map = || Requirement::PermissionOrAgent(Permission::everywhere(Read, Cluster));
     rules.extend([
         Rule {
             is_diagnostic: true,
-            ..Rule::requiring("Status", Requirement::AnyRole)
+            ..Rule::requiring("Status", Requirement::AnyRole).showing_health()
         },
         Rule::requiring("OpenSession", Requirement::AnyRole),
         Rule::requiring("GetMap", read_map()),

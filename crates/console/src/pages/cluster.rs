@@ -61,23 +61,24 @@ async fn load(
     Ok((nodes.into_inner().nodes, partitions.into_inner().partitions))
 }
 
+const NODE_HEADINGS: [&str; 9] = [
+    ">ID",
+    "Name",
+    "Health",
+    "State",
+    ">Leaders",
+    ">Replicas",
+    "Client address",
+    "Last heard",
+    "",
+];
+
 async fn cluster(context: Context) -> PageResult {
     let (mut nodes, partitions) = load(&context, Vec::new()).await?;
     nodes.retain(|node| node.state() != v1::NodeState::Removed);
     let can_drain = context.can(Verb::Write, Resource::Cluster, "", "").await;
-    let headings = [
-        ">ID",
-        "Name",
-        "Health",
-        "State",
-        ">Leaders",
-        ">Replicas",
-        "Client address",
-        "Last heard",
-        "",
-    ];
     let body = html! {
-        (ui::card("Nodes", ui::table(&headings, html! { @for node in &nodes { (node_row(&context, node, can_drain)) } })))
+        (ui::card("Nodes", ui::table(&NODE_HEADINGS, html! { @for node in &nodes { (node_row(&context, node, can_drain)) } })))
         (ui::card("Partitions", grid::grid(&context, &nodes, &partitions)))
         (grid::moves_and_lag(&context, &nodes, &partitions))
     };
@@ -87,6 +88,25 @@ async fn cluster(context: Context) -> PageResult {
         }
     };
     Ok(Page::new("Cluster", body).toolbar(toolbar))
+}
+
+/// What replaces every page while this node cannot decide who the visitor is: its own view of the cluster's health, if the
+/// gate lets the visitor's client certificate see that.
+pub(crate) async fn without_quorum(context: &Context, cause: tonic::Status) -> Page {
+    let mut context = context.clone();
+    context.api.authorization = None;
+    let Ok((mut nodes, partitions)) = load(&context, Vec::new()).await else {
+        return cause.into();
+    };
+    nodes.retain(|node| node.state() != v1::NodeState::Removed);
+    let body = html! {
+        div .card.error-page {
+            p { "This controller cannot reach a quorum, so it shows only its own view of the nodes and partitions." }
+        }
+        (ui::card("Nodes", ui::table(&NODE_HEADINGS, html! { @for node in &nodes { (node_row(&context, node, false)) } })))
+        (ui::card("Partitions", grid::grid(&context, &nodes, &partitions)))
+    };
+    Page::new("No quorum", body)
 }
 
 /// The state of a node in this controller's failure detector.

@@ -422,6 +422,13 @@ async fn stale_nodes_stop_serving(cluster: &Cluster) -> Result<()> {
         status.code() == Code::Unavailable && status.message().contains("cannot confirm"),
         "{status}"
     );
+    // Only an administrator can still diagnose the outage.
+    admin.cli(cluster, 0)?.check("status", 0, &["no leader"])?;
+
+    cluster
+        .user("support")?
+        .cli(cluster, 0)?
+        .check("--timeout 2s status", 3, &[])?;
     cluster.signal(2, libc::SIGCONT)?;
     assert_never_served(cluster, &token, 2).await?;
     cluster.signal(1, libc::SIGCONT)?;
