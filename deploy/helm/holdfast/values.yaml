@@ -72,8 +72,12 @@ webhook:
   # Anyone who can call the webhook can restart instances, so one of the next three settings is required.
   # A Secret whose ca.crt verifies the API server's client certificate.
   clientCASecret: ""
-  # The API server's addresses. A NetworkPolicy admits only those.
+  # The API server's addresses. A NetworkPolicy admits only those, and tunnelPods.
   allowedCIDRs: []
+  # The Pods through which a managed API server reaches the cluster, on GKE and on AKS. Its calls have their addresses.
+  tunnelPods:
+    - { namespace: kube-system, labels: { k8s-app: konnectivity-agent } }
+    - { namespace: kube-system, labels: { app: konnectivity-agent } }
   allowUnauthenticated: false
   # With clientCASecret, the accepted common names. Set them if that CA also signs other certificates.
   clientNames: []

@@ -66,7 +66,7 @@ spec:
   ports: [{ name: https, port: 443, targetPort: https }]
 ---
 {{ include "holdfast.disruptionBudget" $part }}
-{{- with $values.allowedCIDRs }}
+{{- if $values.allowedCIDRs }}
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -79,8 +79,14 @@ spec:
     - ports: [{ port: http }]
     - ports: [{ port: https }]
       from:
-        {{- range . }}
+        {{- range $values.allowedCIDRs }}
         - ipBlock: { cidr: {{ quote . }} }
+        {{- end }}
+        {{- range $values.tunnelPods }}
+        - namespaceSelector:
+            matchLabels: { kubernetes.io/metadata.name: {{ quote .namespace }} }
+          podSelector:
+            matchLabels: {{- toYaml .labels | nindent 14 }}
         {{- end }}
 {{- end }}
 {{- end }}
