@@ -47,7 +47,8 @@ def render() -> list[str]:
         text = " ".join(re.findall(r"^///(.*)", comment, re.MULTILINE))
         if text:
             without_links = re.sub(r"\[(`[^`]+`)\]", r"\1", text)
-            rows.append((f"`{name}`", readable(name, evaluate(name, expressions)), without_links))
+            ends = [evaluate(name, {**expressions, name: end}) for end in expressions[name].split("..=")]
+            rows.append((f"`{name}`", " to ".join(readable(name, end) for end in ends), without_links))
     if not rows:
         raise SourceError(f"{SOURCE} have no documented constants")
     return [

@@ -86,9 +86,10 @@ class StatefulMethods(Transport):
         shard: int | None = None,
         role: str = "",
         namespace: str = "default",
+        include_unknown: bool = False,
     ) -> Generator[pb.EndpointsChange, None, None]:
         """Like `watch_endpoints`, for one component, shard or role (`primary` or `replica`)."""
-        service = pb.WatchEndpointsRequest(namespace=namespace, name=name)
+        service = pb.WatchEndpointsRequest(namespace=namespace, name=name, include_unknown=include_unknown)
         request = stateful_pb2.WatchGroupEndpointsRequest(
             service=service, component=component, shard=shard, role=role
         )

@@ -369,10 +369,13 @@ class Client(
     # Endpoints
 
     def watch_endpoints(
-        self, name: str, *, namespace: str = "default"
+        self, name: str, *, namespace: str = "default", include_unknown: bool = False
     ) -> Generator[pb.EndpointsChange, None, None]:
-        """Yields all endpoints of a service, then deltas. A change with `whole` set is a full list."""
-        request = pb.WatchEndpointsRequest(namespace=namespace, name=name)
+        """Yields all endpoints of a service, then deltas. A change with `whole` set is a full list.
+
+        With `include_unknown`, instances whose host is lost stay listed, marked as `unknown`.
+        """
+        request = pb.WatchEndpointsRequest(namespace=namespace, name=name, include_unknown=include_unknown)
         yield from self._watch_endpoints("Endpoints.Watch", request, request)
 
     # Agents

@@ -12,11 +12,14 @@ mod admission;
 mod context;
 mod events;
 mod job;
+mod leases;
 mod reconcile;
 mod report;
+mod restarts;
 mod sandboxes;
 mod secrets;
 mod setup;
+mod shutdown;
 mod volumes;
 mod watchers;
 
@@ -31,7 +34,7 @@ use proto::v1::HostHello;
 use proto::v1::to_host::What;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tonic::{Request, Status};
 use types::limits::HOST_LAUNCHES;
 
@@ -43,6 +46,8 @@ use crate::disk::PrepareError;
 use crate::drivers::{Backends, Drivers};
 use crate::environment::HostEnvironment;
 use crate::error::Error;
+use crate::exec::table;
+use crate::exec::watchdog::Watchdog;
 use crate::group::GroupStatus;
 use crate::links::{self, AttachedVolumes, ControllerLinks};
 use crate::monitor::{Monitor, StatusReports};
@@ -55,6 +60,7 @@ use crate::step::{ObservedState, Step};
 use crate::store::{LoadedState, Store};
 use crate::task::ScopedTask;
 use crate::utilization;
+use leases::Leases;
 use sandboxes::SandboxState;
 use setup::Setups;
 use volumes::{Measurement, Target, Volumes};
@@ -130,6 +136,7 @@ pub enum Event {
 }
 
 /// The state of an instance that is kept only in memory.
+#[derive(Default)]
 struct RuntimeState {
     observed: ObservedState,
     /// Whether a step is in flight.
@@ -148,23 +155,18 @@ struct RuntimeState {
     is_idle: bool,
     /// Set after a failed step. No step is attempted before this time.
     retry_at: Option<Instant>,
+    /// The end of the backoff before the agent's next attempt.
+    restart_at: Option<Instant>,
+    ready_since: Option<Instant>,
 }
 
-impl Default for RuntimeState {
-    fn default() -> RuntimeState {
-        RuntimeState {
-            observed: ObservedState::Unknown,
-            is_busy: false,
-            changed_iteration: 0,
-            launched: None,
-            admitted: None,
-            watchers: None,
-            sandbox: None,
-            draining_since: None,
-            is_idle: false,
-            retry_at: None,
-        }
-    }
+/// Why an agent stops.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stop {
+    /// Only the agent stops. Its instances keep running.
+    Agent,
+    /// The host shuts down, so the instances are drained and stopped first.
+    Host,
 }
 
 struct Agent {
@@ -198,8 +200,15 @@ struct Agent {
     dirty: BTreeSet<u32>,
     /// Services with changes that are not yet persisted.
     unsaved: BTreeSet<u32>,
-    /// Services that have instances here but no assignments, and when they were first found.
-    orphaned: BTreeMap<u32, Instant>,
+    /// Services that have instances here but no assignments. Those keep running until a controller says what they are.
+    orphaned: BTreeSet<u32>,
+    /// Services whose assignments this process has received.
+    confirmed: BTreeSet<u32>,
+    leases: Leases,
+    boot_id: String,
+    started_at: Instant,
+    /// Since when the host has been shutting down.
+    shutdown: Option<Instant>,
     /// Drivers with a poll in flight.
     polling: BTreeSet<String>,
     iteration: u64,
@@ -217,7 +226,7 @@ pub async fn run(
     env: Env,
     monitor: Monitor,
     backends: impl FnOnce(&Config, &Store, u64, &Env) -> Result<Backends, Error>,
-    stop: impl Future<Output = ()>,
+    stop: impl Future<Output = Stop>,
 ) -> Result<(), Error> {
     let errors = config.validate();
     if !errors.is_empty() {
@@ -289,12 +298,17 @@ impl Agent {
             .services
             .iter()
             .filter(|(_, service)| !service.is_assigned());
-        let orphaned = orphaned.map(|(space, _)| (*space, Instant::now())).collect();
+        let orphaned = orphaned.map(|(space, _)| *space).collect();
         let services = loaded.services.iter();
         let instances =
             services.flat_map(|(space, service)| service.instances.keys().map(|id| (*space, *id)));
         Agent {
-            secrets: SecretStore::open(client.clone(), loaded.host.uid, instances),
+            secrets: SecretStore::open(client.clone(), loaded.host.uid, &config, instances),
+            leases: Leases::new(Watchdog::new(store.root().to_owned(), config.watchdog.clone())),
+            confirmed: BTreeSet::new(),
+            boot_id: table::boot_id(),
+            started_at: Instant::now(),
+            shutdown: None,
             fetching: BTreeSet::new(),
             host_environment: HostEnvironment::new(&config),
             artifacts: Artifacts::new(config.download_stall_timeout, env.blocking),
@@ -328,15 +342,22 @@ impl Agent {
         }
     }
 
-    async fn event_loop(mut self, mut incoming: mpsc::Receiver<Event>, stop: impl Future<Output = ()>) {
+    async fn event_loop(mut self, mut incoming: mpsc::Receiver<Event>, stop: impl Future<Output = Stop>) {
         let mut polls = interval(self.config.poll_interval);
         polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut batch = Vec::new();
         tokio::pin!(stop);
-        loop {
+        while !self.has_shut_down() {
             tokio::select! {
                 biased;
-                () = &mut stop => break,
+                reason = &mut stop, if self.shutdown.is_none() => match reason {
+                    Stop::Agent => break,
+                    Stop::Host => {
+                        tracing::info!("the host is shutting down; stopping its instances");
+                        self.shutdown = Some(Instant::now());
+                        polls.reset_immediately();
+                    }
+                },
                 _ = polls.tick() => self.poll_drivers(),
                 _ = incoming.recv_many(&mut batch, EVENT_QUEUE_SIZE) => {
                     self.iteration += 1;
@@ -344,6 +365,10 @@ impl Agent {
                     self.reconcile().await;
                 }
             }
+        }
+        if self.shutdown.is_some() {
+            // The last reports let controllers replace a primary that could not hand over.
+            sleep(self.config.poll_interval).await;
         }
         let in_flight = self.launches.acquire_many(HOST_LAUNCHES as u32);
         if timeout(SHUTDOWN_TIMEOUT, in_flight).await.is_err() {
@@ -386,11 +411,12 @@ impl Agent {
     fn draining(&mut self) -> BTreeMap<String, Vec<Draining>> {
         let mut all: BTreeMap<String, Vec<Draining>> = BTreeMap::new();
         for ((space, id), live) in &mut self.runtime {
-            let instance = self
-                .services
-                .get(space)
-                .and_then(|service| service.instances.get(id));
+            let service = self.services.get(space);
+            let instance = service.and_then(|service| service.instances.get(id));
+            let leaving = service.zip(instance).filter(|_| self.shutdown.is_some());
             let port = instance.and_then(Instance::drain_port);
+            let port = port
+                .or_else(|| leaving.and_then(|(service, instance)| shutdown::drain_port(service, instance)));
             let (Some(instance), Some(port), ObservedState::Running(start)) =
                 (instance, port, &live.observed)
             else {
@@ -422,6 +448,10 @@ impl Agent {
 
     fn instance(&self, (space, id): InstanceKey) -> Option<&Instance> {
         self.services.get(&space)?.instances.get(&id)
+    }
+
+    fn instance_mut(&mut self, (space, id): InstanceKey) -> Option<&mut Instance> {
+        self.services.get_mut(&space)?.instances.get_mut(&id)
     }
 
     fn hello(&self) -> HostHello {

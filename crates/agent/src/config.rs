@@ -59,9 +59,12 @@ pub struct Config {
     pub rotated_logs: u32,
     /// How often drivers are polled. A shorter interval detects exits sooner and costs more. Default: 500 ms.
     pub poll_interval: Duration,
-    /// How long instances of a service without assignments keep running. A controller that has not been
-    /// reached yet may still claim them. Default: one minute.
-    pub orphan_grace: Duration,
+    /// Whether the instances' secrets are kept in the data directory, so that they restart after a reboot without a
+    /// controller. Default: true.
+    pub secrets_on_disk: bool,
+    /// A command that calls [`crate::run_watchdog`] for its working directory. Default: none, so that instances with
+    /// `on_disconnect` do not start.
+    pub watchdog: Vec<String>,
     /// How long the source of an artifact may send nothing before the start fails. Default: one minute.
     pub download_stall_timeout: Duration,
 }
@@ -87,7 +90,8 @@ impl Default for Config {
             log_bytes: 16 * 1024 * 1024,
             rotated_logs: 4,
             poll_interval: Duration::from_millis(500),
-            orphan_grace: Duration::from_secs(60),
+            secrets_on_disk: true,
+            watchdog: Vec::new(),
             download_stall_timeout: Duration::from_secs(60),
         }
     }

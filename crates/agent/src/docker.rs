@@ -103,7 +103,7 @@ impl DockerDriver {
                 },
             },
             engine: Engine::new(socket),
-            epoch: EpochFence::open(dir)?,
+            epoch: EpochFence::open(dir),
             env: env.clone(),
         });
         let slots = records.into_iter().map(|(_, record)| {
@@ -227,6 +227,8 @@ impl DockerState {
         slot: &watch::Sender<StartRecord>,
     ) -> Result<(), Status> {
         let mut record = StartRecord::new(start, request);
+        let home = record.home.clone();
+        record.log_offset = self.env.blocking.run(move || log::end(home.as_ref())).await?;
         let name = self.host.name(&record);
         let failure = match self.prepare(request, &record).await {
             Err(reason) => reason,
@@ -359,10 +361,11 @@ impl DockerState {
             if !is_running {
                 let exit = describe_exit(&state, record.memory_limit);
                 let home = record.home.clone();
+                let offset = record.log_offset;
                 record.text = self
                     .env
                     .blocking
-                    .run(move || log::with_last_line(exit, home.as_ref()))
+                    .run(move || log::with_last_line(exit, home.as_ref(), offset))
                     .await?;
                 break;
             }

@@ -8,6 +8,7 @@ use crate::config::Config;
 use crate::expand::expand_value;
 use crate::group::topology::Topology;
 use crate::service::{Instance, Service};
+use crate::start::StartId;
 use crate::store::{FILES, InstancePaths, TOPOLOGY};
 use crate::variables::{Environment, variable_suffix};
 
@@ -102,7 +103,10 @@ pub fn environment(
     set("HOLDFAST_SERVICE", service.name.clone());
     set("HOLDFAST_INSTANCE", order.instance.to_string());
     set("HOLDFAST_ORDINAL", order.ordinal.to_string());
-    set("HOLDFAST_INCARNATION", order.incarnation.to_string());
+    set(
+        "HOLDFAST_INCARNATION",
+        StartId(instance.start).incarnation().to_string(),
+    );
     set("HOLDFAST_VERSION", order.version.to_string());
     set("HOLDFAST_HOST", host.host.clone());
     set("HOLDFAST_ADDRESS", host.address.clone());

@@ -17,6 +17,11 @@ pub enum Error {
     /// twice.
     #[error(transparent)]
     File(#[from] FileError),
+    /// Neither copy of the host's id can be read.
+    #[error(
+        "cannot read the host's id; restore that file, or remove it to register as a new host, whose instances start without their data"
+    )]
+    Identity(#[source] FileError),
     /// The controller addresses or the credentials are invalid.
     #[error("invalid controller addresses or credentials")]
     Controllers(#[source] holdfast_client::Error),

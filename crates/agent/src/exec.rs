@@ -23,6 +23,7 @@ pub(crate) mod sockets;
 pub(crate) mod spawn;
 pub(crate) mod table;
 pub(crate) mod user;
+pub(crate) mod watchdog;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -109,7 +110,7 @@ impl ExecDriver {
             logs,
             parent_cgroup,
             has_cgroups: cgroups,
-            epoch: EpochFence::open(dir)?,
+            epoch: EpochFence::open(dir),
             slots: Mutex::new(records.into_iter().map(|(_, record)| slot(record)).collect()),
             swept: Mutex::new(Instant::now()),
         };

@@ -11,6 +11,7 @@ use xxhash_rust::xxh3::xxh3_64;
 const HASH_BYTES: usize = 8;
 /// Extension of a file that is still being written.
 const TEMP_EXTENSION: &str = "new";
+const CORRUPT_EXTENSION: &str = "corrupt";
 
 /// Failure to read or write one of the agent's files.
 #[derive(Debug, thiserror::Error)]
@@ -42,17 +43,23 @@ pub fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) 
 
 /// Atomically and durably writes a message to `path`.
 pub fn write(path: &Path, message: &impl Message) -> Result<(), FileError> {
+    replace(path, message, File::sync_all).map_err(io_error("write", path))?;
+    sync_parent(path)
+}
+
+/// Atomically writes a message that need not survive a power failure.
+pub fn write_unsynced(path: &Path, message: &impl Message) -> io::Result<()> {
+    replace(path, message, |_| Ok(()))
+}
+
+fn replace(path: &Path, message: &impl Message, sync: fn(&File) -> io::Result<()>) -> io::Result<()> {
     let body = message.encode_to_vec();
     let temporary = path.with_extension(TEMP_EXTENSION);
-    let written = File::create(&temporary).and_then(|mut file| {
-        file.write_all(&xxh3_64(&body).to_le_bytes())?;
-        file.write_all(&body)?;
-        file.sync_all()
-    });
-    written
-        .and_then(|()| fs::rename(&temporary, path))
-        .map_err(io_error("write", path))?;
-    sync_parent(path)
+    let mut file = File::create(&temporary)?;
+    file.write_all(&xxh3_64(&body).to_le_bytes())?;
+    file.write_all(&body)?;
+    sync(&file)?;
+    fs::rename(&temporary, path)
 }
 
 /// Reads a message. Returns `None` if the file does not exist.
@@ -70,7 +77,23 @@ pub fn read<M: Message + Default>(path: &Path) -> Result<Option<M>, FileError> {
     M::decode(body).map(Some).map_err(|_| corrupt())
 }
 
-/// Reads all messages in a directory, with their file names. Creates the directory if it is missing.
+/// Like [`read`], but a file that cannot be read counts as missing, so that it harms only what it describes. A corrupt one
+/// is kept under another name.
+pub fn read_or_set_aside<M: Message + Default>(path: &Path) -> Option<M> {
+    read(path).unwrap_or_else(|error| {
+        if matches!(error, FileError::Corrupt(_)) {
+            let _ = fs::rename(path, path.with_extension(CORRUPT_EXTENSION));
+        }
+        let error = holdfast_client::chain(&error);
+        tracing::error!(
+            error,
+            "ignoring a record; running instances are adopted, and a controller resends their assignments"
+        );
+        None
+    })
+}
+
+/// Reads all readable messages in a directory, with their file names. Creates the directory if it is missing.
 pub fn read_all<M: Message + Default>(dir: &Path) -> Result<Vec<(String, M)>, FileError> {
     fs::create_dir_all(dir).map_err(io_error("create", dir))?;
     let mut all = Vec::new();
@@ -81,7 +104,7 @@ pub fn read_all<M: Message + Default>(dir: &Path) -> Result<Vec<(String, M)>, Fi
             .and_then(|name| name.to_str())
             .unwrap_or_default();
         if path.extension().is_none()
-            && let Some(message) = read(&path)?
+            && let Some(message) = read_or_set_aside(&path)
         {
             all.push((name.to_owned(), message));
         }

@@ -21,6 +21,7 @@ mod publisher;
 mod role;
 pub mod supervisor;
 pub mod topology;
+mod witness;
 
 use std::time::Duration;
 

@@ -32,8 +32,8 @@
 //! **Roles are desired state.** For a member of a group, the agent probes the role, runs hooks until the
 //! probe agrees with the assignment, and keeps the topology and rendered files up to date (`group`).
 //!
-//! **Static stability.** Without controllers, the agent keeps its last assignments. Instances also outlive
-//! the agent, so a systemd unit needs `KillMode=process`. The exit status of an instance started by an
+//! **Static stability.** Without controllers, the agent keeps its last assignments, and restarts the
+//! instances that exit (`attempts`). Instances also outlive the agent, so a systemd unit needs `KillMode=process`. The exit status of an instance started by an
 //! earlier agent process is not available.
 //!
 //! Drivers start and stop instances. The built-in `exec` driver runs local processes. External drivers serve
@@ -42,6 +42,7 @@
 
 mod agent;
 mod artifact;
+mod attempts;
 mod backup;
 mod cancel;
 mod command;
@@ -77,6 +78,7 @@ mod utilization;
 mod variables;
 mod volume;
 
+pub use agent::Stop;
 pub use command::CommandSpec;
 pub use command_runner::{CommandRunner, OutputSink};
 pub use config::Config;
@@ -84,6 +86,7 @@ pub use docker::DockerDriver;
 pub use drivers::{Drivers, RemoteDriver};
 pub use error::Error;
 pub use exec::sockets::parse_busy_ports;
+pub use exec::watchdog::run as run_watchdog;
 pub use exec::{ExecDriver, LogRotation};
 pub use files::FileError;
 pub use monitor::Monitor;

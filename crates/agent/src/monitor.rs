@@ -25,6 +25,7 @@ pub struct Monitor {
     pub(crate) controllers: Gauge,
     pub(crate) controllers_attached: Gauge,
     pub(crate) launches: Counter,
+    pub(crate) restarts: Counter,
     pub(crate) step_failures: Counter,
     pub(crate) probe_failures: Counter,
     pub(crate) role_probe_failures: Counter,
@@ -43,6 +44,8 @@ impl Monitor {
         registry.register("controllers_attached", help, self.controllers_attached.clone());
         let help = "Number of instance launches, whether or not the program started";
         registry.register("launches", help, self.launches.clone());
+        let help = "Number of times that the agent has restarted an instance that had ended";
+        registry.register("restarts", help, self.restarts.clone());
         let help = "Number of launches, stops and removals that failed and were retried";
         registry.register("step_failures", help, self.step_failures.clone());
         let help = "Number of failed readiness checks";
@@ -113,8 +116,9 @@ fn state(instance: &InstanceFact) -> &'static str {
         ProcessState::ProcessRunning if instance.ready => "ready",
         ProcessState::ProcessRunning => "not_ready",
         ProcessState::ProcessStopped => "stopped",
-        ProcessState::ProcessEnded | ProcessState::ProcessNotStarted | ProcessState::ProcessRefused => {
-            "failed"
-        }
+        ProcessState::ProcessRestarting
+        | ProcessState::ProcessEnded
+        | ProcessState::ProcessNotStarted
+        | ProcessState::ProcessRefused => "failed",
     }
 }

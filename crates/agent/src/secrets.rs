@@ -6,16 +6,15 @@
 //! ```text
 //! memory                            the values
 //! /dev/shm/holdfast-OWNER-SPACE-ID  a copy for the next agent process, which may find no controller
-//! DATA/secrets/SPACE-ID/values/     the secrets that the instance wants as files, by variable
+//! DATA/secret-values/SPACE-ID       a copy for the next boot, unless `secrets_on_disk` is off
+//! DATA/secrets/SPACE-ID/values/      the secrets that the instance wants as files, by variable
 //! DATA/secrets/SPACE-ID/group/      its rendered files, which can contain values
 //! ```
-//!
-//! The copy is lost in a reboot, but so are the instances, and only a controller starts them again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, OpenOptions, Permissions};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -25,6 +24,7 @@ use prost::Message;
 use proto::v1::{ResolveSecretsRequest, SecretRef};
 use rustix::fs::OFlags;
 
+use crate::config::Config;
 use crate::exec::{marker, user};
 use crate::redact::Redactor;
 use crate::service::Instance;
@@ -34,6 +34,8 @@ use crate::volume;
 
 /// A file system that is held in memory.
 const MEMORY_DIRECTORY: &str = "/dev/shm";
+/// The copies on disk, below the data directory.
+const DISK_DIRECTORY: &str = "secret-values";
 /// Name of the directory of the files, within an instance's directory of secrets.
 pub const VALUES: &str = "values";
 /// Size of a [`Redactor`] above which it drops the values of earlier starts.
@@ -155,22 +157,48 @@ pub struct SecretStore {
     client: Client,
     /// The host's id.
     uid: u64,
+    /// The directory of the copies on disk, if they are kept.
+    disk: Option<PathBuf>,
     advertised: Arc<Mutex<BTreeSet<String>>>,
     held: Arc<Mutex<BTreeMap<InstanceKey, HeldSecrets>>>,
 }
 
 impl SecretStore {
     /// Takes over what an earlier agent process held for these instances.
-    pub fn open(client: Client, uid: u64, instances: impl Iterator<Item = InstanceKey>) -> SecretStore {
+    pub fn open(
+        client: Client,
+        uid: u64,
+        config: &Config,
+        instances: impl Iterator<Item = InstanceKey>,
+    ) -> SecretStore {
+        let disk = config.data_dir.join(DISK_DIRECTORY);
         let store = SecretStore {
             client,
             uid,
+            disk: config.secrets_on_disk.then(|| disk.clone()),
             advertised: Arc::default(),
             held: Arc::default(),
         };
         for key in instances {
-            if let Some(values) = read_copy(&store.copy_path(key)) {
-                store.hold(key, values);
+            let on_disk = read_copy(&disk.join(file_name(key)));
+            match read_copy(&store.copy_path(key)).or(on_disk.clone()) {
+                Some(values) if on_disk.as_ref() == Some(&values) && store.disk.is_some() => {
+                    store.hold(key, values)
+                }
+                Some(values) => store.insert(key, values),
+                None => {}
+            }
+        }
+        let kept: BTreeSet<String> = store
+            .held
+            .lock()
+            .keys()
+            .filter(|_| store.disk.is_some())
+            .map(|key| file_name(*key))
+            .collect();
+        for entry in fs::read_dir(&disk).into_iter().flatten().flatten() {
+            if !kept.contains(&*entry.file_name().to_string_lossy()) {
+                let _ = fs::remove_file(entry.path());
             }
         }
         store
@@ -206,6 +234,9 @@ impl SecretStore {
         if let Err(error) = write_private(&path, &values.encode_to_vec(), "") {
             tracing::warn!(path = %path.display(), %error, "cannot keep secrets; a restarted agent will need a controller");
         }
+        if let Some(Err(error)) = self.disk.as_ref().map(|dir| write_to_disk(dir, key, &values)) {
+            tracing::warn!(%error, "cannot keep secrets on disk; a restart after a reboot will need a controller");
+        }
         self.hold(key, values);
     }
 
@@ -214,6 +245,9 @@ impl SecretStore {
         self.held.lock().remove(&key);
         // Most instances have no secrets.
         let _ = fs::remove_file(self.copy_path(key));
+        if let Some(dir) = &self.disk {
+            let _ = fs::remove_file(dir.join(file_name(key)));
+        }
     }
 
     fn hold(&self, key: InstanceKey, values: SecretValues) {
@@ -228,6 +262,19 @@ impl SecretStore {
     fn copy_path(&self, (space, id): InstanceKey) -> PathBuf {
         Path::new(MEMORY_DIRECTORY).join(format!("holdfast-{}-{space}-{id}", marker::owner(self.uid)))
     }
+}
+
+fn file_name((space, id): InstanceKey) -> String {
+    format!("{space}-{id}")
+}
+
+fn write_to_disk(dir: &Path, key: InstanceKey, values: &SecretValues) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    let path = dir.join(file_name(key));
+    write_private(&path, &values.encode_to_vec(), "")?;
+    [&path, dir]
+        .into_iter()
+        .try_for_each(|synced| fs::File::open(synced)?.sync_all())
 }
 
 /// Any user can create files next to the copy, so only one of the agent's own is accepted.

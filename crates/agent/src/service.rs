@@ -24,6 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use proto::v1::{Fence, GroupView, HostOrders, Launch, Order, SecretRef};
 use types::injected_bug::{self, InjectedBug};
 
+use crate::attempts::Attempts;
 use crate::config::KUBERNETES;
 use crate::devices::Device;
 use crate::start::StartId;
@@ -81,7 +82,7 @@ pub struct Instance {
     /// The assignment. `None` means that the instance must be stopped and removed.
     #[prost(message, optional, tag = "1")]
     pub assignment: Option<Order>,
-    /// The start that is or was last assigned. See [`StartId`].
+    /// The latest start, whether a controller or the agent has numbered it. See [`StartId`].
     #[prost(uint64, tag = "2")]
     pub start: u64,
     /// The driver that has or last had the instance. Empty if it was never handed to a driver.
@@ -102,6 +103,8 @@ pub struct Instance {
     /// The digest of the latest start's template, whose files it may still be running.
     #[prost(fixed64, tag = "8")]
     pub template: u64,
+    #[prost(message, required, tag = "9")]
+    pub attempts: Attempts,
 }
 
 /// Why assignments were rejected.
@@ -146,13 +149,17 @@ impl Service {
             }
             assignments.insert(assignment.instance, (start, assignment));
         }
+        let is_restored = fence.restore_epoch != self.fence.restore_epoch;
         for (id, instance) in &mut self.instances {
             if !assignments.contains_key(id) {
                 instance.assignment = None;
             }
         }
         for (id, (start, assignment)) in assignments {
-            self.instances.entry(id).or_default().assign(start, assignment);
+            self.instances
+                .entry(id)
+                .or_default()
+                .assign(start, assignment, is_restored);
         }
         self.track_directories();
         self.erase = message.erase;
@@ -241,6 +248,20 @@ impl Service {
         })
     }
 
+    /// Returns the view of an instance's own group.
+    pub fn group_of(&self, instance: &Instance) -> Option<&GroupView> {
+        let group = instance.assignment.as_ref()?.group.as_ref()?;
+        self.groups
+            .iter()
+            .find(|view| (&view.component, view.shard) == (&group.component, group.shard))
+    }
+
+    /// Returns whether the assignments name an instance as its group's primary.
+    pub fn is_primary(&self, instance: &Instance) -> bool {
+        let both = self.group_of(instance).zip(instance.assignment.as_ref());
+        both.is_some_and(|(view, order)| view.primary == order.instance)
+    }
+
     /// Returns whether this host has ever received assignments for the service.
     pub fn is_assigned(&self) -> bool {
         self.cluster != 0
@@ -279,16 +300,26 @@ impl Instance {
         self.driver != KUBERNETES || order.is_some_and(|order| order.stateful || order.volume != 0)
     }
 
+    /// Returns whether the current start is one of the agent's that the assignment does not know yet.
+    pub fn has_outrun_assignment(&self) -> bool {
+        let assigned = self.assignment.as_ref().map(|order| order.incarnation);
+        assigned.is_some_and(|assigned| assigned < StartId(self.start).incarnation())
+    }
+
     /// Returns the port whose connections are being drained.
     pub fn drain_port(&self) -> Option<u32> {
         let name = &self.assignment.as_ref()?.drain_port;
         self.ports.get(name).copied().filter(|_| !name.is_empty())
     }
 
-    fn assign(&mut self, start: StartId, assignment: Order) {
-        let is_same_start = self.is_same_start(start, &assignment);
+    fn assign(&mut self, start: StartId, assignment: Order, is_restored: bool) {
+        let is_outrun = self.attempts.is_local
+            && self.assignment.is_some()
+            && start.incarnation() < StartId(self.start).incarnation();
+        let is_same_start = (is_outrun && !is_restored) || self.is_same_start(start, &assignment);
         if !is_same_start {
             self.start = start.0;
+            self.attempts = Attempts::default();
         }
         // A different start that may still be running keeps its directory until the next launch.
         if self.driver.is_empty() || (is_same_start && self.assignment.is_none()) {

@@ -3,6 +3,9 @@
 use std::sync::Arc;
 
 use env::Env;
+use futures::FutureExt;
+
+use crate::agent::Stop;
 
 use crate::command_runner::CommandRunner;
 use crate::config::{Config, KUBERNETES};
@@ -14,7 +17,7 @@ use crate::store::Store;
 
 /// Runs an agent until `stop` completes. Instances keep running afterwards.
 pub async fn run(config: Config, env: Env, stop: impl Future<Output = ()>) -> Result<(), Error> {
-    run_monitored(config, env, Monitor::default(), stop).await
+    run_monitored(config, env, Monitor::default(), stop.map(|()| Stop::Agent)).await
 }
 
 /// Like [`run`], and makes metrics and readiness available through `monitor`, which must be unused.
@@ -22,7 +25,7 @@ pub async fn run_monitored(
     config: Config,
     env: Env,
     monitor: Monitor,
-    stop: impl Future<Output = ()>,
+    stop: impl Future<Output = Stop>,
 ) -> Result<(), Error> {
     let open =
         |config: &Config, store: &Store, uid, env: &Env| drivers::builtin(config, &store.exec(), uid, env);
@@ -35,7 +38,7 @@ pub async fn run_kubernetes(
     env: Env,
     monitor: Monitor,
     open: impl FnOnce(u64) -> Arc<dyn SandboxDriver>,
-    stop: impl Future<Output = ()>,
+    stop: impl Future<Output = Stop>,
 ) -> Result<(), Error> {
     let open = |_: &Config, _: &Store, uid, env: &Env| {
         let mut backends = Backends::new(Drivers::new(), env);
@@ -71,5 +74,5 @@ pub async fn run_with_runner(
             ..Backends::new(drivers, env)
         })
     };
-    crate::agent::run(config, env, Monitor::default(), open, stop).await
+    crate::agent::run(config, env, Monitor::default(), open, stop.map(|()| Stop::Agent)).await
 }

@@ -23,6 +23,7 @@ pub fn instance_status(
     ready: Option<&Readiness>,
     address: &str,
 ) -> Option<InstanceFact> {
+    let attempts = &instance.attempts;
     let (start, state, ready, text) = match (&instance.assignment, observed) {
         (_, ObservedState::Unknown) => return None,
         // An unassigned instance is reported until its driver has forgotten it.
@@ -43,6 +44,9 @@ pub fn instance_status(
                 ObservedState::Running(_) if !order.runs => (ProcessState::ProcessRunning, false, ""),
                 // The call may be a launch.
                 _ if !order.runs && is_busy => return None,
+                _ if order.runs && attempts.is_pending() && *observed != ObservedState::Running(expected) => {
+                    (ProcessState::ProcessRestarting, false, attempts.cause.as_str())
+                }
                 ObservedState::Prepared(_) => return None,
                 _ if !order.runs => (ProcessState::ProcessStopped, false, ""),
                 ObservedState::Running(start) if *start == expected => match ready? {
@@ -62,6 +66,9 @@ pub fn instance_status(
                 }
                 ObservedState::Rejected { start, text } if *start == expected => {
                     (ProcessState::ProcessRefused, false, text.as_str())
+                }
+                ObservedState::Absent if attempts.is_final => {
+                    (ProcessState::ProcessEnded, false, attempts.cause.as_str())
                 }
                 // The assigned start has not been launched yet.
                 ObservedState::Unknown
@@ -83,6 +90,8 @@ pub fn instance_status(
         ready,
         text: text.to_owned(),
         addresses: addresses(&instance.ports, address),
+        failures: attempts.failures_wall_ms.len() as u32,
+        launch_failed: state == ProcessState::ProcessRestarting && attempts.launch_failed,
         stopping: state == ProcessState::ProcessRunning && !should_run,
         ..InstanceFact::default()
     })

@@ -16,7 +16,7 @@
 //!
 //! - No action is taken while the observed state is unknown.
 //! - A start is launched only while no other start of the instance is running.
-//! - Each start is launched at most once. Restarting an exited instance is the controller's decision.
+//! - Each start is launched at most once. A restart is a new start; see `attempts`.
 //! - An instance's record is removed only after its driver has forgotten it.
 //!
 //! The property test in `tests` checks these under delayed assignments, lost responses and agent restarts.
@@ -25,9 +25,10 @@ use crate::service::Instance;
 use crate::start::StartId;
 
 /// The state of an instance as observed through its driver.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum ObservedState {
     /// The driver has not been polled since the agent started or since a call to it failed.
+    #[default]
     Unknown,
     /// The driver was never asked to start the instance, or has forgotten it.
     Absent,

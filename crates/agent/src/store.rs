@@ -3,12 +3,15 @@
 //! ```text
 //! DATA/LOCK               held by the running agent
 //! DATA/host               host id and startup count; incremented before any driver call
+//! DATA/host-copy          the same, because instances and data belong to that id
 //! DATA/services/SPACE     one service: its latest assignments, and its instances' ports and drivers
 //! DATA/exec/              state of the `exec` driver
 //! DATA/instances/SPACE-ID an instance's directory: `log`, the working directory `data`, and in a group also
 //!                         `group` and `backup`; ID is the instance that created it
 //! DATA/secrets/SPACE-ID   the files of an instance that has secrets, and its `group`; removed with the instance
-//! DATA/shared/SPACE       the directory that all versions of a service share
+//! DATA/secret-values/     the secrets that a restart after a reboot needs
+//! DATA/leases/            see `exec::watchdog`
+//! DATA/shared/SPACE        the directory that all versions of a service share
 //! DATA/templates/SPACE/   a directory for each template with `setup` or artifacts; see `template`
 //! DATA/setups/SPACE/      a released agent's records of `setup`, which are converted at startup
 //! ```
@@ -24,6 +27,7 @@ use env::{Blocking, Env};
 use rustix::fs::{FlockOperation, flock};
 
 use crate::error::Error;
+use crate::exec::record::StartRecord;
 use crate::files::{self, FileError, io_error};
 use crate::service::{Instance, Service};
 use crate::template::{self, Records, TemplateStore};
@@ -145,20 +149,22 @@ impl Store {
         let lock = File::create(&path).map_err(io_error("create", &path))?;
         flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|_| Error::InUse(dir.clone()))?;
         let path = dir.join("host");
-        let mut host: Host = files::read(&path)?.unwrap_or_default();
+        let copy = dir.join("host-copy");
+        let mut host: Host = match (files::read(&path), files::read(&copy)) {
+            (Ok(Some(host)), _) | (_, Ok(Some(host))) => host,
+            (Ok(None), _) => Host::default(),
+            (Err(error), _) => return Err(Error::Identity(error)),
+        };
         if host.uid == 0 {
             host.uid = env.rng.nonzero();
         }
         host.starts += 1;
+        files::write(&copy, &host)?;
         files::write(&path, &host)?;
-        let mut services = BTreeMap::new();
-        let services_dir = dir.join("services");
-        for (name, service) in files::read_all(&services_dir)? {
-            let space = name
-                .parse()
-                .map_err(|_| FileError::Corrupt(services_dir.join(&name)))?;
-            services.insert(space, service);
-        }
+        let records = files::read_all(&dir.join("services"))?.into_iter();
+        let mut services = records
+            .filter_map(|(name, service)| Some((name.parse().ok()?, service)))
+            .collect();
         find_directories(&dir, &mut services)?;
         let store = Store {
             dir,
@@ -184,6 +190,21 @@ impl Store {
             (*space, self.templates(*space).load(&assigned))
         });
         loaded.filter(|(_, records)| !records.is_empty()).collect()
+    }
+
+    /// Returns the data directory.
+    pub fn root(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Returns the ports with which the `exec` driver has last started an instance.
+    pub fn exec_ports(&self, (space, instance): (u32, u64)) -> BTreeMap<String, u32> {
+        let record = files::read::<StartRecord>(&self.exec().join(format!("instances/{space}-{instance}")));
+        record
+            .ok()
+            .flatten()
+            .map(|record| record.ports)
+            .unwrap_or_default()
     }
 
     /// Returns the `exec` driver's directory.

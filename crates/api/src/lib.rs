@@ -23,6 +23,7 @@ pub use holdfast_id as id;
 /// Holdfast's native API.
 pub mod v1 {
     mod change;
+    mod endpoint;
     mod state;
 
     pub use state::{

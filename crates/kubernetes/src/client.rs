@@ -3,15 +3,21 @@
 use std::path::Path;
 use std::time::Duration;
 
+use env::Blocking;
 use holdfast_client::chain;
 use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::jiff::Timestamp;
 use kube::api::ListParams;
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Api, Client, Config};
+use tokio::sync::watch;
+use tokio::time::timeout;
 
 use crate::driver::api::{parse_quantity, request};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The shortest time between two runs of an exec plugin.
+const MIN_RENEWAL_DELAY: Duration = Duration::from_secs(1);
 
 /// Why there is no client for a Kubernetes cluster.
 #[derive(Debug, thiserror::Error)]
@@ -38,8 +44,50 @@ pub async fn connect(kubeconfig: Option<&Path>) -> Result<Client, ConnectError> 
     config.connect_timeout = Some(CONNECT_TIMEOUT);
     // The client's own retries take minutes, and callers already retry.
     config.default_retry = false;
-    Client::try_from(config)
-        .map_err(|error| ConnectError(format!("cannot create a Kubernetes client: {}", chain(&error))))
+    let client = Client::try_from(config.clone());
+    let client = client
+        .map_err(|error| ConnectError(format!("cannot create a Kubernetes client: {}", chain(&error))))?;
+    Ok(if client.valid_until().is_some() {
+        renewing(client, config)
+    } else {
+        client
+    })
+}
+
+/// Wraps a client whose certificate comes from an exec plugin. `kube` runs the plugin only when it creates a client, so the
+/// wrapper creates another halfway to each expiry.
+fn renewing(first: Client, config: Config) -> Client {
+    let namespace = first.default_namespace().to_owned();
+    let (sender, current) = watch::channel(first);
+    let renew = async move {
+        loop {
+            let Some(expiry) = *sender.borrow().valid_until() else {
+                return;
+            };
+            let left = expiry.duration_since(Timestamp::now());
+            let delay = Duration::try_from(left / 2)
+                .unwrap_or_default()
+                .max(MIN_RENEWAL_DELAY);
+            if timeout(delay, sender.closed()).await.is_ok() {
+                return;
+            }
+            let config = config.clone();
+            match Blocking::Pool.run(move || Client::try_from(config)).await {
+                Ok(Ok(client)) => drop(sender.send_replace(client)),
+                Ok(Err(error)) => tracing::warn!(
+                    error = chain(&error),
+                    "failed to renew the Kubernetes client certificate"
+                ),
+                Err(_) => return,
+            }
+        }
+    };
+    tokio::spawn(renew);
+    let send = tower::service_fn(move |request| {
+        let client = current.borrow().clone();
+        async move { client.send(request).await }
+    });
+    Client::new(send, namespace)
 }
 
 /// Returns the CPU millicores and the memory bytes that the cluster's nodes offer to Pods.

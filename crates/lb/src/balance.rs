@@ -41,6 +41,14 @@ pub fn weight(endpoint: &v1::Endpoint) -> u32 {
     }
 }
 
+/// The order in which instances are tried: each tier only if the earlier ones have no eligible instance.
+pub const TIERS: std::ops::Range<u8> = 0..3;
+
+/// Returns an instance's tier. The load balancer's own results weigh more than what the controllers do not know.
+pub fn tier(is_ejected: bool, is_last_resort: bool) -> u8 {
+    if is_ejected { 2 } else { u8::from(is_last_resort) }
+}
+
 /// How an instance is chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Algorithm {

@@ -20,7 +20,7 @@ pub type GroupKey = (String, u32);
 /// The members of a group, by instance id.
 pub type Members = BTreeMap<u64, Arc<Member>>;
 
-/// An endpoint, and the state that it shares with earlier endpoints of the same incarnation.
+/// An endpoint, and the state that it shares with earlier endpoints at the same address.
 pub struct Member {
     /// The endpoint as last received.
     pub endpoint: v1::Endpoint,
@@ -28,7 +28,7 @@ pub struct Member {
     pub connections: Arc<AtomicU32>,
     /// Its history of failed connection attempts.
     pub health: Arc<Health>,
-    /// Cancelled once this incarnation is no longer an endpoint.
+    /// Cancelled once the instance is no longer an endpoint at this address.
     pub removed: CancellationToken,
     /// Cancelled once it has another role, or is removed.
     pub role_ended: CancellationToken,
@@ -178,18 +178,24 @@ impl Index {
 /// Returns the member for `endpoint`, and cancels those tokens of `previous` that no longer apply.
 fn successor(previous: Option<&Member>, endpoint: &v1::Endpoint, closed: &CancellationToken) -> Member {
     match previous {
-        Some(previous) if previous.endpoint.incarnation == endpoint.incarnation => Member {
-            endpoint: endpoint.clone(),
-            connections: previous.connections.clone(),
-            health: previous.health.clone(),
-            removed: previous.removed.clone(),
-            role_ended: if previous.endpoint.role == endpoint.role {
-                previous.role_ended.clone()
-            } else {
-                previous.role_ended.cancel();
-                previous.removed.child_token()
-            },
-        },
+        // Controllers may learn of a restart long after the agent has made it, so the connections can be to the new process.
+        Some(previous)
+            if previous.endpoint.address == endpoint.address
+                && previous.endpoint.addresses == endpoint.addresses =>
+        {
+            Member {
+                endpoint: endpoint.clone(),
+                connections: previous.connections.clone(),
+                health: previous.health.clone(),
+                removed: previous.removed.clone(),
+                role_ended: if previous.endpoint.role == endpoint.role {
+                    previous.role_ended.clone()
+                } else {
+                    previous.role_ended.cancel();
+                    previous.removed.child_token()
+                },
+            }
+        }
         _ => {
             if let Some(previous) = previous {
                 previous.removed.cancel();

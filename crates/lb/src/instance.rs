@@ -2,8 +2,8 @@
 //! address is a separate entry and inherits none of this state.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU32};
 
 use holdfast_client::v1;
 
@@ -42,6 +42,7 @@ pub struct Instance {
     is_local: bool,
     /// Traffic weight in percent. May change while the instance is running.
     weight: AtomicU32,
+    is_unknown: AtomicBool,
     in_flight: Arc<AtomicU32>,
     /// Its failure history and ejection state.
     pub health: Arc<Health>,
@@ -59,6 +60,7 @@ impl Instance {
             key: InstanceKey::from_endpoint(endpoint),
             is_local: Candidate::idle(endpoint, zone).is_local,
             weight: AtomicU32::new(balance::weight(endpoint)),
+            is_unknown: AtomicBool::new(endpoint.unknown),
             in_flight: Arc::default(),
             health: Arc::default(),
             connections: Arc::default(),
@@ -77,6 +79,7 @@ impl Instance {
             key: self.key.clone(),
             is_local: self.is_local,
             weight: AtomicU32::new(self.weight.load(Relaxed)),
+            is_unknown: AtomicBool::new(self.is_unknown()),
             in_flight: self.in_flight.clone(),
             health: self.health.clone(),
             connections: self.connections.clone(),
@@ -95,9 +98,15 @@ impl Instance {
         }
     }
 
+    /// Returns whether the controllers no longer hear from its host.
+    pub fn is_unknown(&self) -> bool {
+        self.is_unknown.load(Relaxed)
+    }
+
     /// Applies the endpoint's current weight and draining state.
     pub fn update(&self, endpoint: &v1::Endpoint) {
         self.weight.store(balance::weight(endpoint), Relaxed);
+        self.is_unknown.store(endpoint.unknown, Relaxed);
         self.connections.set_draining(endpoint.draining);
     }
 

@@ -139,6 +139,7 @@ impl LoadReporter {
         let mut ahead_ms = 0;
         let mut until_clock_sync = 0_u32;
         let mut empty = 0_u32;
+        let mut has_reported_idle = true;
         loop {
             if until_clock_sync == 0 {
                 // Without the clock offset, reports would not align with buckets, and some would be
@@ -160,13 +161,17 @@ impl LoadReporter {
             let by_version = version_cursor.pending(versions.take(), bucket);
             let in_flight = u64::from(load.in_flight.load(Relaxed));
             empty = if counts == Totals::default() && in_flight == 0 && by_version.is_empty() {
-                empty + 1
+                empty.saturating_add(1)
             } else {
                 0
             };
-            if empty <= MAX_EMPTY_REPORTS && self.send(counts, in_flight, by_version.clone()).await {
+            // Until the controllers know that it is idle, they do not scale down.
+            if (empty <= MAX_EMPTY_REPORTS || !has_reported_idle)
+                && self.send(counts, in_flight, by_version.clone()).await
+            {
                 cursor.acknowledge(totals);
                 version_cursor.acknowledge(by_version);
+                has_reported_idle = empty > 0;
             }
             until_clock_sync -= 1;
             sleep(MIN_REPORT_INTERVAL).await;
@@ -182,6 +187,7 @@ impl LoadReporter {
     async fn send(&self, counts: Totals, in_flight: u64, versions: VersionLoads) -> bool {
         let report = v1::LoadReport {
             reporter: self.name.clone(),
+            continues: counts != Totals::default() || in_flight > 0,
             requests: counts.requests,
             in_flight,
             latency_us: counts.latency_us,

@@ -314,18 +314,19 @@ impl Proxy {
         }
     }
 
-    /// Picks an instance that has not been tried yet. An ejected instance is used only if there is no other.
+    /// Picks an instance that has not been tried yet. See [`balance::TIERS`].
     fn pick(&self, table: &RoutingTable, rule: Algorithm, tried: &[u64]) -> Option<Arc<Instance>> {
         let number = self.next_turn();
         let now_ms = self.env.clock.now_ms();
-        let choose = |include_ejected: bool| {
+        let choose = |tier: u8| {
             balance::choose(rule, table.ready.len(), number, |index| {
                 let instance = &table.ready[index];
-                let eligible = include_ejected || !instance.health.is_ejected(now_ms);
+                let is_last_resort = !table.shares_with_unknown && instance.is_unknown();
+                let eligible = balance::tier(instance.health.is_ejected(now_ms), is_last_resort) == tier;
                 (eligible && !tried.contains(&instance.key.id)).then(|| instance.candidate())
             })
         };
-        let index = choose(false).or_else(|| choose(true))?;
+        let index = balance::TIERS.into_iter().find_map(choose)?;
         Some(table.ready[index].clone())
     }
 

@@ -28,6 +28,8 @@ pub struct RoutingTable {
     pub revision: i64,
     /// Instances that accept new requests.
     pub ready: Vec<Arc<Instance>>,
+    /// Whether the unknown ones among them get their share of requests. Otherwise they are a last resort.
+    pub shares_with_unknown: bool,
     /// Instances that only finish their in-flight requests.
     pub draining: Vec<Arc<Instance>>,
     /// Instances that controllers no longer list, with the time of their removal.
@@ -115,6 +117,9 @@ impl RoutingTable {
         let or = |value: u64, default| if value == 0 { default } else { value };
         RoutingTable {
             revision: change.revision,
+            shares_with_unknown: v1::Endpoint::shares_with_unknown(
+                ready.iter().map(|instance| instance.is_unknown()),
+            ),
             ready,
             draining,
             removed,

@@ -173,7 +173,7 @@ impl TcpProxy {
         std::future::pending().await
     }
 
-    /// Picks a member that has not been tried yet. An ejected one is used only if there is no other.
+    /// Picks a member that has not been tried yet. See [`balance::TIERS`].
     fn pick(&self, members: &Members, tried: &[Arc<Member>]) -> Option<Arc<Member>> {
         let now_ms = self.proxy.env.clock.now_ms();
         let is_eligible = |member: &&Arc<Member>| {
@@ -183,13 +183,18 @@ impl TcpProxy {
         };
         let eligible: Vec<_> = members.values().filter(is_eligible).collect();
         let number = self.turn.fetch_add(1, Relaxed);
-        let choose = |include_ejected: bool| {
+        let shares = v1::Endpoint::shares_with_unknown(eligible.iter().map(|member| member.endpoint.unknown));
+        let choose = |tier: u8| {
             balance::choose(Algorithm::LeastLoad, eligible.len(), number, |index| {
                 let member = eligible[index];
-                (include_ejected || !member.health.is_ejected(now_ms)).then(|| member.candidate(&self.zone))
+                (balance::tier(
+                    member.health.is_ejected(now_ms),
+                    member.endpoint.unknown && !shares,
+                ) == tier)
+                    .then(|| member.candidate(&self.zone))
             })
         };
-        let index = choose(false).or_else(|| choose(true))?;
+        let index = balance::TIERS.into_iter().find_map(choose)?;
         Some(eligible[index].clone())
     }
 

@@ -1,6 +1,8 @@
 //! The `holdfast.v1.Agents` gRPC service, through which hosts register, send status reports and receive
 //! assignments.
 
+mod leases;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -168,10 +170,10 @@ async fn receive_messages(
 }
 
 fn receive_report(
-    core: &Core,
+    core: &Arc<Core>,
     services: &ReconcilerState,
     host: u64,
-    connection: &HostConnection,
+    connection: &Arc<HostConnection>,
     report: v1::HostFacts,
 ) {
     let service = report.space;
@@ -186,6 +188,15 @@ fn receive_report(
             },
         );
         return;
+    }
+    if report.lease_request != 0 && connection.begin_lease(service, report.lease_request) {
+        tokio::spawn(leases::grant(
+            core.clone(),
+            connection.clone(),
+            host,
+            service,
+            report.lease_request,
+        ));
     }
     if services.hosts.record_report(host, report) {
         services.requests.add_routine(service)

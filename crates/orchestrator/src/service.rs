@@ -17,7 +17,7 @@ mod operation;
 mod scheduling;
 mod secret;
 mod site;
-mod view;
+pub(crate) mod view;
 mod volume;
 mod write;
 
@@ -271,6 +271,7 @@ impl Services for Service {
         let mut report = request.report.ok_or_else(|| missing("report"))?;
         if self.core.map().version() < types::epoch::ROLLOUTS_SINCE {
             report.versions.clear();
+            report.continues = false;
         }
         let change = Change::Report(transcode(&report));
         self.change(&request.namespace, &request.name, change).await

@@ -311,7 +311,7 @@ fn plan_one(
     let starts = |next: &&Instance| {
         records
             .instance(next.id)
-            .is_some_and(|old| old.incarnation != next.incarnation)
+            .is_some_and(|old| !old.may_run() && old.incarnation != next.incarnation)
     };
     for started in plan.groups.iter().flat_map(|step| &step.instances).filter(starts) {
         if let Some((host, spec)) = hosts

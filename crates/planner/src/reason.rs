@@ -29,6 +29,8 @@ pub(crate) enum Reason {
     TooFewRequests { needed: u32 },
     #[error("no instance is wanted, so the new version is tried when one starts")]
     NoInstances,
+    #[error("not scaling down, because {0} has stopped reporting its load")]
+    LoadUnknown(String),
     #[error("the service is paused")]
     ServicePaused,
     /// With the likely cause.
@@ -59,6 +61,11 @@ pub(crate) enum Reason {
     Permit { subject: String, rule: String },
     #[error("site {0} is cut off; its instances are replaced only if you run `holdfast site drain {0}`")]
     SiteCutOff(String),
+    /// With the name of one of them.
+    #[error(
+        "most hosts are unreachable, so their instances are not replaced; for a host that is gone, run `holdfast host drain {0}`"
+    )]
+    HostsCutOff(String),
     #[error("no instance can be added: every site has reached its maximum or the end of its ordinals")]
     SitesFull,
     /// With the text of its record.
@@ -137,6 +144,7 @@ impl Reason {
             Reason::TooFewRequests { .. } => ReasonKind::TooFewRequests,
             Reason::NoInstances => ReasonKind::NoInstances,
             Reason::ServicePaused => ReasonKind::ServicePaused,
+            Reason::LoadUnknown(_) => ReasonKind::LoadUnknown,
             Reason::Stalled(_) => ReasonKind::Stalled,
             Reason::RollingBack(_) => ReasonKind::RollingBack,
             Reason::RollbackHeld { .. } => ReasonKind::RollbackHeld,
@@ -153,7 +161,7 @@ impl Reason {
             | Reason::NoPrimary { .. }
             | Reason::AwaitingRoles
             | Reason::SwitchoverFailed(_) => ReasonKind::NoPrimary,
-            Reason::ReplacedMember { .. } => ReasonKind::HostUnreachable,
+            Reason::ReplacedMember { .. } | Reason::HostsCutOff(_) => ReasonKind::HostUnreachable,
 
             Reason::Instance { kind, .. } | Reason::Stored { kind, .. } => *kind,
         }

@@ -10,10 +10,12 @@
 //! | Stage | Decides | Writes |
 //! |---|---|---|
 //! | `scale` | The desired number of instances | Returns it |
+//! | `restarts` | Which incarnations the agents have started | The draft |
 //! | `election` | Who is primary | The draft's group |
 //! | `observe` | Instance states, from reports and timeouts | The draft |
 //! | `replace` | Which instances move to the target now, with `prefetch` and `reload` | The draft, permits |
 //! | `count`, `relocate` | Which are added, removed or moved | The draft, permits |
+//! | `unknown` | When leases end, and which endpoints are a last resort | The draft |
 //! | `exposure` | The template of each start | The draft |
 //! | `place` | Hosts, with `sites`, `eligibility` and `rank` | The draft |
 //! | `lifecycle` | The hook that runs | The draft's group |
@@ -50,11 +52,13 @@ mod rebalance;
 mod reload;
 mod relocate;
 mod replace;
+mod restarts;
 mod scale;
 pub(crate) mod sites;
 mod status;
 #[cfg(test)]
 mod tests;
+mod unknown;
 pub(crate) mod volumes;
 
 use std::collections::BTreeMap;
@@ -218,12 +222,16 @@ pub(crate) fn plan_group(
 
 /// Returns what is wrong with the group, the most important first.
 fn run_stages(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permits) -> Vec<Reason> {
+    restarts::record_local_restarts(context, draft);
     election::elect(context, draft);
     observe::observe(context, draft);
     permits::count_new_failures(context, draft, permits);
     disruption::restart_permit_holders(context, draft, permits);
+    disruption::leave_stopping_host(context, draft);
     replace::replace(context, draft, permits);
     count::reconcile_count(context, draft, permits);
+    unknown::time_leases(context, draft);
+    unknown::end_presumptions(context, draft);
     exposure::assign_templates(context, draft);
     place::place(context, draft);
     lifecycle::run_hooks(context, draft, permits);

@@ -251,13 +251,15 @@ impl Change {
             Change::Apply(apply) => apply.spec.has_rollout_fields(),
             Change::Step(step) => in_step(step),
             Change::Reconcile(request) => {
-                let in_group =
-                    |step: &GroupStep| has_rollout_fields(Some(&step.group.status), &step.instances);
+                let in_group = |step: &GroupStep| {
+                    step.group.replication.checks_primary
+                        || has_rollout_fields(Some(&step.group.status), &step.instances)
+                };
                 in_step(&request.step)
                     || request.groups.iter().any(in_group)
                     || request.plans.iter().any(|plan| plan.progress.reason_kind != 0)
             }
-            Change::Report(report) => !report.versions.is_empty(),
+            Change::Report(report) => !report.versions.is_empty() || report.continues,
             Change::SetPolicies(request) => request.has_rollout_fields(),
             _ => false,
         }
@@ -287,6 +289,8 @@ fn has_rollout_fields(status: Option<&Status>, instances: &[Instance]) -> bool {
                 || instance.unplaceable
                 || instance.is_reloading()
                 || instance.prefetch_version != 0
+                || instance.presumed_ready
+                || instance.stopped_by_ms != 0
         })
 }
 

@@ -163,6 +163,7 @@ impl Spec {
     /// Whether the spec or a component has a field that needs [`types::epoch::ROLLOUTS_SINCE`].
     pub(crate) fn has_rollout_fields(&self) -> bool {
         !self.launch.artifacts.is_empty()
+            || self.launch.on_disconnect.is_some()
             || self.plan.as_ref().is_some_and(|plan| plan.gate.is_some())
             || self
                 .guard

@@ -184,6 +184,9 @@ pub struct Replication {
     /// In a group that elects its own primary, the highest epoch believed so far.
     #[prost(uint64, tag = "14")]
     pub epoch: u64,
+    /// Whether the primary's agent is not heard from, so that the replicas' agents check whether it accepts connections.
+    #[prost(bool, tag = "15")]
+    pub checks_primary: bool,
 }
 
 /// The steps of a change of primary.

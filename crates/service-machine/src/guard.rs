@@ -221,7 +221,7 @@ impl Instance {
     /// it is being stopped under a permit.
     pub fn is_disrupted(&self) -> bool {
         if self.holds_ordinal() {
-            self.permit.is_some() || self.state() != InstanceState::Ready
+            self.permit.is_some() || self.state() != InstanceState::Ready || self.presumed_ready
         } else {
             self.permit.is_some() && self.is_active()
         }

@@ -58,6 +58,9 @@ pub struct Report {
     /// What the instances of each version have answered since the start of the bucket.
     #[prost(btree_map = "uint64, message", tag = "7")]
     pub versions: std::collections::BTreeMap<u64, VersionLoad>,
+    /// Whether the reporter will report again, at the latest to say that it is idle.
+    #[prost(bool, tag = "8")]
+    pub continues: bool,
 }
 
 /// The requests that a load balancer has sent to the instances of one version.

@@ -49,6 +49,8 @@ pub enum ReasonKind {
     ServicePaused = 19,
     /// A change makes no progress, for an unknown cause.
     Stalled = 20,
+    /// A load balancer has stopped reporting, so the autoscaler does not scale down.
+    LoadUnknown = 21,
 }
 
 impl ReasonKind {
@@ -76,6 +78,7 @@ impl ReasonKind {
             ReasonKind::NoInstances => format!("service scale {service} 1"),
             ReasonKind::ServicePaused => format!("service resume {service}"),
             ReasonKind::Stalled => format!("change show {service}"),
+            ReasonKind::LoadUnknown => format!("service describe {service}"),
         };
         Some(format!("holdfast {command}"))
     }

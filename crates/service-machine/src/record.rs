@@ -406,6 +406,12 @@ pub struct Instance {
     /// The version whose artifacts its host downloads before it is stopped for an update. Otherwise 0.
     #[prost(uint64, tag = "36")]
     pub prefetch_version: u64,
+    /// Whether it was ready when its host was last heard from. It remains an endpoint, but no budget counts on it.
+    #[prost(bool, tag = "37")]
+    pub presumed_ready: bool,
+    /// For a lost instance with a lease, the partition clock by which it has certainly stopped. Otherwise 0.
+    #[prost(uint64, tag = "38")]
+    pub stopped_by_ms: u64,
 }
 
 /// The desired state of one instance.
@@ -457,6 +463,9 @@ pub struct Endpoint {
     /// All of its addresses, by port name. Empty for a service without components.
     #[prost(btree_map = "string, string", tag = "12")]
     pub addresses: BTreeMap<String, String>,
+    /// See [`Instance::presumed_ready`].
+    #[prost(bool, tag = "13")]
+    pub unknown: bool,
 }
 
 /// A state change of an instance or of the service, for display.

@@ -133,6 +133,16 @@ impl Instance {
             && self.unreachable_since_ms == 0
     }
 
+    /// Whether its host may have a process for it.
+    pub fn may_run(&self) -> bool {
+        self.state().should_run() || self.state() == InstanceState::Terminating
+    }
+
+    /// Whether it has exited, and its agent starts it again after a backoff.
+    pub fn is_backing_off(&self) -> bool {
+        self.state() == InstanceState::Provisioning && self.cause() == Cause::Exited
+    }
+
     /// Whether it has been given another version without a restart, which is not in effect yet.
     pub fn is_reloading(&self) -> bool {
         self.reloading_since_ms != 0
@@ -169,6 +179,7 @@ impl Instance {
         let draining = match self.state() {
             InstanceState::Ready => false,
             InstanceState::Draining => true,
+            InstanceState::NotReady | InstanceState::Lost if self.presumed_ready => false,
             _ => return None,
         };
         if !status.routes_to(self) {
@@ -197,6 +208,8 @@ impl Instance {
             zone: self.zone.clone(),
             version: self.version,
             draining,
+            // During its host's grace period it keeps its share of the traffic.
+            unknown: self.presumed_ready && self.state() != InstanceState::Ready,
             weight: weight.unwrap_or(spec.traffic.weight),
             component: self.component.clone(),
             shard: self.shard,

@@ -11,7 +11,7 @@ use super::schedule::{ScalingSchedule, Window};
 use super::secret::SecretRef;
 use super::workload::{
     Artifact, BackupPolicy, Canary, Component, FileTemplate, Hook, HttpOptions, InstanceOverride, Listener,
-    Preemptible, ResourceLimits, Roles, Setup, VolumePolicy,
+    OnDisconnect, Preemptible, ResourceLimits, Roles, Setup, VolumePolicy,
 };
 
 /// One version of a service's specification.
@@ -141,6 +141,9 @@ pub struct Launch {
     /// Files that the agent fetches before the first start on a host.
     #[prost(message, repeated, tag = "18")]
     pub artifacts: Vec<Artifact>,
+    /// For an instance that must never run twice.
+    #[prost(message, optional, tag = "19")]
+    pub on_disconnect: Option<OnDisconnect>,
 }
 
 /// A port that the instance listens on. It is passed in the variable `PORT_NAME`, and the first one also in
@@ -298,7 +301,8 @@ pub struct Placement {
 /// The restart policy for an instance that exits on its own.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Restarts {
-    /// Restarts allowed within `window_ms`. After one more failure the instance has failed permanently.
+    /// Restarts allowed within `window_ms`. After one more failure the instance has failed permanently. `None` means
+    /// no limit, which controllers before [`types::epoch::ROLLOUTS_SINCE`] would take for 0.
     #[prost(uint32, optional, tag = "1")]
     pub max: Option<u32>,
     #[prost(uint64, tag = "2")]

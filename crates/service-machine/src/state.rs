@@ -124,19 +124,38 @@ impl InstanceState {
         use InstanceState::*;
         let after: &[InstanceState] = match self {
             Pending => &[Provisioning, Offline, Failed],
-            // An instance that exits on its own returns to `Pending` for its next start.
+            // An instance that exits on its own returns to `Provisioning` if its agent restarts it, or else to `Pending`.
             Provisioning => &[Starting, Ready, Pending, Terminating, Quarantined, Failed, Lost],
-            Starting => &[Ready, Pending, Draining, Terminating, Quarantined, Failed, Lost],
-            Ready => &[
-                NotReady,
+            Starting => &[
+                Ready,
                 Pending,
+                Provisioning,
                 Draining,
                 Terminating,
                 Quarantined,
                 Failed,
                 Lost,
             ],
-            NotReady => &[Ready, Pending, Draining, Terminating, Quarantined, Failed, Lost],
+            Ready => &[
+                NotReady,
+                Pending,
+                Provisioning,
+                Draining,
+                Terminating,
+                Quarantined,
+                Failed,
+                Lost,
+            ],
+            NotReady => &[
+                Ready,
+                Pending,
+                Provisioning,
+                Draining,
+                Terminating,
+                Quarantined,
+                Failed,
+                Lost,
+            ],
             Draining => &[Terminating, Pending, Failed, Lost],
             // It was stopped for a restart, to go offline, or after too many failures.
             Terminating => &[Pending, Offline, Failed, Lost],

@@ -62,6 +62,20 @@ impl Spec {
         errors.require(runs || has_external_members, "command", "is required");
         validate_launch(launch, errors);
         artifacts::validate(launch, errors);
+        if let Some(lease) = launch.on_disconnect {
+            let is_in_range = limits::STOP_AFTER_MS.contains(&lease.stop_after_ms);
+            errors.require(
+                is_in_range,
+                "on_disconnect.stop_after",
+                "must be between 5s and 24h",
+            );
+            let is_process = launch.driver == "exec" && launch.kubernetes.is_none();
+            errors.require(
+                is_process,
+                "on_disconnect",
+                "needs the `exec` driver, and cannot be combined with `kubernetes`",
+            );
+        }
         self.validate_scaling(errors);
         let restarts = &self.restarts;
         errors.require(

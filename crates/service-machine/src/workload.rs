@@ -106,6 +106,14 @@ pub struct Artifact {
     pub unpack: bool,
 }
 
+/// Lets an instance run only under a lease. Requires [`types::epoch::ROLLOUTS_SINCE`].
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub struct OnDisconnect {
+    /// The length of the lease, in milliseconds.
+    #[prost(uint64, tag = "1")]
+    pub stop_after_ms: u64,
+}
+
 /// Enforced limits on all processes of an instance together.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ResourceLimits {

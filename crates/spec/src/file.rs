@@ -63,6 +63,7 @@ pub struct File {
     #[serde(deserialize_with = "non_zero")]
     pub setup_timeout: Option<Millis>,
     pub artifacts: Option<Vec<Artifact>>,
+    pub on_disconnect: Option<OnDisconnect>,
     pub retain_data: Option<Millis>,
     pub start: Option<Start>,
     pub instances: Option<Instances>,
@@ -215,6 +216,12 @@ pub struct Placement {
 #[serde(default, deny_unknown_fields, expecting = "a table")]
 pub struct Preemptible {
     pub min_regular: u32,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table with `stop_after`")]
+pub struct OnDisconnect {
+    pub stop_after: Millis,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

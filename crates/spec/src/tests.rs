@@ -125,10 +125,10 @@ fn reference_example_shows_the_defaults() {
         .collect();
     let examples = "command devices.gpu directory downtime environment.GREETING instances instances.max \
         instances.min instances.target.custom.queue instances.target.in_flight instances.target.jobs \
-        instances.target.latency instances.target.requests limits.cpu limits.memory listeners overrides \
-        placement.anti_affinity placement.labels.disk placement.preemptible.min_regular placement.spread \
+        instances.target.latency instances.target.requests limits.cpu limits.memory listeners \
+        on_disconnect.stop_after overrides placement.anti_affinity placement.labels.disk placement.preemptible.min_regular placement.spread \
         ports.admin ports.http readiness.body readiness.headers.authorization readiness.http readiness.method \
-        readiness.port resources.cpu resources.memory retain_data schedule settings.colour setup \
+        readiness.port resources.cpu resources.memory restart.max retain_data schedule settings.colour setup \
         traffic.affinity traffic.balance traffic.listen traffic.port update.canary.promote_after \
         update.canary.traffic user";
     let examples: Vec<&str> = examples.split(' ').collect();

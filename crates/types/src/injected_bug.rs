@@ -118,6 +118,12 @@ injected_bugs! {
     EntityStaleRead = "entity-stale-read",
     /// Some processed messages stay in their mailbox.
     EntityMessageKept = "entity-message-kept",
+    /// A primary that its agent has restarted takes its role again without a controller.
+    RestartPromoted = "restart-promoted",
+    /// An agent restarts an instance only while it is attached to a controller.
+    RestartNeedsController = "restart-needs-controller",
+    /// The instances of silent hosts are replaced, however many those are.
+    SilenceTakenForDeath = "silence-taken-for-death",
 }
 
 /// Enables the named bug in this process. Fails if the name is unknown or the build has no injected bugs.

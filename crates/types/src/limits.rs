@@ -245,6 +245,8 @@ pub const ETCD_SNAPSHOT_STREAMS: usize = 16;
 /// Default time for which a host may be unreachable before its instances are rescheduled, in milliseconds. A
 /// service can override it.
 pub const HOST_GRACE_MS: u64 = 30 * 1000;
+/// The range of `on_disconnect.stop_after`, in milliseconds.
+pub const STOP_AFTER_MS: std::ops::RangeInclusive<u64> = 5000..=24 * 60 * 60 * 1000;
 /// Maximum number of instances that one host starts concurrently.
 pub const HOST_LAUNCHES: usize = 16;
 /// Maximum number of deleted services that a host remembers in order to reject delayed assignments for them.

@@ -213,7 +213,7 @@ impl Connection {
         let request = WatchEndpointsRequest {
             namespace: service.namespace.clone(),
             name: service.name.clone(),
-            revision: 0,
+            ..WatchEndpointsRequest::default()
         };
         let (response, _) = self.send("/holdfast.v1.Endpoints/Watch", &request, true).await?;
         ResponseStream::open(response).await

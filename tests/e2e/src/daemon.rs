@@ -145,6 +145,21 @@ impl Daemon {
         Ok(())
     }
 
+    /// Returns the id of the running process.
+    pub fn pid(&self) -> Result<u32> {
+        Ok(self.child.as_ref().context("the process is not running")?.id())
+    }
+
+    /// Returns whether the process has exited by itself.
+    pub fn has_exited(&mut self) -> Result<bool> {
+        Ok(self
+            .child
+            .as_mut()
+            .context("the process is not running")?
+            .try_wait()?
+            .is_some())
+    }
+
     /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) -> Result<()> {
         let mut child = self.child.take().context("the process is not running")?;

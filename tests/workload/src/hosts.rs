@@ -254,7 +254,6 @@ impl Host {
                 cpu_milli: 1_000_000,
                 memory_bytes: 1 << 40,
                 inherit: Vec::new(),
-                orphan_grace: Duration::from_secs(10),
                 ..Config::default()
             },
             instances: FakeDriver::new(number, &env, effects, pool.program.clone()),

@@ -93,6 +93,12 @@ impl Agent {
     }
 
     async fn reserve(&mut self, key: InstanceKey, launch: &Launch) -> Result<(), Denial> {
+        if self.shutdown.is_some() {
+            return Err(Denial::Refused("the host is shutting down".to_owned()));
+        }
+        if launch.on_disconnect.is_none() {
+            self.leases.remove(key);
+        }
         let devices = self.check_resources(key, launch).map_err(Denial::Refused)?;
         let driver = &launch.driver;
         if !self.drivers.contains_key(driver) {

@@ -1,10 +1,13 @@
 //! What an instance's process, probes and hooks are given: directories, environment, user and topology.
 
+use std::borrow::Cow;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use proto::v1::Peer;
+use proto::v1::{GroupView, Order, Peer, RoleAction};
+use types::injected_bug::{self, InjectedBug};
 
+use super::restarts::elects_itself;
 use super::{Agent, InstanceKey};
 use crate::command_runner::InstanceCommands;
 use crate::environment::environment;
@@ -46,6 +49,26 @@ impl InstanceContext {
     }
 }
 
+/// Takes from an assignment what was meant for an earlier incarnation. A restarted primary may have lost the end of its log,
+/// so neither a hook nor a rendered file may make it the primary again. A replica can go on following.
+fn withdraw_role(order: &mut Order, groups: &mut [GroupView]) {
+    if injected_bug::is_enabled(InjectedBug::RestartPromoted) {
+        return;
+    }
+    for view in groups
+        .iter_mut()
+        .filter(|view| view.primary == order.instance && !elects_itself(order))
+    {
+        view.primary = 0;
+    }
+    if let Some(group) = &mut order.group {
+        group.task = None;
+        if matches!(group.action(), RoleAction::RolePromote | RoleAction::RoleDemote) {
+            group.set_action(RoleAction::RoleFence);
+        }
+    }
+}
+
 impl Agent {
     pub(super) fn context(&self, key: InstanceKey, instance: &Instance) -> InstanceContext {
         let template = instance
@@ -62,7 +85,11 @@ impl Agent {
         template: Option<PathBuf>,
     ) -> InstanceContext {
         let service = &self.services[&space];
-        let order = instance.assignment.clone().unwrap_or_default();
+        let mut order = instance.assignment.clone().unwrap_or_default();
+        let mut groups = Cow::Borrowed(&service.groups);
+        if instance.has_outrun_assignment() {
+            withdraw_role(&mut order, groups.to_mut());
+        }
         let launch = order.launch.unwrap_or_default();
         let secrets = self.secrets.get((space, id));
         let own = self.store.paths(space, instance.directory(id));
@@ -88,7 +115,7 @@ impl Agent {
                 addresses: addresses(&instance.ports, &host.address),
             };
             let default_port = launch.ports.first().map_or("", |port| &port.name);
-            Topology::new(assignment, own, default_port, &service.groups)
+            Topology::new(assignment, own, default_port, &groups)
         });
         let mut environment = environment(&host, service, instance, &inner_paths, topology.as_ref());
         environment.extend(

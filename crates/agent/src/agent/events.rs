@@ -24,6 +24,7 @@ impl Agent {
                 What::Welcome(_) | What::Log(_) => {}
                 What::Orders(assignments) => self.apply_assignments(cluster, assignments),
                 What::Forget(deleted) => self.delete_services(cluster, deleted),
+                What::Lease(lease) => self.receive_lease(cluster, &lease),
             },
             Event::Polled {
                 driver,
@@ -54,6 +55,9 @@ impl Agent {
                     has_passed = ready.is_ok();
                     watchers.ready = Some(ready);
                 });
+                if let Some(live) = self.runtime.get_mut(&key) {
+                    live.ready_since = has_passed.then(Instant::now);
+                }
                 if let Some(service) = self.services.get_mut(&key.0).filter(|_| has_passed)
                     && let Some(instance) = service.instances.get(&key.1)
                     && service.last_ready_template != instance.template
@@ -104,6 +108,7 @@ impl Agent {
             return;
         }
         self.orphaned.remove(&space);
+        self.confirmed.insert(space);
         if self.services.get(&space) != Some(&service) {
             self.services.insert(space, service);
             self.unsaved.insert(space);
@@ -118,7 +123,7 @@ impl Agent {
             };
             if !service.is_assigned() {
                 // The instances can stop without further delay, but the data may be another cluster's.
-                if self.orphaned.remove(&space).is_some() {
+                if self.orphaned.remove(&space) {
                     tracing::warn!(
                         space,
                         "keeping the directories of a deleted service, because the host has no record of \
@@ -142,6 +147,7 @@ impl Agent {
         // Evict the oldest tombstones. Key spaces are allocated in ascending order, so those are the lowest.
         for space in &deleted[..deleted.len().saturating_sub(HOST_DELETED_SERVICES)] {
             self.services.remove(space);
+            self.confirmed.remove(space);
             self.unsaved.insert(*space);
             self.dirty.insert(*space);
         }
@@ -186,7 +192,7 @@ impl Agent {
     fn record_orphan(&mut self, driver: &str, (space, id): InstanceKey, observed: ObservedState) {
         let service = self.services.entry(space).or_default();
         if !service.is_assigned() {
-            self.orphaned.entry(space).or_insert_with(Instant::now);
+            self.orphaned.insert(space);
         }
         tracing::warn!(
             space,
@@ -197,6 +203,7 @@ impl Agent {
         let instance = Instance {
             start: observed.start().map_or(0, |start| start.0),
             driver: driver.to_owned(),
+            ports: self.store.exec_ports((space, id)),
             ..Instance::default()
         };
         service.instances.insert(id, instance);

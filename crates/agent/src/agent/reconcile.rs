@@ -45,6 +45,8 @@ impl Agent {
 
     /// Removes the instances that no driver has any longer, and returns the steps that can start now.
     async fn prepare_steps(&mut self, space: u32) -> Vec<(u64, Step)> {
+        self.track_attempts(space);
+        self.request_leases(space);
         let decided = self.decide(space);
         // What these instances release is then available to the launches below.
         for (id, step) in decided.iter().filter(|(_, step)| *step != Step::Launch) {
@@ -68,21 +70,22 @@ impl Agent {
 
     fn decide(&self, space: u32) -> Vec<(u64, Step)> {
         let now = Instant::now();
-        let is_deferred = self
-            .orphaned
+        let Some(service) = self
+            .services
             .get(&space)
-            .is_some_and(|since| *since + self.config.orphan_grace > now);
-        let Some(service) = self.services.get(&space).filter(|_| !is_deferred) else {
+            .filter(|_| !self.orphaned.contains(&space))
+        else {
             return Vec::new();
         };
         let steps = service.instances.iter().map(|(id, instance)| {
             let live = self.runtime.get(&(space, *id));
             let is_deferred =
                 live.is_some_and(|live| live.is_busy || live.retry_at.is_some_and(|until| until > now));
-            let step = if is_deferred {
-                Step::Wait
-            } else {
-                next(instance, observed_state(instance, live))
+            let step = match next(instance, observed_state(instance, live)) {
+                _ if is_deferred => Step::Wait,
+                Step::Launch if !self.is_due((space, *id), instance) => Step::Wait,
+                Step::Wait if self.stops_for_shutdown((space, *id), instance) => Step::Stop { forget: false },
+                step => step,
             };
             (*id, step)
         });
@@ -93,6 +96,7 @@ impl Agent {
     async fn remove_instance(&mut self, (space, id): InstanceKey) {
         self.removed_iteration = self.iteration;
         self.runtime.remove(&(space, id));
+        self.leases.remove((space, id));
         self.unsaved.insert(space);
         self.erase_secrets((space, id)).await;
         let service = self.services.get_mut(&space);

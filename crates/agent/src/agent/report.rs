@@ -46,6 +46,8 @@ impl Agent {
             memory_bytes,
             directories: self.volumes.statuses(space, service),
             erased: service.erased(),
+            restore_epoch: Some(service.fence.restore_epoch),
+            lease_request: self.leases.request(space),
             ..HostFacts::default()
         };
         for (id, instance) in &service.instances {
@@ -96,16 +98,14 @@ impl Agent {
             }
         }
         let redactor = self.secrets.get(key).redactor;
-        if status.state() == ProcessState::ProcessEnded && !self.has_secrets(key, instance) {
-            // The text can quote the log, and the values to mask were lost in a reboot.
-            status
-                .text
-                .truncate(status.text.find(';').unwrap_or(status.text.len()));
-        }
-        status.text = redactor.text(&status.text);
+        status.text = match status.state() {
+            ProcessState::ProcessEnded => self.exit_text(key, instance, &status.text),
+            _ => redactor.text(&status.text),
+        };
         if status.state() != ProcessState::ProcessRunning {
             return Some(status);
         }
+        status.host_stopping = self.shutdown.is_some() && !self.sandboxed.contains(&instance.driver);
         status.prefetch = self.prefetch_status(key.0, instance);
         status.idle = live.is_some_and(|live| live.is_idle) && instance.drain_port().is_some();
         if let Some(watchers) = watchers {

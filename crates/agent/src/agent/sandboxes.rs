@@ -288,18 +288,13 @@ impl Agent {
 
 /// Returns whether the controllers regard an instance as its group's primary.
 fn is_primary(service: &Service, instance: &Instance) -> bool {
-    let Some((order, group)) = instance
+    let group = instance
         .assignment
         .as_ref()
-        .and_then(|order| Some((order, order.group.as_ref()?)))
-    else {
-        return false;
-    };
-    let mut views = service.groups.iter();
-    !matches!(group.action(), RoleAction::RoleFence | RoleAction::RoleDemote)
-        && views.any(|view| {
-            (&view.component, view.shard, view.primary) == (&group.component, group.shard, order.instance)
-        })
+        .and_then(|order| order.group.as_ref());
+    service.is_primary(instance)
+        && group
+            .is_some_and(|group| !matches!(group.action(), RoleAction::RoleFence | RoleAction::RoleDemote))
 }
 
 /// Returns the role to publish. A deposed primary may still claim its role, so the controllers must agree.

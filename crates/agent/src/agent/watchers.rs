@@ -162,6 +162,7 @@ impl Agent {
             sandbox: context.sandbox,
             transfer: self.transfer.clone(),
             blocking: self.env.blocking,
+            net: self.env.net.clone(),
             monitor: self.monitor.clone(),
         };
         let events = self.events.clone();

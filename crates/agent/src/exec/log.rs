@@ -76,9 +76,14 @@ fn discarded(home: &Path) -> u64 {
     text.parse().unwrap_or(0)
 }
 
-/// Appends the last line of the log to the description of an exit.
-pub fn with_last_line(exit: String, home: &Path) -> String {
-    match last_line(home) {
+/// Returns the offset at which the next output will be written.
+pub fn end(home: &Path) -> u64 {
+    read_chunk(home, None, 0).map_or(0, |(offset, _)| offset)
+}
+
+/// Appends the last line that a start has logged to the description of its exit. Its output begins at `from`.
+pub fn with_last_line(exit: String, home: &Path, from: u64) -> String {
+    match last_line(home).filter(|_| end(home) != from) {
         Some(line) => format!("{exit}; last log line: {line}"),
         None => exit,
     }
@@ -128,6 +133,18 @@ pub fn read_chunk(home: &Path, from: Option<u64>, bytes: u64) -> io::Result<(u64
 mod tests {
     use super::*;
     use std::io::Write;
+
+    #[test]
+    fn silent_start_does_not_quote_the_previous_one() {
+        let dir = tempfile::tempdir().expect("temp dir");
+        let home = dir.path();
+        writeln!(open(home).expect("opened"), "earlier").expect("written");
+        assert_eq!(
+            with_last_line("exit".into(), home, 0),
+            "exit; last log line: earlier"
+        );
+        assert_eq!(with_last_line("exit".into(), home, end(home)), "exit");
+    }
 
     #[test]
     fn long_log_is_rotated_and_stays_writable() {

@@ -1,6 +1,6 @@
 //! The records that the built-in drivers persist.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
@@ -8,6 +8,7 @@ use proto::driver::{Call, LaunchRequest, Process, Start, State};
 use tonic::Status;
 
 use super::marker::ProcessMarker;
+use super::{cgroup, table};
 use crate::files::{self, FileError};
 
 /// The latest start of an instance, stored as one file.
@@ -53,6 +54,12 @@ pub struct StartRecord {
     /// For a container, the port inside it for each port on the host.
     #[prost(btree_map = "uint32, uint32", tag = "14")]
     pub container_ports: BTreeMap<u32, u32>,
+    /// The offset in the log at which the start's output begins.
+    #[prost(uint64, tag = "15")]
+    pub log_offset: u64,
+    /// Its ports by name, in case the agent loses its own record.
+    #[prost(btree_map = "string, uint32", tag = "16")]
+    pub ports: BTreeMap<String, u32>,
 }
 
 impl StartRecord {
@@ -66,6 +73,7 @@ impl StartRecord {
             home: request.home.clone(),
             memory_limit: request.memory_limit_bytes,
             stop_signal: request.stop_signal.clone(),
+            ports: request.ports.clone().into_iter().collect(),
             ..StartRecord::default()
         }
     }
@@ -109,6 +117,35 @@ impl StartRecord {
         (!self.cgroup.is_empty()).then(|| Path::new(&self.cgroup))
     }
 
+    /// Returns the live processes that are in the instance's cgroup or process group, or have its marker or
+    /// one of its tags.
+    pub fn processes(&self, owner: &str, boot_id: &str) -> BTreeSet<i32> {
+        let StartRecord {
+            pid,
+            start_time: started_at,
+            ..
+        } = *self;
+        let mark = self.marker();
+        let tags = [
+            mark.tag(owner),
+            mark.probe_tag(owner),
+            mark.hook_tag(owner),
+            mark.role_probe_tag(owner),
+        ];
+        // A process group id cannot be reused until the entire group has exited.
+        let is_group = pid != 0
+            && self.boot_id == boot_id
+            && table::get(pid).is_none_or(|stat| stat.start_time == started_at);
+        let all = table::all().into_iter();
+        let remaining = all.filter(|stat| {
+            (is_group && stat.group == pid)
+                || table::tag(stat.pid).is_some_and(|tag| tags.contains(&tag))
+                || ProcessMarker::of_process(stat.pid, owner).as_ref() == Some(&mark)
+        });
+        let in_cgroup = self.cgroups().flat_map(cgroup::members);
+        remaining.map(|stat| stat.pid).chain(in_cgroup).collect()
+    }
+
     /// Converts the record to its driver protocol form.
     pub fn process(&self) -> Process {
         Process {
@@ -140,10 +177,10 @@ pub struct EpochFence {
 
 impl EpochFence {
     /// Reads the epoch from a driver's directory.
-    pub fn open(dir: &Path) -> Result<EpochFence, FileError> {
+    pub fn open(dir: &Path) -> EpochFence {
         let path = dir.join("epoch");
-        let epoch = Mutex::new(files::read::<Epoch>(&path)?.unwrap_or_default().epoch);
-        Ok(EpochFence { path, epoch })
+        let epoch = Mutex::new(files::read_or_set_aside::<Epoch>(&path).unwrap_or_default().epoch);
+        EpochFence { path, epoch }
     }
 
     /// Rejects a stale epoch, and persists a newer one.

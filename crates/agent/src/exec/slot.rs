@@ -1,6 +1,5 @@
 //! Supervision of one instance: its latest start and the resulting processes.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Child;
 
@@ -56,6 +55,7 @@ impl InstanceSlot {
             boot_id: shared.boot_id.clone(),
             cgroup: shared.cgroup(&mark),
             limit_cgroups: limit_cgroups.map(String::from).collect(),
+            log_offset: log::end(Path::new(&request.home)),
             ..StartRecord::new(start, request)
         };
         files::write(&shared.path((start.space, start.instance)), &record)?;
@@ -84,7 +84,7 @@ impl InstanceSlot {
         let exit = self.exit_reason(shared);
         let out_of_memory = self.out_of_memory();
         if let Some(mut exit) = out_of_memory.clone().or(exit) {
-            let remaining = self.remaining_processes(shared);
+            let remaining = self.record.processes(&shared.owner, &shared.boot_id);
             if !remaining.is_empty() {
                 let status = self.child.as_mut().and_then(|child| child.try_wait().ok()?);
                 self.has_daemonized |= status.is_some_and(|status| status.success());
@@ -99,7 +99,7 @@ impl InstanceSlot {
             if self.has_daemonized && out_of_memory.is_none() {
                 exit.push_str("; killed its background processes (run the program in the foreground)");
             }
-            let text = log::with_last_line(exit, Path::new(&self.record.home));
+            let text = log::with_last_line(exit, Path::new(&self.record.home), self.record.log_offset);
             self.finish(shared, State::Ended, text);
         } else if !self.record.home.is_empty()
             && let Err(error) = shared.logs.rotate(Path::new(&self.record.home))
@@ -124,14 +124,14 @@ impl InstanceSlot {
             } else if let Some(signal) = signal {
                 let group = self.record.pid;
                 // Many programs treat a second SIGTERM as a request to exit immediately.
-                let mut others = self.remaining_processes(shared);
+                let mut others = self.record.processes(&shared.owner, &shared.boot_id);
                 others.retain(|pid| table::get(*pid).is_some_and(|stat| stat.group != group));
                 table::signal_group(group, signal);
                 others.into_iter().for_each(|pid| table::signal(pid, signal));
             }
             return false;
         }
-        let remaining = self.remaining_processes(shared);
+        let remaining = self.record.processes(&shared.owner, &shared.boot_id);
         if remaining.is_empty() {
             self.finish(shared, State::Ended, "stopped by the agent".to_owned());
             return true;
@@ -200,36 +200,6 @@ impl InstanceSlot {
             && table::get(pid).is_some_and(is_same_process)
             && ProcessMarker::of_process(pid, &shared.owner).is_none_or(is_ours);
         (!runs).then(|| "exit status unknown: started by an earlier agent process".to_owned())
-    }
-
-    /// Returns the live processes that are in the instance's cgroup or process group, or have its marker or
-    /// one of its tags.
-    fn remaining_processes(&self, shared: &ExecState) -> BTreeSet<i32> {
-        let StartRecord {
-            pid,
-            start_time: started_at,
-            ..
-        } = self.record;
-        let mark = self.record.marker();
-        let owner = &shared.owner;
-        let tags = [
-            mark.tag(owner),
-            mark.probe_tag(owner),
-            mark.hook_tag(owner),
-            mark.role_probe_tag(owner),
-        ];
-        // A process group id cannot be reused until the entire group has exited.
-        let is_group = pid != 0
-            && self.record.boot_id == shared.boot_id
-            && table::get(pid).is_none_or(|stat| stat.start_time == started_at);
-        let all = table::all().into_iter();
-        let remaining = all.filter(|stat| {
-            (is_group && stat.group == pid)
-                || table::tag(stat.pid).is_some_and(|tag| tags.contains(&tag))
-                || ProcessMarker::of_process(stat.pid, &shared.owner).as_ref() == Some(&mark)
-        });
-        let in_cgroup = self.record.cgroups().flat_map(cgroup::members);
-        remaining.map(|stat| stat.pid).chain(in_cgroup).collect()
     }
 
     fn finish(&mut self, shared: &ExecState, state: State, text: String) {

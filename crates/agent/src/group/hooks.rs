@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use env::Blocking;
+use env::{Blocking, Net};
 use parking_lot::Mutex;
 use proto::v1::{HookTask, RoleAction};
 use xxhash_rust::xxh3::xxh3_64;
@@ -46,6 +46,7 @@ pub struct HookRunner {
     pub probes: InstanceCommands,
     pub transfer: Transfer,
     pub blocking: Blocking,
+    pub net: Arc<dyn Net>,
     pub monitor: Monitor,
 }
 

@@ -121,6 +121,9 @@ pub struct RoleTracker {
     probe_at: Option<Instant>,
     fast_since: Option<Instant>,
     failing_since: Option<Instant>,
+    /// When the running probe is overdue. It outlasts its time limit only while a sandbox is out of reach.
+    stale_at: Option<Instant>,
+    probe_timeout: Duration,
     unlinked_since: Option<Instant>,
     /// Number of times that `follow` was repeated since the follower was last linked.
     relinks: u32,
@@ -146,6 +149,8 @@ impl RoleTracker {
             probe_at: Some(now),
             fast_since: None,
             failing_since: None,
+            stale_at: None,
+            probe_timeout: Duration::ZERO,
             unlinked_since: None,
             relinks: 0,
             status: None,
@@ -163,6 +168,7 @@ impl RoleTracker {
     /// Applies an assignment.
     pub fn assign(&mut self, roles: &Roles, goal: Goal, round: u64, now: Instant) {
         self.period = duration_or(roles.period_ms, DEFAULT_PERIOD);
+        self.probe_timeout = Duration::from_millis(roles.timeout_ms);
         self.failover_after = duration_or(roles.failover_after_ms, DEFAULT_FAILOVER_AFTER);
         if (&goal, round) != (&self.goal, self.round) {
             self.round = round;
@@ -229,6 +235,7 @@ impl RoleTracker {
     /// Starts a probe if one is due. Must not be called while one runs.
     pub fn begin_probe(&mut self, now: Instant) -> Option<ProbeTicket> {
         self.probe_at.take_if(|at| *at <= now)?;
+        self.stale_at = Some(now + self.probe_timeout + self.failover_after);
         Some(ProbeTicket {
             goal: self.goal.clone(),
             round: self.round,
@@ -245,6 +252,7 @@ impl RoleTracker {
         is_idle: bool,
         now: Instant,
     ) {
+        self.stale_at = None;
         let can_confirm = ticket.epoch == self.epoch && !matches!(self.phase, Phase::Due | Phase::Running);
         match result {
             Ok(output) => {
@@ -285,7 +293,10 @@ impl RoleTracker {
                 ..self.unknown_status(status.term, status.round)
             }
         } else {
-            status
+            RoleStatus {
+                stale: self.stale_at.is_some_and(|at| at <= now),
+                ..status
+            }
         })
     }
 
@@ -295,9 +306,9 @@ impl RoleTracker {
     }
 
     /// Returns the times at which a decision can change without an event.
-    pub fn deadlines(&self) -> [Option<Instant>; 3] {
+    pub fn deadlines(&self) -> [Option<Instant>; 4] {
         let unresponsive_at = self.failing_since.map(|since| since + self.failover_after);
-        [self.probe_at, Some(self.retry_at), unresponsive_at]
+        [self.probe_at, Some(self.retry_at), unresponsive_at, self.stale_at]
     }
 
     fn verify(&mut self, output: &ProbeOutput, is_idle: bool, now: Instant) {
@@ -345,7 +356,7 @@ impl RoleTracker {
             linked: output.linked,
             empty: output.empty,
             epoch: output.epoch,
-            unresponsive: false,
+            ..RoleStatus::default()
         });
     }
 

@@ -8,7 +8,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use proto::v1::{RoleAction, TaskStatus};
+use proto::v1::{RoleAction, RoleStatus, TaskStatus};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 use types::limits::SERVICE_TEXT_BYTES;
@@ -18,6 +18,7 @@ use super::hooks::{HookRunner, Progress};
 use super::probe_output::ProbeOutput;
 use super::publisher::{DETAIL_INTERVAL, Publisher};
 use super::role::{Goal, ProbeTicket, RoleTracker};
+use super::witness::Witness;
 use super::{GroupInput, GroupStatus, backoff, truncated};
 
 /// Bounds of the backoff between attempts at a task or at `reconfigure`.
@@ -84,6 +85,7 @@ struct Supervisor {
     runner: Arc<HookRunner>,
     input: Arc<GroupInput>,
     role: RoleTracker,
+    witness: Witness,
     /// The result of `switchover` for the current goal.
     switchover: Option<Result<(), String>>,
     task: TaskState,
@@ -131,6 +133,7 @@ pub async fn supervise<T: Future<Output = ()>>(
                 supervisor.update(input).await;
             }
             () = sleep_until(deadline.unwrap_or(now)), if deadline.is_some() => {}
+            () = supervisor.witness.changed() => {}
             (ticket, result) = finished(&mut supervisor.probe) => {
                 let is_idle = supervisor.hook.is_none();
                 supervisor.role.finish_probe(ticket, result, is_idle, Instant::now());
@@ -163,6 +166,7 @@ impl Supervisor {
         let [started, reconfigured, established] = runner.blocking.run(read).await.unwrap_or_default();
         let mut supervisor = Supervisor {
             role: RoleTracker::new(Instant::now()),
+            witness: Witness::new(runner.net.clone()),
             switchover: None,
             task: TaskState::default(),
             files: FileState {
@@ -205,6 +209,7 @@ impl Supervisor {
     }
 
     fn assign_role(&mut self) {
+        self.witness.assign(&self.input);
         let assignment = &self.input.assignment;
         if let Some(roles) = &assignment.roles {
             self.role
@@ -366,7 +371,10 @@ impl Supervisor {
             } else {
                 0
             },
-            role: self.role.status(now),
+            role: self.role.status(now).map(|status| RoleStatus {
+                reaches_primary: self.witness.reaches_primary(),
+                ..status
+            }),
             task: self
                 .input
                 .assignment

@@ -52,7 +52,7 @@ impl TestHost {
             data_dir: dir.path().join("agent"),
             controllers: vec![controller.address.clone()],
             poll_interval: Duration::from_millis(50),
-            orphan_grace: Duration::from_millis(300),
+
             ..Config::default()
         };
         let mut host = TestHost {

@@ -1,7 +1,6 @@
 //! Tests that instances keep running across agent and controller restarts.
 
 use std::fs;
-use std::time::Duration;
 
 use proto::v1::HostForget;
 use proto::v1::ProcessState::{ProcessEnded, ProcessRunning};
@@ -93,15 +92,14 @@ async fn agent_switches_to_a_restored_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn orphans_are_adopted_or_removed_after_the_grace_period() {
+async fn orphans_run_until_a_controller_decides() {
     let mut host = TestHost::start().await;
     host.assign(1, vec![order(1, 1, SCRIPT), order(2, 1, SCRIPT)]);
     for instance in [1, 2] {
         host.wait(instance, (1, ProcessRunning, true)).await;
     }
     let starts = host.read(1, "starts").await;
-    // The controller resends the assignments within the grace period.
-    let short_grace = std::mem::replace(&mut host.config.orphan_grace, Duration::from_secs(600));
+    // The controller resends the assignments.
     host.lose_agent_and_assignments().await;
     host.start_agent();
     host.wait(1, (1, ProcessRunning, true)).await;
@@ -111,10 +109,8 @@ async fn orphans_are_adopted_or_removed_after_the_grace_period() {
     host.controller.restart().await;
     host.start_agent();
     host.wait(1, (1, ProcessRunning, false)).await;
-    assert!(is_alive(&starts), "it was stopped during the grace period");
-    host.lose_agent_and_assignments().await;
-    host.config.orphan_grace = short_grace;
-    host.start_agent();
+    assert!(is_alive(&starts), "it was stopped without an order");
+    host.assign(2, vec![]);
     host.wait_empty().await;
     assert!(!is_alive(starts.trim()), "it still runs");
     assert!(host.work_dir(1).join("starts").exists(), "its data is erased");

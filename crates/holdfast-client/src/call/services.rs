@@ -269,4 +269,14 @@ impl Client {
     pub async fn watch_endpoints(&self, service: &ServiceName) -> Result<EndpointStream, Error> {
         ResponseStream::start(self.clone(), EndpointsWatch::new(service, None)).await
     }
+
+    /// Like [`Client::watch_endpoints`], and keeps the endpoints whose host is no longer heard from, as `unknown`. They
+    /// may well be serving; see [`v1::Endpoint::shares_with_unknown`].
+    ///
+    /// # Errors
+    ///
+    /// As for [`Client::watch_endpoints`].
+    pub async fn watch_endpoints_with_unknown(&self, service: &ServiceName) -> Result<EndpointStream, Error> {
+        ResponseStream::start(self.clone(), EndpointsWatch::new(service, None).with_unknown()).await
+    }
 }

@@ -72,10 +72,16 @@ impl EndpointsWatch {
                 namespace: service.namespace.clone(),
                 name: service.name.clone(),
                 revision: 0,
+                include_unknown: false,
             },
             space: 0,
             filter,
         }
+    }
+
+    pub(crate) fn with_unknown(mut self) -> EndpointsWatch {
+        self.request.include_unknown = true;
+        self
     }
 }
 

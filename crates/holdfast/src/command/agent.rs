@@ -8,8 +8,9 @@ use env::Env;
 use kubernetes::{DriverConfig, KubernetesDriver};
 use spec::units::cpus;
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use tokio::signal::unix::SignalKind;
 
 /// The label by which the controllers recognize a preemptible host.
 const PREEMPTIBLE_LABEL: &str = "holdfast.io/preemptible";
@@ -29,7 +30,10 @@ Examples:
   holdfast agent --name east-k8s --site east --kubernetes --kubeconfig east.yaml
 
 Instances keep running when the agent stops, and it adopts them when it restarts. Under systemd, its unit needs
-KillMode=process. To move the instances away first, run `holdfast host drain NAME`.")]
+KillMode=process. To move the instances away first, run `holdfast host drain NAME`.
+
+SIGUSR1 announces a shutdown of the host: primaries hand over, the instances stop in order, and the agent exits. They
+run again when it next starts.")]
 pub struct Args {
     /// Host name, unique in the cluster [default: the machine's host name]
     #[arg(long, env = "HOLDFAST_AGENT_NAME")]
@@ -74,6 +78,12 @@ pub struct Args {
     /// Do not create a cgroup for each instance, even if the host allows it
     #[arg(long)]
     pub no_cgroups: bool,
+    /// Do not keep the instances' secrets on disk; after a reboot, those that have any then wait for a controller
+    #[arg(long)]
+    pub no_secrets_on_disk: bool,
+    /// Enforce the leases in the working directory, instead of running an agent
+    #[arg(long, hide = true)]
+    pub watchdog: bool,
     #[command(flatten)]
     cluster: KubernetesArgs,
     #[command(flatten)]
@@ -168,6 +178,10 @@ fn device(text: &str) -> std::result::Result<(String, u32), String> {
 
 /// Runs the command.
 pub async fn run(args: Args, global: Global) -> Result {
+    if args.watchdog {
+        let ended = agent::run_watchdog(Path::new("."));
+        return ended.map_err(|error| Failure::failed(format!("the watchdog has failed: {error}")));
+    }
     let connection = global.daemon_connection()?;
     let preemptible = args
         .preemptible
@@ -195,11 +209,24 @@ pub async fn run(args: Args, global: Global) -> Result {
         address: args.address,
         drivers: args.drivers.into_iter().collect(),
         cgroups: !args.no_cgroups,
+        secrets_on_disk: !args.no_secrets_on_disk,
+        // That is this program, even if its file has been replaced.
+        watchdog: ["/proc/self/exe", "agent", "--watchdog"]
+            .map(str::to_owned)
+            .to_vec(),
         ..agent::Config::default()
     };
     let cluster = args.cluster.connect(&mut config).await?;
     let monitor = agent::Monitor::default();
-    let run = async |stop| {
+    let mut shutdown = super::signals::listen(SignalKind::user_defined1())?;
+    let run = async |stop: super::daemon::Stop| {
+        let stop = async move {
+            tokio::select! {
+                biased;
+                _ = shutdown.recv() => agent::Stop::Host,
+                () = stop => agent::Stop::Agent,
+            }
+        };
         let env = Env::production();
         let monitor = monitor.clone();
         match cluster {

@@ -9,12 +9,14 @@ pub struct Signals {
     interrupt: Signal,
 }
 
+/// Installs the handler for one signal.
+pub fn listen(kind: SignalKind) -> Result<Signal> {
+    signal(kind).map_err(|error| Failure::failed(format!("cannot install a signal handler: {error}")))
+}
+
 impl Signals {
     /// Installs the handlers. From then on these signals no longer terminate the process.
     pub fn new() -> Result<Signals> {
-        let listen = |kind| {
-            signal(kind).map_err(|error| Failure::failed(format!("cannot install a signal handler: {error}")))
-        };
         Ok(Signals {
             terminate: listen(SignalKind::terminate())?,
             interrupt: listen(SignalKind::interrupt())?,

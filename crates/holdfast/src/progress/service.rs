@@ -7,6 +7,9 @@ use futures::stream::{StreamExt, unfold};
 use holdfast_client::{Client, ServiceName, ServiceStream, ignore_not_found, v1};
 use std::pin::pin;
 
+/// A wait ends once an instance without a limit on restarts has more recent failures than this.
+const CRASH_LOOP_FAILURES: usize = 5;
+
 /// The change to wait for. Status from before this change is ignored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Goal {
@@ -215,6 +218,18 @@ pub fn convergence(view: &v1::ServiceView, goal: Goal, wall_ms: u64) -> Converge
         return Convergence::Failed(format!(
             "instance {} failed permanently: {}",
             failed.id, failed.text
+        ));
+    }
+    let is_looping = |instance: &&&v1::Instance| {
+        let part = spec.as_ref().and_then(|spec| spec.part(&instance.component));
+        instance.failures_ms.len() > CRASH_LOOP_FAILURES
+            && !matches!(instance.cause(), v1::Cause::None | v1::Cause::Wanted)
+            && part.is_some_and(|part| part.restarts.max.is_none())
+    };
+    if let Some(looping) = current.iter().find(is_looping).filter(|_| is_observed) {
+        return Convergence::Failed(format!(
+            "instance {} keeps failing, and is still being restarted: {}",
+            looping.id, looping.text
         ));
     }
     let is_done = |instance: &&&v1::Instance| match instance.wish() {

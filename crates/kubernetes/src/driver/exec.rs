@@ -1,8 +1,8 @@
 //! Runs scripts in a Pod through the API server.
 //!
-//! Closing the connection does not end a process, so each command has a marker by which it is killed. When a
-//! connection fails, a plain read of the Pod tells whose failure it is. If that fails too, the API server is down and
-//! the result is UNAVAILABLE. Otherwise the node is out of reach, which counts as a failure of the command.
+//! Closing the connection does not end a process, so each command has a marker by which it is killed. A command
+//! has failed only if it was seen to exit or to exceed its time limit. A failed connection says nothing about the program, since
+//! the API server, a tunnel or the kubelet may be down, so its result is UNAVAILABLE.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -42,7 +42,9 @@ type Outputs = mpsc::Sender<Result<ExecOutput, Status>>;
 enum Failure {
     /// It has run to its end.
     Exited(String),
-    /// It may still be running.
+    /// It is still running at its time limit.
+    TimedOut(String),
+    /// The connection has failed. It may still be running.
     Interrupted(String),
     Throttled(String),
 }
@@ -125,7 +127,7 @@ pub fn stream(store: Arc<Store>, pod: String, request: ExecRequest) -> ResponseS
             () = outputs.closed() => Err(Failure::Interrupted("cancelled".to_owned())),
         };
         let Err(failure) = result else { return };
-        let may_run = matches!(failure, Failure::Interrupted(_));
+        let may_run = matches!(failure, Failure::Interrupted(_) | Failure::TimedOut(_));
         if !outputs.is_closed() {
             // Fails only if the caller has cancelled the command since.
             let _ = outputs.send(Err(invocation.classify(failure).await)).await;
@@ -168,7 +170,7 @@ impl Invocation<'_> {
             }
         };
         let status = timeout(self.limit, exchange).await;
-        outcome(status.map_err(|_| Failure::Interrupted(format!("timed out after {:?}", self.limit)))?)
+        outcome(status.map_err(|_| Failure::TimedOut(format!("timed out after {:?}", self.limit)))?)
     }
 
     /// Starts [`script::READER`], and waits until it runs.
@@ -217,11 +219,10 @@ impl Invocation<'_> {
     async fn classify(&self, failure: Failure) -> Status {
         match failure {
             Failure::Exited(text) => Status::aborted(text),
-            Failure::Throttled(text) => Status::unavailable(text),
-            Failure::Interrupted(text) => match self.store.read_pod(self.pod).await {
-                Ok(_) => Status::aborted(text),
-                Err(error) => error.into(),
-            },
+            Failure::Interrupted(text) | Failure::Throttled(text) => Status::unavailable(text),
+            // A connection that has gone silent looks the same, unless a new one works.
+            Failure::TimedOut(text) if self.open().await.is_ok() => Status::aborted(text),
+            Failure::TimedOut(text) => Status::unavailable(text),
         }
     }
 }

@@ -266,9 +266,16 @@ fn boot_id(node: &Node) -> Option<&str> {
     Some(info.boot_id.as_str()).filter(|id| !id.is_empty())
 }
 
+/// Like Kubernetes' own garbage collector, this ignores the taint on a node that is ready. It may have been set by mistake, or
+/// not been removed when the node returned.
 fn is_out_of_service(node: &Node) -> bool {
     let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
+    let mut conditions = node
+        .status
+        .iter()
+        .flat_map(|status| status.conditions.iter().flatten());
     taints.any(|taint| taint.key == OUT_OF_SERVICE_TAINT)
+        && !conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
 fn describe(reason: &Option<String>, message: &Option<String>) -> String {

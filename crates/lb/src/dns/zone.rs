@@ -198,6 +198,8 @@ fn select(groups: &Groups, mut labels: &[&str]) -> Option<Vec<Arc<Member>>> {
     let members = groups.select(component, shard);
     let mut members = members.or_else(|| (component.is_none() && shard.is_none()).then(Vec::new))?;
     members.retain(|member| member.serves(role));
+    let shares = v1::Endpoint::shares_with_unknown(members.iter().map(|member| member.endpoint.unknown));
+    members.retain(|member| shares || !member.endpoint.unknown);
     Some(members)
 }
 

@@ -168,8 +168,13 @@ async fn failover_closes_old_connections_and_releases_queued_ones() {
     assert_eq!(next_byte(&mut queued).await, Some(b'q'));
     assert!(is_open(&mut any).await && is_open(&mut other_shard).await);
 
+    // The controllers learn of a local restart late, when connections already lead to the new process.
     fixture
         .change(|change| change.endpoints[2].incarnation += 1)
+        .await;
+    assert!(is_open(&mut queued).await);
+    fixture
+        .change(|change| change.endpoints[2].addresses = change.endpoints[1].addresses.clone())
         .await;
     assert_eq!(next_byte(&mut queued).await, None);
 }

@@ -22,13 +22,15 @@ pub(super) fn used_hosts(records: &ServiceRecords) -> BTreeSet<u64> {
 }
 
 /// Sends assignments to the hosts in `used`, and to any other host that reports on the service. With `changed`,
-/// hosts that are not in it and already have an assignment are skipped.
+/// hosts that are not in it and already have an assignment are skipped. `restarts_locally` says whether the cluster
+/// version can record the agents' own restarts.
 pub(super) fn send(
     hosts: &Hosts,
     space: &KeySpace,
     records: &ServiceRecords,
     used: &BTreeSet<u64>,
     changed: Option<&BTreeSet<u64>>,
+    restarts_locally: bool,
 ) {
     let mut targets = hosts.hosts_with(space.id.0);
     targets.extend(used);
@@ -37,7 +39,11 @@ pub(super) fn send(
             continue;
         };
         if changed.is_none_or(|changed| changed.contains(&host)) || !connection.has_assignment(space.id.0) {
-            connection.send_assignment(for_host(space, records, host, hosts.hello(host).as_ref()));
+            let mut assigned = for_host(space, records, host, hosts.hello(host).as_ref());
+            for order in assigned.orders.iter_mut().filter(|_| !restarts_locally) {
+                order.restarts = None;
+            }
+            connection.send_assignment(assigned);
         }
     }
 }
@@ -199,6 +205,7 @@ fn order(
         version: assignment.version.number,
         launch: Some(transcode(&*spec.launch_for(instance.ordinal))),
         runs: assignment.should_run,
+        restarts: assignment.restarts.map(transcode),
         volume: instance.volume,
         drain_port: match instance.state() {
             InstanceState::Draining if spec.traffic.port.is_empty() => first_port(spec),
@@ -264,6 +271,14 @@ fn group_assignment(
             .map(|(name, file)| (name.clone(), transcode(file)))
             .collect(),
         version: assignment.version.number,
+        check_primary: group.replication.checks_primary,
+        after: assignment
+            .version
+            .spec
+            .predecessors(&group.id.component)
+            .into_iter()
+            .map(str::to_owned)
+            .collect(),
         action: wire_action(role.action).into(),
         term: group.replication.term,
         round: group.replication.round,

@@ -40,6 +40,8 @@ pub(super) struct ServiceCache {
     pub(super) committed: Option<Reconcile>,
     /// The hosts whose assignments may have changed since they were last sent; `None` for all.
     pub(super) changed_hosts: Option<BTreeSet<u64>>,
+    /// The limits under which the assignments were last sent.
+    pub(super) limits: Option<planner::services::ServiceLimits>,
     /// The task that is writing a backup's manifest.
     pub(super) manifest: Option<JoinHandle<()>>,
 }

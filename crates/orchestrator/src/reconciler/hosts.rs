@@ -56,6 +56,8 @@ struct HostState {
     /// The first hello of the connection, with the latest utilisation.
     hello: v1::HostHello,
     connected_at: Instant,
+    /// When it connected, if it was unreachable before.
+    returned_at: Option<Instant>,
     last_message_at: Instant,
     /// Since when nothing has arrived, if a heartbeat is overdue or the stream has ended.
     silent_since: Option<Instant>,
@@ -85,6 +87,7 @@ impl Hosts {
             connection: Ok(connection.clone()),
             hello,
             connected_at: Instant::now(),
+            returned_at: self.is_unreachable(host).then(Instant::now),
             last_message_at: Instant::now(),
             silent_since: None,
             has_exited: false,
@@ -296,7 +299,7 @@ impl Hosts {
             agent_exited: state.has_exited,
             legacy: state.hello.protocol == 0,
             ignores_secrets: state.hello.protocol < 2,
-            ignores_artifacts: state.hello.protocol < 4,
+            lacks_protocol_4: state.hello.protocol < 4,
             drivers: state.hello.drivers.clone(),
             ports: used.ports.keys().copied().collect(),
             free_devices: state.hello.devices.iter().map(free).collect(),
@@ -309,7 +312,9 @@ impl Hosts {
                 memory: used.memory_percent,
                 disk: used.disk_percent,
             }),
-            just_connected: state.connected_at.elapsed() < SITE_RETURN_GRACE,
+            just_connected: state
+                .returned_at
+                .is_some_and(|at| at.elapsed() < SITE_RETURN_GRACE),
             ..registered
         }
     }

@@ -242,7 +242,8 @@ impl ReconcilePass<'_> {
         let used = &cache.used_hosts;
         let hosts = &self.state.hosts;
         let service = self.space.id.0;
-        assignments::send(hosts, self.space, records, used, None);
+        let limits = self.limits();
+        assignments::send(hosts, self.space, records, used, None, limits.rollouts);
         let now_ms = self.replica.clock_ms();
         let input = ServiceInput {
             records,
@@ -251,12 +252,19 @@ impl ReconcilePass<'_> {
             now_ms,
             wall_ms: self.core.env().clock.wall_ms(),
         };
-        let mut plan = plan_service(input, &self.limits());
+        let mut plan = plan_service(input, &limits);
         if injected_bug::is_enabled(InjectedBug::OrdersBeforeStep)
             && let Some(step) = &plan.step
         {
             let next = with_step_applied(records, step);
-            assignments::send(hosts, self.space, &next, &assignments::used_hosts(&next), None);
+            assignments::send(
+                hosts,
+                self.space,
+                &next,
+                &assignments::used_hosts(&next),
+                None,
+                limits.rollouts,
+            );
         }
         if let Some(change) = plan.take_change() {
             // Applying the step triggers the next pass.
@@ -278,10 +286,21 @@ impl ReconcilePass<'_> {
             .hosts
             .observe_service(self.core, &space, cache.records.spec());
         let planning = self.core.env().blocking.run(move || {
-            let changed = cache.changed_hosts.replace(BTreeSet::new());
+            let has_same_limits = cache.limits.replace(limits) == Some(limits);
+            let changed = cache
+                .changed_hosts
+                .replace(BTreeSet::new())
+                .filter(|_| has_same_limits);
             let records = &cache.records;
             let used = &cache.used_hosts;
-            assignments::send(&state.hosts, &space, records, used, changed.as_ref());
+            assignments::send(
+                &state.hosts,
+                &space,
+                records,
+                used,
+                changed.as_ref(),
+                limits.rollouts,
+            );
             let input = ComponentInput {
                 records,
                 hosts,

@@ -22,7 +22,7 @@ pub(super) async fn apply(
     request: v1::ApplyServiceRequest,
     session: Option<v1::Session>,
 ) -> Result<v1::ApplyServiceResponse, ServerError> {
-    let mut spec = validated_spec(request.spec.unwrap_or_default())?;
+    let mut spec = validated_spec(&service.core, request.spec.unwrap_or_default())?;
     let namespace = namespace_or_default(&request.namespace);
     let name = service_space(namespace, &request.name);
     let space = match service.core.find_key_space(&name).await {
@@ -175,8 +175,11 @@ fn replaces(before: Option<&v1::Spec>, after: Option<&v1::Spec>) -> bool {
 }
 
 /// Fills in the defaults and validates the specification.
-pub(super) fn validated_spec(api_spec: v1::Spec) -> Result<Spec, ServerError> {
-    let spec = transcode::<v1::Spec, Spec>(&api_spec).with_defaults();
+pub(super) fn validated_spec(core: &node::Core, api_spec: v1::Spec) -> Result<Spec, ServerError> {
+    let mut spec = transcode::<v1::Spec, Spec>(&api_spec).with_defaults();
+    if core.map().version() < types::epoch::ROLLOUTS_SINCE {
+        spec.limit_restarts();
+    }
     let errors = spec.validate();
     if errors.is_empty() {
         return Ok(spec);

@@ -49,7 +49,24 @@ pub(super) async fn watch(
     let changes = view::changes(core, &service.hub, &space, range, first.revision);
     let changes = changes.map(move |kvs| change(id, kvs?));
     let first = futures::stream::once(std::future::ready(Ok(first)));
-    Ok(Box::pin(first.chain(changes)))
+    let all = first.chain(changes);
+    if request.include_unknown {
+        return Ok(Box::pin(all));
+    }
+    Ok(Box::pin(all.map(|change| change.map(without_unknown))))
+}
+
+fn without_unknown(mut change: v1::EndpointsChange) -> v1::EndpointsChange {
+    let unknown: Vec<_> = change
+        .endpoints
+        .extract_if(.., |endpoint| endpoint.unknown)
+        .collect();
+    if !change.whole {
+        change
+            .gone
+            .extend(unknown.iter().map(|endpoint| endpoint.instance));
+    }
+    change
 }
 
 /// See `Groups.WatchEndpoints`.

@@ -189,6 +189,8 @@ impl ClusterWatch {
             let mut endpoints: Vec<&v1::Endpoint> = cluster.endpoints.values().collect();
             endpoints
                 .retain(|endpoint| cluster.component.is_empty() || endpoint.component == cluster.component);
+            let shares = v1::Endpoint::shares_with_unknown(endpoints.iter().map(|endpoint| endpoint.unknown));
+            endpoints.retain(|endpoint| shares || !endpoint.unknown);
             let addresses = resolve_addresses(endpoints).await;
             Ok(Some((assignment(&cluster.name, &addresses), cluster)))
         })

@@ -116,12 +116,19 @@ impl Service {
 
     fn describe_site(&self, site: &Site, hosts: &[Host]) -> v1::SiteInfo {
         let members = hosts.iter().filter(|host| host.site() == site.name);
+        let is_cut_off = is_cut_off(
+            members
+                .clone()
+                .map(|host| (host, !self.services.hosts.describe(host).reachable))
+                .filter(|(host, is_absent)| !(host.leaving && *is_absent))
+                .map(|(host, is_absent)| (&host.labels, is_absent)),
+        );
         let mut hosts: Vec<v1::SiteHost> = members.map(|host| self.services.hosts.describe(host)).collect();
         hosts.sort_by(|a, b| a.name.cmp(&b.name));
         let state = match hosts.iter().filter(|host| !host.reachable).count() {
             _ if hosts.is_empty() => "empty",
             0 => "ready",
-            absent if is_cut_off(absent, hosts.len()) => "unreachable",
+            _ if is_cut_off => "unreachable",
             _ => "degraded",
         };
         v1::SiteInfo {

@@ -35,7 +35,7 @@ pub(super) const LIST_CONCURRENCY: usize = 32;
 const ALL_KEYS: &[u8] = b"\0";
 
 /// Returns the key space's revision and the current key-values in a range.
-pub(super) async fn read(
+pub(crate) async fn read(
     core: &Core,
     space: &KeySpace,
     (key, range_end): (Bytes, Bytes),

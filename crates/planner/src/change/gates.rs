@@ -391,7 +391,10 @@ impl Inspection<'_> {
             let report = host.report.instances.get(&instance.id);
             host.is_reachable()
                 && host.silent_ms == 0
-                && report.is_none_or(|report| report.process == ProcessStatus::Running { ready: true })
+                && report.is_some_and(|report| {
+                    report.process == ProcessStatus::Running { ready: true }
+                        && report.role.as_ref().is_none_or(|role| !role.stale)
+                })
         })
     }
 

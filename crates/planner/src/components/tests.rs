@@ -5,6 +5,7 @@ mod double_faults;
 mod failover;
 mod guard;
 mod lifecycle;
+mod outages;
 pub(crate) mod random;
 mod world;
 

@@ -166,7 +166,7 @@ impl Oracle {
             .processes()
             .filter(|(host, process)| host.is_reachable() && !process.command.is_empty())
         {
-            let report = &process.report;
+            let report = &process.latest_start();
             let known = self
                 .starts
                 .get(&process.id)

@@ -2,7 +2,7 @@
 
 use super::file::{File, Guard, Release, Shape, Strategy};
 use super::world::HOSTS;
-use crate::testing::agent::Random;
+use crate::testing::random::Random;
 
 const WAVES: [&[&str]; 10] = [
     &[],

@@ -106,6 +106,8 @@ impl World {
     pub fn run_agents(&mut self) -> bool {
         let mut has_changed = false;
         for (id, host) in self.hosts.iter_mut().filter(|(_, host)| host.is_reachable()) {
+            // Below version 14, assignments carry no restart policy.
+            host.agent.is_released = self.state.version.is_some();
             host.agent.tick(*id, &self.records, &mut self.programs);
             let report = host.agent.report();
             if report != *host.report {

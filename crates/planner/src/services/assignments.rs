@@ -2,10 +2,11 @@
 //! so the next message makes up for a lost one.
 
 use service_machine::group::{RolePhase, Task};
+use service_machine::spec::Restarts;
 use service_machine::workload::Election;
 use service_machine::{Group, Instance, InstanceState, Phase, ServiceRecords, Spec, Version};
 
-use super::RoleAction;
+use super::{RoleAction, restarts};
 
 /// An instance assigned to a host. The host stops any instance that is not assigned, and retains its data.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -18,6 +19,8 @@ pub struct Assignment<'a> {
     pub spec: &'a Spec,
     /// Whether the instance should be running.
     pub should_run: bool,
+    /// The policy by which the host restarts it.
+    pub restarts: Option<&'a Restarts>,
     /// `None` for a service without components.
     pub group: Option<GroupAssignment<'a>>,
 }
@@ -61,6 +64,9 @@ pub fn assignment<'a>(all: &'a ServiceRecords, instance: &'a Instance) -> Option
     // A paused service runs nothing, not even quarantined instances.
     let is_paused = matches!(status.phase(), Phase::Stopping | Phase::Stopped);
     let state = instance.state();
+    // Settings take effect when they are applied.
+    let settings = all.spec().and_then(|desired| desired.part(&instance.component));
+    let restarts = restarts::local_policy(settings.unwrap_or(spec), status, instance);
     let group = group.map(|group| {
         let is_current = group.restore_epoch == all.service.restore_epoch;
         let elects = spec
@@ -84,6 +90,7 @@ pub fn assignment<'a>(all: &'a ServiceRecords, instance: &'a Instance) -> Option
         instance,
         version,
         spec,
+        restarts,
         should_run: state.should_run()
             && !instance.is_lost_while_stopping()
             && !(is_paused && state == InstanceState::Quarantined),

@@ -8,7 +8,7 @@ use service_machine::{Cause, Instance, InstanceIntent, InstanceState, StopReason
 
 use super::{
     Context, Draft, Goal, ObservedHost, Permits, disruption, exposure, lifecycle, permits, relocate, replace,
-    sites, volumes,
+    sites, unknown, volumes,
 };
 
 /// Deletes the records of removed instances that are known not to be running, and of lost instances whose
@@ -21,6 +21,7 @@ pub(super) fn delete_finished(context: &Context<'_>, draft: &mut Draft<'_>) {
         InstanceState::Lost => {
             let is_replaced = !instance.holds_ordinal();
             is_replaced
+                && !unknown::may_hold_lease(context, instance)
                 && !context.input.hosts.contains_key(&instance.host)
                 && !draft.has_transitioned(instance.id)
         }
@@ -309,10 +310,19 @@ fn reinstate_lost(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Pe
     for id in
         draft.ids(|instance| instance.state() == InstanceState::Lost && context.is_reachable(instance.host))
     {
-        let ordinal = draft.instances[&id].ordinal;
+        let lost = &draft.instances[&id];
+        let ordinal = lost.ordinal;
+        // A replacement that has not started gives way to an instance that has been running all along.
+        if lost.presumed_ready && lost.intent() == InstanceIntent::Same {
+            for unused in draft.ids(|other| other.ordinal == ordinal && other.incarnation == 0) {
+                draft.edit(unused, |unused| unused.set_intent(InstanceIntent::Gone));
+            }
+        }
         let mut others = draft.instances.values().chain(&draft.added);
-        let is_replaced =
-            others.any(|other| other.id != id && other.holds_ordinal() && other.ordinal == ordinal);
+        let is_replaced = others.any(|other| {
+            let may_run_later = other.id > id && unknown::may_hold_lease(context, other);
+            other.id != id && other.ordinal == ordinal && (other.holds_ordinal() || may_run_later)
+        });
         if draft.instances[&id].is_lost_while_stopping() {
             if is_replaced {
                 draft.edit(id, |lost| lost.set_intent(InstanceIntent::Gone));

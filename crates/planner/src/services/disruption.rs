@@ -19,10 +19,24 @@ pub(super) fn stop(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut P
     let Some(instance) = draft.instances.get(&id) else {
         return;
     };
+    // It may well be serving, like others whose hosts are not heard from.
+    if instance.presumed_ready
+        && instance.intent() == InstanceIntent::Same
+        && matches!(context.goal, Goal::Run(_))
+    {
+        return;
+    }
     let next = match instance.state() {
         Ready => Draining,
         // Clients may still be connected to it.
-        Lost if context.is_reachable(instance.host) => Draining,
+        Lost if context.is_reachable(instance.host) => {
+            // A drain would renew its lease, while its replacement runs.
+            if context.launch_of(instance).on_disconnect.is_some() {
+                Terminating
+            } else {
+                Draining
+            }
+        }
         Provisioning | Starting | NotReady | Quarantined => Terminating,
         Pending | Draining | Terminating | Offline | Failed | Lost => return,
     };
@@ -198,6 +212,14 @@ pub(super) fn hand_over_if_permitted(
     has_handed_over
 }
 
+/// Moves the primary's role off a host that is shutting down. No permit could prevent that.
+pub(super) fn leave_stopping_host(context: &Context<'_>, draft: &mut Draft<'_>) {
+    let primary = draft.group.replication.primary;
+    if matches!(context.goal, Goal::Run(_)) && election::is_host_stopping(context, draft, primary) {
+        hand_over(context, draft, &draft.instances[&primary].clone());
+    }
+}
+
 /// Returns true unless the instance is a primary that has to hand over its role first.
 pub(super) fn hand_over(context: &Context<'_>, draft: &mut Draft<'_>, instance: &Instance) -> bool {
     let replication = &draft.group.replication;
@@ -222,6 +244,9 @@ pub(super) fn hand_over(context: &Context<'_>, draft: &mut Draft<'_>, instance: 
     };
     if draft.has_elapsed(replication.retry_ms, 0) {
         let reason = match instance.intent() {
+            _ if election::is_host_stopping(context, draft, instance.id) => {
+                "switchover before the primary's host shuts down"
+            }
             InstanceIntent::Same => "switchover before the primary is restarted",
             InstanceIntent::Offline => "switchover before the primary is taken offline",
             InstanceIntent::Gone => "switchover before the primary is removed",

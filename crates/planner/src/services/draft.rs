@@ -118,7 +118,14 @@ impl<'a> Draft<'a> {
     }
 
     pub(super) fn has_transitioned(&self, id: u64) -> bool {
-        self.stored.instance(id).map(Instance::state) != self.instances.get(&id).map(Instance::state)
+        let phase = |instance: &Instance| (instance.state(), instance.incarnation);
+        self.stored.instance(id).map(phase) != self.instances.get(&id).map(phase)
+    }
+
+    /// Whether the instance has another incarnation than the stored one.
+    pub(super) fn has_restarted(&self, id: u64) -> bool {
+        let incarnation = |instance: &Instance| instance.incarnation;
+        self.stored.instance(id).map(incarnation) != self.instances.get(&id).map(incarnation)
     }
 
     pub(super) fn complete_hook(&mut self, id: u64, name: &str) {

@@ -14,6 +14,7 @@
 //! - The term is incremented and committed before any instance is assigned another role.
 //! - A report counts only if it is about the recorded incarnation and the current term.
 //! - A primary that is still running is deposed only if enough replicas are reachable to replace it.
+//! - The silence of its agent deposes no primary that a replica can still reach.
 //!
 //! `failover` makes unplanned changes and `switchover` planned ones, `members` maintains who counts as a replica, and
 //! `observed` handles groups that elect their own primary. See docs/design/failover.md.
@@ -106,6 +107,11 @@ pub(super) fn live<'a>(context: &Context<'a>, draft: &Draft<'_>, id: u64) -> Opt
         .filter(|report| report.incarnation == instance.incarnation)?;
     let is_running = matches!(report.process, ProcessStatus::Running { .. });
     (is_running && host.is_reachable() && host.silent_ms < limit_ms).then_some(report)
+}
+
+/// Whether a live instance's host is shutting down.
+pub(super) fn is_host_stopping(context: &Context<'_>, draft: &Draft<'_>, id: u64) -> bool {
+    live(context, draft, id).is_some_and(|report| report.host_stopping)
 }
 
 /// The result of a live instance's role probe, if that works.
@@ -205,7 +211,8 @@ pub(super) fn label_roles(context: &Context<'_>, draft: &mut Draft<'_>) {
         .values_mut()
         .filter(|_| context.directive.is_some())
     {
-        let is_up = matches!(instance.state(), InstanceState::Ready | InstanceState::Draining);
+        let is_up = instance.presumed_ready
+            || matches!(instance.state(), InstanceState::Ready | InstanceState::Draining);
         let role = match replication.primary == instance.id {
             true if is_serving && instance.state().should_run() => PRIMARY,
             false if is_up && has_roles => REPLICA,
@@ -243,6 +250,7 @@ fn enter(context: &Context<'_>, draft: &mut Draft<'_>, phase: RolePhase) {
     replication.set_phase(phase);
     replication.since_ms = context.input.now_ms;
     replication.waiting_since_ms = 0;
+    replication.checks_primary = false;
     if matches!(phase, RolePhase::Serving | RolePhase::Fencing | RolePhase::Vacant) {
         replication.candidate = 0;
     }

@@ -58,14 +58,19 @@ pub(super) fn is_superseded(context: &Context<'_>, instance: &Instance) -> bool 
         && is_excess(context, instance)
 }
 
+/// Whether the instance would get the stable template if the planner started it again.
+pub(super) fn needs_stable(context: &Context<'_>, instance: &Instance) -> bool {
+    !instance.pinned && (is_abandoned(context, instance) || is_excess(context, instance))
+}
+
 /// Gives the stable template to the instances that are about to start with one that they may not have.
 pub(super) fn assign_templates(context: &Context<'_>, draft: &mut Draft<'_>) {
-    let needs_stable = |instance: &Instance| match instance.state() {
+    let is_misplaced = |instance: &Instance| match instance.state() {
         InstanceState::Pending => is_abandoned(context, instance) || is_excess(context, instance),
         InstanceState::Failed => is_abandoned(context, instance),
         _ => false,
     };
-    for id in draft.ids(|instance| instance.holds_ordinal() && needs_stable(instance)) {
+    for id in draft.ids(|instance| instance.holds_ordinal() && is_misplaced(instance)) {
         if return_to_stable(context, draft, id) && draft.instances[&id].state() == InstanceState::Failed {
             draft.transition(
                 id,

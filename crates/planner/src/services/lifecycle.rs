@@ -179,10 +179,15 @@ pub(super) fn pending_hook(
     };
     let leaves_group = matches!(context.goal, Goal::Run(_)) && instance.has_completed(hook::MEMBER_JOIN);
     let leave = (is_due(hook::MEMBER_LEAVE) && leaves_group).then_some(hook::MEMBER_LEAVE);
-    leave.or_else(|| {
-        (is_due(hook::PRE_TERMINATE) && election::live(context, draft, instance.id).is_some())
-            .then_some(hook::PRE_TERMINATE)
-    })
+    // It waits for a silent host until the instance is lost.
+    let is_silent = context
+        .input
+        .hosts
+        .get(&instance.host)
+        .is_some_and(|host| !host.is_reachable() || host.silent_ms > 0);
+    let may_be_running = election::live(context, draft, instance.id).is_some()
+        || (is_silent && matches!(instance.state(), InstanceState::Ready | InstanceState::NotReady));
+    leave.or_else(|| (is_due(hook::PRE_TERMINATE) && may_be_running).then_some(hook::PRE_TERMINATE))
 }
 
 /// The instance that acts for the group: its primary, or without roles its first ready instance.

@@ -1,13 +1,12 @@
-//! Turns host reports and timeouts into instance state transitions, and applies the restart policy.
+//! Turns host reports and timeouts into instance state transitions.
 
 use service_machine::defaults::{DRAIN_MS, SHORT_DRAIN_MS};
-use service_machine::{
-    Cause, HostFailure, Instance, InstanceIntent, InstanceState, MISSING_ON_HOST, Spec, truncate_text,
-};
-use types::limits::{HOST_FAILURE_TTL_MS, HOST_FAILURES};
+use service_machine::{Cause, Instance, InstanceIntent, InstanceState, MISSING_ON_HOST, Spec, truncate_text};
 
+use super::restarts::{count_failure, record_host_failure, schedule_restart};
 use super::{
-    Context, Draft, Goal, ObservedInstance, ProcessStatus, disruption, election, lifecycle, place, replace,
+    Context, Draft, Goal, ObservedInstance, ProcessStatus, disruption, election, exposure, lifecycle, place,
+    replace, unknown,
 };
 
 /// The shortest drain. Load balancers learn of a drain independently of the agent, and may lag behind it.
@@ -28,7 +27,11 @@ pub(super) fn observe(context: &Context<'_>, draft: &mut Draft<'_>) {
         });
         observe_host(context, draft, id);
         observe_location(context, draft, id);
-        observe_instance(context, draft, id);
+        // The rest of what a later incarnation has done is observed once that is committed.
+        if !draft.has_restarted(id) {
+            observe_instance(context, draft, id);
+        }
+        unknown::observe_silence(context, draft, id);
     }
 }
 
@@ -36,7 +39,7 @@ pub(super) fn observe(context: &Context<'_>, draft: &mut Draft<'_>) {
 /// replaced, or waits for its host if it is pinned. Until then the instance keeps its state.
 fn observe_host(context: &Context<'_>, draft: &mut Draft<'_>, id: u64) {
     let instance = &draft.instances[&id];
-    let may_run = instance.state().should_run() || instance.state() == InstanceState::Terminating;
+    let may_run = instance.may_run();
     if !may_run && !instance.has_pinned_data() {
         return;
     }
@@ -75,7 +78,7 @@ fn observe_host(context: &Context<'_>, draft: &mut Draft<'_>, id: u64) {
             InstanceState::Terminating => draft.instances[&id].cause(),
             _ => Cause::HostLost,
         };
-        draft.transition(id, InstanceState::Lost, cause, &text);
+        unknown::transition(context, draft, id, InstanceState::Lost, cause, &text);
         // Record one loss per outage, however many instances the host had, and none if the host was
         // reachable until an operator removed it.
         let mut entry = draft.status.host_failures.iter();
@@ -129,6 +132,16 @@ fn observe_instance(context: &Context<'_>, draft: &mut Draft<'_>, id: u64) {
     }
     match (instance.state(), &report.process) {
         (Pending | Offline | Failed | Quarantined, _) | (Lost, ProcessStatus::Running { .. }) => {}
+        (Provisioning, ProcessStatus::Restarting { text, .. })
+            if exposure::needs_stable(context, &instance) =>
+        {
+            draft.transition(id, Terminating, Cause::Exited, text)
+        }
+        (Provisioning | Terminating | Lost, ProcessStatus::Restarting { .. }) => {}
+        // Its host was lost during the backoff.
+        (Starting | Ready | NotReady, ProcessStatus::Restarting { text, .. }) => {
+            draft.edit(id, |restarting| restarting.text = truncate_text(text))
+        }
         // It is reinstated when its host is reachable, and then restarted like any other.
         (Lost, _) if instance.holds_ordinal() || instance.is_lost_while_stopping() => {}
         (Provisioning | Starting | Ready | NotReady, ProcessStatus::Running { ready }) => {
@@ -173,7 +186,11 @@ fn observe_readiness(
 ) {
     use InstanceState::*;
     let gate = lifecycle::lifecycle_gate(context, draft, instance)
-        .or_else(|| election::role_gate(context, draft, instance).map(str::to_owned));
+        .or_else(|| election::role_gate(context, draft, instance).map(str::to_owned))
+        .or_else(|| {
+            let is_leaving = report.host_stopping && draft.group.replication.primary != instance.id;
+            is_leaving.then(|| "its host is shutting down".to_owned())
+        });
     let is_gated = gate.is_some();
     let unready = match report.probe_error.as_str() {
         _ if passes_probe => gate,
@@ -190,6 +207,9 @@ fn observe_readiness(
             draft.edit(id, |instance| instance.was_ready = true);
         }
         (Provisioning, Some(text)) => draft.transition(id, Starting, Cause::None, &text),
+        (Ready, Some(text)) if passes_probe && election::live(context, draft, id).is_none() => {
+            unknown::transition(context, draft, id, NotReady, Cause::None, &text)
+        }
         (Ready, Some(text)) => draft.transition(id, NotReady, Cause::None, &text),
         (_, Some(text)) => {
             if !text.is_empty() && !draft.has_transitioned(id) {
@@ -245,7 +265,12 @@ fn check_timeout(context: &Context<'_>, draft: &mut Draft<'_>, instance: &Instan
         .records
         .version(instance.version)
         .map_or(context.spec, |version| &version.spec);
-    let probe = spec.launch.probe.as_ref();
+    // A probe is failing only as long as its host says so.
+    let probe = spec
+        .launch
+        .probe
+        .as_ref()
+        .filter(|_| election::live(context, draft, id).is_some());
     match instance.state() {
         Draining => {
             // A failover may have chosen it since it passed the disruption gate.
@@ -273,7 +298,14 @@ fn check_timeout(context: &Context<'_>, draft: &mut Draft<'_>, instance: &Instan
         }
         NotReady => {
             if let Some(probe) = probe
-                && draft.has_elapsed(since_ms, probe.unready_timeout_ms)
+                && draft.has_elapsed(
+                    since_ms,
+                    if instance.was_ready {
+                        probe.unready_timeout_ms
+                    } else {
+                        probe.deadline_ms.max(probe.unready_timeout_ms)
+                    },
+                )
             {
                 stop_unhealthy(
                     context,
@@ -293,12 +325,13 @@ fn check_timeout(context: &Context<'_>, draft: &mut Draft<'_>, instance: &Instan
             });
             if context.is_reachable(instance.host)
                 && !instance.has_pinned_data()
+                && !instance.is_backing_off()
                 && draft.has_elapsed(
                     since_ms,
                     context.limits.launch_timeout_ms.saturating_add(setup_ms),
                 )
             {
-                count_failure(context, draft, instance);
+                count_failure(context, draft, instance.id);
                 record_host_failure(context, draft, id);
                 let entry = draft.instances.entry(id);
                 entry.and_modify(|instance| instance.set_intent(InstanceIntent::Gone));
@@ -329,7 +362,7 @@ fn stop_unhealthy(
     } else {
         return;
     };
-    count_failure(context, draft, instance);
+    count_failure(context, draft, instance.id);
     let text = match context
         .input
         .reports
@@ -350,7 +383,11 @@ fn should_quarantine(context: &Context<'_>, draft: &Draft<'_>, instance: &Instan
     context.spec.update.keep_failed
         && !instance.pinned
         && !has_quarantined
-        && is_rollout_target(draft, instance)
+        && draft
+            .status
+            .rollout
+            .as_ref()
+            .is_some_and(|rollout| rollout.includes(instance))
 }
 
 /// Handles an instance that should be running but is not. It is restarted if its restart budget allows.
@@ -369,7 +406,7 @@ fn handle_failure(
             .and_modify(|lost| lost.set_intent(InstanceIntent::Gone));
         return draft.transition(instance.id, InstanceState::Terminating, cause, text);
     }
-    count_failure(context, draft, instance);
+    count_failure(context, draft, instance.id);
     if cause == Cause::Exited && instance.pinned {
         draft.edit(instance.id, |instance| instance.has_run = true);
     }
@@ -394,7 +431,7 @@ fn handle_stopped(context: &Context<'_>, draft: &mut Draft<'_>, instance: &Insta
         return draft.transition(id, InstanceState::Offline, Cause::Requested, &instance.text);
     }
     match instance.cause() {
-        Cause::Deadline | Cause::Probe => {
+        Cause::Deadline | Cause::Probe | Cause::Exited | Cause::Launch => {
             schedule_restart(context, draft, id, instance.cause(), &instance.text)
         }
         _ if instance.intent() == InstanceIntent::Offline || context.goal == Goal::Pause => {
@@ -411,81 +448,4 @@ fn handle_stopped(context: &Context<'_>, draft: &mut Draft<'_>, instance: &Insta
             }
         }
     }
-}
-
-/// Schedules a restart with exponential backoff and jitter, or fails the instance if its budget is spent.
-fn schedule_restart(context: &Context<'_>, draft: &mut Draft<'_>, id: u64, cause: Cause, text: &str) {
-    let restarts = &context.spec.restarts;
-    let max = restarts.max() as usize;
-    let window_ms = restarts.window_ms;
-    let now_ms = context.input.now_ms;
-    let Some(instance) = draft.instances.get_mut(&id) else {
-        return;
-    };
-    instance
-        .failures_ms
-        .retain(|failed_ms| failed_ms.saturating_add(window_ms) > now_ms);
-    let failures = instance.failures_ms.len();
-    if failures > max {
-        let text = format!("{text}; failed {failures} times, not restarting");
-        return draft.transition(id, InstanceState::Failed, cause, &text);
-    }
-    let doublings = failures.saturating_sub(1).min(16);
-    let backoff_ms = (restarts.backoff_min_ms << doublings).min(restarts.backoff_max_ms);
-    let backoff_ms =
-        backoff_ms - backoff_ms * u64::from(restarts.jitter_percent()) * jitter_permille(instance) / 100_000;
-    instance.start_ms = now_ms.saturating_add(backoff_ms);
-    instance.was_ready = false;
-    draft.transition(id, InstanceState::Pending, cause, text);
-}
-
-fn count_failure(context: &Context<'_>, draft: &mut Draft<'_>, instance: &Instance) {
-    let now_ms = context.input.now_ms;
-    let max_history = types::limits::RESTART_BUDGET_MAX + 1;
-    // Earlier failures are cleared if the instance has since been ready for `reset_ms`.
-    let reset_ms = context.spec.restarts.reset_ms;
-    let resets_failures = reset_ms > 0
-        && instance.state() == InstanceState::Ready
-        && instance.since_ms.saturating_add(reset_ms) <= now_ms;
-    draft.instances.entry(instance.id).and_modify(|failed| {
-        if resets_failures {
-            failed.failures_ms.clear();
-        }
-        failed.failures_ms.push(now_ms);
-        let surplus = failed.failures_ms.len().saturating_sub(max_history);
-        failed.failures_ms.drain(..surplus);
-    });
-    if is_rollout_target(draft, instance)
-        && let Some(rollout) = &mut draft.status.rollout
-    {
-        rollout.failures += 1;
-    }
-}
-
-/// Records a lost host or a failed launch, so that placement prefers other hosts and zones for a while.
-fn record_host_failure(context: &Context<'_>, draft: &mut Draft<'_>, id: u64) {
-    let now_ms = context.input.now_ms;
-    let instance = &draft.instances[&id];
-    let host_failures = &mut draft.status.host_failures;
-    host_failures.retain(|entry| entry.at_ms.saturating_add(HOST_FAILURE_TTL_MS) > now_ms);
-    host_failures.push(HostFailure {
-        host: instance.host,
-        zone: instance.zone.clone(),
-        at_ms: now_ms,
-    });
-    let surplus = host_failures.len().saturating_sub(HOST_FAILURES);
-    host_failures.drain(..surplus);
-}
-
-/// Whether the instance belongs to the target of the current rollout.
-pub(super) fn is_rollout_target(draft: &Draft<'_>, instance: &Instance) -> bool {
-    let rollout = draft.status.rollout.as_ref();
-    rollout.is_some_and(|rollout| rollout.includes(instance))
-}
-
-/// Returns a deterministic jitter below 1000 that differs for each incarnation, so that instances that failed
-/// together do not restart together.
-fn jitter_permille(instance: &Instance) -> u64 {
-    let mixed = (instance.id ^ instance.incarnation.rotate_left(32)).wrapping_mul(0x9E37_79B9_7F4A_7C15);
-    (mixed >> 32) % 1000
 }

@@ -35,8 +35,8 @@ pub struct ObservedHost {
     pub legacy: bool,
     /// The agent is older than protocol 2, and would start an instance without its secrets.
     pub ignores_secrets: bool,
-    /// The agent would start an instance without its artifacts.
-    pub ignores_artifacts: bool,
+    /// The agent would start an instance without its artifacts or its lease, and does not check primaries.
+    pub lacks_protocol_4: bool,
     /// Names of its drivers; empty if unknown.
     pub drivers: Vec<String>,
     /// Fixed ports in use, across all services.
@@ -53,10 +53,12 @@ pub struct ObservedHost {
     pub neighbors: BTreeSet<String>,
     /// The measured utilisation, if the agent reports it.
     pub utilization: Option<Utilization>,
-    /// The host has connected only a few seconds ago.
+    /// The host was unreachable until a few seconds ago.
     pub just_connected: bool,
     /// The status of its site, if that is registered. [`super::join_sites`] fills this in.
     pub site: Option<ObservedSite>,
+    /// It has no registered site, and the hosts without one count as cut off. [`super::join_sites`] fills this in.
+    pub is_in_outage: bool,
 }
 
 /// The smoothed use of a host's resources by all of its processes, in percent.
@@ -77,7 +79,7 @@ pub struct ObservedSite {
     pub weight: u32,
     /// The number of instances that its capacity leaves to this service, or `None` without a limit.
     pub room: Option<usize>,
-    /// Most of its hosts are unreachable, or were until a moment ago.
+    /// See [`super::is_cut_off`].
     pub cut_off: bool,
 }
 
@@ -110,6 +112,12 @@ pub struct ObservedInstance {
     pub applied_version: Option<u64>,
     /// The result of the latest attempt to download the next version's artifacts.
     pub prefetch: Option<ObservedPrefetch>,
+    /// The restore epoch of the host's assignments. `None` if its agent never restarts an instance by itself.
+    pub restore_epoch: Option<u64>,
+    /// The recent failures that its agent has counted.
+    pub failures: u32,
+    /// Whether the host is shutting down.
+    pub host_stopping: bool,
 }
 
 /// See `holdfast.v1.PrefetchStatus`.
@@ -135,8 +143,15 @@ pub enum ProcessStatus {
     LaunchFailed(String),
     /// The host rejected the start without attempting it, with the reason. Another host may accept it.
     Rejected(String),
-    /// The process exited on its own, with a description of the exit.
+    /// The process exited on its own and its agent does not restart it, with a description of the exit.
     Exited(String),
+    /// The previous incarnation has ended, and the agent launches this one after its backoff.
+    Restarting {
+        /// How the previous one ended.
+        text: String,
+        /// Whether it could not be launched.
+        launch_failed: bool,
+    },
     /// The process is not running, as assigned.
     #[default]
     Stopped,
@@ -189,6 +204,10 @@ pub struct ObservedRole {
     pub epoch: u64,
     /// Whether the probe has been failing for the failover timeout.
     pub unresponsive: bool,
+    /// Whether the primary accepts connections from this instance's host, once that has been checked.
+    pub reaches_primary: Option<bool>,
+    /// Whether the probe cannot be run for now, so that this is its last known result.
+    pub stale: bool,
 }
 
 /// What an agent does about an instance's role. See `holdfast.v1.RoleAction`.
@@ -241,6 +260,9 @@ impl ObservedInstance {
             zone,
             applied_version,
             prefetch,
+            restore_epoch,
+            failures,
+            host_stopping,
         } = previous;
         let mut role = role.clone();
         if let Some((old, new)) = role.as_mut().zip(self.role.as_ref())
@@ -256,6 +278,8 @@ impl ObservedInstance {
             && (probe_error, hook_error) == (&self.probe_error, &self.hook_error)
             && (node, zone) == (&self.node, &self.zone)
             && (applied_version, prefetch) == (&self.applied_version, &self.prefetch)
+            && (restore_epoch, failures, host_stopping)
+                == (&self.restore_epoch, &self.failures, &self.host_stopping)
     }
 }
 
@@ -298,12 +322,14 @@ impl ObservedHost {
 
     /// Whether its lost instances are awaited instead of replaced.
     pub(super) fn is_cut_off(&self) -> bool {
-        !self.draining && self.site.is_some_and(|site| site.cut_off)
+        !self.draining && self.site.map_or(self.is_in_outage, |site| site.cut_off)
     }
 
     pub(super) fn is_preemptible(&self) -> bool {
-        self.labels
-            .get(PREEMPTIBLE_LABEL)
-            .is_some_and(|value| value == "true")
+        is_preemptible(&self.labels)
     }
+}
+
+pub(super) fn is_preemptible(labels: &BTreeMap<String, String>) -> bool {
+    labels.get(PREEMPTIBLE_LABEL).is_some_and(|value| value == "true")
 }

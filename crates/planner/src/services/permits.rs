@@ -244,12 +244,17 @@ pub(super) fn stop_action(context: &Context<'_>, instance: &Instance) -> &'stati
         .hosts
         .get(&instance.host)
         .is_some_and(|host| host.draining);
+    let is_rollback = context.holds.is_rollback && context.limits.rollouts;
     match instance.intent() {
-        _ if context.goal == Goal::Delete || instance.removed_permanently => action::SCALE,
-        InstanceIntent::Offline => action::PAUSE,
-        _ if instance.version != service.version && context.holds.is_rollback && context.limits.rollouts => {
+        // A rollback also takes back the instances that the update has added.
+        InstanceIntent::Gone
+            if is_rollback && instance.removed_permanently && context.goal != Goal::Delete =>
+        {
             action::ROLLBACK
         }
+        _ if context.goal == Goal::Delete || instance.removed_permanently => action::SCALE,
+        InstanceIntent::Offline => action::PAUSE,
+        _ if instance.version != service.version && is_rollback => action::ROLLBACK,
         _ if instance.version != service.version => action::UPDATE,
         InstanceIntent::Same => action::RESTART,
         InstanceIntent::Gone if instance.restarts != service.restarts => action::RESTART,

@@ -16,7 +16,7 @@ use super::eligibility::{Constraints, Obstacle, Reserved};
 use super::rank::Rank;
 use super::{
     Context, Draft, Goal, HOST_LIMIT_RECHECK_MS, InFlightCounts, ObservedHost, ProcessStatus, election,
-    eligibility, exposure, rank, volumes,
+    eligibility, exposure, rank, unknown, volumes,
 };
 
 /// A stateless instance leaves a host on which this many launches have failed within [`LAUNCH_FAILURE_WINDOW_MS`].
@@ -126,13 +126,13 @@ fn start_blocker(context: &Context<'_>, draft: &Draft<'_>, instance: &Instance) 
         return Some(format!("waiting for component {component}"));
     }
     let is_predecessor = |other: &Instance| {
-        let may_run = other.state().should_run() || other.state() == InstanceState::Terminating;
+        let has_only_copy = instance.pinned && !context.spec.is_replicated();
         other.id != instance.id
             && other.ordinal == instance.ordinal
-            && may_run
-            && other.state() != InstanceState::Lost
+            && ((has_only_copy && other.may_run() && other.state() != InstanceState::Lost)
+                || unknown::may_hold_lease(context, other))
     };
-    if instance.pinned && !context.spec.is_replicated() && draft.instances.values().any(is_predecessor) {
+    if draft.instances.values().any(is_predecessor) {
         return Some("waiting for the instance that it replaces to stop".to_owned());
     }
     if !context.spec.ordered_start {
@@ -162,10 +162,11 @@ pub(super) fn waiting_for_volume(context: &Context<'_>, host: u64) -> String {
 
 fn host_capacity(context: &Context<'_>, draft: &Draft<'_>) -> HostCapacity {
     let being_started = |instance: &&Instance| {
-        matches!(
-            instance.state(),
-            InstanceState::Provisioning | InstanceState::Starting
-        )
+        !instance.is_backing_off()
+            && matches!(
+                instance.state(),
+                InstanceState::Provisioning | InstanceState::Starting
+            )
     };
     let starting = draft.instances.values().filter(being_started);
     let mut reserved: BTreeMap<u64, Reserved> = BTreeMap::new();
@@ -357,9 +358,11 @@ fn start(
         .reports
         .get(&id)
         .map_or(0, |reported| reported.incarnation);
-    instance.incarnation = instance.incarnation.max(reported) + 1;
     instance.was_ready = false;
     draft.transition(id, InstanceState::Provisioning, Cause::None, "");
+    draft.edit(id, |started| {
+        started.incarnation = started.incarnation.max(reported) + 1
+    });
     capacity.starting.add(host);
     capacity.reserved.entry(host).or_default().add(&launch);
 }

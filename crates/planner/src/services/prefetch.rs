@@ -15,7 +15,7 @@ pub(super) fn has_artifacts(context: &Context<'_>, draft: &mut Draft<'_>, id: u6
     let mut needed = context.spec.launch.artifacts.iter();
     if instance.state() != InstanceState::Ready
         || needed.all(|artifact| own.artifacts.contains(artifact))
-        || host.is_none_or(|host| host.ignores_artifacts || host.is_kubernetes())
+        || host.is_none_or(|host| host.lacks_protocol_4 || host.is_kubernetes())
     {
         return true;
     }

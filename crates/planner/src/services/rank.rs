@@ -67,6 +67,8 @@ pub(super) struct Ranking<'a> {
     shard: u32,
     /// The lowest utilisation among the candidates.
     idlest: u32,
+    /// Their mean utilisation, which stands in for that of a host that reports none.
+    typical: u32,
 }
 
 pub(super) fn ranking<'r>(
@@ -92,7 +94,8 @@ pub(super) fn ranking<'r>(
         prefers_preemptible: relocate::prefers_preemptible(context, draft),
         is_shard: context.is_shard(),
         shard: draft.group.id.shard,
-        idlest: peaks.min().unwrap_or(0),
+        idlest: peaks.clone().min().unwrap_or(0),
+        typical: peaks.clone().sum::<u32>() / peaks.count().max(1) as u32,
     };
     let is_placed = |other: &&Instance| {
         let is_leaving = has_levels && relocate::is_leaving_host(context, other);
@@ -175,7 +178,10 @@ impl<'a> Ranking<'a> {
             ShareRank::new(share, host.site, constraints.counts.placed(&share.name))
         });
         let neighbors = constraints.spec.placement.colocate_with.iter();
-        let excess = host.peak_utilization().unwrap_or(0).saturating_sub(self.idlest);
+        let excess = host
+            .peak_utilization()
+            .unwrap_or(self.typical)
+            .saturating_sub(self.idlest);
         Rank {
             priority: Priority {
                 has_rejected: id == instance.host && host.has_failed(instance),

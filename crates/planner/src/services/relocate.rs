@@ -84,7 +84,7 @@ fn replace_unreachable(context: &Context<'_>, draft: &mut Draft<'_>) {
                 .get(&instance.host)
                 .filter(|host| host.is_cut_off())
             {
-                Some(host) => sites::wait_for_site(context, draft, host.site_name()),
+                Some(host) => sites::wait_for_site(context, draft, host),
                 None => draft.edit(id, |lost| lost.set_intent(InstanceIntent::Gone)),
             }
         }

@@ -16,6 +16,9 @@ use service_machine::{Cause, Instance, InstanceIntent, InstanceState, Rollout, S
 use super::permits::{self, Permits};
 use super::{Context, Draft, Goal, ProcessStatus, count, disruption, election, prefetch, reload, sites};
 
+/// How long an updated instance without a readiness probe must have run before another is stopped, at most the bake time.
+const SETTLE_MS: u64 = 2000;
+
 pub(super) fn replace(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permits) {
     adopt_equivalent_version(context, draft);
     reload::observe_reloads(context, draft);
@@ -251,6 +254,9 @@ fn advance_rolling(
         if takes_requests && serving + max_unavailable <= draft.expected_ready(reachable) {
             break;
         }
+        if takes_requests && !has_settled(context, draft) {
+            break;
+        }
         if takes_requests && serving == 1 && desired > max_unavailable {
             disruption::keep_indispensable(context, draft, id);
             break;
@@ -291,6 +297,19 @@ fn advance_rolling(
             }
         }
     }
+}
+
+/// Whether the updated instances are known not to exit at their start. Without a probe, they are ready for a moment even then.
+fn has_settled(context: &Context<'_>, draft: &mut Draft<'_>) -> bool {
+    let spec = context.spec;
+    if context.holds.is_rollback || spec.launch.probe.is_some() || spec.roles.is_some() {
+        return true;
+    }
+    let updated = draft
+        .holders()
+        .filter(|instance| context.is_current(instance) && instance.is_serving());
+    let newest_ms = updated.map(|instance| instance.since_ms).max();
+    newest_ms.is_none_or(|since_ms| draft.has_elapsed(since_ms, SETTLE_MS.min(spec.update.bake_ms())))
 }
 
 /// Whether a stale instance is the surge of a version that is rolled back, and would be restarted only to be removed.

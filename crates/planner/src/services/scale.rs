@@ -11,6 +11,8 @@
 //! Load samples and the delay timers are replicated records, so a new leader continues with the same windows
 //! and delays.
 
+use std::collections::BTreeMap;
+
 use service_machine::guard::{Gate, Initiator, action};
 use service_machine::load::{Bucket, Decision};
 use service_machine::spec::{Measure, Mode, Target};
@@ -129,21 +131,31 @@ impl Size {
             (true, previous_ms) => previous_ms,
         };
         self.load.scale_up_since_ms = since(self.load.scale_up_since_ms, desired > current);
-        self.load.scale_down_since_ms = since(self.load.scale_down_since_ms, desired < current);
+        let silent = silent_reporter(input)
+            .or_else(|| silent_metric(input, spec))
+            .filter(|_| desired < current);
+        self.load.scale_down_since_ms = since(
+            self.load.scale_down_since_ms,
+            desired < current && silent.is_none(),
+        );
         let mut has_elapsed = |since_ms: u64, delay_ms: u64| {
             timers.has_elapsed(input.now_ms, since_ms.saturating_add(delay_ms))
         };
         // Scale up from zero without delay, because requests or jobs are waiting.
         let grows = desired > current
             && (current == 0 || has_elapsed(self.load.scale_up_since_ms, scaling.up_delay_ms));
-        let shrinks = desired < current && has_elapsed(self.load.scale_down_since_ms, scaling.down_delay_ms);
+        let shrinks = desired < current
+            && silent.is_none()
+            && has_elapsed(self.load.scale_down_since_ms, scaling.down_delay_ms);
         let denial = shrinks
             .then(|| gate.request(action::SCALE, &Initiator::autoscaler()).denial)
             .flatten();
-        self.denial = denial.map(|denial| Reason::Permit {
-            subject: "autoscaler".to_owned(),
-            rule: denial.summary(),
-        });
+        self.denial = denial
+            .map(|denial| Reason::Permit {
+                subject: "autoscaler".to_owned(),
+                rule: denial.summary(),
+            })
+            .or(silent.map(Reason::LoadUnknown));
         if grows || (shrinks && self.denial.is_none()) {
             self.record(input.wall_ms, desired, measure, text);
         }
@@ -163,6 +175,49 @@ impl Size {
         let surplus = self.load.decisions.len().saturating_sub(limits::SCALE_DECISIONS);
         self.load.decisions.drain(..surplus);
     }
+}
+
+/// A reporter that has not said that it is idle, and whose next report is overdue. Its load is unknown.
+fn silent_reporter(input: ServiceInput<'_>) -> Option<String> {
+    let mut latest = BTreeMap::new();
+    for bucket in &input.records.load.buckets {
+        latest.extend(
+            bucket
+                .reports
+                .iter()
+                .map(|report| (&report.reporter, (bucket.started_ms, report.continues))),
+        );
+    }
+    let overdue_ms = input.now_ms.saturating_sub(2 * limits::LOAD_BUCKET_MS);
+    let mut silent = latest
+        .into_iter()
+        .filter(|(_, (at_ms, continues))| *continues && *at_ms < overdue_ms);
+    silent.next().map(|(name, _)| name.clone())
+}
+
+/// A custom metric that has no sample in the window, and whose last one was not zero.
+fn silent_metric(input: ServiceInput<'_>, spec: &Spec) -> Option<String> {
+    let from_ms = input.now_ms.saturating_sub(spec.scaling.window_ms);
+    let is_silent = |target: &&Target| {
+        let last = input.records.load.buckets.iter().rev().find_map(|bucket| {
+            let values = bucket
+                .reports
+                .iter()
+                .filter_map(|report| report.custom.get(&target.name));
+            Some((bucket.started_ms, *values.max()?))
+        });
+        last.is_some_and(|(at_ms, value)| {
+            value > 0 && at_ms.saturating_add(limits::LOAD_BUCKET_MS) <= from_ms
+        })
+    };
+    let mut custom = spec
+        .scaling
+        .targets
+        .iter()
+        .filter(|target| target.measure() == Measure::Custom);
+    custom
+        .find(is_silent)
+        .map(|target| format!("the source of {}", target.name))
 }
 
 /// Recommends one instance if there is none and requests are waiting. Some metrics, such as latency,

@@ -13,41 +13,65 @@ use service_machine::policy::{SITE_LABEL, SiteShare};
 use service_machine::spec::Mode;
 use service_machine::{Instance, InstanceIntent, InstanceState, ServiceRecords, Spec};
 
+use types::injected_bug::{self, InjectedBug};
+
 use super::eligibility::Reserved;
+use super::observed::is_preemptible;
 use super::{Context, Draft, HOST_LIMIT_RECHECK_MS, ObservedHost, ObservedSite, eligibility};
 use crate::reason::Reason;
 
 /// Interval at which a service checks whether a site is still cut off, which may concern none of its own hosts.
 const CUT_OFF_RECHECK_MS: u64 = 10_000;
+/// Fewer absent hosts are replaced while any other is present.
+const STAMPEDE_HOSTS: usize = 3;
 /// Scales the quotients of a [`ShareRank`], so that they can be compared as integers.
 const QUOTIENT_SCALE: u64 = 1 << 28;
 
-/// Whether so many of a site's hosts are absent that a network partition is likelier than their failure.
-pub fn is_cut_off(absent: usize, hosts: usize) -> bool {
-    2 * absent > hosts
+/// Whether a failure of the agents or of the network is likelier than one of a site's hosts. That takes the absence of
+/// all of them, or of most and at least [`STAMPEDE_HOSTS`]. Each host is given by its labels and whether it is absent.
+/// Preemptible hosts are expected to vanish, so their absence does not count.
+pub fn is_cut_off<'a>(hosts: impl Iterator<Item = (&'a BTreeMap<String, String>, bool)>) -> bool {
+    let mut present = 0;
+    let mut absent = 0;
+    for (labels, is_absent) in hosts {
+        present += usize::from(!is_absent);
+        absent += usize::from(is_absent && !is_preemptible(labels));
+    }
+    absent > present && (present == 0 || absent >= STAMPEDE_HOSTS)
 }
 
-/// Gives each host of a registered site what it inherits from the site, and the site's status.
-pub fn join_sites(sites: &[Site], hosts: &mut BTreeMap<u64, ObservedHost>) {
-    if sites.is_empty() {
-        return;
+/// Hosts return one by one. Were the first to count at once, the instances of the last would be replaced.
+fn are_cut_off(hosts: &[&mut ObservedHost]) -> bool {
+    if injected_bug::is_enabled(InjectedBug::SilenceTakenForDeath) {
+        return false;
     }
+    // An operator has given up an absent host by draining it.
+    let counted = hosts.iter().filter(|host| !host.draining || host.is_reachable());
+    is_cut_off(counted.map(|host| (&host.labels, !host.is_reachable() || host.just_connected)))
+}
+
+/// Gives each host of a registered site what it inherits from the site, and the site's status. The other hosts can be cut
+/// off too, as if they formed a site.
+pub fn join_sites(sites: &[Site], hosts: &mut BTreeMap<u64, ObservedHost>) {
+    let mut siteless = Vec::new();
     let mut members: Vec<Vec<&mut ObservedHost>> = sites.iter().map(|_| Vec::new()).collect();
     for host in hosts.values_mut() {
         if let Ok(index) = sites.binary_search_by(|site| site.name.as_str().cmp(host.site_name())) {
             members[index].push(host);
+        } else {
+            siteless.push(host);
         }
     }
+    let is_in_outage = are_cut_off(&siteless);
+    siteless
+        .into_iter()
+        .for_each(|host| host.is_in_outage = is_in_outage);
     for (site, members) in sites.iter().zip(members) {
-        // Hosts return one by one. Were the first to count at once, the instances of the last would be replaced.
-        let absent = members
-            .iter()
-            .filter(|host| !host.is_reachable() || host.just_connected);
         let others: usize = members.iter().map(|host| host.other_instances).sum();
         let observed = ObservedSite {
             weight: site.weight,
             room: (site.capacity != 0).then(|| (site.capacity as usize).saturating_sub(others)),
-            cut_off: is_cut_off(absent.count(), members.len()),
+            cut_off: are_cut_off(&members),
         };
         for host in members {
             for (name, value) in &site.labels {
@@ -260,22 +284,23 @@ fn observed_sites<'a>(context: &Context<'a>) -> BTreeMap<&'a str, ObservedSite> 
 pub(super) fn awaited_ordinals(context: &Context<'_>, draft: &mut Draft<'_>) -> BTreeSet<u32> {
     let awaited = draft.instances.values().filter_map(|instance| {
         let host = context.input.hosts.get(&instance.host)?;
-        is_awaited(instance, host).then(|| (instance.ordinal, host.site_name()))
+        is_awaited(instance, host).then_some((instance.ordinal, host))
     });
-    let mut awaited: BTreeMap<u32, &str> = awaited.collect();
+    let mut awaited: BTreeMap<u32, &ObservedHost> = awaited.collect();
     for holder in draft.holders().chain(&draft.added) {
         awaited.remove(&holder.ordinal);
     }
-    if let Some(site) = awaited.values().next() {
-        wait_for_site(context, draft, site);
+    if let Some(host) = awaited.values().next() {
+        wait_for_site(context, draft, host);
     }
     awaited.into_keys().collect()
 }
 
-pub(super) fn wait_for_site(context: &Context<'_>, draft: &mut Draft<'_>, site: &str) {
-    draft
-        .blocked
-        .get_or_insert_with(|| Reason::SiteCutOff(site.to_owned()));
+pub(super) fn wait_for_site(context: &Context<'_>, draft: &mut Draft<'_>, host: &ObservedHost) {
+    draft.blocked.get_or_insert_with(|| match host.site {
+        Some(_) => Reason::SiteCutOff(host.site_name().to_owned()),
+        None => Reason::HostsCutOff(host.name.clone()),
+    });
     draft.wake(context.input.now_ms.saturating_add(CUT_OFF_RECHECK_MS));
 }
 

@@ -19,6 +19,7 @@ mod sites;
 mod status;
 mod stops;
 mod traffic;
+mod unknown;
 mod updates;
 mod volumes;
 mod world;

@@ -4,9 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use checker::database::{Database, Loss, Role};
+use service_machine::spec::Restarts;
 use service_machine::workload::{Election, FileTemplate, PRIMARY, REPLICA, hook};
 use service_machine::{GroupId, ServiceRecords, instance_name};
 
+use super::random::Random;
 use crate::services::{
     Assignment, GroupAssignment, HostReport, ObservedDirectory, ObservedInstance, ObservedRole, ObservedTask,
     ProcessStatus, RoleAction, assignments, erased_directories,
@@ -19,28 +21,6 @@ pub const PROBE: &str = "probe";
 const SLOW_MS: u64 = 20_000;
 const GOOD_MS: u64 = 1000;
 const FLAKY_MS: u64 = 3000;
-
-/// A deterministic source of random numbers (SplitMix64).
-#[derive(Default)]
-pub struct Random(pub u64);
-
-impl Random {
-    /// Returns a number in `0..bound`.
-    pub fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        (mixed ^ (mixed >> 31)) % bound
-    }
-
-    pub fn once_in(&mut self, times: u64) -> bool {
-        self.below(times) == 0
-    }
-
-    pub fn pick<T: Clone>(&mut self, items: &[T]) -> T {
-        items[self.below(items.len() as u64) as usize].clone()
-    }
-}
 
 /// What runs on all hosts together.
 #[derive(Default)]
@@ -56,12 +36,17 @@ pub struct Programs {
     pub failing: BTreeSet<(String, &'static str)>,
     /// Every start, stop and successful hook, as the time, the action and the name of the instance.
     pub journal: Vec<(u64, String, String)>,
+    /// Whether agents cannot connect to instances on other hosts, so that none can vouch for a primary.
+    pub is_firewalled: bool,
+    /// The network of each running instance.
+    networks: BTreeMap<u64, u64>,
 }
 
 impl Programs {
     /// Lets each primary take a write and each replica copy. `running` has the group and the network of each instance,
     /// and the `stalled` replicas copy nothing.
     pub fn run_databases(&mut self, running: &BTreeMap<u64, (&GroupId, u64)>, stalled: &BTreeSet<u64>) {
+        self.networks = running.iter().map(|(id, (_, network))| (*id, *network)).collect();
         for (id, (group, network)) in running {
             let Some(database) = self.databases.get_mut(group) else {
                 continue;
@@ -100,6 +85,8 @@ fn contains(set: &BTreeSet<(String, &str)>, instance: &str, command: &str) -> bo
 pub struct Agent {
     /// Whether every start fails, as on a full disk.
     pub is_full: bool,
+    /// Whether it leaves every restart to the controller, as a released agent does.
+    pub is_released: bool,
     processes: BTreeMap<u64, Process>,
     directories: BTreeMap<u64, ObservedDirectory>,
     erased: BTreeSet<u64>,
@@ -122,6 +109,10 @@ pub struct Process {
     unlisted_ticks: u32,
     probed_ms: u64,
     pub report: ObservedInstance,
+    /// The end of the backoff before the agent's next attempt.
+    restart_ms: Option<u64>,
+    /// Whether the agent makes no more attempts.
+    is_final: bool,
 }
 
 impl Agent {
@@ -145,9 +136,9 @@ impl Agent {
                 process.stop(ProcessStatus::Stopped, Loss::Nothing, programs);
             }
             if !assignment.should_run {
-                process.report.incarnation = instance.incarnation;
+                process.report.incarnation = process.report.incarnation.max(instance.incarnation);
             } else if process.report.incarnation < instance.incarnation {
-                *process = Process::start(host, assignment, programs);
+                *process = Process::start(host, assignment, instance.incarnation, programs);
                 if self.is_full {
                     process.stop(
                         ProcessStatus::Rejected("no space left on device".to_owned()),
@@ -158,10 +149,22 @@ impl Agent {
                 let directory = self.directories.entry(instance.id).or_default();
                 directory.component = instance.component.clone();
                 directory.shard = instance.shard;
-            } else if let Some(group) = assignment.group.filter(|_| process.is_running()) {
+            } else if process.restart_ms.is_some_and(|at_ms| at_ms <= programs.now_ms) {
+                let failures = process.report.failures;
+                *process = Process::start(host, assignment, process.report.incarnation, programs);
+                process.report.failures = failures;
+            } else if let Some(mut group) = assignment.group.filter(|_| process.is_running()) {
+                if process.report.incarnation > instance.incarnation {
+                    group.task = None;
+                    if matches!(group.action, RoleAction::Promote | RoleAction::Demote) {
+                        group.action = RoleAction::Fence;
+                    }
+                }
                 process.supervise(assignment, group, programs);
             }
             process.behave(programs);
+            process.back_off(assignment.restarts.filter(|_| !self.is_released), programs.now_ms);
+            process.report.restore_epoch = (!self.is_released).then_some(all.service.restore_epoch);
         }
     }
 
@@ -208,7 +211,7 @@ impl Agent {
 }
 
 impl Process {
-    fn start(host: u64, assignment: &Assignment<'_>, programs: &mut Programs) -> Process {
+    fn start(host: u64, assignment: &Assignment<'_>, incarnation: u64, programs: &mut Programs) -> Process {
         let instance = assignment.instance;
         let spec = assignment.spec;
         let process = Process {
@@ -220,7 +223,7 @@ impl Process {
             started_ms: programs.now_ms,
             probed_ms: programs.now_ms,
             report: ObservedInstance {
-                incarnation: instance.incarnation,
+                incarnation,
                 process: ProcessStatus::Running { ready: true },
                 applied_version: Some(assignment.version.number),
                 addresses: BTreeMap::from([("main".into(), format!("host-{host}:{}", instance.id))]),
@@ -254,8 +257,43 @@ impl Process {
         }
     }
 
-    /// When it becomes ready or exits by itself.
+    /// Numbers the next attempt of a process that has exited, if there is a policy.
+    fn back_off(&mut self, policy: Option<&Restarts>, now_ms: u64) {
+        let ProcessStatus::Exited(text) = self.report.process.clone() else {
+            return;
+        };
+        let Some(policy) = policy.filter(|_| !self.is_final) else {
+            self.is_final = true;
+            return;
+        };
+        if now_ms >= self.started_ms + policy.window_ms {
+            self.report.failures = 0;
+        }
+        let backoff_ms = (policy.backoff_min_ms << self.report.failures.min(16)).min(policy.backoff_max_ms);
+        self.restart_ms = Some(now_ms + backoff_ms);
+        self.report.failures += 1;
+        self.report.incarnation += 1;
+        self.report.process = ProcessStatus::Restarting {
+            text,
+            launch_failed: false,
+        };
+    }
+
+    /// Returns the report on the incarnation that has last run, even if the next one has been numbered.
+    pub fn latest_start(&self) -> ObservedInstance {
+        let mut report = self.report.clone();
+        if let ProcessStatus::Restarting { text, .. } = &self.report.process {
+            report.incarnation -= 1;
+            report.process = ProcessStatus::Exited(text.clone());
+        }
+        report
+    }
+
+    /// When it starts, becomes ready or exits by itself.
     pub fn next_event_ms(&self) -> Option<u64> {
+        if self.restart_ms.is_some() {
+            return self.restart_ms;
+        }
         let after_ms = match self.command.first()?.as_str() {
             "good" => GOOD_MS,
             "slow" => SLOW_MS,
@@ -286,6 +324,7 @@ impl Process {
             );
             self.database(programs).crash(self.id, loss);
         }
+        self.restart_ms = None;
         self.report.process = status;
         self.report.role = None;
         self.report.task = None;
@@ -311,6 +350,12 @@ impl Process {
         self.is_established = self.is_established || self.run_role_hook(programs);
         if let Some(roles) = roles {
             self.probe(replication.round, roles.failover_after_ms, programs);
+            let networks = &programs.networks;
+            let reaches =
+                !programs.is_firewalled && networks.get(&replication.primary) == networks.get(&self.id);
+            if let Some(role) = &mut self.report.role {
+                role.reaches_primary = replication.checks_primary.then_some(reaches);
+            }
         }
         self.apply_files(assignment, programs);
         let mut progress = self.report.task.take().unwrap_or_default();
@@ -420,7 +465,7 @@ impl Process {
             linked: status.linked,
             empty: status.empty,
             epoch,
-            unresponsive: false,
+            ..ObservedRole::default()
         });
     }
 }

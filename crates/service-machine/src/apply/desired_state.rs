@@ -204,9 +204,11 @@ impl Edit<'_, '_> {
         if !self.has_rollouts() || stable != self.service.version || stable != self.service.last.version {
             return Ok(stable);
         }
+        // An equal one is an earlier attempt at the same update.
+        let desired = self.spec(stable)?;
         let previous = self
             .spec(stable - 1)?
-            .filter(|previous| previous.components.is_empty());
+            .filter(|previous| previous.components.is_empty() && Some(previous) != desired.as_ref());
         let has_same_template = previous.map(|previous| self.is_stable(&previous)).transpose()?;
         Ok(if has_same_template == Some(true) {
             stable - 1
@@ -219,7 +221,7 @@ impl Edit<'_, '_> {
         self.check_not_deleted()?;
         let number = match (request.version, self.default_rollback()?) {
             (0, good) if good == 0 || good == self.service.version => {
-                let text = "no previous known-good version; specify the version to roll back to";
+                let text = "the desired version is the last good one, or none is good yet; specify the version to roll back to";
                 return Err(refusal(RefusalKind::Stale, text).into());
             }
             (0, good) => good,

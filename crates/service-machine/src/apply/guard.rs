@@ -315,7 +315,8 @@ impl Edit<'_, '_> {
                 is_explicit: asked.is_some(),
             });
         }
-        let has_recovered = next.state() == Ready && !existing.has_permit();
+        let has_recovered =
+            next.state() == Ready && (!existing.has_permit() || next.incarnation > existing.incarnation);
         next.permit = existing.permit.clone().filter(|_| !has_recovered);
         if injected_bug::is_enabled(InjectedBug::PermitExpires) && next.state() == Terminating {
             next.permit = None;

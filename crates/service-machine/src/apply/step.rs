@@ -191,17 +191,18 @@ impl Edit<'_, '_> {
         } else {
             let existing = require_found("instance", next.id, Ok(instances.get(&next.id)))?;
             let old = existing.state();
-            check_transition(existing, &next)?;
+            check_transition(existing, &next, self.has_rollouts())?;
             self.carry_permit(existing, &mut next)?;
             next.job = existing.job;
             let has_reloaded =
                 state == InstanceState::Ready && existing.is_reloading() && !next.is_reloading();
-            next.since_ms = if old == state && !has_reloaded {
-                existing.since_ms
-            } else {
+            let has_changed = old != state || existing.incarnation != next.incarnation;
+            next.since_ms = if has_changed || has_reloaded {
                 now_ms
+            } else {
+                existing.since_ms
             };
-            if old != state {
+            if has_changed {
                 self.record_event(next.id, &format!("{old:?}"), &format!("{state:?}"), &next.text);
             }
         }
@@ -281,12 +282,15 @@ impl Edit<'_, '_> {
     }
 }
 
-/// Rejects an illegal change of an instance's state, ordinal, incarnation or host.
-fn check_transition(existing: &Instance, next: &Instance) -> Result<(), Refusal> {
+/// Rejects an illegal change of an instance's state, ordinal, incarnation or host. With `has_local_restarts`, an agent
+/// may have started a later incarnation.
+fn check_transition(existing: &Instance, next: &Instance, has_local_restarts: bool) -> Result<(), Refusal> {
     let what = || format!("instance {}", existing.id);
     let old = existing.state();
     let new = next.state();
-    if !old.can_transition_to(new) {
+    let is_restarted = has_local_restarts && existing.may_run() && next.incarnation > existing.incarnation;
+    let needs_restart = new == InstanceState::Provisioning && old != new && old != InstanceState::Pending;
+    if !old.can_transition_to(new) || (needs_restart && !is_restarted) {
         return Err(illegal(&what(), &format!("{old:?}"), &format!("{new:?}")));
     }
     if existing.ordinal != next.ordinal {
@@ -303,7 +307,7 @@ fn check_transition(existing: &Instance, next: &Instance) -> Result<(), Refusal>
     let is_numbered = if starts {
         next.incarnation > existing.incarnation
     } else {
-        next.incarnation == existing.incarnation
+        next.incarnation == existing.incarnation || is_restarted
     };
     if !is_numbered || (next.host != existing.host && !starts) {
         let describe =

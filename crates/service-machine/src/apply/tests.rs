@@ -239,8 +239,8 @@ fn illegal_transitions_are_rejected_and_change_nothing() {
     let illegal = [
         ("another host", change(&|instance| instance.host = 8)),
         (
-            "another incarnation",
-            change(&|instance| instance.incarnation += 1),
+            "an earlier incarnation",
+            change(&|instance| instance.incarnation -= 1),
         ),
         ("another ordinal", change(&|instance| instance.ordinal = 3)),
         (

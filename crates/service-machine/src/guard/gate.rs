@@ -126,7 +126,9 @@ impl Gate {
             if policy.deletion_protection && action == action::DELETE {
                 rules.push(Rule::DeletionProtection);
             }
-            rules.extend(self.halt(policy).into_iter().chain(self.freeze(policy, action)));
+            // An update that is halted can be taken back, so that a reset does not resume it. The permits still wait.
+            let halt = self.halt(policy).filter(|_| action != action::ROLLBACK);
+            rules.extend(halt.into_iter().chain(self.freeze(policy, action)));
         })
     }
 

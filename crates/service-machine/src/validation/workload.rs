@@ -63,7 +63,10 @@ impl Spec {
 
     /// Rejects the settings that a service with components leaves to them.
     fn validate_no_program(&self, errors: &mut ValidationErrors) {
-        let unset = Spec::default().with_defaults();
+        let mut unset = Spec::default().with_defaults();
+        if self.restarts.max.is_some() {
+            unset.limit_restarts();
+        }
         for (field, is_unset) in [
             ("command", self.launch == unset.launch),
             ("instances", self.scaling == unset.scaling),

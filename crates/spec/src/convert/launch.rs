@@ -2,8 +2,8 @@
 
 use super::{ms, some, time};
 use crate::FieldError;
-use crate::file::{File, Ordered, Override, Readiness, Resources, Secret};
-use crate::units::{Cpus, Size};
+use crate::file::{File, OnDisconnect, Ordered, Override, Readiness, Resources, Secret};
+use crate::units::{Cpus, Millis, Size};
 use holdfast_api::v1;
 use holdfast_api::v1::probe::Ask as ProbeAction;
 use holdfast_api::v1::{ExecAsk as ExecProbe, HttpAsk as HttpProbe};
@@ -24,6 +24,9 @@ impl File {
         let stop_signal = self.stop_signal.take().filter(|signal| signal != "SIGTERM");
         Ok(v1::Launch {
             artifacts: artifacts.map(Into::into).collect(),
+            on_disconnect: self.on_disconnect.take().map(|lease| v1::OnDisconnect {
+                stop_after_ms: lease.stop_after.0,
+            }),
             driver: self.driver.take().unwrap_or_default(),
             command: self.command.take().unwrap_or_default(),
             environment: self.environment.take().unwrap_or_default(),
@@ -85,6 +88,9 @@ impl File {
             setup: some(setup.command),
             setup_timeout: time(setup.timeout_ms),
             artifacts: some(launch.artifacts.into_iter().map(Into::into).collect()),
+            on_disconnect: launch.on_disconnect.map(|lease| OnDisconnect {
+                stop_after: Millis(lease.stop_after_ms),
+            }),
             environment: some(launch.environment),
             secrets: some(launch.secrets.into_iter().map(Secret::from_api).collect()),
             ports: some(Ordered(ports.collect())),

@@ -65,6 +65,7 @@ mod site_commands;
 mod sites;
 mod snapshot_commands;
 mod snapshots;
+mod static_stability;
 mod templates;
 mod tls;
 mod traces;

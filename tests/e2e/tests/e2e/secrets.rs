@@ -1,6 +1,7 @@
 //! Secrets from `holdfast secret set` to an instance, and what an agent or Envoy can learn about other services.
 
 use std::io::Write;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -234,9 +235,11 @@ async fn secrets_reach_only_their_instances_and_rotate() -> Result<()> {
         "the search can see the entries"
     );
     for path in files_with(cluster.dir.path(), MARKER)? {
+        let is_private = path.metadata()?.mode() & 0o077 == 0;
+        let is_kept_for_a_reboot = path.starts_with(host.join("secret-values")) && is_private;
         let is_printed = path.starts_with(host.join("instances")) && path.ends_with("log");
         assert!(
-            is_printed || path.ends_with("values/KEY_FILE"),
+            is_printed || is_kept_for_a_reboot || path.ends_with("values/KEY_FILE"),
             "{}",
             path.display()
         );

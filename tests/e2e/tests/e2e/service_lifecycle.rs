@@ -196,7 +196,8 @@ async fn assert_versions(program: &Cli) -> Result<()> {
         program.check(line, 1, &["service web has no version 7", hint])?;
     }
 
-    let none = "no previous known-good version; specify the version to roll back to";
+    let none =
+        "the desired version is the last good one, or none is good yet; specify the version to roll back to";
     program.check("service rollback web", 1, &[none])?;
     let hint = "hint: list versions with: holdfast service history web";
     program.check("service rollback web --to 7", 1, &["version 7 not found", hint])?;

@@ -22,7 +22,7 @@ use crate::ui::{self, Tone};
 const PUBLIC_FIELDS: [(&str, &str); 21] = [
     (
         "",
-        "after components discover driver image ports restore_from retain_data setup_timeout sites start",
+        "after components discover driver image on_disconnect.stop_after ports restore_from retain_data setup_timeout sites start",
     ),
     (
         "",

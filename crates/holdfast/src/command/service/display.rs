@@ -51,7 +51,14 @@ pub fn state(instance: &v1::Instance) -> Text {
         InstancePending | InstanceProvisioning | InstanceStarting | InstanceDraining
         | InstanceTerminating | InstanceOffline => Severity::Plain,
     };
-    Text::styled(word(instance.state().as_str_name()), severity)
+    let state = word(instance.state().as_str_name());
+    match instance.state() {
+        InstanceReady if instance.presumed_ready => {
+            Text::styled(format!("{state} (host unreachable)"), Severity::Warn)
+        }
+        _ if instance.presumed_ready => Text::styled(format!("{state} (may be serving)"), severity),
+        _ => Text::styled(state, severity),
+    }
 }
 
 /// The desired state of a service.

@@ -145,3 +145,12 @@ fn own_deletion_is_not_an_eviction() {
     let (record, _) = observe(stopping, Some(deleted(running())), Some(node("b1", "none")));
     assert!(record.is_live() && !record.evicted);
 }
+
+#[test]
+fn out_of_service_taint_is_no_evidence_on_a_ready_node() {
+    let mut tainted = node("b1", OUT_OF_SERVICE_TAINT);
+    tainted.status.as_mut().unwrap().conditions =
+        from_value(json!([{"type": "Ready", "status": "True"}])).unwrap();
+    let (record, _) = observe(launched(), Some(deleted(running())), Some(tainted));
+    assert_eq!(record.phase, Phase::Launched);
+}

@@ -2,7 +2,7 @@
 //!
 //! Sending must neither block the reconciler nor buffer without bound for a slow host. The outbox therefore
 //! keeps only the newest assignment per service, and the stream pulls from it as fast as the host reads.
-//! Deletions are sent first, then assignments, then log reads.
+//! Deletions are sent first, then leases, then assignments, then log reads.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -36,6 +36,9 @@ struct Outbox {
     unsent: BTreeMap<u32, v1::HostOrders>,
     /// Deleted services that the host has not been notified of.
     deleted: BTreeSet<u32>,
+    /// The latest request for each service's leases.
+    lease_requests: BTreeMap<u32, u64>,
+    leases: BTreeMap<u32, v1::HostLease>,
     logs: LogReads,
 }
 
@@ -71,8 +74,20 @@ impl HostConnection {
         let mut outbox = self.outbox.lock();
         outbox.assignments.remove(&service);
         outbox.unsent.remove(&service);
+        outbox.lease_requests.remove(&service);
         outbox.deleted.insert(service);
         drop(outbox);
+        self.notify.notify_one();
+    }
+
+    /// Records a request for a service's leases. Returns false if it is a repetition.
+    pub fn begin_lease(&self, service: u32, request: u64) -> bool {
+        self.outbox.lock().lease_requests.insert(service, request) != Some(request)
+    }
+
+    /// Queues a service's leases.
+    pub fn send_lease(&self, lease: v1::HostLease) {
+        self.outbox.lock().leases.insert(lease.space, lease);
         self.notify.notify_one();
     }
 
@@ -144,6 +159,9 @@ impl Outbox {
         if !self.deleted.is_empty() {
             let spaces = std::mem::take(&mut self.deleted).into_iter().collect();
             return Some(What::Forget(v1::HostForget { spaces }));
+        }
+        if let Some((_, lease)) = self.leases.pop_first() {
+            return Some(What::Lease(lease));
         }
         if let Some((_, orders)) = self.unsent.pop_first() {
             return Some(What::Orders(orders));

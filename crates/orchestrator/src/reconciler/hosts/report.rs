@@ -107,7 +107,7 @@ impl ServiceReport {
         let instances = report.instances.into_iter();
         let content = HostReport {
             instances: instances
-                .map(|status| (status.instance, observe(status)))
+                .map(|status| (status.instance, observe(status, report.restore_epoch)))
                 .collect(),
             directories: report.directories.into_iter().map(directory).collect(),
             erased: report.erased.into_iter().collect(),
@@ -119,13 +119,20 @@ impl ServiceReport {
     }
 }
 
-fn observe(status: v1::InstanceFact) -> ObservedInstance {
+fn observe(status: v1::InstanceFact, restore_epoch: Option<u64>) -> ObservedInstance {
     let (process, probe_error) = match status.state() {
         v1::ProcessState::ProcessStopped => (ProcessStatus::Stopped, String::new()),
         v1::ProcessState::ProcessRunning => (ProcessStatus::Running { ready: status.ready }, status.text),
         v1::ProcessState::ProcessEnded => (ProcessStatus::Exited(status.text), String::new()),
         v1::ProcessState::ProcessNotStarted => (ProcessStatus::LaunchFailed(status.text), String::new()),
         v1::ProcessState::ProcessRefused => (ProcessStatus::Rejected(status.text), String::new()),
+        v1::ProcessState::ProcessRestarting => (
+            ProcessStatus::Restarting {
+                text: status.text,
+                launch_failed: status.launch_failed,
+            },
+            String::new(),
+        ),
     };
     ObservedInstance {
         incarnation: status.incarnation,
@@ -145,6 +152,9 @@ fn observe(status: v1::InstanceFact) -> ObservedInstance {
         node: status.node,
         zone: status.zone,
         applied_version: status.applied_version,
+        restore_epoch,
+        failures: status.failures,
+        host_stopping: status.host_stopping,
         prefetch: status.prefetch.map(|prefetch| ObservedPrefetch {
             version: prefetch.version,
             failures: prefetch.failures,
@@ -165,5 +175,7 @@ fn observe_role(status: v1::RoleStatus) -> ObservedRole {
         empty: status.empty,
         epoch: status.epoch,
         unresponsive: status.unresponsive,
+        reaches_primary: status.reaches_primary,
+        stale: status.stale,
     }
 }

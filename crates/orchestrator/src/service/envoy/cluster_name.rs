@@ -20,6 +20,7 @@ impl ClusterName {
             namespace: namespace.to_owned(),
             name: name.to_owned(),
             revision: 0,
+            include_unknown: true,
         });
         for filter in filters.split_terminator('&') {
             let invalid = || {
@@ -70,6 +71,7 @@ mod tests {
                 namespace: "a".into(),
                 name: "b".into(),
                 revision: 0,
+                include_unknown: true,
             }),
             component: "db".into(),
             shard: Some(0),

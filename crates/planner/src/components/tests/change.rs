@@ -18,7 +18,7 @@ use super::world::{CUT, HOSTS, World, apply};
 use super::{DB, component, database, shard};
 use crate::change::tests::{control, history, last_plan, outline, rules};
 use crate::change::{Proposal, StepState, dag, preview};
-use crate::testing::agent::Random;
+use crate::testing::random::Random;
 
 /// A database that runs `command`, with a health gate of 3 s between the waves.
 fn waved(shards: u32, instances: u32, command: &str, waves: &[&str]) -> Spec {
@@ -304,6 +304,7 @@ fn remainder_is_planned_again_after_a_failover() {
     };
     let old = world.primary();
     assert_eq!(switchovers(&world), [old]);
+    world.programs.is_firewalled = true;
     world.delay(old, CUT);
     world.until(|world| ![0, old].contains(&world.primary()));
     world.heal();

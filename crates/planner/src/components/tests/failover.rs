@@ -152,6 +152,7 @@ fn isolated_primary_does_not_resume_while_the_replicas_are_being_fenced() {
 #[test]
 fn primary_cut_off_from_the_controllers_gets_no_more_acknowledgements() {
     let (mut world, [old, ahead, _]) = with_laggard();
+    world.programs.is_firewalled = true;
     world.delay(old, CUT);
     assert!(world.until(|world| world.primary() == ahead) <= 4000);
     world.stalled.clear();
@@ -167,8 +168,11 @@ fn primary_cut_off_from_the_controllers_gets_no_more_acknowledgements() {
 #[test]
 fn failover_waits_for_a_replica_that_can_still_acknowledge() {
     let (mut world, [old, ahead, _]) = with_laggard();
-    world.host(world.instance(ahead).host).assignment_delay_ms = CUT;
+    world.programs.is_firewalled = true;
     world.delay(old, CUT);
+    world.until(|world| world.group().replication.checks_primary);
+    world.tick();
+    world.host(world.instance(ahead).host).assignment_delay_ms = CUT;
     assert_blocked(&mut world);
     assert_writable(&mut world);
     world.delay(ahead, 0);

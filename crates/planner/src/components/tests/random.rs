@@ -12,7 +12,8 @@ use service_machine::{Desired, Group, InstanceIntent, Spec, instance_name};
 
 use super::world::{CUT, HOSTS, World, apply};
 use super::{DB, component, database, shard};
-use crate::testing::agent::{PROBE, Random};
+use crate::testing::agent::PROBE;
+use crate::testing::random::Random;
 
 /// The group sizes and numbers of acknowledgements.
 const SHAPES: [(u32, u32); 10] = [
@@ -85,6 +86,10 @@ impl Run {
         world.programs.random = Random(!seed);
         world.programs.is_noisy = true;
         world.changes_owner = random.once_in(4);
+        world.programs.is_firewalled = random.once_in(2);
+        for host in world.hosts.values_mut() {
+            host.agent.is_released = random.once_in(6);
+        }
         Run {
             world,
             random,

@@ -20,8 +20,9 @@ pub(super) fn primary_failure(context: &Context<'_>, draft: &mut Draft<'_>, role
     }) else {
         return Some("the primary's process ended".to_owned());
     };
-    let is_available =
-        |member: &&Member| member.trusted != 0 && probed(context, draft, member.instance).is_some();
+    let is_available = |member: &&Member| {
+        member.trusted != 0 && probed(context, draft, member.instance).is_some_and(|role| !role.stale)
+    };
     let available: Vec<Member> = replication.replicas().filter(is_available).copied().collect();
     let is_linked = |member: &Member| {
         probed(context, draft, member.instance).is_some_and(|role| role.role == REPLICA && role.linked)
@@ -30,12 +31,27 @@ pub(super) fn primary_failure(context: &Context<'_>, draft: &mut Draft<'_>, role
         available.len() >= replication.quorum(roles.acks) && available.iter().any(|member| member.in_sync);
     let is_isolated = !replication.replicas().any(is_linked);
     let host = context.input.hosts.get(&instance.host);
-    let is_silent = host.is_none_or(|host| host.unreachable || host.silent_ms >= roles.failover_after_ms);
+    let role = live(context, draft, instance.id).and_then(|report| report.role.as_ref());
+    let is_stale = role.is_some_and(|role| role.stale);
+    let is_silent =
+        is_stale || host.is_none_or(|host| host.unreachable || host.silent_ms >= roles.failover_after_ms);
+    let is_overdue = is_silent || host.is_some_and(|host| host.silent_ms > 0);
     // An agent that is being upgraded leaves its instances running, as the replicas can testify.
     let is_agent_restart =
         host.is_some_and(|host| host.agent_exited) && !is_isolated && instance.state() != InstanceState::Lost;
-    let role = live(context, draft, instance.id).and_then(|report| report.role.as_ref());
-    if can_replace && is_silent && !is_agent_restart {
+    let is_lost = instance.state() == InstanceState::Lost;
+    let can_check = context.limits.rollouts && replication.phase() == RolePhase::Serving;
+    let mut witnesses = available.iter().filter(|member| can_check && is_linked(member));
+    let may_be_serving = witnesses.any(|member| may_reach_primary(context, draft, member.instance));
+    let has_witness = replication
+        .replicas()
+        .any(|member| probed(context, draft, member.instance).is_some());
+    let follows = available
+        .iter()
+        .all(|member| confirmed(context, draft, member.instance, RoleAction::Follow).is_some());
+    draft.group.replication.checks_primary = can_check && is_overdue;
+    let replication = &draft.group.replication;
+    if can_replace && is_silent && !is_agent_restart && !may_be_serving {
         return Some("the primary's host stopped responding".to_owned());
     }
     if can_replace && role.is_some_and(|role| role.unresponsive) && replication.phase() != RolePhase::Demoting
@@ -43,11 +59,7 @@ pub(super) fn primary_failure(context: &Context<'_>, draft: &mut Draft<'_>, role
         return Some("the primary stopped responding to its role probe".to_owned());
     }
     // Waiting any longer would keep an operator from forcing a failover.
-    let has_witness = replication
-        .replicas()
-        .any(|member| probed(context, draft, member.instance).is_some());
-    if host.is_none() || (instance.state() == InstanceState::Lost && is_silent && is_isolated && has_witness)
-    {
+    if host.is_none() || (is_lost && is_silent && is_isolated && has_witness) {
         return Some("the primary's host is lost".to_owned());
     }
     match replication.phase() {
@@ -55,9 +67,6 @@ pub(super) fn primary_failure(context: &Context<'_>, draft: &mut Draft<'_>, role
         RolePhase::Promoting if can_replace => return promotion_failure(context, draft, roles),
         _ => return None,
     }
-    let follows = available
-        .iter()
-        .all(|member| confirmed(context, draft, member.instance, RoleAction::Follow).is_some());
     let since_ms = match (
         can_replace && is_isolated && follows,
         replication.waiting_since_ms,
@@ -69,6 +78,14 @@ pub(super) fn primary_failure(context: &Context<'_>, draft: &mut Draft<'_>, role
     draft.group.replication.waiting_since_ms = since_ms;
     let is_overdue = since_ms != 0 && draft.has_elapsed(since_ms, 3 * roles.failover_after_ms);
     is_overdue.then(|| "no replica could reach the primary".to_owned())
+}
+
+/// Whether a replica's agent can connect to the primary, or has yet to try. A link alone is no evidence, because it outlasts
+/// a power failure by the database's own timeout.
+fn may_reach_primary(context: &Context<'_>, draft: &Draft<'_>, id: u64) -> bool {
+    let host = context.input.hosts.get(&draft.instances[&id].host);
+    host.is_some_and(|host| !host.lacks_protocol_4)
+        && probed(context, draft, id).is_some_and(|role| role.reaches_primary != Some(false))
 }
 
 /// Gives a chosen primary the time for one attempt of its `promote` hook, and for the probe that confirms it.

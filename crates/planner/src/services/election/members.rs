@@ -37,7 +37,7 @@ fn has_exited(context: &Context<'_>, instance: &Instance) -> bool {
         instance.state(),
         InstanceState::Pending | InstanceState::Offline | InstanceState::Failed
     ) || report.is_some_and(|report| match report.process {
-        ProcessStatus::Running { .. } => false,
+        ProcessStatus::Running { .. } | ProcessStatus::Restarting { .. } => false,
         ProcessStatus::Stopped => !is_launching,
         _ => true,
     })
@@ -215,8 +215,10 @@ fn update_member(context: &Context<'_>, draft: &Draft<'_>, member: &mut Member, 
         set_leaving(member, leaving);
     }
     let has_joined = instance.is_some_and(|instance| instance.has_completed(hook::MEMBER_JOIN));
-    if let Some(report) = live(context, draft, id).filter(|_| has_joined && !leaving) {
-        member.follows = report.incarnation;
+    // One that is backing off has its role in advance, in case the controllers are gone when it starts.
+    let is_up = |instance: &&Instance| instance.is_backing_off() || live(context, draft, id).is_some();
+    if let Some(instance) = instance.filter(is_up).filter(|_| has_joined && !leaving) {
+        member.follows = instance.incarnation;
         member.may_acknowledge = true;
     }
     let needs_barrier = if leaving {

@@ -75,7 +75,7 @@ fn has_resigned(context: &Context<'_>, draft: &Draft<'_>, id: u64) -> bool {
     let has_stopped = draft
         .instances
         .get(&id)
-        .is_none_or(|instance| members::has_stopped(context, instance));
+        .is_none_or(|instance| instance.is_backing_off() || members::has_stopped(context, instance));
     has_stopped || probed(context, draft, id).is_some_and(|role| role.role != PRIMARY)
 }
 

@@ -7,7 +7,9 @@ use service_machine::group::RolePhase;
 use service_machine::workload::{Election, hook};
 use service_machine::{Instance, InstanceIntent, InstanceState, instance_name};
 
-use super::{begin_failover, begin_term, choose, confirmed, is_healthy, probed, record_change};
+use super::{
+    begin_failover, begin_term, choose, confirmed, is_healthy, is_host_stopping, probed, record_change,
+};
 use crate::services::{Context, Draft, RoleAction};
 
 /// How long a switchover waits for the candidate to catch up, or for the probes to show its result.
@@ -24,6 +26,7 @@ pub(in crate::services) fn switchover_candidate(
         instance.id != draft.group.replication.primary
             && (to == 0 || to == instance.id)
             && is_healthy(context, draft, instance)
+            && !is_host_stopping(context, draft, instance.id)
     };
     let rank = |instance: &&Instance| {
         let stays = context

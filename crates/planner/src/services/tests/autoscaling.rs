@@ -267,3 +267,19 @@ fn decision_history_keeps_newest() {
     assert_eq!(decisions.len(), SCALE_DECISIONS);
     assert_eq!(decisions.last().map(|last| (last.from, last.to)), Some((2, 3)));
 }
+
+#[test]
+fn silent_reporter_prevents_a_scale_down_until_it_says_that_it_is_idle() {
+    for (continues, expected) in [(true, 2), (false, 1)] {
+        let mut scene = scaled(Measure::Requests, 1000);
+        report(&mut scene, 120_000, |report| report.continues = continues);
+        assert_eq!(desired_count(&scene), expected);
+    }
+    for (milli, expected) in [(2000, 2), (0, 1)] {
+        let mut scene = scaled(Measure::Custom, 1000);
+        report(&mut scene, 120_000, |report| {
+            report.custom = BTreeMap::from([("queue".into(), milli)])
+        });
+        assert_eq!(desired_count(&scene), expected);
+    }
+}

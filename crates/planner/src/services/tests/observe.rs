@@ -143,6 +143,7 @@ fn timeouts_fire_exactly_at_deadline() {
         (NotReady, Terminating, Cause::Probe),
     ] {
         let mut scene = single_instance(state);
+        scene.report(1, ProcessStatus::Running { ready: false });
         let spec = scene.spec();
         spec.traffic.drain_ms = Some(5000);
         if let Some(probe) = &mut spec.launch.probe {
@@ -188,6 +189,7 @@ fn keep_failed_quarantines_only_one_new_instance() {
             ..Rollout::default()
         });
         scene.add(Starting).since_ms = 0;
+        scene.report(1, ProcessStatus::Running { ready: false });
         if another {
             scene.add(Quarantined);
         }

@@ -205,7 +205,11 @@ fn instances_of_a_cut_off_site_are_awaited() {
     let before = ordinals(&world);
     cut_off_west(&mut world, true);
     let all = world.records();
-    assert_eq!((all.instances.len(), world.endpoints().len()), (4, 2));
+    // Those in the west are a last resort.
+    assert_eq!(
+        (all.instances.len(), world.ready(), world.endpoints().len()),
+        (4, 2, 4)
+    );
     assert!(all.service.status.reason.starts_with("site west is cut off"));
     cut_off_west(&mut world, false);
     assert_eq!((ordinals(&world), world.launches()), (before, 4));

@@ -6,13 +6,19 @@ use service_machine::{Cause, Desired, InstanceIntent, InstanceState, Phase};
 
 use super::scene::{NOW_MS, Scene};
 use super::world::World;
-use crate::services::ObservedHost;
+use crate::services::{ObservedHost, ProcessStatus};
 
 /// Creates instances on host 1 that have been in these states for a long time.
 fn with_states(states: &[InstanceState]) -> Scene {
     let mut scene = Scene::new(states.len() as u32);
     for state in states {
-        scene.add(*state).since_ms = 0;
+        let instance = scene.add(*state);
+        instance.since_ms = 0;
+        instance.has_run = true;
+        let id = instance.id;
+        if *state == Starting {
+            scene.report(id, ProcessStatus::Running { ready: false });
+        }
     }
     scene.hosts.insert(2, ObservedHost::default());
     scene

@@ -60,7 +60,10 @@ fn rolling_update_respects_max_unavailable_and_max_surge() {
 #[test]
 fn good_version_replaces_failed_instances_while_one_is_offline() {
     let mut world = World::new();
-    apply_three_instances(&mut world, "crash", Mode::Rolling);
+    world.apply("crash", |spec| {
+        spec.scaling.min = 3;
+        spec.restarts.max = Some(5);
+    });
     world.settle();
     world.commit(Change::Instance(SetInstanceIntent {
         instance: 3,
@@ -344,4 +347,24 @@ fn a_change_of_settings_becomes_stable_and_can_be_taken_back() {
     ));
     world.settle();
     assert_eq!((versions(&world), world.launches()), (vec![1, 1], 6));
+}
+
+#[test]
+fn instance_without_a_probe_must_stay_up_before_the_next_is_stopped() {
+    let mut world = World::new();
+    let without_probe = |spec: &mut service_machine::Spec| {
+        spec.scaling.min = 3;
+        spec.launch.probe = None;
+        spec.traffic.drain_ms = Some(0);
+    };
+    world.apply("good", without_probe);
+    world.settle();
+    world.apply("better", without_probe);
+    while !versions(&world).contains(&2) {
+        world.round(100);
+    }
+    world.round(1000);
+    assert_eq!(versions(&world), [1, 1, 2]);
+    world.settle();
+    assert_eq!(versions(&world), [2, 2, 2]);
 }

@@ -192,6 +192,7 @@ fn failed_stateful_update_is_rolled_back_only_if_allowed() {
         world.apply("crash", |spec| {
             stateful(2)(spec);
             spec.update.rollback_data = allowed;
+            spec.restarts.max = Some(5);
         });
         world.settle();
         let service = world.records().service;

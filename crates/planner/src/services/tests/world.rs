@@ -231,6 +231,7 @@ impl World {
     pub fn plan(&mut self) -> Option<()> {
         let all = self.records();
         self.deliver(&all);
+        let reports = self.reports();
         let hosts = self.hosts.iter().map(|(id, host)| {
             let zone = if id % 2 == 0 { "a" } else { "b" };
             let directory = |(id, user): (&u64, &u64)| {
@@ -245,21 +246,23 @@ impl World {
             };
             let mut erased = erased_directories(&all, *id);
             erased.retain(|id| host.reachable && !host.directories.contains_key(id));
-            let mut reports = ObservedHost {
+            let own = reports
+                .iter()
+                .filter(|(instance, _)| host.processes.contains_key(instance));
+            let mut observed = ObservedHost {
                 unreachable: !host.reachable,
                 draining: host.draining,
                 report: Arc::new(HostReport {
                     directories: host.directories.iter().map(directory).collect(),
                     erased: erased.into_iter().collect(),
-                    ..HostReport::default()
+                    instances: own.map(|(id, report)| (*id, report.clone())).collect(),
                 }),
                 ..host.observed.clone()
             };
-            reports.labels.insert("zone".into(), zone.into());
-            (*id, reports)
+            observed.labels.insert("zone".into(), zone.into());
+            (*id, observed)
         });
         let hosts = hosts.collect();
-        let reports = self.reports();
         let input = ServiceInput {
             records: &all,
             hosts: &hosts,

@@ -200,6 +200,24 @@ fn rollback_defaults_to_the_last_good_version() {
 }
 
 #[test]
+fn rollback_does_not_return_to_an_earlier_attempt_at_the_same_update() {
+    let mut replica = with_instance();
+    allocated_id(&mut replica, apply("two"));
+    assert_eq!(allocated_id(&mut replica, rollback(1)), 1);
+    assert_eq!(allocated_id(&mut replica, apply("two")), 3);
+    let stable = Step {
+        status: Some(Status {
+            last_good: 3,
+            phase: Phase::Initializing as i32,
+            ..Status::default()
+        }),
+        ..step(&replica)
+    };
+    assert_eq!(refused(&mut replica, Change::Step(stable)), None);
+    assert_eq!(refused(&mut replica, rollback(0)), Some(RefusalKind::Stale));
+}
+
+#[test]
 fn restart_counter_advances_by_one() {
     let mut replica = with_instance();
     assert_eq!(refused(&mut replica, restart(2)), Some(RefusalKind::Invalid));

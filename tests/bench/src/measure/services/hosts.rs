@@ -259,7 +259,7 @@ impl Host {
                         .iter()
                         .for_each(|space| table.remove_service(*space));
                 }
-                Some(Inbound::Welcome(_) | Inbound::Log(_)) | None => {}
+                Some(Inbound::Welcome(_) | Inbound::Log(_) | Inbound::Lease(_)) | None => {}
             }
         }
     }

@@ -273,6 +273,11 @@ fn blast_radius_halts_until_it_is_reset() {
         ("blast_radius", false)
     );
     assert!(try_restart(&mut replica, "user:ada").ends_with("retry after `holdfast guard reset`"));
+    let gate = crate::guard::Gate::of(&all(&replica), replica.clock_ms, replica.clock_ms);
+    assert_eq!(
+        gate.request(action::ROLLBACK, &initiator("user:ada")).denial,
+        None
+    );
     assert_denied(
         &denial(&mut replica, "user:bob", Change::Reset(Empty {})),
         "allow",

@@ -1,0 +1,129 @@
+//! What follows for an instance whose host is not heard from: it is neither dead nor known to serve. See
+//! docs/design/static-stability.md.
+
+use service_machine::workload::Election;
+use service_machine::{Cause, Instance, InstanceIntent, InstanceState};
+
+use super::{Context, Draft, Goal, election};
+
+/// Covers the watchdog's delay, and a process's exit after SIGKILL.
+const LEASE_MARGIN_MS: u64 = 3000;
+/// A host's clock may run slower than the partition's by one part in this many.
+const CLOCK_DRIFT: u64 = 50;
+
+/// Marks a ready instance while its host is unreachable, so that no other is disrupted in reliance on it.
+pub(super) fn observe_silence(context: &Context<'_>, draft: &mut Draft<'_>, id: u64) {
+    let instance = &draft.instances[&id];
+    let may_mark = context.limits.rollouts && matches!(context.goal, Goal::Run(_));
+    if let Some(host) = context.input.hosts.get(&instance.host)
+        && instance.state() == InstanceState::Ready
+    {
+        let is_presumed = may_mark && (host.unreachable || (instance.presumed_ready && !host.is_reachable()));
+        draft.edit(id, |instance| instance.presumed_ready = is_presumed);
+    }
+}
+
+/// Changes the state of an instance for lack of reports. If it was serving, it stays an endpoint of last resort.
+pub(super) fn transition(
+    context: &Context<'_>,
+    draft: &mut Draft<'_>,
+    id: u64,
+    state: InstanceState,
+    cause: Cause,
+    text: &str,
+) {
+    let instance = &draft.instances[&id];
+    let was_serving = instance.state() == InstanceState::Ready || instance.presumed_ready;
+    draft.transition(id, state, cause, text);
+    draft.edit(id, |instance| {
+        instance.presumed_ready = was_serving && context.limits.rollouts
+    });
+}
+
+/// Withdraws the endpoints of last resort that are known to be wrong by now, or are no longer needed.
+pub(super) fn end_presumptions(context: &Context<'_>, draft: &mut Draft<'_>) {
+    let Goal::Run(desired) = context.goal else {
+        return draft
+            .instances
+            .values_mut()
+            .for_each(|instance| instance.presumed_ready = false);
+    };
+    let presumed = draft.ids(|instance| instance.presumed_ready && instance.state() != InstanceState::Ready);
+    let ready = || {
+        draft
+            .holders()
+            .filter(|other| other.state() == InstanceState::Ready && !other.presumed_ready)
+            .count()
+    };
+    let is_complete = !presumed.is_empty() && ready() >= desired;
+    for id in presumed {
+        let instance = &draft.instances[&id];
+        let holds = matches!(instance.state(), InstanceState::NotReady | InstanceState::Lost)
+            && instance.intent() == InstanceIntent::Same
+            && instance.stopped_by_ms == 0
+            && !is_complete
+            && context.input.hosts.contains_key(&instance.host)
+            && !is_contradicted(context, draft, instance)
+            && has_its_role(context, draft, id);
+        draft.edit(id, |instance| instance.presumed_ready = holds);
+    }
+}
+
+/// Whether its host is back, and has reported on it in a pass that could have made it ready.
+fn is_contradicted(context: &Context<'_>, draft: &Draft<'_>, instance: &Instance) -> bool {
+    let report = context.input.reports.get(&instance.id);
+    let has_exited =
+        report.is_some_and(|report| !matches!(report.process, super::ProcessStatus::Running { .. }));
+    has_exited
+        || (instance.state() == InstanceState::NotReady
+            && !draft.has_transitioned(instance.id)
+            && election::live(context, draft, instance.id).is_some())
+}
+
+/// A deposed primary and a replica that has missed a failover would serve outdated data.
+fn has_its_role(context: &Context<'_>, draft: &Draft<'_>, id: u64) -> bool {
+    let Some(roles) = &context.spec.roles else {
+        return true;
+    };
+    let replication = &draft.group.replication;
+    let was_primary = draft.instances[&id].role == service_machine::workload::PRIMARY;
+    let is_in_sync = replication.member(id).is_some_and(|member| member.in_sync);
+    if replication.primary == id {
+        !draft.group.lacks_primary(context.spec)
+    } else {
+        !was_primary && (is_in_sync || roles.election() == Election::Instances)
+    }
+}
+
+/// Records by when each lost instance with a lease has stopped. No lease is granted once its loss is committed, so the time
+/// counts from a later pass than the one that decides it.
+pub(super) fn time_leases(context: &Context<'_>, draft: &mut Draft<'_>) {
+    for id in draft.ids(|instance| instance.state() == InstanceState::Lost || instance.stopped_by_ms != 0) {
+        let instance = &draft.instances[&id];
+        let launch = context.launch_of(instance);
+        let is_lost = instance.state() == InstanceState::Lost && !draft.has_transitioned(id);
+        let stopped_by_ms = match launch.on_disconnect.filter(|_| is_lost) {
+            Some(lease) if instance.stopped_by_ms == 0 => {
+                let duration_ms = lease.stop_after_ms.saturating_add(launch.stop_grace_ms);
+                let margin_ms = LEASE_MARGIN_MS + duration_ms / CLOCK_DRIFT;
+                context
+                    .input
+                    .now_ms
+                    .saturating_add(duration_ms)
+                    .saturating_add(margin_ms)
+            }
+            Some(_) => instance.stopped_by_ms,
+            None => 0,
+        };
+        draft.edit(id, |lost| lost.stopped_by_ms = stopped_by_ms);
+        // Schedules the pass that can start its replacement.
+        draft.has_elapsed(stopped_by_ms, 0);
+    }
+}
+
+/// Whether an instance that must never run twice may still have a process.
+pub(super) fn may_hold_lease(context: &Context<'_>, instance: &Instance) -> bool {
+    instance.may_run()
+        && context.launch_of(instance).on_disconnect.is_some()
+        && !(1..=context.input.now_ms).contains(&instance.stopped_by_ms)
+}
