@@ -49,6 +49,8 @@ for name in "${names[@]}"; do
         erased-by-omission) workloads=(--workloads services) ;;
         permit-not-counted | permit-expires | failures-not-counted | wave-skipped) workloads=(--workloads sites) ;;
         entity-*) tiers=("") workloads=(--workloads entities) ;;
+        restart-needs-controller | silence-taken-for-death) tiers=("") workloads=(--workloads outages) ;;
+        restart-promoted) tiers=("") workloads=(--workloads groups) ;;
         stale-policy-trusted) workloads=(--workloads revocation) ;;
         promoted-unfenced | restart-trusted | laggard-promoted)
             tiers=() started=$SECONDS

@@ -67,13 +67,15 @@ impl Options {
     pub fn workloads(&self) -> Result<Vec<String>, String> {
         let names = select_names(&self.workload, "all", workload::NAMES, "workload")?;
         // Workloads that change membership run only if named. The `members` nemesis does the same, and is
-        // coordinated with the other faults. So does `entities`, which adds hosts and kinds of fault.
+        // coordinated with the other faults.
         let requested = |name: &String| self.workload.contains(name);
         let disturbs =
             |name: &String| workload::named(name).is_some_and(|workload| workload.reconfigures_cluster());
         Ok(names
             .into_iter()
-            .filter(|name| requested(name) || !(disturbs(name) || name == workload::entities::NAME))
+            .filter(|name| {
+                requested(name) || !(disturbs(name) || workload::ON_REQUEST.contains(&name.as_str()))
+            })
             .collect())
     }
 

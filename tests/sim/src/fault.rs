@@ -27,6 +27,7 @@ mod refuse;
 mod repository;
 mod restart;
 
+pub use crash::BLACKOUT;
 pub use member::MemberFault;
 
 /// A directed link between two nodes, by node index.
@@ -117,9 +118,10 @@ pub fn all() -> Vec<Box<dyn Fault<World>>> {
     ]
 }
 
-/// Returns [`all`] and the faults of members.
-pub fn with_members() -> Vec<Box<dyn Fault<World>>> {
+/// Returns [`all`] and the faults that belong to one workload.
+pub fn with_special() -> Vec<Box<dyn Fault<World>>> {
     let mut kinds = all();
+    kinds.push(Box::new(crash::Blackout));
     kinds.extend(MemberFault::ALL.map(|kind| Box::new(kind) as Box<dyn Fault<World>>));
     kinds
 }

@@ -6,10 +6,10 @@ use anyhow::Context;
 use serde::{Deserialize, Serialize};
 use server::config::RaftConfig;
 
-use workload::entities;
 use workload::random::RandomStream;
+use workload::{entities, outages};
 
-use crate::fault::{Fault, MemberFault};
+use crate::fault::{BLACKOUT, Fault, MemberFault};
 
 /// The latency distribution of disk syncs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -154,7 +154,8 @@ impl Plan {
     }
 
     /// Overrides the plan's workloads and faults with each list that is not empty. Without a list of faults, the
-    /// `entities` workload adds those of its members: only graceful restarts in a fault-free run.
+    /// `entities` workload adds those of its members: only graceful restarts in a fault-free run. With
+    /// `outages`, every third seed with faults has only the loss of all controllers.
     pub fn with_overrides(mut self, workloads: &[String], faults: &[String]) -> Plan {
         if !workloads.is_empty() {
             self.workloads = workloads.to_vec();
@@ -166,6 +167,11 @@ impl Plan {
             let kinds = MemberFault::ALL.into_iter();
             let kinds = kinds.filter(|kind| !self.fault_free || *kind == MemberFault::Restart);
             self.faults.extend(kinds.map(|kind| kind.name().to_owned()));
+        } else if workloads.iter().any(|name| name == outages::NAME)
+            && !self.fault_free
+            && self.seed.is_multiple_of(3)
+        {
+            self.faults = vec![BLACKOUT.to_owned()];
         }
         self
     }
@@ -184,11 +190,11 @@ fn pick_faults(seed: u64, names: &[&str]) -> Vec<String> {
 const INDEPENDENT_WORKLOADS: &[&str] = &["groups", "services", "sites", "snapshots", "unique"];
 
 /// Picks one to three workloads, and occasionally all. Many lightly loaded seeds find more bugs than a few
-/// heavily loaded ones. `entities` runs only if it is named.
+/// heavily loaded ones. Those in [`workload::ON_REQUEST`] are left out.
 fn pick_workloads(seed: u64, rng: &mut RandomStream) -> Vec<String> {
     let first = workload::NAMES
         .iter()
-        .filter(|name| !INDEPENDENT_WORKLOADS.contains(name) && **name != entities::NAME);
+        .filter(|name| !INDEPENDENT_WORKLOADS.contains(name) && !workload::ON_REQUEST.contains(name));
     let mut names: Vec<String> = first.map(|name| (*name).to_owned()).collect();
     if !rng.once_in(10) {
         let count = rng.between(1, 3) as usize;

@@ -52,7 +52,7 @@ impl Report {
 
 /// Returns the names of the faults that this tier supports.
 pub fn faults() -> Vec<&'static str> {
-    fault::names(&fault::with_members())
+    fault::names(&fault::with_special())
 }
 
 /// Derives this tier's plan from a seed.
@@ -82,7 +82,7 @@ pub fn run(plan: Plan, trace: Trace, store: Option<&Path>) -> Result<Report, Vio
             world.start_worker(workload.clone());
         }
     }
-    let mut faults = FaultInjector::new(&world, fault::with_members());
+    let mut faults = FaultInjector::new(&world, fault::with_special());
     fault::run_safety_phase(&mut world, &mut faults)?;
     heal(&mut world)?;
     wait_for_success(&mut world, &workloads)?;

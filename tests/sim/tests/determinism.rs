@@ -84,6 +84,12 @@ fn rolling_restarts_of_members_fail_no_call() {
     assert!(stdout.contains("\"faults\":{\"member-restart\":"));
 }
 
+#[test]
+fn services_outlast_outages_of_the_control_plane() {
+    let stdout = check(&["--seeds", "0..6", "--workloads", "outages", "--jobs", "2"]);
+    assert!(stdout.contains("\"blackout\":"));
+}
+
 /// Defines a test for each seed that has exposed a bug.
 macro_rules! regression_seeds {
     ($($name:ident: $arguments:expr;)*) => {

@@ -7,8 +7,8 @@
 //! No promoted member may lack an acknowledged write, and no data directory may be erased. After all faults are
 //! healed, the group must converge to one primary whose replicas have every acknowledged write.
 
-mod program;
-mod requests;
+pub(crate) mod program;
+pub(crate) mod requests;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -28,7 +28,7 @@ use program::DatabaseProgram;
 use requests::{Request, Response, Version};
 
 /// The namespace of the service, and the name of its hosts' pool.
-const NAMESPACE: &str = "groups";
+pub(crate) const NAMESPACE: &str = "groups";
 /// The number of hosts.
 const HOSTS: u64 = 4;
 /// The mean interval between the changes of all clients together, in milliseconds. The group should have time to
@@ -58,7 +58,9 @@ struct Group {
 impl Group {
     fn start(client: &Client) -> std::io::Result<Group> {
         let acks = if client.once_in(4) { 2 } else { 1 };
-        let program = Arc::new(DatabaseProgram::new(acks, &client.context));
+        let mut program = DatabaseProgram::new(acks, &client.context);
+        program.is_firewalled = client.once_in(2);
+        let program = Arc::new(program);
         let pool = Pool {
             name: NAMESPACE,
             size: HOSTS,

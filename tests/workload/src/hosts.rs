@@ -18,12 +18,13 @@ use env::{Blocking, Env, Net};
 use parking_lot::Mutex;
 use proto::driver::LaunchRequest;
 use tempfile::TempDir;
+use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::client::{Client, ClientContext};
 pub use directories::Directory;
 use driver::{Effects, FakeDriver};
-use network::PartitionableNet;
+use network::{InstanceNet, PartitionableNet};
 
 /// The interval at which erased data directories are detected.
 const SCAN_INTERVAL: Duration = Duration::from_millis(250);
@@ -69,6 +70,10 @@ pub trait Program: CommandRunner {
     fn started(&self, request: &LaunchRequest);
     /// Called when the driver ends an instance, which may have exited already.
     fn exited(&self, instance: u64, cause: Exit);
+    /// Whether an agent can connect to this address of an instance.
+    fn accepts(&self, _address: &str) -> bool {
+        false
+    }
 }
 
 /// Why an instance exited.
@@ -84,7 +89,7 @@ pub enum Exit {
 
 /// All hosts of a workload. Dropping this stops them.
 pub struct Hosts {
-    instances: Vec<Arc<FakeDriver>>,
+    hosts: Vec<Host>,
     effects: Arc<Effects>,
     env: Env,
     healed: Arc<AtomicBool>,
@@ -101,7 +106,7 @@ impl Hosts {
         effects.directories.lock().clock_lead_ms = client.context.clock_lead_ms.clone();
         let ended = AgentExits::default();
         let healed = Arc::new(AtomicBool::new(client.context.fault_free));
-        let mut instances = Vec::new();
+        let mut hosts = Vec::new();
         let mut tasks = Vec::new();
         let mut site_nets = Vec::new();
         for _ in pool.sites {
@@ -134,7 +139,7 @@ impl Hosts {
             if let Some(identity) = &client.context.identity {
                 host.config.credentials = (identity.agents)(&host.config.name)?;
             }
-            instances.push(host.instances.clone());
+            hosts.push(host.clone());
             tasks.push(AbortOnDropHandle::new(tokio::spawn(
                 host.clone().inject_partitions(),
             )));
@@ -144,7 +149,7 @@ impl Hosts {
         let scans = scan_directories(effects.clone(), env.clone());
         tasks.push(AbortOnDropHandle::new(tokio::spawn(scans)));
         Ok(Hosts {
-            instances,
+            hosts,
             effects,
             env,
             healed,
@@ -166,7 +171,7 @@ impl Hosts {
         if !ended.is_empty() {
             return Err(ended.join("; "));
         }
-        let running = self.instances.iter().flat_map(|instances| instances.running());
+        let running = self.hosts.iter().flat_map(|host| host.instances.running());
         Ok(running.collect())
     }
 
@@ -184,8 +189,25 @@ impl Hosts {
 
     /// Kills the processes with this instance id.
     pub fn kill(&self, instance: u64) {
-        for driver in &self.instances {
-            driver.kill(Exit::Killed, |id| id == instance);
+        for host in &self.hosts {
+            host.instances.kill(Exit::Killed, |id| id == instance);
+        }
+    }
+
+    /// Kills a host's agent and keeps it down, or lets it start again. Hosts are numbered from 1.
+    pub fn set_agent_down(&self, number: u64, is_down: bool) {
+        self.hosts[number as usize - 1]
+            .is_agent_down
+            .send_replace(is_down);
+    }
+
+    /// Cuts or restores the link between a host and a controller.
+    pub fn set_link_down(&self, number: u64, controller: &str, is_down: bool) {
+        let net = &self.hosts[number as usize - 1].net;
+        if is_down {
+            net.disconnect(controller);
+        } else {
+            net.reconnect(controller);
         }
     }
 }
@@ -230,6 +252,7 @@ struct Host {
     controllers: Vec<String>,
     net: Arc<PartitionableNet>,
     instances: Arc<FakeDriver>,
+    is_agent_down: watch::Sender<bool>,
     healed: Arc<AtomicBool>,
     agent_exits: AgentExits,
 }
@@ -238,7 +261,10 @@ impl Host {
     fn new(number: u64, pool: &Pool, context: &ClientContext, dir: &Path, effects: &Arc<Effects>) -> Host {
         let reach = PartitionableNet::over(&context.env.net);
         let env = Env {
-            net: reach.clone(),
+            net: Arc::new(InstanceNet {
+                net: reach.clone(),
+                pool: pool.clone(),
+            }),
             // Inline I/O ensures that a killed agent leaves no write that completes later.
             blocking: Blocking::Inline,
             ..context.env.clone()
@@ -254,6 +280,7 @@ impl Host {
                 cpu_milli: 1_000_000,
                 memory_bytes: 1 << 40,
                 inherit: Vec::new(),
+
                 ..Config::default()
             },
             instances: FakeDriver::new(number, &env, effects, pool.program.clone()),
@@ -261,6 +288,7 @@ impl Host {
             env,
             controllers: context.endpoints.clone(),
             net: reach,
+            is_agent_down: watch::Sender::default(),
             healed: Arc::default(),
             agent_exits: Arc::default(),
         }
@@ -285,7 +313,10 @@ impl Host {
 
     /// Repeatedly runs and kills the agent. Some kills also take down all instances on the host.
     async fn run_agents(self) {
+        let mut is_down = self.is_agent_down.subscribe();
         loop {
+            // The sender is a part of this host, so it is never dropped.
+            let _ = is_down.wait_for(|is_down| !is_down).await;
             let killed = async {
                 self.sleep_between(500, self.pool.max_fault_gap_ms).await;
                 while self.is_healed() {
@@ -297,6 +328,7 @@ impl Host {
                     self.agent_exits.lock().push(format!("agent on {} exited: {ended:?}", self.config.name));
                 }
                 () = killed => {}
+                _ = is_down.wait_for(|is_down| *is_down) => continue,
             }
             if self.env.rng.between(0, 3) == 0 {
                 self.instances.kill(Exit::PowerLoss, |_| true);

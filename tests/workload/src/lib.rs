@@ -21,6 +21,7 @@ pub mod lease;
 pub mod lock;
 pub mod log;
 pub mod moves;
+pub mod outages;
 pub mod process;
 pub mod random;
 pub mod record;
@@ -41,6 +42,9 @@ use checker::page::Failure;
 
 pub use client::{Client, ClientContext};
 use record::DynRecorder;
+
+/// The workloads that run only if they are named. They add hosts and kinds of fault.
+pub const ON_REQUEST: &[&str] = &[entities::NAME, outages::NAME];
 
 /// A violation, or an inconclusive check.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -154,6 +158,7 @@ workloads! {
     lease::Leases,
     lock::Locks,
     moves::Moves,
+    outages::Outages,
     register::Registers,
     services::Services,
     set::Set,

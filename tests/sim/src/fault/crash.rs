@@ -8,6 +8,11 @@ use workload::random::RandomStream;
 pub struct Crash;
 /// Cuts the power to one host or to all hosts.
 pub struct PowerLoss;
+/// Kills all controllers, for longer than any timeout.
+pub struct Blackout;
+
+/// The name of [`Blackout`].
+pub const BLACKOUT: &str = "blackout";
 
 impl<W: FaultTarget> Fault<W> for Crash {
     fn name(&self) -> &'static str {
@@ -33,6 +38,24 @@ impl<W: FaultTarget> Fault<W> for PowerLoss {
             vec![rng.below(count as u64) as usize]
         };
         begin(world, rng, nodes, CrashKind::PowerLoss)
+    }
+}
+
+impl<W: FaultTarget> Fault<W> for Blackout {
+    fn name(&self) -> &'static str {
+        BLACKOUT
+    }
+
+    fn required_workloads(&self) -> &'static [&'static str] {
+        &[workload::outages::NAME]
+    }
+
+    fn inject(&self, world: &mut W, rng: &mut RandomStream) -> Option<ActiveFault<W>> {
+        let nodes = (0..world.nodes()).collect();
+        Some(ActiveFault {
+            duration_ms: workload::outages::OUTAGE.as_millis() as u64,
+            ..begin(world, rng, nodes, CrashKind::Killed)?
+        })
     }
 }
 

@@ -29,6 +29,8 @@ type Environment = BTreeMap<String, String>;
 
 /// The database of one group, on all hosts.
 pub struct DatabaseProgram {
+    /// Whether only members can connect to members. The silence of its agent then deposes a primary that still serves.
+    pub is_firewalled: bool,
     env: Env,
     state: Mutex<State>,
 }
@@ -71,6 +73,7 @@ impl DatabaseProgram {
             acknowledged_before: 0,
         };
         DatabaseProgram {
+            is_firewalled: false,
             env: context.env.clone(),
             state: Mutex::new(state),
         }
@@ -133,13 +136,19 @@ impl DatabaseProgram {
         state.term = state.term.max(term);
     }
 
+    /// Returns the running members that consider themselves primary.
+    pub fn primaries(&self) -> Vec<u64> {
+        let state = self.state.lock();
+        let mut running = state.database.running();
+        running.retain(|id| matches!(state.role(*id), Some(Role::Primary(_))));
+        running
+    }
+
     /// Picks a running member, and prefers a primary.
     pub fn pick_member(&self) -> Option<u64> {
-        let state = self.state.lock();
-        let running = state.database.running();
-        let primary = running
-            .iter()
-            .find(|id| matches!(state.role(**id), Some(Role::Primary(_))));
+        let primaries = self.primaries();
+        let primary = primaries.first();
+        let running = self.state.lock().database.running();
         let any = running.get(self.env.rng.between(0, running.len().max(1) as u64) as usize);
         primary.filter(|_| self.once_in(3)).or(any).copied()
     }
@@ -259,6 +268,12 @@ impl Program for DatabaseProgram {
         let mut state = self.state.lock();
         state.addresses.insert(address, id);
         state.database.start(id);
+    }
+
+    fn accepts(&self, address: &str) -> bool {
+        let state = self.state.lock();
+        let member = state.addresses.get(address);
+        !self.is_firewalled && member.is_some_and(|id| state.role(*id).is_some())
     }
 
     fn exited(&self, instance: u64, cause: Exit) {

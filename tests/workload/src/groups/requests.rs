@@ -124,7 +124,8 @@ impl Version {
         }
     }
 
-    fn request(self) -> v1::ApplyServiceRequest {
+    /// Returns the request that applies this version.
+    pub fn request(self) -> v1::ApplyServiceRequest {
         let component = v1::Component {
             name: DATABASE.to_owned(),
             spec: Some(self.component()),

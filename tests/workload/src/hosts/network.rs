@@ -1,4 +1,4 @@
-//! A network wrapper that can temporarily partition a host from individual controllers.
+//! Network wrappers that partition a host from individual controllers, and connect it to simulated instances.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,6 +12,31 @@ use env::{Connection, Net, NetListener};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+
+use super::Pool;
+
+/// Answers for the instances of a pool, which have no sockets.
+pub struct InstanceNet {
+    pub net: Arc<dyn Net>,
+    pub pool: Pool,
+}
+
+#[async_trait]
+impl Net for InstanceNet {
+    async fn connect(&self, address: &str, limit: Duration) -> io::Result<Connection> {
+        if !address.starts_with(self.pool.name) {
+            return self.net.connect(address, limit).await;
+        }
+        match &self.pool.program {
+            Some(program) if program.accepts(address) => Ok(Connection::new(tokio::io::empty(), address)),
+            _ => Err(io::ErrorKind::ConnectionRefused.into()),
+        }
+    }
+
+    async fn listen(&self, address: &str) -> io::Result<Box<dyn NetListener>> {
+        self.net.listen(address).await
+    }
+}
 
 /// The network of one host.
 pub struct PartitionableNet {
