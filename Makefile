@@ -57,6 +57,10 @@ demo-redis: dev ## run Redis under load through a failover, an update and a rest
 	@scripts/install-deps.sh redis
 	HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat:tests/integration python3 tests/integration/recipes/demo_redis.py
 
+demo-outage: dev ## kill instances of a web service and Redis while all controllers are down, and count failed requests: [OUTAGE=600]
+	@scripts/install-deps.sh redis
+	HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat:tests/integration python3 tests/integration/recipes/demo_outage.py $(OUTAGE)
+
 build: deps ## build the optimised binary: $(CARGO_TARGET_DIR)/dist/holdfast
 	$(CARGO) build --profile dist --locked --workspace --bin holdfast
 

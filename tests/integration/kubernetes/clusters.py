@@ -151,6 +151,7 @@ class Cluster:
             f"--tls-cert-file={certificate}",
             f"--tls-private-key-file={key}",
             f"--token-auth-file={self.dir}/tokens.csv",
+            f"--client-ca-file={machine.ca}",
             "--authorization-mode=Node,RBAC",
             f"--service-account-issuer=https://{self.address}",
             f"--service-account-key-file={certificate}",

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from clusters import Cluster, write_json
 
-REASONS = {409: "Conflict", 410: "Expired", 429: "TooManyRequests"}
+REASONS = {409: "Conflict", 410: "Expired", 429: "TooManyRequests", 500: "InternalError"}
 
 
 def response(code: int) -> bytes:
@@ -45,6 +45,7 @@ class FaultProxy:
         self.address, self.tls = cluster.address, ssl.create_default_context(cafile=cluster.machine.ca)
         self.tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
         self.is_faulty, self.random = False, random.Random(1)
+        self.is_tunnel_down = False
         self.injected: Counter[int | str] = Counter()
         self.watches: set[asyncio.StreamWriter] = set()
         self.loop = asyncio.new_event_loop()
@@ -62,6 +63,8 @@ class FaultProxy:
 
     def choose_fault(self, request: str) -> int | str | None:
         draw = self.random.random()
+        if self.is_tunnel_down and ("/exec?" in request or "/log?" in request):
+            return 500
         if not self.is_faulty:
             return None
         if "watch=true" in request:

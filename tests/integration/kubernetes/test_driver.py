@@ -7,10 +7,11 @@ import contextlib
 import json
 import os
 import signal
+import time
 import unittest
 from typing import Any
 
-from clusters import Machine, assert_stays, local_volume
+from clusters import Machine, assert_stays, local_volume, write_json
 from deployment import PatientSandbox, edit, read_recipe
 from fault_proxy import FaultProxy
 from harness import output, until
@@ -19,6 +20,7 @@ from image import IMAGE
 from clients import PASSWORD, Redis
 
 OPTIONS = f'kubernetes = {{ image = "{IMAGE}", image_pull_policy = "Never" }}'
+EXEC_API = "client.authentication.k8s.io/v1"
 NO_FINALIZERS = '--patch={"metadata": {"finalizers": null}}'
 # Each start appends its incarnation to a file on its volume.
 COUNTER = """
@@ -45,6 +47,8 @@ class DriverTest(unittest.TestCase):
         repository = f"snapshots.repository=file://{cls.sandbox.dir}/repository"
         cls.sandbox.cluster(1, 1, "--set", repository, "--set", f"auth.keyring={keyring}")
         cls.sandbox.output("secret", "set", "redis-password", "--file", cls.sandbox.write("secret", PASSWORD))
+        # A proxy that does not apply to the API server must not matter.
+        cls.sandbox.environment.update(HTTPS_PROXY=f"http://{cls.sandbox.unused}", NO_PROXY="127.0.0.1")
         flags = ["--site", "east", "--kubernetes", "--kubeconfig", cls.proxy.kubeconfig]
         cls.agent = cls.sandbox.spawn("agent", "agent", "--name", "east", "--data-dir", "agent", *flags)
         until("the agent has attached", lambda: cls.sandbox.json("host", "list")["hosts"])
@@ -170,6 +174,35 @@ class DriverTest(unittest.TestCase):
         self.assertEqual(self.objects("pvc", "plain"), [])
         self.delete("plain")
 
+    def test_client_certificate_of_an_exec_plugin_is_renewed(self) -> None:
+        machine, credential = self.cluster.machine, self.cluster.dir / "credential.json"
+
+        def issue(user: str, lifetime_s: int) -> None:
+            self.cluster.kubectl("create", "clusterrolebinding", user, "--clusterrole=cluster-admin", f"--user={user}")
+            certificate = machine.issue(user, "extendedKeyUsage=clientAuth")
+            status = {
+                "clientCertificateData": certificate.read_text(),
+                "clientKeyData": certificate.with_suffix(".key").read_text(),
+                "expirationTimestamp": time.strftime("%FT%TZ", time.gmtime(time.time() + lifetime_s)),
+            }
+            write_json(credential, {"apiVersion": EXEC_API, "kind": "ExecCredential", "status": status})
+
+        self.addCleanup(self.restart_agent)
+        self.addCleanup(self.proxy.kubeconfig.write_text, self.proxy.kubeconfig.read_text())
+        config = json.loads(self.cluster.write_kubeconfig(self.proxy.kubeconfig, "").read_text())
+        plugin = {"apiVersion": EXEC_API, "command": "cat", "args": [str(credential)], "interactiveMode": "Never"}
+        config["users"][0]["user"] = {"exec": plugin}
+        write_json(self.proxy.kubeconfig, config)
+        issue("first", 20)
+        self.restart_agent()
+        self.apply("renewed", COUNTER)
+        self.assert_starts("renewed", 1)
+        issue("second", 3600)
+        self.cluster.kubectl("delete", "clusterrolebinding", "first")
+        self.sandbox.output("service", "restart", "renewed")
+        self.assert_starts("renewed", 2)
+        self.delete("renewed")
+
     def test_failed_starts_give_their_reason(self) -> None:
         self.apply("program", 'command = ["no-such-program"]')
         self.apply("setup", "command = 'sleep 600'\nsetup = 'echo no luck; exit 3'")
@@ -292,6 +325,12 @@ class DriverTest(unittest.TestCase):
         assert_stays(15, state)
         self.cluster.api_server.start()
         until("the API server is back", lambda: self.cluster.kubectl("get", "--raw", "/readyz"))
+        assert_stays(5, state)
+        # The API server answers, but cannot reach any kubelet.
+        self.proxy.is_tunnel_down = True
+        self.addCleanup(setattr, self.proxy, "is_tunnel_down", False)
+        assert_stays(25, lambda: (state(), [instance["state"] for instance in self.instances("cache")]))
+        self.proxy.is_tunnel_down = False
         assert_stays(5, state)
         self.restart_agent()
         old = self.primary("cache")["metadata"]["name"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 
+import demo_outage
 from deployment import RecipeTest, Service, edit, lost_writes, read_recipe
 from elected import ElectedScenarios
 
@@ -30,6 +31,10 @@ class RedisTest(ElectedScenarios, RecipeTest):
             with contextlib.closing(Redis(member.addresses["redis"])) as client:
                 client.call("CONFIG", "SET", "masterauth", password)
         return "redis-password"
+
+    def test_no_request_fails_while_the_controllers_are_down(self) -> None:
+        self.deploy(3)
+        self.assertEqual(demo_outage.run(self.deployment, self.recipe(), outage_s=40), [])
 
     def test_shards_are_independent_and_backed_up_together(self) -> None:
         self.deploy(3)

@@ -118,6 +118,8 @@ class PackageTest(unittest.TestCase):
             systemctl stop {AGENT}
             systemctl kill --signal KILL {AGENT} || true
             rm {override}
+            chown -R holdfast-agent: /var/lib/holdfast-agent
+            chmod 0750 /var/lib/holdfast-agent
             systemctl daemon-reload
         """)
         until("the cgroup is removed", lambda: self.succeeds(f"[ ! -e /sys/fs/cgroup{AGENT_CGROUP} ]"))
@@ -316,7 +318,9 @@ class PackageTest(unittest.TestCase):
         self.assertEqual(values.splitlines(), ["150000 100000", str(64 * MIB)])
 
     def test_root_agent_runs_instances_as_another_user(self) -> None:
-        self.override_agent("User=root", "Group=root", "StateDirectoryMode=0711")
+        foreign = "find /var/lib/holdfast-agent/instances/*/data ! -user holdfast-agent"
+        self.override_agent("User=root", "Group=root")
+        self.assertEqual(self.guest.shell(foreign), "")
         self.deploy(
             "other", """command = 'touch "$HOLDFAST_DATA/file" && exec sleep 7005'""", 'user = "nobody"'
         )
@@ -343,3 +347,27 @@ class PackageTest(unittest.TestCase):
         self.guest.boot()
         self.assertEqual(self.show(ALL, "ActiveState").split(), ["active"] * len(UNITS))
         self.web_pid()
+
+    def test_shutdown_stops_instances_in_order_and_they_return_without_controllers(self) -> None:
+        def component(name: str, seconds: int) -> str:
+            report = f"echo {name} $(systemctl is-active {CONTROLLER}) >>/var/tmp/stops"
+            return f"""
+                [components.{name}]
+                command = '''trap 'sleep {seconds}; {report}; exit' USR2; sleep 700{seconds}0 & wait'''
+                stop_signal = "SIGUSR2"
+                stop_grace = "20s"
+            """
+
+        text = f'name = "stack"\n{component("db", 0)}\n{component("app", 3)}\nafter = ["db"]'
+        self.guest.output("service", "apply", self.guest.put("/srv/stack.toml", text))
+        self.addCleanup(self.guest.output, "service", "delete", "stack", "--yes", "--wait")
+        self.await_process("sleep 70030")
+        self.web_pid()
+        self.guest.shell(f"systemctl disable {CONTROLLER}")
+        self.addCleanup(self.guest.shell, f"systemctl enable --now {CONTROLLER}")
+        self.guest.shut_down()
+        self.guest.boot()
+        self.assertEqual(self.guest.shell("cat /var/tmp/stops").splitlines(), ["app active", "db active"])
+        self.assertEqual(self.show(CONTROLLER, "ActiveState"), "inactive")
+        self.await_process("sleep 70000")
+        self.await_process("sleep 70030")
