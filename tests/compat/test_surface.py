@@ -24,6 +24,20 @@ def golden_commands():
     return [item for release in RELEASES for item in golden(f"{release}/command-line.json").items()]
 
 
+def stored_services(release):
+    """Returns what a release stored for its files, but with today's default of no limit on restarts."""
+    stored = golden(f"{release}/services.json")
+    for name, service in stored.items():
+        if "spec" not in service:
+            continue
+        text = (GOLDEN / release / "services" / name).read_text()
+        if not re.search(r"\bmax *[=:] *5\b", text[text.find("restart") :]):
+            for spec in [service["spec"], *(part["spec"] for part in service["spec"].get("components", []))]:
+                if spec["restarts"]["max"] == 5:
+                    spec["restarts"]["max"] = 2**32 - 1
+    return stored
+
+
 class StaticTest(unittest.TestCase):
     maxDiff = None
 
@@ -77,8 +91,8 @@ class StaticTest(unittest.TestCase):
             )
 
     def test_service_files_of_3b18888_mean_the_same(self):
-        expected = golden("3b18888/services.json")
-        # The one intended change: a drain now ends once the instance is idle, so its default limit is longer.
+        expected = stored_services("3b18888")
+        # An intended change: a drain now ends once the instance is idle, so its default limit is longer.
         for name, service in expected.items():
             if not re.search(
                 r"^ *drain *[=:]", (GOLDEN / "3b18888/services" / name).read_text(), re.MULTILINE
@@ -91,7 +105,7 @@ class StaticTest(unittest.TestCase):
     def test_recipes_and_other_files_of_7c20a0b_mean_the_same(self):
         with Sandbox() as sandbox:
             actual = surface.service_files(sandbox, "7c20a0b")
-        self.assertEqual(differences(golden("7c20a0b/services.json"), actual), [])
+        self.assertEqual(differences(stored_services("7c20a0b"), actual), [])
 
     def test_rare_metric_names(self):
         program = binary().read_bytes()

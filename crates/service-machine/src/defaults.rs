@@ -12,6 +12,8 @@ use super::workload::hook;
 pub const DRAIN_MS: u64 = 5 * 60 * 1000;
 /// The default drain for instances that are never idle, or whose agent cannot tell.
 pub const SHORT_DRAIN_MS: u64 = 10 * 1000;
+/// The default of `restart.max`, which no count of failures reaches. Released programs expect a number there.
+pub const UNLIMITED_RESTARTS: u32 = u32::MAX;
 /// The default of `restart.max` before [`types::epoch::ROLLOUTS_SINCE`].
 pub const LEGACY_MAX_RESTARTS: u32 = 5;
 /// The port on which an instance of an entity application serves calls.
@@ -39,7 +41,9 @@ impl Spec {
 
     /// Gives every part without a limit on restarts the one that older controllers expect.
     pub fn limit_restarts(&mut self) {
-        fill(&mut self.restarts.max, Some(LEGACY_MAX_RESTARTS));
+        if self.restarts.max == Some(UNLIMITED_RESTARTS) {
+            self.restarts.max = Some(LEGACY_MAX_RESTARTS);
+        }
         for component in &mut self.components {
             component.spec.limit_restarts();
         }
@@ -70,7 +74,7 @@ impl Spec {
         self.launch.fill();
         self.scaling.fill();
         fill(&mut self.placement.host_grace_ms, limits::HOST_GRACE_MS);
-
+        fill(&mut self.restarts.max, Some(UNLIMITED_RESTARTS));
         fill(&mut self.restarts.window_ms, 10 * 60 * 1000);
         fill(&mut self.restarts.backoff_min_ms, 1000);
         fill(&mut self.restarts.backoff_max_ms, 60 * 1000);

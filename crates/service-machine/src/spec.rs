@@ -301,8 +301,8 @@ pub struct Placement {
 /// The restart policy for an instance that exits on its own.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Restarts {
-    /// Restarts allowed within `window_ms`. After one more failure the instance has failed permanently. `None` means
-    /// no limit, which controllers before [`types::epoch::ROLLOUTS_SINCE`] would take for 0.
+    /// Restarts allowed within `window_ms`. After one more failure the instance has failed permanently. The default is
+    /// [`crate::defaults::UNLIMITED_RESTARTS`].
     #[prost(uint32, optional, tag = "1")]
     pub max: Option<u32>,
     #[prost(uint64, tag = "2")]

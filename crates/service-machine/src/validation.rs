@@ -86,7 +86,9 @@ impl Spec {
                 restarts.backoff_min_ms, restarts.backoff_max_ms
             ),
         );
-        errors.at_most(restarts.max(), limits::RESTART_BUDGET_MAX as u32, "restart.max");
+        if restarts.max() != crate::defaults::UNLIMITED_RESTARTS {
+            errors.at_most(restarts.max(), limits::RESTART_BUDGET_MAX as u32, "restart.max");
+        }
         errors.at_most(restarts.jitter_percent(), 100, "restart.jitter");
         let mode = Mode::try_from(self.update.mode);
         errors.require(mode.is_ok(), "update.mode", "must be rolling or blue-green");

@@ -115,7 +115,9 @@ impl File {
             instances: spec.scaling.map(instances),
             placement: spec.placement.unwrap_or_default().into(),
             restart: Restart {
-                max: restarts.max,
+                max: restarts
+                    .max
+                    .filter(|max| *max != service_machine::defaults::UNLIMITED_RESTARTS),
                 window: time(restarts.window_ms),
                 backoff_min: time(restarts.backoff_min_ms),
                 backoff_max: time(restarts.backoff_max_ms),

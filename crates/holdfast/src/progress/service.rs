@@ -224,7 +224,7 @@ pub fn convergence(view: &v1::ServiceView, goal: Goal, wall_ms: u64) -> Converge
         let part = spec.as_ref().and_then(|spec| spec.part(&instance.component));
         instance.failures_ms.len() > CRASH_LOOP_FAILURES
             && !matches!(instance.cause(), v1::Cause::None | v1::Cause::Wanted)
-            && part.is_some_and(|part| part.restarts.max.is_none())
+            && part.is_some_and(|part| part.restarts.max() == service_machine::defaults::UNLIMITED_RESTARTS)
     };
     if let Some(looping) = current.iter().find(is_looping).filter(|_| is_observed) {
         return Convergence::Failed(format!(

@@ -42,7 +42,7 @@ fn omitted_fields_get_defaults() {
             ..Placement::default()
         },
         restarts: Restarts {
-            max: None,
+            max: Some(u32::MAX),
             window_ms: 600_000,
             backoff_min_ms: 1000,
             backoff_max_ms: 60_000,

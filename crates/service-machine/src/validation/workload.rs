@@ -64,7 +64,7 @@ impl Spec {
     /// Rejects the settings that a service with components leaves to them.
     fn validate_no_program(&self, errors: &mut ValidationErrors) {
         let mut unset = Spec::default().with_defaults();
-        if self.restarts.max.is_some() {
+        if self.restarts.max == Some(crate::defaults::LEGACY_MAX_RESTARTS) {
             unset.limit_restarts();
         }
         for (field, is_unset) in [
