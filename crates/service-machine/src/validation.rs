@@ -69,6 +69,8 @@ impl Spec {
                 "on_disconnect.stop_after",
                 "must be between 5s and 24h",
             );
+            let is_in_place = self.update.max_surge == 0 && self.update.mode() == crate::spec::Mode::Rolling;
+            errors.require(is_in_place, "on_disconnect", "needs a rolling update without `max_surge`, because the others start an instance beside the one that it replaces");
             let is_process = launch.driver == "exec" && launch.kubernetes.is_none();
             errors.require(
                 is_process,

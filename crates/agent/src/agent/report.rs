@@ -102,10 +102,11 @@ impl Agent {
             ProcessState::ProcessEnded => self.exit_text(key, instance, &status.text),
             _ => redactor.text(&status.text),
         };
+        status.host_stopping = self.shutdown.is_some() && !self.sandboxed.contains(&instance.driver);
         if status.state() != ProcessState::ProcessRunning {
             return Some(status);
         }
-        status.host_stopping = self.shutdown.is_some() && !self.sandboxed.contains(&instance.driver);
+
         status.prefetch = self.prefetch_status(key.0, instance);
         status.idle = live.is_some_and(|live| live.is_idle) && instance.drain_port().is_some();
         if let Some(watchers) = watchers {

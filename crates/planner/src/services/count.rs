@@ -188,6 +188,11 @@ fn drain_hosts(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permi
     let needed = draft
         .expected_ready(desired)
         .saturating_sub(draft.ids(is_retained).len());
+    // An instance with a lease stops first, provided that another host can take its replacement.
+    let has_lease = context.spec.launch.on_disconnect.is_some();
+    let stops_first =
+        has_lease && relocate::has_host_for(context, draft, &draft.instances[&draining[0]], |_, _| true);
+    let needed = needed.saturating_sub(usize::from(stops_first));
     draining.sort_by_key(|id| Reverse(scale_down_rank(draft.instances[id].state())));
     let unneeded = draining.split_off(needed.min(draining.len()));
     let mut denied = 0;
@@ -207,6 +212,9 @@ fn drain_hosts(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permi
         } else {
             denied += 1
         }
+    }
+    if has_lease {
+        return 0;
     }
     let step = (context.spec.update.max_surge as usize).max(1);
     let extra = (draining.len() + denied).min(step).max(denied);
@@ -312,8 +320,8 @@ fn reinstate_lost(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Pe
     {
         let lost = &draft.instances[&id];
         let ordinal = lost.ordinal;
-        // A replacement that has not started gives way to an instance that has been running all along.
-        if lost.presumed_ready && lost.intent() == InstanceIntent::Same {
+        // A replacement that has not started gives way to an instance that may be running by now.
+        if !lost.is_lost_while_stopping() && lost.intent() == InstanceIntent::Same {
             for unused in draft.ids(|other| other.ordinal == ordinal && other.incarnation == 0) {
                 draft.edit(unused, |unused| unused.set_intent(InstanceIntent::Gone));
             }

@@ -127,10 +127,12 @@ fn start_blocker(context: &Context<'_>, draft: &Draft<'_>, instance: &Instance) 
     }
     let is_predecessor = |other: &Instance| {
         let has_only_copy = instance.pinned && !context.spec.is_replicated();
-        other.id != instance.id
-            && other.ordinal == instance.ordinal
-            && ((has_only_copy && other.may_run() && other.state() != InstanceState::Lost)
-                || unknown::may_hold_lease(context, other))
+        let has_ordinal = other.ordinal == instance.ordinal;
+        let holds_data =
+            has_ordinal && has_only_copy && other.may_run() && other.state() != InstanceState::Lost;
+        let is_replaced =
+            has_ordinal || (instance.incarnation == 0 && other.intent() == InstanceIntent::Gone);
+        other.id != instance.id && (holds_data || (is_replaced && unknown::may_hold_lease(context, other)))
     };
     if draft.instances.values().any(is_predecessor) {
         return Some("waiting for the instance that it replaces to stop".to_owned());

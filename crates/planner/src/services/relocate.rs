@@ -242,7 +242,7 @@ fn has_failed_recently(context: &Context<'_>, draft: &Draft<'_>, host: u64) -> b
 }
 
 /// Whether another host that meets `condition` could take a replacement for `instance`.
-fn has_host_for(
+pub(super) fn has_host_for(
     context: &Context<'_>,
     draft: &Draft<'_>,
     instance: &Instance,

@@ -254,7 +254,7 @@ fn advance_rolling(
         if takes_requests && serving + max_unavailable <= draft.expected_ready(reachable) {
             break;
         }
-        if takes_requests && !has_settled(context, draft) {
+        if takes_requests && (!has_settled(context, draft) || is_wave_awaited(context, draft)) {
             break;
         }
         if takes_requests && serving == 1 && desired > max_unavailable {
@@ -297,6 +297,16 @@ fn advance_rolling(
             }
         }
     }
+}
+
+/// Whether an updated instance in a site that is cut off still takes up room in a wave that counts instances.
+fn is_wave_awaited(context: &Context<'_>, draft: &Draft<'_>) -> bool {
+    let is_awaited = |instance: &Instance| {
+        let host = context.input.hosts.get(&instance.host);
+        context.is_current(instance) && host.is_some_and(|host| sites::is_awaited(instance, host))
+    };
+    let holds = &context.holds;
+    holds.is_partial && !holds.is_by_site && !holds.is_rollback && draft.instances.values().any(is_awaited)
 }
 
 /// Whether the updated instances are known not to exit at their start. Without a probe, they are ready for a moment even then.

@@ -200,9 +200,12 @@ fn stays_on(instance: &Instance, host: &ObservedHost) -> bool {
     }
 }
 
-/// Whether a stateless instance is lost only because its site is cut off.
+/// Whether a stateless instance is lost only because its site is cut off, and may still be running.
 pub(crate) fn is_awaited(instance: &Instance, host: &ObservedHost) -> bool {
+    let report = host.report.instances.get(&instance.id);
+    let is_known_to_stop = instance.stopped_by_ms != 0 || report.is_some_and(|report| report.host_stopping);
     instance.state() == InstanceState::Lost
+        && !is_known_to_stop
         && !instance.pinned
         && instance.intent() != InstanceIntent::Gone
         && host.is_cut_off()

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use service_machine::command::{Change, SetInstanceIntent};
 use service_machine::workload::PREEMPTIBLE_LABEL;
-use service_machine::{Instance, InstanceState};
+use service_machine::{Instance, InstanceIntent, InstanceState};
 
 use super::world::World;
 use crate::services::is_cut_off;
@@ -79,4 +80,64 @@ fn replacement_waits_for_the_lease_and_the_returning_instance_gets_no_other() {
         (first(&world).id, first(&world).state()),
         (old.id, InstanceState::Terminating)
     );
+}
+
+fn with_lease(instances: u32) -> World {
+    let mut world = World::new();
+    world.apply("good", |spec| {
+        spec.scaling.min = instances;
+        spec.launch.on_disconnect.get_or_insert_default().stop_after_ms = 5000;
+    });
+    world.settle();
+    world
+}
+
+fn cut_off(world: &mut World, host: u64) {
+    world.host(host).is_in_outage = true;
+    world.disconnect(host);
+}
+
+#[test]
+fn instance_with_a_lease_stops_before_it_is_moved_or_replaced() {
+    let mut world = with_lease(1);
+    world.drain(first(&world).host);
+    world.settle_with(|world| assert!(world.running() <= 1));
+    world.commit(Change::Instance(SetInstanceIntent {
+        instance: first(&world).id,
+        intent: InstanceIntent::Gone.into(),
+    }));
+    world.settle_with(|world| assert!(world.running() <= 1));
+    assert_eq!((world.ready(), world.launches()), (1, 3));
+}
+
+#[test]
+fn instance_with_a_lease_is_not_awaited_in_a_site_that_is_cut_off() {
+    let mut world = with_lease(1);
+    let host = first(&world).host;
+    cut_off(&mut world, host);
+    world.settle();
+    assert_eq!((world.ready(), world.launches()), (1, 2));
+}
+
+#[test]
+fn awaited_canary_keeps_its_place() {
+    let mut world = World::new();
+    for behavior in ["good", "better"] {
+        world.apply(behavior, |spec| {
+            spec.scaling.min = 4;
+            spec.update.canary.get_or_insert_default().instances = 1;
+        });
+        world.settle();
+    }
+    let canary = world
+        .records()
+        .instances
+        .into_iter()
+        .find(|instance| instance.version == 2);
+    let host = canary.expect("a canary").host;
+    cut_off(&mut world, host);
+    world.settle();
+    world.heal(host);
+    world.settle();
+    assert_eq!(world.endpoints(), [1, 1, 1, 2]);
 }
