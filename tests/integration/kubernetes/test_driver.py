@@ -48,7 +48,8 @@ class DriverTest(unittest.TestCase):
         cls.sandbox.cluster(1, 1, "--set", repository, "--set", f"auth.keyring={keyring}")
         cls.sandbox.output("secret", "set", "redis-password", "--file", cls.sandbox.write("secret", PASSWORD))
         # A proxy that does not apply to the API server must not matter.
-        cls.sandbox.environment.update(HTTPS_PROXY=f"http://{cls.sandbox.unused}", NO_PROXY="127.0.0.1")
+        direct = f"127.0.0.1,{cls.cluster.address}"
+        cls.sandbox.environment.update(HTTPS_PROXY=f"http://{cls.sandbox.unused}", NO_PROXY=direct)
         flags = ["--site", "east", "--kubernetes", "--kubeconfig", cls.proxy.kubeconfig]
         cls.agent = cls.sandbox.spawn("agent", "agent", "--name", "east", "--data-dir", "agent", *flags)
         until("the agent has attached", lambda: cls.sandbox.json("host", "list")["hosts"])

@@ -350,7 +350,8 @@ class PackageTest(unittest.TestCase):
 
     def test_shutdown_stops_instances_in_order_and_they_return_without_controllers(self) -> None:
         def component(name: str, seconds: int) -> str:
-            report = f"echo {name} $(systemctl is-active {CONTROLLER}) >>/var/tmp/stops"
+            # The controller must still be running.
+            report = f"echo {name} $(pgrep --count --uid holdfast --full serve) >>/var/tmp/stops"
             return f"""
                 [components.{name}]
                 command = '''trap 'sleep {seconds}; {report}; exit' USR2; sleep 700{seconds}0 & wait'''
@@ -367,7 +368,7 @@ class PackageTest(unittest.TestCase):
         self.addCleanup(self.guest.shell, f"systemctl enable --now {CONTROLLER}")
         self.guest.shut_down()
         self.guest.boot()
-        self.assertEqual(self.guest.shell("cat /var/tmp/stops").splitlines(), ["app active", "db active"])
+        self.assertEqual(self.guest.shell("cat /var/tmp/stops").splitlines(), ["app 1", "db 1"])
         self.assertEqual(self.show(CONTROLLER, "ActiveState"), "inactive")
         self.await_process("sleep 70000")
         self.await_process("sleep 70030")
