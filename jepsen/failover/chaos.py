@@ -54,6 +54,8 @@ FAULTS: dict[str, Callable[[Cluster, Host], None]] = {
     "cut-to-controllers": lambda cluster, host: host.cut(cluster.controllers, inbound=False),
     "cut-from-controllers": lambda cluster, host: host.cut(cluster.controllers, outbound=False),
 }
+# The faults after which a primary still works. They depose it only if the replicas' agents cannot connect to it.
+SILENCING_FAULTS = ["pause-agent", "cut-controllers", "cut-to-controllers", "cut-from-controllers"]
 # What happens to the controllers during a failover.
 CONTROLLER_FAULTS = ["", "", "", "leader-before", "leader-during", "all-during"]
 
@@ -108,6 +110,8 @@ class Run:
         if controllers == "leader-before":
             self.note("with the leader killed just before")
             victims[0].kill()
+        if fault in SILENCING_FAULTS:
+            group.primary.host.drop_new_connections(member.host for member in group.replicas)
         FAULTS[fault](self.cluster, group.primary.host)
         try:
             if controllers.endswith("during"):
@@ -166,6 +170,15 @@ class Run:
         """The primary serves without its agent, and is adopted by the next one."""
         send_signal(self.cluster.agent_pids(group.primary.host), signal.SIGKILL)
         self.history.wait_for_write(time.monotonic() + self.random.uniform(0, 5), "listener")
+
+    def silence_agent(self, group: Group) -> None:
+        """A primary that its replicas reach keeps its role while its agent is not heard from."""
+        fault = self.random.choice(SILENCING_FAULTS)
+        self.note(f"primary: {fault}")
+        FAULTS[fault](self.cluster, group.primary.host)
+        self.history.wait_for_write(time.monotonic() + OBSERVATION_S, "listener")
+        if until("the group is known", self.cluster.group).term != group.term:
+            raise Violation(f"{fault} deposed a working primary")
 
     def switch_over(self, group: Group) -> None:
         """A switchover survives the death of the leader."""
@@ -227,6 +240,7 @@ SCENARIOS: dict[str, Callable[[Run, Group], None]] = {
     **{fault: partial(Run.fail_primary, fault=fault) for fault in FAULTS},
     "fail-replica": Run.fail_replica,
     "kill-agent": Run.kill_agent,
+    "silence-agent": Run.silence_agent,
     "switchover": Run.switch_over,
     "kill-controllers": Run.kill_controllers,
     "cut-two": partial(Run.lose_two, fault="cut"),

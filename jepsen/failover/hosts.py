@@ -102,6 +102,12 @@ class Host:
         rules = [f"add rule bridge chaos cuts ip saddr {{ {a} }} ip daddr {{ {b} }} drop\n" for a, b in links]
         output("nft", "-f", "-", stdin="".join(rules))
 
+    def drop_new_connections(self, peers: Iterable[Host]) -> None:
+        """Drops the connection attempts of these hosts, and leaves their open connections alone."""
+        sources = ", ".join(peer.address for peer in peers)
+        match = f"ip saddr {{ {sources} }} ip daddr {self.address} tcp flags & (syn | ack) == syn"
+        output("nft", "-f", "-", stdin=f"add rule bridge chaos cuts {match} drop\n")
+
 
 class Network:
     """A context manager that creates hosts, and kills them on exit."""
