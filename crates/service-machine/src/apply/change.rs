@@ -106,7 +106,10 @@ impl Edit<'_, '_> {
             Change::Apply(_) | Change::Rollback(_) | Change::ControlPlan(_)
                 if self.has_rollouts() && !new.has_template_of(old) =>
             {
-                self.is_rollback()?
+                // Until a version is stable, the one from before the aborted plan stands in for it.
+                let is_early_abort =
+                    matches!(change, Change::ControlPlan(_)) && self.service.status.last_good == 0;
+                is_early_abort || self.is_rollback()?
             }
             // Without another template, it must not release an update that is waiting.
             Change::Rollback(_) if self.has_rollouts() && !self.is_stable(new)? => false,

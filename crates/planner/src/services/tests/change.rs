@@ -152,6 +152,20 @@ fn aborted_restart_leaves_the_other_instances_running() {
 }
 
 #[test]
+fn abort_before_any_version_is_stable_is_a_rollback() {
+    let mut world = World::new();
+    world.apply("good", waved);
+    world.round(500);
+    world.round(500);
+    world.apply("better", waved);
+    world.settle();
+    assert_eq!(world.records().service.status.last_good, 0);
+    world.commit(control(PlanControl::Abort));
+    world.settle();
+    assert_eq!(on_version(&world, 1), 6);
+}
+
+#[test]
 fn only_a_new_program_ends_a_pause() {
     let mut world = updating("better", waved);
     world.commit(control(PlanControl::Pause));
