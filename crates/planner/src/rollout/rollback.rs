@@ -136,14 +136,18 @@ fn check(
     } else {
         None
     };
-    // If no instance has another program yet, as when a download has failed, none has touched the data.
+    // If the first download has failed, no instance has touched the data. Otherwise one that has may be gone by now.
     let has_stable_program = |instance: &Instance| {
         let parts = all
             .part(instance.version, &instance.component)
             .zip(stable.part(&instance.component));
         parts.is_some_and(|(own, stable)| !stable.restarts_instance(own, instance.ordinal))
     };
-    let is_untouched = all.instances.iter().all(has_stable_program);
+    let is_downloading = all
+        .instances
+        .iter()
+        .any(|instance| instance.prefetch_version == all.service.version);
+    let is_untouched = is_downloading && all.instances.iter().all(has_stable_program);
     if !keeps_volumes(
         spec,
         combined.as_ref().unwrap_or(stable),

@@ -236,6 +236,13 @@ impl Oracle {
         let Some(stable) = self.stable.last().filter(|stable| **stable != release) else {
             return Ok(());
         };
+        // An agent that was cut off restarts what it has, until a controller can tell it otherwise.
+        let was_away = world.records.instance(id).is_some_and(|instance| {
+            matches!(instance.state(), InstanceState::Lost | InstanceState::NotReady)
+        });
+        if was_away && previous == Some(release) {
+            return Ok(());
+        }
         if release == self.file.release {
             let is_restart = previous == Some(release)
                 && world.records.instance(id).is_some_and(|instance| instance.pinned);
