@@ -11,7 +11,7 @@ pub struct PowerLoss;
 /// Kills all controllers, for longer than any timeout.
 pub struct Blackout;
 
-/// The name of [`Blackout`].
+/// The name of the fault that kills all controllers.
 pub const BLACKOUT: &str = "blackout";
 
 impl<W: FaultTarget> Fault<W> for Crash {
