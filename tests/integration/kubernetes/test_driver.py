@@ -179,7 +179,9 @@ class DriverTest(unittest.TestCase):
         machine, credential = self.cluster.machine, self.cluster.dir / "credential.json"
 
         def issue(user: str, lifetime_s: int) -> None:
-            self.cluster.kubectl("create", "clusterrolebinding", user, "--clusterrole=cluster-admin", f"--user={user}")
+            self.cluster.kubectl(
+                "create", "clusterrolebinding", user, "--clusterrole=cluster-admin", f"--user={user}"
+            )
             certificate = machine.issue(user, "extendedKeyUsage=clientAuth")
             status = {
                 "clientCertificateData": certificate.read_text(),
@@ -191,7 +193,12 @@ class DriverTest(unittest.TestCase):
         self.addCleanup(self.restart_agent)
         self.addCleanup(self.proxy.kubeconfig.write_text, self.proxy.kubeconfig.read_text())
         config = json.loads(self.cluster.write_kubeconfig(self.proxy.kubeconfig, "").read_text())
-        plugin = {"apiVersion": EXEC_API, "command": "cat", "args": [str(credential)], "interactiveMode": "Never"}
+        plugin = {
+            "apiVersion": EXEC_API,
+            "command": "cat",
+            "args": [str(credential)],
+            "interactiveMode": "Never",
+        }
         config["users"][0]["user"] = {"exec": plugin}
         write_json(self.proxy.kubeconfig, config)
         issue("first", 20)

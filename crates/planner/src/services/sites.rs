@@ -28,7 +28,7 @@ const STAMPEDE_HOSTS: usize = 3;
 const QUOTIENT_SCALE: u64 = 1 << 28;
 
 /// Whether a failure of the agents or of the network is likelier than one of a site's hosts. That takes the absence of
-/// all of them, or of most and at least [`STAMPEDE_HOSTS`]. Each host is given by its labels and whether it is absent.
+/// all of them, or of most and at least `STAMPEDE_HOSTS`. Each host is given by its labels and whether it is absent.
 /// Preemptible hosts are expected to vanish, so their absence does not count.
 pub fn is_cut_off<'a>(hosts: impl Iterator<Item = (&'a BTreeMap<String, String>, bool)>) -> bool {
     let mut present = 0;
