@@ -54,7 +54,7 @@ FAULTS: dict[str, Callable[[Cluster, Host], None]] = {
     "cut-to-controllers": lambda cluster, host: host.cut(cluster.controllers, inbound=False),
     "cut-from-controllers": lambda cluster, host: host.cut(cluster.controllers, outbound=False),
 }
-# The faults after which a primary still works. They depose it only if the replicas' agents cannot connect to it.
+# A primary still works after these faults. They depose it only if the replicas' agents cannot reach it.
 SILENCING_FAULTS = ["pause-agent", "cut-controllers", "cut-to-controllers", "cut-from-controllers"]
 # What happens to the controllers during a failover.
 CONTROLLER_FAULTS = ["", "", "", "leader-before", "leader-during", "all-during"]
