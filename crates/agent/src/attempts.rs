@@ -31,7 +31,7 @@ pub struct Attempts {
     /// Whether the current start was seen running. It is not launched again, even if its driver loses it.
     #[prost(bool, tag = "5")]
     pub has_run: bool,
-    /// Whether it has ended for good. A later policy does not change that, because a controller may have acted on it.
+    /// Whether it has ended permanently. A later policy does not change that, because a controller may have acted on it.
     #[prost(bool, tag = "6")]
     pub is_final: bool,
     /// The kernel's boot id when a start was last seen running.

@@ -320,7 +320,7 @@ fn reinstate_lost(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Pe
     {
         let lost = &draft.instances[&id];
         let ordinal = lost.ordinal;
-        // A replacement that has not started gives way to an instance that may be running by now.
+        // Cancel a replacement that has not started, because the original may be running by now.
         if !lost.is_lost_while_stopping() && lost.intent() == InstanceIntent::Same {
             for unused in draft.ids(|other| other.ordinal == ordinal && other.incarnation == 0) {
                 draft.edit(unused, |unused| unused.set_intent(InstanceIntent::Gone));
