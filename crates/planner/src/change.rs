@@ -51,6 +51,8 @@ pub(crate) struct Holds {
     /// Whether the group takes no part in the rollout yet. Its own version may then be an abandoned target.
     pub(crate) is_waiting: bool,
     pub(crate) is_rollback: bool,
+    /// This pass decides a rollback, so a start would expose the abandoned target.
+    pub(crate) defers_starts: bool,
     /// Whether the primary hands over its role before its turn.
     pub(crate) demotes_primary: bool,
     /// Whether the old instances of a blue-green update stay, because the gate on traffic has not passed.
@@ -78,6 +80,8 @@ pub(crate) struct Changes<'a> {
     pub(crate) keeps_size: bool,
     /// See [`Gates::awaits_traffic`].
     pub(crate) awaits_traffic: bool,
+    /// See [`Holds::defers_starts`].
+    pub(crate) defers_starts: bool,
     pauses_drain: bool,
     /// The hosts whose drain has been aborted.
     kept_hosts: BTreeSet<u64>,
@@ -98,6 +102,7 @@ impl<'a> Changes<'a> {
             keeps_size: in_state(PlanState::Paused)
                 .any(|plan| !matches!(plan.kind(), PlanKind::Drain | PlanKind::Rebalance)),
             awaits_traffic: false,
+            defers_starts: false,
             pauses_drain: in_state(PlanState::Paused).any(|plan| plan.kind() == PlanKind::Drain),
             kept_hosts: in_state(PlanState::Aborted)
                 .flat_map(|plan| plan.progress.hosts.iter().copied())
@@ -142,6 +147,7 @@ impl<'a> Changes<'a> {
         let mut holds = Holds {
             waives_restart: self.waives_restart,
             keeps_size: self.keeps_size,
+            defers_starts: self.defers_starts,
             ..Holds::default()
         };
         if let Some(waves) = self.component(group) {

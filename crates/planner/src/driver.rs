@@ -69,6 +69,7 @@ impl<'a> Pass<'a> {
         let gates = changes.gates(snapshot, hosts);
         let transition = rollout::advance(snapshot, &gates, status);
         changes.awaits_traffic = gates.awaits_traffic;
+        changes.defers_starts = transition.rollback_to != 0;
         if transition.halts {
             changes.halt();
         }

@@ -47,7 +47,7 @@ struct HostCapacity {
 }
 
 pub(super) fn place(context: &Context<'_>, draft: &mut Draft<'_>) {
-    if !matches!(context.goal, Goal::Run(_)) {
+    if !matches!(context.goal, Goal::Run(_)) || context.holds.defers_starts {
         return;
     }
     let waiting: Vec<(u64, u64)> = draft
