@@ -1,6 +1,7 @@
 //! An authoritative DNS server for the zone `SERVICE.NAMESPACE.holdfast.`, over UDP and TCP. This module
 //! handles transport and message framing; `zone` decides what a name means.
 
+mod udp;
 mod zone;
 
 use std::io;
@@ -11,7 +12,7 @@ use env::Connection;
 use hickory_proto::op::{Edns, Message, MessageType, Metadata, OpCode, ResponseCode};
 use hickory_proto::serialize::binary::{BinEncodable, BinEncoder};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::UdpSocket;
+
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -31,15 +32,11 @@ enum Transport {
 }
 
 /// Binds `address`, and returns a future that serves queries there until it is dropped.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "`env::Net` has no UDP, and DNS is never simulated"
-)]
 pub async fn listen_udp(address: &str, zone: Arc<Zone>) -> io::Result<impl Future<Output = ()> + use<>> {
-    Ok(serve_udp(Arc::new(UdpSocket::bind(address).await?), zone))
+    Ok(serve_udp(Arc::new(udp::Socket::bind(address).await?), zone))
 }
 
-async fn serve_udp(socket: Arc<UdpSocket>, zone: Arc<Zone>) {
+async fn serve_udp(socket: Arc<udp::Socket>, zone: Arc<Zone>) {
     let mut queries = JoinSet::new();
     let mut buffer = vec![0; MAX_UDP_BYTES.into()];
     loop {
@@ -47,7 +44,7 @@ async fn serve_udp(socket: Arc<UdpSocket>, zone: Arc<Zone>) {
             queries.join_next().await;
         }
         // An error concerns one datagram, and the client repeats its query.
-        let Ok((length, client)) = socket.recv_from(&mut buffer).await else {
+        let Ok((length, client)) = socket.receive(&mut buffer).await else {
             continue;
         };
         let socket = socket.clone();
@@ -55,7 +52,7 @@ async fn serve_udp(socket: Arc<UdpSocket>, zone: Arc<Zone>) {
         let query = buffer[..length].to_vec();
         queries.spawn(async move {
             let response = respond(&zone, &query, Transport::Udp).await?;
-            socket.send_to(&response, client).await.ok()
+            socket.reply(&response, client).await.ok()
         });
     }
 }
