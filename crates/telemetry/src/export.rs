@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use opentelemetry_http::{Bytes, HttpClient, HttpError, Request, Response};
 use opentelemetry_otlp::{Protocol, WithExportConfig, WithHttpConfig};
+use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceResponse;
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::trace::{
@@ -15,6 +17,7 @@ use opentelemetry_sdk::trace::{
 };
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
+use prost::Message;
 use reqwest::Url;
 use reqwest::blocking::Client;
 
@@ -45,7 +48,7 @@ impl Metrics {
     pub(crate) fn register(&self, registry: &mut Registry) {
         let help = "Spans that the trace collector has accepted";
         registry.register("tracing_spans_exported", help, self.exported.clone());
-        let help = "Spans lost because the export queue was full or their export failed";
+        let help = "Spans lost because the export queue was full, their export failed or the collector rejected them";
         registry.register("tracing_spans_dropped", help, self.dropped.clone());
         let help = "Batches of spans that the trace collector has rejected or not received";
         registry.register("tracing_export_failures", help, self.failures.clone());
@@ -62,9 +65,13 @@ pub(crate) struct Pipeline {
 
 impl Pipeline {
     pub(crate) fn start(url: Url, resource: &Resource, clock: WallClock) -> Result<Pipeline, String> {
+        let rejected = Arc::<AtomicU64>::default();
         let otlp = opentelemetry_otlp::SpanExporter::builder()
             .with_http()
-            .with_http_client(http_client(&url)?)
+            .with_http_client(Collector {
+                client: http_client(&url)?,
+                rejected: rejected.clone(),
+            })
             .with_protocol(Protocol::HttpBinary)
             .with_endpoint(url.as_str())
             .with_timeout(EXPORT_TIMEOUT)
@@ -74,6 +81,7 @@ impl Pipeline {
         let mut exporter = CountingExporter {
             otlp: otlp.map_err(|error| format!("cannot create the OTLP exporter: {error}"))?,
             url,
+            rejected,
             queued: queued.clone(),
             metrics: metrics.clone(),
             clock,
@@ -130,10 +138,34 @@ fn http_client(url: &Url) -> Result<Client, String> {
     })
 }
 
+/// Sends requests to the collector, and reads the partial successes that the OTLP exporter only logs.
+#[derive(Debug)]
+struct Collector {
+    client: Client,
+    /// The number of spans that the latest response has rejected.
+    rejected: Arc<AtomicU64>,
+}
+
+#[async_trait::async_trait]
+impl HttpClient for Collector {
+    async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
+        let response = self.client.send_bytes(request).await?;
+        let decoded = ExportTraceServiceResponse::decode(response.body().clone()).unwrap_or_default();
+        let rejected = decoded
+            .partial_success
+            .map_or(0, |partial| partial.rejected_spans);
+        self.rejected
+            .store(u64::try_from(rejected).unwrap_or(0), Ordering::Relaxed);
+        Ok(response)
+    }
+}
+
 /// Counts and logs the results of the OTLP exporter.
 struct CountingExporter {
     otlp: opentelemetry_otlp::SpanExporter,
     url: Url,
+    /// See [`Collector::rejected`].
+    rejected: Arc<AtomicU64>,
     queued: Arc<AtomicUsize>,
     metrics: Metrics,
     clock: WallClock,
@@ -152,11 +184,16 @@ impl SpanExporter for CountingExporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         let spans = batch.len();
         self.queued.fetch_sub(spans, Ordering::Relaxed);
-        let Err(error) = self.otlp.export(batch).await else {
-            self.metrics.exported.inc_by(spans as u64);
-            return Ok(());
+        let result = self.otlp.export(batch).await;
+        let rejected = self.rejected.swap(0, Ordering::Relaxed).min(spans as u64);
+        let lost = if result.is_ok() { rejected } else { spans as u64 };
+        self.metrics.exported.inc_by(spans as u64 - lost);
+        self.metrics.dropped.inc_by(lost);
+        let error = match &result {
+            Ok(()) if lost == 0 => return result,
+            Ok(()) => format!("the collector rejected {lost} of {spans} spans"),
+            Err(error) => error.to_string(),
         };
-        self.metrics.dropped.inc_by(spans as u64);
         let now_secs = (self.clock)().as_secs();
         if now_secs.abs_diff(self.warned_secs.load(Ordering::Relaxed)) >= WARNING_INTERVAL_SECS {
             self.warned_secs.store(now_secs, Ordering::Relaxed);
@@ -165,6 +202,6 @@ impl SpanExporter for CountingExporter {
             tracing::warn!(endpoint, %error, dropped, "failed to export spans; check the trace collector");
         }
         self.metrics.failures.inc();
-        Err(error)
+        result
     }
 }
