@@ -124,6 +124,10 @@ fn summarize(database: &Database) -> Result<Summary, Error> {
     };
     let mut last = None;
     let has_keys = for_each(database, schema::KEYS, |entry| {
+        if let Some(revision) = bumped_revision(&entry) {
+            summary.revision = summary.revision.max(revision);
+            return Ok(());
+        }
         let event = decode_event(entry)?;
         if last.replace(event.position()) == Some(event.position()) {
             return Err(corrupt_event(event.kv.mod_revision));
@@ -183,6 +187,12 @@ fn for_each(
         visit(entry)?;
     }
     Ok(true)
+}
+
+/// The revision in the empty entry with which `etcdutl snapshot restore --bump-revision` advances it. That is no event.
+fn bumped_revision(entry: &Entry) -> Option<i64> {
+    let key = EventKey::decode(&entry.key).filter(|key| entry.value.is_empty() && !key.delete)?;
+    Some(key.revision)
 }
 
 fn corrupt_event(revision: i64) -> Error {
@@ -289,7 +299,11 @@ impl Steps {
             }
             Phase::Events => {
                 let entries = self.read(schema::KEYS, Phase::Deadlines)?;
-                fill.records = entries.into_iter().map(decode_event).collect::<Result<_, _>>()?;
+                fill.records = entries
+                    .into_iter()
+                    .filter(|entry| bumped_revision(entry).is_none())
+                    .map(decode_event)
+                    .collect::<Result<_, _>>()?;
             }
             Phase::Deadlines => {
                 let entries = self.read(schema::LEASES, Phase::Publish)?;
