@@ -81,7 +81,7 @@ impl HostEnvironment {
 /// | `HOLDFAST_SHARED` | the directory of the template's artifacts and `setup`; without those, `HOLDFAST_CACHE` |
 /// | `HOLDFAST_CACHE` | a directory that all versions of the service share on this host |
 /// | `HOLDFAST_DEVICES_KIND` | the indices of the instance's devices, separated by commas |
-/// | `CUDA_VISIBLE_DEVICES` | the same for the kind `gpu`, on a host that declares it |
+/// | `CUDA_VISIBLE_DEVICES` | the same for the kind `gpu`, on a host that declares it, with `CUDA_DEVICE_ORDER` |
 /// | `HOLDFAST_TERM`, `HOLDFAST_FILES`, `HOLDFAST_TOPOLOGY` | in a group, with [`Topology::variables`] |
 /// | `HOLDFAST_ENDPOINTS` | with a port `entities`: the agent's controllers |
 /// | `HOLDFAST_BIN`, `HOLDFAST_CACERT` | with that port and the `exec` driver: the agent's binary and CA file |
@@ -133,6 +133,8 @@ pub fn environment(
     }
     if host.has_gpus {
         set("CUDA_VISIBLE_DEVICES", indices(GPU));
+        // CUDA otherwise numbers the fastest first, unlike `nvidia-smi` and container engines.
+        set("CUDA_DEVICE_ORDER", "PCI_BUS_ID".to_owned());
     }
     let launch = order.launch.iter();
     for (n, port) in launch.clone().flat_map(|launch| &launch.ports).enumerate() {
