@@ -1,7 +1,8 @@
 //! An advisory lock that limits a data directory to one process.
 
-use std::fs::{File, OpenOptions, TryLockError};
+use std::fs::{File, OpenOptions, Permissions, TryLockError};
 use std::io;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 /// An exclusive lock on a directory, released on drop.
@@ -35,13 +36,36 @@ impl DirLock {
 }
 
 /// Creates `dir` and its missing ancestors, and syncs the new directory entries so that they survive a power
-/// failure.
+/// failure. Makes it private, also if it exists.
 pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
     let parents = parents_of_missing(dir);
     std::fs::create_dir_all(dir)?;
+    make_private(dir)?;
     parents
         .iter()
         .try_for_each(|parent| File::open(parent)?.sync_all())
+}
+
+/// Closes a directory to other users, unless it is meant to be shared, like `/tmp`, or is another user's, like some mounted
+/// volumes. The directories below it are private in either case.
+fn make_private(dir: &Path) -> io::Result<()> {
+    const STICKY: u32 = 0o1000;
+    const GROUP_AND_OTHERS: u32 = 0o077;
+    let mode = dir.metadata()?.permissions().mode();
+    if mode & STICKY != 0 || mode & GROUP_AND_OTHERS == 0 {
+        return Ok(());
+    }
+    match std::fs::set_permissions(dir, Permissions::from_mode(mode & !GROUP_AND_OTHERS)) {
+        Err(error)
+            if matches!(
+                error.kind(),
+                io::ErrorKind::PermissionDenied | io::ErrorKind::Unsupported
+            ) =>
+        {
+            Ok(())
+        }
+        result => result,
+    }
 }
 
 /// Returns the parent of each directory that has to be created, innermost first.
