@@ -204,11 +204,29 @@ groups:
   - name: holdfast-security
     rules:
       - alert: HoldfastCertificateExpiring
-        expr: holdfast_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        expr: |
+          holdfast_tls_certificate_notice_timestamp_seconds < time()
+          or (holdfast_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400 unless holdfast_tls_certificate_notice_timestamp_seconds)
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} has less than 14 days left."
+          summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires soon."
+          runbook_url: docs/operating/tls.md#renew-certificates-and-rotate-the-ca
+      - alert: HoldfastClientCertificateExpiring
+        expr: max by (cluster, name) (holdfast_tls_client_certificate_notice_timestamp_seconds) < time()
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of {{ $labels.name }} expires soon."
+          runbook_url: docs/operating/tls.md#renew-certificates-and-rotate-the-ca
+      - alert: HoldfastListenerCertificateExpiring
+        expr: |
+          holdfast_lb_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+          or holdfast_webhook_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate that {{ $labels.instance }} serves has less than 14 days left."
           runbook_url: docs/operating/tls.md#renew-certificates-and-rotate-the-ca
       - alert: HoldfastRequestsDenied
         expr: sum by (cluster) (rate(holdfast_auth_denials_total[5m])) > 1

@@ -53,7 +53,7 @@ class SecurityMethods(Transport):
     def create_token(
         self, name: str, *, ttl_ms: int = 0, role: str = "", namespace: str = ""
     ) -> pb.CreateTokenResponse:
-        """Creates a service token, and binds `role` to it. The response's `secret` cannot be read again."""
+        """Creates a service token, which has `role` until it ends. The response's `secret` cannot be read again."""
         request = pb.CreateTokenRequest(name=name, ttl_ms=ttl_ms, role=role, namespace=namespace)
         return self._unary("Access.CreateToken", request, pb.CreateTokenResponse, Retry.NEVER)
 
@@ -69,6 +69,23 @@ class SecurityMethods(Transport):
         """Limits a namespace's requests on each controller. A rate of 0 removes the limit."""
         request = pb.RateLimit(namespace=namespace, requests_per_second=requests_per_second, burst=burst)
         return self._change_access("SetRateLimit", request)
+
+    def create_join_token(
+        self, kind: str, name: str, *, hosts: Iterable[str] = (), ttl_ms: int = 0
+    ) -> pb.CreateJoinTokenResponse:
+        """Creates a token with which one `agent`, `lb` or `controller` obtains its first certificate."""
+        request = pb.CreateJoinTokenRequest(kind=kind, name=name, hosts=hosts, ttl_ms=ttl_ms)
+        return self._unary("Certificates.CreateJoinToken", request, pb.CreateJoinTokenResponse, Retry.NEVER)
+
+    def join(self, token: str, signing_request: str) -> pb.IssuedCertificate:
+        """Exchanges a join token for a certificate."""
+        request = pb.JoinClusterRequest(token=token, signing_request=signing_request)
+        return self._unary("Certificates.Join", request, pb.IssuedCertificate, Retry.IDEMPOTENT)
+
+    def renew_certificate(self, certificate: str, signing_request: str) -> pb.IssuedCertificate:
+        """Reports a process's certificate. The response has its renewal if one is due."""
+        request = pb.RenewCertificateRequest(certificate=certificate, signing_request=signing_request)
+        return self._unary("Certificates.Renew", request, pb.IssuedCertificate, Retry.IDEMPOTENT)
 
     def _change_access(self, method: str, request: Message) -> int:
         return self._unary(f"Access.{method}", request, pb.AccessResponse, Retry.IDEMPOTENT).revision

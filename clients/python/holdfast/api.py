@@ -405,6 +405,13 @@ class Client(
             "Agents.SetLeaving", pb.SetHostLeavingRequest(host=host, leaving=False), pb.Host
         )
 
+    def release_orphan(self, host: int, orphan: pb.Orphan, *, erase: bool = False) -> None:
+        """Stops the instances of one of a host's `orphans`, and with `erase` deletes its data."""
+        request = pb.ReleaseOrphanRequest(
+            host=host, space=orphan.space, cluster_id=orphan.origin.cluster_id, erase=erase
+        )
+        self._unary("Agents.ReleaseOrphan", request, pb.HostResponse, Retry.IDEMPOTENT)
+
     def remove_host(self, host: int) -> None:
         """Permanently removes a host. Its instances are considered gone."""
         self._deduplicated("Agents.Remove", pb.HostRequest(host=host), pb.HostResponse)

@@ -61,6 +61,7 @@ mod group;
 mod links;
 mod monitor;
 mod ports;
+mod privacy;
 mod probe;
 mod redact;
 mod sandbox;

@@ -117,6 +117,9 @@ pub enum AssignmentError {
     /// the existing service's instances.
     #[error("key space is in use by service {0}; check that all controllers are in the same cluster")]
     OtherService(String),
+    /// The sender is not the cluster that assigned the service, and has not been restored since.
+    #[error("key space is in use by a service of another cluster; see `holdfast host orphans`")]
+    OtherCluster,
     /// A required field is missing or invalid.
     #[error("malformed assignments: {0}")]
     Malformed(&'static str),
@@ -128,13 +131,21 @@ impl Service {
         let fence = message
             .fence
             .ok_or(AssignmentError::Malformed("missing fencing token"))?;
+        if self.is_assigned() && cluster != self.cluster && fence.restore_epoch <= self.fence.restore_epoch {
+            // A cluster that was never restored may reuse a key space of which nothing is left.
+            if !self.is_tombstone() || fence.restore_epoch > 1 {
+                return Err(AssignmentError::OtherCluster);
+            }
+            *self = Service::default();
+        }
         if injected_bug::is_enabled(InjectedBug::FenceIgnored) {
             self.fence = fence;
         }
         if fence_key(&fence) < fence_key(&self.fence) {
             return Err(AssignmentError::Stale);
         }
-        if self.is_assigned() && (&self.namespace, &self.name) != (&message.namespace, &message.name) {
+        let is_other = (&self.namespace, &self.name) != (&message.namespace, &message.name);
+        if self.is_assigned() && !self.is_tombstone() && is_other {
             return Err(AssignmentError::OtherService(format!(
                 "{}/{}",
                 self.namespace, self.name
@@ -174,10 +185,15 @@ impl Service {
     /// Marks the service as deleted. Only assignments from a later restore epoch can override this, as sent
     /// by a cluster restored from before the deletion.
     pub fn mark_deleted(&mut self) {
-        self.erase = Vec::new();
-        self.groups = Vec::new();
         self.fence.owner_epoch = u64::MAX;
         self.fence.generation = u64::MAX;
+        self.unassign();
+    }
+
+    /// Stops all instances, and keeps their data.
+    pub fn unassign(&mut self) {
+        self.erase = Vec::new();
+        self.groups = Vec::new();
         for instance in self.instances.values_mut() {
             instance.assignment = None;
         }

@@ -166,6 +166,7 @@ impl Store {
             .filter_map(|(name, service)| Some((name.parse().ok()?, service)))
             .collect();
         find_directories(&dir, &mut services)?;
+        crate::privacy::protect(&dir, &services);
         let store = Store {
             dir,
             blocking: env.blocking,

@@ -201,22 +201,41 @@ impl AuditLog {
 /// The entry of a change in flight. Dropping it queues the outcome, which is unknown unless it has been set.
 pub(crate) struct PendingEntry {
     pub(crate) log: Arc<AuditLog>,
+    pub(crate) call: Arc<crate::Call>,
     pub(crate) record: AuditRecord,
     /// The result of [`AuditLog::write_ahead`].
     pub(crate) written: Option<(u64, u64)>,
 }
 
 impl PendingEntry {
+    /// Records that the response has begun without an error.
+    pub(crate) fn opened(mut self) -> PendingEntry {
+        if self.call.arrival.rule.is_committed_on_open {
+            self.record.set_outcome(AuditOutcome::Ok);
+        }
+        self
+    }
+
     /// Records how the request ended.
     pub(crate) fn finish(mut self, status: &Status) {
+        let is_interrupted = matches!(
+            status.code(),
+            Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled
+        );
+        if is_interrupted && self.record.outcome() == AuditOutcome::Ok {
+            return;
+        }
         self.record.set_outcome(match status.code() {
             Code::Ok => AuditOutcome::Ok,
             _ if status.metadata().contains_key(proto::metadata::NOT_SENT) => AuditOutcome::Failed,
-            Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled => AuditOutcome::Unknown,
+            _ if is_interrupted => AuditOutcome::Unknown,
             // A denial has an entry of its own.
             _ => AuditOutcome::Failed,
         });
-        self.record.message = status.message().to_owned();
+        self.record.message = match self.call.changed.get() {
+            Some(text) if status.code() == Code::Ok => text.clone(),
+            _ => status.message().to_owned(),
+        };
     }
 }
 

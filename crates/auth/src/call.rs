@@ -33,6 +33,8 @@ const STALE: Denial = Denial::Undecided(
 );
 /// A client reconnects after this, and is then denied only what it has lost.
 const NARROWED: Denial = Denial::Undecided("the caller's permissions have changed; reconnect");
+/// Some clients give up on a stream whose connection closes, but all of them retry this status.
+const CLOSING: Denial = Denial::Undecided("this connection is closing; reconnect");
 
 tokio::task_local! {
     pub(crate) static CURRENT: Arc<Call>;
@@ -43,6 +45,12 @@ tokio::task_local! {
 pub fn current() -> Result<Arc<Call>, Status> {
     let call = CURRENT.try_with(Arc::clone);
     call.map_err(|_| Status::internal("a permission was checked outside a call"))
+}
+
+/// The host in `host:port`.
+pub(crate) fn host_of(address: &str) -> &str {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+    host.trim_matches(['[', ']'])
 }
 
 /// What the gate knows about a call before it decides.
@@ -69,6 +77,8 @@ pub struct Call {
     authorizer: Arc<Authorizer>,
     pub(crate) arrival: Arrival,
     state: Mutex<State>,
+    /// What the call has changed, for its audit entry.
+    pub(crate) changed: std::sync::OnceLock<String>,
 }
 
 impl Arrival {
@@ -108,6 +118,7 @@ impl Call {
             authorizer,
             arrival,
             state,
+            changed: std::sync::OnceLock::new(),
         }
     }
 
@@ -123,9 +134,7 @@ impl Call {
 
     /// The caller's IP address.
     pub fn source(&self) -> &str {
-        let address = &*self.arrival.client.address;
-        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-        host.trim_matches(['[', ']'])
+        host_of(&self.arrival.client.address)
     }
 
     /// The caller as the guard sees it. One whose credential is not accepted is anonymous.
@@ -143,6 +152,11 @@ impl Call {
             message: message.to_owned(),
             ..self.audit_record()
         });
+    }
+
+    /// Says in the call's audit entry what it has changed. The text must contain no value of the user's.
+    pub fn describe_change(&self, text: String) {
+        let _ = self.changed.set(text);
     }
 
     /// Checks the requirements of the call's method.
@@ -310,8 +324,12 @@ impl Call {
             if let Err(status) = self.recheck() {
                 return status;
             }
-            // This call keeps the sender alive.
-            let _ = changed.changed().await;
+            tokio::select! {
+                biased;
+                // This call keeps the sender alive.
+                _ = changed.changed() => {}
+                () = self.arrival.client.closing.cancelled() => return node::status::after_write(self.status(&CLOSING)),
+            }
         }
     }
 }

@@ -223,7 +223,7 @@ impl Authorizer {
 
     /// Starts the audit entry of a change. A controller's certificate may proceed without a committed entry, so that
     /// an operator can still act when the meta partition is down.
-    async fn begin_entry(&self, call: &Call, grants: &Grants) -> Result<PendingEntry, Status> {
+    async fn begin_entry(&self, call: &Arc<Call>, grants: &Grants) -> Result<PendingEntry, Status> {
         let record = call.audit_record();
         let mut written = None;
         if grants.is_restricted && !grants.is_controller() && self.audit.is_supported() {
@@ -236,6 +236,7 @@ impl Authorizer {
         }
         Ok(PendingEntry {
             log: self.audit.clone(),
+            call: call.clone(),
             record,
             written,
         })

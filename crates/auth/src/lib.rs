@@ -13,11 +13,13 @@
 
 mod audit;
 mod call;
+pub mod certificates;
 mod config;
 mod denial;
 pub mod etcd;
 mod gate;
 mod grants;
+mod keys;
 mod peer_port;
 mod permission;
 pub mod policy;
@@ -36,6 +38,7 @@ use node::Registry;
 use prometheus_client::metrics::counter::Counter;
 use proto::v1::access_server::AccessServer;
 use proto::v1::audit_server::AuditServer;
+use proto::v1::certificates_server::CertificatesServer;
 use tokio::sync::Notify;
 
 use self::audit::{AuditLog, AuditService};
@@ -85,7 +88,7 @@ impl Authorizer {
     }
 }
 
-/// Registers the gate, the `Access` and `Audit` services and their tasks.
+/// Registers the gate, the `Access`, `Certificates` and `Audit` services and their tasks.
 pub fn register(registry: &mut Registry<'_>, config: &AuthConfig) -> Arc<Authorizer> {
     let store = Arc::new(Store::new(registry.core.clone(), config.clone()));
     let audit = Arc::new(AuditLog::new(registry.core.clone()));
@@ -118,7 +121,20 @@ pub fn register(registry: &mut Registry<'_>, config: &AuthConfig) -> Arc<Authori
     let stale = Arc::new(Notify::new());
     registry.hooks(Arc::new(peer_port::PeerPortCheck(Arc::downgrade(&store))));
     registry.hooks(Arc::new(store::StoreHooks(stale.clone())));
+    registry.hooks(Arc::new(keys::KeyringHooks(Arc::downgrade(&store))));
+    registry.task(store.clone().watch_keyring());
     registry.task(store.run(stale));
+    let tracker = Arc::new(certificates::Tracker::default());
+    registry.hooks(Arc::new(certificates::CertificateHooks {
+        core: Arc::downgrade(registry.core),
+        tracker: tracker.clone(),
+    }));
+    let service = certificates::CertificatesService {
+        authorizer: authorizer.clone(),
+        tracker: tracker.clone(),
+    };
+    registry.grpc(CertificatesServer::new(service).max_decoding_message_size(MAX_REQUEST_BYTES));
+    registry.collector(move |core, page| tracker.collect(core, page));
     registry.graceful_task(audit.clone().run(registry.shutdown.clone()));
     registry.grpc(AccessServer::new(service::AccessService).max_decoding_message_size(MAX_REQUEST_BYTES));
     registry.grpc(AuditServer::new(AuditService(audit)).max_decoding_message_size(MAX_REQUEST_BYTES));

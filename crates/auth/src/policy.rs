@@ -6,6 +6,7 @@ mod etcd;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
+use holdfast_tls::Revocations;
 use machine::record::auth::Entry;
 use prost::{DecodeError, Message};
 
@@ -14,7 +15,9 @@ pub(crate) use self::builtin::{builtin_bindings, builtin_roles};
 pub use self::etcd::{EtcdPolicy, KeyAccess, ROOT};
 use crate::permission::{Permission, Resource, Verb, matches};
 use crate::principal::{ANONYMOUS, Principal, PrincipalKind};
-use crate::records::{Binding, Class, RateLimit, Role, Rule, Secret, SigningKey, Token};
+use crate::records::{
+    Binding, Class, JoinToken, RateLimit, Revocation, Role, Rule, Secret, SigningKey, Token,
+};
 
 /// The access control entries at one revision, together with the built-in roles and bindings.
 #[derive(Debug, Default)]
@@ -29,6 +32,12 @@ pub struct Policy {
     /// By id.
     pub(crate) tokens: BTreeMap<String, Token>,
     pub(crate) revoked: BTreeSet<String>,
+    /// The same, indexed.
+    pub(crate) revocations: Revocations,
+    /// Those that the peer port enforces.
+    pub(crate) peer_revocations: Revocations,
+    /// By id.
+    pub(crate) join_tokens: BTreeMap<String, JoinToken>,
     /// By namespace id.
     pub rate_limits: BTreeMap<u32, RateLimit>,
     etcd: BTreeMap<u32, EtcdPolicy>,
@@ -60,7 +69,14 @@ impl Policy {
             Ok(Class::Role) => drop(self.roles.insert(name, Role::decode(value)?)),
             Ok(Class::Binding) => self.add_binding(Binding::decode(value)?),
             Ok(Class::Token) => drop(self.tokens.insert(name, Token::decode(value)?)),
-            Ok(Class::Revocation) => drop(self.revoked.insert(name)),
+            Ok(Class::JoinToken) => drop(self.join_tokens.insert(name, JoinToken::decode(value)?)),
+            Ok(Class::Revocation) => {
+                if Revocation::decode(value)?.covers_peers {
+                    self.peer_revocations.add(&name);
+                }
+                self.revocations.add(&name);
+                self.revoked.insert(name);
+            }
             Ok(Class::RateLimit) => drop(self.rate_limits.insert(namespace, RateLimit::decode(value)?)),
             Ok(class @ (Class::EtcdSettings | Class::EtcdUser | Class::EtcdRole)) => {
                 self.etcd.entry(namespace).or_default().add(class, name, value)?;
@@ -101,7 +117,8 @@ impl Policy {
             .groups
             .iter()
             .map(|group| self.bindings.get(&format!("group:{group}")));
-        direct.chain(groups).flatten().flatten()
+        let of_token = self.tokens.get(&principal.token_id).map(|token| &token.roles);
+        direct.chain(groups).chain([of_token]).flatten().flatten()
     }
 
     /// Whether a principal has a permission. Nothing is allowed unless a binding grants it.

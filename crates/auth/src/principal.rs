@@ -68,6 +68,8 @@ pub struct Principal {
     pub groups: Vec<String>,
     /// When the credential expires, in milliseconds since the Unix epoch; 0 for never.
     pub expires_wall_ms: u64,
+    /// The id of a service token. Empty for other credentials.
+    pub token_id: String,
 }
 
 impl Principal {
@@ -77,6 +79,7 @@ impl Principal {
             subject: subject.into(),
             groups: Vec::new(),
             expires_wall_ms: 0,
+            token_id: String::new(),
         }
     }
 
@@ -131,14 +134,12 @@ fn certificate_holder(policy: &Policy, client: &ClientInfo) -> Result<Option<Pri
         return Ok(None);
     };
     let subject = format!("user:{}", certificate.common_name);
-    let serial = certificate.serial.trim_start_matches('0');
-    let is_revoked = |subject: &str| policy.revoked.contains(subject);
-    let kind = if client.is_controller {
-        PrincipalKind::Controller
-    } else if !policy.revoked.is_empty() && (is_revoked(&subject) || is_revoked(&format!("serial:{serial}")))
-    {
+    if !policy.revoked.is_empty() && policy.revocations.covers(certificate) {
         let text = format!("the certificate of {subject} has been revoked");
         return Err(Denial::InvalidCredential(text));
+    }
+    let kind = if client.is_controller {
+        PrincipalKind::Controller
     } else {
         PrincipalKind::Certificate
     };
@@ -156,6 +157,7 @@ fn token_holder(policy: &Policy, bearer: &Bearer) -> Result<Principal, Denial> {
             let token = policy.tokens.get(id).filter(|token| *hash == token.hash[..]);
             token.map(|token| Principal {
                 expires_wall_ms: token.expires_wall_ms,
+                token_id: id.clone(),
                 ..Principal::new(PrincipalKind::Token, format!("token:{}", token.name))
             })
         }

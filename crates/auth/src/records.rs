@@ -15,7 +15,7 @@ pub enum Class {
     Binding = 3,
     /// The token's id: [`Token`].
     Token = 4,
-    /// `user:NAME` or `serial:HEX`: empty.
+    /// `user:NAME` or `serial:HEX`: [`Revocation`].
     Revocation = 5,
     /// In a namespace, no name: [`RateLimit`].
     RateLimit = 6,
@@ -29,6 +29,8 @@ pub enum Class {
     SigningKey = 10,
     /// In a namespace, the secret's name: [`Secret`].
     Secret = 11,
+    /// The token's id: [`JoinToken`].
+    JoinToken = 12,
     /// In a namespace, `NAME/VERSION`: the encrypted value. The policy in memory leaves these out.
     SecretValue = 100,
 }
@@ -99,6 +101,12 @@ pub struct Binding {
     pub role: String,
     #[prost(string, tag = "3")]
     pub namespace: String,
+    /// Whether `Access.Bind` has created it. An older binding of a token's name may have come with a token instead.
+    #[prost(bool, tag = "4")]
+    pub is_explicit: bool,
+    /// The id of the token that it belongs to, if it is one of [`Token::roles`].
+    #[prost(string, tag = "5")]
+    pub token_id: String,
 }
 
 impl Binding {
@@ -122,6 +130,36 @@ pub struct Token {
     pub expires_wall_ms: u64,
     #[prost(string, tag = "5")]
     pub created_by: String,
+    /// The roles that only this token has.
+    #[prost(message, repeated, tag = "6")]
+    pub roles: Vec<Binding>,
+}
+
+/// A token that is exchanged for a certificate.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct JoinToken {
+    /// BLAKE3 of the token, without its CA certificates.
+    #[prost(bytes = "vec", tag = "1")]
+    pub hash: Vec<u8>,
+    #[prost(uint64, tag = "2")]
+    pub expires_wall_ms: u64,
+    #[prost(string, tag = "3")]
+    pub kind: String,
+    #[prost(string, tag = "4")]
+    pub name: String,
+    #[prost(string, repeated, tag = "5")]
+    pub hosts: Vec<String>,
+    /// The public key for which it has been used. Empty until then.
+    #[prost(bytes = "vec", tag = "6")]
+    pub used_by: Vec<u8>,
+}
+
+/// A revocation of certificates.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub struct Revocation {
+    /// Whether the peer port enforces it too. Older revocations were not checked against the running controllers.
+    #[prost(bool, tag = "1")]
+    pub covers_peers: bool,
 }
 
 /// See `holdfast.v1.RateLimit`.

@@ -65,6 +65,8 @@ pub(crate) struct Rule {
     pub(crate) describe: Option<Describe>,
     /// Whether it is audited: an administrative change, or an export of data.
     pub(crate) is_change: bool,
+    /// Whether the change is committed once its stream opens, and continues if the caller stops following it.
+    pub(crate) is_committed_on_open: bool,
     /// Whether it streams or blocks, and so must end when it loses a permission.
     pub(crate) is_long_lived: bool,
     /// Whether a long-lived method of the etcd API writes no keys, and so may lose the permission to.
@@ -84,6 +86,14 @@ impl Rule {
         Rule {
             method,
             ..Rule::default()
+        }
+    }
+
+    /// A method that is served without evaluating the caller.
+    fn public(method: &'static str) -> Rule {
+        Rule {
+            is_public: true,
+            ..Rule::open(method)
         }
     }
 
@@ -157,6 +167,14 @@ impl Rule {
         }
     }
 
+    /// A change that streams its progress.
+    fn with_progress(self) -> Rule {
+        Rule {
+            is_committed_on_open: true,
+            ..self.long_lived()
+        }
+    }
+
     /// A long-lived method that only reads keys.
     fn observing(self) -> Rule {
         Rule {
@@ -168,10 +186,7 @@ impl Rule {
 
 /// The rules by service and method.
 static RULES: LazyLock<BTreeMap<&'static str, Vec<Rule>>> = LazyLock::new(|| {
-    let public = |method| Rule {
-        is_public: true,
-        ..Rule::open(method)
-    };
+    let public = Rule::public;
     let infrastructure = [
         ("grpc.health.v1.Health", vec![public("Check"), public("Watch")]),
         (

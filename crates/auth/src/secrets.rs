@@ -67,15 +67,8 @@ impl<'a> Vault<'a> {
         let unusable = |cause: String| {
             Status::failed_precondition(format!("node {} cannot use secrets: {cause}", core.node_id()))
         };
-        let advice = "it has no keyring; set `auth.keyring` on every controller";
-        let path = store
-            .config()
-            .keyring
-            .clone()
-            .ok_or_else(|| unusable(advice.to_owned()))?;
-        let loaded = core.env().blocking.run(move || Keyring::load(&path)).await?;
         Ok(Vault {
-            keyring: loaded.map_err(|error| unusable(error.to_string()))?,
+            keyring: store.keyring().await.map_err(unusable)?,
             read: Box::new(move |key: &EntryKey| {
                 Ok(core.read_meta(|view| auth::entry(view, key))?.flatten())
             }),

@@ -9,6 +9,7 @@ use node::request;
 use node::rpc::RpcResult;
 use proto::v1;
 use tonic::{Request, Response, Status};
+use types::epoch::TOKEN_ROLES_SINCE;
 
 pub use self::changes::check_name;
 use crate::call::current;
@@ -29,12 +30,23 @@ async fn change(decide: impl Fn(&Grants) -> Result<Changes, Status>) -> RpcResul
     Ok(Response::new(v1::AccessResponse { revision }))
 }
 
+/// Returns the id of a new token, and the token.
+pub(crate) fn generate_token(env: &env::Env, prefix: &str) -> (String, String) {
+    // The process's generator is ChaCha, seeded by the operating system.
+    let random = [(); 4].map(|()| env.rng.next_u64().to_le_bytes()).concat();
+    let id = format!("{:016x}", env.rng.next_u64());
+    let token = format!("{prefix}{id}_{}", BASE64_URL_SAFE_NO_PAD.encode(random));
+    (id, token)
+}
+
 fn stored_binding(request: Request<v1::RoleBinding>) -> Binding {
     let binding = request.into_inner();
     Binding {
         subject: binding.subject,
         role: binding.role,
         namespace: binding.namespace,
+        is_explicit: true,
+        token_id: String::new(),
     }
 }
 
@@ -44,6 +56,7 @@ fn api_binding(binding: &Binding) -> v1::RoleBinding {
         role: binding.role.clone(),
         namespace: binding.namespace.clone(),
         builtin: builtin_bindings().any(|builtin| builtin == *binding),
+        token_id: binding.token_id.clone(),
     }
 }
 
@@ -104,6 +117,7 @@ impl v1::access_server::Access for AccessService {
                 role: "admin".to_owned(),
                 namespace: String::new(),
                 builtin: true,
+                token_id: String::new(),
             });
             let bound = grants.policy.bindings_of(&principal).map(api_binding);
             Ok(v1::WhoAmIResponse {
@@ -155,8 +169,14 @@ impl v1::access_server::Access for AccessService {
             .map(|(name, role)| api_role(name, role))
             .collect();
         roles.sort_by_key(|role| !role.builtin);
-        let mut bindings: Vec<_> = policy.bindings.values().flatten().map(api_binding).collect();
-        bindings.sort_by_key(|binding| !binding.builtin);
+        let now_ms = store.core().env().clock.wall_ms();
+        let live = policy
+            .tokens
+            .values()
+            .filter(|token| token.expires_wall_ms > now_ms);
+        let bindings = policy.bindings.values().chain(live.map(|token| &token.roles));
+        let mut bindings: Vec<_> = bindings.flatten().map(api_binding).collect();
+        bindings.sort_by_key(|binding| (!binding.builtin, binding.subject.clone()));
         let rate_limits = policy.rate_limits.iter().filter_map(|(id, limit)| {
             Some(v1::RateLimit {
                 namespace: store.core().key_space_by_id(*id)?.name.to_string(),
@@ -215,10 +235,7 @@ impl v1::access_server::Access for AccessService {
         let call = current()?;
         let request = request.into_inner();
         let env = call.authorizer().store().core().env();
-        // The process's generator is ChaCha, seeded by the operating system.
-        let random = [(); 4].map(|()| env.rng.next_u64().to_le_bytes()).concat();
-        let id = format!("{:016x}", env.rng.next_u64());
-        let secret = format!("{TOKEN_PREFIX}{id}_{}", BASE64_URL_SAFE_NO_PAD.encode(random));
+        let (id, secret) = generate_token(env, TOKEN_PREFIX);
         let now_ms = env.clock.wall_ms();
         let ttl_ms = request.ttl_ms;
         let token = Token {
@@ -227,8 +244,10 @@ impl v1::access_server::Access for AccessService {
             created_wall_ms: now_ms,
             expires_wall_ms: now_ms.saturating_add(if ttl_ms == 0 { DEFAULT_TOKEN_TTL_MS } else { ttl_ms }),
             created_by: request::principal(),
+            roles: Vec::new(),
         };
-        change(|grants| changes::create_token(&grants.policy, &request, &id, &token)).await?;
+        let has_own_roles = call.authorizer().store().core().map().version() >= TOKEN_ROLES_SINCE;
+        change(|grants| changes::create_token(&grants.policy, &request, &id, &token, has_own_roles)).await?;
         let token = Some(api_token(&id, &token));
         Ok(Response::new(v1::CreateTokenResponse { token, secret }))
     }
@@ -238,7 +257,12 @@ impl v1::access_server::Access for AccessService {
     }
 
     async fn set_revoked(&self, request: Request<v1::SetRevokedRequest>) -> RpcResult<v1::AccessResponse> {
-        change(|_| changes::set_revoked(request.get_ref())).await
+        let request = request.into_inner();
+        let subject = changes::revocation_subject(&request)?;
+        if request.revoked {
+            crate::certificates::check_revocation(current()?.authorizer().store().core(), &subject).await?;
+        }
+        change(|_| Ok(changes::set_revoked(&subject, request.revoked))).await
     }
 
     async fn set_rate_limit(&self, request: Request<v1::RateLimit>) -> RpcResult<v1::AccessResponse> {

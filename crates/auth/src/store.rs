@@ -54,6 +54,7 @@ pub struct Store {
     confirmations_ended: watch::Sender<u64>,
     reloading: Mutex<()>,
     updating: Mutex<()>,
+    pub(crate) keys: crate::keys::Keys,
 }
 
 impl Store {
@@ -70,6 +71,7 @@ impl Store {
             confirmations_ended: watch::Sender::new(0),
             reloading: Mutex::new(()),
             updating: Mutex::new(()),
+            keys: Default::default(),
         }
     }
 
@@ -170,6 +172,7 @@ impl Store {
             if self.is_known() && !self.is_in_use(&old) && self.is_in_use(&new) {
                 self.trust_from(self.core.env().clock.now_ms());
             }
+            self.core.tls().set_revoked(&new.peer_revocations);
             *self.policy.write() = Arc::new(new);
             self.changed.send_replace(());
         }

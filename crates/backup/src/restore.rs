@@ -16,7 +16,7 @@
 //! - No node can start from a partially restored directory. A marker file is created first and removed last
 //!   (see `node::identity`).
 //! - A failed restore removes what it wrote. If the process is killed, the next restore does so.
-//! - The repository is only read.
+//! - Nothing in the repository is modified. The new epoch is added to it, if the credentials allow that.
 //!
 //! See `docs/design/restore.md`.
 
@@ -74,6 +74,9 @@ pub enum RestoreError {
         /// The cause, which names the affected object.
         source: snapshot::Error,
     },
+    /// The new cluster cannot be planned.
+    #[error(transparent)]
+    Plan(#[from] machine::restore::PlanError),
     /// The disk has too little free space.
     #[error("not enough disk space: the restore needs {needed_bytes} bytes, but {free_bytes} are free")]
     InsufficientSpace {
@@ -112,9 +115,20 @@ pub fn restore<'a>(
         let restore = ClusterRestore::new(source, &cluster, fetched.clone());
         restore.restore_all(source.ids().collect()).await
     };
+    let contents = source.contents();
+    let origin = cluster::Origin {
+        command: "holdfast restore",
+        source: format!(
+            "set {} of cluster {}",
+            contents.set,
+            ClusterId(contents.cluster_id)
+        ),
+        repository: Some(source.repository()),
+    };
     Box::pin(cluster::create(
         host,
         source.map().clone(),
+        origin,
         source.size_bytes(),
         fill,
     ))

@@ -7,6 +7,7 @@ use auth::{Resource, Verb};
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode, header};
+use machine::record::audit::{AuditOutcome, AuditRecord};
 use node::{ClientInfo, LocalGrpc};
 use proto::v1;
 use tokio::time::Instant;
@@ -89,7 +90,7 @@ impl Context {
 
     /// Finds out who the visitor is.
     pub(crate) async fn identify(&mut self) -> Result<(), Status> {
-        let auth = &self.console.auth;
+        let auth = self.console.auth.store();
         self.visitor = if auth.config().required || auth.policy().enabled {
             match self.api.access().who_am_i(v1::WhoAmIRequest {}).await {
                 Ok(caller) => match caller.into_inner() {
@@ -103,8 +104,36 @@ impl Context {
         } else {
             Visitor::Unchecked
         };
+        if let Visitor::Principal(name) = &self.visitor
+            && self.api.authorization.is_none()
+            && self.console.sessions.is_new_visit(name, Instant::now())
+        {
+            self.audit_login(name, Ok("by client certificate"));
+        }
         self.api.shows_data = self.allows(self.console.config.show_data);
         Ok(())
+    }
+
+    /// Records a login in the audit log, with its method or the reason for its failure.
+    pub(crate) fn audit_login(&self, principal: &str, result: Result<&str, &str>) {
+        let address = &*self.api.client.address;
+        let (Ok(message) | Err(message)) = result;
+        self.console.auth.audit(AuditRecord {
+            principal: principal.to_owned(),
+            source: address
+                .rsplit_once(':')
+                .map_or(address, |(host, _)| host)
+                .trim_matches(['[', ']'])
+                .to_owned(),
+            method: "console/Login".to_owned(),
+            outcome: if result.is_ok() {
+                AuditOutcome::Ok
+            } else {
+                AuditOutcome::Denied
+            } as i32,
+            message: message.to_owned(),
+            ..AuditRecord::default()
+        });
     }
 
     fn allows(&self, is_configured: bool) -> bool {

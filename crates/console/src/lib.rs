@@ -48,7 +48,7 @@ use self::session::Sessions;
 /// The console of one node.
 struct Console {
     core: Arc<Core>,
-    auth: Arc<auth::Store>,
+    auth: Arc<auth::Authorizer>,
     config: ConsoleConfig,
     node_name: String,
     hosts: AllowedHosts,
@@ -61,7 +61,7 @@ struct Console {
 }
 
 /// Registers the console's routes on the HTTP port, unless it is disabled.
-pub fn register(registry: &mut Registry<'_>, config: &ConsoleConfig, auth: &Arc<auth::Store>) {
+pub fn register(registry: &mut Registry<'_>, config: &ConsoleConfig, auth: &Arc<auth::Authorizer>) {
     if !config.enabled {
         return;
     }

@@ -36,6 +36,9 @@ pub(crate) fn form(context: &Context, next: &str, error: Option<&str>) -> Page {
             div .buttons { button .primary { "Log in" } }
             p .muted { "The console has the permissions of the token's roles. An administrator creates a token with:" }
             (ui::command(&["auth", "token", "create", "NAME", "--role", "viewer"]))
+            @if context.console.core.tls().http_scheme() == "https" {
+                p .muted { "A browser that has a client certificate from the cluster's CA needs no token." }
+            }
         }
     };
     let mut page = Page::new("Log in", body).refresh(None);
@@ -53,7 +56,9 @@ async fn login(mut context: Context) -> PageResult<Response> {
     };
     context.api.authorization = Some(authorization.clone());
     match context.api.access().who_am_i(v1::WhoAmIRequest {}).await {
-        Ok(caller) if caller.get_ref().principal != ANONYMOUS => {}
+        Ok(caller) if caller.get_ref().principal != ANONYMOUS => {
+            context.audit_login(&caller.get_ref().principal, Ok("by token"))
+        }
         Ok(_) => return refuse(&context, "The token is not valid."),
         Err(status) if status.code() == Code::Unauthenticated => return refuse(&context, status.message()),
         Err(status) => return Err(status.into()),

@@ -33,12 +33,16 @@ pub(crate) struct Session {
 
 /// The sessions of one node, by the hash of their id, so that the time of a lookup reveals nothing about an id.
 #[derive(Default)]
-pub(crate) struct Sessions(Mutex<BTreeMap<Vec<u8>, Session>>);
+pub(crate) struct Sessions {
+    open: Mutex<BTreeMap<Vec<u8>, Session>>,
+    /// When each principal with a client certificate, which needs no session, was last recorded as logging in.
+    visits: Mutex<BTreeMap<String, Instant>>,
+}
 
 impl Sessions {
     /// Starts a session and returns its id.
     pub(crate) fn open(&self, authorization: HeaderValue, now: Instant) -> String {
-        let mut sessions = self.0.lock();
+        let mut sessions = self.open.lock();
         sessions.retain(|_, session| now < session.started + LIFETIME);
         evict_oldest(&mut sessions, MAX_SESSIONS_PER_TOKEN, |session| {
             session.authorization == authorization
@@ -55,12 +59,21 @@ impl Sessions {
     }
 
     pub(crate) fn get(&self, id: &str, now: Instant) -> Option<Session> {
-        let session = self.0.lock().get(&hash(id)).cloned();
+        let session = self.open.lock().get(&hash(id)).cloned();
         session.filter(|session| now < session.started + LIFETIME)
     }
 
+    /// Whether a request with a client certificate counts as a login: it is the first within a session's lifetime.
+    pub(crate) fn is_new_visit(&self, principal: &str, now: Instant) -> bool {
+        let mut visits = self.visits.lock();
+        visits.retain(|_, started| now < *started + LIFETIME);
+        !visits.contains_key(principal)
+            && visits.len() < MAX_SESSIONS
+            && visits.insert(principal.to_owned(), now).is_none()
+    }
+
     pub(crate) fn close(&self, id: &str) {
-        self.0.lock().remove(&hash(id));
+        self.open.lock().remove(&hash(id));
     }
 }
 

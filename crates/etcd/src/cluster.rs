@@ -15,7 +15,7 @@ use crate::Etcd;
 
 fn unsupported(call: &str) -> Status {
     Status::unimplemented(format!(
-        "{call} is not part of Holdfast's etcd API; use `holdfast nodes add|drain|remove` \
+        "{call} is not part of Holdfast's etcd API; use `holdfast node add|drain|remove` \
          (holdfast.v1.Cluster), which move the data first"
     ))
 }

@@ -17,7 +17,7 @@ use watch::stream::CreateWatch;
 use crate::Etcd;
 use crate::access::CallerSpace;
 use crate::session;
-use crate::session::{CandidateGuard, InternalWatch, unknown};
+use crate::session::{InternalWatch, unknown};
 
 /// etcd's `v3election.ErrMissingLeaderKey`.
 const MISSING_LEADER_KEY: &str = "\"leader\" field must be provided";
@@ -38,10 +38,10 @@ impl proto::election::election_server::Election for Etcd {
         let req = request.into_inner();
         let lease = self.session_lease(&space, req.lease).await?;
         let prefix = session::prefix(&req.name);
-        let candidate = self
+        let (candidate, guard) = self
             .enqueue_candidate(&space, &prefix, lease, req.value.clone())
             .await?;
-        let guard = CandidateGuard::new(self, &space, &candidate);
+
         if candidate
             .existing
             .as_ref()

@@ -18,10 +18,6 @@ use types::limits;
 use crate::access::CallerSpace;
 use crate::{Etcd, check, convert, query_result, unexpected_result};
 
-/// Maximum number of key-values in one message of a range stream. A message also ends once it reaches
-/// [`limits::WATCH_RESPONSE_BYTES`].
-const MAX_KVS_PER_MESSAGE: usize = 1000;
-
 #[async_trait]
 impl PbKvService for Etcd {
     async fn range(&self, request: Request<PbRangeRequest>) -> Result<Response<PbRangeResponse>, Status> {
@@ -38,17 +34,11 @@ impl PbKvService for Etcd {
         &self,
         request: Request<PbRangeRequest>,
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
-        let (metadata, response, extensions) = self.range(request).await?.into_parts();
-        let parts = split_range_response(response).into_iter().map(|part| {
-            Ok(PbRangeStreamResponse {
-                range_response: Some(part),
-            })
-        });
-        Ok(Response::from_parts(
-            metadata,
-            Box::pin(futures::stream::iter(parts)),
-            extensions,
-        ))
+        let space = self.key_space()?;
+        let req = request.into_inner();
+        check::size(&req)?;
+        check::range(&req)?;
+        Ok(Response::new(self.stream_range(space, req).await?))
     }
 
     async fn put(&self, request: Request<PbPutRequest>) -> Result<Response<PbPutResponse>, Status> {
@@ -131,7 +121,7 @@ impl Etcd {
         self.range_response(space, req).await.map(Response::into_inner)
     }
 
-    async fn range_response(
+    pub(crate) async fn range_response(
         &self,
         space: &CallerSpace,
         req: PbRangeRequest,
@@ -212,54 +202,5 @@ impl Etcd {
             Some(CommandResult::Txn(result)) => Ok((written.header, result)),
             _ => Err(unexpected_result("a transaction")),
         }
-    }
-}
-
-/// Splits a range response into stream messages. The last one carries the header, `more` and `count`.
-fn split_range_response(mut response: PbRangeResponse) -> Vec<PbRangeResponse> {
-    let mut parts = Vec::new();
-    let mut part = PbRangeResponse::default();
-    let mut size_bytes = 0;
-    for kv in std::mem::take(&mut response.kvs) {
-        size_bytes += kv.key.len() + kv.value.len();
-        part.kvs.push(kv);
-        if part.kvs.len() >= MAX_KVS_PER_MESSAGE || size_bytes >= limits::WATCH_RESPONSE_BYTES {
-            parts.push(std::mem::take(&mut part));
-            size_bytes = 0;
-        }
-    }
-    parts.push(PbRangeResponse {
-        kvs: part.kvs,
-        ..response
-    });
-    parts
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use etcd_client::proto::PbKeyValue;
-
-    #[test]
-    fn range_stream_carries_each_key_value_once() {
-        let kvs: Vec<_> = (0..2500u32)
-            .map(|n| PbKeyValue {
-                key: n.to_be_bytes().to_vec(),
-                ..PbKeyValue::default()
-            })
-            .collect();
-        let response = PbRangeResponse {
-            kvs: kvs.clone(),
-            count: 2500,
-            more: true,
-            header: None,
-        };
-        let parts = split_range_response(response);
-        assert_eq!(
-            parts.iter().map(|p| p.kvs.len()).collect::<Vec<_>>(),
-            [1000, 1000, 500]
-        );
-        assert_eq!(parts.iter().map(|p| p.count).collect::<Vec<_>>(), [0, 0, 2500]);
-        assert_eq!(parts.into_iter().flat_map(|p| p.kvs).collect::<Vec<_>>(), kvs);
     }
 }

@@ -17,6 +17,7 @@ mod lease;
 mod lock;
 mod maintenance;
 mod metrics;
+mod range_stream;
 mod renewals;
 mod session;
 mod snapshot;
@@ -40,8 +41,9 @@ use tonic::Status;
 use tonic::codec::CompressionEncoding;
 use watch::Hub;
 
-/// The etcd version whose behaviour this API matches. Clients check it before they use newer RPCs.
-pub const ETCD_VERSION: &str = "3.5.21";
+/// The etcd version whose behaviour this API matches. kubeadm requires 3.5.24, and from 3.5.13 on kube-apiserver serves
+/// consistent reads from its cache, which relies on watch progress requests.
+pub const ETCD_VERSION: &str = "3.5.30";
 /// The cluster version of an etcd of that version.
 const ETCD_CLUSTER_VERSION: &str = "3.5.0";
 

@@ -7,7 +7,7 @@ use proto::lock::{LockRequest, LockResponse, ResponseHeader, UnlockRequest, Unlo
 use tonic::{Request, Response, Status, async_trait};
 
 use crate::session;
-use crate::session::CandidateGuard;
+
 use crate::{Etcd, check, convert};
 
 /// etcd's `concurrency.ErrSessionExpired`.
@@ -20,17 +20,18 @@ impl proto::lock::lock_server::Lock for Etcd {
         let req = request.into_inner();
         let lease = self.session_lease(&space, req.lease).await?;
         let prefix = session::prefix(&req.name);
-        let candidate = self.enqueue_candidate(&space, &prefix, lease, Vec::new()).await?;
+        let (candidate, guard) = self.enqueue_candidate(&space, &prefix, lease, Vec::new()).await?;
         if candidate
             .oldest_revision
             .is_none_or(|oldest| oldest == candidate.create_revision)
         {
+            guard.disarm();
             return Ok(Response::new(LockResponse {
                 header: header(Some(candidate.header)),
                 key: candidate.key,
             }));
         }
-        let guard = CandidateGuard::new(self, &space, &candidate);
+
         let held = self.wait_for_turn(&space, &prefix, &candidate).await?;
         let held = held.ok_or_else(|| session::unknown(SESSION_EXPIRED))?;
         guard.disarm();

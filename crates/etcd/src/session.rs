@@ -13,7 +13,7 @@
 //!   request cannot affect a later key of the same name.
 //! - A candidate proceeds only after a linearizable operation has found no older key, and its own key still
 //!   exists. A watch event only triggers that check.
-//! - A request that fails or is cancelled while it waits deletes its key ([`CandidateGuard`]). If that fails
+//! - A request that fails or is cancelled while it enqueues or waits deletes its key ([`CandidateGuard`]). If that fails
 //!   too, the key is deleted when its lease expires.
 
 use std::sync::Arc;
@@ -148,8 +148,33 @@ impl Etcd {
     }
 
     /// Creates the session's key under the prefix unless it exists, and reads the oldest key in the same
-    /// transaction.
+    /// transaction. The key is withdrawn unless the caller disarms the guard.
     pub(crate) async fn enqueue_candidate(
+        &self,
+        space: &CallerSpace,
+        prefix: &[u8],
+        lease: i64,
+        value: Vec<u8>,
+    ) -> Result<(Candidate, CandidateGuard), Status> {
+        let etcd = self.clone();
+        let space = space.clone();
+        let prefix = prefix.to_vec();
+        // A task outlives a cancelled request, and learns the key's revision. Its unread result drops the guard.
+        let enqueued = tokio::spawn(node::request::detach(async move {
+            let candidate = etcd.write_candidate(&space, &prefix, lease, value).await?;
+            // A key that existed may be holding the lock for an earlier request.
+            let mut guard = CandidateGuard::new(&etcd, &space, &candidate);
+            guard.armed = candidate.existing.is_none();
+            Ok::<_, Status>((candidate, guard))
+        }));
+        let (candidate, mut guard) = enqueued
+            .await
+            .map_err(|error| Status::internal(error.to_string()))??;
+        guard.armed = true;
+        Ok((candidate, guard))
+    }
+
+    async fn write_candidate(
         &self,
         space: &CallerSpace,
         prefix: &[u8],
@@ -380,7 +405,7 @@ pub(crate) struct CandidateGuard {
 
 impl CandidateGuard {
     /// Creates an armed guard for `candidate`.
-    pub(crate) fn new(etcd: &Etcd, space: &CallerSpace, candidate: &Candidate) -> CandidateGuard {
+    fn new(etcd: &Etcd, space: &CallerSpace, candidate: &Candidate) -> CandidateGuard {
         CandidateGuard {
             etcd: etcd.clone(),
             space: space.clone(),

@@ -14,6 +14,7 @@ use holdfast_api::v1::access_client::AccessClient;
 use holdfast_api::v1::agents_client::AgentsClient;
 use holdfast_api::v1::audit_client::AuditClient;
 use holdfast_api::v1::backups_client::BackupsClient;
+use holdfast_api::v1::certificates_client::CertificatesClient;
 use holdfast_api::v1::changes_client::ChangesClient;
 use holdfast_api::v1::cluster_client::ClusterClient;
 use holdfast_api::v1::diagnostics_client::DiagnosticsClient;
@@ -80,6 +81,7 @@ services! {
     ClusterClient SnapshotsClient ServicesClient InstancesClient OperationsClient EndpointsClient AgentsClient
     JobsClient VolumesClient RolloutsClient GroupsClient BackupsClient AccessClient SecretsClient AuditClient
     SitesClient SchedulingClient ChangesClient GuardClient EntitiesClient EntityStoreClient DiagnosticsClient
+    CertificatesClient
 }
 
 /// Returns a generated client that uses `connection`.

@@ -1,9 +1,13 @@
 //! Global options and the list of subcommands. Each subcommand defines its arguments in its own file.
 
+mod help;
+mod namespace;
+
 use crate::command;
 use crate::connection::Sources;
 use chrono::NaiveDate;
-use clap::{Parser, Subcommand, ValueEnum};
+use clap::{ArgMatches, CommandFactory, Parser, Subcommand, ValueEnum};
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -29,6 +33,8 @@ Examples:
   holdfast --endpoints 10.0.0.1:2379 nodes list -o json
   ETCDCTL_API=3 etcdctl put greeting hello      read and write keys with an etcd client
 
+Each noun also has its plural as an alias. A service or a secret is NAME with --namespace, or NAMESPACE/NAME.
+
 Exit status: 0 success; 1 failure or denial; 2 invalid arguments or configuration; 3 the cluster is unreachable, or
 the outcome is unknown.")]
 pub struct Args {
@@ -36,6 +42,20 @@ pub struct Args {
     pub global: Global,
     #[command(subcommand)]
     pub command: Command,
+}
+
+/// The complete command line, with what applies to many commands alike.
+pub fn command_line() -> clap::Command {
+    help::group_commands(namespace::add_flags(Args::command()))
+}
+
+/// Parses a command line, in which `--namespace` qualifies the names of services and secrets.
+pub fn parse(command: &clap::Command, words: &[OsString]) -> Result<ArgMatches, clap::Error> {
+    let matches = command.clone().try_get_matches_from(words)?;
+    match namespace::selected(&matches) {
+        Some(name) => namespace::qualify(command.clone(), &name).try_get_matches_from(words),
+        None => Ok(matches),
+    }
 }
 
 /// Options that every subcommand accepts.
@@ -100,30 +120,43 @@ pub enum Command {
     /// Show cluster health
     Status(command::status::Args),
     /// List, add, drain or remove controllers
+    #[command(name = "node", alias = "nodes")]
     Nodes(command::nodes::Args),
     /// Inspect partitions and move their leaders and replicas
+    #[command(name = "partition", alias = "partitions")]
     Partitions(command::partitions::Args),
     /// List, create, configure or delete namespaces
+    #[command(name = "namespace", alias = "namespaces")]
     Namespaces(command::namespaces::Args),
     /// Deploy, inspect and manage services
+    #[command(alias = "services")]
     Service(Box<command::service::Args>),
     /// Inspect, stop, replace or remove a service's instances
+    #[command(alias = "instances")]
     Instance(command::instance::Args),
     /// List, attach or delete the data directories of instances
+    #[command(alias = "volumes")]
     Volume(command::volume::Args),
     /// Set, list or delete the secrets that services refer to
+    #[command(alias = "secrets")]
     Secret(command::secret::Args),
     /// List or cancel backups and the operations of external controllers
+    #[command(alias = "operations")]
     Operation(command::operation::Args),
     /// Submit, inspect and process a service's jobs
+    #[command(alias = "jobs")]
     Job(command::job::Args),
     /// Call, inspect and manage a service's entities
+    #[command(alias = "entities")]
     Entity(Box<command::entity::Args>),
     /// List, drain or remove the hosts that run instances
+    #[command(alias = "hosts")]
     Host(command::host::Args),
     /// Register, inspect, drain or remove sites
+    #[command(alias = "sites")]
     Site(command::site::Args),
     /// Preview, follow and control the change plans of services
+    #[command(alias = "changes")]
     Change(command::change::Args),
     /// Move instances off overloaded hosts
     Rebalance(command::rebalance::Args),
@@ -136,14 +169,16 @@ pub enum Command {
     /// Run the admission webhook, which asks the guard before Kubernetes disrupts an instance
     Webhook(command::webhook::Args),
     /// Create, verify, schedule and prune snapshots
+    #[command(alias = "snapshots")]
     Snapshot(Box<command::snapshot::Args>),
     /// Restore a cluster, a namespace or a service from a snapshot set, or import an etcd snapshot
     Restore(command::restore::Args),
     /// Rebuild a cluster from the surviving data directories after losing a majority
     Recover(command::recover::Args),
-    /// Create a certificate authority, certificates and encryption keys
+    /// Create a certificate authority, certificates, join tokens and encryption keys
     Tls(command::tls::Args),
     /// Save and select endpoints and credentials
+    #[command(alias = "contexts")]
     Context(command::context::Args),
     /// Check permissions, and manage roles, bindings and tokens
     Auth(command::auth::Args),

@@ -102,7 +102,7 @@ pub fn run(args: Args) -> Result {
         Command::Auth(args) => on_one_thread(auth::run(session(&global, output)?, args))?,
         Command::Audit(args) => on_one_thread(audit::run(session(&global, output)?, args))?,
         Command::Debug(args) => on_one_thread(debug::run(session(&global, output)?, args, global.timeout))?,
-        Command::Tls(args) => tls::run(args, &output),
+        Command::Tls(args) => on_one_thread(tls::run(args, &global, &output))?,
         Command::Man(args) => man::run(&args),
         Command::Status(args) => on_one_thread(status::run(session(&global, output)?, args))?,
         Command::Nodes(args) => on_one_thread(nodes::run(session(&global, output)?, args))?,

@@ -15,6 +15,7 @@ mod logging;
 mod output;
 mod process;
 mod progress;
+mod renewal;
 
 /// Requests allocate and free blocks of several kilobytes, which the system allocator serves from its slow
 /// path. Few arenas and a short decay time keep the process small. The thread cache is large enough for what
@@ -31,12 +32,14 @@ static ALLOCATOR_SETTINGS: &[u8; 99] =
     b"narenas:2,dirty_decay_ms:1000,muzzy_decay_ms:0,tcache_nslots_small_max:4000,lg_tcache_nslots_mul:4\0";
 
 use args::{Args, Command};
-use clap::{CommandFactory, FromArgMatches};
+use clap::FromArgMatches;
 use config::variables;
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    let matches = variables::ignore_empty(Args::command()).get_matches();
+    let words: Vec<_> = std::env::args_os().collect();
+    let matches = args::parse(&variables::ignore_empty(args::command_line()), &words)
+        .unwrap_or_else(|error| error.exit());
     let mut args = Args::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     args.global.sources = connection::Sources::new(&matches);
     // These commands warn in their log, once it has started.

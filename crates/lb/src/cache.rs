@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Write};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use holdfast_client::v1;
@@ -66,7 +67,8 @@ pub struct CacheFile {
 impl CacheFile {
     /// Locates the file in `dir`, creating the directory if needed.
     pub fn in_dir(dir: &Path) -> io::Result<CacheFile> {
-        fs::create_dir_all(dir)?;
+        dir.parent().map_or(Ok(()), fs::create_dir_all)?;
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         Ok(CacheFile {
             path: dir.join("endpoints"),
         })

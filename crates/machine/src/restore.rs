@@ -5,8 +5,9 @@
 //! hosts may have seen state that the new cluster lacks. They must not mistake one cluster for the other:
 //!
 //! - The cluster gets a new id and a higher restore epoch.
-//! - Revisions, ids and generations jump far past anything that the old cluster can have allocated since.
-//!   Only node ids restart at 1, because a node is also identified by its cluster id.
+//! - Revisions, ids and generations jump far past anything that the old cluster can have allocated since. Those that
+//!   clients and hosts keep are derived from the epoch, so they also pass those of an earlier restore: see
+//!   [`RestoreJump`]. Only node ids restart at 1, because a node is also identified by its cluster id.
 //! - All earlier history counts as compacted, so a watcher that resumes gets a compaction error.
 //! - Sessions keep their cached replies but execute nothing new, because the old cluster may already have
 //!   executed a late write.
@@ -23,12 +24,13 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
+use types::epoch::{CLUSTER_VERSION, RestoreJump};
 use types::{ClusterId, Incarnation, NodeId, PartitionId, ReplicaId, limits};
 
-use crate::MemView;
 use crate::apply::Context;
 use crate::guard::GuardPolicy;
 use crate::outcome::Change;
+use crate::record::audit::{AuditBatch, AuditOutcome, AuditRecord};
 use crate::record::key::{self, Kind};
 use crate::record::meta::{self, Cluster, ClusterMap, Namespace, Node, NodeState, Partition, Replica, Site};
 use crate::record::snapshot::{self, SnapshotCounters};
@@ -38,12 +40,45 @@ use crate::view::{View, ViewError};
 pub use copy::SpaceCopy;
 pub use survivors::{key_spaces, reconcile_map};
 
-/// How far revisions and the lease id counter jump. A key space needs weeks to advance this far.
+/// How far the revision jumps when a single key space is restored or imported.
 pub const REVISION_JUMP: u64 = 1_000_000_000;
-/// How far other ids, counters and generations jump.
+/// How far the ids, counters and generations jump that have a meaning only together with the cluster id.
 const ID_JUMP: u64 = 1_000_000;
+/// Key space ids have 32 bits, so their clock starts in 2026, as a Unix time, and advances slowly.
+const KEY_SPACE_ORIGIN: u64 = 1_767_225_600;
+const KEY_SPACES_PER_SECOND: u64 = 2;
+/// Maximum number of ancestors that a cluster remembers.
+const MAX_ANCESTORS: usize = 64;
 /// The first node of the new cluster.
 const FIRST_NODE: NodeId = NodeId(1);
+
+/// What distinguishes one restore from another.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Occasion {
+    /// The new cluster's id, which is random.
+    pub cluster: ClusterId,
+    /// Its first node's incarnation, which is random.
+    pub incarnation: Incarnation,
+    /// The current time, in milliseconds since the Unix epoch.
+    pub wall_ms: u64,
+    /// The highest epoch of an earlier restore that is known, or 0.
+    pub last_epoch: u64,
+    /// The command, for the audit log.
+    pub command: &'static str,
+    /// Where the data comes from, for the audit log.
+    pub source: String,
+}
+
+/// Why a restore cannot be planned.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum PlanError {
+    /// The map has no cluster record.
+    #[error("the cluster map has no cluster record")]
+    NoCluster,
+    /// The epoch, or an id that is derived from it, does not fit its field.
+    #[error("restore epoch {0} is too high; check this host's clock")]
+    EpochTooHigh(u64),
+}
 
 /// The metadata of a new single-node cluster, derived from the old cluster's map.
 #[derive(Debug, Clone, PartialEq)]
@@ -54,13 +89,27 @@ pub struct Plan {
     namespaces: Vec<Namespace>,
     sites: Vec<Site>,
     guard_policies: Vec<GuardPolicy>,
+    jump: RestoreJump,
+    audit: AuditRecord,
 }
 
 impl Plan {
-    /// Plans a restore. `map` must be at least as new as every snapshot in the set. `id` and `incarnation`
-    /// are random. Returns `None` if `map` has no cluster record.
-    pub fn new(map: ClusterMap, id: ClusterId, incarnation: Incarnation) -> Option<Plan> {
-        let old = map.cluster?;
+    /// Plans a restore. `map` must be at least as new as every snapshot in the set.
+    pub fn new(map: ClusterMap, occasion: &Occasion) -> Result<Plan, PlanError> {
+        let old = map.cluster.ok_or(PlanError::NoCluster)?;
+        let last_epoch = old.restore_epoch.max(occasion.last_epoch);
+        let jump = RestoreJump {
+            from: old.restore_epoch,
+            to: last_epoch.saturating_add(1).max(occasion.wall_ms / 1000),
+        };
+        let next_namespace =
+            next_key_space(old.next_namespace, jump).filter(|_| jump.to <= RestoreJump::MAX_EPOCH);
+        let next_namespace = next_namespace.ok_or(PlanError::EpochTooHigh(jump.to))?;
+        let mut ancestors = old.ancestors.clone();
+        ancestors.push(old.id);
+        ancestors.drain(..ancestors.len().saturating_sub(MAX_ANCESTORS));
+        // Older builds would derive other ids from the epoch, so none may join.
+        let version = old.version.max(CLUSTER_VERSION.0);
         let first = old.next_replica.saturating_add(ID_JUMP);
         let replica = |partition: u32| Replica {
             id: first.saturating_add(u64::from(partition)),
@@ -74,26 +123,41 @@ impl Plan {
             generation: partition.generation.saturating_add(ID_JUMP),
             replicas: vec![replica(partition.id)],
         });
-        Some(Plan {
+        Ok(Plan {
+            jump,
+            audit: AuditRecord {
+                wall_ms: occasion.wall_ms,
+                principal: "local".to_owned(),
+                method: occasion.command.to_owned(),
+                target: format!(
+                    "{}, as cluster {} with restore epoch {}",
+                    occasion.source, occasion.cluster, jump.to
+                ),
+                outcome: AuditOutcome::Ok as i32,
+                count: 1,
+                ..AuditRecord::default()
+            },
             partitions: partitions.collect(),
             // The node registers its addresses when it starts, as on any other start.
             node: Node {
                 id: FIRST_NODE.0,
-                incarnation: incarnation.0,
+                incarnation: occasion.incarnation.0,
                 state: NodeState::Active as i32,
-                version: old.version,
+                version,
                 ..Node::default()
             },
             namespaces: map.namespaces,
             sites: map.sites,
             guard_policies: map.guard_policies,
             cluster: Cluster {
-                id: id.0,
-                restore_epoch: old.restore_epoch.saturating_add(1),
+                id: occasion.cluster.0,
+                version,
+                ancestors,
+                restore_epoch: jump.to,
                 map_revision: old.map_revision.saturating_add(ID_JUMP),
                 next_node: FIRST_NODE.0 + 1,
                 next_replica: replica(old.partitions).id.saturating_add(1),
-                next_namespace: old.next_namespace.saturating_add(limits::NAMESPACES),
+                next_namespace,
                 last_host: old.last_host.saturating_add(ID_JUMP),
                 // Both refer to the old cluster's nodes.
                 alarms: Vec::new(),
@@ -117,11 +181,9 @@ impl Plan {
         self.partitions.iter().filter_map(held)
     }
 
-    /// Returns the records of a data partition whose data is lost. Its last revisions are unknown, so they
-    /// start after those that all earlier cluster restores and one namespace restore can have led to.
-    pub fn lost_partition(&self, mapped: &[Space]) -> Result<Vec<Change>, ViewError> {
-        let jumps = self.cluster.restore_epoch.saturating_add(1);
-        advance(&MemView::default(), mapped, REVISION_JUMP.saturating_mul(jumps))
+    /// The restore epochs of the old and the new cluster.
+    pub fn jump(&self) -> RestoreJump {
+        self.jump
     }
 
     /// Returns the changes for the meta partition, whose records are in `view`. Sessions, schedules,
@@ -132,6 +194,11 @@ impl Plan {
         // A namespace that is missing from the map was deleted after this snapshot was taken.
         let kept = |id: u32| self.namespaces.iter().any(|namespace| namespace.id == id);
         crate::apply::meta::remove_auth_entries(&mut context, |id| !kept(id))?;
+        let batch = AuditBatch {
+            append: vec![self.audit.clone()],
+            complete: Vec::new(),
+        };
+        crate::apply::meta::append_audit(&context, &batch)?;
         let overlay = &context.overlay;
         let dropped = [
             Kind::Node,
@@ -191,6 +258,19 @@ impl Plan {
     }
 }
 
+/// The new cluster's first key space id, if it fits. Agents keep instances and data under these ids.
+fn next_key_space(old: u32, jump: RestoreJump) -> Option<u32> {
+    let jump = RestoreJump {
+        from: jump.from.saturating_sub(KEY_SPACE_ORIGIN),
+        to: jump.to.saturating_sub(KEY_SPACE_ORIGIN),
+    };
+    // The margin covers a burst of creations, which the slow rate does not.
+    let next = jump
+        .advance(old.into(), KEY_SPACES_PER_SECOND)
+        .checked_add(limits::NAMESPACES.into())?;
+    u32::try_from(next).ok()
+}
+
 /// Creates a context with the restore count incremented, which fences the existing sessions.
 fn restore_context(view: &dyn View) -> Result<Context<'_>, ViewError> {
     let mut context = Context::new(view)?;
@@ -211,18 +291,16 @@ fn family(view: &dyn View, space: Space, kind: Kind) -> Result<Vec<(Bytes, Bytes
 
 /// Returns the changes for a data partition. `mapped` lists the key spaces that the map assigns to it. Those
 /// without records are included, because they may have been written and watched after the snapshot.
-pub fn keys(view: &dyn View, mapped: &[Space]) -> Result<Vec<Change>, ViewError> {
-    advance(view, mapped, REVISION_JUMP)
-}
-
-fn advance(view: &dyn View, mapped: &[Space], jump: u64) -> Result<Vec<Change>, ViewError> {
+/// The view of a partition whose data is lost is empty.
+pub fn keys(view: &dyn View, mapped: &[Space], jump: RestoreJump) -> Result<Vec<Change>, ViewError> {
     let mut context = restore_context(view)?;
     let mut spaces: BTreeSet<Space> = state::namespaces_in(view)?.into_iter().collect();
     spaces.extend(mapped);
     for space in spaces.into_iter().filter(Space::is_key_space) {
         let mut metadata = context.metadata(space)?.clone();
-        metadata.revision = metadata.revision.saturating_add_unsigned(jump);
-        metadata.lease_id_counter = metadata.lease_id_counter.saturating_add(jump);
+        let revision = jump.advance(metadata.revision.unsigned_abs(), RestoreJump::FAST);
+        metadata.revision = i64::try_from(revision).unwrap_or(i64::MAX);
+        metadata.lease_id_counter = jump.advance(metadata.lease_id_counter, RestoreJump::FAST);
         metadata.compact(metadata.revision);
         context.set_metadata(space, metadata);
         for (key, _) in family(view, space, Kind::EntityMember)? {
@@ -235,4 +313,4 @@ fn advance(view: &dyn View, mapped: &[Space], jump: u64) -> Result<Vec<Change>, 
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

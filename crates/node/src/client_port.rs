@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use env::{Incoming, NetListener, Signal};
 use futures::StreamExt;
-use futures::future::OptionFuture;
+use futures::future::{Either, OptionFuture};
 use hyper::rt::Executor as _;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
@@ -56,6 +56,11 @@ const CONNECTION_WINDOW: u32 = 4 * 1024 * 1024;
 
 /// Time for which connections are still accepted after shutdown begins, to empty the kernel's accept queue.
 const ACCEPT_GRACE_PERIOD: Duration = Duration::from_millis(10);
+
+/// Time between GOAWAY and the end of a connection's streams, so that clients open the next ones on another connection.
+const GOAWAY_DELAY: Duration = Duration::from_millis(250);
+/// The methods with which a client obtains a certificate.
+const ENROLMENT_PATH: &str = "/holdfast.v1.Certificates/";
 
 /// Serves connections until `shutdown` is cancelled, then waits for in-flight requests. Dropping the future
 /// closes the remaining connections.
@@ -131,11 +136,16 @@ async fn serve_connection<S>(
         mut connection,
         client,
         is_http2,
+        is_enrolling,
     } = accepted;
+    let closing = client.closing.clone();
     let handler = service_fn(move |mut request: Request<_>| {
+        if is_enrolling && !request.uri().path().starts_with(ENROLMENT_PATH) {
+            return Either::Left(std::future::ready(Ok(certificate_required())));
+        }
         request.extensions_mut().insert(client.clone());
         // The services are always ready, so `poll_ready` is skipped.
-        service.clone().call(request.map(Body::new))
+        Either::Right(service.clone().call(request.map(Body::new)))
     });
     let mut stale = connection.take_stale();
     let stream = CoalescingStream::new(connection);
@@ -156,6 +166,7 @@ async fn serve_connection<S>(
                 http2::Connection::graceful_shutdown,
                 &draining,
                 stale,
+                &closing,
             )
             .await;
         }
@@ -167,11 +178,21 @@ async fn serve_connection<S>(
                 http1::Connection::graceful_shutdown,
                 &draining,
                 stale,
+                &closing,
             )
             .await;
         }
         Err(_closed) => {}
     }
+}
+
+/// gRPC clients report HTTP status 401 as `UNAUTHENTICATED`.
+fn certificate_required() -> Response<Body> {
+    let mut response = Response::new(Body::new(http_body_util::Full::from(
+        "this port requires a client certificate\n",
+    )));
+    *response.status_mut() = hyper::StatusCode::UNAUTHORIZED;
+    response
 }
 
 /// Returns the first bytes, unless they take too long or the connection becomes stale first.
@@ -191,6 +212,7 @@ async fn drive<C: Future>(
     graceful_shutdown: fn(Pin<&mut C>),
     draining: &CancellationToken,
     stale: Option<Signal>,
+    closing: &CancellationToken,
 ) {
     let mut connection = pin!(connection);
     let is_stale = tokio::select! {
@@ -200,6 +222,13 @@ async fn drive<C: Future>(
         Some(()) = OptionFuture::from(stale) => true,
     };
     graceful_shutdown(connection.as_mut());
+    if timeout(GOAWAY_DELAY, stream.run(connection.as_mut()))
+        .await
+        .is_ok()
+    {
+        return;
+    }
+    closing.cancel();
     if is_stale {
         timeout(STALE_GRACE_PERIOD, stream.run(connection))
             .await

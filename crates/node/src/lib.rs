@@ -43,7 +43,7 @@ pub mod reads;
 mod registry;
 mod replica_health;
 mod replicas;
-mod report;
+pub mod report;
 pub mod request;
 pub mod require_leader;
 pub mod route;
@@ -51,7 +51,7 @@ mod router;
 pub mod rpc;
 mod start_error;
 pub mod status;
-mod tls;
+pub mod tls;
 mod transfers;
 mod window;
 

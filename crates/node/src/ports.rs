@@ -317,6 +317,16 @@ fn collect_tls(tls: &NodeTls, page: &mut MetricsPage) {
             (certificate.not_after_ms / 1000) as f64,
         );
     }
+    let name = "holdfast_tls_certificate_notice_timestamp_seconds";
+    let help = "Unix time from which a certificate's expiry needs attention: 14 days ahead, or in the last quarter of its lifetime";
+    page.describe(name, "gauge", help);
+    for (which, certificate) in tls.certificates() {
+        page.sample(
+            name,
+            &[("certificate", which)],
+            (certificate.notice_ms() / 1000) as f64,
+        );
+    }
     let help = "Number of connections that either side rejected for their certificate or for not using TLS";
     page.describe("holdfast_tls_rejections", "counter", help);
     for port in Port::ALL {

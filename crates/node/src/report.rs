@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use machine::record::state;
 use prost::Message;
-use proto::peer::{Kind, MemberReport, NodeReport, ReplicaReport, StatusAsk};
+use proto::peer::{CertificateReport, Kind, MemberReport, NodeReport, ReplicaReport, StatusAsk};
 use types::{NodeId, PartitionId};
 
 use crate::core::Core;
@@ -31,6 +31,21 @@ fn alarms(report: &NodeReport) -> Vec<Alarm> {
         .into_iter()
         .filter_map(|(raised, alarm)| raised.then_some(alarm))
         .collect()
+}
+
+/// The certificates in the reports, by expiry. Of a process that has reported to several nodes, the newest counts.
+pub fn certificates(reports: &BTreeMap<NodeId, NodeReport>) -> Vec<&CertificateReport> {
+    let mut all: Vec<_> = reports.values().flat_map(|report| &report.certificates).collect();
+    all.sort_by_key(|certificate| {
+        (
+            &certificate.name,
+            certificate.family,
+            std::cmp::Reverse(certificate.not_before_ms),
+        )
+    });
+    all.dedup_by_key(|certificate| (&certificate.name, certificate.family));
+    all.sort_by_key(|certificate| certificate.not_after_ms);
+    all
 }
 
 impl Core {

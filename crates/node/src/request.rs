@@ -110,6 +110,20 @@ pub fn session() -> Result<Option<proto::v1::Session>, ServerError> {
     Ok(Some(proto::v1::Session { client_id, seq }))
 }
 
+/// Lets a task continue the current request's work, under its id and principal but without its deadline.
+pub fn detach<F: Future>(work: F) -> impl Future<Output = F::Output> {
+    let context = RequestContext {
+        id: id(),
+        principal: CURRENT
+            .try_with(|current| current.principal.clone())
+            .unwrap_or_default(),
+        namespace: None,
+        session: None,
+        deadline: None,
+    };
+    CURRENT.scope(context, work)
+}
+
 /// The server-side deadline of the current request, if its client set a timeout.
 pub fn deadline() -> Option<Instant> {
     CURRENT.try_with(|current| current.deadline).ok().flatten()

@@ -4,7 +4,7 @@
 //! expires. It then becomes *stale*, and each user of connections ends it without losing a request:
 //!
 //! ```text
-//! client and HTTP ports   GOAWAY, then close after STALE_GRACE_PERIOD
+//! client and HTTP ports   GOAWAY, end the streams, close after STALE_GRACE_PERIOD; starts that long before an expiry
 //! outgoing peer lane      stop sending, await the responses, reconnect; also after any change of this node's files
 //! incoming peer lane      close after STALE_GRACE_PERIOD; in a rotation, the dialer has long replaced it
 //! ```
@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use env::{Env, Net};
 use holdfast_tls::tokio_rustls::rustls::pki_types::CertificateDer;
-use holdfast_tls::{Certificate, Tls};
+use holdfast_tls::{Certificate, Revocations, Tls};
 use parking_lot::Mutex;
 use proto::peer::NodeReport;
 use tokio::sync::watch;
@@ -41,8 +41,6 @@ const VERIFY_INTERVAL: Duration = Duration::from_secs(60);
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of different warnings per [`WARNING_INTERVAL`].
 const MAX_WARNINGS: usize = 64;
-/// Remaining validity at which a certificate is a problem. For a short-lived one, it is a quarter of its lifetime.
-const EXPIRY_NOTICE_MS: u64 = 14 * 86_400_000;
 /// Size of the read buffer below TLS, which would otherwise read 4 KiB per system call.
 const READ_BUFFER_BYTES: usize = 16 * 1024;
 
@@ -71,6 +69,8 @@ pub struct NodeTls {
     /// The environment, with the plaintext network.
     env: Env,
     generation: watch::Receiver<u64>,
+    /// The certificates with which no peer may connect.
+    revoked: watch::Sender<Revocations>,
     rejections: [AtomicU64; Port::ALL.len()],
     warned: Mutex<BTreeMap<String, Instant>>,
 }
@@ -94,9 +94,15 @@ impl NodeTls {
             files,
             env: env.clone(),
             generation,
+            revoked: watch::Sender::default(),
             rejections: Default::default(),
             warned: Mutex::default(),
         };
+        if let Some(files) = &tls.files {
+            let hosts = [config.advertised_client(), config.advertised_peer()]
+                .map(|address| host_of(address).to_owned());
+            files.keep_serving(hosts.into(), Some(config.tls.peer_names.clone()));
+        }
         tls.check_port(Port::Client, &config.listen.client, config.advertised_client());
         tls.check_port(Port::Peer, &config.listen.peer, config.advertised_peer());
         Ok(Arc::new(tls))
@@ -134,6 +140,57 @@ impl NodeTls {
     /// The node's certificate and CA, if any port uses TLS.
     pub fn files(&self) -> Option<&Tls> {
         self.files.as_ref()
+    }
+
+    /// The `[tls]` section.
+    pub fn config(&self) -> &TlsConfig {
+        &self.config
+    }
+
+    /// Sets the certificates with which no peer may connect, and closes the connections that have one.
+    pub fn set_revoked(&self, revoked: &Revocations) {
+        if *self.revoked.borrow() != *revoked {
+            self.revoked.send_replace(revoked.clone());
+        }
+    }
+
+    /// Fails if a peer's certificate is revoked.
+    fn check_peer(&self, certificate: &Certificate) -> io::Result<()> {
+        if self.revoked.borrow().covers(certificate) {
+            let text = format!(
+                "the certificate of controller {} has been revoked",
+                certificate.common_name
+            );
+            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+        }
+        Ok(())
+    }
+
+    /// Completes once a peer's certificate is revoked.
+    async fn until_revoked(&self, certificate: &Certificate) {
+        // This node holds the sender.
+        let _ = self
+            .revoked
+            .subscribe()
+            .wait_for(|revoked| revoked.covers(certificate))
+            .await
+            .map(drop);
+    }
+
+    /// Completes shortly before a client's certificate expires, so that it reconnects with its renewal and no request is
+    /// denied. A connection that is opened later stays until the expiry.
+    async fn until_expiring(&self, certificate: &Certificate) {
+        let left =
+            || Duration::from_millis(certificate.not_after_ms.saturating_sub(self.env.clock.wall_ms()));
+        if left() <= STALE_GRACE_PERIOD {
+            return std::future::pending().await;
+        }
+        while let Some(wait) = left()
+            .checked_sub(STALE_GRACE_PERIOD)
+            .filter(|wait| !wait.is_zero())
+        {
+            sleep(wait.min(VERIFY_INTERVAL)).await;
+        }
     }
 
     /// The URL scheme of the HTTP port.
@@ -260,11 +317,11 @@ impl NodeTls {
     }
 }
 
-fn expiry_problem(certificate: &Certificate, wall_ms: u64) -> Option<String> {
-    let lifetime_ms = certificate.not_after_ms.saturating_sub(certificate.not_before_ms);
+/// Describes a certificate that expires soon.
+pub fn expiry_problem(certificate: &Certificate, wall_ms: u64) -> Option<String> {
     let left_ms = certificate.not_after_ms.saturating_sub(wall_ms);
     let state = match left_ms.div_ceil(3_600_000) {
-        _ if left_ms > EXPIRY_NOTICE_MS.min(lifetime_ms / 4) => return None,
+        _ if wall_ms < certificate.notice_ms() => return None,
         0 => "has expired".to_owned(),
         hours @ 1..=48 => format!("expires within {hours} h"),
         hours => format!("expires within {} days", hours.div_ceil(24)),
@@ -305,7 +362,7 @@ mod tests {
             "the certificate 'CN=a' expires within 14 days; replace it"
         );
         assert_eq!(problem(24, 7), "");
-        assert!(problem(24, 6).contains("expires within 6 h"));
+        assert!(problem(24, 5).contains("expires within 5 h"));
         assert!(problem(24, 0).contains("has expired"));
     }
 

@@ -2,6 +2,7 @@
 //! assignments.
 
 mod leases;
+mod orphans;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -177,6 +178,22 @@ fn receive_report(
     report: v1::HostFacts,
 ) {
     let service = report.space;
+    let unassigned = orphans::classify(core, &report);
+    connection.set_orphan(service, unassigned.as_ref().map(|found| found.orphan.clone()));
+    let cluster_id = report.origin.as_ref().map_or(0, |origin| origin.cluster_id);
+    if let Some(unassigned) = unassigned.filter(|found| !found.is_adoptable && cluster_id != 0) {
+        if unassigned.is_lost_by_restore && !report.instances.is_empty() {
+            connection.send_release(v1::ReleaseOrphanRequest {
+                host,
+                space: service,
+                cluster_id,
+                erase: false,
+            });
+        }
+        // It uses the host's resources, but says nothing about this cluster's service with the same key space.
+        services.hosts.record_foreign_report(host, report);
+        return;
+    }
     if core.is_key_space_deleted(service) {
         connection.send_deleted(service);
         // An empty report releases the resources counted for the deleted service.
@@ -255,6 +272,11 @@ async fn describe(core: &Core, services: &ReconcilerState, hosts: &[Host]) -> Ve
             reserved_memory_bytes,
             utilization: hello.utilization,
             services: readable.collect(),
+            orphans: services
+                .hosts
+                .connection(host.id)
+                .map(|connection| connection.orphans())
+                .unwrap_or_default(),
         }
     });
     hosts.collect()
@@ -336,5 +358,29 @@ impl Agents for Service {
         let change = Change::RemoveHost(RemoveHost { host: request.host });
         let removed = self.meta.change(change, request.session).await;
         into_rpc_result(removed.map(|_| v1::HostResponse {}))
+    }
+
+    async fn release_orphan(
+        &self,
+        request: Request<v1::ReleaseOrphanRequest>,
+    ) -> RpcResult<v1::HostResponse> {
+        let request = request.into_inner();
+        let is_named = |orphan: &v1::Orphan| {
+            orphan.space == request.space
+                && orphan
+                    .origin
+                    .as_ref()
+                    .is_some_and(|origin| origin.cluster_id == request.cluster_id)
+        };
+        let connection = self.services.hosts.connection(request.host);
+        let connection = connection.filter(|connection| connection.orphans().iter().any(is_named));
+        let missing = || {
+            Status::not_found(format!(
+                "host {} reports no orphan {}",
+                request.host, request.space
+            ))
+        };
+        connection.ok_or_else(missing)?.send_release(request);
+        Ok(Response::new(v1::HostResponse {}))
     }
 }

@@ -79,6 +79,21 @@ impl Hooks for OrchestratorHooks {
         report.hosts = self.services.hosts.connected();
     }
 
+    fn problems(&self, _: &std::collections::BTreeMap<types::NodeId, NodeReport>) -> Vec<String> {
+        let hosts = &self.services.hosts;
+        let connections = hosts
+            .connected()
+            .into_iter()
+            .filter_map(|host| hosts.connection(host));
+        let orphans = connections.flat_map(|connection| connection.orphans());
+        match orphans.map(|orphan| orphan.running).sum::<u32>() {
+            0 => Vec::new(),
+            running => vec![format!(
+                "hosts run {running} instances that this cluster has not assigned; see `holdfast host orphans`"
+            )],
+        }
+    }
+
     fn draining(&self) {
         self.services.hosts.close_all();
     }

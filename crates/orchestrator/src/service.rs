@@ -196,7 +196,11 @@ impl Services for Service {
         let service = self.for_request(&request);
         let request = request.into_inner();
         let session = self.session(request.session)?;
-        into_rpc_result(apply::apply(&service, request, session).await)
+        let response = apply::apply(&service, request, session).await;
+        if let (Ok(response), Ok(call)) = (&response, auth::current()) {
+            call.describe_change(apply::describe(response));
+        }
+        into_rpc_result(response)
     }
 
     async fn get(&self, request: Request<v1::ServiceRequest>) -> RpcResult<v1::ServiceView> {

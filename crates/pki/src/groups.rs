@@ -6,11 +6,10 @@
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use rcgen::{
-    CertificateParams, DistinguishedName, DnType, Issuer, KeyPair, PublicKeyData, SignatureAlgorithm,
-    SigningKey,
+    CertificateParams, DistinguishedName, DnType, Issuer, PublicKeyData, SignatureAlgorithm, SigningKey,
 };
 
-use crate::Error;
+use crate::{Error, Key};
 
 /// The DER encoding of the object identifier 2.5.4.N, without N.
 const ATTRIBUTE_TYPE: [u8; 4] = [6, 3, 0x55, 4];
@@ -22,7 +21,7 @@ const PLACEHOLDERS: std::ops::Range<u8> = 112..128;
 const PEM_COLUMNS: usize = 64;
 
 /// A CA's key, which renames the placeholders before it signs.
-pub(crate) struct Signer(pub(crate) KeyPair);
+pub(crate) struct Signer(pub(crate) Key);
 
 impl PublicKeyData for Signer {
     fn der_bytes(&self) -> &[u8] {
@@ -63,22 +62,26 @@ pub(crate) fn subject(name: &str, groups: &[&str]) -> Result<DistinguishedName, 
     Ok(subject)
 }
 
-/// Returns the signed certificate in PEM.
+/// Returns the signed certificate in DER.
 pub(crate) fn sign(
     params: &CertificateParams,
-    key: &KeyPair,
+    key: &impl PublicKeyData,
     issuer: &Issuer<'_, Signer>,
-) -> Result<String, Error> {
-    let encoded = BASE64_STANDARD.encode(rename_placeholders(params.signed_by(key, issuer)?.der()));
+) -> Result<Vec<u8>, Error> {
+    Ok(rename_placeholders(params.signed_by(key, issuer)?.der()))
+}
+
+pub(crate) fn to_pem(der: &[u8]) -> String {
+    let encoded = BASE64_STANDARD.encode(der);
     let lines: Vec<_> = encoded
         .as_bytes()
         .chunks(PEM_COLUMNS)
         .map(String::from_utf8_lossy)
         .collect();
-    Ok(format!(
+    format!(
         "-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n",
         lines.join("\n")
-    ))
+    )
 }
 
 fn rename_placeholders(der: &[u8]) -> Vec<u8> {

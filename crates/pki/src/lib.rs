@@ -1,9 +1,11 @@
-//! A small certificate authority, for `holdfast tls`, `holdfast dev --secure` and tests.
+//! A small certificate authority, for `holdfast tls`, `holdfast dev --secure`, controllers that have the issuing key, and tests.
 //!
-//! Keys are ECDSA P-256. The common name (CN) is the holder's name and the organizations (O) are its groups. Only
+//! New keys are ECDSA P-256. Every certificate is verified before it is returned.
+//! The common name (CN) is the holder's name and the organizations (O) are its groups. Only
 //! a controller's certificate is valid both as a server's and as a client's.
 
 mod groups;
+mod key;
 #[cfg(test)]
 mod tests;
 
@@ -14,10 +16,14 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
-use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyUsagePurpose, PublicKeyData};
+use rustls::client::verify_server_cert_signed_by_trust_anchor;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use x509_parser::pem::Pem;
 
 use self::groups::Signer;
+pub use self::key::{Key, ProvenKey};
 
 /// The group of controllers, which may use the peer port.
 pub const CONTROLLERS: &str = "holdfast:controllers";
@@ -137,17 +143,35 @@ impl Issued {
     }
 }
 
+/// Who a certificate is for.
+#[derive(Clone, Copy, Debug)]
+pub struct Subject<'a> {
+    /// What it is for.
+    pub kind: Kind,
+    /// The common name.
+    pub name: &'a str,
+    /// The DNS names and IP addresses of a controller or a server. They default to `name`. Clients have none.
+    pub hosts: &'a [&'a str],
+    /// The groups, besides that of its kind.
+    pub groups: &'a [&'a str],
+}
+
 /// A CA with its private key.
 pub struct Authority {
     files: Issued,
     issuer: Issuer<'static, Signer>,
-    not_after_ms: u64,
+    der: CertificateDer<'static>,
+    /// The intermediate CAs from this one upwards, in PEM. Empty for a root.
+    chain: String,
+    subject: String,
+    validity: Validity,
 }
 
 impl Authority {
     /// Creates a self-signed CA. Its subject is unique, so that it can share a bundle with its predecessor.
     pub fn generate(validity: Validity) -> Result<Authority, Error> {
-        let key = generate_key()?;
+        let key_pem = Key::generate_pem()?;
+        let key = Key::from_pem(&key_pem)?;
         let mut params = CertificateParams::default();
         let id: String = params.key_identifier(&key)[..4]
             .iter()
@@ -159,46 +183,76 @@ impl Authority {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         validity.apply(&mut params);
-        let files = Issued {
-            cert: params.self_signed(&key)?.pem(),
-            key: key.serialize_pem(),
-        };
-        Ok(Authority {
-            files,
-            issuer: Issuer::new(params, Signer(key)),
-            not_after_ms: validity.not_after_ms,
-        })
+        Authority::from_pem(params.self_signed(&key)?.pem(), key_pem)
     }
 
     /// Reads `DIR/ca.key`, and its certificate from `DIR/ca.crt`, which may be a bundle.
     pub fn load(dir: &Path) -> Result<Authority, Error> {
         let (cert_path, key_path) = paths(dir, CA_NAME)?;
-        let read = |path: &Path| fs::read_to_string(path).map_err(file_error("read", path));
-        let files = Issued {
-            cert: read(&cert_path)?,
-            key: read(&key_path)?,
+        let bundle = fs::read_to_string(&cert_path).map_err(file_error("read", &cert_path))?;
+        Authority::load_key(&key_path, bundle)
+    }
+
+    /// Reads a key, whose certificate must be in `bundle`.
+    pub fn load_key(path: &Path, bundle: String) -> Result<Authority, Error> {
+        let key = fs::read_to_string(path).map_err(file_error("read", path))?;
+        Authority::from_pem(bundle, key)
+            .map_err(|error| Error::Invalid(format!("cannot use {}: {error}", path.display())))
+    }
+
+    fn from_pem(bundle: String, key_pem: String) -> Result<Authority, Error> {
+        let key = Key::from_pem(&key_pem)?;
+        let pems: Vec<Pem> = Pem::iter_from_buffer(bundle.as_bytes())
+            .map_while(Result::ok)
+            .collect();
+        let parsed = pems
+            .iter()
+            .filter_map(|pem| Some((&pem.contents, pem.parse_x509().ok()?)));
+        let authorities: Vec<_> = parsed.filter(|(_, parsed)| parsed.is_ca()).collect();
+        // A renewed CA keeps its key, so the bundle may hold it twice.
+        let own = authorities
+            .iter()
+            .filter(|(_, parsed)| *parsed.public_key().subject_public_key.data == *key.der_bytes());
+        let Some(own) = own.max_by_key(|(_, parsed)| parsed.validity().not_after.timestamp()) else {
+            return Err(Error::Invalid(
+                "it is not the key of a CA in the CA file; a CA needs the basic constraint CA:TRUE"
+                    .to_owned(),
+            ));
         };
-        let unusable = |cause: &str| Error::Invalid(format!("cannot use {}: {cause}", key_path.display()));
-        let key = KeyPair::from_pem(&files.key);
-        let key =
-            key.map_err(|_| unusable("it holds no unencrypted PKCS#8 key; convert it with `openssl pkey`"))?;
-        let mut bundle = Pem::iter_from_buffer(files.cert.as_bytes()).map_while(Result::ok);
-        let found = bundle.find_map(|pem| {
-            let parsed = pem.parse_x509().ok()?;
-            let is_own =
-                parsed.is_ca() && *parsed.public_key().subject_public_key.data == *key.public_key_raw();
-            is_own.then(|| (pem.contents.clone(), parsed.validity().not_after.timestamp()))
+        if own
+            .1
+            .key_usage()
+            .ok()
+            .flatten()
+            .is_some_and(|usage| !usage.value.key_cert_sign())
+        {
+            return Err(Error::Invalid(
+                "its CA lacks the key usage keyCertSign".to_owned(),
+            ));
+        }
+        let upwards = std::iter::successors(Some(own), |(_, below)| {
+            authorities
+                .iter()
+                .find(|(_, above)| above.subject() == below.issuer())
         });
-        let Some((der, not_after)) = found else {
-            return Err(unusable(&format!(
-                "it is not the key of a CA in {}",
-                cert_path.display()
-            )));
-        };
+        let intermediates = upwards
+            .take(authorities.len())
+            .take_while(|(_, parsed)| parsed.subject() != parsed.issuer());
+        let millis = |time: x509_parser::time::ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0) * 1000;
+        let der = CertificateDer::from(own.0.clone());
         Ok(Authority {
-            issuer: Issuer::from_ca_cert_der(&der.into(), Signer(key))?,
-            not_after_ms: u64::try_from(not_after).unwrap_or(0) * 1000,
-            files,
+            issuer: Issuer::from_ca_cert_der(&der, Signer(key))?,
+            der,
+            chain: intermediates.map(|(der, _)| groups::to_pem(der)).collect(),
+            subject: own.1.subject().to_string(),
+            validity: Validity {
+                not_before_ms: millis(own.1.validity().not_before),
+                not_after_ms: millis(own.1.validity().not_after),
+            },
+            files: Issued {
+                cert: bundle,
+                key: key_pem,
+            },
         })
     }
 
@@ -207,13 +261,22 @@ impl Authority {
         &self.files.cert
     }
 
+    /// The CA's distinguished name.
+    pub fn subject(&self) -> &str {
+        &self.subject
+    }
+
+    /// The CA's period of validity.
+    pub fn validity(&self) -> Validity {
+        self.validity
+    }
+
     /// Creates `DIR/ca.crt` and `DIR/ca.key`, as [`Issued::write`] does.
     pub fn write(&self, dir: &Path) -> Result<(PathBuf, PathBuf), Error> {
         self.files.write(dir, CA_NAME)
     }
 
-    /// Issues a certificate, which expires with the CA at the latest. `hosts` are the DNS names and IP addresses
-    /// of a controller or a server, and default to `name`. Clients have none.
+    /// Issues a certificate with a new key. It expires with the CA at the latest. See [`Subject`].
     pub fn issue(
         &self,
         kind: Kind,
@@ -222,6 +285,98 @@ impl Authority {
         groups: &[&str],
         validity: Validity,
     ) -> Result<Issued, Error> {
+        let key = Key::generate_pem()?;
+        let subject = Subject {
+            kind,
+            name,
+            hosts,
+            groups,
+        };
+        let cert = self.sign(subject, &Key::from_pem(&key)?, None, validity)?;
+        Ok(Issued { cert, key })
+    }
+
+    /// Issues a certificate for an existing key, and returns it in PEM.
+    pub fn certify(
+        &self,
+        subject: Subject<'_>,
+        key: &ProvenKey,
+        serial: Vec<u8>,
+        validity: Validity,
+    ) -> Result<String, Error> {
+        self.sign(subject, &key.0, Some(serial), validity)
+    }
+
+    fn sign(
+        &self,
+        subject: Subject<'_>,
+        key: &impl PublicKeyData,
+        serial: Option<Vec<u8>>,
+        validity: Validity,
+    ) -> Result<String, Error> {
+        if self.validity.not_after_ms <= validity.not_before_ms {
+            return Err(Error::Invalid("the CA has expired; create a new one".to_owned()));
+        }
+        let validity = Validity {
+            not_after_ms: validity.not_after_ms.min(self.validity.not_after_ms),
+            ..validity
+        };
+        let mut params = subject.params()?;
+        params.serial_number = serial.map(Into::into);
+        validity.apply(&mut params);
+        let der = CertificateDer::from(groups::sign(&params, key, &self.issuer)?);
+        self.verify(&der, subject.kind, validity.not_after_ms).map_err(|error| {
+            Error::Invalid(format!(
+                "the CA '{}' cannot issue this certificate, which would be rejected with: {error}; check the CA's name \
+                 constraints, or issue it with the CA's own tool",
+                self.subject
+            ))
+        })?;
+        Ok(groups::to_pem(&der) + &self.chain)
+    }
+
+    /// Verifies a certificate as a handshake at that time would.
+    fn verify(
+        &self,
+        der: &CertificateDer<'_>,
+        kind: Kind,
+        wall_ms: u64,
+    ) -> Result<(), Box<dyn std::error::Error>> {
+        let time = UnixTime::since_unix_epoch(Duration::from_millis(wall_ms));
+        let provider = key::provider();
+        let mut roots = rustls::RootCertStore::empty();
+        roots.add(self.der.clone())?;
+        if kind == Kind::Server {
+            let algorithms = provider.signature_verification_algorithms.all;
+            verify_server_cert_signed_by_trust_anchor(
+                &ParsedCertificate::try_from(der)?,
+                &roots,
+                &[],
+                time,
+                algorithms,
+            )?;
+        } else {
+            let verifier =
+                WebPkiClientVerifier::builder_with_provider(roots.into(), provider.into()).build()?;
+            verifier.verify_client_cert(der, &[], time)?;
+        }
+        Ok(())
+    }
+}
+
+impl Subject<'_> {
+    /// Checks that a certificate can be issued for it.
+    pub fn check(self) -> Result<(), Error> {
+        self.params().map(drop)
+    }
+
+    fn params(self) -> Result<CertificateParams, Error> {
+        let Subject {
+            kind,
+            name,
+            hosts,
+            groups,
+        } = self;
         let (usages, own_group) = match kind {
             Kind::Controller => (vec![ServerAuth, ClientAuth], Some(CONTROLLERS)),
             Kind::Agent => (vec![ClientAuth], Some(AGENTS)),
@@ -240,27 +395,15 @@ impl Authority {
                 "only a controller can be in the group {CONTROLLERS}"
             )));
         }
-        if self.not_after_ms <= validity.not_before_ms {
-            return Err(Error::Invalid("the CA has expired; create a new one".to_owned()));
-        }
-        let groups: Vec<&str> = own_group.into_iter().chain(groups.iter().copied()).collect();
-        let key = generate_key()?;
+        let others = groups.iter().copied().filter(|group| Some(*group) != own_group);
+        let groups: Vec<&str> = own_group.into_iter().chain(others).collect();
         let mut params = CertificateParams::new(hosts)?;
         params.distinguished_name = groups::subject(name, &groups)?;
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = usages;
         params.use_authority_key_identifier_extension = true;
-        let not_after_ms = validity.not_after_ms.min(self.not_after_ms);
-        Validity {
-            not_after_ms,
-            ..validity
-        }
-        .apply(&mut params);
-        Ok(Issued {
-            cert: groups::sign(&params, &key, &self.issuer)?,
-            key: key.serialize_pem(),
-        })
+        Ok(params)
     }
 }
 
@@ -282,14 +425,16 @@ fn check_host(host: &str) -> Result<String, Error> {
     }
 }
 
-fn paths(dir: &Path, name: &str) -> Result<(PathBuf, PathBuf), Error> {
+/// `DIR/NAME.crt` and `DIR/NAME.key`.
+pub fn paths(dir: &Path, name: &str) -> Result<(PathBuf, PathBuf), Error> {
     if name.is_empty() || name.contains('/') {
         return Err(Error::Invalid(format!("{name:?} cannot be the name of a file")));
     }
     Ok((dir.join(format!("{name}.crt")), dir.join(format!("{name}.key"))))
 }
 
-fn write_atomically(path: &Path, text: &str, mode: u32) -> Result<(), Error> {
+/// Replaces a file atomically.
+pub fn write_atomically(path: &Path, text: &str, mode: u32) -> Result<(), Error> {
     let temporary = path.with_added_extension(format!("{}.tmp", std::process::id()));
     let write = || {
         let mut file = OpenOptions::new()
@@ -308,9 +453,4 @@ fn write_atomically(path: &Path, text: &str, mode: u32) -> Result<(), Error> {
 fn file_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Error + use<> {
     let path = path.to_owned();
     move |source| Error::File { action, path, source }
-}
-
-/// rcgen's default is P-384, whose handshakes cost many times as much CPU.
-fn generate_key() -> Result<KeyPair, rcgen::Error> {
-    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }

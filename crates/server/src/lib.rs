@@ -40,7 +40,7 @@ fn register(
     cluster::register_diagnostics(registry, config.to_redacted_toml());
     housekeeping::register(registry);
     entities::register(registry);
-    console::register(registry, &config.console, authorizer.store());
+    console::register(registry, &config.console, &authorizer);
     let services = orchestrator::register(registry, &hub, &authorizer);
     register_backup(registry, config, authorizer.store(), repository, &services)
 }

@@ -22,6 +22,7 @@
 //! `NUMBER` is 16 hexadecimal digits, so keys sort numerically.
 
 use std::collections::BTreeMap;
+use types::epoch::RestoreJump;
 
 use bytes::Bytes;
 
@@ -230,16 +231,22 @@ pub struct IdAllocators {
 impl IdAllocators {
     /// After a restore, jumps past any id that can have been allocated since the snapshot. Version and event
     /// numbers do not jump, because nothing outside the cluster refers to them.
-    pub fn jump(&mut self) {
-        const ID_JUMP: u64 = 1_000_000;
+    pub fn jump(&mut self, jump: RestoreJump) {
+        // Older builds counted restores, and their entries must apply as they did.
+        const COUNTED_EPOCHS: u64 = 1_000_000;
+        const COUNTED_JUMP: u64 = 1_000_000;
         let outside = [
-            &mut self.instance,
-            &mut self.operation,
-            &mut self.epoch,
-            &mut self.job,
+            (&mut self.instance, RestoreJump::SLOW),
+            (&mut self.operation, RestoreJump::SLOW),
+            (&mut self.epoch, RestoreJump::FAST),
+            (&mut self.job, RestoreJump::FAST),
         ];
-        for last in outside {
-            *last = last.saturating_add(ID_JUMP);
+        for (last, per_second) in outside {
+            *last = if jump.to < COUNTED_EPOCHS {
+                last.saturating_add(COUNTED_JUMP)
+            } else {
+                jump.advance(*last, per_second)
+            };
         }
     }
 }

@@ -140,6 +140,21 @@ impl Repository {
         Ok(set)
     }
 
+    /// The highest epoch that a restore from this repository has recorded, or 0.
+    pub async fn last_restore_epoch(&self) -> Result<u64, Error> {
+        let listed = self.list(&names::RESTORES.into()).await?;
+        let epochs = listed.iter().filter_map(|entry| names::parse_id(&entry.path));
+        Ok(epochs.max().unwrap_or(0))
+    }
+
+    /// Records the epoch of a restore. It is tried once, so that a repository that refuses writes delays nothing.
+    pub async fn record_restore_epoch(&self, epoch: u64) -> Result<(), Error> {
+        let path = format!("{}/{epoch}", names::RESTORES).into();
+        let once = self.with_retry_budget(0);
+        once.put("record restore", &path, Bytes::from_static(b"holdfast"))
+            .await
+    }
+
     /// Lists the pinned sets.
     pub async fn pins(&self) -> Result<Vec<SetId>, Error> {
         let listed = self.list(&self.names.pins()).await?;

@@ -11,6 +11,7 @@
 //! CLUSTER/condemned/OWNER-ATTEMPT              what a sweep is about to delete
 //! CLUSTER/clock                                written to read the repository's time
 //! backups/                                     the data of services; see `backup`
+//! restores/EPOCH                               the epoch of a cluster that was restored from the repository
 //! ```
 //!
 //! Invariant: the name of a deleted object is never reused, so a delayed delete request is harmless. That is
@@ -26,6 +27,8 @@ use crate::hash::Hash;
 
 /// Name of the marker object that identifies a repository and its format.
 pub const FORMAT: &str = "holdfast-repository";
+/// The prefix under which restores record their epochs.
+pub const RESTORES: &str = "restores";
 /// Start of the names of the objects that health probes write and delete.
 pub const PROBE_PREFIX: &str = "holdfast-probe-";
 

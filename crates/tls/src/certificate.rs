@@ -9,6 +9,10 @@ use crate::{Error, files};
 
 /// The organization (O) in the certificates of controllers.
 pub const CONTROLLERS: &str = "holdfast:controllers";
+/// How long before its creation Holdfast makes a certificate valid.
+const BACKDATING_MS: u64 = 5 * 60 * 1000;
+/// Remaining validity at which any certificate needs attention.
+const NOTICE_MS: u64 = 14 * 86_400_000;
 
 /// A parsed certificate. Parsing does not verify it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -63,6 +67,26 @@ impl Certificate {
     /// Reads all certificates of a PEM file. There is at least one.
     pub fn read_all(path: &Path) -> Result<Vec<Certificate>, Error> {
         Ok(files::certificates(path, &files::read(path)?)?.1)
+    }
+
+    /// The time from its creation to its expiry, in milliseconds.
+    pub fn lifetime_ms(&self) -> u64 {
+        let validity_ms = self.not_after_ms.saturating_sub(self.not_before_ms);
+        if validity_ms > BACKDATING_MS {
+            validity_ms - BACKDATING_MS
+        } else {
+            validity_ms
+        }
+    }
+
+    /// When it is due for renewal, after two thirds of its lifetime, in milliseconds since the Unix epoch.
+    pub fn renewal_ms(&self) -> u64 {
+        self.not_after_ms - self.lifetime_ms() / 3
+    }
+
+    /// From when its expiry needs attention: two weeks ahead, or in the last quarter of a shorter lifetime.
+    pub fn notice_ms(&self) -> u64 {
+        self.not_after_ms - NOTICE_MS.min(self.lifetime_ms() / 4)
     }
 
     /// Whether it belongs to a controller: it has the organization [`CONTROLLERS`], or a common name in `names`.

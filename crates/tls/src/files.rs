@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustls::RootCertStore;
-use rustls::client::WebPkiServerVerifier;
+use rustls::client::{WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::server::WebPkiClientVerifier;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
 use tokio::time::Instant;
 
@@ -27,6 +27,20 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// The bytes of the CA bundle, the certificate and the key. Those of an unset path are empty.
 type Contents = [Vec<u8>; 3];
 
+/// Something that working files can do. Not all do everything: a client's CA bundle need not trust its own certificate.
+pub(crate) enum Check {
+    /// The bundle trusts the certificate as a client's.
+    Client,
+    /// The bundle trusts the certificate as a server's.
+    Server,
+    /// The certificate is within its period of validity.
+    Current,
+    /// The certificate is valid for this host.
+    Host(String),
+    /// The certificate is a controller's, given these common names of controllers.
+    Controller(Vec<String>),
+}
+
 /// The last good version of the files.
 pub(crate) struct Reloader {
     pub(crate) files: TlsFiles,
@@ -35,19 +49,39 @@ pub(crate) struct Reloader {
     pub(crate) error: Option<Error>,
     contents: Contents,
     checked: Instant,
+    /// Each check, and whether any version of the files has passed it.
+    checks: Vec<(Check, bool)>,
 }
 
 impl Reloader {
     pub(crate) fn new(files: TlsFiles) -> Result<Reloader, Error> {
         let contents = read_all(&files)?;
-        Ok(Reloader {
+        let mut reloader = Reloader {
             loaded: Arc::new(Loaded::parse(&files, &contents)?),
             files,
             generation: 0,
             error: None,
             contents,
             checked: Instant::now(),
-        })
+            checks: Vec::new(),
+        };
+        reloader.add_checks([Check::Current, Check::Client, Check::Server]);
+        Ok(reloader)
+    }
+
+    pub(crate) fn add_checks(&mut self, checks: impl IntoIterator<Item = Check>) {
+        self.checks.extend(checks.into_iter().map(|check| (check, false)));
+        self.record_passes();
+    }
+
+    fn record_passes(&mut self) {
+        for (check, has_passed) in &mut self.checks {
+            *has_passed |= self.loaded.check(check).is_ok();
+        }
+    }
+
+    pub(crate) fn authorities_pem(&self) -> String {
+        certificates_only(&String::from_utf8_lossy(&self.contents[0]))
     }
 
     /// Loads the files if they have changed, unless they were checked recently.
@@ -70,7 +104,15 @@ impl Reloader {
     fn replace_if_changed(&mut self) -> Result<(), Error> {
         let contents = read_all(&self.files)?;
         if contents != self.contents {
-            self.loaded = Arc::new(Loaded::parse(&self.files, &contents)?);
+            let loaded = Loaded::parse(&self.files, &contents)?;
+            if let Some(path) = &self.files.cert {
+                let mut required = self.checks.iter().filter(|(_, has_passed)| *has_passed);
+                required
+                    .try_for_each(|(check, _)| loaded.check(check))
+                    .map_err(|cause| unusable(path, cause))?;
+            }
+            self.loaded = Arc::new(loaded);
+            self.record_passes();
             self.contents = contents;
             self.generation += 1;
             let serial = self.loaded.certificate.as_ref().map(|own| own.serial.as_str());
@@ -126,6 +168,48 @@ impl Loaded {
             identity,
             certificate: chain.first().cloned(),
             issuer: issuers.min_by_key(|issuer| issuer.not_after_ms).cloned(),
+        })
+    }
+
+    /// Returns why the files fail a check.
+    fn check(&self, check: &Check) -> Result<(), String> {
+        let (Some(identity), Some(certificate)) = (&self.identity, &self.certificate) else {
+            return Err("there is no certificate".to_owned());
+        };
+        let (leaf, intermediates) = crate::split(&identity.cert).map_err(|error| error.to_string())?;
+        let parsed = || ParsedCertificate::try_from(leaf);
+        let now = UnixTime::now();
+        let require = |holds: bool, cause: &str| holds.then_some(()).ok_or_else(|| cause.to_owned());
+        let verified = match check {
+            Check::Current => {
+                let validity = certificate.not_before_ms..=certificate.not_after_ms;
+                return require(
+                    validity.contains(&(now.as_secs() * 1000)),
+                    "it has expired, or is not valid yet",
+                );
+            }
+            Check::Controller(names) => {
+                return require(certificate.is_controller(names), "it is not a controller's");
+            }
+            Check::Client => {
+                let verifier = self.client_verifier().map_err(|error| error.to_string())?;
+                verifier.verify_client_cert(leaf, intermediates, now).map(drop)
+            }
+            Check::Server => {
+                let roots = self.roots.as_ref().ok_or("there is no CA")?;
+                let algorithms = provider().signature_verification_algorithms.all;
+                parsed().and_then(|leaf| {
+                    verify_server_cert_signed_by_trust_anchor(&leaf, roots, intermediates, now, algorithms)
+                })
+            }
+            Check::Host(host) => {
+                let name = crate::server_name(host).map_err(|error| error.to_string())?;
+                parsed().and_then(|leaf| verify_server_name(&leaf, &name))
+            }
+        };
+        verified.map_err(|error| match error {
+            rustls::Error::InvalidCertificate(error) => format!("it {}", describe_certificate_error(&error)),
+            other => other.to_string(),
         })
     }
 
@@ -214,6 +298,15 @@ pub(crate) fn certificates(
     let parsed: Option<Vec<_>> = encoded.iter().map(|der| Certificate::parse(der)).collect();
     let parsed = parsed.ok_or_else(|| unusable(path, "it holds a malformed certificate"))?;
     Ok((encoded, parsed))
+}
+
+/// The certificates in a PEM text, without the keys or comments that it may also hold.
+pub fn certificates_only(pem: &str) -> String {
+    let blocks = pem.split("-----BEGIN CERTIFICATE-----").skip(1);
+    let bodies = blocks.filter_map(|block| Some(block.split_once("-----END CERTIFICATE-----")?.0));
+    bodies
+        .map(|body| format!("-----BEGIN CERTIFICATE-----{body}-----END CERTIFICATE-----\n"))
+        .collect()
 }
 
 fn read_all(files: &TlsFiles) -> Result<Contents, Error> {

@@ -1,12 +1,13 @@
 //! TLS for Holdfast's clients and servers, on rustls, with certificates that reload without a restart.
 //!
 //! A [`Tls`] reads its files again when it is used, at most once a second. A replacement that is broken or half
-//! written leaves the last good set in use. Sessions are never resumed, so every connection is verified against
+//! written, or that fails a check which the set in use has passed, leaves that set in use. Sessions are never resumed, so every connection is verified against
 //! the current CA bundle and the current time.
 
 mod certificate;
 mod files;
 mod rejection;
+mod revocation;
 #[cfg(test)]
 mod tests;
 mod verifier;
@@ -29,9 +30,11 @@ pub use tokio_rustls;
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
 pub use self::certificate::{CONTROLLERS, Certificate};
-use self::files::{Loaded, Reloader};
+pub use self::files::certificates_only;
+use self::files::{Check, Loaded, Reloader};
 use self::rejection::{explain, linger};
 pub use self::rejection::{refuse_plaintext, rejection};
+pub use self::revocation::{Revocations, serial_number};
 use self::verifier::ClientVerifier;
 
 /// The ALPN name of HTTP/2.
@@ -66,6 +69,14 @@ pub enum ClientAuth {
     Required,
 }
 
+/// Who connects to a port.
+enum Clients<'a> {
+    Programs,
+    Browsers,
+    /// With the common names that count as controllers.
+    Controllers(&'a [String]),
+}
+
 /// A CA bundle and an identity that follow their files. Clones share them.
 #[derive(Clone)]
 pub struct Tls(Arc<Mutex<Reloader>>);
@@ -84,6 +95,21 @@ impl Tls {
 
     fn current(&self) -> Arc<Loaded> {
         self.0.lock().refresh().loaded.clone()
+    }
+
+    /// Makes reloads also check that the certificate stays valid for these hosts, and with `controller_names` that it stays
+    /// a controller's. See [`Certificate::is_controller`].
+    pub fn keep_serving(&self, hosts: Vec<String>, controller_names: Option<Vec<String>>) {
+        let checks = hosts
+            .into_iter()
+            .map(Check::Host)
+            .chain(controller_names.map(Check::Controller));
+        self.0.lock().add_checks(checks);
+    }
+
+    /// Loads changed files now, instead of within a second.
+    pub fn reload(&self) {
+        self.0.lock().reload();
     }
 
     /// A number that increases whenever changed files have been loaded.
@@ -162,7 +188,19 @@ impl Tls {
         client_auth: ClientAuth,
         alpn: &[&[u8]],
     ) -> io::Result<server::TlsStream<S>> {
-        self.accept_with(stream, client_auth, None, alpn).await
+        self.accept_with(stream, client_auth, Clients::Programs, alpn)
+            .await
+    }
+
+    /// Like [`Tls::accept`] with [`ClientAuth::Optional`], but names the trusted CAs. A browser then offers only a
+    /// certificate from one of them, and does not prompt if it has none.
+    pub async fn accept_browser<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        stream: S,
+        alpn: &[&[u8]],
+    ) -> io::Result<server::TlsStream<S>> {
+        self.accept_with(stream, ClientAuth::Optional, Clients::Browsers, alpn)
+            .await
     }
 
     /// Like [`Tls::accept`] for HTTP/2, but the client must be a controller. See [`Certificate::is_controller`].
@@ -171,16 +209,20 @@ impl Tls {
         stream: S,
         names: &[String],
     ) -> io::Result<server::TlsStream<S>> {
-        let names = Some(names.to_vec());
-        self.accept_with(stream, ClientAuth::Required, names, &[HTTP2])
-            .await
+        self.accept_with(
+            stream,
+            ClientAuth::Required,
+            Clients::Controllers(names),
+            &[HTTP2],
+        )
+        .await
     }
 
     async fn accept_with<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         stream: S,
         client_auth: ClientAuth,
-        controllers: Option<Vec<String>>,
+        clients: Clients<'_>,
         alpn: &[&[u8]],
     ) -> io::Result<server::TlsStream<S>> {
         let loaded = self.current();
@@ -193,7 +235,11 @@ impl Tls {
                 builder.with_client_cert_verifier(Arc::new(ClientVerifier {
                     chains: loaded.client_verifier()?,
                     is_mandatory: client_auth == ClientAuth::Required,
-                    controllers,
+                    names_authorities: matches!(clients, Clients::Browsers),
+                    controllers: match clients {
+                        Clients::Controllers(names) => Some(names.to_vec()),
+                        Clients::Programs | Clients::Browsers => None,
+                    },
                 }))
             }
         };
@@ -220,6 +266,27 @@ impl Tls {
         verified
             .map(drop)
             .map_err(|error| explain(io::Error::other(error), "client"))
+    }
+
+    /// Verifies a client's chain in PEM as it would have been verified at a time, in milliseconds since the Unix epoch, or at
+    /// its expiry if that is earlier. Returns the client's certificate.
+    pub fn verify_client_pem(&self, pem: &str, wall_ms: u64) -> io::Result<Certificate> {
+        let (chain, mut parsed) =
+            files::certificates("the certificate".as_ref(), pem.as_bytes()).map_err(io::Error::other)?;
+        let (leaf, intermediates) = split(&chain)?;
+        let certificate = parsed.swap_remove(0);
+        let time = UnixTime::since_unix_epoch(Duration::from_millis(wall_ms.min(certificate.not_after_ms)));
+        let verified = self
+            .current()
+            .client_verifier()?
+            .verify_client_cert(leaf, intermediates, time);
+        verified.map_err(|error| explain(io::Error::other(error), "client"))?;
+        Ok(certificate)
+    }
+
+    /// The CA bundle in use, in PEM.
+    pub fn authorities_pem(&self) -> String {
+        self.0.lock().refresh().authorities_pem()
     }
 
     /// Verifies a server's chain against the current CA bundle and time, as a handshake would.

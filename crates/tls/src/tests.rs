@@ -228,3 +228,63 @@ async fn clients_are_never_verified_against_the_systems_roots() {
         .unwrap_err();
     assert!(error.to_string().contains("needs a CA certificate"), "{error}");
 }
+
+#[test]
+fn replacement_that_would_not_work_is_not_loaded() {
+    let site = Site::new();
+    let tls = Tls::load(site.files(Kind::Controller, "node", year())).unwrap();
+    tls.keep_serving(vec!["a.test".to_owned()], Some(Vec::new()));
+    let first = tls.certificate();
+    let expired = Validity {
+        not_after_ms: year().not_before_ms + 1000,
+        ..year()
+    };
+    let foreign = Site::new();
+    for (authority, kind, host, validity, cause) in [
+        (
+            &foreign.authority,
+            Kind::Controller,
+            "a.test",
+            year(),
+            "not signed by a trusted CA",
+        ),
+        (
+            &site.authority,
+            Kind::Controller,
+            "b.test",
+            year(),
+            "not valid for a.test",
+        ),
+        (
+            &site.authority,
+            Kind::Controller,
+            "a.test",
+            expired,
+            "has expired",
+        ),
+        (
+            &site.authority,
+            Kind::Server,
+            "a.test",
+            year(),
+            "extended key usage",
+        ),
+    ] {
+        let issued = authority.issue(kind, "node", &[host], &[], validity).unwrap();
+        issued.replace(site.dir.path(), "node").unwrap();
+        tls.reload();
+        let error = tls.reload_error().unwrap().to_string();
+        assert!(error.contains(cause), "{error}");
+        assert_eq!(tls.certificate(), first);
+    }
+    site.files(Kind::Controller, "node", year());
+    tls.reload();
+    assert_eq!((tls.reload_error(), tls.generation()), (None, 1));
+    fs::write(site.ca(), foreign.authority.cert()).unwrap();
+    tls.reload();
+    assert_eq!(
+        tls.generation(),
+        1,
+        "a bundle that does not trust the certificate"
+    );
+}

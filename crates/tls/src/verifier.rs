@@ -13,6 +13,8 @@ use crate::Certificate;
 pub(crate) struct ClientVerifier {
     pub(crate) chains: Arc<dyn ClientCertVerifier>,
     pub(crate) is_mandatory: bool,
+    /// Whether clients are told which CAs are trusted.
+    pub(crate) names_authorities: bool,
     /// If set, only controllers are accepted, and these common names count as controllers.
     pub(crate) controllers: Option<Vec<String>>,
 }
@@ -29,10 +31,14 @@ impl ClientCertVerifier for ClientVerifier {
         self.is_mandatory
     }
 
-    /// Names no CA. Given a list, Go clients withhold a certificate from another CA, and would be treated as
+    /// Usually names no CA. Given a list, Go clients withhold a certificate from another CA, and would be treated as
     /// anonymous instead of learning why.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        &[]
+        if self.names_authorities {
+            self.chains.root_hint_subjects()
+        } else {
+            &[]
+        }
     }
 
     fn verify_client_cert(

@@ -33,6 +33,38 @@ epoch!(
     ClusterVersion(u32)
 );
 
+/// The restore epochs of a cluster before and after a restore.
+///
+/// An epoch is at least the Unix time in seconds, so a later restore has a higher one, even from the same set. A counter
+/// that is visible outside the cluster continues at the epoch times a rate that it never sustains. It is then above
+/// anything that an earlier cluster can have reached, whichever set that came from.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct RestoreJump {
+    /// The epoch of the restored records.
+    pub from: u64,
+    /// The epoch of the new cluster.
+    pub to: u64,
+}
+
+impl RestoreJump {
+    /// The highest epoch. Agents store it in 32 bits, which last until the year 2106.
+    pub const MAX_EPOCH: u64 = u32::MAX as u64;
+    /// The rate for revisions and fencing tokens. They stay below 2^53, so JSON parsers read them exactly.
+    pub const FAST: u64 = 1_000_000;
+    /// The rate for ids that operators read.
+    pub const SLOW: u64 = 1_000;
+
+    /// The value at which a counter continues. One that is ahead of the clock keeps its lead.
+    pub fn advance(self, counter: u64, per_second: u64) -> u64 {
+        let floor = self.to.saturating_mul(per_second);
+        if counter.saturating_add(per_second) <= floor {
+            return floor;
+        }
+        let seconds = self.to.saturating_sub(self.from).max(1);
+        counter.saturating_add(seconds.saturating_mul(per_second))
+    }
+}
+
 /// The newest cluster version that this build supports. Each version enables:
 ///
 /// 1. The base format.
@@ -48,7 +80,8 @@ epoch!(
 /// 11. Sites, change plans and the guard.
 /// 12. Entities.
 /// 13. Large values that are stored once, in blob files, and batched lease renewals.
-/// 14. Rollouts between templates, typed reasons, artifacts, gates on traffic and waves by policy.
+/// 14. Rollouts between templates, typed reasons, artifacts, gates on traffic and waves by policy. Restore epochs from
+///     the clock, roles that belong to one token, and join tokens.
 pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(14);
 
 /// The first version with snapshot jobs.
@@ -114,3 +147,29 @@ pub const BATCHED_RENEWALS_SINCE: ClusterVersion = ClusterVersion(13);
 
 /// The first version with rollouts between templates, typed reasons, artifacts, gates on traffic and waves by policy.
 pub const ROLLOUTS_SINCE: ClusterVersion = ClusterVersion(14);
+
+/// The first version with roles that belong to one token, and with join tokens.
+pub const TOKEN_ROLES_SINCE: ClusterVersion = ClusterVersion(14);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn later_restore_is_ahead_of_every_earlier_one() {
+        const NOW: u64 = 1_800_000_000;
+        let advance = |from, to, counter| RestoreJump { from, to }.advance(counter, RestoreJump::FAST);
+        let first = advance(1, NOW, 500_000_000);
+        let of_first = advance(NOW, NOW + 10, first + 40);
+        let of_first_again = advance(NOW, NOW + 11, first + 40);
+        let of_older_set = advance(1, NOW + 12, 7);
+        for pair in [first + 40, of_first, of_first_again, of_older_set].windows(2) {
+            assert!(pair[0] + RestoreJump::FAST <= pair[1], "{pair:?}");
+        }
+        let imported = 1 << 60;
+        assert!(
+            imported < advance(1, NOW, imported) && advance(1, NOW, imported) < advance(1, NOW + 1, imported)
+        );
+        assert!(advance(1, RestoreJump::MAX_EPOCH, 0) < 1 << 53);
+    }
+}

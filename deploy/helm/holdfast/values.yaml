@@ -15,7 +15,7 @@ endpoints: []
 
 controller:
   enabled: true
-  # Before lowering this, drain and remove the last controllers with `holdfast nodes`.
+  # Before lowering this, drain and remove the last controllers with `holdfast node`.
   replicas: 3
   # Lets the first Pod create a cluster if its volume is empty and no cluster responds. Set it to false after
   # the installation, so that a lost volume can never start a second cluster.

@@ -273,6 +273,6 @@ pub fn binding(subject: &str, role: &str, namespace: &str) -> v1::RoleBinding {
         subject: subject.to_owned(),
         role: role.to_owned(),
         namespace: namespace.to_owned(),
-        builtin: false,
+        ..v1::RoleBinding::default()
     }
 }

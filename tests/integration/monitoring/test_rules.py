@@ -80,6 +80,10 @@ CASES = {
     "CertificateExpiring": [
         ('holdfast_tls_certificate_expiry_timestamp_seconds{certificate="ca"}', "1e6", "2e6")
     ],
+    "ClientCertificateExpiring": [
+        ('holdfast_tls_client_certificate_notice_timestamp_seconds{name="host-a"}', "1", "2e6")
+    ],
+    "ListenerCertificateExpiring": [("holdfast_lb_tls_certificate_expiry_timestamp_seconds", "1e6", "2e6")],
     "RequestsDenied": [("holdfast_auth_denials_total", "+120", "+30")],
 }
 

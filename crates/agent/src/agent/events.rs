@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proto::driver::Process;
 use proto::v1::to_host::What;
-use proto::v1::{HostForget, HostOrders};
+use proto::v1::{HostForget, HostOrders, ReleaseOrphanRequest};
 use tokio::time::Instant;
 use types::limits::HOST_DELETED_SERVICES;
 
@@ -25,6 +25,7 @@ impl Agent {
                 What::Orders(assignments) => self.apply_assignments(cluster, assignments),
                 What::Forget(deleted) => self.delete_services(cluster, deleted),
                 What::Lease(lease) => self.receive_lease(cluster, &lease),
+                What::Release(request) => self.release_orphan(cluster, &request),
             },
             Event::Polled {
                 driver,
@@ -114,6 +115,32 @@ impl Agent {
             self.unsaved.insert(space);
             self.dirty.insert(space);
         }
+    }
+
+    /// Stops a service that `cluster` has not assigned.
+    fn release_orphan(&mut self, cluster: u64, request: &ReleaseOrphanRequest) {
+        let space = request.space;
+        let service = self.services.get_mut(&space);
+        let Some(service) =
+            service.filter(|service| service.cluster == request.cluster_id && service.cluster != cluster)
+        else {
+            return;
+        };
+        tracing::warn!(
+            space,
+            service.namespace,
+            service.name,
+            erase = request.erase,
+            "stopping an orphaned service"
+        );
+        if request.erase && service.is_assigned() {
+            service.mark_deleted();
+        } else {
+            service.unassign();
+        }
+        self.orphaned.remove(&space);
+        self.unsaved.insert(space);
+        self.dirty.insert(space);
     }
 
     fn delete_services(&mut self, cluster: u64, deleted: HostForget) {

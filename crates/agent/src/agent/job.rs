@@ -58,6 +58,7 @@ impl Agent {
             return self.launch_in_sandbox(driver, key, instance, context, request);
         }
         let driver = self.driver(instance);
+        let driver_name = instance.driver.clone();
         let launches = self.launches.clone();
         let blocking = self.env.blocking;
         let leftovers = self.kill_commands(key, instance);
@@ -65,7 +66,10 @@ impl Agent {
             // A hook of the previous start must not act on this one.
             leftovers.await;
             let _permit = launches.acquire_owned().await;
-            let prepared = blocking.run(move || prepare_host(&context)).await.flatten();
+            let prepared = blocking
+                .run(move || prepare_host(&context, &driver_name))
+                .await
+                .flatten();
             let prepared =
                 prepared.map_err(|error| format!("cannot create the instance's files: {error}"))?;
             if let Err(error) = prepared {
@@ -185,11 +189,15 @@ impl Agent {
 }
 
 /// Like [`prepare_files`] for an instance that runs on this host, whose start a full disk ends.
-fn prepare_host(context: &InstanceContext) -> io::Result<Result<(), PrepareError>> {
+fn prepare_host(context: &InstanceContext, driver: &str) -> io::Result<Result<(), PrepareError>> {
     if let Err(error) = disk::require_space(&context.paths.data(), 0) {
         return Ok(Err(error));
     }
-    match prepare_files(context) {
+    let prepared = prepare_files(context);
+    if let Err(error) = crate::privacy::protect_home(&context.paths.home, driver) {
+        tracing::warn!(instance = context.name, %error, "failed to make the instance's directory private");
+    }
+    match prepared {
         Err(error) if disk::is_full_error(&error) => Ok(Err(error.into())),
         prepared => Ok(prepared?.map_err(PrepareError::Failed)),
     }

@@ -48,6 +48,14 @@ impl Agent {
             erased: service.erased(),
             restore_epoch: Some(service.fence.restore_epoch),
             lease_request: self.leases.request(space),
+            origin: Some(proto::v1::ServiceOrigin {
+                cluster_id: service.cluster,
+                service: if service.is_assigned() {
+                    format!("{}/{}", service.namespace, service.name)
+                } else {
+                    String::new()
+                },
+            }),
             ..HostFacts::default()
         };
         for (id, instance) in &service.instances {

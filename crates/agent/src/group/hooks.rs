@@ -226,7 +226,11 @@ impl HookRunner {
         let file = dir.join("dump");
         let prepare = move || {
             volume::erase(&dir).map_err(|error| format!("cannot remove {}: {error}", dir.display()))?;
-            create_owned_directory(&dir, &user).map(|()| file)
+            create_owned_directory(&dir, &user)?;
+            let protected = crate::privacy::set_mode(&dir, 0o700);
+            protected
+                .map(|()| file)
+                .map_err(|error| format!("cannot protect {}: {error}", dir.display()))
         };
         self.blocking
             .run(prepare)

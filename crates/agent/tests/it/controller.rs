@@ -11,7 +11,7 @@ use proto::v1::from_host::What as HostMessage;
 use proto::v1::to_host::What;
 use proto::v1::{
     FromHost, Host, HostFacts, HostHello, HostRequest, HostResponse, HostWelcome, ListHostsRequest,
-    ListHostsResponse, SetHostLeavingRequest, ToHost,
+    ListHostsResponse, ReleaseOrphanRequest, SetHostLeavingRequest, ToHost,
 };
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
@@ -179,6 +179,13 @@ impl Agents for Service {
     }
 
     async fn list(&self, _: Request<ListHostsRequest>) -> Result<Response<ListHostsResponse>, Status> {
+        Err(Status::unimplemented("not used by agents"))
+    }
+
+    async fn release_orphan(
+        &self,
+        _: Request<ReleaseOrphanRequest>,
+    ) -> Result<Response<HostResponse>, Status> {
         Err(Status::unimplemented("not used by agents"))
     }
 

@@ -105,6 +105,7 @@ impl CheckedResponse {
             entry.into_iter().for_each(|entry| entry.finish(&status));
             return response;
         }
+        let entry = entry.map(PendingEntry::opened);
         response.map(|body| Body::new(CheckedResponse { body, ended, entry }))
     }
 

@@ -13,6 +13,7 @@ fn bound(changes: Changes, subject: &str, role: &str, namespace: &str) -> Change
         subject: subject.into(),
         role: role.into(),
         namespace: namespace.into(),
+        ..Binding::default()
     };
     changes.with_put(Class::Binding.key(0, &binding.name()), &binding)
 }

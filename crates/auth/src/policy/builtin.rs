@@ -49,6 +49,6 @@ pub(crate) fn builtin_bindings() -> impl Iterator<Item = Binding> {
         .map(|(group, role)| Binding {
             subject: format!("group:{group}"),
             role: role.to_owned(),
-            namespace: String::new(),
+            ..Binding::default()
         })
 }

@@ -94,8 +94,8 @@ fn cluster() -> Vec<Rule> {
         change!("RemoveReplica", ReplicaRequest, Write Cluster, |r| "partition {}, replica {}", r.partition, r.replica),
         change!("MoveReplica", MoveReplicaRequest, Write Cluster,
             |r| "partition {} from node {} to {}", r.partition, r.from_node, r.to_node)
-        .long_lived(),
-        change!("DrainNode", NodeRequest, Write Cluster, |r| "node {}", r.node).long_lived(),
+        .with_progress(),
+        change!("DrainNode", NodeRequest, Write Cluster, |r| "node {}", r.node).with_progress(),
         change!("UndrainNode", NodeRequest, Write Cluster, |r| "node {}", r.node),
         change!("RemoveNode", NodeRequest, Write Cluster, |r| "node {}", r.node),
         Rule::global("ListNamespaces", Read, Namespaces),
@@ -256,6 +256,8 @@ fn agents() -> Vec<Rule> {
         Rule::global("List", Read, Hosts),
         change!("SetLeaving", SetHostLeavingRequest, Operate Hosts, |r| "host {}, draining = {}", r.host, r.leaving),
         change!("Remove", HostRequest, Delete Hosts, |r| "host {}", r.host),
+        change!("ReleaseOrphan", ReleaseOrphanRequest, Delete Hosts,
+            |r| "host {}, key space {}, erase = {}", r.host, r.space, r.erase),
     ]
 }
 
@@ -314,7 +316,7 @@ fn snapshots() -> Vec<Rule> {
     rules.extend([
         Rule::global("WatchJob", Read, Snapshots).long_lived(),
         Rule::global("Verify", Write, Snapshots).long_lived(),
-        Rule::global("Create", Write, Snapshots).audited().long_lived(),
+        Rule::global("Create", Write, Snapshots).audited().with_progress(),
         change!("CancelJob", SnapshotJobRequest, Write Snapshots, |r| "job {}", r.job),
         // Unpinning, retention and pruning can all delete snapshots.
         change!("PinSet", PinSnapshotSetRequest, Delete Snapshots, |r| "set {}, pinned = {}", r.set, r.pinned),
@@ -383,6 +385,15 @@ fn access() -> Vec<Rule> {
     ]
 }
 
+fn certificates() -> Vec<Rule> {
+    // Their callers have no valid certificate yet, and a controller must be renewed without a current policy.
+    vec![
+        change!("CreateJoinToken", CreateJoinTokenRequest, Write Access, |r| "{} {}, hosts {:?}", r.kind, r.name, r.hosts),
+        Rule::public("Join"),
+        Rule::public("Renew"),
+    ]
+}
+
 fn secrets() -> Vec<Rule> {
     let on_secret = |verb, namespace: &str, name: &str| {
         Demand::needs(
@@ -433,6 +444,7 @@ pub(super) fn services() -> impl Iterator<Item = (&'static str, Vec<Rule>)> {
         ("holdfast.v1.EntityStore", entities::members()),
         ("holdfast.v1.Snapshots", snapshots()),
         ("holdfast.v1.Access", access()),
+        ("holdfast.v1.Certificates", certificates()),
         ("holdfast.v1.Secrets", secrets()),
         ("holdfast.v1.Audit", reads(Audit, &["List"])),
         ("envoy.service.endpoint.v3.EndpointDiscoveryService", vec![envoy]),

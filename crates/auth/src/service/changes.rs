@@ -8,7 +8,7 @@ use crate::grants::Grants;
 use crate::permission::{Permission, Resource, Verb};
 use crate::policy::{Policy, builtin_bindings, builtin_roles};
 use crate::principal::{ANONYMOUS, TOKEN_PREFIX};
-use crate::records::{Binding, Changes, Class, Role, Rule, Token};
+use crate::records::{Binding, Changes, Class, Revocation, Role, Rule, Token};
 
 type Decision = Result<Changes, Status>;
 
@@ -138,6 +138,7 @@ pub(super) fn delete_role(policy: &Policy, name: &str) -> Decision {
     if let Some(binding) = policy
         .bindings
         .values()
+        .chain(policy.tokens.values().map(|token| &token.roles))
         .flatten()
         .find(|binding| binding.role == name)
     {
@@ -147,12 +148,13 @@ pub(super) fn delete_role(policy: &Policy, name: &str) -> Decision {
     Ok(Changes::default().with_delete(Class::Role.key(0, name)))
 }
 
-fn is_bound(policy: &Policy, binding: &Binding) -> bool {
-    let bindings = policy.bindings.get(&binding.subject);
-    bindings.is_some_and(|bindings| bindings.contains(binding))
+/// The binding of the policy that grants the same as `binding`.
+fn find_binding<'a>(policy: &'a Policy, binding: &Binding) -> Option<&'a Binding> {
+    let bindings = policy.bindings.get(&binding.subject)?;
+    bindings.iter().find(|known| known.name() == binding.name())
 }
 
-pub(super) fn bind(policy: &Policy, binding: &Binding) -> Decision {
+fn check_binding(policy: &Policy, binding: &Binding) -> Result<(), Status> {
     if binding.subject != ANONYMOUS {
         let expected = "user:NAME, group:NAME, token:NAME or anonymous";
         split_subject(&binding.subject, &["user", "group", "token"], expected)?;
@@ -160,21 +162,40 @@ pub(super) fn bind(policy: &Policy, binding: &Binding) -> Decision {
     if !binding.namespace.is_empty() {
         check_pattern(&binding.namespace)?;
     }
-    check_role_exists(policy, &binding.role)?;
-    Ok(if is_bound(policy, binding) {
-        Changes::default()
-    } else {
-        Changes::default().with_put(Class::Binding.key(0, &binding.name()), binding)
-    })
+    check_role_exists(policy, &binding.role)
 }
 
+fn is_builtin(binding: &Binding) -> bool {
+    builtin_bindings().any(|builtin| builtin.name() == binding.name())
+}
+
+pub(super) fn bind(policy: &Policy, binding: &Binding) -> Decision {
+    check_binding(policy, binding)?;
+    Ok(
+        if is_builtin(binding) || find_binding(policy, binding) == Some(binding) {
+            Changes::default()
+        } else {
+            Changes::default().with_put(Class::Binding.key(0, &binding.name()), binding)
+        },
+    )
+}
+
+/// Removes a binding, and takes its role from the tokens that were given it.
 pub(super) fn unbind(policy: &Policy, binding: &Binding) -> Decision {
-    if builtin_bindings().any(|builtin| builtin == *binding) {
+    if is_builtin(binding) {
         return Err(Status::invalid_argument(
             "this binding is built in and cannot be removed",
         ));
     }
-    if !is_bound(policy, binding) {
+    let mut changes = Changes::default();
+    for (id, token) in &policy.tokens {
+        let mut kept = token.clone();
+        kept.roles.retain(|role| role.name() != binding.name());
+        if kept != *token {
+            changes = changes.with_put(Class::Token.key(0, id), &kept);
+        }
+    }
+    if changes.put.is_empty() && find_binding(policy, binding).is_none() {
         let scope = match binding.namespace.as_str() {
             "" => "for all namespaces".to_owned(),
             pattern => format!("in namespace {pattern:.128}"),
@@ -185,15 +206,17 @@ pub(super) fn unbind(policy: &Policy, binding: &Binding) -> Decision {
         );
         return Err(Status::not_found(text));
     }
-    Ok(Changes::default().with_delete(Class::Binding.key(0, &binding.name())))
+    Ok(changes.with_delete(Class::Binding.key(0, &binding.name())))
 }
 
-/// Adds a token, and removes the records of those that expired long ago.
+/// Adds a token, and removes the records of those that expired long ago. Without `has_own_roles`, as while older nodes
+/// run, its role is bound to its name.
 pub(super) fn create_token(
     policy: &Policy,
     request: &v1::CreateTokenRequest,
     id: &str,
     token: &Token,
+    has_own_roles: bool,
 ) -> Decision {
     check_name("token", &request.name)?;
     if request.ttl_ms > limits::TOKEN_TTL_MS {
@@ -203,29 +226,89 @@ pub(super) fn create_token(
         subject: format!("token:{}", request.name),
         role: request.role.clone(),
         namespace: request.namespace.clone(),
+        ..Binding::default()
     };
-    let mut changes = match (request.role.is_empty(), request.namespace.is_empty()) {
-        (true, true) => Changes::default(),
-        (true, false) => {
+    let mut changes = Changes::default();
+    let mut roles = Vec::new();
+    if request.role.is_empty() {
+        if !request.namespace.is_empty() {
             return Err(Status::invalid_argument(
                 "a namespace restricts a role, but no role is given",
             ));
         }
-        (false, _) => bind(policy, &binding)?,
-    };
+        // This is a rotation.
+        let live = policy
+            .tokens
+            .values()
+            .filter(|old| old.name == token.name && old.expires_wall_ms > token.created_wall_ms);
+        roles.extend(
+            live.max_by_key(|old| old.created_wall_ms)
+                .into_iter()
+                .flat_map(|old| old.roles.clone()),
+        );
+    } else if has_own_roles {
+        check_binding(policy, &binding)?;
+        changes = move_roles_to_tokens(policy, &token.name);
+        roles.push(binding);
+    } else if find_binding(policy, &binding).is_none() {
+        changes = bind(policy, &binding)?;
+    }
     let cutoff = token.created_wall_ms.saturating_sub(EXPIRED_TOKEN_RETENTION_MS);
-    let expired = policy
+    for (old_id, old) in policy
         .tokens
         .iter()
-        .filter(|(_, old)| old.expires_wall_ms < cutoff);
+        .filter(|(_, old)| old.expires_wall_ms < cutoff)
+    {
+        // A token whose name has bindings stays, as evidence of whose they may be.
+        if implicit_bindings(policy, &old.name).next().is_none() {
+            changes.delete.push(Class::Token.key(0, old_id));
+        }
+    }
+    Ok(changes.with_put(Class::Token.key(0, id), &with_roles(id, token, roles)))
+}
+
+/// The bindings of a token's name that may have been created together with a token.
+fn implicit_bindings<'a>(policy: &'a Policy, name: &str) -> impl Iterator<Item = &'a Binding> + use<'a> {
+    let bindings = policy.bindings.get(&format!("token:{name}"));
+    bindings
+        .into_iter()
+        .flatten()
+        .filter(|binding| !binding.is_explicit)
+}
+
+fn with_roles(id: &str, token: &Token, roles: impl IntoIterator<Item = Binding>) -> Token {
+    let mut token = token.clone();
+    token.roles.extend(roles.into_iter().map(|role| Binding {
+        token_id: id.to_owned(),
+        ..role
+    }));
+    token
+}
+
+/// Gives the roles that older releases bound to a name to its existing tokens, so that a new one does not get them.
+fn move_roles_to_tokens(policy: &Policy, name: &str) -> Changes {
+    let moved: Vec<Binding> = implicit_bindings(policy, name).cloned().collect();
+    let mut changes = Changes::default();
+    for (id, token) in policy
+        .tokens
+        .iter()
+        .filter(|(_, token)| token.name == name && !moved.is_empty())
+    {
+        changes = changes.with_put(Class::Token.key(0, id), &with_roles(id, token, moved.clone()));
+    }
+    if !changes.put.is_empty() {
+        changes
+            .delete
+            .extend(moved.iter().map(|binding| Class::Binding.key(0, &binding.name())));
+    }
     changes
-        .delete
-        .extend(expired.map(|(id, _)| Class::Token.key(0, id)));
-    Ok(changes.with_put(Class::Token.key(0, id), token))
 }
 
 /// Deletes tokens. A later token of the same name must not inherit their roles, so the last one takes those along.
 pub(super) fn revoke_token(policy: &Policy, selector: &str) -> Decision {
+    if policy.join_tokens.contains_key(selector) {
+        return Ok(Changes::default().with_delete(Class::JoinToken.key(0, selector)));
+    }
     let id_in_token = selector
         .strip_prefix(TOKEN_PREFIX)
         .and_then(|rest| rest.split_once('_'));
@@ -252,21 +335,30 @@ pub(super) fn revoke_token(policy: &Policy, selector: &str) -> Decision {
     Ok(changes)
 }
 
-pub(super) fn set_revoked(request: &v1::SetRevokedRequest) -> Decision {
-    let subject = match split_subject(&request.subject, &["user", "serial"], "user:NAME or serial:HEX")? {
-        ("serial", serial) => {
-            let digits = serial.replace(':', "").to_ascii_lowercase();
-            if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-                return Err(Status::invalid_argument("a serial number must be hexadecimal"));
+/// The subject of a revocation, in the form in which it is stored.
+pub(super) fn revocation_subject(request: &v1::SetRevokedRequest) -> Result<String, Status> {
+    Ok(
+        match split_subject(&request.subject, &["user", "serial"], "user:NAME or serial:HEX")? {
+            ("serial", serial) => {
+                let digits = serial.replace(':', "").to_ascii_lowercase();
+                if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+                    return Err(Status::invalid_argument("a serial number must be hexadecimal"));
+                }
+                format!("serial:{}", digits.trim_start_matches('0'))
             }
-            format!("serial:{}", digits.trim_start_matches('0'))
-        }
-        _ => request.subject.clone(),
-    };
-    let key = Class::Revocation.key(0, &subject);
-    Ok(if request.revoked {
-        Changes::default().with_put(key, &())
+            _ => request.subject.clone(),
+        },
+    )
+}
+
+pub(super) fn set_revoked(subject: &str, revoked: bool) -> Changes {
+    let key = Class::Revocation.key(0, subject);
+    if revoked {
+        Changes::default().with_put(key, &Revocation { covers_peers: true })
     } else {
         Changes::default().with_delete(key)
-    })
+    }
 }
+
+#[cfg(test)]
+mod tests;

@@ -7,13 +7,14 @@ use std::sync::Arc;
 use env::Blocking;
 use machine::record::Space;
 use machine::record::meta::ClusterMap;
-use machine::restore::{self, Plan};
-use machine::{Change, View};
+use machine::restore::{self, Occasion, Plan};
+use machine::{Change, MemView, View};
 use node::identity::{DataDir, Identity};
 use node::lifecycle::open_stores;
 use node::{Host, StartError};
 use proto::peer;
 use raft::GroupBootstrap;
+use snapshot::Repository;
 use storage::{AppliedPosition, PartitionStore, Stores};
 use types::{ClusterId, Incarnation, PartitionId, ReplicaId};
 
@@ -36,11 +37,51 @@ pub(super) struct NewCluster {
     map: Arc<ClusterMap>,
 }
 
+/// Where a new cluster's data comes from.
+pub(super) struct Origin<'a> {
+    /// The command, for the audit log.
+    pub(super) command: &'static str,
+    /// A description of the data, for the audit log.
+    pub(super) source: String,
+    /// The repository in which the epochs of restores are recorded.
+    pub(super) repository: Option<&'a Repository>,
+}
+
+/// Plans the new cluster, with an epoch above every recorded one, and records that epoch.
+async fn plan(host: &Host, map: &ClusterMap, origin: Origin<'_>) -> Result<(Plan, Identity), RestoreError> {
+    let env = &host.env;
+    let mut occasion = Occasion {
+        cluster: ClusterId(env.rng.nonzero()),
+        incarnation: Incarnation(env.rng.nonzero()),
+        wall_ms: env.clock.wall_ms(),
+        last_epoch: 0,
+        command: origin.command,
+        source: origin.source,
+    };
+    if let Some(repository) = origin.repository {
+        occasion.last_epoch = repository.last_restore_epoch().await?;
+    }
+    let plan = Plan::new(map.clone(), &occasion)?;
+    // Credentials that can only read must suffice for a restore. The clock then orders the epochs.
+    if let Some(repository) = origin.repository
+        && let Err(error) = repository.record_restore_epoch(plan.jump().to).await
+    {
+        tracing::warn!(%error, "failed to record the restore epoch");
+    }
+    let identity = Identity {
+        cluster: occasion.cluster,
+        node: plan.node(),
+        incarnation: occasion.incarnation,
+    };
+    Ok((plan, identity))
+}
+
 /// Creates a cluster that succeeds the one with this `map`, which must have a cluster record. `fill` writes
 /// every partition. On failure the directory is left empty.
 pub(super) async fn create<E, F>(
     host: &Host,
     map: ClusterMap,
+    origin: Origin<'_>,
     needed_bytes: u64,
     fill: impl FnOnce(NewCluster) -> F,
 ) -> Result<Identity, E>
@@ -51,16 +92,8 @@ where
     let directory = |error| RestoreError::from(StartError::from(error));
     // Check before locking, so that no lock file is created in a directory that is used for something else.
     DataDir::check_empty(&*host.disk).map_err(directory)?;
-    let rng = &host.env.rng;
     let blocking = host.env.blocking;
-    let cluster = ClusterId(rng.nonzero());
-    let incarnation = Incarnation(rng.nonzero());
-    let plan = Plan::new(map.clone(), cluster, incarnation).expect("the caller has checked the map");
-    let identity = Identity {
-        cluster,
-        node: plan.node(),
-        incarnation,
-    };
+    let (plan, identity) = plan(host, &map, origin).await?;
     node::fd_limit::raise_limit();
     let data = DataDir::lock_disk(host.disk.clone()).map_err(directory)?;
     data.begin_restore().map_err(directory)?;
@@ -133,16 +166,14 @@ impl NewCluster {
     pub(super) fn fence(&self, partition: PartitionId, view: &dyn View) -> io::Result<Vec<Change>> {
         let changes = match partition {
             PartitionId::META => self.plan.cluster(view),
-            _ => restore::keys(view, &mapped_spaces(&self.map, partition)),
+            _ => restore::keys(view, &mapped_spaces(&self.map, partition), self.plan.jump()),
         };
         changes.map_err(io::Error::other)
     }
 
     /// Returns the records of a partition whose data is lost.
     pub(super) fn lost(&self, partition: PartitionId) -> io::Result<Vec<Change>> {
-        self.plan
-            .lost_partition(&mapped_spaces(&self.map, partition))
-            .map_err(io::Error::other)
+        self.fence(partition, &MemView::default())
     }
 
     /// Creates a partition whose log continues after `last`. `write` runs on a blocking thread and commits the

@@ -73,8 +73,13 @@ pub fn import<'a>(
             *result = written.await.map_err(disk(target))?;
             Ok::<(), RestoreError>(())
         };
+        let origin = cluster::Origin {
+            command: "holdfast restore",
+            source: "an etcd snapshot".to_owned(),
+            repository: None,
+        };
         // The latest version of a key is stored twice.
-        let identity = cluster::create(host, map, summary.bytes.saturating_mul(2), fill).await?;
+        let identity = cluster::create(host, map, origin, summary.bytes.saturating_mul(2), fill).await?;
         let kv::Namespace {
             revision,
             keys,

@@ -99,10 +99,12 @@ pub async fn fetch(
     let copied = env
         .blocking
         .run(move || open(incoming, &manifest, &location, access, token, runtime));
-    copied.await.flatten().map_err(open_error)?.ok_or_else(|| {
+    let mut fetched = copied.await.flatten().map_err(open_error)?.ok_or_else(|| {
         let text = "the namespace is incomplete: it was being restored when the snapshot was taken";
         source.set_error(Cause::Invalid(text.to_owned()))
-    })
+    })?;
+    fetched.copy.set_time(env.clock.wall_ms());
+    Ok(fetched)
 }
 
 /// Verifies and opens the download. Returns `None` if the namespace was itself being restored. Blocks.

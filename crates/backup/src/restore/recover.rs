@@ -208,7 +208,16 @@ impl Recovery {
                 return Err(RecoverError::Lost(lost));
             }
             let fill = move |cluster| self.fill(cluster, copied);
-            Ok(cluster::create(host, self.map.clone(), self.report.bytes(), fill).await?)
+            let origin = cluster::Origin {
+                command: "holdfast recover",
+                source: format!(
+                    "the survivors of cluster {}, with {} partitions lost",
+                    ClusterId(self.report.cluster_id),
+                    lost.len()
+                ),
+                repository: self.set.as_ref().map(RestoreSource::repository),
+            };
+            Ok(cluster::create(host, self.map.clone(), origin, self.report.bytes(), fill).await?)
         })
     }
 

@@ -100,7 +100,7 @@ async fn propose(
         // A client would retry etcd's error for a full database, but that cannot help here.
         Err(ServerError::Refused(refused)) if refused.kind() == RefusalKind::NoSpace => {
             let text = format!(
-                "{}; raise it with: holdfast namespaces set {namespace} --quota SIZE",
+                "{}; raise it with: holdfast namespace set {namespace} --quota SIZE",
                 refused.text
             );
             return Err(refusal(RefusalKind::Stale, text));

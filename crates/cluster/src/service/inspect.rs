@@ -19,6 +19,9 @@ use crate::{compare, observed};
 /// Maximum number of partition ids in a `ListPartitions` request: all data partitions and the meta partition.
 const MAX_LISTED_PARTITIONS: usize = types::limits::PARTITIONS as usize + 1;
 
+/// Maximum number of certificates in a status.
+const MAX_LISTED_CERTIFICATES: usize = 1000;
+
 fn state_name(state: i32) -> &'static str {
     match NodeState::try_from(state) {
         Ok(NodeState::Active) => "active",
@@ -35,7 +38,15 @@ fn revision(map: &ClusterMap) -> u64 {
 /// Collects the nodes' reports, without the claims of leaders that have lost their quorum. Such a replica still
 /// considers itself the leader, but can serve nothing.
 async fn collect_reports(core: &Core, partitions: &[u32], sizes: bool) -> BTreeMap<NodeId, NodeReport> {
-    let mut reports = core.collect_reports(partitions, sizes).await;
+    let request = proto::peer::StatusAsk {
+        partitions: partitions.to_vec(),
+        sizes,
+        ..Default::default()
+    };
+    without_stale_leaders(core.collect_detailed_reports(&request).await)
+}
+
+fn without_stale_leaders(mut reports: BTreeMap<NodeId, NodeReport>) -> BTreeMap<NodeId, NodeReport> {
     let reachable: BTreeSet<u64> = reports.keys().map(|node| node.0).collect();
     for replica in reports.values_mut().flat_map(|report| &mut report.replicas) {
         let voters = replica.members.iter().filter(|member| member.voter);
@@ -48,7 +59,21 @@ async fn collect_reports(core: &Core, partitions: &[u32], sizes: bool) -> BTreeM
 /// Implements `Cluster.Status`.
 pub(super) async fn status(core: &Core) -> v1::StatusResponse {
     let map = core.map();
-    let reports = collect_reports(core, &[], false).await;
+    let request = proto::peer::StatusAsk {
+        certificates: true,
+        ..Default::default()
+    };
+    let reports = without_stale_leaders(core.collect_detailed_reports(&request).await);
+    let certificates = node::report::certificates(&reports)
+        .into_iter()
+        .take(MAX_LISTED_CERTIFICATES);
+    let certificates = certificates.map(|certificate| v1::ProcessCertificate {
+        kind: certificate.kind.clone(),
+        name: certificate.name.clone(),
+        serial: certificate.serial.clone(),
+        issuer: certificate.issuer.clone(),
+        expires_wall_ms: certificate.not_after_ms,
+    });
     let observed_state = observed(&reports);
     let members: Vec<_> = map
         .nodes
@@ -83,6 +108,7 @@ pub(super) async fn status(core: &Core) -> v1::StatusResponse {
         frozen: cluster.frozen,
         problems,
         certificate_expires_wall_ms: expiries.filter(|ms| *ms != 0).min().unwrap_or(0),
+        certificates: certificates.collect(),
     }
 }
 

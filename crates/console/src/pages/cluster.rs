@@ -1,6 +1,7 @@
 //! The nodes and the partitions. These pages need no quorum, because that is when they matter most.
 
 mod grid;
+mod node;
 
 use std::str::FromStr;
 
@@ -28,6 +29,7 @@ pub(super) fn routes() -> Router {
     Router::new()
         .route("/console/cluster", get(cluster))
         .route("/console/cluster/partitions/{id}", get(partition))
+        .route("/console/cluster/nodes/{id}", get(node::page))
         .route("/console/cluster/nodes/{id}/drain", action::route(drain))
 }
 
@@ -126,7 +128,7 @@ fn node_row(context: &Context, node: &v1::Node, can_drain: bool) -> Markup {
     html! {
         tr #{ "node-" (node.id) } {
             td .number { (node.id) }
-            td .wrap.node-name { strong { (node.name) } }
+            td .wrap.node-name { a href=(Link::new(&["cluster", "nodes"]).join(node.id)) { strong { (node.name) } } }
             td {
                 (ui::badge(tone, health))
                 @if tone == Tone::Bad { div .muted.wrap { (node.suspicion) } }
@@ -194,7 +196,7 @@ fn contents(context: &Context, partition: &v1::Partition) -> Markup {
         return html! { p { "The meta partition stores the nodes, the cluster map, the namespaces and the policies." } };
     }
     if partition.namespaces.is_empty() {
-        let hint = "The hash of a name decides its partition. Create a namespace with `holdfast namespaces create NAME`.";
+        let hint = "The hash of a name decides its partition. Create a namespace with `holdfast namespace create NAME`.";
         return ui::empty("No namespaces or services", hint);
     }
     let (shown, pager) = ui::paginate(context, "page", &partition.namespaces, KEY_SPACES_PER_PAGE);
@@ -234,7 +236,7 @@ async fn drain(context: Context, Path(id): Path<String>) -> PageResult<Response>
         p {
             "Its " (format::count(node.leaders, "leader")) " and " (format::count(node.replicas, "replica"))
             " move to the other nodes, without downtime. To cancel the drain, run "
-            code { "holdfast nodes undrain " (id) } "."
+            code { "holdfast node undrain " (id) } "."
         }
         @if others < REPLICATION_FACTOR {
             (ui::notice(Tone::Warn, html! {
@@ -247,7 +249,7 @@ async fn drain(context: Context, Path(id): Path<String>) -> PageResult<Response>
         title: format!("Drain node {id} ({})?", node.name),
         label: "Drain",
         effect,
-        command: ["nodes", "drain", &id.to_string(), "--detach"]
+        command: ["node", "drain", &id.to_string(), "--detach"]
             .map(str::to_owned)
             .into(),
         is_disruptive: true,

@@ -178,14 +178,17 @@ async fn last_snapshot(context: &Context) -> Result<LastSnapshot, Status> {
 }
 
 fn health(status: &v1::StatusResponse, items: &[Item]) -> Markup {
+    let tone = items.iter().map(|item| item.tone).max().unwrap_or(Tone::Good);
     let leaderless = status.partitions.saturating_sub(status.partitions_with_leader);
     let state = match leaderless {
+        0 if status.problems.is_empty() && tone >= Tone::Warn => {
+            "The controllers are healthy, but not everything that they manage"
+        }
         0 if status.problems.is_empty() => "The cluster is healthy",
         0 => "The cluster is serving but degraded",
         _ if status.partitions_with_leader == 0 => "The cluster is unavailable",
         _ => "The cluster is partly unavailable",
     };
-    let tone = items.iter().map(|item| item.tone).max().unwrap_or(Tone::Good);
     let count: usize = items.iter().map(|item| item.count).sum();
     let text = html! {
         strong { (state) "." } " "

@@ -52,6 +52,9 @@ pub(super) fn routes() -> Router {
         .route(&path("/scale"), action::route(actions::scale))
         .route(&path("/switchover"), action::route(actions::switchover))
         .route(&path("/rollback"), action::route(actions::rollback))
+        .route(&path("/restart"), action::route(actions::restart))
+        .route(&path("/pause"), action::route(actions::pause))
+        .route(&path("/resume"), action::route(actions::resume))
 }
 
 async fn list(context: Context) -> PageResult {
@@ -132,9 +135,23 @@ fn kind(view: &v1::ServiceView) -> &'static str {
     }
 }
 
+/// Whether the service has stopped trying to reach its desired state, whichever phase it was in.
+fn has_given_up(status: &v1::ServiceStatus) -> bool {
+    status.reason_kind() == v1::ReasonKind::InstanceFailed && status.phase() != v1::Phase::Running
+}
+
+fn phase_name(status: &v1::ServiceStatus) -> String {
+    if has_given_up(status) {
+        "failed".to_owned()
+    } else {
+        format::word(status.phase().as_str_name())
+    }
+}
+
 fn phase(status: &v1::ServiceStatus) -> Markup {
-    let word = format::word(status.phase().as_str_name());
+    let word = phase_name(status);
     match status.phase() {
+        _ if has_given_up(status) => ui::badge(Tone::Bad, word),
         v1::Phase::Running | v1::Phase::Stopped | v1::Phase::Terminated => html! { (word) },
         v1::Phase::RollingBack => ui::badge(Tone::Warn, word),
         _ => ui::badge(Tone::Busy, word),
@@ -253,6 +270,16 @@ impl Service {
             a .button href=(section("changes")) { "Changes" }
             @if self.spec.entities.is_some() { a .button href=(section("entities")) { "Entities" } }
             @if self.can_scale { (ui::action(context, "Scale", self.link("scale"))) }
+            @if self.can_operate {
+                @match self.record.desired() {
+                    v1::Desired::Running => {
+                        (ui::action(context, "Restart", self.link("restart")))
+                        (ui::action(context, "Pause", self.link("pause")))
+                    },
+                    v1::Desired::Paused => (ui::action(context, "Resume", self.link("resume"))),
+                    v1::Desired::Deleted => {},
+                }
+            }
             @if let Some(to) = self.rollback_target().filter(|_| self.can_operate) {
                 (ui::action(context, "Roll back", self.link("rollback").with("to", to)))
             }
@@ -306,7 +333,7 @@ impl Service {
         html! {
             div .stats {
                 (ui::stat("Ready instances", of_desired(ready.clone().count()), html! { (kind(&self.view)) (scaled) }))
-                (ui::stat("Phase", format::word(status.phase().as_str_name()),
+                (ui::stat("Phase", phase_name(status),
                     html! { "Created " (ui::time(context, record.created_wall_ms)) }))
                 (ui::stat("Version", record.version, good))
                 @if let Some(rollout) = &status.rollout {

@@ -1,9 +1,10 @@
-//! The methods for `holdfast.v1.Access` and `holdfast.v1.Audit`. Their writes take no session.
+//! The methods for `holdfast.v1.Access`, `Certificates` and `Audit`. Their writes take no session.
 
 use crate::error::Error;
 use crate::pinning::PinnedChannel;
 use crate::{Client, v1};
 use holdfast_api::v1::access_client::AccessClient;
+use holdfast_api::v1::certificates_client::CertificatesClient;
 
 type Stub = AccessClient<PinnedChannel>;
 
@@ -131,6 +132,34 @@ impl Client {
     /// `NotFound` if the namespace does not exist.
     pub async fn set_rate_limit(&self, limit: v1::RateLimit) -> Result<u64, Error> {
         Ok(read!(self, "Access.SetRateLimit", set_rate_limit, limit)?.revision)
+    }
+
+    /// Creates a token with which one process obtains its first certificate. Not idempotent: a retry can leave a second one.
+    pub async fn create_join_token(
+        &self,
+        request: v1::CreateJoinTokenRequest,
+    ) -> Result<v1::CreateJoinTokenResponse, Error> {
+        type Stub = CertificatesClient<PinnedChannel>;
+        read!(self, "Certificates.CreateJoinToken", create_join_token, request)
+    }
+
+    /// Exchanges a join token for a certificate. Idempotent for one key.
+    ///
+    /// # Errors
+    ///
+    /// `Denied` if the token is unknown, expired or used; `Refused` if the controller has no issuing key.
+    pub async fn join(&self, request: v1::JoinClusterRequest) -> Result<v1::IssuedCertificate, Error> {
+        type Stub = CertificatesClient<PinnedChannel>;
+        read!(self, "Certificates.Join", join, request)
+    }
+
+    /// Reports a process's certificate, and returns its renewal if one is due. Idempotent.
+    pub async fn renew_certificate(
+        &self,
+        request: v1::RenewCertificateRequest,
+    ) -> Result<v1::IssuedCertificate, Error> {
+        type Stub = CertificatesClient<PinnedChannel>;
+        read!(self, "Certificates.Renew", renew, request)
     }
 
     /// Returns one page of the audit log, oldest first. If `more` is set, continue with the last entry's ID as

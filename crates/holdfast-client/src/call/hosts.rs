@@ -32,6 +32,15 @@ impl Client {
         })
     }
 
+    /// Stops the instances of one of a host's orphans, and erases its data if the request says so. Idempotent.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if the host reports no such orphan.
+    pub async fn release_orphan(&self, request: v1::ReleaseOrphanRequest) -> Result<(), Error> {
+        read!(self, "Agents.ReleaseOrphan", release_orphan, request).map(drop)
+    }
+
     /// Permanently removes a host. Its instances are considered lost. Succeeds if the host does not exist.
     /// Deduplicated.
     pub async fn remove_host(&self, host: u64) -> Result<(), Error> {

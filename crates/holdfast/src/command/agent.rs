@@ -65,6 +65,9 @@ pub struct Args {
     /// Address at which load balancers reach this host, without a port
     #[arg(long, default_value = "127.0.0.1", value_name = "HOST")]
     pub address: String,
+    /// Ports that instances without a fixed one get; keep them below the kernel's ephemeral range
+    #[arg(long, env = "HOLDFAST_AGENT_PORTS", default_value = "20000-29999", value_parser = ports, value_name = "FIRST-LAST")]
+    pub ports: std::ops::Range<u32>,
     /// External driver in addition to `exec`, as NAME=[https://]HOST:PORT or NAME=unix:SOCKET; may be repeated
     #[arg(long = "driver", value_parser = label, value_name = "NAME=ADDRESS")]
     pub drivers: Vec<(String, String)>,
@@ -163,6 +166,15 @@ fn capacity(text: &str) -> std::result::Result<Capacity, String> {
     Ok(capacity)
 }
 
+fn ports(text: &str) -> std::result::Result<std::ops::Range<u32>, String> {
+    let bounds = text
+        .split_once('-')
+        .and_then(|(first, last)| first.parse::<u16>().ok().zip(last.parse::<u16>().ok()));
+    let bounds = bounds.filter(|(first, last)| (1..=*last).contains(first));
+    let range = bounds.map(|(first, last)| first.into()..u32::from(last) + 1);
+    range.ok_or_else(|| "expected two ports in ascending order, such as 20000-29999".to_owned())
+}
+
 fn device(text: &str) -> std::result::Result<(String, u32), String> {
     let is_kind = |kind: &str| {
         kind.starts_with(|c: char| c.is_ascii_lowercase())
@@ -183,6 +195,7 @@ pub async fn run(args: Args, global: Global) -> Result {
         return ended.map_err(|error| Failure::failed(format!("the watchdog has failed: {error}")));
     }
     let connection = global.daemon_connection()?;
+    crate::renewal::Renewal::spawn_for(&connection);
     let preemptible = args
         .preemptible
         .then(|| (PREEMPTIBLE_LABEL.to_owned(), "true".to_owned()));
@@ -207,6 +220,7 @@ pub async fn run(args: Args, global: Global) -> Result {
         credentials: connection.credentials(),
         controllers: connection.endpoints,
         address: args.address,
+        ports: args.ports,
         drivers: args.drivers.into_iter().collect(),
         cgroups: !args.no_cgroups,
         secrets_on_disk: !args.no_secrets_on_disk,
@@ -258,6 +272,15 @@ mod tests {
         assert_eq!(device("gpu=4"), Ok(("gpu".to_owned(), 4)));
         for invalid in ["gpu", "gpu=-1", "gpu=1.5", "GPU=1", "=1", "gpu=99999"] {
             assert!(device(invalid).is_err(), "{invalid}");
+        }
+    }
+
+    #[test]
+    fn parses_ports() {
+        assert_eq!(ports("7000-7000"), Ok(7000..7001));
+        assert_eq!(ports("1-65535"), Ok(1..65_536));
+        for invalid in ["7000", "0-9", "9-8", "1-65536", "a-b"] {
+            assert!(ports(invalid).is_err(), "{invalid}");
         }
     }
 

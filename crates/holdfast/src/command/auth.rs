@@ -92,13 +92,14 @@ Examples:
     Bindings,
     /// Create, list or revoke service tokens
     Token(token::Args),
-    /// Revoke client certificates, which also ends their open streams
+    /// Revoke certificates, which also ends their open streams
     #[command(after_help = "\
 Examples:
   holdfast auth revoke user:ann         all certificates with this common name, including future ones
   holdfast auth revoke serial:5f3a09    one certificate
 
-`holdfast tls show FILE` prints a serial number. A controller's certificate cannot be revoked; rotate the CA instead.")]
+`holdfast tls show FILE` prints a serial number. A revocation covers the certificate's renewals. A revoked controller is
+cut off from its peers; if it had tls.ca_key, also rotate the CA.")]
     Revoke {
         /// user:NAME or serial:HEX
         subject: String,
@@ -132,7 +133,7 @@ impl From<Binding> for v1::RoleBinding {
             subject: binding.subject,
             role: binding.role,
             namespace: binding.namespace.unwrap_or_default(),
-            builtin: false,
+            ..v1::RoleBinding::default()
         }
     }
 }
@@ -286,7 +287,11 @@ async fn bindings(session: &Session) -> Result {
             } else {
                 &binding.namespace
             }),
-            cell(if binding.builtin { "built in" } else { "" }),
+            cell(match binding.token_id.as_str() {
+                "" if binding.builtin => "built in".to_owned(),
+                "" => String::new(),
+                id => format!("only token {id}"),
+            }),
         ]
     });
     session.output.show(&json!({ "bindings": bindings }), |output| {
@@ -299,7 +304,7 @@ async fn set_revoked(session: &Session, subject: &str, revoked: bool) -> Result 
         .call(session.cluster.set_revoked(subject, revoked))
         .await?;
     let message = if revoked {
-        format!("{subject} is revoked, unless it is a controller")
+        format!("{subject} is revoked")
     } else {
         format!("{subject} is not revoked")
     };

@@ -47,7 +47,7 @@ Examples:
         /// The service, as NAME or NAMESPACE/NAME [default: all]
         service: Option<ServiceName>,
         /// List only the plans of this namespace's services
-        #[arg(short, long, conflicts_with = "service")]
+        #[arg(short, long)]
         namespace: Option<String>,
     },
     /// Show a plan and its steps

@@ -1,9 +1,9 @@
 //! `holdfast completions`: prints a shell completion script.
 
-use crate::args::Args as Line;
+use crate::args::command_line;
 use crate::failure::Result;
 use crate::output::print;
-use clap::CommandFactory;
+
 use clap_complete::Shell;
 
 #[derive(clap::Args, Debug)]
@@ -19,6 +19,6 @@ pub struct Args {
 /// Prints the script.
 pub fn run(args: &Args) -> Result {
     let mut script = Vec::new();
-    clap_complete::generate(args.shell, &mut Line::command(), "holdfast", &mut script);
+    clap_complete::generate(args.shell, &mut command_line(), "holdfast", &mut script);
     print(String::from_utf8_lossy(&script).trim_end())
 }

@@ -1,6 +1,7 @@
-//! `holdfast host`: list, capacity, drain, undrain, remove.
+//! `holdfast host`: list, capacity, drain, undrain, remove, orphans.
 
 mod capacity;
+mod orphans;
 
 use super::Session;
 use super::confirm::confirm;
@@ -77,6 +78,8 @@ Examples:
         #[arg(long)]
         yes: bool,
     },
+    /// List, stop or delete the services on hosts that this cluster has not assigned
+    Orphans(orphans::Args),
 }
 
 #[derive(Serialize)]
@@ -106,6 +109,7 @@ pub async fn run(session: Session, args: Args) -> Result {
                 .show(&list, |output| table(output, &list.hosts, &list.sites))
         }
         Command::Capacity => capacity::run(&session).await,
+        Command::Orphans(args) => orphans::run(&session, args).await,
         Command::Drain { host, force } => {
             let hosts = hosts().await?;
             set_draining(&force.apply(session), find(&hosts, &host)?, true).await

@@ -79,6 +79,7 @@ fn name_of(data_dir: &Path) -> Result<String> {
 /// Runs the command.
 pub async fn run(args: Args, global: Global) -> Result {
     let connection = global.daemon_connection()?;
+    crate::renewal::Renewal::spawn_for(&connection);
     let name = args.name.map_or_else(|| name_of(&args.data_dir), Ok)?;
     let config = lb::Config {
         namespace: args.service.namespace,

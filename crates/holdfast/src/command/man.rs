@@ -1,7 +1,7 @@
 //! `holdfast man`: generates the manual pages, for packaging.
 
 use crate::failure::{Failure, Result};
-use clap::CommandFactory;
+
 use std::path::PathBuf;
 
 #[derive(clap::Args, Debug)]
@@ -16,7 +16,7 @@ pub struct Args {
 /// Writes `holdfast.1` and one page per subcommand, such as `holdfast-service-apply.1`.
 pub fn run(args: &Args) -> Result {
     std::fs::create_dir_all(&args.dir)
-        .and_then(|()| clap_mangen::generate_to(crate::args::Args::command(), &args.dir))
+        .and_then(|()| clap_mangen::generate_to(crate::args::command_line(), &args.dir))
         .map_err(|error| {
             Failure::failed(format!(
                 "cannot write manual pages to {}: {error}",

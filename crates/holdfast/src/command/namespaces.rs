@@ -1,4 +1,4 @@
-//! `holdfast namespaces`: list, create, set, rate-limit, delete.
+//! `holdfast namespace`: list, create, set, rate-limit, delete.
 
 mod delete;
 mod rate_limit;
@@ -15,10 +15,10 @@ use std::time::Duration;
 #[derive(clap::Args, Debug)]
 #[command(after_help = "\
 Examples:
-  holdfast namespaces                                    list namespaces
-  holdfast namespaces create team-a --quota 1GiB
-  holdfast namespaces set team-a --retain-revisions 10000 --retain 30m
-  holdfast namespaces delete team-a                      delete it with all its keys
+  holdfast namespace                                     list namespaces
+  holdfast namespace create team-a --quota 1GiB
+  holdfast namespace set team-a --retain-revisions 10000 --retain 30m
+  holdfast namespace delete team-a                      delete it with all its keys
 
 etcd clients select a namespace with the request metadata `holdfast-namespace`. The default is `default`.")]
 pub struct Args {
@@ -31,14 +31,14 @@ pub enum Namespaces {
     /// List namespaces with their revisions and sizes
     #[command(after_help = "\
 Examples:
-  holdfast namespaces list
-  holdfast namespaces list -o json")]
+  holdfast namespace list
+  holdfast namespace list -o json")]
     List,
     /// Create a namespace; fails if it exists
     #[command(after_help = "\
 Examples:
-  holdfast namespaces create team-a
-  holdfast namespaces create team-a --quota 1GiB --retain 30m")]
+  holdfast namespace create team-a
+  holdfast namespace create team-a --quota 1GiB --retain 30m")]
     Create {
         /// Namespace name
         name: String,
@@ -48,8 +48,8 @@ Examples:
     /// Change a namespace's settings; omitted settings are unchanged
     #[command(after_help = "\
 Examples:
-  holdfast namespaces set team-a --quota 2GiB
-  holdfast namespaces set team-a --retain-revisions 10000 --retain 30m")]
+  holdfast namespace set team-a --quota 2GiB
+  holdfast namespace set team-a --retain-revisions 10000 --retain 30m")]
     Set {
         /// Namespace name
         name: String,
@@ -61,8 +61,8 @@ Examples:
     /// Delete a namespace with its keys, history, leases and sessions
     #[command(after_help = "\
 Examples:
-  holdfast namespaces delete team-a          prompts for confirmation
-  holdfast namespaces delete team-a --yes    for scripts
+  holdfast namespace delete team-a          prompts for confirmation
+  holdfast namespace delete team-a --yes    for scripts
 
 Its watches end, requests to it are rejected immediately, and its name can be reused. To recover it from an earlier
 snapshot set: holdfast restore --namespace team-a --as team-b")]
@@ -114,7 +114,7 @@ pub async fn run(session: Session, args: Args) -> Result {
             let all = session.call(session.cluster.namespaces()).await?;
             let Some(old) = all.into_iter().find(|old| old.name == name) else {
                 return Err(Failure::failed(format!("namespace {name:?} does not exist"))
-                    .with_hint(format!("create it: holdfast namespaces create {name}")));
+                    .with_hint(format!("create it: holdfast namespace create {name}")));
             };
             let now = NewNamespace {
                 name: old.name,

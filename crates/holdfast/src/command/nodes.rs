@@ -1,4 +1,4 @@
-//! `holdfast nodes`: list, add, drain, undrain, remove.
+//! `holdfast node`: list, add, drain, undrain, remove.
 
 use super::Session;
 use crate::failure::{Failure, Result};
@@ -11,15 +11,16 @@ use serde::Serialize;
 
 /// What `nodes add` appends for a cluster that uses TLS.
 const TLS_ADVICE: &str = "\n\nFILE needs the [tls] and [auth] sections of the other controllers, with the same keyring \
-and a certificate of its own:\n\n  holdfast tls issue controller NAME --host HOST";
+and a certificate of its own:\n\n  holdfast tls issue controller NAME --host HOST\n\nIf the controllers have tls.ca_key, use `holdfast tls token` and \
+`holdfast tls join` instead.";
 
 #[derive(clap::Args, Debug)]
 #[command(after_help = "\
 Examples:
-  holdfast nodes                    list controllers
-  holdfast nodes add                print the command that adds a controller
-  holdfast nodes drain 3            move all leaders and replicas off node 3
-  holdfast nodes remove 3           remove node 3 permanently, after draining it")]
+  holdfast node                     list controllers
+  holdfast node add                print the command that adds a controller
+  holdfast node drain 3            move all leaders and replicas off node 3
+  holdfast node remove 3           remove node 3 permanently, after draining it")]
 pub struct Args {
     #[command(subcommand)]
     pub command: Option<Nodes>,
@@ -30,22 +31,22 @@ pub enum Nodes {
     /// List controllers, with their liveness as seen by the one that responds
     #[command(after_help = "\
 Examples:
-  holdfast nodes list
-  holdfast nodes list -o json --endpoints 10.0.0.2:2379")]
+  holdfast node list
+  holdfast node list -o json --endpoints 10.0.0.2:2379")]
     List,
     /// Print the command that adds a controller
     #[command(after_help = "\
 Examples:
-  holdfast nodes add --endpoints 10.0.0.1:2379")]
+  holdfast node add --endpoints 10.0.0.1:2379")]
     Add,
     /// Move all leaders and replicas off a controller without downtime
     #[command(after_help = "\
 Examples:
-  holdfast nodes drain 3                wait for it; Ctrl-C does not cancel the drain
-  holdfast nodes drain 3 --detach       return once it has started")]
+  holdfast node drain 3                wait for it; Ctrl-C does not cancel the drain
+  holdfast node drain 3 --detach       return once it has started")]
     Drain {
-        /// Node ID
-        node: NodeId,
+        /// Node name or ID
+        node: String,
         /// Return once the drain has started
         #[arg(long)]
         detach: bool,
@@ -53,19 +54,19 @@ Examples:
     /// Let a drained controller accept replicas and leaders again
     #[command(after_help = "\
 Examples:
-  holdfast nodes undrain 3")]
+  holdfast node undrain 3")]
     Undrain {
-        /// Node ID
-        node: NodeId,
+        /// Node name or ID
+        node: String,
     },
     /// Remove a drained controller from the cluster; its ID is never reused
     #[command(after_help = "\
 Examples:
-  holdfast nodes drain 3
-  holdfast nodes remove 3               then stop its process and wipe its data")]
+  holdfast node drain 3
+  holdfast node remove 3               then stop its process and wipe its data")]
     Remove {
-        /// Node ID
-        node: NodeId,
+        /// Node name or ID
+        node: String,
     },
 }
 
@@ -92,8 +93,9 @@ pub async fn run(session: Session, args: Args) -> Result {
     match args.command.unwrap_or(Nodes::List) {
         Nodes::List => list(&session).await,
         Nodes::Add => add(&session).await,
-        Nodes::Drain { node, detach } => drain(&session, node, detach).await,
+        Nodes::Drain { node, detach } => drain(&session, find(&session, &node).await?, detach).await,
         Nodes::Undrain { node } => {
+            let node = find(&session, &node).await?;
             let map_revision = session.call(session.cluster.undrain_node(node)).await?;
             let done = Done {
                 node: node.0,
@@ -105,12 +107,13 @@ pub async fn run(session: Session, args: Args) -> Result {
                 .done(&done, format!("node {node} accepts replicas and leaders again"))
         }
         Nodes::Remove { node } => {
+            let node = find(&session, &node).await?;
             let removed = session.call(session.cluster.remove_node(node)).await;
             let map_revision = removed.map_err(|error| {
                 let refused = error.kind == holdfast_client::ErrorKind::Refused;
                 let failure = Failure::from(error);
                 if refused {
-                    failure.with_hint(format!("drain it first: holdfast nodes drain {node}"))
+                    failure.with_hint(format!("drain it first: holdfast node drain {node}"))
                 } else {
                     failure
                 }
@@ -126,6 +129,23 @@ pub async fn run(session: Session, args: Args) -> Result {
             )
         }
     }
+}
+
+/// Finds a node by ID, or else by name.
+pub async fn find(session: &Session, query: &str) -> Result<NodeId> {
+    if let Ok(id) = query.parse() {
+        return Ok(id);
+    }
+    let nodes = session.call(session.cluster.nodes()).await?;
+    let mut named = nodes
+        .iter()
+        .filter(|node| node.name == query && node.state() != v1::NodeState::Removed);
+    let text = match (named.next(), named.next()) {
+        (Some(node), None) => return Ok(NodeId(node.id)),
+        (None, _) => format!("node {query} not found"),
+        (Some(_), Some(_)) => format!("several nodes are named {query}; use an ID"),
+    };
+    Err(Failure::failed(text).with_hint("list them with: holdfast node list"))
 }
 
 async fn list(session: &Session) -> Result {
@@ -222,7 +242,7 @@ async fn add(session: &Session) -> Result {
     session.output.show(&join_command, |_| {
         format!(
             "Run this on the new host. Replace HOST with an address that the other controllers can reach:\n\n  {}\n\n\
-             The controller joins and gets an ID at its first start, and then appears in `holdfast nodes`. Replicas and \
+             The controller joins and gets an ID at its first start, and then appears in `holdfast node`. Replicas and \
              leaders move to it automatically unless the balancer is frozen.{security}",
             join_command.command
         )
@@ -230,12 +250,26 @@ async fn add(session: &Session) -> Result {
 }
 
 async fn drain(session: &Session, node: NodeId, detach: bool) -> Result {
+    // Listing needs a permission that draining does not.
+    let nodes = session.call(session.cluster.nodes()).await.unwrap_or_default();
+    let others = nodes
+        .iter()
+        .filter(|other| other.id != node.0 && other.state() == v1::NodeState::Active)
+        .count();
+    if (1..types::limits::REPLICATION_FACTOR).contains(&others)
+        && nodes.iter().any(|known| known.id == node.0)
+    {
+        eprintln!(
+            "warning: that leaves {}, too few to tolerate a failure; when you replace a controller, add the new one first",
+            crate::output::count(others, "active node")
+        );
+    }
     let stream = session.call(session.cluster.drain_node(node)).await?;
     let message = if detach {
         format!("node {node} is being drained")
     } else {
         progress::follow(&format!("drain node {node}"), stream).await?;
-        format!("node {node} is drained; stop it, or remove it with: holdfast nodes remove {node}")
+        format!("node {node} is drained; stop it, or remove it with: holdfast node remove {node}")
     };
     let map_revision = session.call(session.cluster.status()).await?.map_revision;
     session.output.done(

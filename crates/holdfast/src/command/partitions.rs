@@ -1,8 +1,9 @@
-//! `holdfast partitions`: list, show, transfer, balance, freeze, thaw, replicas, move, check.
+//! `holdfast partition`: list, show, transfer, balance, freeze, thaw, replicas, move, check.
 
 mod table;
 
 use super::Session;
+use super::nodes::find;
 use crate::failure::{Failure, Result};
 use crate::progress::{self, WaitNotice};
 use clap::Subcommand;
@@ -13,12 +14,12 @@ use serde::Serialize;
 #[derive(clap::Args, Debug)]
 #[command(after_help = "\
 Examples:
-  holdfast partitions                          list partitions with their leaders and replicas
-  holdfast partitions transfer 5 --to 2        make node 2 the leader of partition 5
-  holdfast partitions balance --dry-run        show what the balancer would do
-  holdfast partitions freeze                   pause the balancer during maintenance
-  holdfast partitions move 5 --from 1 --to 4   move a replica with its data
-  holdfast partitions check                    compare the replicas' state hashes")]
+  holdfast partition                           list partitions with their leaders and replicas
+  holdfast partition transfer 5 --to 2        make node 2 the leader of partition 5
+  holdfast partition balance --dry-run        show what the balancer would do
+  holdfast partition freeze                   pause the balancer during maintenance
+  holdfast partition move 5 --from 1 --to 4   move a replica with its data
+  holdfast partition check                    compare the replicas' state hashes")]
 pub struct Args {
     #[command(subcommand)]
     pub command: Option<Partitions>,
@@ -29,8 +30,8 @@ pub enum Partitions {
     /// List partitions with their leaders, terms and replicas
     #[command(after_help = "\
 Examples:
-  holdfast partitions list
-  holdfast partitions list 1 2 -o json")]
+  holdfast partition list
+  holdfast partition list 1 2 -o json")]
     List {
         /// Partition IDs [default: all]
         partitions: Vec<PartitionId>,
@@ -38,7 +39,7 @@ Examples:
     /// Show a partition and its replicas
     #[command(after_help = "\
 Examples:
-  holdfast partitions show 5")]
+  holdfast partition show 5")]
     Show {
         /// Partition ID
         partition: PartitionId,
@@ -46,19 +47,19 @@ Examples:
     /// Transfer a partition's leadership to a node
     #[command(after_help = "\
 Examples:
-  holdfast partitions transfer 5 --to 2")]
+  holdfast partition transfer 5 --to 2")]
     Transfer {
         /// Partition ID
         partition: PartitionId,
-        /// ID of the node that becomes the leader
+        /// Name or ID of the node that becomes the leader
         #[arg(long)]
-        to: NodeId,
+        to: String,
     },
     /// Spread leaders evenly over the nodes
     #[command(after_help = "\
 Examples:
-  holdfast partitions balance --dry-run
-  holdfast partitions balance")]
+  holdfast partition balance --dry-run
+  holdfast partition balance")]
     Balance {
         /// Show the planned transfers without performing them
         #[arg(long)]
@@ -67,24 +68,24 @@ Examples:
     /// Pause automatic balancing of leaders and replicas
     #[command(after_help = "\
 Examples:
-  holdfast partitions freeze            until `holdfast partitions thaw`")]
+  holdfast partition freeze            until `holdfast partition thaw`")]
     Freeze,
     /// Resume automatic balancing
     #[command(after_help = "\
 Examples:
-  holdfast partitions thaw")]
+  holdfast partition thaw")]
     Thaw,
     /// Add a replica on a node
     #[command(after_help = "\
 Examples:
-  holdfast partitions add-replica 5 --node 4
-  holdfast partitions add-replica 5 --node 4 --learner")]
+  holdfast partition add-replica 5 --node 4
+  holdfast partition add-replica 5 --node 4 --learner")]
     AddReplica {
         /// Partition ID
         partition: PartitionId,
-        /// ID of the node that gets the replica
+        /// Name or ID of the node that gets the replica
         #[arg(long)]
-        node: NodeId,
+        node: String,
         /// Add it as a non-voting learner
         #[arg(long)]
         learner: bool,
@@ -92,46 +93,46 @@ Examples:
     /// Promote a learner to a voter
     #[command(after_help = "\
 Examples:
-  holdfast partitions show 5            list replica IDs
-  holdfast partitions promote 5 --replica 107")]
+  holdfast partition show 5            list replica IDs
+  holdfast partition promote 5 --replica 107")]
     Promote {
         /// Partition ID
         partition: PartitionId,
-        /// Replica ID, from `holdfast partitions show`
+        /// Replica ID, from `holdfast partition show`
         #[arg(long)]
         replica: ReplicaId,
     },
     /// Remove a replica
     #[command(after_help = "\
 Examples:
-  holdfast partitions show 5            list replica IDs
-  holdfast partitions remove-replica 5 --replica 107")]
+  holdfast partition show 5            list replica IDs
+  holdfast partition remove-replica 5 --replica 107")]
     RemoveReplica {
         /// Partition ID
         partition: PartitionId,
-        /// Replica ID, from `holdfast partitions show`
+        /// Replica ID, from `holdfast partition show`
         #[arg(long)]
         replica: ReplicaId,
     },
     /// Move a replica to another node without downtime
     #[command(after_help = "\
 Examples:
-  holdfast partitions move 5 --from 1 --to 4")]
+  holdfast partition move 5 --from 1 --to 4")]
     Move {
         /// Partition ID
         partition: PartitionId,
-        /// ID of the source node
+        /// Name or ID of the source node
         #[arg(long)]
-        from: NodeId,
-        /// ID of the destination node
+        from: String,
+        /// Name or ID of the destination node
         #[arg(long)]
-        to: NodeId,
+        to: String,
     },
     /// Compare the state hashes of a partition's replicas
     #[command(after_help = "\
 Examples:
-  holdfast partitions check 5
-  holdfast partitions check -o json     check all partitions")]
+  holdfast partition check 5
+  holdfast partition check -o json     check all partitions")]
     Check {
         /// Partition ID [default: all]
         partition: Option<PartitionId>,
@@ -189,7 +190,9 @@ pub async fn run(session: Session, args: Args) -> Result {
     match command {
         Partitions::List { partitions } => list(&session, &partitions).await,
         Partitions::Show { partition } => show(&session, partition).await,
-        Partitions::Transfer { partition, to } => transfer(&session, partition, to).await,
+        Partitions::Transfer { partition, to } => {
+            transfer(&session, partition, find(&session, &to).await?).await
+        }
         Partitions::Balance { dry_run } => balance(&session, dry_run).await,
         Partitions::Freeze => freeze(&session, true).await,
         Partitions::Thaw => freeze(&session, false).await,
@@ -198,6 +201,7 @@ pub async fn run(session: Session, args: Args) -> Result {
             node,
             learner,
         } => {
+            let node = find(&session, &node).await?;
             let added = session
                 .call(session.cluster.add_replica(partition, node, !learner))
                 .await?;
@@ -235,7 +239,15 @@ pub async fn run(session: Session, args: Args) -> Result {
                 text,
             )
         }
-        Partitions::Move { partition, from, to } => move_replica(&session, partition, from, to).await,
+        Partitions::Move { partition, from, to } => {
+            move_replica(
+                &session,
+                partition,
+                find(&session, &from).await?,
+                find(&session, &to).await?,
+            )
+            .await
+        }
         Partitions::Check {
             partition: Some(partition),
         } => check(&session, partition).await,
@@ -256,7 +268,7 @@ async fn show(session: &Session, partition: PartitionId) -> Result {
     let found = session.call(session.cluster.partitions(&[partition])).await?;
     let Some(found) = found.into_iter().next() else {
         return Err(Failure::failed(format!("partition {partition} does not exist"))
-            .with_hint("list them with: holdfast partitions"));
+            .with_hint("list them with: holdfast partition"));
     };
     session
         .output
@@ -281,7 +293,7 @@ async fn transfer(session: &Session, partition: PartitionId, to: NodeId) -> Resu
         "partition {partition} is led by node {leader}, not by node {to}"
     ))
     .with_hint(format!(
-        "check whether node {to} is lagging: holdfast partitions show {partition}"
+        "check whether node {to} is lagging: holdfast partition show {partition}"
     )))
 }
 
@@ -307,7 +319,7 @@ async fn balance(session: &Session, dry_run: bool) -> Result {
 async fn freeze(session: &Session, frozen: bool) -> Result {
     let map_revision = session.call(session.cluster.set_frozen(frozen)).await?;
     let text = if frozen {
-        "the balancer is frozen; resume it with: holdfast partitions thaw"
+        "the balancer is frozen; resume it with: holdfast partition thaw"
     } else {
         "the balancer is running"
     };

@@ -14,12 +14,12 @@ Examples:
   holdfast change watch team-a/cache
 
 A move replaces an instance by a new one on another host, subject to the guard. `holdfast site describe` shows the
-utilisation of hosts. To balance the controllers' own partitions, use `holdfast partitions balance`.")]
+utilisation of hosts. To balance the controllers' own partitions, use `holdfast partition balance`.")]
 pub struct Args {
     /// Move only this service's instances, as NAME or NAMESPACE/NAME
     service: Option<ServiceName>,
     /// Move the instances of all services in this namespace
-    #[arg(short, long, default_value = "default", conflicts_with = "service")]
+    #[arg(short, long, default_value = "default")]
     namespace: String,
     /// Utilisation of CPU, memory or disk from which a host counts as overloaded
     #[arg(long, value_name = "PERCENT", default_value = "80", value_parser = percent)]

@@ -74,7 +74,7 @@ pub struct Args {
     #[arg(long, value_name = "FILE", conflicts_with_all = ["namespace", "new_name"])]
     keyring: Option<PathBuf>,
     /// Restore only this namespace, or the service NAMESPACE/NAME, into the running cluster
-    #[arg(long, value_name = "NAME", requires = "from_or_as")]
+    #[arg(short, long, value_name = "NAME", requires = "from_or_as")]
     pub namespace: Option<String>,
     /// Name of the restored namespace or service
     #[arg(long = "as", value_name = "NAME")]
@@ -322,6 +322,7 @@ pub(super) fn failure(error: RestoreError) -> Failure {
         RestoreError::InsufficientSpace { .. } => {
             Failure::failed(text).with_hint("choose a --data-dir on a larger disk")
         }
+        RestoreError::Plan(_) => Failure::failed(text),
         RestoreError::Directory(_) => Failure::failed(text).with_hint("choose an empty --data-dir"),
         RestoreError::Disk { .. } => Failure::failed(text)
             .with_hint("check the disk of --data-dir, or choose another; nothing was restored"),

@@ -17,7 +17,7 @@ use types::limits::SECRET_BYTES;
 Examples:
   holdfast secret set db-password --generate
   holdfast secret set shop/tls-key --file tls.key
-  holdfast secret list shop
+  holdfast secret list -n shop
 
 A service file refers to a secret of its namespace:
   [secrets]
@@ -58,10 +58,14 @@ users could see. Setting the current value again changes nothing.")]
     #[command(after_help = "\
 Examples:
   holdfast secret list
-  holdfast secret list shop -o json")]
+  holdfast secret list -n shop -o json")]
     List {
         /// The namespace [default: default]
+        #[arg(short, long)]
         namespace: Option<String>,
+        /// The same as --namespace
+        #[arg(hide = true, conflicts_with = "namespace")]
+        positional: Option<String>,
     },
     /// Permanently delete all versions of a secret that no service uses
     #[command(after_help = "\
@@ -101,7 +105,10 @@ struct Deleted<'a> {
 pub async fn run(session: Session, args: Args) -> Result {
     let cluster = &session.cluster;
     let output = &session.output;
-    match args.command.unwrap_or(Command::List { namespace: None }) {
+    match args.command.unwrap_or(Command::List {
+        namespace: None,
+        positional: None,
+    }) {
         Command::Set { secret, value, .. } if !value.is_empty() || secret.contains('=') => {
             Err(Failure::usage("the value of a secret cannot be an argument")
                 .with_hint("pass it on standard input or with --file"))
@@ -124,7 +131,11 @@ pub async fn run(session: Session, args: Args) -> Result {
                 format!("secret {secret} is at version {}", stored.version),
             )
         }
-        Command::List { namespace } => {
+        Command::List {
+            namespace,
+            positional,
+        } => {
+            let namespace = namespace.or(positional);
             let secrets = session.call(cluster.secrets(namespace.as_deref().unwrap_or_default()));
             let list = List {
                 secrets: secrets.await?,

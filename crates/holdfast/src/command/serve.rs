@@ -3,8 +3,10 @@
 use super::signals::Signals;
 use crate::config::{Overrides, load};
 use crate::failure::{Failure, Result};
+use crate::renewal::Renewal;
 use crate::{logging, process};
 use env::{Env, Resources};
+use machine::record::meta::NodeState;
 use server::config::{Config, Sizing};
 use std::io::IsTerminal;
 use std::path::PathBuf;
@@ -98,10 +100,30 @@ fn runtime(workers: usize) -> std::io::Result<Runtime> {
         .build()
 }
 
+/// The client addresses of the other nodes.
+fn other_controllers(core: &node::Core) -> Vec<String> {
+    let map = core.map();
+    let others = map
+        .nodes
+        .iter()
+        .filter(|node| node.id != core.node_id().0 && node.state() != NodeState::Removed);
+    others
+        .map(|node| node.client_address.clone())
+        .filter(|address| !address.is_empty())
+        .collect()
+}
+
 async fn until_stopped(config: Config) -> Result {
     let mut signals = Signals::new()?;
     // The drain timeout applies separately to leader transfers, in-flight requests and stopping Raft groups.
     let limit = 3 * Duration::from_millis(config.limits.drain_timeout_ms) + STOP_GRACE;
+    let tls = config.tls.clone();
+    // After a long stop, the certificate may have expired.
+    if let Some(mut renewal) = Renewal::of_controller(&tls, Vec::new)
+        && let Err(error) = renewal.poll().await
+    {
+        tracing::warn!(%error, "failed to renew the certificate");
+    }
     // Handle signals during startup too: a joining node may wait a long time for admission.
     let node = tokio::select! {
         started = server::Controller::start(config, Env::production()) => {
@@ -112,6 +134,11 @@ async fn until_stopped(config: Config) -> Result {
             return Ok(());
         }
     };
+    let core = std::sync::Arc::downgrade(node.core());
+    let endpoints = move || core.upgrade().map_or(Vec::new(), |core| other_controllers(&core));
+    if let Some(renewal) = Renewal::of_controller(&tls, endpoints) {
+        tokio::spawn(renewal.run());
+    }
     let name = signals.next().await;
     tracing::info!(signal = name, "stopping; transferring leadership");
     tokio::select! {

@@ -88,7 +88,7 @@ Examples:
   holdfast service list --namespace team-a -o json")]
     List {
         /// List only this namespace [default: all]
-        #[arg(long)]
+        #[arg(short, long)]
         namespace: Option<String>,
     },
     /// Show a service's status, instances, changes, scaling decisions and events

@@ -5,6 +5,9 @@ use crate::failure::{Failure, Result};
 use crate::output::{Output, Severity, Text, cell, date};
 use holdfast_client::v1;
 
+/// Maximum number of certificates in the table. They are sorted by expiry.
+const MAX_CERTIFICATE_ROWS: usize = 12;
+
 #[derive(clap::Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -23,7 +26,7 @@ pub async fn run(session: Session, args: Args) -> Result {
     session.output.show(&status, |output| table(output, &status))?;
     if args.check && !healthy(&status) {
         return Err(Failure::failed("the cluster is not healthy")
-            .with_hint("see the problems above, and `holdfast nodes` and `holdfast partitions`"));
+            .with_hint("see the problems above, and `holdfast node` and `holdfast partition`"));
     }
     Ok(())
 }
@@ -86,6 +89,23 @@ fn table(output: &Output, status: &v1::StatusResponse) -> String {
         rows.push(vec![
             cell("first certificate expiry"),
             cell(format!("{expiry} UTC")),
+        ]);
+    }
+    for certificate in status.certificates.iter().take(MAX_CERTIFICATE_ROWS) {
+        let v1::ProcessCertificate {
+            kind, name, issuer, ..
+        } = certificate;
+        let expiry = date(certificate.expires_wall_ms);
+        rows.push(vec![
+            cell(format!("{kind} {name}")),
+            cell(format!("certificate expires {expiry} UTC; from {issuer}")),
+        ]);
+    }
+    if status.certificates.len() > MAX_CERTIFICATE_ROWS {
+        let more = status.certificates.len() - MAX_CERTIFICATE_ROWS;
+        rows.push(vec![
+            cell("later certificates"),
+            cell(format!("{more} more; -o json lists them")),
         ]);
     }
     for problem in &status.problems {

@@ -1,6 +1,8 @@
-//! `holdfast tls`: creates a CA, certificates and encryption keys. It uses only local files.
+//! `holdfast tls`: creates a CA, certificates and encryption keys from local files, or obtains a certificate from a cluster.
 
-use crate::args::duration;
+mod join;
+
+use crate::args::{Global, duration};
 use crate::failure::{Failure, Result};
 use crate::output::{Output, cell, date};
 use clap::{Subcommand, ValueEnum};
@@ -48,6 +50,10 @@ Examples:
   holdfast tls issue user alice --group payments --valid-for 30d
   holdfast tls issue server shop --host shop.example.com")]
     Issue(Issue),
+    /// Create a single-use token with which a process obtains a certificate that renews itself
+    Token(join::TokenArgs),
+    /// Exchange a join token for a certificate, as DIR/ca.crt, DIR/tls.crt and DIR/tls.key
+    Join(join::JoinArgs),
     /// Show the subject, serial number and expiry of the certificates in a file
     #[command(after_help = "\
 Examples:
@@ -89,7 +95,7 @@ pub struct Issue {
     /// Lifetime of the certificate; it ends with the CA's at the latest
     #[arg(long, default_value = "365d", value_parser = lifetime, value_name = "DURATION")]
     valid_for: Duration,
-    /// Replace an existing certificate and key, to renew them
+    /// Renew an existing certificate with a new key; it keeps its hosts and groups unless any are given
     #[arg(long)]
     force: bool,
 }
@@ -122,8 +128,10 @@ struct Created {
 }
 
 /// Runs the command.
-pub fn run(args: Args, output: &Output) -> Result {
+pub async fn run(args: Args, global: &Global, output: &Output) -> Result {
     match args.command {
+        Command::Token(args) => join::token(args, global, output).await,
+        Command::Join(args) => join::join(args, global, output).await,
         Command::Init { dir, valid_for } => {
             let written = Authority::generate(Validity::from_now(valid_for)).and_then(|ca| ca.write(&dir));
             let hint = "a CA is never overwritten; create its successor in another --dir";
@@ -184,14 +192,35 @@ fn issue(args: &Issue) -> Result<(PathBuf, PathBuf)> {
     let authority = Authority::load(&args.dir).map_err(|error| {
         Failure::failed(error.to_string()).with_hint("set --dir, or create a CA with `holdfast tls init`")
     })?;
-    let hosts: Vec<&str> = args.hosts.iter().map(String::as_str).collect();
-    let groups = args.groups.iter().map(String::as_str);
+    let old = renewed(args, kind)?;
+    let hosts = if args.hosts.is_empty() {
+        &old.hosts
+    } else {
+        &args.hosts
+    };
+    let hosts: Vec<&str> = hosts.iter().map(String::as_str).collect();
+    let groups = if args.groups.is_empty() && !args.admin {
+        &old.organizations
+    } else {
+        &args.groups
+    };
     let groups: Vec<&str> = args
         .admin
         .then_some(pki::ADMINS)
         .into_iter()
-        .chain(groups)
+        .chain(groups.iter().map(String::as_str))
         .collect();
+    for dropped in old.hosts.iter().filter(|host| !hosts.contains(&host.as_str())) {
+        eprintln!("warning: the new certificate is not valid for {dropped}, as the old one was");
+    }
+    let is_implied = |group: &str| [pki::AGENTS, pki::CONTROLLERS].contains(&group);
+    for dropped in old
+        .organizations
+        .iter()
+        .filter(|group| !groups.contains(&group.as_str()) && !is_implied(group))
+    {
+        eprintln!("warning: the new certificate is not in group {dropped}, as the old one was");
+    }
     let issued = authority.issue(
         kind,
         &args.name,
@@ -207,6 +236,34 @@ fn issue(args: &Issue) -> Result<(PathBuf, PathBuf)> {
         }
     });
     written.map_err(|error| failure(&error, "use --force to replace the certificate and its key"))
+}
+
+/// The certificate that `--force` replaces, or an empty one.
+fn renewed(args: &Issue, kind: Kind) -> Result<Certificate> {
+    let path = args.dir.join(format!("{}.crt", args.name));
+    let old = Certificate::read_all(&path).ok().filter(|_| args.force);
+    let Some(old) = old.and_then(|chain| chain.into_iter().next()) else {
+        return Ok(Certificate::default());
+    };
+    let is_in = |group: &str| old.organizations.iter().any(|name| name == group);
+    let is_same_kind = match kind {
+        Kind::Controller => !old.hosts.is_empty(),
+        Kind::Server => !old.hosts.is_empty() && !is_in(pki::CONTROLLERS),
+        Kind::Agent => old.hosts.is_empty() && is_in(pki::AGENTS),
+        Kind::User => {
+            old.hosts.is_empty()
+                && (!is_in(pki::AGENTS) || args.groups.iter().any(|group| group == pki::AGENTS))
+        }
+    };
+    if is_same_kind {
+        return Ok(old);
+    }
+    Err(Failure::usage(format!(
+        "{} is another kind of certificate: {}",
+        path.display(),
+        old.subject
+    ))
+    .with_hint("choose another name, or delete its files first"))
 }
 
 fn read(file: &Path) -> Result<Vec<Shown>> {

@@ -52,7 +52,9 @@ pub struct Args {
 
 /// Runs the command.
 pub async fn run(args: Args, global: Global) -> Result {
-    let holdfast = global.daemon_connection()?.client(Options {
+    let connection = global.daemon_connection()?;
+    crate::renewal::Renewal::spawn_for(&connection);
+    let holdfast = connection.client(Options {
         timeout: webhook::GUARD_TIMEOUT,
         // Leaves time to try another controller.
         attempt_timeout: webhook::GUARD_TIMEOUT / 2,

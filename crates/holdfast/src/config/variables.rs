@@ -10,6 +10,8 @@ use holdfast_client::Credentials;
 use toml::{Table, Value};
 
 const PREFIX: &str = "HOLDFAST_";
+/// The variable that `holdfast tls join` reads.
+pub const JOIN_TOKEN: &str = "HOLDFAST_JOIN_TOKEN";
 
 /// The process's `HOLDFAST_*` variables, without those that are not UTF-8.
 pub fn all() -> impl Iterator<Item = (String, String)> {
@@ -72,7 +74,8 @@ pub fn empty_warning() -> Option<String> {
 /// Warns of the variables that no command reads, which may be misspelled.
 pub fn unknown_warning() -> Option<String> {
     let command = Args::command();
-    let is_for_clients = |name: &str| name == FILE_VARIABLE || Credentials::VARIABLES.contains(&name);
+    let is_for_clients =
+        |name: &str| [FILE_VARIABLE, JOIN_TOKEN].contains(&name) || Credentials::VARIABLES.contains(&name);
     let is_known =
         |name: &str| is_for_clients(name) || sets_flag(&command, name) || config_key(name).is_some();
     let unknown = all().filter(|(name, value)| !is_empty(value) && !is_known(name));

@@ -41,6 +41,13 @@ impl Agents for Echo {
         Err(Status::data_loss("nothing but trailers"))
     }
 
+    async fn release_orphan(
+        &self,
+        _: Request<v1::ReleaseOrphanRequest>,
+    ) -> Result<Response<v1::HostResponse>, Status> {
+        Ok(Response::new(v1::HostResponse::default()))
+    }
+
     async fn set_leaving(&self, _: Request<v1::SetHostLeavingRequest>) -> Result<Response<v1::Host>, Status> {
         Ok(Response::new(v1::Host::default()))
     }

@@ -28,7 +28,7 @@ mod replicas;
 mod sites;
 mod snapshots;
 
-pub(crate) use auth::remove_auth_entries;
+pub(crate) use auth::{append_audit, remove_auth_entries};
 
 /// Handles `Meta`. Increments the map's revision if the map changed.
 pub(super) fn meta(context: &mut Context<'_>, command: &MetaCommand) -> Result<CommandResult, CommandError> {
@@ -124,6 +124,7 @@ fn new_cluster(request: &Bootstrap) -> Result<Cluster, Refusal> {
         last_host: 0,
         alarms: Vec::new(),
         leader_pins: Vec::new(),
+        ancestors: Vec::new(),
     })
 }
 

@@ -193,6 +193,9 @@ pub struct Cluster {
     /// Sorted by partition, with at most one for each.
     #[prost(message, repeated, tag = "12")]
     pub leader_pins: Vec<LeaderPin>,
+    /// The clusters that this one descends from through restores, oldest first. Only the latest are kept.
+    #[prost(uint64, repeated, tag = "13")]
+    pub ancestors: Vec<u64>,
 }
 
 /// The node that an operator has chosen to lead a partition. The balancer leaves the leadership there.

@@ -12,6 +12,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use prost::Message;
+use types::epoch::RestoreJump;
 use types::limits;
 
 use crate::command::{Restore, RestoreBegin, RestoreFill, RestoreStep, RestoredLease};
@@ -45,6 +46,7 @@ pub struct SpaceCopy {
     clock_ms: u64,
     token: u64,
     steps: u64,
+    least_revision: i64,
     next: CopyPhase,
 }
 
@@ -60,8 +62,15 @@ impl SpaceCopy {
             clock_ms,
             token,
             steps: 0,
+            least_revision: 0,
             next: CopyPhase::Begin,
         }))
+    }
+
+    /// Derives the copy's revision from the time, so that it passes that of an earlier copy with the same name.
+    pub fn set_time(&mut self, wall_ms: u64) {
+        let revision = (wall_ms / 1000).saturating_mul(RestoreJump::FAST);
+        self.least_revision = i64::try_from(revision).unwrap_or(0);
     }
 
     /// The source key space's metadata.
@@ -74,7 +83,7 @@ impl SpaceCopy {
         let first = |kind| key::family(self.source, kind).0;
         let (step, next) = match &self.next {
             CopyPhase::Begin => {
-                let revision = self.metadata.revision;
+                let revision = self.metadata.revision.max(self.least_revision);
                 let begin = RestoreStep::Begin(RestoreBegin { revision });
                 (begin, CopyPhase::Leases(first(Kind::Lease)))
             }

@@ -24,8 +24,42 @@ fn commit(machine: &mut Machine, changes: Vec<Change>) {
     assert_eq!(violations, Vec::<String>::new());
 }
 
+const JUMP: RestoreJump = RestoreJump {
+    from: 1,
+    to: 1_800_000_000,
+};
+const FIRST_REVISION: i64 = (JUMP.to * RestoreJump::FAST) as i64;
+
+pub(crate) fn occasion() -> Occasion {
+    Occasion {
+        cluster: ClusterId(8),
+        incarnation: Incarnation(5),
+        wall_ms: JUMP.to * 1000,
+        last_epoch: 0,
+        command: "holdfast restore",
+        source: "set 1".to_owned(),
+    }
+}
+
+#[test]
+fn epoch_passes_the_source_the_repository_and_the_clock() {
+    let map = read(&cluster());
+    let epoch = |wall_ms, last_epoch| {
+        let occasion = Occasion {
+            wall_ms,
+            last_epoch,
+            ..occasion()
+        };
+        Plan::new(map.clone(), &occasion).map(|plan| plan.jump().to)
+    };
+    assert_eq!(epoch(0, 0), Ok(2));
+    assert_eq!(epoch(50_000, 7), Ok(50));
+    assert_eq!(epoch(50_000, 70), Ok(71));
+    assert_eq!(epoch(1000 << 32, 0), Err(PlanError::EpochTooHigh(1 << 32)));
+}
+
 fn restored(mut machine: Machine) -> Machine {
-    let changes = keys(&machine.view, &[SPACE]).expect("memory never fails");
+    let changes = keys(&machine.view, &[SPACE], JUMP).expect("memory never fails");
     commit(&mut machine, changes);
     machine
 }
@@ -126,7 +160,7 @@ fn restore_keeps_user_data_and_compacts_history() {
     assert_eq!(compact(&mut new), 1, "the older version of a");
     assert_eq!(all_kvs(&new), before);
     let next = new.put("a", "3");
-    assert_eq!(next, last + REVISION_JUMP as i64 + 1);
+    assert_eq!(next, FIRST_REVISION + 1);
     assert_eq!(history(&new, next), Ok(1));
 }
 
@@ -135,10 +169,10 @@ fn revision_jumps_in_key_spaces_without_records() {
     let unused = Space::new(Slot(8), NamespaceId(6));
     let mut machine = Machine::default();
     machine.put("a", "1");
-    let changes = keys(&machine.view, &[unused, SPACE]).expect("memory never fails");
+    let changes = keys(&machine.view, &[unused, SPACE], JUMP).expect("memory never fails");
     commit(&mut machine, changes);
     let reply = machine.reply(command(unused, put("a", "1", 0)));
-    assert_eq!(reply.revision, REVISION_JUMP as i64 + 2);
+    assert_eq!(reply.revision, FIRST_REVISION + 1);
 }
 
 #[test]
@@ -335,17 +369,18 @@ fn restored_cluster_starts_on_one_node() {
     );
     let map = read(&old);
     assert_eq!(
-        Plan::new(ClusterMap::default(), ClusterId(8), Incarnation(5)),
-        None
+        Plan::new(ClusterMap::default(), &occasion()),
+        Err(PlanError::NoCluster)
     );
-    let plan = Plan::new(map.clone(), ClusterId(8), Incarnation(5)).expect("there is a cluster");
+    let plan = Plan::new(map.clone(), &occasion()).expect("there is a cluster");
     let changes = plan.cluster(&new.view).expect("memory never fails");
     commit(&mut new, changes);
 
     let before = map.cluster.expect("bootstrapped");
     let now = read(&new);
     let cluster = now.cluster.expect("bootstrapped");
-    assert_eq!((cluster.id, cluster.restore_epoch), (8, before.restore_epoch + 1));
+    assert_eq!((cluster.id, cluster.restore_epoch), (8, JUMP.to));
+    assert_eq!(cluster.ancestors, [before.id]);
     assert_eq!(now.nodes.len(), 1, "{:?}", now.nodes);
     assert_eq!((now.nodes[0].id, now.nodes[0].incarnation), (1, 5));
     let held = now.partitions.iter().map(|partition| {
@@ -385,7 +420,7 @@ fn counters_and_generations_jump_after_restore() {
         ]
     };
     let before = counters(&machine);
-    let plan = Plan::new(read(&machine), ClusterId(8), Incarnation(5)).expect("there is a cluster");
+    let plan = Plan::new(read(&machine), &occasion()).expect("there is a cluster");
     let changes = plan.cluster(&machine.view).expect("memory never fails");
     commit(&mut machine, changes);
     assert_eq!(counters(&machine), before.map(|number| number + ID_JUMP));
@@ -405,7 +440,7 @@ fn late_changes_of_the_old_cluster_are_refused() {
     let mut machine = cluster();
     machine.reply(in_meta_session(0, Body::SessionOpen(SessionOpen {})));
     assert_eq!(refused(&mut machine, in_meta_session(1, freeze(true))), None);
-    let plan = Plan::new(read(&machine), ClusterId(8), Incarnation(5)).expect("there is a cluster");
+    let plan = Plan::new(read(&machine), &occasion()).expect("there is a cluster");
     let changes = plan.cluster(&machine.view).expect("memory never fails");
     commit(&mut machine, changes);
     // Actions that are not commands are fenced too.

@@ -5,6 +5,10 @@ use std::path::PathBuf;
 use holdfast_tls::{Tls, TlsFiles};
 use serde::{Deserialize, Serialize};
 
+const DEFAULT_LIFETIME_MS: u64 = 30 * 86_400_000;
+/// The least lifetime whose last third leaves time to renew and to reconnect.
+const MIN_LIFETIME_MS: u64 = 30_000;
+
 /// `[tls]`: certificates, and which ports use them. The files are reloaded when they change.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -19,6 +23,14 @@ pub struct TlsConfig {
     /// Path of the certificate's unencrypted private key, in PEM. Default: none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<PathBuf>,
+    /// Path of the private key of a CA in `ca`. With it, this controller renews its own certificate and those of other
+    /// processes, and admits new ones that have a join token. Default: none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ca_key: Option<PathBuf>,
+    /// Lifetime of the certificates that are issued with `ca_key`, in milliseconds. Must be at least 30000. Default:
+    /// 2592000000, which is 30 days.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lifetime_ms: Option<u64>,
     /// Mode of the client port: `off`; `allow`, which accepts both TLS and plaintext; `prefer`, which also
     /// advertises TLS; `require`; or `mutual`, which also requires a client certificate. Default: `require` if
     /// `cert` is set, and otherwise `off`.
@@ -65,6 +77,11 @@ impl TlsConfig {
         self.peer.unwrap_or(self.default_mode())
     }
 
+    /// The lifetime of the certificates that this controller issues.
+    pub fn lifetime(&self) -> std::time::Duration {
+        std::time::Duration::from_millis(self.lifetime_ms.unwrap_or(DEFAULT_LIFETIME_MS))
+    }
+
     fn default_mode(&self) -> TlsMode {
         match self.cert {
             Some(_) => TlsMode::Require,
@@ -86,7 +103,8 @@ impl TlsConfig {
             ("tls.cert", &self.cert),
             ("tls.key", &self.key),
         ];
-        let is_wanted = self.is_used() || files.iter().any(|(_, path)| path.is_some());
+        let is_wanted =
+            self.is_used() || self.ca_key.is_some() || files.iter().any(|(_, path)| path.is_some());
         let missing = files.iter().filter(|(_, path)| is_wanted && path.is_none());
         let mut errors: Vec<_> = missing
             .map(|(key, _)| {
@@ -96,6 +114,12 @@ impl TlsConfig {
                 )
             })
             .collect();
+        if self
+            .lifetime_ms
+            .is_some_and(|lifetime_ms| lifetime_ms < MIN_LIFETIME_MS)
+        {
+            errors.push(("tls.lifetime_ms", "must be at least 30000"));
+        }
         if self.peer_names.iter().any(String::is_empty) {
             errors.push(("tls.peer_names", "must not contain an empty name"));
         }

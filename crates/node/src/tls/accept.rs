@@ -7,6 +7,7 @@ use env::Connection;
 use futures::FutureExt;
 use holdfast_tls::{Certificate, ClientAuth, HTTP2, Tls};
 use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio_util::sync::CancellationToken;
 
 use super::{NodeTls, Port, READ_BUFFER_BYTES};
 use crate::config::TlsMode;
@@ -24,6 +25,8 @@ pub struct ClientInfo {
     pub certificate: Option<Arc<Certificate>>,
     /// Whether the certificate is a controller's.
     pub is_controller: bool,
+    /// Cancelled when the connection is about to close. Streams must then end with a status that clients retry.
+    pub closing: CancellationToken,
 }
 
 /// A connection that may be served.
@@ -32,6 +35,8 @@ pub(crate) struct Accepted {
     pub(crate) client: ClientInfo,
     /// Whether ALPN selected HTTP/2.
     pub(crate) is_http2: bool,
+    /// Whether the client lacks a required certificate, and may only obtain one.
+    pub(crate) is_enrolling: bool,
 }
 
 impl Accepted {
@@ -43,6 +48,7 @@ impl Accepted {
             },
             connection,
             is_http2: false,
+            is_enrolling: false,
         }
     }
 }
@@ -91,11 +97,14 @@ impl Acceptor {
         let generation = files.generation();
         let names = &self.node.config.peer_names;
         let protocols: [&[u8]; 2] = [HTTP2, b"http/1.1"];
+        let can_enrol = self.port == Port::Client && self.node.config.ca_key.is_some();
         let stream = match (self.port, mode) {
             (Port::Peer, _) => files.accept_controller(stream, names).await?,
-            (_, TlsMode::Mutual) => files.accept(stream, ClientAuth::Required, &protocols).await?,
+            (_, TlsMode::Mutual) if !can_enrol => {
+                files.accept(stream, ClientAuth::Required, &protocols).await?
+            }
             (Port::Client, _) => files.accept(stream, ClientAuth::Optional, &protocols).await?,
-            _ => files.accept(stream, ClientAuth::None, &protocols).await?,
+            _ => files.accept_browser(stream, &protocols).await?,
         };
         let session = stream.get_ref().1;
         let is_http2 = session.alpn_protocol() == Some(HTTP2);
@@ -103,18 +112,29 @@ impl Acceptor {
         let mut accepted = Accepted::anonymous(Connection::new(stream, &remote));
         accepted.is_http2 = is_http2;
         let Some(certificate) = chain.first().and_then(|leaf| Certificate::parse(leaf)) else {
+            accepted.is_enrolling = mode == TlsMode::Mutual;
             return Ok(accepted);
         };
+        let is_peer = self.port == Port::Peer;
+        if is_peer {
+            self.node.check_peer(&certificate)?;
+        }
+        let certificate = Arc::new(certificate);
         let node = self.node.clone();
         let files = files.clone();
         let name = certificate.common_name.clone();
         accepted.client.is_controller = certificate.is_controller(names);
-        accepted.client.certificate = Some(Arc::new(certificate));
+        accepted.client.certificate = Some(certificate.clone());
         let stale = async move {
-            let error = node
-                .until_invalid(&chain, generation, || files.verify_client(&chain))
-                .await;
-            tracing::info!(%remote, name, %error, "closing a connection whose certificate is no longer valid");
+            tokio::select! {
+                error = node.until_invalid(&chain, generation, || files.verify_client(&chain)) => {
+                    tracing::info!(%remote, name, %error, "closing a connection whose certificate is no longer valid");
+                }
+                () = node.until_revoked(&certificate), if is_peer => {
+                    tracing::warn!(%remote, name, "closing the connection of a revoked controller");
+                }
+                () = node.until_expiring(&certificate), if !is_peer => {}
+            }
         };
         accepted.connection.set_stale(stale.boxed());
         Ok(accepted)

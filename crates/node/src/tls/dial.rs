@@ -7,7 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use env::{BoundSocket, Connection, Net, NetListener};
 use futures::FutureExt;
-use holdfast_tls::Tls;
+use holdfast_tls::{Certificate, Tls};
 use tokio::io::BufReader;
 
 use super::{NodeTls, Port, READ_BUFFER_BYTES, host_of};
@@ -40,6 +40,12 @@ impl Net for TlsNet {
             .peer_certificates()
             .unwrap_or_default()
             .to_vec();
+        let certificate = chain
+            .first()
+            .and_then(|leaf| Certificate::parse(leaf))
+            .unwrap_or_default();
+        node.check_peer(&certificate)
+            .inspect_err(|error| node.record_failure(Port::Outbound, address, error))?;
         let stale = async move {
             // The server would eventually close a connection that still uses this node's previous certificate.
             let verify = || {
@@ -49,7 +55,10 @@ impl Net for TlsNet {
                     Err(io::Error::other("the TLS files have changed"))
                 }
             };
-            node.until_invalid(&chain, generation, verify).await;
+            tokio::select! {
+                _ = node.until_invalid(&chain, generation, verify) => {}
+                () = node.until_revoked(&certificate) => {}
+            }
         };
         let mut connection = Connection::new(stream, address);
         connection.set_stale(stale.boxed());

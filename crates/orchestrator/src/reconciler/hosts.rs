@@ -65,6 +65,8 @@ struct HostState {
     has_exited: bool,
     /// The latest report for each service, by key space id.
     reports: BTreeMap<u32, ServiceReport>,
+    /// What the orphans that no service of this cluster can adopt use, by key space id.
+    foreign: BTreeMap<u32, Usage>,
     /// The sum over all reports. It is cached because every pass reads it for every host.
     total: Usage,
 }
@@ -93,6 +95,7 @@ impl Hosts {
             has_exited: false,
             // The agent sends all its reports again.
             reports: BTreeMap::new(),
+            foreign: BTreeMap::new(),
             total: Usage::default(),
         };
         if let Some(old) = self.known.lock().insert(host, state) {
@@ -170,6 +173,17 @@ impl Hosts {
         state.record(report);
         let both = content(state).zip(before);
         both.is_some_and(|(after, before)| after != before && after.has_only_advanced(&before))
+    }
+
+    /// Counts the resources in a report about another cluster's service.
+    pub fn record_foreign_report(&self, host: u64, report: v1::HostFacts) {
+        if let Some(state) = self.known.lock().get_mut(&host) {
+            let space = report.space;
+            state.forget(space);
+            let usage = ServiceReport::new(report).usage;
+            state.total.add(&usage);
+            state.foreign.insert(space, usage);
+        }
     }
 
     /// Records that a message has arrived from a host, with the utilisation that it carries.
@@ -400,10 +414,15 @@ impl Hosts {
 }
 
 impl HostState {
-    fn record(&mut self, report: v1::HostFacts) {
-        if let Some(before) = self.reports.remove(&report.space) {
-            self.total.subtract(&before.usage);
+    fn forget(&mut self, space: u32) {
+        let own = self.reports.remove(&space).map(|before| before.usage);
+        for usage in own.into_iter().chain(self.foreign.remove(&space)) {
+            self.total.subtract(&usage);
         }
+    }
+
+    fn record(&mut self, report: v1::HostFacts) {
+        self.forget(report.space);
         if !report.instances.is_empty() || !report.directories.is_empty() || !report.erased.is_empty() {
             let space = report.space;
             let reported = ServiceReport::new(report);

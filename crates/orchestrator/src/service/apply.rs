@@ -81,6 +81,56 @@ pub(super) async fn apply(
     Ok(response)
 }
 
+/// What an apply has changed, for the audit log. It names fields but not their values, which may be confidential.
+pub(super) fn describe(response: &v1::ApplyServiceResponse) -> String {
+    let version = response.version;
+    if response.before.is_none() {
+        return format!("created version {version}");
+    }
+    let [before, after] =
+        [&response.before, &response.spec].map(|spec| serde_json::to_value(spec).unwrap_or_default());
+    let mut fields = Vec::new();
+    changed_fields("", &before, &after, &mut fields);
+    if fields.is_empty() {
+        format!("version {version} is unchanged")
+    } else {
+        format!("version {version} changes {}", fields.join(", "))
+    }
+}
+
+fn changed_fields(
+    path: &str,
+    before: &serde_json::Value,
+    after: &serde_json::Value,
+    fields: &mut Vec<String>,
+) {
+    use serde_json::Value::{Array, Object};
+    let below = |name: &str| {
+        if path.is_empty() {
+            name.to_owned()
+        } else {
+            format!("{path}.{name}")
+        }
+    };
+    match (before, after) {
+        _ if before == after => {}
+        (Object(old), Object(new)) => {
+            for name in old
+                .keys()
+                .chain(new.keys().filter(|name| !old.contains_key(*name)))
+            {
+                changed_fields(&below(name), &before[name], &after[name], fields);
+            }
+        }
+        (Array(old), Array(new)) if path == "components" && old.len() == new.len() => {
+            for (old, new) in old.iter().zip(new) {
+                changed_fields(&below(new["name"].as_str().unwrap_or_default()), old, new, fields);
+            }
+        }
+        _ => fields.push(path.to_owned()),
+    }
+}
+
 /// Commits the change and returns its version. A new service is guarded from its first revision on.
 async fn commit(
     service: &Service,

@@ -197,6 +197,7 @@ impl v1::secrets_server::Secrets for Service {
         auth::check_name("secret", name)?;
         let id = SecretId(self.namespace_id(namespace).await?, name);
         let vault = Vault::load(&self.store).await?;
+        self.store.check_shared(&vault.key_id()).await?;
         let pinned = self.pinned_versions(namespace, name).await?;
         let new = SecretVersion {
             wall_ms: self.core.env().clock.wall_ms(),
@@ -254,6 +255,7 @@ impl v1::secrets_server::Secrets for Service {
     ) -> RpcResult<v1::ReencryptSecretsResponse> {
         let call = auth::current()?;
         let vault = Vault::load(&self.store).await?;
+        self.store.check_known_to_all(&vault.key_id()).await?;
         let mut versions = 0;
         loop {
             match call.update(|grants| vault.reencrypt(&grants.policy)).await?.1 {

@@ -60,7 +60,7 @@ impl std::fmt::Display for PeerState {
     }
 }
 
-/// The status of a peer, as shown by `holdfast nodes`.
+/// The status of a peer, as shown by `holdfast node`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerStatus {
     /// The peer.

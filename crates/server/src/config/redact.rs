@@ -24,6 +24,8 @@ const PUBLIC_KEYS: &[&str] = &[
     "tls.ca",
     "tls.cert",
     "tls.key",
+    "tls.ca_key",
+    "tls.lifetime_ms",
     "tls.client",
     "tls.peer",
     "tls.http",

@@ -238,7 +238,7 @@ async fn maintenance_and_members() {
     let Error::GRpcStatus(status) = refused else {
         panic!("{refused}")
     };
-    assert!(status.code() == Code::Unimplemented && status.message().contains("holdfast nodes"));
+    assert!(status.code() == Code::Unimplemented && status.message().contains("holdfast node"));
     let refused = c.auth_enable().await.expect_err("refused");
     let Error::GRpcStatus(status) = refused else {
         panic!("{refused}")

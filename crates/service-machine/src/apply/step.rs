@@ -27,6 +27,7 @@ use crate::{Desired, Endpoint, Family, Instance, InstanceState, Owner, Phase, St
 use machine::apply::{CommandError, refusal, refusal_with_detail};
 use machine::command::BOUNDED_RANGES_FORMAT;
 use machine::outcome::{CommandResult, Empty, Refusal, RefusalKind};
+use types::epoch::RestoreJump;
 
 impl Edit<'_, '_> {
     pub(super) fn claim(&mut self, request: &Claim) -> Result<CommandResult, CommandError> {
@@ -44,7 +45,10 @@ impl Edit<'_, '_> {
             self.service.restore_epoch = request.restore_epoch;
             // Epoch 0 means that this is the first claim, so there are no earlier ids to jump past.
             if known_epoch != 0 {
-                self.service.last.jump();
+                self.service.last.jump(RestoreJump {
+                    from: known_epoch,
+                    to: request.restore_epoch,
+                });
             }
         }
         let existing = self.service.owner.take();

@@ -1,5 +1,6 @@
 //! Opens the object store for a repository URL. Errors never contain credentials.
 
+use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -67,7 +68,15 @@ fn open_directory(url: &Url, config: &Config, create: bool) -> Result<Arc<dyn Ob
         Error::new("open repository", &config.url, Cause::Invalid(text))
     })?;
     if create {
-        std::fs::create_dir_all(&path).map_err(|error| local(error.to_string()))?;
+        // A new repository is private. An existing one keeps its mode, since other programs may read it.
+        let parents = path.parent().map_or(Ok(()), std::fs::create_dir_all);
+        let created = parents.and_then(|()| {
+            std::fs::DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(&path)
+        });
+        created.map_err(|error| local(error.to_string()))?;
     } else if !path.is_dir() {
         return Err(Error::new("open repository", &config.url, Cause::Missing));
     }

@@ -52,7 +52,7 @@ fn change_value(data: &Path) -> Result<u64> {
     Ok(replica.0)
 }
 
-/// Runs `holdfast partitions check`. Returns whether the replicas are equal, and each node's hash.
+/// Runs `holdfast partition check`. Returns whether the replicas are equal, and each node's hash.
 fn check(cluster: &Cluster) -> Result<(bool, Vec<(u64, String)>)> {
     let out = cluster
         .command(0, &["-o", "json", "partitions", "check", "1"])?

@@ -279,7 +279,7 @@ pub fn metric(address: &str, series: &str) -> Result<f64> {
 async fn health_and_metrics_follow_the_cluster() -> Result<()> {
     let mut cluster = Cluster::start_with(&["limits.request_timeout_ms=1000"], Vec::new(), 1).await?;
     let node = &cluster.nodes[0].client.clone();
-    let version = r#"{"etcdserver":"3.5.21","etcdcluster":"3.5.0"}"#;
+    let version = r#"{"etcdserver":"3.5.30","etcdcluster":"3.5.0"}"#;
     assert_eq!(http::get(node, "/version")?, (200, version.to_owned()));
     until("the node is healthy and has a key", TIMEOUT, || async {
         for path in ["/health", "/livez", "/readyz", "/readyz/linearizable_read"] {

@@ -71,7 +71,7 @@ async fn assert_nothing_lost(cluster: &Cluster, load: Load) -> Result<()> {
     cluster.assert_replicas_equal().await
 }
 
-/// Starts `holdfast partitions move` for partition 1 in the background, against one node.
+/// Starts `holdfast partition move` for partition 1 in the background, against one node.
 fn spawn_move(cluster: &Cluster, position: usize, from: &str, to: &str) -> Result<Child> {
     let child = Command::new(binary()?)
         .args(["--endpoints", &cluster.nodes[position].client])

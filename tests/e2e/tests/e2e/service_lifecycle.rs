@@ -140,7 +140,7 @@ fn assert_unknown_names_are_reported(program: &Cli) -> Result<()> {
     }
     let parts = [
         "namespace nowhere not found",
-        "hint: list them with: holdfast namespaces",
+        "hint: list them with: holdfast namespace",
     ];
     program.check("service list --namespace nowhere", 1, &parts)?;
     let nothing = program.json("service list --namespace default")?;

@@ -86,7 +86,10 @@ impl Attempt {
             changed.map_err(|error| PrepareError::io("change the owner of", &paths.shared, error))?;
         }
         create_owned_directory(&paths.cache, user).map_err(PrepareError::Failed)?;
-        create_owned_directory(&paths.data(), user).map_err(PrepareError::Failed)
+        create_owned_directory(&paths.data(), user).map_err(PrepareError::Failed)?;
+        // `setup` runs on the host, and the directory may have been retained.
+        let protected = crate::privacy::set_mode(&paths.home, 0o711);
+        protected.map_err(|error| PrepareError::io("protect", &paths.home, error))
     }
 
     async fn run_command(&self, setup: &Setup) -> Result<(), String> {

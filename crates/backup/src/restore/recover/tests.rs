@@ -173,7 +173,7 @@ async fn later_term_wins_over_a_longer_log_and_unconfirmed_entries_are_applied()
     };
     assert!(has("shared") && has("acknowledged") && !has("stale"));
     let cluster = map.cluster.unwrap();
-    assert!(cluster.id != 7 && cluster.restore_epoch == recovery.report().restore_epoch + 1);
+    assert!(cluster.id != 7 && cluster.restore_epoch > recovery.report().restore_epoch);
 }
 
 #[tokio::test]

@@ -23,20 +23,22 @@ const JOB_ALLOWANCE_MS: u64 = 15 * 60_000;
 /// For each of the cluster's problems: a phrase that identifies it, its tone, its section, the next step, and the
 /// arguments of a command that helps. The first match applies.
 #[rustfmt::skip]
-const CLUSTER_RULES: [(&str, Tone, &str, &str, &str); 14] = [
+const CLUSTER_RULES: [(&str, Tone, &str, &str, &str); 16] = [
+    ("keyring", Tone::Bad, "cluster", "Give every controller the same keyring, with all keys that are in use.", "secret list"),
+    ("has not assigned", Tone::Warn, "hosts", "Stop them, or attach the hosts to their own cluster.", "host orphans"),
     ("snapshot repository", Tone::Warn, "snapshots", "Repair the repository or its credentials, and then take a snapshot.", "snapshot create --wait"),
     ("snapshot job", Tone::Warn, "snapshots", "Fix the cause, and take a snapshot again.", "snapshot create --wait"),
     ("failing repeatedly", Tone::Warn, "snapshots", "Fix the cause. The job retries by itself.", "snapshot jobs"),
-    ("is unreachable", Tone::Bad, "cluster", "Start the controller again. If its data is lost, join a new controller, and then drain and remove this one.", "nodes list"),
-    ("have no leader", Tone::Bad, "cluster", "Their requests fail. Restart the failed controllers or repair the network, so that each partition has a majority.", "partitions list"),
-    ("under-replicated", Tone::Warn, "cluster", "They tolerate no further failure. Replicas catch up by themselves once their node is back.", "partitions list"),
+    ("is unreachable", Tone::Bad, "cluster", "Start the controller again. If its data is lost, join a new controller, and then drain and remove this one.", "node list"),
+    ("have no leader", Tone::Bad, "cluster", "Their requests fail. Restart the failed controllers or repair the network, so that each partition has a majority.", "partition list"),
+    ("under-replicated", Tone::Warn, "cluster", "They tolerate no further failure. Replicas catch up by themselves once their node is back.", "partition list"),
     ("has expired", Tone::Bad, "cluster", "Issue a new certificate and replace the files. The node reloads them without a restart.", "tls issue --help"),
     ("expires within", Tone::Warn, "cluster", "Issue a new certificate and replace the files. The node reloads them without a restart.", "tls issue --help"),
     ("TLS files", Tone::Warn, "cluster", "Repair the files. The node uses the previous ones until then.", ""),
-    ("disk nearly full", Tone::Bad, "cluster", "Grow the file system, or delete keys and compact the history. Never delete files in `log/` or `partitions/`.", "namespaces list"),
+    ("disk nearly full", Tone::Bad, "cluster", "Grow the file system, or delete keys and compact the history. Never delete files in `log/` or `partitions/`.", "namespace list"),
     ("disk slow", Tone::Warn, "cluster", "Look for other programs that use the disk, an exhausted I/O quota, and errors in the kernel log.", ""),
     ("differs from its leader", Tone::Bad, "cluster", "It is replaced if a majority agrees. Keep the evidence.", "debug bundle"),
-    ("is corrupt", Tone::Warn, "cluster", "It is rebuilt from the other replicas. Check the node's disk.", "partitions list"),
+    ("is corrupt", Tone::Warn, "cluster", "It is rebuilt from the other replicas. Check the node's disk.", "partition list"),
     ("rejects writes", Tone::Bad, "cluster", "Find out why the alarm was raised before you clear it.", ""),
 ];
 

@@ -87,7 +87,7 @@ fn chart(history: &v1::RequestHistory, series: &[Series], unit: &str) -> Markup 
             }
         }
         div .chart {
-            div .y-axis aria-hidden="true" { span { (figure(top)) } span { (figure(top / 2.0)) } span { "0" } }
+            div .y-axis aria-hidden="true" { span { (figure(top)) " " (unit) } span { (figure(top / 2.0)) " " (unit) } span { "0" } }
             svg .(Tone::Busy.class()) viewBox={ "0 0 " (SIZE) " " (SIZE) } preserveAspectRatio="none" role="img"
                 aria-label={ "The last 5 minutes. The peak was " (figure(peak)) " " (unit) "." } {
                 path .rule d={ "M0 0H" (SIZE) "M0 " (SIZE / 2.0) "H" (SIZE) "M0 " (SIZE) "H" (SIZE) } {}

@@ -1,4 +1,4 @@
-//! Scale, switch over and roll back.
+//! Scale, switch over, roll back, restart, pause and resume.
 
 use axum::response::{IntoResponse, Response};
 use maud::{Markup, html};
@@ -321,6 +321,76 @@ pub(super) async fn rollback(mut context: Context, path: ServicePath) -> PageRes
             .api
             .services()
             .rollback(request)
+            .await
+            .map(|_| service.link(""))
+    };
+    Ok(action.serve(&context, call).await)
+}
+
+/// The confirmation pins the restart's number, so that submitting it twice restarts once.
+pub(super) async fn restart(mut context: Context, path: ServicePath) -> PageResult<Response> {
+    let service = Service::load(&context, &path).await?;
+    let restarts = pinned(&mut context, "restarts", Some(service.record.restarts + 1))?.unwrap_or_default();
+    let action = Action {
+        title: format!("Restart {}?", service.name()),
+        label: "Restart",
+        effect: html! { p { "Its instances are restarted in turn, as in an update. Failed ones get a new restart budget." } },
+        command: command(&service, "restart", None, &[]),
+        is_disruptive: true,
+        back: service.link(""),
+    };
+    let (namespace, name) = path.0;
+    let request = v1::RestartServiceRequest {
+        namespace,
+        name,
+        restarts,
+    };
+    let call = async {
+        context
+            .api
+            .services()
+            .restart(request)
+            .await
+            .map(|_| service.link(""))
+    };
+    Ok(action.serve(&context, call).await)
+}
+
+pub(super) async fn pause(context: Context, path: ServicePath) -> PageResult<Response> {
+    set_desired(context, path, v1::Desired::Paused).await
+}
+
+pub(super) async fn resume(context: Context, path: ServicePath) -> PageResult<Response> {
+    set_desired(context, path, v1::Desired::Running).await
+}
+
+async fn set_desired(context: Context, path: ServicePath, desired: v1::Desired) -> PageResult<Response> {
+    let service = Service::load(&context, &path).await?;
+    let is_pause = desired == v1::Desired::Paused;
+    let label = if is_pause { "Pause" } else { "Resume" };
+    let action = Action {
+        title: format!("{label} {}?", service.name()),
+        label,
+        effect: html! {
+            @if is_pause { p { "All of its instances stop and keep their data. It serves nothing until you resume it." } }
+            @else { p { "Its instances start again, with their data." } }
+        },
+        command: command(&service, &label.to_lowercase(), None, &[]),
+        is_disruptive: is_pause,
+        back: service.link(""),
+    };
+    let (namespace, name) = path.0;
+    let request = v1::WantServiceRequest {
+        namespace,
+        name,
+        desired: desired.into(),
+        session: None,
+    };
+    let call = async {
+        context
+            .api
+            .services()
+            .want(request)
             .await
             .map(|_| service.link(""))
     };

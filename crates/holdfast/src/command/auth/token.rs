@@ -33,14 +33,15 @@ Examples:
   (umask 077; holdfast auth token create ci --role operator -n team-a > ci.token)
   holdfast auth token create ci --ttl 90d
 
-Tokens with the same name share their roles. To rotate one, create another and revoke the old one by its ID.")]
+A role that is given here belongs to this token and ends with it. `holdfast auth bind token:NAME` reaches all tokens of
+the name. To rotate a token, create another before it expires, which takes over its roles, and revoke the old one by its ID.")]
     Create {
         /// Token name; the token acts as the subject token:NAME
         name: String,
         /// Lifetime, at most ten years
         #[arg(long, default_value = "30d", value_parser = lifetime)]
         ttl: Duration,
-        /// Also bind this role to token:NAME
+        /// Role of this token [default: those of the newest unexpired token with this name]
         #[arg(long, value_parser = NonEmptyStringValueParser::new())]
         role: Option<String>,
         /// Restrict that role to the namespaces that match this pattern [default: the whole cluster]
@@ -111,10 +112,9 @@ async fn list(session: &Session) -> Result {
     let policy = session.call(session.cluster.access_policy()).await?;
     let rows = policy.tokens.iter().map(|token| {
         let subject = format!("token:{}", token.name);
-        let bindings = policy
-            .bindings
-            .iter()
-            .filter(|binding| binding.subject == subject);
+        let bindings = policy.bindings.iter().filter(|binding| {
+            binding.subject == subject && ["", &token.id].contains(&binding.token_id.as_str())
+        });
         vec![
             cell(&token.id),
             cell(&token.name),

@@ -77,7 +77,7 @@ pub struct Scope {
     /// One service, as NAME or NAMESPACE/NAME [default: all]
     service: Option<ServiceName>,
     /// All services of this namespace
-    #[arg(short, long, conflicts_with = "service", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    #[arg(short, long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     namespace: Option<String>,
 }
 
@@ -259,11 +259,16 @@ pub async fn freeze(session: &Session, args: &Freeze) -> Result {
     if let Some(service) = &args.scope.service {
         find(session, service).await?;
     }
-    if let Some(name) = &args.scope.namespace {
+    if let Some(name) = args
+        .scope
+        .namespace
+        .as_ref()
+        .filter(|_| args.scope.service.is_none())
+    {
         let namespaces = session.call(session.cluster.namespaces()).await?;
         if !namespaces.iter().any(|namespace| namespace.name == *name) {
             return Err(Failure::failed(format!("namespace {name} not found"))
-                .with_hint("list them with: holdfast namespaces"));
+                .with_hint("list them with: holdfast namespace"));
         }
     }
     let (mut policy, scope) = args.scope.policy();

@@ -1,4 +1,4 @@
-//! `holdfast namespaces delete`. Asks for confirmation, because only a snapshot can undo it.
+//! `holdfast namespace delete`. Asks for confirmation, because only a snapshot can undo it.
 
 use super::Session;
 use crate::command::confirm::confirm;
@@ -21,7 +21,7 @@ pub async fn run(session: &Session, name: &str, yes: bool) -> Result {
     let all = session.call(session.cluster.namespaces()).await?;
     let Some(old) = all.into_iter().find(|old| old.name == name) else {
         return Err(Failure::failed(format!("namespace {name:?} does not exist"))
-            .with_hint("list them with: holdfast namespaces"));
+            .with_hint("list them with: holdfast namespace"));
     };
     if !yes {
         let keys = old.keys;

@@ -1,4 +1,4 @@
-//! `holdfast namespaces rate-limit`: lists, sets and removes the request rate limits of namespaces.
+//! `holdfast namespace rate-limit`: lists, sets and removes the request rate limits of namespaces.
 
 use crate::command::Session;
 use crate::failure::Result;
@@ -9,9 +9,9 @@ use serde_json::json;
 #[derive(clap::Args, Debug)]
 #[command(after_help = "\
 Examples:
-  holdfast namespaces rate-limit                            list the limits
-  holdfast namespaces rate-limit team-a 500 --burst 2000
-  holdfast namespaces rate-limit team-a 0                   remove the limit
+  holdfast namespace rate-limit                            list the limits
+  holdfast namespace rate-limit team-a 500 --burst 2000
+  holdfast namespace rate-limit team-a 0                   remove the limit
 
 A limit covers the namespace's etcd requests, and the requests that address its services and jobs. Each controller
 enforces it separately, and rejects the excess with RESOURCE_EXHAUSTED.")]

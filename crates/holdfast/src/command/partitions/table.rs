@@ -114,7 +114,7 @@ pub fn partition(output: &Output, partition: &v1::Partition) -> String {
 /// Renders the balancer's planned or completed transfers.
 pub fn moves(output: &Output, response: &v1::BalanceResponse, dry_run: bool) -> String {
     let frozen = if response.frozen {
-        "\nThe balancer is frozen. Resume it with: holdfast partitions thaw"
+        "\nThe balancer is frozen. Resume it with: holdfast partition thaw"
     } else {
         ""
     };

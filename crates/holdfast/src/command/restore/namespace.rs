@@ -80,7 +80,7 @@ fn stream_failure(error: holdfast_client::Error) -> Failure {
     let failure = Failure::from(error);
     if unclear {
         failure.with_hint(
-            "check the result with `holdfast namespaces` or `holdfast service list`; a retry starts from scratch",
+            "check the result with `holdfast namespace` or `holdfast service list`; a retry starts from scratch",
         )
     } else {
         failure

@@ -337,7 +337,7 @@ fn apply_failure(error: holdfast_client::Error, service: &ServiceName) -> Failur
     let failure = Failure::from(error);
     match kind {
         ErrorKind::NotFound => failure.with_hint(format!(
-            "create it: holdfast namespaces create {}",
+            "create it: holdfast namespace create {}",
             service.namespace
         )),
         ErrorKind::Refused if is_guard_denial => failure.with_hint(guard_hint(service)),

@@ -57,7 +57,7 @@ Examples:
         /// The service, as NAME or NAMESPACE/NAME [default: all in the namespace]
         service: Option<ServiceName>,
         /// The namespace to list [default: default]
-        #[arg(long, conflicts_with = "service")]
+        #[arg(short, long)]
         namespace: Option<String>,
     },
     /// Permanently delete a backup

@@ -74,15 +74,16 @@ pub async fn with_service_hint<T>(
 
 /// `holdfast service list`.
 pub async fn list(session: &Session, namespace: Option<&str>) -> Result {
-    let services = session.cluster.services(namespace.unwrap_or_default());
     let list = List {
-        services: session.call(services).await?,
+        services: visible(session, namespace).await?,
     };
-    if let Some(name) = namespace.filter(|_| list.services.is_empty()) {
+    if let Some(name) = namespace.filter(|_| list.services.is_empty())
+        && may_read(session, "namespaces").await?.allowed
+    {
         let known = session.call(session.cluster.namespaces()).await?;
         if !known.iter().any(|known| known.name == name) {
             return Err(Failure::failed(format!("namespace {name} not found"))
-                .with_hint("list them with: holdfast namespaces"));
+                .with_hint("list them with: holdfast namespace"));
         }
     }
     // The list has no instances, so the READY column costs one request per service. JSON output omits it.
@@ -94,6 +95,39 @@ pub async fn list(session: &Session, namespace: Option<&str>) -> Result {
     session
         .output
         .show(&list, |output| table::services(output, &list.services, &ready))
+}
+
+async fn may_read(session: &Session, resource: &str) -> Result<v1::CanIResponse> {
+    let request = v1::CanIRequest {
+        verb: "read".to_owned(),
+        resource: resource.to_owned(),
+        namespace: "*".to_owned(),
+        name: String::new(),
+    };
+    match session.call(session.cluster.can_i(request)).await {
+        Err(error) if error.kind == ErrorKind::Unsupported => Ok(v1::CanIResponse {
+            allowed: true,
+            ..Default::default()
+        }),
+        response => Ok(response?),
+    }
+}
+
+/// The services of one namespace, or of all in which the caller may list them.
+async fn visible(session: &Session, namespace: Option<&str>) -> Result<Vec<v1::ServiceView>> {
+    let mut namespaces = match namespace {
+        Some(name) => vec![name.to_owned()],
+        None => may_read(session, "services").await?.namespaces,
+    };
+    if namespaces.is_empty() {
+        // All of them, or the denial that explains why there is none.
+        namespaces.push(String::new());
+    }
+    let mut services = Vec::new();
+    for namespace in namespaces {
+        services.extend(session.call(session.cluster.services(&namespace)).await?);
+    }
+    Ok(services)
 }
 
 /// The number of ready instances of each service. A service that was deleted meanwhile has none.

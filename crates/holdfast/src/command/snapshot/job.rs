@@ -16,7 +16,7 @@ pub struct Create {
     #[arg(long, value_delimiter = ',', value_name = "RANGE,...")]
     partitions: Vec<Range>,
     /// Snapshot only the partitions that hold this namespace
-    #[arg(long)]
+    #[arg(short, long)]
     namespace: Option<String>,
     /// Wait until each snapshot includes this log index; PARTITION=INDEX applies to one partition
     #[arg(long, value_delimiter = ',', value_name = "INDEX,...")]

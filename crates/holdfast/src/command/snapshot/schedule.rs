@@ -11,7 +11,7 @@ use std::time::Duration;
 #[derive(clap::Args, Debug)]
 pub struct Schedule {
     /// Use this namespace's schedule, which runs in addition to the cluster's
-    #[arg(long)]
+    #[arg(short, long)]
     namespace: Option<String>,
     /// Delete the schedule
     #[arg(long, conflicts_with = "Settings")]
@@ -141,7 +141,7 @@ fn unknown(error: holdfast_client::Error, namespace: &str) -> Failure {
     } else if namespace.is_empty() {
         failure.with_hint("list them with: holdfast snapshot schedule")
     } else {
-        failure.with_hint("list them with: holdfast namespaces, holdfast snapshot schedule")
+        failure.with_hint("list them with: holdfast namespace, holdfast snapshot schedule")
     }
 }
 

@@ -51,42 +51,47 @@ impl Edit<'_, '_> {
     }
 
     pub(super) fn audit(&mut self, batch: &AuditBatch) -> Result<CommandResult, CommandError> {
-        let overlay = &self.context.overlay;
-        let mut counters = audit::counters(overlay)?;
-        for record in &batch.append {
-            let is_denial = record.outcome() == AuditOutcome::Denied;
-            let position = if is_denial {
-                &mut counters.denials
-            } else {
-                &mut counters.changes
-            };
-            *position += 1;
-            let slot = audit::slot(is_denial, *position);
-            let record = AuditRecord {
-                id: counters.changes + counters.denials,
-                ..record.clone()
-            };
+        Ok(CommandResult::Allocated(append_audit(self.context, batch)?))
+    }
+}
+
+/// Writes a batch to the audit log. Returns the last id and the position in the ring of changes.
+pub(crate) fn append_audit(context: &Context<'_>, batch: &AuditBatch) -> Result<Allocated, ViewError> {
+    let overlay = &context.overlay;
+    let mut counters = audit::counters(overlay)?;
+    for record in &batch.append {
+        let is_denial = record.outcome() == AuditOutcome::Denied;
+        let position = if is_denial {
+            &mut counters.denials
+        } else {
+            &mut counters.changes
+        };
+        *position += 1;
+        let slot = audit::slot(is_denial, *position);
+        let record = AuditRecord {
+            id: counters.changes + counters.denials,
+            ..record.clone()
+        };
+        overlay.put(slot, encode(&record))?;
+    }
+    for completion in &batch.complete {
+        let slot = audit::slot(false, completion.position);
+        let stored = overlay.read(&slot)?;
+        let stored = stored.map(|bytes| decode::<AuditRecord>("an audit entry", bytes));
+        if let Some(mut record) = stored.transpose()?.filter(|record| record.id == completion.id) {
+            record.outcome = completion.outcome;
+            record.message = completion.message.clone();
             overlay.put(slot, encode(&record))?;
         }
-        for completion in &batch.complete {
-            let slot = audit::slot(false, completion.position);
-            let stored = overlay.read(&slot)?;
-            let stored = stored.map(|bytes| decode::<AuditRecord>("an audit entry", bytes));
-            if let Some(mut record) = stored.transpose()?.filter(|record| record.id == completion.id) {
-                record.outcome = completion.outcome;
-                record.message = completion.message.clone();
-                overlay.put(slot, encode(&record))?;
-            }
-        }
-        overlay.put(
-            key::single(Space::PARTITION, Kind::AuditCounters),
-            encode(&counters),
-        )?;
-        Ok(CommandResult::Allocated(Allocated {
-            id: counters.changes + counters.denials,
-            generation: counters.changes,
-        }))
     }
+    overlay.put(
+        key::single(Space::PARTITION, Kind::AuditCounters),
+        encode(&counters),
+    )?;
+    Ok(Allocated {
+        id: counters.changes + counters.denials,
+        generation: counters.changes,
+    })
 }
 
 /// Removes the entries of the namespaces that `is_deleted` accepts. Writes nothing if there are none.

@@ -23,6 +23,8 @@ const LOG_READ_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Default)]
 pub struct HostConnection {
     outbox: Mutex<Outbox>,
+    /// What the host has reported and this cluster has not assigned, by key space id.
+    orphans: Mutex<BTreeMap<u32, v1::Orphan>>,
     notify: Notify,
     closed: CancellationToken,
 }
@@ -36,6 +38,8 @@ struct Outbox {
     unsent: BTreeMap<u32, v1::HostOrders>,
     /// Deleted services that the host has not been notified of.
     deleted: BTreeSet<u32>,
+    /// Orphans that the host has yet to be told to stop.
+    releases: BTreeMap<u32, v1::ReleaseOrphanRequest>,
     /// The latest request for each service's leases.
     lease_requests: BTreeMap<u32, u64>,
     leases: BTreeMap<u32, v1::HostLease>,
@@ -77,6 +81,33 @@ impl HostConnection {
         outbox.lease_requests.remove(&service);
         outbox.deleted.insert(service);
         drop(outbox);
+        self.notify.notify_one();
+    }
+
+    /// Records whether the host's latest report on a key space describes an orphan.
+    pub fn set_orphan(&self, space: u32, orphan: Option<v1::Orphan>) {
+        let mut orphans = self.orphans.lock();
+        orphans.remove(&space);
+        orphans.extend(
+            orphan
+                .filter(|orphan| orphan.running + orphan.directories > 0)
+                .map(|orphan| (space, orphan)),
+        );
+    }
+
+    /// The orphans that the host has reported.
+    pub fn orphans(&self) -> Vec<v1::Orphan> {
+        self.orphans.lock().values().cloned().collect()
+    }
+
+    /// Queues a request to stop an orphan.
+    pub fn send_release(&self, request: v1::ReleaseOrphanRequest) {
+        self.outbox
+            .lock()
+            .releases
+            .entry(request.space)
+            .or_insert(request)
+            .erase |= request.erase;
         self.notify.notify_one();
     }
 
@@ -159,6 +190,9 @@ impl Outbox {
         if !self.deleted.is_empty() {
             let spaces = std::mem::take(&mut self.deleted).into_iter().collect();
             return Some(What::Forget(v1::HostForget { spaces }));
+        }
+        if let Some((_, request)) = self.releases.pop_first() {
+            return Some(What::Release(request));
         }
         if let Some((_, lease)) = self.leases.pop_first() {
             return Some(What::Lease(lease));

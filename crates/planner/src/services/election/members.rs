@@ -15,11 +15,10 @@ use service_machine::{Instance, InstanceIntent, InstanceState, instance_name};
 use types::injected_bug::{self, InjectedBug};
 
 use super::{begin_failover, begin_term, choose, confirmed, live, probed, seed};
+use types::epoch::RestoreJump;
+
 use crate::reason::Reason;
 use crate::services::{Context, Draft, ObservedRole, ProcessStatus, RoleAction};
-
-/// After a restore, terms and task ids jump past any that can have been allocated since the snapshot.
-const RESTORE_JUMP: u64 = 1_000_000;
 
 /// Whether the instance's recorded incarnation is known to have ended, or is being stopped.
 pub(super) fn has_stopped(context: &Context<'_>, instance: &Instance) -> bool {
@@ -258,10 +257,15 @@ pub(super) fn recover_from_restore(
         draft.blocked = Some(Reason::AwaitingRoles);
         return false;
     }
-    draft.group.restore_epoch = context.input.records.service.restore_epoch;
+    // Terms and task ids pass any that can have been allocated since the snapshot.
+    let jump = RestoreJump {
+        from: draft.group.restore_epoch,
+        to: context.input.records.service.restore_epoch,
+    };
+    draft.group.restore_epoch = jump.to;
     draft.group.task = None;
-    draft.group.last_task += RESTORE_JUMP;
-    draft.group.replication.term += RESTORE_JUMP;
+    draft.group.last_task = jump.advance(draft.group.last_task, RestoreJump::FAST);
+    draft.group.replication.term = jump.advance(draft.group.replication.term, RestoreJump::FAST);
     if !elects {
         return true;
     }

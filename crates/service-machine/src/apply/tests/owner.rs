@@ -99,6 +99,8 @@ fn allocators_jump_after_a_restore() {
     assert_eq!(all(&replica).service.last, jumped);
     allocated_id(&mut replica, claim(4));
     assert_eq!(all(&replica).service.restore_epoch, 5);
+    allocated_id(&mut replica, claim(1_800_000_000));
+    assert_eq!(all(&replica).service.last.instance, 1_800_000_000_000);
 }
 
 #[test]

@@ -259,7 +259,8 @@ impl Host {
                         .iter()
                         .for_each(|space| table.remove_service(*space));
                 }
-                Some(Inbound::Welcome(_) | Inbound::Log(_) | Inbound::Lease(_)) | None => {}
+                Some(Inbound::Welcome(_) | Inbound::Log(_) | Inbound::Lease(_) | Inbound::Release(_))
+                | None => {}
             }
         }
     }

@@ -96,7 +96,7 @@ pub async fn run(session: &Session, args: Args) -> Result {
         ..v1::ApplyServiceRequest::default()
     };
     let created = session.call(cluster.apply_service(request)).await;
-    let hint = format!("create it: holdfast namespaces create {}", service.namespace);
+    let hint = format!("create it: holdfast namespace create {}", service.namespace);
     let version = created.map_err(|error| missing(error, hint))?.version;
     let text = match args
         .wait

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use types::epoch::AUTH_SINCE;
-use types::{ClusterId, Incarnation, limits};
+use types::limits;
 
 use super::*;
 use crate::record::audit::{self, AuditBatch, AuditOutcome, AuditRecord, Completion};
@@ -115,7 +115,7 @@ fn restore_keeps_the_entries_of_the_namespaces_in_the_map() {
     append(&mut replica, AuditOutcome::Ok, 1);
     let mut newer = map(&replica);
     newer.namespaces.retain(|namespace| namespace.name != "team");
-    let plan = crate::restore::Plan::new(newer, ClusterId(9), Incarnation(9)).unwrap();
+    let plan = crate::restore::Plan::new(newer, &crate::restore::tests::occasion()).unwrap();
     let changes = plan.cluster(&replica.view).unwrap();
     replica.view.commit(&changes);
     assert_eq!(stored(&replica), (2, entries[..2].to_vec()));

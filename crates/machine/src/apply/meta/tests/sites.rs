@@ -1,7 +1,7 @@
 //! Tests of sites and of the guard's cluster policies.
 
 use types::epoch::SITES_SINCE;
-use types::{ClusterId, Incarnation, limits};
+use types::limits;
 
 use super::*;
 use crate::guard::GuardPolicy;
@@ -95,7 +95,7 @@ fn restore_takes_them_from_the_map_which_may_be_newer_than_the_snapshot() {
         change(&mut replica, next).expect("is valid");
     }
     let newest = map(&replica);
-    let plan = Plan::new(newest.clone(), ClusterId(8), Incarnation(5)).expect("there is a cluster");
+    let plan = Plan::new(newest.clone(), &crate::restore::tests::occasion()).expect("there is a cluster");
     let changes = plan.cluster(&snapshot).expect("memory never fails");
     snapshot.commit(&changes);
     let restored = read(&snapshot).expect("memory never fails");

@@ -1,0 +1,96 @@
+//! Which token has which role.
+
+use std::collections::BTreeMap;
+
+use machine::record::auth::{Entry, EntryKey};
+
+use super::*;
+use crate::principal::{Principal, PrincipalKind};
+
+#[derive(Default)]
+struct Cluster {
+    entries: BTreeMap<EntryKey, Entry>,
+    is_old: bool,
+}
+
+impl Cluster {
+    fn policy(&self) -> Policy {
+        Policy::new(1, self.entries.values().cloned()).unwrap()
+    }
+
+    fn commit(&mut self, changes: Decision) {
+        let changes = changes.unwrap();
+        changes
+            .delete
+            .iter()
+            .for_each(|key| drop(self.entries.remove(key)));
+        self.entries
+            .extend(changes.put.into_iter().map(|entry| (entry.key.clone(), entry)));
+    }
+
+    /// Creates a token of bob that lasts for 10 ms.
+    fn create(&mut self, id: &str, role: &str, now_ms: u64) {
+        let request = v1::CreateTokenRequest {
+            name: "bob".into(),
+            role: role.into(),
+            ..Default::default()
+        };
+        let token = Token {
+            name: "bob".into(),
+            created_wall_ms: now_ms,
+            expires_wall_ms: now_ms + 10,
+            ..Token::default()
+        };
+        self.commit(create_token(&self.policy(), &request, id, &token, !self.is_old));
+    }
+
+    fn roles(&self, id: &str) -> Vec<String> {
+        let principal = Principal {
+            token_id: id.into(),
+            ..Principal::new(PrincipalKind::Token, "token:bob")
+        };
+        self.policy()
+            .bindings_of(&principal)
+            .map(|binding| binding.role.clone())
+            .collect()
+    }
+}
+
+fn binding(role: &str) -> Binding {
+    Binding {
+        subject: "token:bob".into(),
+        role: role.into(),
+        is_explicit: true,
+        ..Binding::default()
+    }
+}
+
+#[test]
+fn role_belongs_to_its_token_and_survives_a_rotation() {
+    let mut cluster = Cluster::default();
+    cluster.create("old", "viewer", 1);
+    cluster.create("admin", "admin", 2);
+    assert_eq!(cluster.roles("old"), ["viewer"]);
+    cluster.create("after expiry", "", 20);
+    assert_eq!(cluster.roles("after expiry"), [""; 0]);
+    cluster.create("viewer", "viewer", 21);
+    cluster.create("rotated", "", 22);
+    cluster.commit(revoke_token(&cluster.policy(), "viewer"));
+    assert_eq!(cluster.roles("rotated"), ["viewer"]);
+    cluster.commit(unbind(&cluster.policy(), &binding("viewer")));
+    assert_eq!(cluster.roles("rotated"), [""; 0]);
+}
+
+#[test]
+fn existing_tokens_keep_their_roles_and_bindings_reach_all() {
+    let mut cluster = Cluster {
+        is_old: true,
+        ..Cluster::default()
+    };
+    cluster.create("released", "admin", 1);
+    cluster.is_old = false;
+    cluster.commit(bind(&cluster.policy(), &binding("agent")));
+    cluster.create("new", "viewer", 2);
+    assert_eq!(cluster.roles("released"), ["agent", "admin"]);
+    assert_eq!(cluster.roles("new"), ["agent", "viewer"]);
+}

@@ -1,0 +1,223 @@
+//! Keeps the certificate of a long-running process current. See `docs/design/certificates.md`.
+//!
+//! A renewal keeps the key, so it replaces one file, atomically, and the process's connections reload that as they would
+//! after an operator's change. A failure is retried at the next poll, and leaves the files as they are.
+
+use crate::context::Context;
+use auth::certificates::{Issuer, poll_interval};
+use env::Env;
+use holdfast_client::{Client, Credentials, ErrorKind, Options, v1};
+use holdfast_tls::{Certificate, TlsFiles};
+use node::config::TlsConfig;
+use std::error::Error;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// The first line of a CA file that follows the controllers'. Any other CA file is the operator's.
+const MANAGED: &str = "# Holdfast keeps this file equal to the CA bundle of the controllers.\n";
+/// Time limit for asking one controller.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// Delay before the next attempt after a failure, unless the poll interval is shorter.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+
+type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
+
+/// The files of a process, and where their renewals come from.
+pub struct Renewal {
+    ca: Option<PathBuf>,
+    cert: PathBuf,
+    key: PathBuf,
+    endpoints: Box<dyn Fn() -> Vec<String> + Send + Sync>,
+    /// The settings of a controller that has the issuing key.
+    issuing: Option<TlsConfig>,
+    /// The index of the endpoint to ask first.
+    first: usize,
+}
+
+/// Whether a CA file follows the controllers'.
+pub fn is_managed(ca: &Path) -> bool {
+    std::fs::read_to_string(ca).is_ok_and(|text| text.starts_with(MANAGED))
+}
+
+/// Writes a CA file that follows the controllers', unless it is up to date.
+pub fn write_authorities(ca: &Path, authorities: &str) -> Result<(), pki::Error> {
+    let text = format!("{MANAGED}{authorities}");
+    if std::fs::read_to_string(ca).is_ok_and(|old| old == text) {
+        return Ok(());
+    }
+    pki::write_atomically(ca, &text, 0o644)
+}
+
+/// A client of one controller that presents no certificate, since an expired one would fail the handshake.
+pub fn anonymous_client(
+    endpoint: &str,
+    ca: Option<&Path>,
+    timeout: Duration,
+) -> Result<Client, holdfast_client::Error> {
+    let mut credentials = Credentials::default();
+    credentials.tls = Some(TlsFiles {
+        ca: ca.map(Path::to_owned),
+        ..TlsFiles::default()
+    });
+    Client::with_credentials(
+        [endpoint],
+        Options {
+            timeout,
+            ..Options::default()
+        },
+        credentials,
+    )
+}
+
+impl Renewal {
+    /// Starts the renewal of an agent, a load balancer or a webhook, if it has a client certificate.
+    pub fn spawn_for(connection: &Context) {
+        let Some((cert, key)) = connection.cert.clone().zip(connection.key.clone()) else {
+            return;
+        };
+        let endpoints = connection.endpoints.clone();
+        let renewal = Renewal {
+            ca: connection.cacert.clone(),
+            cert,
+            key,
+            endpoints: Box::new(move || endpoints.clone()),
+            issuing: None,
+            first: 0,
+        };
+        tokio::spawn(renewal.run());
+    }
+
+    /// The renewal of a controller, if it uses TLS. `endpoints` returns the client addresses of the others.
+    pub fn of_controller(
+        config: &TlsConfig,
+        endpoints: impl Fn() -> Vec<String> + Send + Sync + 'static,
+    ) -> Option<Renewal> {
+        Some(Renewal {
+            ca: config.ca.clone(),
+            cert: config.cert.clone()?,
+            key: config.key.clone()?,
+            endpoints: Box::new(endpoints),
+            issuing: config.ca_key.is_some().then(|| config.clone()),
+            first: 0,
+        })
+    }
+
+    /// Polls until the process ends.
+    pub async fn run(mut self) {
+        let mut last_error = String::new();
+        loop {
+            let delay = match self.poll().await {
+                Ok(delay) => {
+                    last_error.clear();
+                    delay
+                }
+                Err(error) => {
+                    if std::mem::replace(&mut last_error, error.to_string()) != last_error {
+                        tracing::warn!(cert = %self.cert.display(), %error, "failed to renew the certificate; retrying");
+                    }
+                    self.certificate()
+                        .map_or(RETRY_DELAY, |current| poll_interval(&current).min(RETRY_DELAY))
+                }
+            };
+            tokio::time::sleep(delay).await;
+        }
+    }
+
+    fn certificate(&self) -> Outcome<Certificate> {
+        Ok(Certificate::read_all(&self.cert)?.swap_remove(0))
+    }
+
+    /// Renews the certificate if it is due. Returns the time until the next poll.
+    pub async fn poll(&mut self) -> Outcome<Duration> {
+        let current = self.certificate()?;
+        let request = v1::RenewCertificateRequest {
+            certificate: holdfast_tls::certificates_only(&std::fs::read_to_string(&self.cert)?),
+            signing_request: pki::Key::from_pem(&std::fs::read_to_string(&self.key)?)?.request()?,
+        };
+        let renewed = match &self.issuing {
+            Some(config) => issue_locally(config, &current, &request)?,
+            None => self.ask(&current, &request).await?,
+        };
+        if renewed.is_empty() {
+            return Ok(poll_interval(&current));
+        }
+        if self.cert == self.key {
+            return Err("the certificate shares its file with the key; separate them".into());
+        }
+        pki::write_atomically(&self.cert, &renewed, 0o644)?;
+        tracing::info!(cert = %self.cert.display(), "renewed the certificate");
+        // The controllers learn of the new expiry with the next poll.
+        Ok(Duration::from_secs(1))
+    }
+
+    /// Reports the certificate to the controllers in turn, until one has the issuing key. Returns its renewal, or nothing.
+    async fn ask(&mut self, current: &Certificate, request: &v1::RenewCertificateRequest) -> Outcome<String> {
+        let endpoints = (self.endpoints)();
+        let mut failure = None;
+        for index in (0..endpoints.len())
+            .map(|step| (self.first + step) % endpoints.len())
+            .collect::<Vec<_>>()
+        {
+            let client = anonymous_client(&endpoints[index], self.ca.as_deref(), REQUEST_TIMEOUT)?;
+            let response = match client.renew_certificate(request.clone()).await {
+                // A port in mode `mutual` without the issuing key accepts only valid certificates.
+                Err(error) if error.kind == ErrorKind::Denied && error.endpoint.is_none() => {
+                    self.identified_client(&endpoints[index])?
+                        .renew_certificate(request.clone())
+                        .await
+                }
+                response => response,
+            };
+            match response {
+                Ok(issued) if issued.authorities.is_empty() => {}
+                Ok(issued) => {
+                    self.first = index;
+                    if let Some(ca) = self.ca.as_deref().filter(|ca| is_managed(ca)) {
+                        write_authorities(ca, &issued.authorities)?;
+                    }
+                    return Ok(issued.certificate);
+                }
+                Err(error) => failure = Some(error),
+            }
+        }
+        // Until a renewal is due, an unreachable controller is not this task's concern.
+        let is_due = crate::command::now_ms() >= current.renewal_ms();
+        failure
+            .filter(|_| is_due)
+            .map_or(Ok(String::new()), |error| Err(error.into()))
+    }
+
+    fn identified_client(&self, endpoint: &str) -> Result<Client, holdfast_client::Error> {
+        let mut credentials = Credentials::default();
+        credentials.tls = Some(TlsFiles {
+            ca: self.ca.clone(),
+            cert: Some(self.cert.clone()),
+            key: Some(self.key.clone()),
+        });
+        Client::with_credentials(
+            [endpoint],
+            Options {
+                timeout: REQUEST_TIMEOUT,
+                ..Options::default()
+            },
+            credentials,
+        )
+    }
+}
+
+fn issue_locally(
+    config: &TlsConfig,
+    current: &Certificate,
+    request: &v1::RenewCertificateRequest,
+) -> Outcome<String> {
+    let Some(files) = config.load()? else {
+        return Ok(String::new());
+    };
+    let env = Env::production();
+    let issuer = Issuer::load(config, &files)?.filter(|issuer| issuer.is_due(current, env.clock.wall_ms()));
+    let Some(issuer) = issuer else {
+        return Ok(String::new());
+    };
+    let key = pki::ProvenKey::from_request(&request.signing_request)?;
+    Ok(issuer.renew(current, &key, env.rng.next_u64())?)
+}
