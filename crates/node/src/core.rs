@@ -93,7 +93,8 @@ pub struct Core {
     cleanup_requested: Arc<Notify>,
     /// Partitions whose local replica can serve reads of applied state.
     serving: RwLock<BTreeSet<PartitionId>>,
-    started: AtomicBool,
+    /// The monotonic time at which the node began to accept requests.
+    started_ms: OnceLock<u64>,
     stopping: AtomicBool,
 }
 
@@ -132,7 +133,7 @@ impl Core {
             leadership_changed: Notify::new(),
             cleanup_requested: Arc::default(),
             serving: RwLock::default(),
-            started: AtomicBool::new(false),
+            started_ms: OnceLock::new(),
             stopping: AtomicBool::new(false),
         })
     }
@@ -426,12 +427,20 @@ impl Core {
 
     /// Whether the node has opened its replicas and accepts requests.
     pub fn is_started(&self) -> bool {
-        self.started.load(Ordering::Relaxed)
+        self.started_ms.get().is_some()
+    }
+
+    /// Time since the node began to accept requests, or 0 before that.
+    pub(crate) fn serving_ms(&self) -> u64 {
+        let now_ms = self.env().clock.now_ms();
+        self.started_ms
+            .get()
+            .map_or(0, |started_ms| now_ms.saturating_sub(*started_ms))
     }
 
     /// Marks the node as accepting requests.
     pub fn set_started(&self) {
-        self.started.store(true, Ordering::Relaxed);
+        self.started_ms.get_or_init(|| self.env().clock.now_ms());
     }
 
     /// Whether the node is shutting down. It should then lead no partition and accept no new work.

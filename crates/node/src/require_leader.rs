@@ -33,6 +33,10 @@ static HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 /// timeouts, as in etcd, so that an ordinary election ends no call.
 const GRACE: Duration = Duration::from_millis(1500);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// How long after its start a node waits for a leader instead of refusing a call. etcd opens its port only once it has
+/// one, so clients that reconnect to a restarted node give up on that refusal.
+const STARTUP_MS: u64 = 10_000;
+const STARTUP_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 fn no_leader(partition: PartitionId) -> Status {
     let text = "this node has no contact with a leader that has a quorum; use another node".to_owned();
@@ -117,8 +121,11 @@ impl Service<Request<Body>> for RequireLeader {
             let partition = space
                 .filter(|_| !is_native)
                 .map_or(PartitionId::META, |space| space.partition);
-            if !core.has_leader(partition) {
-                return Ok(no_leader(partition).into_http());
+            while !core.has_leader(partition) {
+                if core.serving_ms() >= STARTUP_MS {
+                    return Ok(no_leader(partition).into_http());
+                }
+                tokio::time::sleep(STARTUP_CHECK_INTERVAL).await;
             }
             let mut lost = Box::pin(leader_lost(core, partition));
             let response = tokio::select! {
