@@ -55,6 +55,8 @@ pub enum Syntax {
 pub struct Definition {
     /// `default` if the file names no namespace.
     pub namespace: String,
+    /// Whether the file names the namespace.
+    pub has_namespace: bool,
     pub name: String,
     /// Omitted fields are zero or empty. See [`with_defaults`].
     pub spec: v1::Spec,
@@ -174,6 +176,7 @@ fn validate(document: &Document) -> Result<Definition, Vec<FieldError>> {
 fn definition(mut file: File) -> Result<Definition, FieldError> {
     let name = file.name.take().unwrap_or_default();
     let namespace = file.namespace.take().filter(|namespace| !namespace.is_empty());
+    let has_namespace = namespace.is_some();
     let namespace = namespace.unwrap_or_else(|| "default".to_owned());
     for (field, text) in [("name", &name), ("namespace", &namespace)] {
         if text.contains('/') {
@@ -197,6 +200,7 @@ fn definition(mut file: File) -> Result<Definition, FieldError> {
     let spec = file.into_spec()?;
     Ok(Definition {
         namespace,
+        has_namespace,
         name,
         spec,
     })

@@ -15,7 +15,7 @@ use std::time::Duration;
 #[derive(clap::Args, Debug)]
 #[command(after_help = "\
 Examples:
-  holdfast namespace                                     list namespaces
+  holdfast namespace                                    list namespaces
   holdfast namespace create team-a --quota 1GiB
   holdfast namespace set team-a --retain-revisions 10000 --retain 30m
   holdfast namespace delete team-a                      delete it with all its keys

@@ -17,7 +17,7 @@ and a certificate of its own:\n\n  holdfast tls issue controller NAME --host HOS
 #[derive(clap::Args, Debug)]
 #[command(after_help = "\
 Examples:
-  holdfast node                     list controllers
+  holdfast node                    list controllers
   holdfast node add                print the command that adds a controller
   holdfast node drain 3            move all leaders and replicas off node 3
   holdfast node remove 3           remove node 3 permanently, after draining it")]

@@ -14,7 +14,7 @@ use serde::Serialize;
 #[derive(clap::Args, Debug)]
 #[command(after_help = "\
 Examples:
-  holdfast partition                           list partitions with their leaders and replicas
+  holdfast partition                          list partitions with their leaders and replicas
   holdfast partition transfer 5 --to 2        make node 2 the leader of partition 5
   holdfast partition balance --dry-run        show what the balancer would do
   holdfast partition freeze                   pause the balancer during maintenance

@@ -23,6 +23,9 @@ const CONTEXT_CHARS: usize = 20;
 pub struct Apply {
     /// Service file in TOML, YAML or JSON, or - for standard input; YAML may define several services
     file: PathBuf,
+    /// Namespace of a service whose file names none [default: default]
+    #[arg(short, long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    namespace: Option<String>,
     /// Show the changes without applying them
     #[arg(long, conflicts_with = "wait")]
     dry_run: bool,
@@ -186,10 +189,26 @@ pub fn table(output: &Output, changes: &[Change], is_new: bool) -> String {
     output.table(header, rows.collect())
 }
 
+fn move_to(namespace: &str, definitions: &mut [spec::Definition]) -> Result {
+    for definition in definitions {
+        if definition.has_namespace && definition.namespace != namespace {
+            return Err(Failure::usage(format!(
+                "the file puts {} in namespace {}, which contradicts --namespace {namespace}",
+                definition.name, definition.namespace
+            )));
+        }
+        definition.namespace = namespace.to_owned();
+    }
+    Ok(())
+}
+
 /// Plans every service in the file with a dry run, then applies them all, and then waits for each.
 pub async fn run(session: Session, args: Apply) -> Result {
     let session = &session.forced(args.force);
-    let file = spec::load(&args.file)?;
+    let mut file = spec::load(&args.file)?;
+    if let Some(namespace) = &args.namespace {
+        move_to(namespace, &mut file.definitions)?;
+    }
     if args.if_version.is_some() && file.definitions.len() > 1 {
         return Err(Failure::usage("--if-version needs a file with only one service"));
     }
