@@ -78,6 +78,11 @@ impl Snapshot {
         self.summary
     }
 
+    /// Raises the revision, if it is lower.
+    pub fn advance_to(&mut self, revision: i64) {
+        self.summary.revision = self.summary.revision.max(revision);
+    }
+
     /// Returns the steps of the import, to be numbered from 0. See [`RestoreImport::bump_revision`].
     pub fn steps(self, bump_revision: bool) -> Steps {
         let begin = RestoreImport {

@@ -31,7 +31,7 @@ pub struct Options {
     #[arg(long, conflicts_with_all = ["namespace", "new_name"], value_parser = clap::value_parser!(u32)
         .range(1..=i64::from(types::limits::PARTITIONS)))]
     partitions: Option<u32>,
-    /// Advance the revision by 1,000,000,000 and compact; use this if clients have seen writes after the snapshot
+    /// Advance the revision past that of any earlier restore, and compact; use this if clients have seen writes after the snapshot
     #[arg(long)]
     bump_revision: bool,
     /// Do not verify the checksum; needed for member/snap/db from etcd's data directory, which has none
@@ -91,7 +91,7 @@ pub async fn run(session: Session, args: Args) -> Result {
         args.data_dir.as_deref().filter(|_| namespace.is_none()),
         args.dry_run,
     )?;
-    let snapshot = open(path, !args.import.skip_hash_check).await?;
+    let mut snapshot = open(path, !args.import.skip_hash_check).await?;
     let from = Contents::new(path, &snapshot);
     let revision = from.revision;
     let bytes = from.bytes;
@@ -107,6 +107,10 @@ pub async fn run(session: Session, args: Args) -> Result {
     output.table_only(|output| table(output, &done.from))?;
     let sent = Arc::default();
     let bump = args.import.bump_revision;
+    if bump {
+        // Passes the revisions of an earlier restore of this file too.
+        snapshot.advance_to((crate::command::now_ms() / 1000 * types::epoch::RestoreJump::FAST) as i64);
+    }
     let mut next = String::new();
     let imported = match target {
         Some(target) => {
