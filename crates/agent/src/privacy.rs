@@ -9,6 +9,7 @@
 //! | `instances`, `secrets`, `shared`, `templates`, and an instance's directory | 0711 | The agent |
 //! | An instance's `data`, `backup` and logs | 0700 and 0600 | The instance's user |
 //! | The directory of a container, whose engine mounts what is in it | 0700 | The agent |
+//! | A service's `HOLDFAST_SHARED` and `HOLDFAST_CACHE`, which several users may share | 0755 | The instance's user |
 //! | Everything else | 0700 and 0600 | The agent |
 
 use std::collections::BTreeMap;

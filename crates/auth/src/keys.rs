@@ -35,7 +35,7 @@ fn keys_in_use(policy: &Policy) -> BTreeSet<&String> {
 
 impl Store {
     /// Reads the file, and returns the keyring in use or why there is none.
-    pub(crate) async fn keyring(&self) -> Result<Keyring, String> {
+    pub async fn keyring(&self) -> Result<Keyring, String> {
         let advice = "it has no keyring; set `auth.keyring` on every controller";
         let path = self.config().keyring.clone().ok_or(advice)?;
         let loaded = self.core().env().blocking.run(move || Keyring::load(&path)).await;

@@ -65,7 +65,7 @@ pub fn register(
     let snapshotter = Snapshotter::start(
         registry.config,
         settings,
-        auth.config().keyring.clone(),
+        Arc::downgrade(auth),
         core.cluster_id(),
         env,
         store,

@@ -24,11 +24,11 @@ mod timeline;
 mod trace;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::path::PathBuf;
-use std::sync::{Arc, OnceLock};
+
+use std::sync::{Arc, OnceLock, Weak};
 
 use env::Env;
-use keyring::Keyring;
+
 use node::{Config, Core};
 use parking_lot::Mutex;
 use proto::peer::SnapshotReport;
@@ -60,8 +60,8 @@ const QUERY_RETRY_BUDGET_MS: u64 = 1000;
 /// Takes this node's snapshots and provides access to the repository.
 pub struct Snapshotter {
     settings: snapshot::Config,
-    /// The path of the keyring. It is read at each use, so keys are rotated without a restart.
-    keyring: Option<PathBuf>,
+    /// Has the keyring in use, which changes without a restart.
+    auth: Weak<auth::Store>,
     encrypts: bool,
     pub(crate) shared: Arc<Shared>,
     cluster: ClusterId,
@@ -94,7 +94,7 @@ impl Snapshotter {
     pub(crate) fn start(
         config: &Config,
         snapshots: &SnapshotsConfig,
-        keyring: Option<PathBuf>,
+        auth: Weak<auth::Store>,
         cluster: ClusterId,
         env: &Env,
         store: Option<Store>,
@@ -109,7 +109,7 @@ impl Snapshotter {
         Some(Arc::new(Snapshotter {
             scheduler: Scheduler::new(&settings, min_free_bytes),
             settings,
-            keyring,
+            auth,
             encrypts: snapshots.encrypt,
             cluster,
             env: env.clone(),
@@ -229,17 +229,9 @@ impl Snapshotter {
 
     /// Reads the keyring. A node that does not encrypt can do without it, until it meets an encrypted object.
     pub(crate) async fn keys(&self) -> Result<Keys, Error> {
-        let loaded = match self.keyring.clone() {
-            Some(path) => {
-                let load = move || Keyring::load(&path).map_err(|error| error.to_string());
-                self.env
-                    .blocking
-                    .run(load)
-                    .await
-                    .map_err(|error| error.to_string())
-                    .flatten()
-            }
-            None => Err("it is not set".to_owned()),
+        let loaded = match self.auth.upgrade() {
+            Some(auth) => auth.keyring().await,
+            None => Err("the node is stopping".to_owned()),
         };
         match (loaded, self.encrypts) {
             (Ok(keyring), true) => Ok(Keys::Encrypt(keyring)),

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use holdfast_client::v1;
@@ -106,6 +106,7 @@ impl CacheFile {
     pub fn write(&self, content: &[u8]) -> io::Result<()> {
         let temporary = self.path.with_extension("new");
         let mut file = File::create(&temporary)?;
+        file.set_permissions(fs::Permissions::from_mode(0o600))?;
         file.write_all(&xxh3_64(content).to_le_bytes())?;
         file.write_all(content)?;
         file.sync_all()?;

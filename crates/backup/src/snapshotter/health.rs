@@ -196,9 +196,16 @@ mod tests {
         };
         let config = Config::default();
         let env = Env::production();
-        let snapshotter =
-            Snapshotter::start(&config, &settings, None, ClusterId(1), &env, None, Arc::default())
-                .expect("a repository");
+        let snapshotter = Snapshotter::start(
+            &config,
+            &settings,
+            std::sync::Weak::new(),
+            ClusterId(1),
+            &env,
+            None,
+            Arc::default(),
+        )
+        .expect("a repository");
         assert!(snapshotter.probe_repository().await.is_none());
         std::fs::rename(&path, &elsewhere).expect("moved");
         let failure = snapshotter

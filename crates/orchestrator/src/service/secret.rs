@@ -187,6 +187,15 @@ fn unless_deleted<T: Default>(read: Result<T, ServerError>) -> Result<T, ServerE
     }
 }
 
+/// A missing key is no fault of the instance or its host. The agent asks another controller, or waits for the key.
+fn await_key(status: Status) -> Status {
+    if status.code() == tonic::Code::FailedPrecondition {
+        Status::unavailable(status.message())
+    } else {
+        status
+    }
+}
+
 #[tonic::async_trait]
 impl v1::secrets_server::Secrets for Service {
     async fn set(&self, request: Request<v1::SetSecretRequest>) -> RpcResult<v1::Secret> {
@@ -286,9 +295,11 @@ impl v1::secrets_server::Secrets for Service {
         };
         let namespace = self.namespace_id(&request.namespace).await?;
         let mut values = BTreeMap::new();
-        let vault = Vault::load(&self.store).await?;
+        let vault = Vault::load(&self.store).await.map_err(await_key)?;
         for secret in references {
-            let value = vault.open(SecretId(namespace, &secret.name), secret.version)?;
+            let value = vault
+                .open(SecretId(namespace, &secret.name), secret.version)
+                .map_err(await_key)?;
             values.insert(secret.name, value);
         }
         Ok(Response::new(v1::ResolveSecretsResponse { values }))
