@@ -53,7 +53,7 @@ class SecurityMethods(Transport):
     def create_token(
         self, name: str, *, ttl_ms: int = 0, role: str = "", namespace: str = ""
     ) -> pb.CreateTokenResponse:
-        """Creates a service token, which has `role` until it ends. The response's `secret` cannot be read again."""
+        """Creates a service token that has `role`. The response's `secret` cannot be read again."""
         request = pb.CreateTokenRequest(name=name, ttl_ms=ttl_ms, role=role, namespace=namespace)
         return self._unary("Access.CreateToken", request, pb.CreateTokenResponse, Retry.NEVER)
 

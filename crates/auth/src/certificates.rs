@@ -126,10 +126,12 @@ impl CertificatesService {
             let token = policy.join_tokens.get(id).filter(|token| {
                 blake3::hash(secret.as_bytes()) == token.hash[..]
                     && env.clock.wall_ms() < token.expires_wall_ms
+                    && token.cluster == self.core().cluster_id().0
                     && (token.used_by.is_empty() || token.used_by == key.bytes())
             });
-            let token =
-                token.ok_or_else(|| Status::unauthenticated("the join token is unknown, expired or used"))?;
+            let token = token.ok_or_else(|| {
+                Status::unauthenticated("the join token is unknown, expired, used or older than a restore")
+            })?;
             if policy.revoked.contains(&format!("user:{}", token.name)) {
                 return Err(Status::unauthenticated(format!(
                     "user:{} has been revoked",
@@ -234,6 +236,7 @@ impl v1::certificates_server::Certificates for CertificatesService {
             name: request.name,
             hosts: request.hosts,
             used_by: Vec::new(),
+            cluster: core.cluster_id().0,
         };
         with_subject(&token, |subject| subject.check())?;
         let call = crate::current()?;
@@ -311,9 +314,7 @@ impl v1::certificates_server::Certificates for CertificatesService {
         }
         self.check_not_revoked(&old)?;
         let is_controller = old.is_controller(&core.tls().config().peer_names);
-        if !is_controller {
-            self.tracker.record(&old, core.env().clock.now_ms());
-        }
+        self.tracker.record(&old, core.env().clock.now_ms());
         let Some(issuer) = self.issuer().await? else {
             return Ok(Response::new(v1::IssuedCertificate::default()));
         };

@@ -152,6 +152,9 @@ pub struct JoinToken {
     /// The public key for which it has been used. Empty until then.
     #[prost(bytes = "vec", tag = "6")]
     pub used_by: Vec<u8>,
+    /// The cluster that created it. A restored one has another id, and cannot know whether it has been used.
+    #[prost(uint64, tag = "7")]
+    pub cluster: u64,
 }
 
 /// A revocation of certificates.

@@ -113,7 +113,7 @@ impl Renewal {
                 }
                 Err(error) => {
                     if std::mem::replace(&mut last_error, error.to_string()) != last_error {
-                        tracing::warn!(cert = %self.cert.display(), %error, "failed to renew the certificate; retrying");
+                        tracing::warn!(cert = %self.cert.display(), %error, "failed to renew the certificate; retrying until it is replaced, as with `holdfast tls join`");
                     }
                     self.certificate()
                         .map_or(RETRY_DELAY, |current| poll_interval(&current).min(RETRY_DELAY))

@@ -4,8 +4,8 @@
 //! The common name (CN) is the holder's name and the organizations (O) are its groups. Only
 //! a controller's certificate is valid both as a server's and as a client's.
 
-mod groups;
 mod key;
+mod names;
 #[cfg(test)]
 mod tests;
 
@@ -16,14 +16,14 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
-use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyUsagePurpose, PublicKeyData};
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyUsagePurpose, PublicKeyData};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use x509_parser::pem::Pem;
 
-use self::groups::Signer;
 pub use self::key::{Key, ProvenKey};
+use self::names::Signer;
 
 /// The group of controllers, which may use the peer port.
 pub const CONTROLLERS: &str = "holdfast:controllers";
@@ -159,7 +159,7 @@ pub struct Subject<'a> {
 /// A CA with its private key.
 pub struct Authority {
     files: Issued,
-    issuer: Issuer<'static, Signer>,
+    signer: Signer,
     der: CertificateDer<'static>,
     /// The intermediate CAs from this one upwards, in PEM. Empty for a root.
     chain: String,
@@ -241,9 +241,9 @@ impl Authority {
         let millis = |time: x509_parser::time::ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0) * 1000;
         let der = CertificateDer::from(own.0.clone());
         Ok(Authority {
-            issuer: Issuer::from_ca_cert_der(&der, Signer(key))?,
+            signer: Signer::new(key, &own.1),
             der,
-            chain: intermediates.map(|(der, _)| groups::to_pem(der)).collect(),
+            chain: intermediates.map(|(der, _)| names::to_pem(der)).collect(),
             subject: own.1.subject().to_string(),
             validity: Validity {
                 not_before_ms: millis(own.1.validity().not_before),
@@ -264,6 +264,11 @@ impl Authority {
     /// The CA's distinguished name.
     pub fn subject(&self) -> &str {
         &self.subject
+    }
+
+    /// The authority key identifier in the certificates that it issues.
+    pub fn key_id(&self) -> &[u8] {
+        &self.signer.key_id
     }
 
     /// The CA's period of validity.
@@ -324,7 +329,7 @@ impl Authority {
         let mut params = subject.params()?;
         params.serial_number = serial.map(Into::into);
         validity.apply(&mut params);
-        let der = CertificateDer::from(groups::sign(&params, key, &self.issuer)?);
+        let der = CertificateDer::from(self.signer.sign(&params, key)?);
         self.verify(&der, subject.kind, validity.not_after_ms).map_err(|error| {
             Error::Invalid(format!(
                 "the CA '{}' cannot issue this certificate, which would be rejected with: {error}; check the CA's name \
@@ -332,7 +337,7 @@ impl Authority {
                 self.subject
             ))
         })?;
-        Ok(groups::to_pem(&der) + &self.chain)
+        Ok(names::to_pem(&der) + &self.chain)
     }
 
     /// Verifies a certificate as a handshake at that time would.
@@ -398,7 +403,7 @@ impl Subject<'_> {
         let others = groups.iter().copied().filter(|group| Some(*group) != own_group);
         let groups: Vec<&str> = own_group.into_iter().chain(others).collect();
         let mut params = CertificateParams::new(hosts)?;
-        params.distinguished_name = groups::subject(name, &groups)?;
+        params.distinguished_name = names::subject(name, &groups)?;
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = usages;
@@ -433,8 +438,9 @@ pub fn paths(dir: &Path, name: &str) -> Result<(PathBuf, PathBuf), Error> {
     Ok((dir.join(format!("{name}.crt")), dir.join(format!("{name}.key"))))
 }
 
-/// Replaces a file atomically.
+/// Replaces a file atomically. A symbolic link stays, and its target is replaced.
 pub fn write_atomically(path: &Path, text: &str, mode: u32) -> Result<(), Error> {
+    let path = &path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let temporary = path.with_added_extension(format!("{}.tmp", std::process::id()));
     let write = || {
         let mut file = OpenOptions::new()

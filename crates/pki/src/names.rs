@@ -1,13 +1,14 @@
-//! Subjects with several organizations (O), one for each group.
+//! Signs certificates whose names repeat an attribute.
 //!
-//! rcgen keeps one value per attribute type. Each group therefore gets a placeholder type whose encoding is as
-//! long as that of O, and the placeholders are renamed both in the bytes that are signed and in the result.
+//! rcgen keeps one value per attribute type, but a subject has an organization (O) for each group, and a CA's name may
+//! be `DC=example, DC=com`. rcgen therefore makes a draft, in which each group has a placeholder type. The placeholders
+//! are renamed, the CA's name is inserted as it is encoded in its certificate, and the result is signed again.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use rcgen::{
-    CertificateParams, DistinguishedName, DnType, Issuer, PublicKeyData, SignatureAlgorithm, SigningKey,
-};
+use rcgen::{CertificateParams, DistinguishedName, DnType, Issuer, KeyIdMethod, PublicKeyData, SigningKey};
+use x509_parser::asn1_rs::Any;
+use x509_parser::prelude::{FromDer, ParsedExtension, X509Certificate};
 
 use crate::{Error, Key};
 
@@ -20,23 +21,77 @@ const PLACEHOLDERS: std::ops::Range<u8> = 112..128;
 /// Length of a line of PEM.
 const PEM_COLUMNS: usize = 64;
 
-/// A CA's key, which renames the placeholders before it signs.
-pub(crate) struct Signer(pub(crate) Key);
+/// The positions of the names among the signed fields (RFC 5280, section 4.1).
+const ISSUER_FIELD: usize = 3;
+const SUBJECT_FIELD: usize = 5;
+const SEQUENCE: u8 = 0x30;
+const BIT_STRING: u8 = 3;
 
-impl PublicKeyData for Signer {
-    fn der_bytes(&self) -> &[u8] {
-        self.0.der_bytes()
+/// A CA's key, with what identifies it in the certificates that it signs.
+pub(crate) struct Signer {
+    key: Key,
+    /// In DER.
+    name: Vec<u8>,
+    pub(crate) key_id: Vec<u8>,
+}
+
+impl Signer {
+    pub(crate) fn new(key: Key, authority: &X509Certificate<'_>) -> Signer {
+        let key_id = authority
+            .iter_extensions()
+            .find_map(|extension| match extension.parsed_extension() {
+                ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0.to_vec()),
+                _ => None,
+            });
+        Signer {
+            name: authority.subject().as_raw().to_vec(),
+            key_id: key_id.unwrap_or_else(|| CertificateParams::default().key_identifier(&key)),
+            key,
+        }
     }
 
-    fn algorithm(&self) -> &'static SignatureAlgorithm {
-        self.0.algorithm()
+    /// Returns the signed certificate in DER.
+    pub(crate) fn sign(
+        &self,
+        params: &CertificateParams,
+        key: &impl PublicKeyData,
+    ) -> Result<Vec<u8>, Error> {
+        let mut issuer = CertificateParams::default();
+        issuer.key_identifier_method = KeyIdMethod::PreSpecified(self.key_id.clone());
+        let draft = params.signed_by(key, &Issuer::new(issuer, &self.key))?;
+        let parts = elements(draft.der())?;
+        let mut fields = elements(parts[0])?;
+        let subject = rename_placeholders(fields[SUBJECT_FIELD]);
+        fields[SUBJECT_FIELD] = &subject;
+        fields[ISSUER_FIELD] = &self.name;
+        let signed = encode(SEQUENCE, &fields);
+        let signature = encode(BIT_STRING, &[&[0], &self.key.sign(&signed)?]);
+        Ok(encode(SEQUENCE, &[&signed, parts[1], &signature]))
     }
 }
 
-impl SigningKey for Signer {
-    fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
-        self.0.sign(&rename_placeholders(message))
+/// The encoded elements of a DER sequence.
+fn elements(sequence: &[u8]) -> Result<Vec<&[u8]>, rcgen::Error> {
+    let parse = |der| Any::from_der(der).map_err(|_| rcgen::Error::CouldNotParseCertificate);
+    let mut rest = parse(sequence)?.1.data;
+    let mut elements = Vec::new();
+    while !rest.is_empty() {
+        let (element, after) = rest.split_at(rest.len() - parse(rest)?.0.len());
+        elements.push(element);
+        rest = after;
     }
+    Ok(elements)
+}
+
+fn encode(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
+    let content = parts.concat();
+    let bytes = content.len().to_be_bytes();
+    let significant = &bytes[content.len().leading_zeros() as usize / 8..];
+    let length = match content.len() {
+        short @ ..0x80 => vec![short as u8],
+        _ => [&[0x80 | significant.len() as u8], significant].concat(),
+    };
+    [&[tag], &length[..], &content].concat()
 }
 
 pub(crate) fn subject(name: &str, groups: &[&str]) -> Result<DistinguishedName, Error> {
@@ -60,15 +115,6 @@ pub(crate) fn subject(name: &str, groups: &[&str]) -> Result<DistinguishedName, 
     }
     subject.push(DnType::CommonName, name);
     Ok(subject)
-}
-
-/// Returns the signed certificate in DER.
-pub(crate) fn sign(
-    params: &CertificateParams,
-    key: &impl PublicKeyData,
-    issuer: &Issuer<'_, Signer>,
-) -> Result<Vec<u8>, Error> {
-    Ok(rename_placeholders(params.signed_by(key, issuer)?.der()))
 }
 
 pub(crate) fn to_pem(der: &[u8]) -> String {

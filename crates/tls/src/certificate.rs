@@ -3,7 +3,9 @@
 use std::net::IpAddr;
 use std::path::Path;
 
-use x509_parser::prelude::{ASN1Time, AttributeTypeAndValue, GeneralName, parse_x509_certificate};
+use x509_parser::prelude::{
+    ASN1Time, AttributeTypeAndValue, GeneralName, ParsedExtension, parse_x509_certificate,
+};
 
 use crate::{Error, files};
 
@@ -33,6 +35,10 @@ pub struct Certificate {
     pub issuer: String,
     /// The DNS names and IP addresses that it is valid for.
     pub hosts: Vec<String>,
+    /// The authority key identifier, which tells CAs with the same name apart. Empty if it has none.
+    pub issuer_key_id: Vec<u8>,
+    /// Whether it has names besides the common name, the organizations and the hosts.
+    pub has_other_names: bool,
 }
 
 impl Certificate {
@@ -47,6 +53,17 @@ impl Certificate {
         let names = alternative_names
             .iter()
             .flat_map(|names| &names.value.general_names);
+        let issuer_key_id =
+            parsed
+                .iter_extensions()
+                .find_map(|extension| match extension.parsed_extension() {
+                    ParsedExtension::AuthorityKeyIdentifier(id) => {
+                        Some(id.key_identifier.as_ref()?.0.to_vec())
+                    }
+                    _ => None,
+                });
+        let has_other_names = subject.iter_attributes().count() != 1 + subject.iter_organization().count()
+            || names.clone().any(|name| host(name).is_none());
         Some(Certificate {
             // Go, and therefore etcd, uses the last one.
             common_name: subject
@@ -61,6 +78,8 @@ impl Certificate {
             subject: subject.to_string(),
             issuer: parsed.issuer().to_string(),
             hosts: names.filter_map(host).collect(),
+            issuer_key_id: issuer_key_id.unwrap_or_default(),
+            has_other_names,
         })
     }
 

@@ -31,25 +31,33 @@ impl Issuer {
         self.authority.cert()
     }
 
-    /// The kind of a certificate that may be renewed.
+    /// The kind of a certificate that may be renewed. One that a renewal would alter is left to the tool that issued it.
     fn kind_of(&self, certificate: &Certificate) -> Option<Kind> {
-        if certificate.is_controller(&self.peer_names) {
-            Some(Kind::Controller)
-        } else if certificate.organizations.iter().any(|group| group == pki::AGENTS) {
-            Some(Kind::Agent)
+        let is_in = |group: &str| certificate.organizations.iter().any(|name| name == group);
+        if certificate.has_other_names {
+            None
+        } else if certificate.is_controller(&self.peer_names) {
+            is_in(pki::CONTROLLERS).then_some(Kind::Controller)
+        } else if is_in(pki::AGENTS) {
+            certificate.hosts.is_empty().then_some(Kind::Agent)
         } else {
             certificate.is_issued_by_controller().then_some(Kind::User)
         }
     }
 
+    /// Whether a certificate that may be renewed is from another CA, which may have the same name.
+    pub(super) fn supersedes(&self, certificate: &Certificate) -> bool {
+        let is_own = certificate.issuer == self.authority.subject()
+            && certificate.issuer_key_id == self.authority.key_id();
+        !is_own && self.kind_of(certificate).is_some()
+    }
+
     /// Whether a certificate is renewed now: after two thirds of its lifetime, or because it predates a rotation of the CA.
     pub fn is_due(&self, certificate: &Certificate, wall_ms: u64) -> bool {
-        let authority = self.authority.validity();
-        let is_superseded = certificate.issuer != self.authority.subject();
         // Near the CA's end, a renewal would last no longer.
-        let is_aged =
-            wall_ms >= certificate.renewal_ms() && certificate.not_after_ms < authority.not_after_ms;
-        self.kind_of(certificate).is_some() && (is_aged || is_superseded)
+        let is_aged = wall_ms >= certificate.renewal_ms()
+            && certificate.not_after_ms < self.authority.validity().not_after_ms;
+        self.supersedes(certificate) || (is_aged && self.kind_of(certificate).is_some())
     }
 
     /// Issues the successor of a certificate that is due, and returns it in PEM.

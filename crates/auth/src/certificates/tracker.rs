@@ -49,9 +49,16 @@ impl Tracker {
         all.values().map(|(certificate, _)| certificate.clone()).collect()
     }
 
+    /// Leaves out the controllers, which report their own certificates.
+    fn of_clients(&self, core: &Core) -> Vec<Certificate> {
+        let mut certificates = self.certificates(core);
+        certificates.retain(|certificate| !certificate.is_controller(&core.tls().config().peer_names));
+        certificates
+    }
+
     pub(crate) fn collect(&self, core: &Core, page: &mut MetricsPage) {
         // Of several certificates with one name, the one that expires first is shown.
-        let mut certificates = self.certificates(core);
+        let mut certificates = self.of_clients(core);
         certificates.sort_by(|a, b| (&a.common_name, a.not_after_ms).cmp(&(&b.common_name, b.not_after_ms)));
         certificates.dedup_by(|a, b| a.common_name == b.common_name);
         let name = "holdfast_tls_client_certificate_expiry_timestamp_seconds";
@@ -120,16 +127,32 @@ impl Hooks for CertificateHooks {
         report
             .certificates
             .extend(files.certificate().map(|own| to_report(CONTROLLER, own)));
-        for certificate in self.tracker.certificates(core) {
+        for certificate in self.tracker.of_clients(core) {
             let is_agent = certificate.organizations.iter().any(|group| group == pki::AGENTS);
             report
                 .certificates
                 .push(to_report(if is_agent { "agent" } else { "client" }, certificate));
         }
-        if let Err(error) = Issuer::load(core.tls().config(), files) {
-            report
+        match Issuer::load(core.tls().config(), files) {
+            Ok(Some(issuer)) => {
+                let all = files
+                    .certificate()
+                    .into_iter()
+                    .chain(self.tracker.certificates(core));
+                let superseded = all.filter(|certificate| issuer.supersedes(certificate));
+                report
+                    .tls_problems
+                    .extend(superseded.take(MAX_PROBLEMS).map(|certificate| {
+                    format!(
+                        "the certificate of {} is from another CA than tls.ca_key, and is yet to be renewed",
+                        certificate.common_name
+                    )
+                }));
+            }
+            Ok(None) => {}
+            Err(error) => report
                 .tls_problems
-                .push(format!("cannot issue certificates: {error}"));
+                .push(format!("cannot issue certificates: {error}")),
         }
     }
 

@@ -113,6 +113,17 @@ fn other_controllers(core: &node::Core) -> Vec<String> {
         .collect()
 }
 
+/// Where the nodes in `cluster.join` serve clients, if they use the same port as this one.
+fn presumed_endpoints(config: &Config) -> Vec<String> {
+    let port = config.listen.client.rsplit(':').next().unwrap_or_default();
+    let hosts = config
+        .cluster
+        .join
+        .iter()
+        .filter_map(|peer| peer.rsplit_once(':'));
+    hosts.map(|(host, _)| format!("{host}:{port}")).collect()
+}
+
 async fn until_stopped(config: Config) -> Result {
     let mut signals = Signals::new()?;
     // The drain timeout applies separately to leader transfers, in-flight requests and stopping Raft groups.
@@ -124,6 +135,10 @@ async fn until_stopped(config: Config) -> Result {
     {
         tracing::warn!(%error, "failed to renew the certificate");
     }
+    // A node without a cluster map must renew an expired certificate before it can join.
+    let presumed = presumed_endpoints(&config);
+    let joining =
+        Renewal::of_controller(&tls, move || presumed.clone()).map(|renewal| tokio::spawn(renewal.run()));
     // Handle signals during startup too: a joining node may wait a long time for admission.
     let node = tokio::select! {
         started = server::Controller::start(config, Env::production()) => {
@@ -134,6 +149,7 @@ async fn until_stopped(config: Config) -> Result {
             return Ok(());
         }
     };
+    joining.inspect(tokio::task::JoinHandle::abort);
     let core = std::sync::Arc::downgrade(node.core());
     let endpoints = move || core.upgrade().map_or(Vec::new(), |core| other_controllers(&core));
     if let Some(renewal) = Renewal::of_controller(&tls, endpoints) {
