@@ -127,8 +127,13 @@ test-manual: deps-test dev ## run the commands of the README's tour and of the g
 	HOLDFAST_BIN=$(DEV)/holdfast python3 -m unittest discover -s tests/manual
 
 test-integration: ## run the suites that take many minutes, and list what was skipped
-	@scripts/list-skips.sh $(MAKE) --no-print-directory test-upgrade test-install test-systemd test-etcd-programs \
+	@scripts/list-skips.sh $(MAKE) --no-print-directory test-operations test-upgrade test-install test-systemd test-etcd-programs \
 	test-monitoring test-console test-recipes test-kubernetes test-failover test-chaos-secure test-chaos-entities
+
+test-operations: dev ## repeat and combine renewals, restores, restarts and runbooks: [FILTER=name]
+	@scripts/install-deps.sh test
+	PATH="$$PATH:$(TOOLS)" HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat:tests/integration \
+	python3 -m unittest discover -v -s tests/integration/operations $(if $(FILTER),-k $(FILTER))
 
 test-etcd-programs: dev ## run kube-apiserver and Patroni on three controllers and kill the leader
 	@scripts/install-deps.sh integration

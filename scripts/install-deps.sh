@@ -406,7 +406,7 @@ main() {
     [[ " $* " != *" bench "* ]] || install_ray
     [[ " $* " != *" console "* ]] || install_python_client
     [[ " $* " != *" integration "* && " $* " != *" bench "* ]] \
-        || install_from_conda kubernetes-server=$kubernetes_version bin kube-apiserver
+        || install_from_conda kubernetes-server=$kubernetes_version bin kube-apiserver kubeadm
     [[ " $* " != *" kubernetes "* ]] || install_kubernetes
     [[ " $* " != *" systemd "* ]] || install_qemu
     [[ " $* " != *" deny "* ]] || install_from_conda cargo-deny=0.19.0 bin cargo-deny

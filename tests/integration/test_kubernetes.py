@@ -6,13 +6,14 @@ It authenticates with a client certificate, and has only the permission to read 
 from __future__ import annotations
 
 import json
+import os
 import signal
 import ssl
 import subprocess
 import urllib.error
 from typing import Any
 
-from harness import Process, free_address
+from harness import Process, free_address, output, run
 from store import StoreTest, request, request_json
 
 CONFIG_MAPS = "/api/v1/namespaces/default/configmaps"
@@ -90,6 +91,35 @@ class KubernetesTest(StoreTest):
             names += [item["metadata"]["name"] for item in page["items"]]
             if not (token := page["metadata"].get("continue")):
                 return names
+
+    def test_kubeadm_accepts_the_store(self) -> None:
+        kubeadm, home = self.require("kubeadm"), self.sandbox.dir
+        files = {"caFile": "ca.crt", "certFile": "kube-apiserver.crt", "keyFile": "kube-apiserver.key"}
+        etcd = {
+            "endpoints": [f"https://{node.client}" for node in self.sandbox.controllers],
+            **{key: str(home / "tls" / name) for key, name in files.items()},
+        }
+        # A fixed version and a dry run keep kubeadm off the network.
+        node = {
+            "kind": "InitConfiguration",
+            "localAPIEndpoint": {"advertiseAddress": "192.0.2.1"},
+            "nodeRegistration": {"name": "localhost", "criSocket": f"unix://{home}/absent.sock"},
+        }
+        cluster = {
+            "kind": "ClusterConfiguration",
+            "kubernetesVersion": output(kubeadm, "version", "-o", "short").strip().split("-")[0],
+            "etcd": {"external": etcd},
+        }
+        documents = [json.dumps({"apiVersion": "kubeadm.k8s.io/v1beta4", **kind}) for kind in (node, cluster)]
+        config = home / self.sandbox.write("kubeadm.yaml", "\n---\n".join(documents))
+        # This host is no Kubernetes node, so the other checks may fail. A failed check is then a warning.
+        result = run(
+            *[kubeadm, "init", "phase", "preflight", "--dry-run", "-v=1", "--ignore-preflight-errors=all"],
+            f"--config={config}",
+            env={"PATH": os.environ["PATH"], "KUBEADM_INIT_DRYRUN_DIR": str(home)},
+        )
+        self.assertIn("validating the external etcd version", result.stderr)
+        self.assertNotIn("ExternalEtcd", result.stdout + result.stderr)
 
     def test_objects_and_watches_survive_leader_kills(self) -> None:
         api_server = self.start_api_server()

@@ -7,12 +7,14 @@ import html
 import http.server
 import re
 import socket
+import ssl
 import threading
 
 from browser import ALIAS
 from console import SECTIONS, ConsoleTest
 from harness import free_address, until
 from scene import Cluster, sleeper
+from store import request
 
 PRIVATE = "private-4711"
 CHATTY = f"""
@@ -207,11 +209,23 @@ class Login(AccessTest):
         self.expect("The cluster accepted the request.", within="#done")
         self.open("/audit")
         self.expect_row("token:ann", "Snapshots/Create")
+        self.expect_row("token:ann", "console/Login")
         self.browser.follow("#logout")
         self.assertEqual(self.browser.text("h1"), "Log in")
         self.browser.command("/cookie", {"cookie": cookie})
         self.open("/audit")
         self.assertEqual(self.browser.status, 401)
+
+    def test_a_client_certificate_logs_in(self) -> None:
+        tls = self.cluster.dir / "data/tls"
+        context = ssl.create_default_context(cafile=tls / "ca.crt")
+        context.load_cert_chain(tls / "admin.crt", tls / "admin.key")
+        with request(self.url("/services"), tls=context) as response:
+            self.assertRegex(response.read().decode(), "(?s)user:admin.*team-a-app")
+        until(
+            "the login is audited",
+            lambda: "by client certificate" in self.cluster.output("audit", "--export"),
+        )
 
     def test_a_viewer_cannot_act(self) -> None:
         self.log_in("bob", "viewer")

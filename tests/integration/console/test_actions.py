@@ -85,6 +85,24 @@ class Actions:
         self.run_action("Remove the override", "a")
         until("two instances are ready", lambda: len(self.cluster.ready("shop/scaled")) == 2)
 
+    def test_restart_pause_and_resume(self) -> None:
+        self.deploy("cycled")
+
+        def starts() -> set[tuple[int, int]]:
+            return {
+                (instance["id"], instance["incarnation"]) for instance in self.cluster.ready("shop/cycled")
+            }
+
+        before = starts()
+        self.open("/services/shop/cycled")
+        self.run_action("Restart")
+        until("both instances have restarted", lambda: len(starts() - before) == 2)
+        self.cluster.settle("shop/cycled")
+        for label, ready in [("Pause", 0), ("Resume", 2)]:
+            self.open("/services/shop/cycled")
+            self.run_action(label)
+            until(f"{ready} instances are ready", lambda ready=ready: len(starts()) == ready)
+
     def test_roll_back(self) -> None:
         self.cluster.apply(edit(self.deploy("reverted"), "one", "two"), "--wait")
         self.assertEqual(self.releases("reverted"), ["two", "two"])
@@ -152,6 +170,9 @@ class Actions:
         self.run_action("Drain", "a.action[href*='/nodes/3/']")
         states = [node["state"] for node in self.cluster.json("nodes", "list")["nodes"]]
         self.assertEqual([state == "active" for state in states], [True, True, False], states)
+        self.open("/cluster")
+        self.browser.follow(".node-name a", "node-1")
+        self.expect(self.cluster.controllers[0].peer, "partitions that it stores")
 
 
 class ByCommand(Actions, ConsoleTest):

@@ -26,6 +26,7 @@ class PrometheusTest(StoreTest):
         sandbox.spawn("agent", "agent", "--name", "host", "--data-dir", "host", "--listen-http", hosts[0])
         sandbox.output("service", "apply", sandbox.web_service(1), "--wait")
         listen = ["--listen", free_address(), "--listen-http", hosts[1]]
+        listen += ["--tls-cert=tls/node.crt", "--tls-key=tls/node.key"]
         sandbox.spawn("lb", "lb", "--service", "web", "--data-dir", "lb", *listen)
         sandbox.output("snapshot", "create", "--wait")
         return [node.http for node in sandbox.controllers] + hosts
@@ -98,7 +99,9 @@ class PrometheusTest(StoreTest):
             # The series of an error code exists only after such an error.
             query = re.sub(r"\{code=~.*?\}", "", rule["query"])
             for selector in re.findall(r"\b(?:holdfast_\w+|up\b)(?:\{.*?\})?", query):
-                self.assertTrue(self.query(selector), f"{rule['name']}: {selector}")
+                # A webhook needs Kubernetes.
+                if not selector.startswith("holdfast_webhook_"):
+                    self.assertTrue(self.query(selector), f"{rule['name']}: {selector}")
         self.assertEqual(self.alerts("firing"), {})
         self.wait("no alert is pending", lambda: self.alerts("pending").keys() <= LOAD_DEPENDENT)
 

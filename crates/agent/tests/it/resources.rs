@@ -63,7 +63,7 @@ async fn devices_are_exclusive_while_their_instance_runs() {
     host.stop_agent().await;
     host.config.devices.insert("gpu".into(), 3);
     host.start_agent();
-    let script = "echo \"${CUDA_VISIBLE_DEVICES-unset}/$HOLDFAST_DEVICES_GPU\" > seen; exec sleep 60";
+    let script = "echo \"${CUDA_VISIBLE_DEVICES-unset}/$HOLDFAST_DEVICES_GPU\" > seen; echo $CUDA_DEVICE_ORDER > order; exec sleep 60";
     let gpus = |id, incarnation, count| {
         with_launch(order(id, incarnation, script), |launch| {
             launch.devices = [("gpu".to_owned(), count)].into()
@@ -72,6 +72,7 @@ async fn devices_are_exclusive_while_their_instance_runs() {
     host.assign(1, vec![gpus(1, 1, 2), order(2, 1, script)]);
     assert_eq!(host.read(1, "seen").await, "0,1/0,1\n");
     assert_eq!(host.read(2, "seen").await, "/\n");
+    assert_eq!(host.read(1, "order").await, "PCI_BUS_ID\n");
 
     host.stop_agent().await;
     host.assign(2, vec![gpus(1, 1, 2), gpus(3, 1, 2), gpus(4, 1, 1)]);

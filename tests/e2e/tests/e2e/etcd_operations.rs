@@ -1,4 +1,4 @@
-//! etcd's operator commands and elections on a cluster: passwords, alarms, `move-leader` and campaigns.
+//! etcd's operator commands and elections on a cluster: passwords, alarms, `move-leader`, campaigns, locks and streamed ranges.
 
 use std::process::Command;
 use std::time::Duration;
@@ -6,8 +6,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use e2e::raw::RawClient;
 use e2e::{Cluster, native, until};
-use etcd_client::GetOptions;
-use etcd_client::proto::{PbAlarmRequest, PbAlarmResponse, PbPutRequest, PbPutResponse};
+use etcd_client::proto::{
+    PbAlarmRequest, PbAlarmResponse, PbPutRequest, PbPutResponse, PbRangeRequest, PbRangeStreamResponse,
+};
+use etcd_client::{GetOptions, LockOptions};
 use holdfast_client::{NewNamespace, NodeId, PartitionId};
 use tonic::Code;
 
@@ -130,5 +132,74 @@ async fn candidate_whose_lease_ended_while_it_waited_is_not_elected() -> Result<
     client.lease_revoke(first).await?;
     let error = campaign.await?.expect_err("the candidate has no key");
     assert!(error.to_string().contains("election: not leader"), "{error}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lock_request_that_is_cancelled_at_any_time_leaves_no_key() -> Result<()> {
+    let cluster = Cluster::start(1, 1).await?;
+    let mut client = cluster.client(0).await?;
+    let holder = client.lease_grant(600, None).await?.id();
+    client
+        .lock("lock", Some(LockOptions::new().with_lease(holder)))
+        .await?;
+    for delay_us in (0..100).map(|step| step * 50) {
+        let lease = client.lease_grant(600, None).await?.id();
+        let mut waiter = client.clone();
+        let request = tokio::spawn(async move {
+            waiter
+                .lock("lock", Some(LockOptions::new().with_lease(lease)))
+                .await
+        });
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "tokio's timers are too coarse to end during a commit"
+        )]
+        std::thread::sleep(Duration::from_micros(delay_us));
+        request.abort();
+    }
+    until("only the holder's key is left", TIMEOUT, || async {
+        let queue = client
+            .clone()
+            .get("lock/", Some(GetOptions::new().with_prefix()))
+            .await?;
+        Ok((queue.count() == 1).then_some(()))
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn range_stream_exceeds_the_limit_of_a_range_at_one_revision() -> Result<()> {
+    const KEYS: usize = 270;
+    let cluster = Cluster::start(1, 1).await?;
+    let mut client = cluster.client(0).await?;
+    let key = |index: usize| format!("big/{index:03}");
+    for index in 0..KEYS {
+        client.put(key(index), vec![index as u8; 1 << 20], None).await?;
+    }
+    let request = PbRangeRequest {
+        key: "big/".into(),
+        range_end: "big0".into(),
+        ..PbRangeRequest::default()
+    };
+    let mut raw = RawClient::connect(&cluster.nodes[0].client).await?;
+    let mut stream = raw
+        .stream::<_, PbRangeStreamResponse>("/etcdserverpb.KV/RangeStream", futures::stream::iter([request]))
+        .await?;
+    let mut received = 0;
+    let mut count = 0;
+    while let Some(message) = stream.message().await? {
+        if received == 0 {
+            client.delete(key(KEYS - 1), None).await?;
+            client.put(key(KEYS), "later", None).await?;
+        }
+        let part = message.range_response.context("an empty message")?;
+        for kv in part.kvs {
+            assert!(kv.key == key(received).as_bytes() && kv.value == vec![received as u8; 1 << 20]);
+            received += 1;
+        }
+        count = part.count;
+    }
+    assert_eq!((received, count), (KEYS, KEYS as i64));
     Ok(())
 }

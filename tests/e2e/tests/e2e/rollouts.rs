@@ -188,6 +188,56 @@ async fn neither_a_freeze_nor_an_allow_list_is_a_dead_end() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_abort_under_a_freeze_leaves_no_surplus() -> Result<()> {
+    let fixture = Fixture::start().await?;
+    let fields = "instances = 2\nupdate.max_surge = 1\nupdate.waves = ['1 instance', 'approve', 'rest']";
+    fixture.apply("old", fields)?;
+    fixture.until_stable(1).await?;
+    fixture.apply("new", fields)?;
+    fixture.cli.check("service scale web 1", 0, &[])?;
+    fixture.until_reason(v1::ReasonKind::Approval, 2).await?;
+    fixture.cli.check("guard freeze web --reason incident", 0, &[])?;
+    fixture.cli.check("change abort web", 0, &[])?;
+    let is_back = |_: &v1::ServiceStatus, view: &v1::ServiceView| {
+        view.instances.iter().map(|instance| instance.version).eq([1])
+    };
+    fixture
+        .until("one stable instance is left", is_back)
+        .await
+        .map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_abort_does_not_return_to_what_a_rollback_was_leaving() -> Result<()> {
+    let fixture = Fixture::start().await?;
+    let fields = "instances = 2\nupdate.waves = ['1 instance', 'approve', 'rest']";
+    fixture.apply("old", fields)?;
+    fixture.until_stable(1).await?;
+    // Its instance is slow to stop, so that the next update interrupts the rollback.
+    fixture.apply(
+        "bad",
+        &format!("{fields}\nstop_signal = 'SIGWINCH'\nstop_grace = '5s'"),
+    )?;
+    fixture.until_reason(v1::ReasonKind::Approval, 2).await?;
+    fixture.cli.check("change abort web", 0, &[])?;
+    fixture.apply("new", fields)?;
+    fixture.cli.check("change abort web", 0, &[])?;
+    fixture.until_stable(1).await?;
+    assert_eq!(fixture.started("bad")?, 1);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn scaling_to_zero_waits_until_the_instances_have_stopped() -> Result<()> {
+    let fixture = Fixture::start().await?;
+    fixture.apply("old", "stop_signal = 'SIGWINCH'\nstop_grace = '3s'")?;
+    fixture.until_stable(1).await?;
+    fixture.cli.check("service scale web 0 --wait", 0, &[])?;
+    assert_eq!(fixture.view().await?.instances, []);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_version_with_a_newer_schema_is_not_rolled_back() -> Result<()> {
     let fixture = Fixture::start().await?;
     fixture.apply("old", "entities = {}")?;

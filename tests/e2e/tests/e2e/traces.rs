@@ -231,6 +231,23 @@ async fn tracing_is_off_by_default_and_follows_the_sampling_settings() -> Result
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn spans_that_the_collector_rejects_count_as_dropped() -> Result<()> {
+    let mut cluster = Cluster::start(1, 1).await?;
+    let collector = Collector::start(None).await?;
+    collector.reject_one_span();
+    restart(&mut cluster, environment(&collector.url, "0")).await?;
+    put(&cluster, &traceparent(1)).await?;
+    until("the export is counted", TIMEOUT, || async {
+        let counts = [
+            metric(&cluster, "spans_exported")?,
+            metric(&cluster, "spans_dropped")?,
+        ];
+        Ok((counts == [4, 1]).then_some(()))
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_https_collector_is_verified() -> Result<()> {
     let mut cluster = Cluster::start(1, 1).await?;
     let validity = || Validity::from_now(pki::LIFETIME);

@@ -8,13 +8,15 @@ use anyhow::{Context, Result};
 use bytes::Bytes;
 use e2e::until;
 use holdfast_tls::{ClientAuth, Tls};
-use http_body_util::{BodyExt, Empty};
+use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
-use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
+use opentelemetry_proto::tonic::collector::trace::v1::{
+    ExportTracePartialSuccess, ExportTraceServiceRequest, ExportTraceServiceResponse,
+};
 use opentelemetry_proto::tonic::common::v1::KeyValue;
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use opentelemetry_proto::tonic::trace::v1 as otlp;
@@ -79,6 +81,8 @@ struct Received {
     spans: Vec<Span>,
     /// All request bodies.
     bytes: Vec<u8>,
+    /// The number of spans to reject in the next response.
+    rejected_spans: i64,
 }
 
 /// Runs until it is dropped.
@@ -117,6 +121,11 @@ impl Collector {
             received,
             _task: task,
         })
+    }
+
+    /// Answers the next request with a partial success.
+    pub fn reject_one_span(&self) {
+        self.received.lock().rejected_spans = 1;
     }
 
     pub fn spans(&self) -> Vec<Span> {
@@ -166,7 +175,16 @@ async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, received: Arc<Mutex<
             } else {
                 400
             };
-            let response = Response::builder().status(status).body(Empty::<Bytes>::new());
+            let partial = ExportTracePartialSuccess {
+                rejected_spans: std::mem::take(&mut received.lock().rejected_spans),
+                ..ExportTracePartialSuccess::default()
+            };
+            let body = ExportTraceServiceResponse {
+                partial_success: Some(partial),
+            };
+            let response = Response::builder()
+                .status(status)
+                .body(Full::new(Bytes::from(body.encode_to_vec())));
             Ok::<_, Infallible>(response.expect("the status is valid"))
         }
     });
