@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::service::Service;
 use crate::volume::DATA;
@@ -40,7 +40,7 @@ pub fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
 
 /// Protects the data directory and what an earlier agent has left in it. A failure is logged, because the instances
 /// matter more.
-pub fn protect(dir: &Path, services: &BTreeMap<u32, Service>) {
+pub fn protect(dir: &Path, services: &BTreeMap<u32, Service>, home_of: fn(&Path, u32, u64) -> PathBuf) {
     if let Err(error) = protect_root(dir) {
         tracing::warn!(dir = %dir.display(), %error, "failed to make the data directory private");
     }
@@ -48,7 +48,7 @@ pub fn protect(dir: &Path, services: &BTreeMap<u32, Service>) {
         for id in service.directories.keys() {
             let mut instances = service.instances.iter();
             let user = instances.find(|(instance_id, instance)| instance.directory(**instance_id) == *id);
-            let home = crate::store::home(dir, *space, *id);
+            let home = home_of(dir, *space, *id);
             if let Err(error) = protect_home(&home, user.map_or("", |(_, instance)| &instance.driver)) {
                 tracing::warn!(dir = %home.display(), %error, "failed to make an instance's directory private");
             }

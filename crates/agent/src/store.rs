@@ -166,7 +166,7 @@ impl Store {
             .filter_map(|(name, service)| Some((name.parse().ok()?, service)))
             .collect();
         find_directories(&dir, &mut services)?;
-        crate::privacy::protect(&dir, &services);
+        crate::privacy::protect(&dir, &services, home);
         let store = Store {
             dir,
             blocking: env.blocking,

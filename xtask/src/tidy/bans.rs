@@ -55,7 +55,7 @@ const SOCKET_CRATES: &[&str] = &[
 ];
 
 /// The one other file that may open a UDP socket, which `env::Net` does not offer.
-const UDP_FILE: &str = "crates/lb/src/dns.rs";
+const UDP_FILE: &str = "crates/lb/src/dns/udp.rs";
 /// The default listener of an entity application. Its crate is public, so it cannot use `env`; the simulator passes its own.
 const MEMBER_LISTENER_FILE: &str = "crates/holdfast-entity/src/member/options.rs";
 

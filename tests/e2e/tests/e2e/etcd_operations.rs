@@ -143,7 +143,7 @@ async fn lock_request_that_is_cancelled_at_any_time_leaves_no_key() -> Result<()
     client
         .lock("lock", Some(LockOptions::new().with_lease(holder)))
         .await?;
-    for delay_us in (0..100).map(|step| step * 50) {
+    for round_trips in (0..5).cycle().take(100) {
         let lease = client.lease_grant(600, None).await?.id();
         let mut waiter = client.clone();
         let request = tokio::spawn(async move {
@@ -151,11 +151,12 @@ async fn lock_request_that_is_cancelled_at_any_time_leaves_no_key() -> Result<()
                 .lock("lock", Some(LockOptions::new().with_lease(lease)))
                 .await
         });
-        #[expect(
-            clippy::disallowed_methods,
-            reason = "tokio's timers are too coarse to end during a commit"
-        )]
-        std::thread::sleep(Duration::from_micros(delay_us));
+        // These reads take about as long as the commit of the request's key.
+        for _ in 0..round_trips {
+            client
+                .get("other", Some(GetOptions::new().with_serializable()))
+                .await?;
+        }
         request.abort();
     }
     until("only the holder's key is left", TIMEOUT, || async {
