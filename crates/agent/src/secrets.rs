@@ -38,8 +38,8 @@ const MEMORY_DIRECTORY: &str = "/dev/shm";
 const DISK_DIRECTORY: &str = "secret-values";
 /// Name of the directory of the files, within an instance's directory of secrets.
 pub const VALUES: &str = "values";
-/// Size of a [`Redactor`] above which it drops the values of earlier starts.
-const MAX_REDACTOR_SIZE: usize = 256 * 1024;
+/// Maximum total size of an instance's earlier values that are still masked.
+const MAX_EARLIER_BYTES: usize = 256 * 1024;
 
 /// The service's key space and the instance id.
 type InstanceKey = (u32, u64);
@@ -56,6 +56,9 @@ pub struct SecretValues {
     /// By the secret's name.
     #[prost(btree_map = "string, bytes", tag = "3")]
     pub values: BTreeMap<String, Vec<u8>>,
+    /// The values of earlier starts, which the log may still contain. Newest first.
+    #[prost(bytes = "vec", repeated, tag = "4")]
+    pub earlier: Vec<Vec<u8>>,
 }
 
 impl std::fmt::Debug for SecretValues {
@@ -65,6 +68,23 @@ impl std::fmt::Debug for SecretValues {
 }
 
 impl SecretValues {
+    /// Adds the values that these replace to the earlier ones.
+    fn remember(&mut self, old: &SecretValues) {
+        let mut bytes = 0;
+        for value in old.values.values().chain(&old.earlier) {
+            if !self
+                .values
+                .values()
+                .chain(&self.earlier)
+                .any(|kept| kept == value)
+            {
+                bytes += value.len();
+                self.earlier
+                    .extend((bytes <= MAX_EARLIER_BYTES).then(|| value.clone()));
+            }
+        }
+    }
+
     /// Whether these are the secrets of an instance's assigned start.
     pub fn belong_to(&self, instance: &Instance) -> bool {
         self.references == instance.secrets() && self.restore_epoch == StartId(instance.start).restore_epoch()
@@ -146,7 +166,7 @@ pub fn write_private(path: &Path, content: &[u8], user: &str) -> io::Result<()> 
 #[derive(Clone, Default)]
 pub struct HeldSecrets {
     pub values: Arc<SecretValues>,
-    /// Also masks the values of earlier starts, which the log may still contain.
+    /// Also masks the earlier values.
     pub redactor: Arc<Redactor>,
 }
 
@@ -229,7 +249,8 @@ impl SecretStore {
     }
 
     /// Keeps an instance's values, also for the next agent process.
-    pub fn insert(&self, key: InstanceKey, values: SecretValues) {
+    pub fn insert(&self, key: InstanceKey, mut values: SecretValues) {
+        values.remember(&self.get(key).values);
         let path = self.copy_path(key);
         if let Err(error) = write_private(&path, &values.encode_to_vec(), "") {
             tracing::warn!(path = %path.display(), %error, "cannot keep secrets; a restarted agent will need a controller");
@@ -251,9 +272,12 @@ impl SecretStore {
     }
 
     fn hold(&self, key: InstanceKey, values: SecretValues) {
-        let earlier = Some(self.get(key).redactor).filter(|earlier| earlier.size() < MAX_REDACTOR_SIZE);
-        let mut redactor = Arc::unwrap_or_clone(earlier.unwrap_or_default());
-        values.values.values().for_each(|value| redactor.add(value));
+        let mut redactor = Redactor::default();
+        values
+            .values
+            .values()
+            .chain(&values.earlier)
+            .for_each(|value| redactor.add(value));
         let values = Arc::new(values);
         let redactor = Arc::new(redactor);
         self.held.lock().insert(key, HeldSecrets { values, redactor });

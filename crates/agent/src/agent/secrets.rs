@@ -76,6 +76,7 @@ impl Agent {
                         references,
                         restore_epoch: start.restore_epoch(),
                         values,
+                        earlier: Vec::new(),
                     };
                     values
                         .check()
