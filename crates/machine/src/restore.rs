@@ -30,7 +30,7 @@ use types::{ClusterId, Incarnation, NodeId, PartitionId, ReplicaId, limits};
 use crate::apply::Context;
 use crate::guard::GuardPolicy;
 use crate::outcome::Change;
-use crate::record::audit::{AuditBatch, AuditOutcome, AuditRecord};
+use crate::record::audit::{self, AuditBatch, AuditOutcome, AuditRecord};
 use crate::record::key::{self, Kind};
 use crate::record::meta::{self, Cluster, ClusterMap, Namespace, Node, NodeState, Partition, Replica, Site};
 use crate::record::snapshot::{self, SnapshotCounters};
@@ -194,6 +194,16 @@ impl Plan {
         // A namespace that is missing from the map was deleted after this snapshot was taken.
         let kept = |id: u32| self.namespaces.iter().any(|namespace| namespace.id == id);
         crate::apply::meta::remove_auth_entries(&mut context, |id| !kept(id))?;
+        // An export that continues after an id must get the new entries. Whole turns keep the position in the ring.
+        let mut ids = audit::counters(&context.overlay)?;
+        let position = ids.changes % limits::AUDIT_ENTRIES;
+        ids.changes = self
+            .jump
+            .advance(ids.changes - position, limits::AUDIT_ENTRIES)
+            .saturating_add(position);
+        context
+            .overlay
+            .put(key::single(Space::PARTITION, Kind::AuditCounters), encode(&ids))?;
         let batch = AuditBatch {
             append: vec![self.audit.clone()],
             complete: Vec::new(),
@@ -256,6 +266,12 @@ impl Plan {
         )?;
         Ok(context.finish(Vec::new())?.changes)
     }
+}
+
+/// The revision that [`REVISION_JUMP`] takes to the one of a cluster restore at this time.
+pub fn revision_before_jump(wall_ms: u64) -> i64 {
+    let revision = (wall_ms / 1000).saturating_mul(RestoreJump::FAST);
+    i64::try_from(revision.saturating_sub(REVISION_JUMP)).unwrap_or(0)
 }
 
 /// The new cluster's first key space id, if it fits. Agents keep instances and data under these ids.

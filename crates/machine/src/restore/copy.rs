@@ -12,7 +12,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use prost::Message;
-use types::epoch::RestoreJump;
+
 use types::limits;
 
 use crate::command::{Restore, RestoreBegin, RestoreFill, RestoreStep, RestoredLease};
@@ -69,8 +69,7 @@ impl SpaceCopy {
 
     /// Derives the copy's revision from the time, so that it passes that of an earlier copy with the same name.
     pub fn set_time(&mut self, wall_ms: u64) {
-        let revision = (wall_ms / 1000).saturating_mul(RestoreJump::FAST);
-        self.least_revision = i64::try_from(revision).unwrap_or(0);
+        self.least_revision = super::revision_before_jump(wall_ms);
     }
 
     /// The source key space's metadata.

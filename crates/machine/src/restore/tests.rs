@@ -401,7 +401,9 @@ fn restored_cluster_starts_on_one_node() {
     assert!(kept.jobs.is_empty() && kept.tasks.is_empty() && kept.latest.is_empty());
     assert_eq!(kept.schedules.len(), 1);
     assert!(namespace(&mut new, "another") > late + 1_000);
-    change(&mut new, meta::Change::AdmitNode(node(300)));
+    let mut joining = node(300);
+    joining.version = CLUSTER_VERSION.0;
+    change(&mut new, meta::Change::AdmitNode(joining));
     assert_eq!(read(&new).nodes[1].id, 2);
 }
 

@@ -109,7 +109,7 @@ pub async fn run(session: Session, args: Args) -> Result {
     let bump = args.import.bump_revision;
     if bump {
         // Passes the revisions of an earlier restore of this file too.
-        snapshot.advance_to((crate::command::now_ms() / 1000 * types::epoch::RestoreJump::FAST) as i64);
+        snapshot.advance_to(machine::restore::revision_before_jump(crate::command::now_ms()));
     }
     let mut next = String::new();
     let imported = match target {

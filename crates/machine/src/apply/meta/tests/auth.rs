@@ -119,7 +119,15 @@ fn restore_keeps_the_entries_of_the_namespaces_in_the_map() {
     let changes = plan.cluster(&replica.view).unwrap();
     replica.view.commit(&changes);
     assert_eq!(stored(&replica), (2, entries[..2].to_vec()));
-    assert_eq!(audit::read(&replica.view).unwrap().len(), 1);
+    let ids: Vec<u64> = audit::read(&replica.view)
+        .unwrap()
+        .iter()
+        .map(|entry| entry.id)
+        .collect();
+    assert!(
+        matches!(ids[..], [1, of_restore] if of_restore > limits::AUDIT_ENTRIES),
+        "{ids:?}"
+    );
 }
 
 /// Appends to the audit log, and returns the last id with the position of the last change.
