@@ -101,7 +101,7 @@ impl NodeTls {
         if let Some(files) = &tls.files {
             let hosts = [config.advertised_client(), config.advertised_peer()]
                 .map(|address| host_of(address).to_owned());
-            files.keep_serving(hosts.into(), Some(config.tls.peer_names.clone()));
+            files.keep_serving(hosts.into(), config.tls.peer_names.clone());
         }
         tls.check_port(Port::Client, &config.listen.client, config.advertised_client());
         tls.check_port(Port::Peer, &config.listen.peer, config.advertised_peer());

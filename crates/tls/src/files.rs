@@ -65,7 +65,7 @@ impl Reloader {
             checked: Instant::now(),
             checks: Vec::new(),
         };
-        reloader.add_checks([Check::Current, Check::Client, Check::Server]);
+        reloader.add_checks([Check::Current, Check::Client]);
         Ok(reloader)
     }
 

@@ -97,14 +97,15 @@ impl Tls {
         self.0.lock().refresh().loaded.clone()
     }
 
-    /// Makes reloads also check that the certificate stays valid for these hosts, and with `controller_names` that it stays
-    /// a controller's. See [`Certificate::is_controller`].
-    pub fn keep_serving(&self, hosts: Vec<String>, controller_names: Option<Vec<String>>) {
-        let checks = hosts
-            .into_iter()
-            .map(Check::Host)
-            .chain(controller_names.map(Check::Controller));
-        self.0.lock().add_checks(checks);
+    /// Makes reloads also check that the certificate stays a controller's that its peers accept under these hosts. See
+    /// [`Certificate::is_controller`]. Any other server's bundle is for its clients, and need not trust the server.
+    pub fn keep_serving(&self, hosts: Vec<String>, controller_names: Vec<String>) {
+        let hosts = hosts.into_iter().map(Check::Host);
+        self.0.lock().add_checks(
+            [Check::Server, Check::Controller(controller_names)]
+                .into_iter()
+                .chain(hosts),
+        );
     }
 
     /// Loads changed files now, instead of within a second.

@@ -233,7 +233,7 @@ async fn clients_are_never_verified_against_the_systems_roots() {
 fn replacement_that_would_not_work_is_not_loaded() {
     let site = Site::new();
     let tls = Tls::load(site.files(Kind::Controller, "node", year())).unwrap();
-    tls.keep_serving(vec!["a.test".to_owned()], Some(Vec::new()));
+    tls.keep_serving(vec!["a.test".to_owned()], Vec::new());
     let first = tls.certificate();
     let expired = Validity {
         not_after_ms: year().not_before_ms + 1000,

@@ -133,7 +133,9 @@ impl Acceptor {
                 () = node.until_revoked(&certificate), if is_peer => {
                     tracing::warn!(%remote, name, "closing the connection of a revoked controller");
                 }
-                () = node.until_expiring(&certificate), if !is_peer => {}
+                () = node.until_expiring(&certificate), if !is_peer => {
+                    tracing::info!(%remote, name, "closing a connection whose certificate is about to expire");
+                }
             }
         };
         accepted.connection.set_stale(stale.boxed());
