@@ -215,7 +215,8 @@ impl v1::access_server::Access for AccessService {
         &self,
         request: Request<v1::DeleteAccessRoleRequest>,
     ) -> RpcResult<v1::AccessResponse> {
-        change(|grants| changes::delete_role(&grants.policy, &request.get_ref().name)).await
+        let now_ms = current()?.authorizer().store().core().env().clock.wall_ms();
+        change(|grants| changes::delete_role(&grants.policy, &request.get_ref().name, now_ms)).await
     }
 
     async fn bind(&self, request: Request<v1::RoleBinding>) -> RpcResult<v1::AccessResponse> {

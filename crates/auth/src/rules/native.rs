@@ -307,11 +307,22 @@ fn snapshots() -> Vec<Rule> {
         &["ListJobs", "ListSets", "GetSet", "ListSchedules", "GetLimits"],
     );
     let restore = |r: v1::RestoreNamespaceRequest| {
-        Demand::about(format!("namespace {} as {}", r.namespace, r.new_name)).unaudited_if(r.dry_run)
+        let demand = Demand::about(format!("namespace {} as {}", r.namespace, r.new_name));
+        let namespace = if r.new_name.is_empty() {
+            r.namespace
+        } else {
+            r.new_name
+        };
+        Demand { namespace, ..demand }.unaudited_if(r.dry_run)
     };
     let import = |r: v1::ImportNamespaceRequest| {
         let is_chunk = matches!(r.step, Some(v1::import_namespace_request::Step::Chunk(_)));
-        Demand::about(format!("namespace {}", r.namespace)).unaudited_if(is_chunk)
+        let demand = Demand::about(format!("namespace {}", r.namespace));
+        Demand {
+            namespace: r.namespace,
+            ..demand
+        }
+        .unaudited_if(is_chunk)
     };
     rules.extend([
         Rule::global("WatchJob", Read, Snapshots).long_lived(),

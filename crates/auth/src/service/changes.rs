@@ -132,13 +132,19 @@ pub(super) fn put_role(role: &v1::AccessRole) -> Decision {
     Ok(Changes::default().with_put(Class::Role.key(0, &role.name), &Role { rules }))
 }
 
-pub(super) fn delete_role(policy: &Policy, name: &str) -> Decision {
+pub(super) fn delete_role(policy: &Policy, name: &str, now_ms: u64) -> Decision {
     check_custom_role(name)?;
     check_role_exists(policy, name)?;
     if let Some(binding) = policy
         .bindings
         .values()
-        .chain(policy.tokens.values().map(|token| &token.roles))
+        .chain(
+            policy
+                .tokens
+                .values()
+                .filter(|token| token.expires_wall_ms > now_ms)
+                .map(|token| &token.roles),
+        )
         .flatten()
         .find(|binding| binding.role == name)
     {
