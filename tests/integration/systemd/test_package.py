@@ -173,7 +173,7 @@ class PackageTest(unittest.TestCase):
             _, _, uid, _, _, home, shell = self.guest.shell(f"getent passwd {user}").split(":")
             self.assertIn(int(uid), range(1, 1000))
             self.assertEqual((home, shell), (f"/var/lib/{user}", "/usr/sbin/nologin"))
-            self.assertEqual(self.guest.shell(f"stat -c %U:%G:%a {home}"), f"{user}:{user}:750")
+            self.assertEqual(self.guest.shell(f"stat -c %U:%G:%a {home}"), f"{user}:{user}:700")
         self.assertEqual(self.guest.shell("stat -c %U:%a /etc/holdfast/controller.env"), "root:600")
         files = "/usr/lib/systemd/system/holdfast-*.service"
         self.assertEqual(self.guest.shell(f"systemd-analyze verify --man=no {files} 2>&1"), "")
