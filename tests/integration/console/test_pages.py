@@ -1,7 +1,7 @@
 """The content of every page, in a populated cluster and in an empty one, and live updates."""
 
 from browser import TAB
-from console import SECTIONS, ConsoleTest
+from console import NARROW, SECTIONS, ConsoleTest
 from harness import http_get, until
 from scene import OPEN, Scene, sleeper
 
@@ -218,3 +218,24 @@ class WithoutHosts(ConsoleTest):
         until("the instance exists", lambda: self.cluster.json("instance", "list", "waiting")["instances"])
         self.open("/services/default/waiting/logs")
         self.expect("Not placed yet")
+
+
+class FailedService(ConsoleTest):
+    @classmethod
+    def prepare(cls) -> None:
+        cls.cluster.start(1, 1, *OPEN)
+        cls.cluster.add_host("host-1")
+        cls.cluster.apply(
+            'name = "doomed"\ncommand = ["false"]\nrestart = { max = 1, backoff_min = "100ms" }'
+        )
+
+    def test_it_is_called_failed_and_the_cluster_is_not_called_healthy(self) -> None:
+        self.open("/services")
+        self.expect_row("doomed", "failed")
+        self.open()
+        self.expect("The controllers are healthy, but")
+
+    def test_the_navigation_is_one_row_on_a_phone(self) -> None:
+        self.open()
+        self.browser.resize(NARROW)
+        self.assertLess(self.browser.select(".sidebar", "e.offsetHeight")[0], 80)

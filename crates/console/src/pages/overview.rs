@@ -181,7 +181,7 @@ fn health(status: &v1::StatusResponse, items: &[Item]) -> Markup {
     let tone = items.iter().map(|item| item.tone).max().unwrap_or(Tone::Good);
     let leaderless = status.partitions.saturating_sub(status.partitions_with_leader);
     let state = match leaderless {
-        0 if status.problems.is_empty() && tone >= Tone::Warn => {
+        0 if status.problems.is_empty() && tone == Tone::Bad => {
             "The controllers are healthy, but not everything that they manage"
         }
         0 if status.problems.is_empty() => "The cluster is healthy",
