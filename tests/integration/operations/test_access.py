@@ -30,6 +30,11 @@ class Tokens(OperationsTest):
         for token in [older, self.create("--role", "viewer"), self.create()]:
             self.assertEqual((self.can(token, "read"), self.can(token, "write")), (True, False))
 
+    def test_an_expired_token_does_not_keep_its_role_from_deletion(self) -> None:
+        self.output("auth", "role", "apply", "brief", "--verbs", "read", "--resources", "cluster")
+        self.create("--role", "brief", "--ttl", "1s")
+        self.wait("the role is deleted", lambda: self.output("auth", "role", "delete", "brief"))
+
     def test_rotation_and_bindings_keep_their_access(self) -> None:
         first = self.create("--role", "admin")
         [listed] = self.json("auth", "token", "list")["tokens"]
@@ -99,6 +104,31 @@ class Keyrings(OperationsTest):
         self.output("tls", "keygen", "keyring")
         self.wait_problem("the previous keys stay in use")
         self.apply("db", "one", 'secrets.PASSWORD = "password"')
+
+
+class Masking(OperationsTest):
+    def test_earlier_values_stay_masked_after_an_agent_restart(self) -> None:
+        self.start(1)
+        agent = self.sandbox.add_host("a", "--no-cgroups")
+        lines = [
+            'name = "db"',
+            'command = "printenv PASSWORD; exec sleep 3000"',
+            "volume = {}",
+            'secrets.PASSWORD = "password"',
+            'update.bake = "100ms"',
+        ]
+        self.sandbox.write("db.toml", "\n".join(lines))
+        for value in ["first-password", "the-second-password"]:
+            self.output("secret", "set", "password", "--file", self.sandbox.write("value", value))
+            self.output("service", "apply", "db.toml", "--wait")
+            self.wait(
+                "it has printed the value",
+                lambda value=value: "*" * len(value) in self.output("service", "logs", "db"),
+            )
+        agent.stop()
+        agent.start()
+        log = self.wait("the log can be read", lambda: self.output("service", "logs", "db"))
+        self.assertEqual(("password" in log, log.count("*")), (False, len("first-password" + value)))
 
 
 class Directories(OperationsTest):

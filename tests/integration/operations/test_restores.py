@@ -9,7 +9,7 @@ from pathlib import Path
 
 from harness import output
 from operations import OperationsTest, encode
-from store import request
+from store import request, request_json
 
 VOLUME = "volume = {}"
 
@@ -35,7 +35,9 @@ class Restores(OperationsTest):
         for release in ["two", "three", "four"]:
             self.apply("web", release)
             seen = self.put(release)
+        exported = max(entry["id"] for entry in self.audited())
         self.restore(cluster)
+        self.assertIn("holdfast restore", self.output("audit", "--export", "--after", exported))
         self.wait_running("web=one")
         self.assertGreater(self.put("five"), seen)
         watch = {"create_request": {"key": encode("five"), "start_revision": seen + 1}}
@@ -65,6 +67,18 @@ class Restores(OperationsTest):
         self.output("host", "orphans", "delete", "a", "newer", "--yes")
         self.wait("the orphan is erased", lambda: not self.orphans() and len(self.files()) == 2)
         self.wait_running("web=one", "newer=two")
+
+    def test_a_restored_namespace_keeps_to_the_clock(self) -> None:
+        self.put("key")
+        self.snapshot()
+        self.output("restore", "--namespace", "default", "--as", "copy")
+        self.assertIn("RestoreNamespace", self.output("audit", "-n", "copy"))
+        # A revision that is a second behind the clock needs no lead.
+        time.sleep(2)
+        self.restore(self.snapshot())
+        url = f"http://{self.sandbox.controllers[0].client}/v3/kv/range"
+        response = request_json(url, {"key": "AA=="}, headers={"holdfast-namespace": "copy"})
+        self.assertLessEqual(int(response["header"]["revision"]), time.time() * 1e6)
 
     def test_controllers_that_restart_empty_stop_nothing(self) -> None:
         cluster, before = self.snapshot(), self.running()

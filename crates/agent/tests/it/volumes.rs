@@ -121,7 +121,13 @@ async fn only_the_cluster_that_assigned_a_service_erases_it() {
     host.controller.become_cluster(10).await;
     wait_for_directories(&host, &[(4, true)], &[8]).await;
     host.controller.send(SPACE, forget());
-    erase(&host, 2, vec![], &[9]);
+    // Only a restored cluster takes a service over.
+    let mut restored = HostOrders {
+        erase: vec![9],
+        ..message(2, vec![])
+    };
+    restored.fence.as_mut().expect("has a fence").restore_epoch = 2;
+    host.controller.send(SPACE, What::Orders(restored));
     wait_for_directories(&host, &[(4, true)], &[9]).await;
     assert_eq!(host.read(4, "rows").await, "4\n");
     host.delete_service().await;

@@ -164,7 +164,14 @@ async fn replaced_certificate_is_used() {
     let ca = Ca::new();
     let other = Ca::new();
     let endpoint = serve_tls(&Fake::default(), Some(ca.issue(Kind::Server, "127.0.0.1"))).await;
-    let client = tls_client(&[&endpoint], Some(ca.issue(Kind::User, "alice")));
+    // The client loads only a certificate that its own bundle trusts.
+    let bundle = ca.dir.path().join("both.crt");
+    std::fs::write(&bundle, [ca.authority.cert(), other.authority.cert()].concat()).expect("written");
+    let files = TlsFiles {
+        ca: Some(bundle),
+        ..ca.issue(Kind::User, "alice")
+    };
+    let client = tls_client(&[&endpoint], Some(files));
     client.open_session().await.expect("accepted");
     // The open connection would keep working, so a rejection shows that the client has reconnected.
     let validity = Validity::from_now(pki::LIFETIME);

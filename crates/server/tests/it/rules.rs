@@ -87,7 +87,18 @@ async fn every_method_has_a_rule_and_every_stream_ends_with_its_permissions() {
             "{} must be long-lived",
             rule.path
         );
-        assert_eq!(rule.is_public, rule.path.starts_with("/grpc."), "{}", rule.path);
+        // These carry their own credential: a join token, or a certificate with proof of its key.
+        let is_enrolment = [
+            "/holdfast.v1.Certificates/Join",
+            "/holdfast.v1.Certificates/Renew",
+        ]
+        .contains(&rule.path.as_str());
+        assert_eq!(
+            rule.is_public,
+            rule.path.starts_with("/grpc.") || is_enrolment,
+            "{}",
+            rule.path
+        );
     }
     assert!(
         served.is_empty(),

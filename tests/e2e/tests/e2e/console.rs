@@ -308,7 +308,7 @@ async fn the_overview_of_a_restricted_visitor_causes_no_denials() -> Result<()> 
             .then_some(methods))
     })
     .await?;
-    assert_eq!(methods.len(), 1, "{methods:?}");
+    assert_eq!(methods, ["console/Login", "holdfast.v1.Snapshots/Create"]);
     Ok(())
 }
 

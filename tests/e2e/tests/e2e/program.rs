@@ -370,7 +370,7 @@ fn bash_completions_work() -> Result<()> {
             file.display()
         ))
         .output()?;
-    if completed.stdout != b"partitions\n" {
+    if completed.stdout != b"partition\n" {
         bail!("{}", text_of(&completed));
     }
     Ok(())

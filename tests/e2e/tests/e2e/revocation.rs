@@ -361,7 +361,10 @@ async fn history_and_audit_log_name_the_caller(cluster: &mut Cluster) -> Result<
             .collect();
         let denial = "permission denied: user:alice lacks `apply services` on s in namespace other";
         let expected = [
-            format!("holdfast.v1.Services/Apply default service s{}: ok ", node - 1),
+            format!(
+                "holdfast.v1.Services/Apply default service s{}: ok created version 1",
+                node - 1
+            ),
             format!("holdfast.v1.Services/Apply other service s: denied {denial}"),
         ];
         assert_eq!(described, expected);

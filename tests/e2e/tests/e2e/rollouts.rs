@@ -197,7 +197,7 @@ async fn an_abort_under_a_freeze_leaves_no_surplus() -> Result<()> {
     fixture.cli.check("service scale web 1", 0, &[])?;
     fixture.until_reason(v1::ReasonKind::Approval, 2).await?;
     fixture.cli.check("guard freeze web --reason incident", 0, &[])?;
-    fixture.cli.check("change abort web", 0, &[])?;
+    fixture.cli.check("change abort web 1", 0, &[])?;
     let is_back = |_: &v1::ServiceStatus, view: &v1::ServiceView| {
         view.instances.iter().map(|instance| instance.version).eq([1])
     };

@@ -314,8 +314,14 @@ async fn ca_rotates_under_load_and_bad_certificates_are_rejected() -> Result<()>
         Ok((status["certificate_expires_wall_ms"] == expiry && status["nodes_reachable"] == 3).then_some(()))
     })
     .await?;
-    wait_log(&cluster, 0, &["no longer valid", "brief", "has expired"]).await?;
-    assert_rejected(&cluster, &identity(&dir, "brief"), &ports[0], "has expired").await?;
+    // A connection that opened in the last seconds is closed only after the expiry.
+    wait_log(&cluster, 0, &["closing a connection whose certificate", "brief"]).await?;
+    let expired = identity(&dir, "brief");
+    until("the certificate has expired", TIMEOUT, || async {
+        Ok(hold(&expired, &ports[0]).await.err().map(drop))
+    })
+    .await?;
+    assert_rejected(&cluster, &expired, &ports[0], "has expired").await?;
 
     let mut held = vec![expiring];
     for port in &ports {
