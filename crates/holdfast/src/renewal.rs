@@ -153,7 +153,7 @@ impl Renewal {
     /// Reports the certificate to the controllers in turn, until one has the issuing key. Returns its renewal, or nothing.
     async fn ask(&mut self, current: &Certificate, request: &v1::RenewCertificateRequest) -> Outcome<String> {
         let endpoints = (self.endpoints)();
-        let mut failure = None;
+        let mut failures = Vec::new();
         for index in (0..endpoints.len())
             .map(|step| (self.first + step) % endpoints.len())
             .collect::<Vec<_>>()
@@ -177,14 +177,15 @@ impl Renewal {
                     }
                     return Ok(issued.certificate);
                 }
-                Err(error) => failure = Some(error),
+                Err(error) => failures.push(error.to_string()),
             }
         }
         // Until a renewal is due, an unreachable controller is not this task's concern.
         let is_due = crate::command::now_ms() >= current.renewal_ms();
-        failure
-            .filter(|_| is_due)
-            .map_or(Ok(String::new()), |error| Err(error.into()))
+        if is_due && !failures.is_empty() {
+            return Err(failures.join("; ").into());
+        }
+        Ok(String::new())
     }
 
     fn identified_client(&self, endpoint: &str) -> Result<Client, holdfast_client::Error> {

@@ -319,11 +319,17 @@ class SelfRenewing(OperationsTest):
         self.start_cluster(30)
         self.sandbox.add_host("a", "--no-cgroups", *self.credentials("agent", "a"))
         self.apply("web")
+        # After a crash this change is only in the Raft log, so no node has a policy without a quorum.
+        self.output("auth", "revoke", "user:bob")
         for node in self.sandbox.controllers:
-            node.stop()
+            node.stop(signal.SIGKILL)
         time.sleep(35)
-        for node in self.sandbox.controllers:
-            node.start()
+        # The other holder of the issuing key stays down, so the quorum needs a renewal.
+        first, second, third = self.sandbox.controllers
+        first.start()
+        third.start()
+        self.put("key")
+        second.start()
         self.wait_healthy()
         self.apply("web", "two")
         self.wait_running("web=two")

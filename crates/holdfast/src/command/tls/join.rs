@@ -165,7 +165,7 @@ async fn exchange(
     ca: &Path,
     request: v1::JoinClusterRequest,
 ) -> Result<v1::IssuedCertificate> {
-    let mut failure = Failure::usage("no endpoints are given");
+    let mut failure = None;
     for endpoint in global.connection()?.endpoints {
         match renewal::anonymous_client(&endpoint, Some(ca), global.timeout)?
             .join(request.clone())
@@ -175,8 +175,13 @@ async fn exchange(
             Err(error) if error.kind == ErrorKind::Denied && error.endpoint.is_some() => {
                 return Err(error.into());
             }
-            Err(error) => failure = error.into(),
+            // A rejected handshake says more than another endpoint that is down.
+            Err(error) if error.kind == ErrorKind::Denied => {
+                let hint = "if the CA has been rotated since the token was created, create a new token";
+                failure = Some(Failure::from(error).with_hint(hint));
+            }
+            Err(error) => failure = failure.or(Some(error.into())),
         }
     }
-    Err(failure)
+    Err(failure.unwrap_or_else(|| Failure::usage("no endpoints are given")))
 }
