@@ -1,4 +1,4 @@
-//! TLS on a node's ports ([`accept`]) and on its connections to other nodes ([`dial`]).
+//! TLS on a node's ports (`accept`) and on its connections to other nodes (`dial`).
 //!
 //! A connection outlives its handshake, so it is verified again when the files change and when its certificate
 //! expires. It then becomes *stale*, and each user of connections ends it without losing a request:
