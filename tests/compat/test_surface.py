@@ -51,7 +51,7 @@ class StaticTest(unittest.TestCase):
             lines.update(surface.invocations(command, released["arguments"]))
         lines = sorted(lines)
         with Sandbox() as sandbox:
-            for invalid in ["unknown", "status --unknown", "status -o unknown", "nodes drain unknown"]:
+            for invalid in ["unknown", "status --unknown", "status -o unknown", "snapshot show unknown"]:
                 self.assertFalse(surface.parses(sandbox, invalid), "--help no longer validates arguments")
             results = surface.parallel(lambda line: surface.parses(sandbox, line), lines)
         self.assertEqual([line for line, parsed in zip(lines, results) if not parsed], [])
