@@ -13,7 +13,7 @@ use crate::Certificate;
 pub(crate) struct ClientVerifier {
     pub(crate) chains: Arc<dyn ClientCertVerifier>,
     pub(crate) is_mandatory: bool,
-    /// Whether clients are told which CAs are trusted.
+    /// Whether the handshake lists the trusted CAs.
     pub(crate) names_authorities: bool,
     /// If set, only controllers are accepted, and these common names count as controllers.
     pub(crate) controllers: Option<Vec<String>>,

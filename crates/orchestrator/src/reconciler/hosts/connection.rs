@@ -38,7 +38,7 @@ struct Outbox {
     unsent: BTreeMap<u32, v1::HostOrders>,
     /// Deleted services that the host has not been notified of.
     deleted: BTreeSet<u32>,
-    /// Orphans that the host has yet to be told to stop.
+    /// Requests to stop orphans that have not been sent yet.
     releases: BTreeMap<u32, v1::ReleaseOrphanRequest>,
     /// The latest request for each service's leases.
     lease_requests: BTreeMap<u32, u64>,
