@@ -78,6 +78,11 @@ class StatefulMethods(Transport):
         request = stateful_pb2.GroupRequest(namespace=namespace, name=name, component=component, shard=shard)
         return self._deduplicated("Groups.SkipHook", request, pb.ServiceResponse)
 
+    def set_maintenance(self, name: str, enabled: bool, *, namespace: str = "default") -> pb.ServiceResponse:
+        """Starts or ends maintenance mode, which suspends a service's failovers."""
+        request = stateful_pb2.MaintenanceRequest(namespace=namespace, name=name, enabled=enabled)
+        return self._deduplicated("Groups.SetMaintenance", request, pb.ServiceResponse)
+
     def watch_group_endpoints(
         self,
         name: str,

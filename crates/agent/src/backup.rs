@@ -3,26 +3,24 @@
 //!
 //! A `dump` hook runs only while a controller grants it a permit. If that controller fails, the finished file
 //! goes to another one without running the hook again.
-//!
-//! The file's directory belongs to the hook's user, who may have fewer privileges than the agent. The agent
-//! therefore follows no link in it, and uploads no file of another user.
+
+pub mod archive;
+mod hook_file;
 
 use std::collections::VecDeque;
-use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, Write};
-use std::os::fd::AsRawFd;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use env::Env;
 use holdfast_client::{Backoff, BackupStream, Client, ErrorKind, v1};
-use rustix::fs::OFlags;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tokio_stream::wrappers::ReceiverStream;
 use xxhash_rust::xxh3::xxh3_64;
+
+use hook_file::HookFile;
 
 /// Size of the data in one message of an upload.
 const MESSAGE_BYTES: u64 = 512 * 1024;
@@ -65,27 +63,37 @@ impl Transfer {
         Transfer { client, env }
     }
 
+    /// The time in milliseconds since the Unix epoch.
+    pub fn wall_ms(&self) -> u64 {
+        self.env.clock.wall_ms()
+    }
+
     /// Waits for a permit, runs `hook`, and uploads the `file` that it wrote. The hook does not run if the
-    /// repository already has this part. Removes the file, also if cancelled.
+    /// repository already has this part. It returns the part's `archive_from`. Removes the file, also if cancelled.
     pub async fn dump(
         &self,
         assignment: &v1::GroupAssignment,
         file: &Path,
-        hook: impl Future<Output = Result<(), String>>,
+        hook: impl Future<Output = Result<String, String>>,
     ) -> Result<(), String> {
         let part = part_of(assignment);
         let file = self.prepare(file).await?;
         let mut rotation = Rotation::new(self, &part);
         let mut hook = Some(hook);
+        let mut archive_from = String::new();
+        let first = v1::UploadBackupRequest {
+            part: Some(part.clone()),
+            ..v1::UploadBackupRequest::default()
+        };
         let result = loop {
             let attempt = async {
-                let Some(upload) = Upload::open(&rotation.next().await?, &part).await? else {
+                let Some(upload) = Upload::open(&rotation.next().await?, first.clone()).await? else {
                     return Ok(());
                 };
                 if let Some(hook) = hook.take() {
-                    hook.await.map_err(Failure::Permanent)?;
+                    archive_from = hook.await.map_err(Failure::Permanent)?;
                 }
-                self.send(upload, &file).await
+                self.send(upload, &file, &archive_from).await
             };
             let attempt = attempt.await;
             if let Some(result) = rotation.conclude(attempt).await {
@@ -119,7 +127,12 @@ impl Transfer {
         result.and(self.remove(&file).await)
     }
 
-    async fn send(&self, mut upload: Upload, file: &Arc<HookFile>) -> Result<(), Failure> {
+    async fn send(
+        &self,
+        mut upload: Upload,
+        file: &Arc<HookFile>,
+        archive_from: &str,
+    ) -> Result<(), Failure> {
         let opened = self.on_file("read", file, HookFile::open).await;
         let opened = Arc::new(opened.map_err(Failure::Permanent)?);
         loop {
@@ -128,28 +141,18 @@ impl Transfer {
                 let mut data = Vec::with_capacity(MESSAGE_BYTES as usize);
                 (&*opened).take(MESSAGE_BYTES).read_to_end(&mut data)?;
                 let total_bytes = data.is_empty().then_some((&*opened).stream_position()?);
-                Ok(v1::UploadBackupRequest {
-                    part: None,
-                    data,
-                    total_bytes,
-                })
+                Ok((data, total_bytes))
             });
-            let message = read.await.map_err(Failure::Permanent)?;
-            let is_last = message.total_bytes.is_some();
-            // A response before the last message can only be an error.
-            let response = tokio::select! {
-                Ok(()) = upload.requests.send(message) => if is_last {
-                    upload.responses.next().await
-                } else {
-                    continue
-                },
-                response = upload.responses.next() => response,
+            let (data, total_bytes) = read.await.map_err(Failure::Permanent)?;
+            let message = v1::UploadBackupRequest {
+                data,
+                total_bytes,
+                archive_from: archive_from.to_owned(),
+                ..v1::UploadBackupRequest::default()
             };
-            return if response?.stored {
-                Ok(())
-            } else {
-                Err(Failure::Transient("the controller did not store the part".into()))
-            };
+            if upload.send(message).await? {
+                return Ok(());
+            }
         }
     }
 
@@ -163,7 +166,7 @@ impl Transfer {
         let created = self.on_file("create", file, HookFile::create).await;
         let created = Arc::new(created.map_err(Failure::Permanent)?);
         loop {
-            let v1::BackupChunk { data, verified } = chunks.next().await?;
+            let v1::BackupChunk { data, verified, .. } = chunks.next().await?;
             let created = created.clone();
             let written = self.on_file("write", file, move |_| (&*created).write_all(&data));
             written.await.map_err(Failure::Permanent)?;
@@ -203,6 +206,7 @@ fn part_of(assignment: &v1::GroupAssignment) -> v1::BackupPartRequest {
         backup: task.map(|task| task.backup.clone()).unwrap_or_default(),
         component: assignment.component.clone(),
         shard: assignment.shard,
+        archive: false,
     }
 }
 
@@ -221,16 +225,32 @@ struct Upload {
 
 impl Upload {
     /// Waits for a permit. Returns `None` if the part is already stored.
-    async fn open(client: &Client, part: &v1::BackupPartRequest) -> Result<Option<Upload>, Failure> {
+    async fn open(client: &Client, first: v1::UploadBackupRequest) -> Result<Option<Upload>, Failure> {
         let (requests, receiver) = mpsc::channel(1);
         // Cannot fail: the channel is empty.
-        let _ = requests.try_send(v1::UploadBackupRequest {
-            part: Some(part.clone()),
-            ..v1::UploadBackupRequest::default()
-        });
+        let _ = requests.try_send(first);
         let mut responses = client.upload_backup_part(ReceiverStream::new(receiver)).await?;
         let is_stored = responses.next().await?.stored;
         Ok((!is_stored).then_some(Upload { requests, responses }))
+    }
+
+    /// Sends a message. Returns true once the last one has been sent and the data is stored.
+    async fn send(&mut self, message: v1::UploadBackupRequest) -> Result<bool, Failure> {
+        let is_last = message.total_bytes.is_some();
+        // A response before the last message can only be an error.
+        let response = tokio::select! {
+            Ok(()) = self.requests.send(message) => if is_last {
+                self.responses.next().await
+            } else {
+                return Ok(false)
+            },
+            response = self.responses.next() => response,
+        };
+        if response?.stored {
+            Ok(true)
+        } else {
+            Err(Failure::Transient("the controller did not store the data".into()))
+        }
     }
 }
 
@@ -293,110 +313,5 @@ impl<'a> Rotation<'a> {
             sleep(self.backoff.next_delay_with(random)).await;
         }
         None
-    }
-}
-
-/// The file that a hook writes or reads. It is removed on drop.
-struct HookFile {
-    /// Kept open, so that replacing the directory by a link does not redirect `path`.
-    directory: File,
-    path: PathBuf,
-    display_path: PathBuf,
-}
-
-impl HookFile {
-    fn new(path: &Path) -> io::Result<HookFile> {
-        let (parent, name) = path
-            .parent()
-            .zip(path.file_name())
-            .ok_or(io::ErrorKind::InvalidInput)?;
-        let directory = open_without_links(parent, OFlags::DIRECTORY)?;
-        Ok(HookFile {
-            path: Path::new(&format!("/proc/self/fd/{}", directory.as_raw_fd())).join(name),
-            directory,
-            display_path: path.to_owned(),
-        })
-    }
-
-    /// Returns the user and group that own the directory, unless that user is the agent's.
-    fn other_owner(&self) -> io::Result<Option<(u32, u32)>> {
-        let directory = self.directory.metadata()?;
-        let is_other = directory.uid() != rustix::process::geteuid().as_raw();
-        Ok(is_other.then_some((directory.uid(), directory.gid())))
-    }
-
-    /// Opens what a `dump` hook wrote.
-    fn open(&self) -> io::Result<File> {
-        if !fs::symlink_metadata(&self.path)?.is_file() {
-            return Err(io::Error::other("the hook must write a regular file"));
-        }
-        // Without `NONBLOCK`, opening would hang if the file has just been replaced by a named pipe.
-        let file = open_without_links(&self.path, OFlags::NONBLOCK)?;
-        let metadata = file.metadata()?;
-        if !metadata.is_file()
-            || self
-                .other_owner()?
-                .is_some_and(|(user, _)| user != metadata.uid())
-        {
-            return Err(io::Error::other("the file does not belong to the hook's user"));
-        }
-        Ok(file)
-    }
-
-    /// Creates an empty file for a `load` hook.
-    fn create(&self) -> io::Result<File> {
-        self.remove()?;
-        let mut options = OpenOptions::new();
-        let file = options
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(&self.path)?;
-        if let Some((user, group)) = self.other_owner()? {
-            fchown(&file, Some(user), Some(group))?;
-        }
-        Ok(file)
-    }
-
-    fn remove(&self) -> io::Result<()> {
-        match fs::remove_file(&self.path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            Err(error) if error.kind() == io::ErrorKind::IsADirectory => fs::remove_dir_all(&self.path),
-            removed => removed,
-        }
-    }
-}
-
-impl Drop for HookFile {
-    fn drop(&mut self) {
-        if let Err(error) = self.remove() {
-            tracing::warn!(path = %self.display_path.display(), %error, "failed to remove a backup file");
-        }
-    }
-}
-
-fn open_without_links(path: &Path, flags: OFlags) -> io::Result<File> {
-    let flags = (flags | OFlags::NOFOLLOW).bits() as i32;
-    OpenOptions::new().read(true).custom_flags(flags).open(path)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn links_left_by_a_hook_are_not_followed() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("dump");
-        let other = directory.path().join("other");
-        fs::write(&other, "kept").unwrap();
-        std::os::unix::fs::symlink(&other, &path).unwrap();
-        let file = HookFile::new(&path).unwrap();
-        assert!(file.open().unwrap_err().to_string().contains("regular file"));
-        file.create().unwrap().write_all(b"loaded").unwrap();
-        assert_eq!(fs::read(&path).unwrap(), b"loaded");
-        drop(file);
-        assert!(!path.exists());
-        assert_eq!(fs::read(&other).unwrap(), b"kept");
     }
 }

@@ -83,6 +83,7 @@ impl HostEnvironment {
 /// | `HOLDFAST_DEVICES_KIND` | the indices of the instance's devices, separated by commas |
 /// | `CUDA_VISIBLE_DEVICES` | the same for the kind `gpu`, on a host that declares it, with `CUDA_DEVICE_ORDER` |
 /// | `HOLDFAST_TERM`, `HOLDFAST_FILES`, `HOLDFAST_TOPOLOGY` | in a group, with [`Topology::variables`] |
+/// | `HOLDFAST_ACKS`, `HOLDFAST_SPOOL` | in a group with roles, and in one with an archive |
 /// | `HOLDFAST_ENDPOINTS` | with a port `entities`: the agent's controllers |
 /// | `HOLDFAST_BIN`, `HOLDFAST_CACERT` | with that port and the `exec` driver: the agent's binary and CA file |
 pub fn environment(
@@ -117,6 +118,12 @@ pub fn environment(
         set("HOLDFAST_TERM", group.term.to_string());
         set("HOLDFAST_FILES", text(paths.group().join(FILES)));
         set("HOLDFAST_TOPOLOGY", text(paths.group().join(TOPOLOGY)));
+        if let Some(roles) = &group.roles {
+            set("HOLDFAST_ACKS", roles.acks.to_string());
+        }
+        if group.archives {
+            set("HOLDFAST_SPOOL", text(paths.spool()));
+        }
     }
     let indices = |kind: &str| {
         let devices = instance.devices.iter().filter(|device| device.kind == kind);

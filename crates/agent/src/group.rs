@@ -14,6 +14,7 @@
 //! persist -> cancel hook -> write files -> kill leftovers -> hook -> probe -> report
 //! ```
 
+mod archiver;
 pub mod files;
 pub mod hooks;
 mod probe_output;
@@ -25,7 +26,7 @@ mod witness;
 
 use std::time::Duration;
 
-use proto::v1::{GroupAssignment, RoleStatus, TaskStatus};
+use proto::v1::{ArchiveStatus, GroupAssignment, RoleStatus, RunningHook, TaskStatus};
 
 use crate::variables::Environment;
 use topology::Topology;
@@ -48,6 +49,8 @@ pub struct GroupStatus {
     pub needs_restart: bool,
     pub applied_version: u64,
     pub hook_error: String,
+    pub running_hook: Option<RunningHook>,
+    pub archive: Option<ArchiveStatus>,
 }
 
 /// Returns the exponential backoff after `attempts` attempts.

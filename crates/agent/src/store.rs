@@ -62,6 +62,20 @@ impl InstancePaths {
         self.secrets.as_ref().unwrap_or(&self.home).join("group")
     }
 
+    /// Returns the directory from which files are archived. It is part of the data, so it lasts as long as that.
+    pub fn spool(&self) -> PathBuf {
+        self.data().join("holdfast-spool")
+    }
+
+    /// Returns where `validate` finds the files of the next version.
+    pub fn staged(&self) -> InstancePaths {
+        InstancePaths {
+            home: self.group().join("staged"),
+            secrets: None,
+            ..self.clone()
+        }
+    }
+
     /// Returns the directory of the file that `dump` writes and `load` reads.
     pub fn backup(&self) -> PathBuf {
         self.home.join("backup")

@@ -5,10 +5,12 @@
 //! so any controller can take over any step.
 //!
 //! - `transfer` moves parts between agents and the repository, under the snapshot scheduler's permits.
+//! - `archive` stores the files of continuous archives.
 //! - `authorize` decides who may transfer a part.
 //! - `catalog` lists, reads and deletes backups.
 //! - `retention` deletes expired backups and the data of failed ones.
 
+mod archive;
 mod authorize;
 mod catalog;
 mod retention;
@@ -29,6 +31,7 @@ use proto::v1::operations_server::Operations;
 use proto::v1::services_server::Services;
 use service_machine::group::BACKUP_OPERATION;
 use snapshot::{BackupManifest, BackupName, BackupSource, PartId, Permits, Repository};
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status, Streaming};
 
@@ -60,6 +63,8 @@ pub struct Backups {
     orchestrator: Orchestrator,
     /// This node's share of the cluster-wide limit on concurrent dumps.
     cluster_share: Permits,
+    /// Bounds the archived files in memory. They must not wait for dumps, which can take hours.
+    archive_permits: Semaphore,
     shutdown: CancellationToken,
 }
 
@@ -76,6 +81,7 @@ pub(crate) fn register(
         snapshotter,
         orchestrator,
         cluster_share: Permits::new(0),
+        archive_permits: Semaphore::new(archive::CONCURRENT_FILES),
         shutdown: registry.shutdown.clone(),
     });
     registry.grpc(BackupsServer::new(Service(backups.clone())));
@@ -120,10 +126,20 @@ impl Backups {
         }
         // The backup is complete even if this fails, and the next one applies retention again.
         let keep = spec.backup.map_or(0, |policy| policy.keep as usize);
-        if let Err(status) = retention::retire_expired(&self, name.source(), space, keep).await {
+        let parts = spec
+            .components
+            .iter()
+            .filter_map(|component| component.spec.as_ref());
+        let retain_ms = parts.filter_map(|part| Some(part.archive?.retain_ms)).max();
+        let policy = retention::Policy {
+            keep,
+            restorable_since_ms: retain_ms
+                .map(|retain_ms| self.core.env().clock.wall_ms().saturating_sub(retain_ms)),
+        };
+        if let Err(status) = retention::retire_expired(&self, name.source(), space, policy).await {
             tracing::warn!(backup = %name, error = status.message(), "failed to delete expired backups");
         }
-        retention::clean_up_after(&self, name).await;
+        retention::clean_up_after(&self, name, space, policy).await;
         Ok(())
     }
 
@@ -133,6 +149,19 @@ impl Backups {
                 "backups need a snapshot repository, and this node has none; set snapshots.repository",
             )
         })
+    }
+
+    /// Keeps a backup from filling the disk of the Raft log.
+    fn check_free_space(&self) -> Result<(), Status> {
+        let snapshotter = self.snapshotter()?;
+        let free = self.core.disk_guard().free_bytes();
+        let needed = snapshotter.scheduler().min_free_bytes();
+        if snapshotter.settings().is_directory() && free < needed {
+            let node = self.core.node_id();
+            let text = format!("node {node} has {free} bytes of free disk space, and backups need {needed}");
+            return Err(Status::resource_exhausted(text));
+        }
+        Ok(())
     }
 
     /// See [`Snapshotter::with_repository`].

@@ -131,6 +131,9 @@ pub enum Command {
     /// Deploy, inspect and manage services
     #[command(alias = "services")]
     Service(Box<command::service::Args>),
+    /// List, inspect and test the recipes for databases
+    #[command(alias = "recipes")]
+    Recipe(command::recipe::Args),
     /// Inspect, stop, replace or remove a service's instances
     #[command(alias = "instances")]
     Instance(command::instance::Args),

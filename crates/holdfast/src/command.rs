@@ -25,6 +25,7 @@ pub mod nodes;
 pub mod operation;
 pub mod partitions;
 pub mod rebalance;
+pub mod recipe;
 pub mod recover;
 pub mod restore;
 pub mod secret;
@@ -86,6 +87,7 @@ pub fn run(args: Args) -> Result {
         Command::Init(args) => init::run(&args, &output),
         Command::Dev(args) => on_one_thread(dev::run(args))?,
         Command::Config(args) => config::run(args, &output),
+        Command::Recipe(args) => on_one_thread(recipe::run(args, &output))?,
         Command::Recover(args) => on_one_thread(recover::run(&args, &output))?,
         Command::Restore(args) if args.file().is_some() => {
             on_one_thread(restore::import::run(session(&global, output)?, args))?

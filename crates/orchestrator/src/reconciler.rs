@@ -39,6 +39,7 @@ mod pass;
 mod queue;
 mod requests;
 pub mod rotation;
+pub(crate) mod topology;
 pub mod wire;
 
 use std::collections::BTreeMap;

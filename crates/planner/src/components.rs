@@ -376,6 +376,7 @@ fn group_records(all: &ServiceRecords, group: &Group, directive: &Directive) -> 
             restarts: directive.restarts,
             status: group.status.clone(),
             restore_epoch: all.service.restore_epoch,
+            maintenance: all.service.maintenance,
             ..Service::default()
         },
         versions: numbers.into_iter().filter_map(version).collect(),

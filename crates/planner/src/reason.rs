@@ -103,6 +103,21 @@ pub(crate) enum Reason {
         fenced: usize,
         required: usize,
     },
+    #[error(
+        "no primary: the last one, {primary}, has returned with less data than {ahead}; choose one with `holdfast service \
+         switchover --to INSTANCE --force`"
+    )]
+    StalePrimary { primary: String, ahead: String },
+    #[error(
+        "no primary: only instances with the priority `never` are left; wait for another, or change `roles.priorities`"
+    )]
+    NoEligiblePrimary,
+    #[error("{0} has the priority `never`, and hands over as soon as another instance has caught up")]
+    IneligiblePrimary(String),
+    #[error("no primary: {0}, and failover is suspended for maintenance")]
+    FailoverSuspended(String),
+    #[error("{0} is not stopped during maintenance")]
+    Maintenance(String),
     #[error("the cluster was restored; waiting for all instances to report their roles")]
     AwaitingRoles,
     #[error(
@@ -157,8 +172,12 @@ impl Reason {
             Reason::Indispensable { .. } => ReasonKind::Availability,
             Reason::OnlyCopy { .. } => ReasonKind::OnlyCopy,
             Reason::TaskFailing { .. } => ReasonKind::HookFailing,
+            Reason::FailoverSuspended(_) | Reason::Maintenance(_) => ReasonKind::Maintenance,
             Reason::MoveNeedsPrimary { .. }
             | Reason::NoPrimary { .. }
+            | Reason::StalePrimary { .. }
+            | Reason::NoEligiblePrimary
+            | Reason::IneligiblePrimary(_)
             | Reason::AwaitingRoles
             | Reason::SwitchoverFailed(_) => ReasonKind::NoPrimary,
             Reason::ReplacedMember { .. } | Reason::HostsCutOff(_) => ReasonKind::HostUnreachable,

@@ -13,7 +13,7 @@
 //! | `restarts` | Which incarnations the agents have started | The draft |
 //! | `election` | Who is primary | The draft's group |
 //! | `observe` | Instance states, from reports and timeouts | The draft |
-//! | `replace` | Which instances move to the target now, with `prefetch` and `reload` | The draft, permits |
+//! | `replace` | Which instances move to the target now, with `validation`, `prefetch` and `reload` | The draft, permits |
 //! | `count`, `relocate` | Which are added, removed or moved | The draft, permits |
 //! | `unknown` | When leases end, and which endpoints are a last resort | The draft |
 //! | `exposure` | The template of each start | The draft |
@@ -59,6 +59,7 @@ mod status;
 #[cfg(test)]
 mod tests;
 mod unknown;
+mod validation;
 pub(crate) mod volumes;
 
 use std::collections::BTreeMap;
@@ -75,8 +76,9 @@ use draft::{Draft, Finished};
 pub use explain::{Explanation, HostVerdict, PlacedService};
 use in_flight::InFlightCounts;
 pub use observed::{
-    HostReport, ObservedDirectory, ObservedHost, ObservedInstance, ObservedPrefetch, ObservedRole,
-    ObservedSite, ObservedTask, ProcessStatus, RoleAction, Utilization,
+    HostReport, InstanceDetails, ObservedArchive, ObservedDirectory, ObservedHook, ObservedHost,
+    ObservedInstance, ObservedPrefetch, ObservedRole, ObservedSite, ObservedTask, ProcessStatus, RoleAction,
+    Utilization,
 };
 use permits::Permits;
 pub use plan::{ServiceLimits, ServicePlan};

@@ -103,6 +103,7 @@ fn dispatch(edit: &mut Edit<'_, '_>, change: &Change) -> Result<CommandResult, C
         Change::Promote(_) => edit.promote(),
         Change::Switchover(request) => edit.switchover(request),
         Change::SkipHook(id) => edit.skip_hook(id),
+        Change::SetMaintenance(enabled) => edit.set_maintenance(*enabled),
         Change::StartBackup(_) => edit.start_backup(),
         Change::SetPolicies(request) => edit.set_policies(request),
         Change::CheckRequest(request) => edit.check_external_request(request),

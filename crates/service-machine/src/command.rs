@@ -4,16 +4,14 @@
 mod guard;
 mod job;
 mod operation;
-
-use types::ClusterVersion;
-use types::epoch::{AUTH_SINCE, ENTITIES_SINCE, ROLLOUTS_SINCE, SERVICES_SINCE, SITES_SINCE, VOLUMES_SINCE};
+mod version;
 
 use super::change::{BeginRebalance, ControlPlan, PlanUpdate};
 use super::group::{Group, GroupId, SwitchoverRequest};
 use super::guard::Initiator;
 use super::load::{Load, Report};
 use super::operation::Operation;
-use super::record::{Instance, InstanceIntent, Rollout, Status};
+use super::record::{Instance, InstanceIntent, Status};
 use super::spec::Spec;
 use super::state::Desired;
 use super::volume::{Volume, VolumeId};
@@ -31,7 +29,7 @@ pub struct ServiceCommand {
     #[prost(
         oneof = "Change",
         tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, \
-                27, 28, 29, 30, 31, 32, 33, 34, 35"
+                27, 28, 29, 30, 31, 32, 33, 34, 35, 36"
     )]
     pub change: Option<Change>,
     /// Applies the change even if it abandons the only copy of an instance's data.
@@ -183,6 +181,9 @@ pub enum Change {
     /// Pauses, resumes, approves or aborts a plan. Replies `Allocated` with its id.
     #[prost(message, tag = "35")]
     ControlPlan(ControlPlan),
+    /// Starts or ends maintenance mode.
+    #[prost(bool, tag = "36")]
+    SetMaintenance(bool),
 }
 
 impl ServiceCommand {
@@ -196,7 +197,7 @@ impl ServiceCommand {
             Some(Change::AttachVolume(_) | Change::DeleteVolume(_) | Change::Promote(_)) => false,
             Some(Change::Switchover(_) | Change::SkipHook(_) | Change::StartBackup(_)) => false,
             Some(Change::Reset(_) | Change::RequestOverride(_) | Change::RevokeOverride(_)) => false,
-            Some(Change::BeginRebalance(_) | Change::ControlPlan(_)) => false,
+            Some(Change::BeginRebalance(_) | Change::ControlPlan(_) | Change::SetMaintenance(_)) => false,
             Some(Change::SetPolicies(_) | Change::CheckRequest(_) | Change::Admit(_)) => true,
             Some(Change::Reconcile(_) | Change::ApproveOverride(_)) => true,
             Some(Change::SubmitJob(submit)) => !submit.token.is_empty(),
@@ -205,93 +206,6 @@ impl ServiceCommand {
             Some(Change::ClaimJob(_) | Change::ReportJob(_) | Change::CancelJob(_)) => true,
         }
     }
-
-    /// See [`machine::command::Properties::min_cluster_version`].
-    pub(crate) fn min_cluster_version(&self) -> ClusterVersion {
-        let copied = self
-            .policies
-            .as_ref()
-            .is_some_and(SetPolicies::has_rollout_fields);
-        if copied || self.change.as_ref().is_some_and(Change::has_rollout_fields) {
-            return ROLLOUTS_SINCE;
-        }
-        if matches!(&self.change, Some(Change::Apply(apply)) if apply.spec.has_entities()) {
-            return ENTITIES_SINCE;
-        }
-        let has_site_fields = self.change.as_ref().is_some_and(Change::has_site_fields);
-        if has_site_fields || self.initiator.is_some() || self.policies.is_some() {
-            return SITES_SINCE;
-        }
-        let is_newer = match &self.change {
-            Some(Change::Apply(apply)) if apply.has_security_fields() => return AUTH_SINCE,
-            Some(Change::Apply(apply)) => apply.spec.has_newer_fields(),
-            Some(Change::Step(step)) => {
-                let rollout = step.status.as_ref().and_then(|status| status.rollout.as_ref());
-                let is_canary = |rollout: &Rollout| {
-                    rollout.canary || rollout.canary_weight != 0 || rollout.stable_weight != 0
-                };
-                step.instances.iter().any(Instance::has_newer_fields) || rollout.is_some_and(is_canary)
-            }
-            Some(Change::Reconcile(_) | Change::AttachVolume(_) | Change::DeleteVolume(_)) => true,
-            Some(
-                Change::Promote(_) | Change::Switchover(_) | Change::SkipHook(_) | Change::StartBackup(_),
-            ) => true,
-            _ => false,
-        };
-        if is_newer { VOLUMES_SINCE } else { SERVICES_SINCE }
-    }
-}
-
-impl Change {
-    /// Whether controllers before [`ROLLOUTS_SINCE`] would drop one of the change's fields.
-    fn has_rollout_fields(&self) -> bool {
-        let in_step =
-            |step: &Step| step.keeps_settings || has_rollout_fields(step.status.as_ref(), &step.instances);
-        match self {
-            Change::Apply(apply) => apply.spec.has_rollout_fields(),
-            Change::Step(step) => in_step(step),
-            Change::Reconcile(request) => {
-                let in_group = |step: &GroupStep| {
-                    step.group.replication.checks_primary
-                        || has_rollout_fields(Some(&step.group.status), &step.instances)
-                };
-                in_step(&request.step)
-                    || request.groups.iter().any(in_group)
-                    || request.plans.iter().any(|plan| plan.progress.reason_kind != 0)
-            }
-            Change::Report(report) => !report.versions.is_empty() || report.continues,
-            Change::SetPolicies(request) => request.has_rollout_fields(),
-            _ => false,
-        }
-    }
-    /// Whether controllers before [`SITES_SINCE`] would not know the change, or would drop one of its fields.
-    fn has_site_fields(&self) -> bool {
-        match self {
-            Change::Apply(apply) => apply.spec.has_site_fields(),
-            Change::Step(step) => step.instances.iter().any(Instance::has_site_fields),
-            Change::Reconcile(request) => {
-                let grouped = request.groups.iter().flat_map(|group| &group.instances);
-                let mut instances = request.step.instances.iter().chain(grouped);
-                !request.plans.is_empty() || instances.any(Instance::has_site_fields)
-            }
-            Change::SetPolicies(_) | Change::CheckRequest(_) | Change::Admit(_) | Change::Reset(_) => true,
-            Change::RequestOverride(_) | Change::ApproveOverride(_) | Change::RevokeOverride(_) => true,
-            Change::BeginRebalance(_) | Change::ControlPlan(_) => true,
-            _ => false,
-        }
-    }
-}
-
-fn has_rollout_fields(status: Option<&Status>, instances: &[Instance]) -> bool {
-    status.is_some_and(|status| status.reason_kind != 0 || !status.schemas.is_empty())
-        || instances.iter().any(|instance| {
-            instance.stop_reason != 0
-                || instance.unplaceable
-                || instance.is_reloading()
-                || instance.prefetch_version != 0
-                || instance.presumed_ready
-                || instance.stopped_by_ms != 0
-        })
 }
 
 /// See [`Change::Apply`].

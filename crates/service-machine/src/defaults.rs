@@ -6,7 +6,7 @@
 use types::limits;
 
 use super::spec::{Launch, Port, Scaling, Spec, Traffic};
-use super::workload::hook;
+use super::workload::{BackupPolicy, hook};
 
 /// The default for the longest drain, which is enough for a streamed response.
 pub const DRAIN_MS: u64 = 5 * 60 * 1000;
@@ -16,6 +16,7 @@ pub const SHORT_DRAIN_MS: u64 = 10 * 1000;
 pub const UNLIMITED_RESTARTS: u32 = u32::MAX;
 /// The default of `restart.max` before [`types::epoch::ROLLOUTS_SINCE`].
 pub const LEGACY_MAX_RESTARTS: u32 = 5;
+const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// The port on which an instance of an entity application serves calls.
 const ENTITIES_PORT: &str = "entities";
 
@@ -31,6 +32,13 @@ impl Spec {
         self.fill();
         if let Some(gate) = self.plan.as_mut().and_then(|plan| plan.gate.as_mut()) {
             fill(&mut gate.min_requests, 100);
+        }
+        // An archive is useless without base backups. Retention spares those that it needs.
+        if self.archive_retention_ms().is_some() {
+            self.backup.get_or_insert(BackupPolicy {
+                every_ms: DAY_MS,
+                keep: 1,
+            });
         }
         for component in &mut self.components {
             fill(&mut component.shards, 1);
@@ -50,6 +58,9 @@ impl Spec {
     }
 
     fn fill_component(&mut self) {
+        if let Some(archive) = &mut self.archive {
+            fill(&mut archive.retain_ms, 7 * DAY_MS);
+        }
         if let Some(roles) = &mut self.roles {
             fill(&mut roles.period_ms, 1000);
             fill(&mut roles.timeout_ms, 2000);

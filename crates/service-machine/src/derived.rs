@@ -42,6 +42,15 @@ impl Spec {
         self.roles.is_some() || policy.is_some_and(|policy| policy.replace_after_ms > 0)
     }
 
+    /// The longest time for which a component retains its archive. `None` if none has one.
+    pub fn archive_retention_ms(&self) -> Option<u64> {
+        let policies = self
+            .components
+            .iter()
+            .filter_map(|component| component.spec.archive);
+        policies.map(|policy| policy.retain_ms).max()
+    }
+
     /// The overrides that apply to an ordinal, in increasing order of precedence.
     pub fn overrides_for(&self, ordinal: u32) -> impl Iterator<Item = &InstanceOverride> {
         let overrides = self.overrides.iter();
@@ -164,6 +173,14 @@ impl Spec {
     pub(crate) fn has_rollout_fields(&self) -> bool {
         !self.launch.artifacts.is_empty()
             || self.launch.on_disconnect.is_some()
+            || self.launch.origin.is_some()
+            || self.archive.is_some()
+            || self.restore_to_wall_ms != 0
+            || self.hooks.contains_key(hook::VALIDATE)
+            || self
+                .roles
+                .as_ref()
+                .is_some_and(|roles| !roles.priorities.is_empty())
             || self.plan.as_ref().is_some_and(|plan| plan.gate.is_some())
             || self
                 .guard

@@ -83,6 +83,9 @@ pub struct Group {
     /// may be outdated and no hooks run.
     #[prost(uint64, tag = "15")]
     pub restore_epoch: u64,
+    /// The last version that its `validate` hook has accepted.
+    #[prost(uint64, tag = "16")]
+    pub validated: u64,
 }
 
 /// How far a group is in joining or leaving its component.
@@ -126,6 +129,9 @@ pub struct Task {
     /// For `dump`, the id of the backup operation.
     #[prost(uint64, tag = "9")]
     pub backup: u64,
+    /// For `validate`, the version that it checks.
+    #[prost(uint64, tag = "10")]
+    pub version: u64,
 }
 
 /// An operator's request for another primary.
@@ -187,6 +193,9 @@ pub struct Replication {
     /// Whether the primary's agent is not heard from, so that the replicas' agents check whether it accepts connections.
     #[prost(bool, tag = "15")]
     pub checks_primary: bool,
+    /// Whether the primary has priority 0, and was chosen only to pass on writes that no other member had.
+    #[prost(bool, tag = "16")]
+    pub relays: bool,
 }
 
 /// The steps of a change of primary.
@@ -232,6 +241,25 @@ pub struct Member {
     /// Whether it is being fenced and removed from the membership.
     #[prost(bool, tag = "8")]
     pub leaving: bool,
+    /// What is known about the part of its log that the primary lacks.
+    #[prost(enumeration = "Tail", tag = "9")]
+    pub tail: i32,
+    /// Whether it may have such a tail, and has not been assigned to follow the primary since. Being ahead then says
+    /// nothing about the primary's data.
+    #[prost(bool, tag = "10")]
+    pub diverged: bool,
+}
+
+/// The writes that a member may have from an earlier primary, and that the current one lacks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
+#[repr(i32)]
+pub enum Tail {
+    /// It has none.
+    None = 0,
+    /// A quorum has shown that none of them was acknowledged.
+    Unacknowledged = 1,
+    /// They may have been acknowledged.
+    Unknown = 2,
 }
 
 /// A failover or switchover. Matches `holdfast.v1.PrimaryChange`.
@@ -256,6 +284,19 @@ pub struct PrimaryChange {
 }
 
 impl Group {
+    /// Whether it has a field that needs [`types::epoch::ROLLOUTS_SINCE`], outside its status.
+    pub(crate) fn has_rollout_fields(&self) -> bool {
+        let replication = &self.replication;
+        replication.checks_primary
+            || replication.relays
+            || replication
+                .members
+                .iter()
+                .any(|member| member.tail != 0 || member.diverged)
+            || self.validated != 0
+            || self.task.as_ref().is_some_and(|task| task.version != 0)
+    }
+
     /// Whether the group has roles but no serving primary, so that it is unknown which member has the latest
     /// writes. `spec` is that of its component.
     pub fn lacks_primary(&self, spec: &super::Spec) -> bool {
@@ -305,6 +346,20 @@ impl Replication {
         (in_sync && fenced.len() >= self.quorum(acks)).then_some(instance)
     }
 
+    /// The replicas that are as good as [`Replication::successor`], in ascending order.
+    pub fn successors(&self, acks: u32, positions: &BTreeMap<u64, u64>) -> Vec<u64> {
+        let Some(best) = self.successor(acks, positions) else {
+            return Vec::new();
+        };
+        let is_equal = |id: &u64| {
+            positions.get(id) == positions.get(&best)
+                && self
+                    .replicas()
+                    .any(|member| member.instance == *id && member.trusted != 0 && member.in_sync)
+        };
+        positions.keys().copied().filter(is_equal).collect()
+    }
+
     /// Whether `positions` justify the promotion of `instance` in the current phase.
     pub fn may_promote(&self, instance: u64, acks: u32, positions: &BTreeMap<u64, u64>) -> bool {
         match self.phase() {
@@ -313,7 +368,7 @@ impl Replication {
                 let both = positions.get(&instance).zip(positions.get(&self.primary));
                 instance == self.candidate && both.is_some_and(|(candidate, primary)| candidate >= primary)
             }
-            RolePhase::Fencing => self.successor(acks, positions) == Some(instance),
+            RolePhase::Fencing => self.successors(acks, positions).contains(&instance),
             RolePhase::Promoting | RolePhase::Serving => false,
         }
     }

@@ -51,6 +51,8 @@ pub enum ReasonKind {
     Stalled = 20,
     /// A load balancer has stopped reporting, so the autoscaler does not scale down.
     LoadUnknown = 21,
+    /// The service is in maintenance mode.
+    Maintenance = 22,
 }
 
 impl ReasonKind {
@@ -79,6 +81,7 @@ impl ReasonKind {
             ReasonKind::ServicePaused => format!("service resume {service}"),
             ReasonKind::Stalled => format!("change show {service}"),
             ReasonKind::LoadUnknown => format!("service describe {service}"),
+            ReasonKind::Maintenance => format!("service maintenance {service} off"),
         };
         Some(format!("holdfast {command}"))
     }

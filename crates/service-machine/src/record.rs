@@ -146,6 +146,9 @@ pub struct Service {
     /// The retained versions that were replaced before they had become stable, in ascending order.
     #[prost(uint64, repeated, tag = "14")]
     pub unproven: Vec<u64>,
+    /// Whether failovers and voluntary stops of instances with roles are suspended.
+    #[prost(bool, tag = "15")]
+    pub maintenance: bool,
 }
 
 /// The controller that manages a service.

@@ -10,8 +10,9 @@ use super::policy::{GuardPolicy, KubernetesOptions, PlanRules, SiteShare};
 use super::schedule::{ScalingSchedule, Window};
 use super::secret::SecretRef;
 use super::workload::{
-    Artifact, BackupPolicy, Canary, Component, FileTemplate, Hook, HttpOptions, InstanceOverride, Listener,
-    OnDisconnect, Preemptible, ResourceLimits, Roles, Setup, VolumePolicy,
+    ArchivePolicy, Artifact, BackupPolicy, Canary, Component, FileTemplate, Hook, HttpOptions,
+    InstanceOverride, Listener, OnDisconnect, Preemptible, RecipeOrigin, ResourceLimits, Roles, Setup,
+    VolumePolicy,
 };
 
 /// One version of a service's specification.
@@ -56,7 +57,7 @@ pub struct Spec {
     #[prost(message, optional, tag = "14")]
     pub roles: Option<Roles>,
     /// Lifecycle hooks by name: `bootstrap`, `member_join`, `member_leave`, `fence`, `promote`, `follow`,
-    /// `switchover`, `shard_add`, `shard_remove`, `dump`, `load`, `reconfigure` and `pre_terminate`. Only
+    /// `switchover`, `shard_add`, `shard_remove`, `dump`, `load`, `validate`, `reconfigure` and `pre_terminate`. Only
     /// in a component.
     #[prost(btree_map = "string, message", tag = "15")]
     pub hooks: BTreeMap<String, Hook>,
@@ -84,6 +85,12 @@ pub struct Spec {
     /// Makes the service an application of entities. Not with components.
     #[prost(message, optional, tag = "23")]
     pub entities: Option<EntityOptions>,
+    /// Enables continuous archiving. Only in a component.
+    #[prost(message, optional, tag = "24")]
+    pub archive: Option<ArchivePolicy>,
+    /// With `restore_from`, the time up to which the archive is replayed. 0 replays nothing.
+    #[prost(uint64, tag = "25")]
+    pub restore_to_wall_ms: u64,
 }
 
 /// How an agent starts an instance.
@@ -144,6 +151,9 @@ pub struct Launch {
     /// For an instance that must never run twice.
     #[prost(message, optional, tag = "19")]
     pub on_disconnect: Option<OnDisconnect>,
+    /// The recipe that the program and its files come from.
+    #[prost(message, optional, tag = "20")]
+    pub origin: Option<RecipeOrigin>,
 }
 
 /// A port that the instance listens on. It is passed in the variable `PORT_NAME`, and the first one also in

@@ -13,6 +13,8 @@ pub const BY_HOST: &str = "host";
 pub const PRIMARY: &str = "primary";
 /// The role that copies the primary.
 pub const REPLICA: &str = "replica";
+/// The value of [`Spec::restore_to_wall_ms`] that replays the whole archive. It is exact as a JSON number.
+pub const END_OF_ARCHIVE: u64 = (1 << 53) - 1;
 
 /// The names of the lifecycle hooks. See docs/guides/stateful-services.md.
 pub mod hook {
@@ -40,6 +42,8 @@ pub mod hook {
     pub const LOAD: &str = "load";
     /// Makes the instance read its changed files.
     pub const RECONFIGURE: &str = "reconfigure";
+    /// Checks a version before any instance gets it. Requires [`types::epoch::ROLLOUTS_SINCE`].
+    pub const VALIDATE: &str = "validate";
     /// Runs before the instance is permanently removed.
     pub const PRE_TERMINATE: &str = "pre_terminate";
 
@@ -55,7 +59,7 @@ pub mod hook {
         LOAD,
     ];
     /// The remaining hooks.
-    pub const QUICK: [&str; 5] = [FENCE, PROMOTE, SWITCHOVER, RECONFIGURE, PRE_TERMINATE];
+    pub const QUICK: [&str; 6] = [FENCE, PROMOTE, SWITCHOVER, VALIDATE, RECONFIGURE, PRE_TERMINATE];
 }
 
 /// A part of a service with its own program. Each of its shards is a group of `spec.scaling.min` instances.
@@ -209,7 +213,7 @@ pub struct Roles {
     #[prost(uint32, tag = "2")]
     pub acks: u32,
     /// A command that prints the instance's role as `key=value` words: `role` (`primary`, `replica` or
-    /// `none`), and optionally `upstream`, `position`, `linked`, `empty` and `epoch`.
+    /// `none`), and optionally others. See docs/guides/stateful-services.md.
     #[prost(string, repeated, tag = "3")]
     pub probe: Vec<String>,
     /// Time between probes, in milliseconds. At least 100.
@@ -222,6 +226,54 @@ pub struct Roles {
     /// 2,000.
     #[prost(uint64, tag = "6")]
     pub failover_after_ms: u64,
+    /// Which instances are preferred as the primary. Requires [`types::epoch::ROLLOUTS_SINCE`].
+    #[prost(message, repeated, tag = "7")]
+    pub priorities: Vec<FailoverPriority>,
+}
+
+/// The preference for some instances as the primary.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct FailoverPriority {
+    /// Empty matches all.
+    #[prost(uint32, repeated, tag = "1")]
+    pub ordinals: Vec<u32>,
+    /// Empty matches all.
+    #[prost(string, tag = "2")]
+    pub site: String,
+    /// The highest is preferred. 0 means never.
+    #[prost(uint32, tag = "3")]
+    pub priority: u32,
+}
+
+impl Roles {
+    /// The failover priority of an instance. 0 means that it must not serve as the primary.
+    pub fn priority(&self, ordinal: u32, site: &str) -> u32 {
+        let matches = |entry: &&FailoverPriority| {
+            (entry.ordinals.is_empty() || entry.ordinals.contains(&ordinal))
+                && (entry.site.is_empty() || entry.site == site)
+        };
+        self.priorities
+            .iter()
+            .rfind(matches)
+            .map_or(1, |entry| entry.priority)
+    }
+}
+
+/// The recipe from which a component was expanded. Requires [`types::epoch::ROLLOUTS_SINCE`].
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct RecipeOrigin {
+    #[prost(string, tag = "1")]
+    pub recipe: String,
+    #[prost(uint32, tag = "2")]
+    pub version: u32,
+}
+
+/// Continuous archiving. Requires [`types::epoch::ROLLOUTS_SINCE`].
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub struct ArchivePolicy {
+    /// How far back a restore can go, in milliseconds.
+    #[prost(uint64, tag = "1")]
+    pub retain_ms: u64,
 }
 
 /// A command that an agent runs at a point in an instance's lifecycle. It is repeated until it succeeds,

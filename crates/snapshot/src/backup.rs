@@ -5,6 +5,7 @@
 //!     manifests/ID                               a complete backup, or the tombstone of a deleted one
 //!     data/ID/parts/COMPONENT.SHARD              names the attempt whose chunks are the part
 //!     data/ID/chunks/COMPONENT.SHARD.ATTEMPT.N   the data
+//!     archive/SPACE/COMPONENT.SHARD/FILE         see `archive`
 //! backups/CLUSTER/clock                          written to read the repository's time
 //! ```
 //!
@@ -18,6 +19,7 @@
 //! - Data is deleted only under a tombstone. It takes the manifest's name, so a delayed request cannot publish
 //!   a backup whose data is being deleted.
 
+mod archive;
 mod name;
 mod part;
 
@@ -30,6 +32,7 @@ use object_store::path::Path;
 use types::ClusterId;
 use types::limits::{SNAPSHOT_CONCURRENT_REQUESTS, SNAPSHOT_SWEEP_OBJECTS};
 
+pub use archive::Archive;
 pub use name::{BackupName, BackupSource, PartId};
 pub use part::{BackupPart, PartReader, PartWriter};
 
@@ -211,6 +214,10 @@ impl Repository {
         if self.create("create tombstone", &path, tombstone).await?.is_some() {
             return Ok(());
         }
+        self.remove_tree(data).await
+    }
+
+    async fn remove_tree(&self, data: Path) -> Result<(), Error> {
         loop {
             let listed = self.list_up_to(&data, SNAPSHOT_SWEEP_OBJECTS).await?;
             let is_last = listed.len() < SNAPSHOT_SWEEP_OBJECTS;

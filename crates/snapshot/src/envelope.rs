@@ -38,6 +38,8 @@ pub enum Kind {
     Backup = b'B' as isize,
     /// The record of one part of a backup.
     BackupPart = b'P' as isize,
+    /// A file of a service's archive.
+    Archived = b'A' as isize,
     /// Blocks publishing under its name; see `intent`. It is smaller than any valid manifest.
     Tombstone = b'V' as isize,
 }

@@ -41,7 +41,9 @@ mod upload;
 mod verify;
 
 pub use aimd::{AimdLimiter, LoadSample};
-pub use backup::{BackupManifest, BackupName, BackupPart, BackupSource, PartId, PartReader, PartWriter};
+pub use backup::{
+    Archive, BackupManifest, BackupName, BackupPart, BackupSource, PartId, PartReader, PartWriter,
+};
 pub use catalog::{CatalogEntry, InlineManifest};
 pub use config::Config;
 pub use duty_cycle::DutyCycle;

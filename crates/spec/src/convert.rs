@@ -8,8 +8,8 @@ mod stateful;
 pub use policy::wave_path;
 
 use super::file::{
-    Canary, Entities, File, Guard, Instances, Journal, Mode, Ordered, Placement, Preemptible, Restart,
-    Scaled, Site, Start, Target, Traffic, Update,
+    Archive, Canary, Entities, File, Guard, Instances, Journal, Mode, Ordered, Placement, Preemptible,
+    Restart, RestoreTime, Scaled, Site, Start, Target, Traffic, Update,
 };
 use super::units::{Millis, Size, Thousandths};
 use super::week::{Scheduled, Window};
@@ -83,6 +83,10 @@ impl File {
             ordered_start: self.start == Some(Start::Ordered),
             backup: self.backup.map(Into::into),
             restore_from: self.restore_from.unwrap_or_default(),
+            restore_to_wall_ms: self.restore_to.map_or(0, |time| time.0),
+            archive: self.archive.map(|archive| v1::ArchivePolicy {
+                retain_ms: ms(archive.retain),
+            }),
             sites: sites.into_iter().map(Site::into_api).collect(),
             plan,
             guard: self.guard.map(Guard::into_service_policy).transpose()?,
@@ -99,6 +103,7 @@ impl File {
             downtime: some(Window::from_api(&spec.downtime)),
             backup: spec.backup.map(Into::into),
             restore_from: some(spec.restore_from),
+            restore_to: some(spec.restore_to_wall_ms).map(RestoreTime),
             sites: some(Ordered(spec.sites.into_iter().map(Site::from_api).collect())),
             guard: spec.guard.map(Into::into),
             entities: spec.entities.map(Into::into),
@@ -132,6 +137,9 @@ impl File {
             retain_data: spec.retain_data_ms.map(Millis),
             overrides: some(convert_all(spec.overrides)),
             roles: spec.roles.map(Into::into),
+            archive: spec.archive.map(|archive| Archive {
+                retain: time(archive.retain_ms),
+            }),
             hooks: some(convert_values(spec.hooks)),
             files: some(convert_values(spec.files)),
             start: spec.ordered_start.then_some(Start::Ordered),

@@ -15,7 +15,9 @@ pub use policy::{
     Concurrency, Freeze, Guard, Kubernetes, Ordinals, Percent, Quantity, Site, TrafficGate, WindowLimit,
 };
 pub use secret::Secret;
-pub use stateful::{Backup, Hook, Listener, Retention, Roles, Template, Volume};
+pub use stateful::{
+    Archive, Backup, Hook, Listener, Origin, Priority, Rank, RestoreTime, Retention, Roles, Template, Volume,
+};
 
 use super::units::{Cpus, Millis, Size, Thousandths, memory, non_zero};
 use super::week::{Scheduled, Window};
@@ -34,7 +36,9 @@ pub const RENAMED_FIELDS: [(&str, &str); 4] = [
 ];
 
 /// The fields that only a component has.
-pub const COMPONENT_FIELDS: [&str; 6] = ["shards", "after", "discover", "roles", "hooks", "files"];
+pub const COMPONENT_FIELDS: [&str; 8] = [
+    "shards", "after", "discover", "roles", "hooks", "files", "archive", "origin",
+];
 
 /// The fields of a service file or of one of its components, before validation.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -44,6 +48,8 @@ pub struct File {
     pub namespace: Option<String>,
     pub external: Option<bool>,
     pub restore_from: Option<String>,
+    pub restore_to: Option<RestoreTime>,
+    pub origin: Option<Origin>,
     #[serde(deserialize_with = "non_zero")]
     pub shards: Option<u32>,
     pub after: Option<Vec<String>>,
@@ -94,6 +100,8 @@ pub struct File {
     pub hooks: Option<BTreeMap<String, Hook>>,
     pub files: Option<BTreeMap<String, Template>>,
     pub backup: Option<Backup>,
+    #[serde(deserialize_with = "feature")]
+    pub archive: Option<Archive>,
     #[serde(deserialize_with = "sites")]
     pub sites: Option<Ordered<Site>>,
     pub guard: Option<Guard>,

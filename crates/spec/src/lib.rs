@@ -12,6 +12,7 @@ mod file;
 mod node;
 mod parse;
 pub mod policy;
+pub mod recipe;
 pub mod skyserve;
 mod source;
 #[cfg(test)]
@@ -111,7 +112,10 @@ pub fn load(path: &Path) -> Result<Loaded, Error> {
         path: source.path.clone(),
         errors,
     };
-    let documents = documents.map_err(|error| invalid(vec![error]))?;
+    let mut documents = documents.map_err(|error| invalid(vec![error]))?;
+    for document in &mut documents {
+        recipe::expand(document, path.parent()).map_err(|error| invalid(vec![error]))?;
+    }
     Ok(Loaded {
         definitions: validate_all(&documents).map_err(invalid)?,
         path: source.path,
@@ -120,9 +124,10 @@ pub fn load(path: &Path) -> Result<Loaded, Error> {
 }
 
 /// Parses and validates a file that defines one service. Returns the first syntax or type error, or all
-/// validation errors.
+/// validation errors. It reads no other file, so only built-in recipes are available.
 pub fn parse(text: &str, syntax: Syntax) -> Result<Definition, Vec<FieldError>> {
-    let documents = Document::parse(text, syntax).map_err(|error| vec![error])?;
+    let mut documents = Document::parse(text, syntax).map_err(|error| vec![error])?;
+    recipe::expand(&mut documents[0], None).map_err(|error| vec![error])?;
     match documents.get(1) {
         Some(second) => Err(vec![
             second.locate(FieldError::new("", "expected only one service")),

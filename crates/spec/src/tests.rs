@@ -68,7 +68,7 @@ fn reference_examples_have_every_field() {
     omitted.sort();
     omitted.dedup();
     // `exec` and `tcp` appear only in comments, because they exclude other fields, and `artifacts` because it needs a
-    // file that exists. `gate` would hold updates without traffic. The others are deprecated.
+    // file that exists. `gate` would hold updates without traffic, and recipes set `origin`. The others are deprecated.
     assert_eq!(
         omitted,
         [
@@ -76,6 +76,7 @@ fn reference_examples_have_every_field() {
             "exec",
             "gate",
             "min_healthy_time",
+            "origin",
             "spread_by",
             "tcp"
         ]

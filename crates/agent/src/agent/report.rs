@@ -124,6 +124,8 @@ impl Agent {
             status.needs_restart = group.needs_restart;
             status.applied_version = Some(group.applied_version);
             status.hook_error = redactor.text(&group.hook_error);
+            status.running_hook = group.running_hook;
+            status.archive = group.archive;
         }
         Some(status)
     }

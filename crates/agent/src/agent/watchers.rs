@@ -150,7 +150,14 @@ impl Agent {
     ) -> Option<(watch::Sender<Arc<GroupInput>>, ScopedTask)> {
         let (sender, inputs) = watch::channel(Arc::new(context.group.take()?));
         let [hook_tag, probe_tag] = self.command_tags(key);
+        let service = &self.services[&key.0];
         let runner = HookRunner {
+            service: proto::v1::ArchiveFile {
+                namespace: service.namespace.clone(),
+                service: service.name.clone(),
+                space: key.0,
+                ..Default::default()
+            },
             start,
             hooks: self.commands(&context, hook_tag),
             probes: InstanceCommands {

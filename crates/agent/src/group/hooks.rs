@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use env::{Blocking, Net};
 use parking_lot::Mutex;
-use proto::v1::{HookTask, RoleAction};
+use proto::v1::{ArchiveFile, CandidateVersion, HookTask, RoleAction};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::files::RenderedFiles;
@@ -15,12 +15,14 @@ use super::probe_output::{self, ProbeOutput};
 use super::role::Goal;
 use super::{GroupInput, files};
 use crate::backup::Transfer;
+use crate::backup::archive::{self, InstanceDirectory};
 use crate::command_runner::{InstanceCommands, duration_or};
 use crate::exec::user;
+use crate::expand::expand_value;
 use crate::monitor::Monitor;
 use crate::sandbox::Sandbox;
 use crate::start::StartId;
-use crate::store::InstancePaths;
+use crate::store::{FILES, InstancePaths};
 use crate::variables::Environment;
 use crate::volume;
 
@@ -31,6 +33,8 @@ const DATA_HOOKS: [&str; 4] = ["dump", "load", "shard_add", "shard_remove"];
 const DEFAULT_DATA_HOOK_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 /// Number of bytes kept from the end of a task's output.
 const PROGRESS_BYTES: usize = 512;
+/// The value of `HookTask.restore_to_wall_ms` that stands for the end of the archive.
+const END_OF_ARCHIVE: u64 = (1 << 53) - 1;
 
 /// The end of a running hook's output.
 pub type Progress = Arc<Mutex<Vec<u8>>>;
@@ -39,6 +43,8 @@ pub type Progress = Arc<Mutex<Vec<u8>>>;
 pub struct HookRunner {
     /// Name of the instance in log messages.
     pub name: String,
+    /// The instance's service, without a group or a file.
+    pub service: ArchiveFile,
     pub start: StartId,
     pub paths: InstancePaths,
     pub sandbox: Option<Arc<Sandbox>>,
@@ -62,13 +68,13 @@ struct Invocation<'a> {
 }
 
 impl Invocation<'_> {
-    fn new(name: &str, operation: u64, member: u64) -> Invocation<'_> {
+    fn new(name: &str, operation: u64, member: u64, progress: Progress) -> Invocation<'_> {
         Invocation {
             name,
             operation,
             member,
             variables: Environment::new(),
-            progress: Progress::default(),
+            progress,
         }
     }
 }
@@ -102,13 +108,23 @@ impl HookRunner {
     }
 
     /// Runs a role hook or the `switchover` before a demotion.
-    pub(super) async fn run_role_hook(&self, input: &GroupInput, name: &str) -> Result<(), String> {
+    pub(super) async fn run_role_hook(
+        &self,
+        input: &GroupInput,
+        name: &str,
+        progress: Progress,
+    ) -> Result<(), String> {
         let assignment = &input.assignment;
-        self.run(
-            input,
-            Invocation::new(name, assignment.term, assignment.candidate),
-        )
-        .await?;
+        let mut invocation = Invocation::new(name, assignment.term, assignment.candidate, progress);
+        let tail = if assignment.tail_is_unacknowledged {
+            "unacknowledged"
+        } else {
+            "unknown"
+        };
+        invocation
+            .variables
+            .insert("HOLDFAST_TAIL".to_owned(), tail.to_owned());
+        self.run(input, invocation).await?;
         // A fence is never taken over from an earlier agent, because hooks may have outlived that agent.
         if matches!(
             assignment.action(),
@@ -121,10 +137,16 @@ impl HookRunner {
     }
 
     /// Runs `reconfigure` for the files with this digest.
-    pub(super) async fn reconfigure(&self, input: &GroupInput, digest: u64) -> Result<(), String> {
+    pub(super) async fn reconfigure(
+        &self,
+        input: &GroupInput,
+        digest: u64,
+        progress: Progress,
+    ) -> Result<(), String> {
         // If the hook is interrupted, it must run again even if the files change back.
         self.store_digest(files::RECONFIGURED, 0).await;
-        self.run(input, Invocation::new("reconfigure", digest, 0)).await?;
+        self.run(input, Invocation::new("reconfigure", digest, 0, progress))
+            .await?;
         self.store_digest(files::RECONFIGURED, digest).await;
         Ok(())
     }
@@ -136,16 +158,19 @@ impl HookRunner {
         task: &HookTask,
         progress: Progress,
     ) -> Result<(), String> {
-        let mut invocation = Invocation {
-            progress,
-            ..Invocation::new(&task.hook, task.id, task.member)
-        };
+        let mut invocation = Invocation::new(&task.hook, task.id, task.member, progress);
+        if let Some(candidate) = &task.candidate {
+            return self
+                .run(&self.stage(input, candidate).await?, invocation)
+                .await
+                .map(drop);
+        }
         let mut set = |name: &str, value| invocation.variables.insert(name.to_owned(), value);
         if task.hook == "shard_add" {
             set("HOLDFAST_INITIAL_SHARDS", task.initial_shards.to_string());
         }
         if !matches!(task.hook.as_str(), "dump" | "load") {
-            return self.run(input, invocation).await;
+            return self.run(input, invocation).await.map(drop);
         }
         let file = self.prepare_backup_file().await?;
         let inner = self
@@ -153,17 +178,133 @@ impl HookRunner {
             .as_ref()
             .map_or_else(|| file.clone(), |sandbox| sandbox.backup_file());
         set("HOLDFAST_BACKUP_FILE", inner.to_string_lossy().into_owned());
+        if task.hook == "dump" {
+            self.dump(input, invocation, &file).await
+        } else {
+            self.load(input, invocation, &file, task.restore_to_wall_ms).await
+        }
+    }
+
+    async fn dump(&self, input: &GroupInput, invocation: Invocation<'_>, file: &Path) -> Result<(), String> {
         let hook = async {
             let hook = self.run(input, invocation);
+            let output = match &self.sandbox {
+                Some(sandbox) => sandbox.dump(file, self.hooks.tag, hook).await?,
+                None => hook.await?,
+            };
+            let output = String::from_utf8_lossy(&output);
+            let archive_from = output
+                .lines()
+                .rev()
+                .find_map(|line| line.strip_prefix("archive_from="));
+            match archive_from {
+                _ if !input.assignment.archives => Ok(String::new()),
+                Some(name) => Ok(name.trim().to_owned()),
+                None => Err(
+                    "hook dump must print `archive_from=NAME`, because the component has `archive`"
+                        .to_owned(),
+                ),
+            }
+        };
+        self.transfer.dump(&input.assignment, file, hook).await
+    }
+
+    async fn load(
+        &self,
+        input: &GroupInput,
+        mut invocation: Invocation<'_>,
+        file: &Path,
+        to_wall_ms: u64,
+    ) -> Result<(), String> {
+        let archive = self.directory(match &self.sandbox {
+            Some(sandbox) => sandbox.root.join("archive"),
+            None => file.with_file_name("archive"),
+        });
+        if to_wall_ms != 0 {
+            let time = if to_wall_ms >= END_OF_ARCHIVE {
+                "latest".to_owned()
+            } else {
+                to_wall_ms.to_string()
+            };
+            invocation
+                .variables
+                .insert("HOLDFAST_RESTORE_TO".to_owned(), time);
+            invocation.variables.insert(
+                "HOLDFAST_ARCHIVE".to_owned(),
+                archive.path.to_string_lossy().into_owned(),
+            );
+            archive::download(&archive, &input.assignment).await?;
+        }
+        let hook = async {
+            let hook = async { self.run(input, invocation).await.map(drop) };
             match &self.sandbox {
-                Some(sandbox) if task.hook == "dump" => sandbox.dump(&file, self.hooks.tag, hook).await,
-                Some(sandbox) => sandbox.load(&file, self.hooks.tag, hook).await,
+                Some(sandbox) => sandbox.load(file, self.hooks.tag, hook).await,
                 None => hook.await,
             }
         };
-        match task.hook.as_str() {
-            "dump" => self.transfer.dump(&input.assignment, &file, hook).await,
-            _ => self.transfer.load(&input.assignment, &file, hook).await,
+        let loaded = self.transfer.load(&input.assignment, file, hook).await;
+        if to_wall_ms == 0 {
+            loaded
+        } else {
+            loaded.and(archive.erase().await)
+        }
+    }
+
+    /// Renders the files of the next version beside the current ones, and returns the input of its `validate` hook.
+    async fn stage(&self, input: &GroupInput, candidate: &CandidateVersion) -> Result<GroupInput, String> {
+        let local = self.paths.staged();
+        let inner = self
+            .sandbox
+            .as_ref()
+            .map_or_else(|| local.clone(), |sandbox| sandbox.paths().staged());
+        let mut staged = input.clone();
+        staged.assignment.files.clone_from(&candidate.files);
+        staged.assignment.hooks = candidate
+            .hook
+            .iter()
+            .map(|hook| ("validate".to_owned(), hook.clone()))
+            .collect();
+        let files = inner.group().join(FILES).to_string_lossy().into_owned();
+        staged.environment.insert("HOLDFAST_FILES".to_owned(), files);
+        for variable in &candidate.secret_variables {
+            staged.environment.entry(variable.clone()).or_default();
+        }
+        for (name, value) in &candidate.environment {
+            let value = expand_value(value, &staged.environment);
+            staged.environment.insert(name.clone(), value);
+        }
+        let dir = local.group();
+        let rendering = staged.clone();
+        let render = move || volume::erase(&dir).and_then(|()| files::update(&dir, &rendering));
+        let rendered = self.blocking.run(render).await.flatten();
+        if let Some(error) = rendered.map_or_else(|error| Some(error.to_string()), |rendered| rendered.error)
+        {
+            return Err(error);
+        }
+        if let Some(sandbox) = &self.sandbox {
+            sandbox.copy_files_to(&local, inner).await?;
+        }
+        Ok(staged)
+    }
+
+    /// Returns the directory from which files are archived.
+    pub(super) fn spool(&self) -> InstanceDirectory {
+        self.directory(
+            self.sandbox
+                .as_ref()
+                .map_or_else(|| self.paths.spool(), |sandbox| sandbox.paths().spool()),
+        )
+    }
+
+    fn directory(&self, path: PathBuf) -> InstanceDirectory {
+        InstanceDirectory {
+            transfer: self.transfer.clone(),
+            path,
+            // A tag of its own, so that the cleanup before a hook does not end a transfer.
+            sandbox: self
+                .sandbox
+                .clone()
+                .map(|sandbox| (sandbox, self.hooks.tag.wrapping_add(1))),
         }
     }
 
@@ -174,12 +315,12 @@ impl HookRunner {
         xxh3_64(key.to_string().as_bytes())
     }
 
-    /// Runs a hook. One that is not defined succeeds.
-    async fn run(&self, input: &GroupInput, invocation: Invocation<'_>) -> Result<(), String> {
+    /// Runs a hook, and returns the start of its standard output. One that is not defined succeeds.
+    async fn run(&self, input: &GroupInput, invocation: Invocation<'_>) -> Result<Vec<u8>, String> {
         let name = invocation.name;
         let topology = &input.topology;
         let Some(hook) = input.assignment.hooks.get(name) else {
-            return Ok(());
+            return Ok(Vec::new());
         };
         let member = topology.peers.iter().find(|peer| peer.id == invocation.member);
         let operation = format!(
@@ -212,20 +353,22 @@ impl HookRunner {
             .hooks
             .run(&hook.command, &environment, limit, keep_tail)
             .await;
-        result.map(drop).map_err(|error| {
+        result.map_err(|error| {
             self.monitor.hook_failures.get_or_create(&labels).inc();
             tracing::warn!(instance, hook = name, term, error, "hook failed");
             format!("hook {name} failed: {error}")
         })
     }
 
-    /// Returns a path in an empty directory that the instance's user can write to.
+    /// Returns a path in a new directory that the instance's user can write to, beside the directory for an archive.
     async fn prepare_backup_file(&self) -> Result<PathBuf, String> {
         let dir = self.paths.backup();
         let user = self.hooks.user.clone();
         let file = dir.join("dump");
         let prepare = move || {
             volume::erase(&dir).map_err(|error| format!("cannot remove {}: {error}", dir.display()))?;
+            // Before the user can put a link in its place.
+            create_owned_directory(&dir.join("archive"), &user)?;
             create_owned_directory(&dir, &user)?;
             let protected = crate::privacy::set_mode(&dir, 0o700);
             protected

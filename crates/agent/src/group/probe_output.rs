@@ -16,8 +16,9 @@ pub const REPLICA: &str = "replica";
 pub const NONE: &str = "none";
 
 /// What a role probe has found.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct ProbeOutput {
+    /// Empty if the server refuses connections, and the probe could not find it out.
     pub role: &'static str,
     /// The address that a replica replicates from.
     pub upstream: Option<String>,
@@ -25,17 +26,21 @@ pub struct ProbeOutput {
     pub linked: bool,
     pub empty: bool,
     pub epoch: u64,
+    /// How much of the log a replica has applied.
+    pub applied: Option<u64>,
+    /// Whether a setting takes effect only with a restart.
+    pub restart: bool,
+    /// Whether the server is alive, but refuses connections.
+    pub refusing: bool,
+    /// Number of files that the database has yet to put into the spool.
+    pub unarchived: u32,
 }
 
 /// Parses `key=value` words. A replica of nothing or of `own` has no role.
 pub fn parse(output: &[u8], own: &Peer, election: Election) -> Result<ProbeOutput, String> {
     let mut parsed = ProbeOutput {
-        role: "",
-        upstream: None,
-        position: 0,
         linked: true,
-        empty: false,
-        epoch: 0,
+        ..ProbeOutput::default()
     };
     for word in String::from_utf8_lossy(output).split_whitespace() {
         let invalid = || format!("unexpected output {:?}", truncated(word, QUOTED_BYTES));
@@ -46,7 +51,7 @@ pub fn parse(output: &[u8], own: &Peer, election: Election) -> Result<ProbeOutpu
         Some(upstream) => !upstream.is_empty() && !own.has_address(upstream),
     };
     match parsed.role {
-        "" => return Err("the output has no `role=`".to_owned()),
+        "" if !parsed.refusing => return Err("the output has no `role=`".to_owned()),
         REPLICA if !has_upstream => parsed.role = NONE,
         _ => {}
     }
@@ -67,6 +72,10 @@ impl ProbeOutput {
             ("linked", value) => self.linked = bool::from_str(value).ok()?,
             ("empty", value) => self.empty = bool::from_str(value).ok()?,
             ("epoch", value) => self.epoch = u64::from_str(value).ok()?,
+            ("applied", value) => self.applied = Some(u64::from_str(value).ok()?),
+            ("restart", value) => self.restart = bool::from_str(value).ok()?,
+            ("refusing", value) => self.refusing = bool::from_str(value).ok()?,
+            ("unarchived", value) => self.unarchived = u32::from_str(value).ok()?,
             _ => return None,
         }
         Some(())
@@ -84,7 +93,8 @@ mod tests {
 
     #[test]
     fn all_keys_are_parsed() {
-        let output = b"role=replica upstream=a:1\r\nposition=7 linked=false empty=true epoch=3\n";
+        let output = b"role=replica upstream=a:1\r\nposition=7 linked=false empty=true epoch=3\n\
+            applied=5 restart=true refusing=true unarchived=2";
         let expected = ProbeOutput {
             role: REPLICA,
             upstream: Some("a:1".into()),
@@ -92,6 +102,10 @@ mod tests {
             linked: false,
             empty: true,
             epoch: 3,
+            applied: Some(5),
+            restart: true,
+            refusing: true,
+            unarchived: 2,
         };
         assert_eq!(parse(output, &Peer::default(), Election::Holdfast), Ok(expected));
     }

@@ -24,7 +24,7 @@ pub struct Publisher {
 impl Publisher {
     /// Returns whether `status` should be reported now, and records it if so.
     pub fn admit(&mut self, status: &GroupStatus, action: RoleAction, now: Instant) -> bool {
-        let position = |status: &GroupStatus| status.role.as_ref().map(|role| role.position);
+        let position = |status: &GroupStatus| status.role.as_ref().map(|role| (role.position, role.applied));
         let is_due = self.last.as_ref().is_none_or(|(last, at)| {
             let old = without_details(last);
             let new = without_details(status);
@@ -56,10 +56,15 @@ fn without_details(status: &GroupStatus) -> GroupStatus {
     let mut status = status.clone();
     if let Some(role) = &mut status.role {
         role.position = 0;
+        role.applied = None;
     }
     if let Some(task) = &mut status.task {
         task.output.clear();
     }
+    if let Some(hook) = &mut status.running_hook {
+        hook.output.clear();
+    }
+    status.archive = None;
     if !status.hook_error.is_empty() {
         status.hook_error = "failing".to_owned();
     }

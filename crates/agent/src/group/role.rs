@@ -34,6 +34,8 @@ const HOOK_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration
 /// Bounds of the backoff before `follow` runs again for a follower that stays unlinked. It may be copying
 /// data.
 const RELINK_BACKOFF: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(120));
+/// How long a replica may have something to apply without applying anything.
+const STALL_AFTER: Duration = Duration::from_secs(10);
 /// Number of runs after which a probe that still disagrees is reported as an error.
 const QUIET_ATTEMPTS: u32 = 3;
 
@@ -127,6 +129,10 @@ pub struct RoleTracker {
     unlinked_since: Option<Instant>,
     /// Number of times that `follow` was repeated since the follower was last linked.
     relinks: u32,
+    /// What a replica that is behind has applied, and since when.
+    behind: Option<(u64, Instant)>,
+    /// The last output with a role.
+    output: ProbeOutput,
     status: Option<RoleStatus>,
     /// The goal under which `status` was probed.
     status_goal: Goal,
@@ -153,6 +159,8 @@ impl RoleTracker {
             probe_timeout: Duration::ZERO,
             unlinked_since: None,
             relinks: 0,
+            behind: None,
+            output: ProbeOutput::default(),
             status: None,
             status_goal: Goal::default(),
             hook_error: None,
@@ -255,6 +263,21 @@ impl RoleTracker {
         self.stale_at = None;
         let can_confirm = ticket.epoch == self.epoch && !matches!(self.phase, Phase::Due | Phase::Running);
         match result {
+            // The server is alive, so this is no failure. Its role and position are the last known ones.
+            Ok(output) if output.role.is_empty() => {
+                self.failing_since = None;
+                self.probe_error = None;
+                if can_confirm && self.is_verifying() {
+                    self.phase = Phase::Unmet;
+                }
+                let known = self.status.clone().filter(|_| self.status_goal == ticket.goal);
+                let status = known.unwrap_or_else(|| self.unknown_status(ticket.goal.term, ticket.round));
+                self.status = Some(RoleStatus {
+                    refusing: true,
+                    ..status
+                });
+                self.status_goal = ticket.goal;
+            }
             Ok(output) => {
                 // The hook may have failed only because the server was not listening yet.
                 if self.failing_since.take().is_some() {
@@ -267,6 +290,7 @@ impl RoleTracker {
                 if ticket.goal == self.goal {
                     self.record(&ticket, &output, can_confirm && self.is_confirmed());
                 }
+                self.output = output;
             }
             Err(error) => {
                 self.failing_since.get_or_insert(ticket.started);
@@ -298,6 +322,11 @@ impl RoleTracker {
                 ..status
             }
         })
+    }
+
+    /// Returns the last output that had a role.
+    pub fn output(&self) -> &ProbeOutput {
+        &self.output
     }
 
     /// Returns why the role hook and the probe are failing.
@@ -346,6 +375,11 @@ impl RoleTracker {
         } else {
             RoleAction::RoleObserve
         };
+        let applied = output
+            .applied
+            .filter(|applied| output.role == REPLICA && *applied < output.position);
+        let unchanged = self.behind.filter(|(before, _)| Some(*before) == applied);
+        self.behind = unchanged.or(applied.map(|applied| (applied, ticket.started)));
         self.status_goal = ticket.goal.clone();
         self.status = Some(RoleStatus {
             role: output.role.to_owned(),
@@ -356,6 +390,11 @@ impl RoleTracker {
             linked: output.linked,
             empty: output.empty,
             epoch: output.epoch,
+            applied: output.applied,
+            stalled: self
+                .behind
+                .is_some_and(|(_, since)| ticket.started >= since + STALL_AFTER),
+            refusing: output.refusing,
             ..RoleStatus::default()
         });
     }

@@ -8,11 +8,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use proto::v1::{RoleAction, RoleStatus, TaskStatus};
+use proto::v1::{RoleAction, RoleStatus, RunningHook, TaskStatus};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 use types::limits::SERVICE_TEXT_BYTES;
 
+use super::archiver::Archiver;
 use super::files::{self, RenderedFiles};
 use super::hooks::{HookRunner, Progress};
 use super::probe_output::ProbeOutput;
@@ -23,6 +24,8 @@ use super::{GroupInput, GroupStatus, backoff, truncated};
 
 /// Bounds of the backoff between attempts at a task or at `reconfigure`.
 const TASK_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
+/// How long a role hook or `reconfigure` runs before it is reported.
+const SLOW_HOOK: Duration = Duration::from_secs(5);
 /// Delay before files that could not be written are tried again.
 const WRITE_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How long the first probe waits for those of an earlier agent to be killed. They are harmless.
@@ -70,6 +73,14 @@ struct TaskState {
     progress: Progress,
 }
 
+/// The latest run of a role hook or of `reconfigure`.
+struct HookRun {
+    name: &'static str,
+    started: Instant,
+    started_wall_ms: u64,
+    progress: Progress,
+}
+
 /// The rendered files, and what the process knows of them.
 #[derive(Default)]
 struct FileState {
@@ -79,6 +90,8 @@ struct FileState {
     started: Option<u64>,
     reconfigured: Option<u64>,
     reconfigure: Failures,
+    /// Whether the probe has yet to say if the last `reconfigure` has left a restart pending.
+    awaits_probe: bool,
 }
 
 struct Supervisor {
@@ -86,6 +99,8 @@ struct Supervisor {
     input: Arc<GroupInput>,
     role: RoleTracker,
     witness: Witness,
+    archiver: Archiver,
+    hook_run: Option<HookRun>,
     /// The result of `switchover` for the current goal.
     switchover: Option<Result<(), String>>,
     task: TaskState,
@@ -134,8 +149,10 @@ pub async fn supervise<T: Future<Output = ()>>(
             }
             () = sleep_until(deadline.unwrap_or(now)), if deadline.is_some() => {}
             () = supervisor.witness.changed() => {}
+            () = supervisor.archiver.changed() => {}
             (ticket, result) = finished(&mut supervisor.probe) => {
                 let is_idle = supervisor.hook.is_none();
+                supervisor.files.awaits_probe = false;
                 supervisor.role.finish_probe(ticket, result, is_idle, Instant::now());
             }
             // Comes last, because a hook that floods its output uses up the task's cooperative budget.
@@ -167,6 +184,8 @@ impl Supervisor {
         let mut supervisor = Supervisor {
             role: RoleTracker::new(Instant::now()),
             witness: Witness::new(runner.net.clone()),
+            archiver: Archiver::default(),
+            hook_run: None,
             switchover: None,
             task: TaskState::default(),
             files: FileState {
@@ -210,6 +229,7 @@ impl Supervisor {
 
     fn assign_role(&mut self) {
         self.witness.assign(&self.input);
+        self.archiver.assign(&self.runner, &self.input.assignment);
         let assignment = &self.input.assignment;
         if let Some(roles) = &assignment.roles {
             self.role
@@ -285,16 +305,35 @@ impl Supervisor {
         }
         let runner = self.runner.clone();
         let input = self.input.clone();
-        let progress = self.task.progress.clone();
+        let name = match activity {
+            Activity::RoleHook => role_hook,
+            Activity::Switchover => Some("switchover"),
+            Activity::Reconfigure(_) => Some("reconfigure"),
+            Activity::Cleanup | Activity::Task => None,
+        };
+        self.hook_run = name.map(|name| HookRun {
+            name,
+            started: now,
+            started_wall_ms: runner.transfer.wall_ms(),
+            progress: Progress::default(),
+        });
+        let progress = self
+            .hook_run
+            .as_ref()
+            .map_or(&self.task.progress, |run| &run.progress)
+            .clone();
         let work = async move {
             match activity {
                 Activity::Cleanup => {
                     runner.hooks.kill_leftovers().await;
                     Ok(())
                 }
-                Activity::Switchover => runner.run_role_hook(&input, "switchover").await,
-                Activity::RoleHook => runner.run_role_hook(&input, role_hook.unwrap_or_default()).await,
-                Activity::Reconfigure(digest) => runner.reconfigure(&input, digest).await,
+                Activity::Switchover | Activity::RoleHook => {
+                    runner
+                        .run_role_hook(&input, name.unwrap_or_default(), progress)
+                        .await
+                }
+                Activity::Reconfigure(digest) => runner.reconfigure(&input, digest, progress).await,
                 Activity::Task => {
                     let task = input.assignment.task.clone().unwrap_or_default();
                     runner.run_task(&input, &task, progress).await
@@ -313,6 +352,9 @@ impl Supervisor {
             (Activity::Reconfigure(digest), Ok(())) => {
                 self.files.reconfigured = Some(digest);
                 self.files.reconfigure = Failures::default();
+                // One that is running may have seen the old settings.
+                self.probe = None;
+                self.files.awaits_probe = self.input.assignment.roles.is_some();
             }
             (Activity::Reconfigure(_), Err(error)) => self.files.reconfigure.record(error, now),
             (Activity::Task, Ok(())) => (self.task.is_done, self.task.failures.last_error) = (true, None),
@@ -338,7 +380,7 @@ impl Supervisor {
     }
 
     fn deadlines(&self, now: Instant) -> impl Iterator<Item = Instant> + use<> {
-        let has_progress = matches!(self.hook, Some((Activity::Task, _)));
+        let has_progress = self.hook.is_some();
         let own = [
             self.task.failures.retry_at,
             self.files.reconfigure.retry_at,
@@ -362,6 +404,7 @@ impl Supervisor {
         let digests = rendered.zip(self.files.started);
         let reloads = self.input.assignment.hooks.contains_key("reconfigure");
         let is_applied = self.files.write_error.is_none()
+            && !self.files.awaits_probe
             && rendered.is_some_and(|rendered| {
                 rendered.error.is_none() && (!reloads || self.files.reconfigured == Some(rendered.reload))
             });
@@ -381,9 +424,28 @@ impl Supervisor {
                 .task
                 .as_ref()
                 .map(|task| self.task_status(task.id)),
-            needs_restart: digests.is_some_and(|(rendered, started)| rendered.restart != started),
+            needs_restart: self.role.output().restart
+                || digests.is_some_and(|(rendered, started)| rendered.restart != started),
             hook_error: errors.join("; "),
+            running_hook: self.running_hook(now),
+            archive: self.archiver.status(self.role.output().unarchived),
         }
+    }
+
+    fn running_hook(&self, now: Instant) -> Option<RunningHook> {
+        let run = self
+            .hook_run
+            .as_ref()
+            .filter(|run| self.hook.is_some() && now >= run.started + SLOW_HOOK)?;
+        Some(RunningHook {
+            name: run.name.to_owned(),
+            started_wall_ms: run.started_wall_ms,
+            output: truncated(
+                String::from_utf8_lossy(&run.progress.lock()).trim(),
+                SERVICE_TEXT_BYTES,
+            )
+            .to_owned(),
+        })
     }
 
     fn task_status(&self, id: u64) -> TaskStatus {

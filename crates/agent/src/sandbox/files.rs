@@ -26,8 +26,12 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(6 * 60 * 60);
 impl Sandbox {
     /// Copies in the secrets, the topology and the rendered files that have changed since the last call.
     pub async fn copy_files(&self, local: &InstancePaths) -> Result<(), String> {
+        self.copy_files_to(local, self.paths()).await
+    }
+
+    /// Like [`Sandbox::copy_files`], to other directories than the instance's own.
+    pub async fn copy_files_to(&self, local: &InstancePaths, inner: InstancePaths) -> Result<(), String> {
         let local = local.clone();
-        let inner = self.paths();
         for (path, content) in self.on_host(move || read_files(&local, &inner)).await? {
             let digest = xxh3_64(&content);
             if self.copied.lock().get(&path) != Some(&digest) {
@@ -46,18 +50,20 @@ impl Sandbox {
     }
 
     /// Runs a `dump` hook, and moves its file to `local`.
-    pub async fn dump(
+    pub async fn dump<T>(
         &self,
         local: &Path,
         tag: u64,
-        hook: impl Future<Output = Result<(), String>>,
-    ) -> Result<(), String> {
+        hook: impl Future<Output = Result<T, String>>,
+    ) -> Result<T, String> {
         self.remove_backup(tag).await?;
         let copied = async {
-            hook.await?;
-            self.copy_out(local.to_owned(), tag).await
+            let output = hook.await?;
+            self.copy_out(local.to_owned(), tag).await.map(|()| output)
         };
-        copied.await.and(self.remove_backup(tag).await)
+        let copied = copied.await;
+        let removed = self.remove_backup(tag).await;
+        copied.and_then(|output| removed.map(|()| output))
     }
 
     /// Copies `local` in, and runs a `load` hook on it.
@@ -103,6 +109,29 @@ impl Sandbox {
         Ok(())
     }
 
+    /// Runs one of the agent's own commands, and returns at most `limit` bytes of its output.
+    pub async fn output(&self, command: &[&str], tag: u64, limit: usize) -> Result<Vec<u8>, String> {
+        let command: Vec<String> = command.iter().map(|part| (*part).to_owned()).collect();
+        let environment = Environment::new();
+        let failed = |status: tonic::Status| format!("cannot run {}: {}", command[0], status.message());
+        let mut outputs = self
+            .exec(own_command(&command, &environment, tag))
+            .await
+            .map_err(failed)?;
+        let mut stdout = Vec::new();
+        let mut complaint = Vec::new();
+        while let Some(output) = outputs.next().await {
+            let ExecOutput { data, is_stderr } =
+                output.map_err(|status| with_output(failed(status), &complaint))?;
+            if is_stderr {
+                complaint = data;
+            } else {
+                stdout.extend(data.iter().take(limit - stdout.len()));
+            }
+        }
+        Ok(stdout)
+    }
+
     async fn remove_backup(&self, tag: u64) -> Result<(), String> {
         let command = self.on_backup(&["rm", "-f"]);
         let environment = Environment::new();
@@ -121,7 +150,8 @@ impl Sandbox {
             .collect()
     }
 
-    async fn write(&self, path: &Path, content: Vec<u8>, append: bool) -> Result<(), String> {
+    /// Creates a file and its directory, or appends to it.
+    pub async fn write(&self, path: &Path, content: Vec<u8>, append: bool) -> Result<(), String> {
         let request = WriteFileRequest {
             call: self.call.clone(),
             start: self.start,

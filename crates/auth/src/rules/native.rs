@@ -184,6 +184,7 @@ fn groups() -> Vec<Rule> {
         })
         .audited(),
         Rule::by_request("SkipHook", on_group).audited(),
+        service!("SetMaintenance", MaintenanceRequest, Operate Services, |r| ", maintenance = {}", r.enabled),
         Rule::by_request("WatchEndpoints", |r: v1::WatchGroupEndpointsRequest| {
             let service = r.service.unwrap_or_default();
             on_service(Read, Services, &service.namespace, &service.name, "")
@@ -276,7 +277,11 @@ fn backups() -> Vec<Rule> {
         Rule::by_request("Get", move |r: v1::BackupRequest| whole(Read, &r.backup)),
         Rule::by_request("Delete", move |r: v1::BackupRequest| whole(Delete, &r.backup)).audited(),
         Rule::by_request("Upload", move |r: v1::UploadBackupRequest| {
-            part(Write, r.part.unwrap_or_default())
+            let mut request = r.part.unwrap_or_default();
+            if let Some(file) = r.archive_file {
+                request.backup = format!("{}/{}/archive", file.namespace, file.service);
+            }
+            part(Write, request)
         })
         .long_lived(),
         Rule::by_request("Download", move |r| part(Restore, r))

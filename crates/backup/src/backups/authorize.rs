@@ -39,16 +39,47 @@ pub(super) async fn check(
                 .map(Requirement::Host),
         );
     }
+    require_any(
+        call,
+        &allowed,
+        &format!("{permission}, and its host has no `{hook}` task for part {part}"),
+    )
+    .await
+}
+
+/// Checks that the caller may add to a group's archive: it may write the service's backups, or is the agent of a member's host.
+pub(super) async fn check_archiver(
+    backups: &Backups,
+    call: &Call,
+    file: &v1::ArchiveFile,
+) -> Result<(), Status> {
+    let permission = Permission::on(Verb::Write, Resource::Backups, &file.namespace, &file.service);
+    let mut allowed = vec![Requirement::Permission(permission.clone())];
+    if !call.has(permission.clone()) {
+        let request = Request::new(v1::ServiceRequest {
+            namespace: file.namespace.clone(),
+            name: file.service.clone(),
+        });
+        let topology = unless_not_found(backups.orchestrator.groups.topology(request).await)?;
+        let groups = topology.unwrap_or_default().groups.into_iter();
+        let own = groups.filter(|group| group.component == file.component && group.shard == file.shard);
+        let hosts = own.flat_map(|group| group.members).map(|member| member.host_name);
+        allowed.extend(hosts.filter(|host| !host.is_empty()).map(Requirement::Host));
+    }
+    require_any(
+        call,
+        &allowed,
+        &format!("{permission}, and its host has no member of that group"),
+    )
+    .await
+}
+
+async fn require_any(call: &Call, allowed: &[Requirement], lacking: &str) -> Result<(), Status> {
     let held = call.check(|grants| {
         let held = allowed
             .iter()
             .find(|requirement| grants.check(requirement).is_ok());
-        let lacks = || {
-            grants.lacks(format!(
-                "{permission}, and its host has no `{hook}` task for part {part}"
-            ))
-        };
-        held.cloned().ok_or_else(lacks)
+        held.cloned().ok_or_else(|| grants.lacks(lacking.to_owned()))
     });
     call.require(held.await?).await
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use machine::record::meta::DEFAULT_NAMESPACE;
 use prost::Message;
 use proto::v1;
-use snapshot::{BackupManifest, BackupName, BackupPart, Cause, Error, Hash, Repository};
+use snapshot::{Archive, BackupManifest, BackupName, BackupPart, Cause, Error, Hash, Repository};
 use tonic::Status;
 
 use super::{Backups, parse_source, retention};
@@ -37,6 +37,26 @@ pub(super) async fn locate(
     Ok(None)
 }
 
+/// The archived files that continue a part, with the times at which they were stored.
+pub(super) async fn continuation(
+    cluster: &Repository,
+    name: &BackupName,
+    manifest: &BackupManifest,
+    part: &BackupPart,
+) -> Result<(Archive, Vec<(String, u64)>), Error> {
+    let archive = Archive {
+        source: name.source().clone(),
+        space: manifest.space,
+        part: part.id(),
+    };
+    if part.archive_from.is_empty() {
+        return Ok((archive, Vec::new()));
+    }
+    let mut files = cluster.archived_files(&archive).await?;
+    files.retain(|(name, _)| *name >= part.archive_from);
+    Ok((archive, files))
+}
+
 pub(super) fn not_found(name: &BackupName) -> Status {
     Status::not_found(format!("backup {name} not found"))
 }
@@ -49,6 +69,8 @@ fn describe(repository: &Repository, name: &BackupName, parts: &[BackupPart]) ->
         checksum: Hash::from_slice(&part.hash)
             .map(|hash| hash.to_string())
             .unwrap_or_default(),
+        archive_from: part.archive_from.clone(),
+        archive_end_wall_ms: 0,
     };
     v1::Backup {
         name: name.to_string(),
@@ -116,10 +138,13 @@ pub(super) async fn get(backups: &Backups, name: BackupName) -> Result<v1::Backu
         let manifest = manifest?;
         let corrupt =
             |error: prost::DecodeError| Error::new("read backup", &name, Cause::Corrupt(error.to_string()));
-        Ok(Some(v1::Backup {
-            spec: Some(v1::Spec::decode(&*manifest.spec).map_err(corrupt)?),
-            ..describe_complete(&cluster, &name, &manifest)
-        }))
+        let mut backup = describe_complete(&cluster, &name, &manifest);
+        backup.spec = Some(v1::Spec::decode(&*manifest.spec).map_err(corrupt)?);
+        for (shown, part) in backup.parts.iter_mut().zip(&manifest.parts) {
+            let (_, files) = continuation(&cluster, &name, &manifest, part).await?;
+            shown.archive_end_wall_ms = files.iter().map(|(_, stored_ms)| *stored_ms).max().unwrap_or(0);
+        }
+        Ok(Some(backup))
     };
     backups.query(read).await?.ok_or(missing)
 }

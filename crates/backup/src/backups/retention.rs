@@ -3,10 +3,12 @@
 //! Retention runs only when a backup has been completed, and considers only the readable backups of that same
 //! service in this cluster. A deleted service, or one whose backups fail, therefore keeps what it has.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use snapshot::{BackupName, BackupSource, Repository};
+use machine::record::meta::service_space;
+use snapshot::{Archive, BackupManifest, BackupName, BackupSource, PartId, Repository};
 use tonic::Status;
 use types::PartitionId;
 
@@ -17,22 +19,63 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 /// How long a caller waits for data to be deleted before that continues in the background.
 const CLEANUP_WAIT: Duration = Duration::from_secs(2);
 
-/// Retires all but the newest `keep` backups of the service in the key space `space`. 0 keeps all.
+/// What a service retains.
+#[derive(Clone, Copy)]
+pub(super) struct Policy {
+    /// The number of backups. 0 keeps all.
+    pub(super) keep: usize,
+    /// With an archive, the earliest time to which a restore must be possible.
+    pub(super) restorable_since_ms: Option<u64>,
+}
+
+impl Policy {
+    /// The index of the oldest of `backups` that a restore to a time needs.
+    fn first_base(self, backups: &[(BackupName, BackupManifest)]) -> Option<usize> {
+        let since_ms = self.restorable_since_ms?;
+        let is_base = |(_, manifest): &(BackupName, BackupManifest)| {
+            manifest.parts.iter().any(|part| !part.archive_from.is_empty())
+        };
+        let older = backups
+            .iter()
+            .rposition(|backup| is_base(backup) && backup.1.finished_wall_ms <= since_ms);
+        older.or_else(|| backups.iter().position(is_base))
+    }
+}
+
+/// The readable backups of the service in the key space `space`, oldest first.
+async fn own_backups(
+    backups: &Backups,
+    source: &BackupSource,
+    space: u32,
+) -> Result<Vec<(BackupName, BackupManifest)>, Status> {
+    let source = source.clone();
+    let list = move |repository: Repository| async move { repository.backups(&source).await };
+    let listed = backups.query(list).await?.into_iter();
+    let own = listed.filter_map(|(name, manifest)| {
+        Some((name, manifest.ok().filter(|manifest| manifest.space == space)?))
+    });
+    let mut own: Vec<_> = own.collect();
+    own.sort_by_key(|(name, _)| name.operation());
+    Ok(own)
+}
+
+/// Retires the backups of the service in the key space `space` that its policy does not retain.
 pub(super) async fn retire_expired(
     backups: &Backups,
     source: &BackupSource,
     space: u32,
-    keep: usize,
+    policy: Policy,
 ) -> Result<(), Status> {
-    if keep == 0 {
+    if policy.keep == 0 {
         return Ok(());
     }
-    let source = source.clone();
-    let list = move |repository: Repository| async move { repository.backups(&source).await };
-    let mut listed = backups.query(list).await?;
-    listed.retain(|(_, manifest)| manifest.as_ref().is_ok_and(|manifest| manifest.space == space));
-    listed.sort_by_key(|(name, _)| name.operation());
-    listed.truncate(listed.len().saturating_sub(keep));
+    let mut listed = own_backups(backups, source, space).await?;
+    let surplus = listed.len().saturating_sub(policy.keep);
+    listed.truncate(
+        policy
+            .first_base(&listed)
+            .map_or(surplus, |first| first.min(surplus)),
+    );
     if listed.is_empty() {
         return Ok(());
     }
@@ -50,14 +93,87 @@ pub(super) async fn retire_expired(
 }
 
 /// Deletes what a backup that has just been completed leaves unused.
-pub(super) async fn clean_up_after(backups: &Arc<Backups>, name: BackupName) {
+pub(super) async fn clean_up_after(backups: &Arc<Backups>, name: BackupName, space: u32, policy: Policy) {
     let owner = backups.clone();
     let work = async move {
         sweep(&owner, name.source()).await?;
+        trim_archives(&owner, name.source(), space, policy).await?;
         let trim = move |repository: Repository| async move { repository.trim_backup(&name).await };
         owner.with_repository(trim).await
     };
     in_background(backups, work).await;
+}
+
+/// Deletes the archived files that neither a restore within the retention period nor one in progress needs.
+async fn trim_archives(
+    backups: &Backups,
+    source: &BackupSource,
+    space: u32,
+    policy: Policy,
+) -> Result<(), Status> {
+    let listed = own_backups(backups, source, space).await?;
+    let Some(first) = policy.first_base(&listed) else {
+        return Ok(());
+    };
+    let restores = backups.restores().await?;
+    let is_restored = |name: &BackupName| restores.iter().any(|(backup, _)| *backup == name.to_string());
+    let needed = listed
+        .iter()
+        .enumerate()
+        .filter(|(index, (name, _))| *index >= first || is_restored(name));
+    let mut from: BTreeMap<PartId, String> = BTreeMap::new();
+    // A later backup may come from a replica that lags.
+    for part in needed
+        .flat_map(|(_, (_, manifest))| &manifest.parts)
+        .filter(|part| !part.archive_from.is_empty())
+    {
+        let lowest = from.entry(part.id()).or_insert_with(|| part.archive_from.clone());
+        *lowest = part.archive_from.clone().min(lowest.clone());
+    }
+    for (part, from) in from {
+        let archive = Archive {
+            source: source.clone(),
+            space,
+            part,
+        };
+        let trim =
+            move |repository: Repository| async move { repository.trim_archive(&archive, &from).await };
+        backups.with_repository(trim).await?;
+    }
+    Ok(())
+}
+
+/// Deletes the archives of deleted services once their last backup is gone, without which they cannot be restored.
+async fn sweep_archives(backups: &Backups, source: &BackupSource) -> Result<(), Status> {
+    let listed = source.clone();
+    let find = move |repository: Repository| async move {
+        let mut spaces = repository.archive_spaces(&listed).await?;
+        if !spaces.is_empty() {
+            let manifests = repository.backups(&listed).await?;
+            // An unreadable manifest may belong to any of them.
+            spaces.retain(|space| {
+                manifests
+                    .iter()
+                    .all(|(_, manifest)| manifest.as_ref().is_ok_and(|manifest| manifest.space != *space))
+            });
+        }
+        Ok(spaces)
+    };
+    for space in backups.with_repository(find).await? {
+        backups.core.read_map().await?;
+        let name = service_space(source.namespace(), source.service());
+        if backups
+            .core
+            .key_space_by_id(space)
+            .is_none_or(|found| *found.name != *name)
+        {
+            let source = source.clone();
+            let purge =
+                move |repository: Repository| async move { repository.purge_archives(&source, space).await };
+            backups.with_repository(purge).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Runs a deletion that may take long, and waits for it only briefly. If it fails, a later sweep repeats it.
@@ -76,6 +192,7 @@ pub(super) async fn in_background(
 
 /// Deletes the data of a service's backups that are neither complete nor in progress.
 async fn sweep(backups: &Backups, source: &BackupSource) -> Result<(), Status> {
+    sweep_archives(backups, source).await?;
     let source = source.clone();
     let list = move |repository: Repository| async move {
         repository.expire_backup_tombstones(&source).await?;

@@ -13,13 +13,15 @@ use futures::{FutureExt, StreamExt, stream};
 use machine::record::snapshot as records;
 use node::rpc::RpcStream;
 use proto::v1;
-use snapshot::{BackupName, PartId, PartReader, PartWriter, Permit, Priority, QueuePosition, Repository};
+use snapshot::{
+    Archive, BackupName, PartId, PartReader, PartWriter, Permit, Priority, QueuePosition, Repository,
+};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 use types::limits::SNAPSHOT_ATTEMPTS;
 
-use super::{Backups, authorize, catalog, parse_name};
+use super::{Backups, archive, authorize, catalog, parse_name};
 use crate::status::repository_status;
 
 /// Size of the data in one message of a download.
@@ -96,11 +98,17 @@ async fn serve_upload(
     responses: mpsc::Sender<v1::UploadBackupResponse>,
 ) -> Result<(), Status> {
     let scheduler = backups.snapshotter()?.scheduler();
-    let first = requests
-        .message()
-        .await?
-        .and_then(|first| first.part)
-        .unwrap_or_default();
+    let first = requests.message().await?.unwrap_or_default();
+    let response = |granted, stored| v1::UploadBackupResponse { granted, stored };
+    if let Some(file) = first.archive_file {
+        backups
+            .snapshotter()?
+            .check_version(&backups.core)
+            .map_err(repository_status)?;
+        archive::upload(&backups, &call, file, requests, &responses).await?;
+        return send(&responses, response(false, true)).await;
+    }
+    let first = first.part.unwrap_or_default();
     let (name, part) = parse_part(&first)?;
     authorize::check(&backups, &call, Verb::Write, &name, &part).await?;
     backups
@@ -115,14 +123,13 @@ async fn serve_upload(
     let backup = name.clone();
     let id = part.clone();
     let find = move |repository: Repository| async move { repository.backup_part(&backup, &id).await };
-    let response = |granted, stored| v1::UploadBackupResponse { granted, stored };
     if backups.query(find).await?.is_none() {
         let position = QueuePosition {
             priority: Priority::Scheduled,
             since_ms: operation.begun_wall_ms,
             number: 0,
         };
-        check_free_space(&backups)?;
+        backups.check_free_space()?;
         let _share = acquire_cluster_share(&backups, position).await?;
         let _permit = scheduler.backup.acquire(position).await;
         send(&responses, response(true, false)).await?;
@@ -155,14 +162,20 @@ async fn receive(
                 "an upload cannot switch to another part",
             ));
         }
-        check_free_space(backups)?;
+        backups.check_free_space()?;
         writer.write(&message.data).await.map_err(repository_status)?;
         let bytes = message.data.len() as u64;
         backups.shared.metrics.backups.uploaded_bytes.inc_by(bytes);
         received += bytes;
         match message.total_bytes {
             None => {}
-            Some(total) if total == received => return writer.commit().await.map_err(repository_status),
+            Some(total) if total == received => {
+                if !message.archive_from.is_empty() {
+                    Archive::check_name(&message.archive_from).map_err(Status::invalid_argument)?;
+                    writer.set_archive_from(message.archive_from);
+                }
+                return writer.commit().await.map_err(repository_status);
+            }
             Some(total) => {
                 return Err(Status::invalid_argument(format!(
                     "received {received} of {total} bytes"
@@ -173,19 +186,6 @@ async fn receive(
     Err(Status::cancelled(
         "the agent ended the upload early; its hook may have failed",
     ))
-}
-
-/// Keeps a backup from filling the disk of the Raft log.
-fn check_free_space(backups: &Backups) -> Result<(), Status> {
-    let snapshotter = backups.snapshotter()?;
-    let free = backups.core.disk_guard().free_bytes();
-    let needed = snapshotter.scheduler().min_free_bytes();
-    if snapshotter.settings().is_directory() && free < needed {
-        let node = backups.core.node_id();
-        let text = format!("node {node} has {free} bytes of free disk space, and backups need {needed}");
-        return Err(Status::resource_exhausted(text));
-    }
-    Ok(())
 }
 
 /// Waits for a permit of this node's share of the cluster-wide limit, if an operator has set one.
@@ -247,7 +247,7 @@ pub(super) fn download(
             .await;
         let backups = owner.clone();
         run(&owner, move |repository| {
-            serve_download(backups, repository, name, part, sender)
+            serve_download(backups, repository, name, part, request.archive, sender)
         })
         .await
     };
@@ -259,18 +259,45 @@ async fn serve_download(
     repository: Repository,
     name: BackupName,
     id: PartId,
+    is_archive: bool,
     responses: mpsc::Sender<v1::BackupChunk>,
 ) -> Result<(), Status> {
     let found = catalog::locate(&repository, &name)
         .await
         .map_err(repository_status)?;
     let (cluster, manifest) = found.ok_or_else(|| catalog::not_found(&name))?;
-    let mut parts = manifest.map_err(repository_status)?.parts.into_iter();
-    let part = parts.find(|part| part.id() == id);
+    let manifest = manifest.map_err(repository_status)?;
+    let part = manifest.parts.iter().find(|part| part.id() == id).cloned();
     let part = part.ok_or_else(|| Status::not_found(format!("backup {name} has no part {id}")))?;
+    let message = |data, verified| v1::BackupChunk {
+        data,
+        verified,
+        name: String::new(),
+    };
+    if is_archive {
+        let found = catalog::continuation(&cluster, &name, &manifest, &part).await;
+        let (archive, files) = found.map_err(repository_status)?;
+        for (name, _) in files {
+            let content = cluster
+                .archived_file(&archive, &name)
+                .await
+                .map_err(repository_status)?;
+            // The first message creates the file, even if it is empty.
+            for data in std::iter::once(&[][..]).chain(content.chunks(MESSAGE_BYTES)) {
+                send(
+                    &responses,
+                    v1::BackupChunk {
+                        name: name.clone(),
+                        ..message(data.to_vec(), false)
+                    },
+                )
+                .await?;
+            }
+        }
+        return send(&responses, message(Vec::new(), true)).await;
+    }
     let scheduler = backups.snapshotter()?.scheduler();
     let mut reader = PartReader::new(&cluster, scheduler, DOWNLOAD_POSITION, &name, part);
-    let message = |data, verified| v1::BackupChunk { data, verified };
     while let Some(chunk) = reader.next().await.map_err(repository_status)? {
         for data in chunk.chunks(MESSAGE_BYTES) {
             send(&responses, message(data.to_vec(), false)).await?;

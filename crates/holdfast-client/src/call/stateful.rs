@@ -139,6 +139,25 @@ impl Client {
         write_with_metadata!(self, "Groups.SkipHook", skip_hook, message)
     }
 
+    /// Starts or ends maintenance mode, which suspends a service's failovers. Idempotent.
+    ///
+    /// # Errors
+    ///
+    /// `Refused` if Holdfast elects no primary in the service.
+    pub async fn set_maintenance(
+        &self,
+        service: &ServiceName,
+        enabled: bool,
+    ) -> Result<v1::ServiceResponse, Error> {
+        type Stub = GroupsClient<PinnedChannel>;
+        let message = v1::MaintenanceRequest {
+            namespace: service.namespace.clone(),
+            name: service.name.clone(),
+            enabled,
+        };
+        write_with_metadata!(self, "Groups.SetMaintenance", set_maintenance, message)
+    }
+
     /// Like [`Client::watch_endpoints`], for the endpoints that match `filter`. An endpoint that stops
     /// matching is listed as removed. Read-only.
     pub async fn watch_group_endpoints(

@@ -11,6 +11,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
         "Run services",
         &[
             "service",
+            "recipe",
             "instance",
             "volume",
             "secret",

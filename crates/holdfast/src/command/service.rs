@@ -178,6 +178,8 @@ Below cluster version 14, only this command lets a canary continue."
     Promote(Target),
     /// Make a replica the primary of its group, and wait for the outcome
     Switchover(groups::Switchover),
+    /// Suspend or resume failovers, while the database keeps running
+    Maintenance(groups::Maintenance),
     /// Treat a group's pending lifecycle hook as successful
     #[command(after_help = "\
 Examples:
@@ -260,6 +262,7 @@ pub async fn run(session: Session, args: Args) -> Result {
         Service::Logs(args) => return logs::run(&session, args).await,
         Service::Topology(args) => return groups::topology(&session, args).await,
         Service::Switchover(args) => return groups::switchover(session, args).await,
+        Service::Maintenance(args) => return groups::maintenance(&session, args).await,
         Service::SkipHook(args) => return groups::skip_hook(&session, args).await,
         Service::Backup(args) => return backup::run(&session, args).await,
         Service::Scale(args) => return scale::run(session, args).await,

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use node::KeySpace;
 use planner::services::{Assignment, GroupAssignment, assignment, assignments, erased_directories};
 use proto::v1;
-use service_machine::group::{BACKUP_OPERATION, RolePhase, Stage, Task};
+use service_machine::group::{BACKUP_OPERATION, RolePhase, Stage, Tail, Task};
 use service_machine::policy::KUBERNETES_DRIVER;
 use service_machine::workload::{Election, hook};
 use service_machine::{Group, GroupId, InstanceState, Reconcile, ServiceRecords, Spec};
@@ -272,6 +272,11 @@ fn group_assignment(
             .collect(),
         version: assignment.version.number,
         check_primary: group.replication.checks_primary,
+        archives: spec.archive.is_some(),
+        tail_is_unacknowledged: group
+            .replication
+            .member(assignment.instance.id)
+            .is_some_and(|member| member.tail() == Tail::Unacknowledged),
         after: assignment
             .version
             .spec
@@ -283,11 +288,19 @@ fn group_assignment(
         term: group.replication.term,
         round: group.replication.round,
         candidate: group.replication.candidate,
-        task: role.task.map(|task| hook_task(space_name, records, group, task)),
+        task: role
+            .task
+            .map(|task| hook_task(space_name, records, group, assignment.instance.ordinal, task)),
     }
 }
 
-fn hook_task(space_name: &str, records: &ServiceRecords, group: &Group, task: &Task) -> v1::HookTask {
+fn hook_task(
+    space_name: &str,
+    records: &ServiceRecords,
+    group: &Group,
+    ordinal: u32,
+    task: &Task,
+) -> v1::HookTask {
     let backup = match task.hook.as_str() {
         hook::LOAD => records.spec().map(|spec| spec.restore_from.clone()),
         _ => {
@@ -303,6 +316,30 @@ fn hook_task(space_name: &str, records: &ServiceRecords, group: &Group, task: &T
         member: task.member,
         backup: backup.unwrap_or_default(),
         initial_shards: group.initial_shards,
+        candidate: records
+            .part(task.version, &group.id.component)
+            .map(|spec| candidate(spec, ordinal)),
+        restore_to_wall_ms: records
+            .spec()
+            .filter(|_| task.hook == hook::LOAD)
+            .map_or(0, |spec| spec.restore_to_wall_ms),
+    }
+}
+
+fn candidate(spec: &Spec, ordinal: u32) -> v1::CandidateVersion {
+    let launch = spec.launch_for(ordinal);
+    let files = spec.files.iter();
+    v1::CandidateVersion {
+        hook: spec.hooks.get(hook::VALIDATE).map(transcode),
+        files: files
+            .map(|(name, file)| (name.clone(), transcode(file)))
+            .collect(),
+        environment: launch.environment.clone(),
+        secret_variables: launch
+            .secrets
+            .iter()
+            .map(|secret| secret.variable.clone())
+            .collect(),
     }
 }
 

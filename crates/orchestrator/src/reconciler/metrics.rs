@@ -1,6 +1,7 @@
 //! The metrics of services, change plans, the guard and mailboxes that operators alert on.
 
 mod capacity;
+mod databases;
 
 use std::collections::BTreeMap;
 
@@ -30,6 +31,7 @@ const HEALTH_LABELS: [(Health, &str); 5] = [
 struct Summary {
     health: Health,
     has_entities: bool,
+    has_components: bool,
     is_halted: bool,
     /// The state of each open plan.
     plans: Vec<&'static str>,
@@ -102,6 +104,11 @@ impl ServiceMetrics {
         let pending = summaries.values().flat_map(|summary| &summary.pending);
         capacity::write_pending(core, hosts, pending, page);
         capacity::write_idle(core, hosts, page);
+        let stateful = summaries.iter().filter(|(_, summary)| summary.has_components);
+        let stateful: Vec<u32> = stateful.map(|(id, _)| *id).collect();
+        // Reading the groups must not hold up the reconcilers.
+        drop(summaries);
+        databases::write(core, hosts, &stateful, page);
     }
 
     /// Updates the gauges from a service's current records.
@@ -110,6 +117,7 @@ impl ServiceMetrics {
         let summary = Summary {
             health: records.service.status.health(),
             has_entities: records.spec().is_some_and(|spec| spec.entities.is_some()),
+            has_components: !records.groups.is_empty(),
             is_halted: records
                 .guard
                 .as_ref()

@@ -2,20 +2,19 @@
 
 use futures::future::BoxFuture;
 use machine::outcome::Empty;
+use node::ServerError;
 use node::rpc::{RpcResult, RpcStream, into_rpc_result};
-use node::{KeySpace, ServerError};
 use proto::v1;
 use proto::v1::groups_server::Groups;
 use proto::v1::rollouts_server::Rollouts;
 use service_machine::command::Switchover;
-use service_machine::group::{RolePhase, SwitchoverRequest, Task};
-use service_machine::workload::PRIMARY;
-use service_machine::{Change, Group, GroupId, Instance, ServiceRecords, instance_name};
+use service_machine::group::SwitchoverRequest;
+use service_machine::{Change, GroupId};
 use tonic::{Request, Response};
 
 use super::{Service, allocated, endpoints, missing, operation, view};
 use crate::BackupHook;
-use crate::reconciler::wire::transcode;
+use crate::reconciler::topology;
 
 #[tonic::async_trait]
 impl Rollouts for Service {
@@ -37,7 +36,7 @@ impl Groups for Service {
         let groups = records
             .groups
             .values()
-            .map(|group| self.describe(&space, &records, group));
+            .map(|group| topology::describe(&self.core, &self.services.hosts, space.id.0, &records, group));
         Ok(Response::new(v1::TopologyResponse {
             groups: groups.collect(),
         }))
@@ -63,6 +62,19 @@ impl Groups for Service {
         .await
     }
 
+    async fn set_maintenance(
+        &self,
+        request: Request<v1::MaintenanceRequest>,
+    ) -> RpcResult<v1::ServiceResponse> {
+        let request = request.into_inner();
+        self.change(
+            &request.namespace,
+            &request.name,
+            Change::SetMaintenance(request.enabled),
+        )
+        .await
+    }
+
     async fn watch_endpoints(
         &self,
         request: Request<v1::WatchGroupEndpointsRequest>,
@@ -75,16 +87,6 @@ fn group_id(request: &v1::GroupRequest) -> GroupId {
     GroupId {
         component: request.component.clone(),
         shard: request.shard,
-    }
-}
-
-fn hook_info(task: &Task) -> v1::HookInfo {
-    v1::HookInfo {
-        name: task.hook.clone(),
-        instance: task.instance,
-        failures: task.failures,
-        output: task.output.clone(),
-        started_wall_ms: task.started_wall_ms,
     }
 }
 
@@ -106,58 +108,5 @@ impl Service {
     /// Registers the hook that writes the manifests of backups. Only the first call has an effect.
     pub fn on_backup_finished(&self, hook: BackupHook) {
         self.services.backup_hook.get_or_init(|| hook);
-    }
-
-    fn describe(&self, space: &KeySpace, records: &ServiceRecords, group: &Group) -> v1::GroupInfo {
-        let replication = &group.replication;
-        let map = self.core.map();
-        let position = |instance: &Instance| {
-            let report = self.services.hosts.report(instance.host, space.id.0)?;
-            let report = report
-                .instances
-                .get(&instance.id)
-                .filter(|report| report.incarnation == instance.incarnation)?;
-            report
-                .role
-                .as_ref()
-                .filter(|role| !role.role.is_empty())
-                .map(|role| role.position)
-        };
-        let mut instances: Vec<&Instance> = group
-            .instances
-            .iter()
-            .filter_map(|id| records.instance(*id))
-            .collect();
-        instances.sort_by_key(|instance| (instance.ordinal, instance.id));
-        let primary = instances.iter().find(|instance| instance.role == PRIMARY);
-        let head = primary.and_then(|primary| position(primary));
-        let member = |instance: &&Instance| {
-            let host = map.hosts.iter().find(|host| host.id == instance.host);
-            let position = position(instance);
-            v1::MemberInfo {
-                name: instance_name(instance),
-                instance: Some(transcode(*instance)),
-                host_name: host.map(|host| host.name.clone()).unwrap_or_default(),
-                position,
-                lag: head
-                    .zip(position)
-                    .map(|(head, position)| head.saturating_sub(position)),
-            }
-        };
-        let has_primary = replication.phase() == RolePhase::Serving || primary.is_some();
-        v1::GroupInfo {
-            component: group.id.component.clone(),
-            shard: group.id.shard,
-            stage: format!("{:?}", group.stage()).to_lowercase(),
-            status: Some(transcode(&group.status)),
-            version: group.version,
-            term: replication.term,
-            primary: if has_primary { replication.primary } else { 0 },
-            members: instances.iter().map(member).collect(),
-            hook: group.task.as_ref().map(hook_info),
-            changes: replication.changes.iter().map(transcode).collect(),
-            finished_hooks: group.finished_tasks.iter().map(hook_info).collect(),
-            role_phase: format!("{:?}", replication.phase()).to_lowercase(),
-        }
     }
 }

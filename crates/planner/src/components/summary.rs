@@ -4,7 +4,7 @@
 use service_machine::group::BACKUP_OPERATION;
 use service_machine::workload::hook;
 use service_machine::{
-    Desired, Group, Health, Operation, OperationState, Phase, ReasonKind, ServiceRecords, Status, Step,
+    Desired, Group, Health, Operation, OperationState, Phase, ReasonKind, ServiceRecords, Spec, Status, Step,
 };
 
 use super::order;
@@ -14,6 +14,8 @@ use crate::services::ServicePlan;
 
 /// Failed attempts of one `dump` hook after which the backup fails.
 const DUMP_ATTEMPTS: u32 = 3;
+/// Delay before a failed base backup of an archive is repeated.
+const BACKUP_RETRY_MS: u64 = 10 * 60 * 1000;
 
 /// The stored status with the current size and health.
 pub(super) fn health(snapshot: Snapshot<'_>) -> Status {
@@ -98,6 +100,37 @@ fn update_phase(snapshot: Snapshot<'_>, status: &mut Status, is_idle: bool) {
     status.set_phase(next.unwrap_or(current));
 }
 
+/// When the next scheduled backup is due. An archive cannot be restored without a base backup, so its first one is due as
+/// soon as all instances archive, and one that has failed is repeated early.
+fn next_backup_ms(all: &ServiceRecords, spec: &Spec, every_ms: u64) -> u64 {
+    let backups = all
+        .operations
+        .iter()
+        .filter(|operation| operation.kind == BACKUP_OPERATION);
+    let last = backups.max_by_key(|operation| operation.started_wall_ms);
+    let last_ms = last.map_or(all.service.created_wall_ms, |last| last.started_wall_ms);
+    let status = &all.service.status;
+    if spec.archive_retention_ms().is_none()
+        || status.last_good != all.service.version
+        || status.rollout.is_some()
+    {
+        return last_ms.saturating_add(every_ms);
+    }
+    let archiving = all
+        .versions
+        .iter()
+        .rev()
+        .take_while(|version| version.spec.archive_retention_ms().is_some());
+    let since_ms = archiving.last().map_or(0, |version| version.created_wall_ms);
+    match last.filter(|last| last.started_wall_ms >= since_ms) {
+        None => 0,
+        Some(last) if last.state() == OperationState::Failed => {
+            last_ms.saturating_add(every_ms.min(BACKUP_RETRY_MS))
+        }
+        Some(_) => last_ms.saturating_add(every_ms),
+    }
+}
+
 /// Starts a scheduled backup, and returns the new state of the one in progress.
 fn advance_backup(snapshot: Snapshot<'_>, plan: &mut ServicePlan) -> Option<Operation> {
     let Snapshot {
@@ -110,15 +143,7 @@ fn advance_backup(snapshot: Snapshot<'_>, plan: &mut ServicePlan) -> Option<Oper
     let is_stable = snapshot.desired() == Desired::Running && order::has_all_shards(all, spec);
     let Some(backup) = order::open_backup(all) else {
         let every_ms = spec.backup.as_ref().map_or(0, |policy| policy.every_ms);
-        let started = all
-            .operations
-            .iter()
-            .filter(|operation| operation.kind == BACKUP_OPERATION);
-        let last_ms = started
-            .map(|operation| operation.started_wall_ms)
-            .max()
-            .unwrap_or(all.service.created_wall_ms);
-        match last_ms.saturating_add(every_ms).saturating_sub(wall_ms) {
+        match next_backup_ms(all, spec, every_ms).saturating_sub(wall_ms) {
             _ if every_ms == 0 || !is_stable => {}
             0 => plan.starts_backup = true,
             left_ms => plan.wake(now_ms.saturating_add(left_ms)),

@@ -1,5 +1,6 @@
 //! Tests of services with components, against the real state machine, model agents and a model database.
 
+mod administration;
 mod change;
 mod double_faults;
 mod failover;
@@ -7,6 +8,7 @@ mod guard;
 mod lifecycle;
 mod outages;
 pub(crate) mod random;
+mod stale_disks;
 mod world;
 
 use service_machine::spec::Port;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use service_machine::group::Task;
 use service_machine::spec::Mode;
 use service_machine::{Instance, InstanceState, OperationState, Rollout, ServiceRecords, Spec, Status};
 
@@ -110,12 +111,20 @@ fn instance_failures(snapshot: Snapshot<'_>, stable: &Spec, rollout: &mut Rollou
     let is_download = status.reason_kind() == service_machine::ReasonKind::InstanceUnready
         && holders(all).any(|instance| instance.prefetch_version == rollout.to)
         && holders(all).all(|instance| instance.version != rollout.to);
-    let cause = if is_download {
+    let cause = if let Some(task) = failed_validation(all) {
+        task.output.clone()
+    } else if is_download {
         status.reason.clone()
     } else {
         format!("instance failures: {}", rollout.failures)
     };
     (has_failed || has_given_up).then_some(cause)
+}
+
+/// A `validate` hook that rejects the desired version.
+fn failed_validation(all: &ServiceRecords) -> Option<&Task> {
+    let mut tasks = all.groups.values().filter_map(|group| group.task.as_ref());
+    tasks.find(|task| task.version == all.service.version && task.failures > 0)
 }
 
 /// Checks that the planner may return to `stable`.
@@ -136,7 +145,7 @@ fn check(
     } else {
         None
     };
-    // If the first download has failed, no instance has touched the data. Otherwise one that has may be gone by now.
+    // If the first download or validation has failed, no instance has touched the data. Otherwise one that has may be gone by now.
     let has_stable_program = |instance: &Instance| {
         let parts = all
             .part(instance.version, &instance.component)
@@ -147,7 +156,8 @@ fn check(
         .instances
         .iter()
         .any(|instance| instance.prefetch_version == all.service.version);
-    let is_untouched = is_downloading && all.instances.iter().all(has_stable_program);
+    let is_untouched =
+        (is_downloading || failed_validation(all).is_some()) && all.instances.iter().all(has_stable_program);
     if !keeps_volumes(
         spec,
         combined.as_ref().unwrap_or(stable),

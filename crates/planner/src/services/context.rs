@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use service_machine::spec::Launch;
+use service_machine::workload::Election;
 use service_machine::{Desired, Instance, Spec};
 
 use super::sites::SiteCounts;
@@ -104,6 +105,19 @@ impl<'a> Context<'a> {
     /// The host to which a running rebalance moves the instance.
     pub(super) fn planned_move(&self, id: u64) -> Option<u64> {
         self.holds.moves.get(&id).copied()
+    }
+
+    /// Whether an operator has suspended the group's failovers and voluntary stops.
+    pub(super) fn is_in_maintenance(&self) -> bool {
+        let roles = self.spec.roles.as_ref();
+        self.input.records.service.maintenance
+            && roles.is_some_and(|roles| roles.election() == Election::Holdfast)
+    }
+
+    /// The instance's failover priority. 0 means that it must not serve as the primary.
+    pub(super) fn priority(&self, instance: &Instance) -> u32 {
+        let roles = self.spec.roles.as_ref();
+        roles.map_or(1, |roles| roles.priority(instance.ordinal, &instance.site))
     }
 
     /// How many ready instances the group needs to serve: one, or a primary and the replicas that acknowledge its writes.

@@ -117,6 +117,9 @@ pub(super) fn may_disrupt(
     id: u64,
 ) -> bool {
     let instance = draft.instances[&id].clone();
+    if matches!(context.goal, Goal::Run(_)) && is_protected(context, draft, &instance) {
+        return false;
+    }
     // A failover can still choose a member that has been expelled.
     let has_left = instance.has_completed(hook::MEMBER_LEAVE) && draft.group.replication.primary != id;
     let action = permits::stop_action(context, &instance);
@@ -144,6 +147,20 @@ pub(super) fn may_disrupt(
         keep_indispensable(context, draft, id);
     }
     may_stop
+}
+
+/// Whether the instance must keep running whatever the others do: during maintenance, or as a last primary that is leaving.
+fn is_protected(context: &Context<'_>, draft: &mut Draft<'_>, instance: &Instance) -> bool {
+    let is_primary = draft.group.replication.primary == instance.id;
+    if context.is_in_maintenance() && (is_primary || instance.intent() != InstanceIntent::Offline) {
+        draft
+            .blocked
+            .get_or_insert(Reason::Maintenance(instance_name(instance)));
+        return true;
+    }
+    instance.intent() == InstanceIntent::Gone
+        && draft.group.replication.phase() == RolePhase::Fencing
+        && election::must_hand_over(draft, instance)
 }
 
 /// Whether the group has enough healthy copies without this instance.
@@ -233,6 +250,9 @@ pub(super) fn hand_over(context: &Context<'_>, draft: &mut Draft<'_>, instance: 
     };
     if roles.election() == Election::Instances && !context.spec.hooks.contains_key(hook::SWITCHOVER) {
         return true;
+    }
+    if context.is_in_maintenance() {
+        return false;
     }
     if !matches!(replication.phase(), RolePhase::Serving | RolePhase::Promoting) {
         return replication.phase() != RolePhase::Demoting;

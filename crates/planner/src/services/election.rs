@@ -16,17 +16,19 @@
 //! - A primary that is still running is deposed only if enough replicas are reachable to replace it.
 //! - The silence of its agent deposes no primary that a replica can still reach.
 //!
-//! `failover` makes unplanned changes and `switchover` planned ones, `members` maintains who counts as a replica, and
-//! `observed` handles groups that elect their own primary. See docs/design/failover.md.
+//! `failover` makes unplanned changes, `resumption` those without a quorum, and `switchover` planned ones. `members`
+//! maintains who counts as a replica, and `observed` handles groups that elect their own primary. See
+//! docs/design/failover.md.
 
 mod failover;
 mod members;
 mod observed;
+mod resumption;
 mod switchover;
 
 use std::collections::BTreeMap;
 
-use service_machine::group::{Member, PrimaryChange, RolePhase};
+use service_machine::group::{Member, PrimaryChange, RolePhase, Tail};
 use service_machine::workload::{Election, PRIMARY, REPLICA, Roles};
 use service_machine::{Instance, InstanceIntent, InstanceState, truncate_text};
 
@@ -36,6 +38,8 @@ pub(super) use switchover::{begin_switchover, switchover_candidate};
 
 /// Number of changes of primary that a group keeps for inspection.
 const PRIMARY_CHANGES: usize = 8;
+/// Number of recent failures beyond which a member is not expected to run for long enough to be fenced.
+const HAND_OVER_FAILURES: usize = 3;
 
 /// The instance on which the group is bootstrapped, once it is running.
 pub(super) fn seed(context: &Context<'_>, draft: &Draft<'_>) -> Option<u64> {
@@ -80,6 +84,7 @@ pub(super) fn elect(context: &Context<'_>, draft: &mut Draft<'_>) {
     }
     if draft.group.replication.phase() == RolePhase::Serving {
         switchover::take_switchover_request(context, draft);
+        switchover::replace_ineligible_primary(context, draft);
     }
 }
 
@@ -189,10 +194,25 @@ pub(super) fn role_gate(
             "waiting for a primary"
         })
     } else {
-        let role = confirmed(context, draft, instance.id, RoleAction::Follow);
-        role.filter(|role| !role.linked)
-            .map(|_| "not connected to the primary")
+        confirmed(context, draft, instance.id, RoleAction::Follow).and_then(replica_fault)
     }
+}
+
+/// Why a replica that has caught up is of no use to clients.
+fn replica_fault(role: &ObservedRole) -> Option<&'static str> {
+    if !role.linked {
+        Some("not connected to the primary")
+    } else if role.stalled {
+        Some("it has stopped applying the log")
+    } else {
+        role.refusing.then_some("refusing connections")
+    }
+}
+
+/// Whether the instance is a primary, current or last, that its agent should restart although it is being removed. It may
+/// have the only copy of some writes.
+pub(super) fn must_hand_over(draft: &Draft<'_>, instance: &Instance) -> bool {
+    draft.group.replication.primary == instance.id && instance.failures_ms.len() <= HAND_OVER_FAILURES
 }
 
 /// Sets the role that endpoints and operators see.
@@ -213,8 +233,9 @@ pub(super) fn label_roles(context: &Context<'_>, draft: &mut Draft<'_>) {
     {
         let is_up = instance.presumed_ready
             || matches!(instance.state(), InstanceState::Ready | InstanceState::Draining);
+        let is_relay = replication.relays && context.priority(instance) == 0;
         let role = match replication.primary == instance.id {
-            true if is_serving && instance.state().should_run() => PRIMARY,
+            true if is_serving && instance.state().should_run() && !is_relay => PRIMARY,
             false if is_up && has_roles => REPLICA,
             _ => "",
         };
@@ -292,10 +313,26 @@ fn choose(
     let replication = &mut draft.group.replication;
     let is_trusted = replication.member(to).is_some_and(|member| member.trusted != 0);
     let has_whole_log = replication.phase() == RolePhase::Demoting || replication.primary == to;
+    let acks = context.spec.roles.as_ref().map_or(0, |roles| roles.acks);
+    let has_quorum = acks > 0
+        && replication.phase() == RolePhase::Fencing
+        && replication.may_promote(to, acks, &positions);
     for member in &mut replication.members {
         let is_behind = positions
             .get(&member.instance)
             .is_some_and(|position| Some(position) <= positions.get(&to));
+        let is_prefix = is_behind || (has_whole_log && is_trusted);
+        if context.limits.rollouts && replication.primary != to && (!is_prefix || member.tail() != Tail::None)
+        {
+            member.diverged = true;
+        }
+        if context.limits.rollouts && !is_prefix {
+            member.set_tail(member.tail().max(if has_quorum {
+                Tail::Unacknowledged
+            } else {
+                Tail::Unknown
+            }));
+        }
         if member.instance == to {
             *member = Member {
                 instance: to,
@@ -314,6 +351,19 @@ fn choose(
     }
     let reason = format!("{}{remark}", replication.reason);
     record_change(context, draft, to, positions, &reason);
+    let is_barred = draft
+        .instances
+        .get(&to)
+        .is_some_and(|instance| context.priority(instance) == 0);
+    let is_forced = draft
+        .group
+        .switchover
+        .is_some_and(|request| request.force && request.to == to);
+    let replication = &mut draft.group.replication;
+    // A primary that resumes stays what it was.
+    if replication.primary != to {
+        replication.relays = is_barred && !is_forced && replication.phase() == RolePhase::Fencing;
+    }
     draft.group.replication.primary = to;
     draft.group.replication.incarnation = incarnation;
     draft.group.switchover.take_if(|request| request.force);

@@ -159,7 +159,10 @@ impl ObservedHost {
     pub(super) fn is_too_old_for(&self, launch: &Launch) -> bool {
         (self.legacy && launch.has_newer_fields())
             || (self.ignores_secrets && !launch.secrets.is_empty())
-            || (self.lacks_protocol_4 && (!launch.artifacts.is_empty() || launch.on_disconnect.is_some()))
+            || (self.lacks_protocol_4
+                && (!launch.artifacts.is_empty()
+                    || launch.on_disconnect.is_some()
+                    || launch.origin.is_some()))
     }
 }
 

@@ -7,7 +7,7 @@ use service_machine::group::{RolePhase, Stage, Task};
 use service_machine::workload::{Election, hook};
 use service_machine::{Instance, InstanceIntent, InstanceState, instance_name, truncate_text};
 
-use super::{Context, Draft, Goal, Permits, election};
+use super::{Context, Draft, Goal, Permits, election, validation};
 use crate::components::Directive;
 use crate::reason::Reason;
 
@@ -35,11 +35,23 @@ pub(super) fn run_hooks(context: &Context<'_>, draft: &mut Draft<'_>, permits: &
     advance_stage(context, draft, directive);
     let needed = needed_hooks(context, draft, permits, directive);
     let backup = |hook: &str| directive.backup.filter(|_| hook == hook::DUMP).unwrap_or(0);
+    let version = |hook: &str| {
+        if hook == hook::VALIDATE {
+            directive.version
+        } else {
+            0
+        }
+    };
     let is_current = |needed: &&Needed| {
         let task = draft.group.task.as_ref();
         task.is_some_and(|task| {
-            (task.hook.as_str(), task.member, task.backup)
-                == (needed.hook, needed.member, backup(needed.hook))
+            (task.hook.as_str(), task.member, task.backup, task.version)
+                == (
+                    needed.hook,
+                    needed.member,
+                    backup(needed.hook),
+                    version(needed.hook),
+                )
         })
     };
     let current = needed.iter().find(is_current);
@@ -58,6 +70,7 @@ pub(super) fn run_hooks(context: &Context<'_>, draft: &mut Draft<'_>, permits: &
             member: needed.member,
             started_wall_ms: context.input.wall_ms,
             backup: backup(needed.hook),
+            version: version(needed.hook),
             ..Task::default()
         });
     }
@@ -95,6 +108,7 @@ fn observe_task(context: &Context<'_>, draft: &mut Draft<'_>) {
         hook::SHARD_ADD => draft.group.set_stage(Stage::Active),
         hook::SHARD_REMOVE => draft.group.set_stage(Stage::Removed),
         hook::DUMP => draft.group.backup = task.backup,
+        hook::VALIDATE => draft.group.validated = task.version,
         // The probes show whether it worked.
         hook::SWITCHOVER => draft.group.replication.waiting_since_ms = context.input.now_ms.max(1),
         name => draft.complete_hook(task.member, name),
@@ -263,6 +277,9 @@ fn needed_hooks(
             }
             Stage::Removing => need(hook::SHARD_REMOVE, 0, resharder),
             _ => {}
+        }
+        if validation::is_due(context, draft) {
+            need(hook::VALIDATE, 0, representative);
         }
         if directive
             .backup

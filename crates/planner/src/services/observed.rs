@@ -118,6 +118,39 @@ pub struct ObservedInstance {
     pub failures: u32,
     /// Whether the host is shutting down.
     pub host_stopping: bool,
+    /// What only operators are shown.
+    pub details: InstanceDetails,
+}
+
+/// The part of a report that no decision depends on.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct InstanceDetails {
+    /// A role hook or `reconfigure` that is taking long.
+    pub running_hook: Option<ObservedHook>,
+    /// `None` without continuous archiving.
+    pub archive: Option<ObservedArchive>,
+}
+
+/// See `holdfast.v1.RunningHook`.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct ObservedHook {
+    /// Name of the hook.
+    pub name: String,
+    /// When it started.
+    pub started_wall_ms: u64,
+    /// The end of its output.
+    pub output: String,
+}
+
+/// See `holdfast.v1.ArchiveStatus`.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct ObservedArchive {
+    /// Number of files that are waiting.
+    pub pending: u32,
+    /// When a file last reached the repository, or 0.
+    pub archived_wall_ms: u64,
+    /// Why the last attempt failed.
+    pub error: String,
 }
 
 /// See `holdfast.v1.PrefetchStatus`.
@@ -208,6 +241,12 @@ pub struct ObservedRole {
     pub reaches_primary: Option<bool>,
     /// Whether the probe cannot be run for now, so that this is its last known result.
     pub stale: bool,
+    /// How much of the log a replica has applied, if that differs from what it has received.
+    pub applied: Option<u64>,
+    /// Whether a replica has stopped applying what it has received.
+    pub stalled: bool,
+    /// Whether the server is alive, but refuses connections.
+    pub refusing: bool,
 }
 
 /// What an agent does about an instance's role. See `holdfast.v1.RoleAction`.
@@ -241,6 +280,13 @@ pub struct ObservedTask {
     pub output: String,
 }
 
+impl ObservedRole {
+    /// How much of the log its clients can see.
+    pub fn applied(&self) -> u64 {
+        self.applied.unwrap_or(self.position)
+    }
+}
+
 impl ObservedInstance {
     /// Whether this report equals `previous`, except that a primary or a follower may have advanced in the log.
     /// Under load nearly all reports are like that.
@@ -263,6 +309,7 @@ impl ObservedInstance {
             restore_epoch,
             failures,
             host_stopping,
+            details: _,
         } = previous;
         let mut role = role.clone();
         if let Some((old, new)) = role.as_mut().zip(self.role.as_ref())
@@ -272,6 +319,7 @@ impl ObservedInstance {
             )
         {
             old.position = old.position.max(new.position);
+            old.applied = new.applied;
         }
         (incarnation, process, idle, &role) == (&self.incarnation, &self.process, &self.idle, &self.role)
             && (addresses, task, needs_restart) == (&self.addresses, &self.task, &self.needs_restart)

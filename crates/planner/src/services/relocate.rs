@@ -47,6 +47,9 @@ pub(super) fn prefers_preemptible(context: &Context<'_>, draft: &Draft<'_>) -> b
 }
 
 pub(super) fn relocate(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permits, desired: usize) {
+    if context.is_in_maintenance() {
+        return;
+    }
     if context.spec.volume.is_some() {
         replace_unreachable(context, draft);
         move_stateful(context, draft, permits);

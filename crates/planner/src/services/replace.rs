@@ -14,7 +14,9 @@ use service_machine::spec::Mode;
 use service_machine::{Cause, Instance, InstanceIntent, InstanceState, Rollout, Spec, StopReason};
 
 use super::permits::{self, Permits};
-use super::{Context, Draft, Goal, ProcessStatus, count, disruption, election, prefetch, reload, sites};
+use super::{
+    Context, Draft, Goal, ProcessStatus, count, disruption, election, prefetch, reload, sites, validation,
+};
 
 /// How long an updated instance without a readiness probe must have run before another is stopped, at most the bake time.
 const SETTLE_MS: u64 = 2000;
@@ -46,6 +48,9 @@ pub(super) fn replace(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mu
     let Some(mode) = draft.status.rollout.as_ref().map(Rollout::mode) else {
         return;
     };
+    if !validation::admits_target(context, draft) {
+        return;
+    }
     let reachable = desired.saturating_sub(sites::awaited_ordinals(context, draft).len());
     let is_in_place = |id: &u64| !reload::needs_restart(context, &draft.instances[id]);
     let outdated = stale(context, draft);

@@ -8,7 +8,7 @@ use service_machine::spec::Restarts;
 use service_machine::{Cause, HostFailure, Instance, InstanceIntent, InstanceState, Status};
 use types::limits::{HOST_FAILURE_TTL_MS, HOST_FAILURES, RESTART_BUDGET_MAX};
 
-use super::{Context, Draft, ObservedInstance, ProcessStatus, exposure};
+use super::{Context, Draft, ObservedInstance, ProcessStatus, election, exposure};
 
 /// The policy by which an instance's agent restarts it, unless a failure has to reach the planner as it is.
 pub(super) fn local_policy<'a>(
@@ -48,7 +48,8 @@ fn record_restart(context: &Context<'_>, draft: &mut Draft<'_>, id: u64, report:
         let failures = (report.incarnation - instance.incarnation).min(report.failures.into());
         (0..failures.min(RESTART_BUDGET_MAX as u64 + 1)).for_each(|_| count_failure(context, draft, id));
         let is_over_budget = is_over_budget(context, &draft.instances[&id]);
-        let is_unwanted = instance.intent() != InstanceIntent::Same;
+        let is_unwanted = instance.intent() != InstanceIntent::Same
+            && !election::must_hand_over(draft, &draft.instances[&id]);
         match &report.process {
             ProcessStatus::Restarting {
                 text,

@@ -119,8 +119,14 @@ impl Edit<'_, '_> {
         };
         let is_outdated = group.restore_epoch != self.service.restore_epoch;
         let is_serving = replication.phase() == RolePhase::Serving && !is_outdated;
+        let desired = self.desired_spec()?;
+        let priorities = desired.part(&id.component).and_then(|part| part.roles.as_ref());
+        let is_barred = priorities
+            .zip(instances.get(&request.to))
+            .is_some_and(|(roles, to)| roles.priority(to.ordinal, &to.site) == 0);
         let problem = match self.roles(&group)? {
             None => Some("it has no roles"),
+            _ if is_barred && !request.force => Some("that instance has the priority `never`"),
             _ if self.service.desired() != Desired::Running => Some("the service is not running"),
             Some(roles) if !is_serving && request.force && roles.election() == Election::Holdfast => {
                 let is_member = replication.member(request.to).is_some();
@@ -137,6 +143,27 @@ impl Edit<'_, '_> {
         group.switchover = Some(request);
         self.put(group.id.key(), &group);
         Ok(allocated(group.replication.term, 0))
+    }
+
+    pub(super) fn set_maintenance(&mut self, enabled: bool) -> Result<CommandResult, CommandError> {
+        let spec = self.desired_spec()?;
+        let mut roles = spec
+            .components
+            .iter()
+            .filter_map(|component| component.spec.roles.as_ref());
+        if enabled && !roles.any(|roles| roles.election() == Election::Holdfast) {
+            let text = "Holdfast elects no primary in this service, so it has no failover to suspend";
+            return Err(refusal(RefusalKind::Stale, text).into());
+        }
+        if std::mem::replace(&mut self.service.maintenance, enabled) != enabled {
+            let text = if enabled {
+                "maintenance started"
+            } else {
+                "maintenance ended"
+            };
+            self.record_event(0, "", "", text);
+        }
+        Ok(CommandResult::Empty(Empty {}))
     }
 
     pub(super) fn skip_hook(&mut self, id: &GroupId) -> Result<CommandResult, CommandError> {

@@ -34,6 +34,12 @@ impl Spec {
         errors.require(self.roles.is_none(), "roles", text);
         errors.require(self.hooks.is_empty(), "hooks", text);
         errors.require(self.files.is_empty(), "files", text);
+        errors.require(self.archive.is_none(), "archive", text);
+        errors.require(
+            self.restore_to_wall_ms == 0 || !self.restore_from.is_empty(),
+            "restore_to",
+            "requires `restore_from`",
+        );
         errors.require(self.update.max_shards == 0, "update.max_shards", text);
         let has_hook = |name| {
             self.components
@@ -184,6 +190,7 @@ impl Spec {
             ("schedule", spec.schedule.is_empty()),
             ("backup", spec.backup.is_none()),
             ("restore_from", spec.restore_from.is_empty()),
+            ("restore_to", spec.restore_to_wall_ms == 0),
             ("sites", spec.sites.is_empty()),
             ("update.waves", spec.plan.is_none()),
             ("guard", spec.guard.is_none()),
@@ -210,6 +217,11 @@ impl Spec {
     }
 
     fn validate_hooks_and_files(&self, errors: &mut ValidationErrors) {
+        errors.require(
+            self.archive.is_none() || self.hooks.contains_key(hook::DUMP),
+            "archive",
+            "requires a `dump` hook, which writes the base backups",
+        );
         for (name, hook) in &self.hooks {
             let field = format!("hooks.{name}");
             let known = [&hook::QUICK[..], &hook::MOVING_DATA[..]].concat();
@@ -253,6 +265,7 @@ impl Spec {
             "roles.failover_after",
             text,
         );
+        self.validate_priorities(roles, errors);
         let text = "instances with roles are updated in place, replicas first";
         errors.require(self.update.max_surge == 0, "update.max_surge", text);
         errors.require(self.update.mode() == Mode::Rolling, "update.mode", text);
@@ -264,6 +277,35 @@ impl Spec {
                 format!("an election by Holdfast requires the hook `{name}`"),
             );
         }
+    }
+
+    fn validate_priorities(&self, roles: &Roles, errors: &mut ValidationErrors) {
+        let field = "roles.priorities";
+        if roles.priorities.is_empty() {
+            return;
+        }
+        let size: usize = roles
+            .priorities
+            .iter()
+            .map(|entry| entry.ordinals.len().max(1))
+            .sum();
+        if size > limits::GROUP_INSTANCES as usize {
+            return errors.require(false, field, "must name at most 256 ordinals or sites");
+        }
+        errors.require(
+            roles.election() == Election::Holdfast,
+            field,
+            "requires an election by Holdfast",
+        );
+
+        let sites = roles.priorities.iter().map(|entry| entry.site.as_str());
+        let ordinals = 0..self.scaling.min.min(limits::GROUP_INSTANCES);
+        let mut sites = sites.chain([""]);
+        errors.require(
+            sites.any(|site| ordinals.clone().any(|ordinal| roles.priority(ordinal, site) > 0)),
+            field,
+            "leaves no instance that may be the primary",
+        );
     }
 
     fn validate_secrets(&self, errors: &mut ValidationErrors) {

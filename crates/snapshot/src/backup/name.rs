@@ -13,7 +13,7 @@ pub(super) const ROOT: &str = "backups";
 pub(super) const NAMESPACE_PREFIX: &str = "ns-";
 pub(super) const SERVICE_PREFIX: &str = "service-";
 
-fn check_name(what: &str, name: &str) -> Result<String, String> {
+pub(super) fn check_name(what: &str, name: &str) -> Result<String, String> {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     if (1..=NAMESPACE_NAME_BYTES).contains(&name.len()) && name.bytes().all(is_plain) {
         Ok(name.to_owned())

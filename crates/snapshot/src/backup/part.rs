@@ -43,6 +43,9 @@ pub struct BackupPart {
     /// Whether the chunks are encrypted.
     #[prost(bool, tag = "7")]
     pub encrypted: bool,
+    /// The lowest name among the archived files that continue it. Empty without an archive.
+    #[prost(string, tag = "8")]
+    pub archive_from: String,
 }
 
 impl BackupPart {
@@ -195,6 +198,11 @@ impl<'a> PartWriter<'a> {
             Some(_) => transfer.scheduler.duty_cycle.run_async(request).await,
             None => request.await,
         }
+    }
+
+    /// Sets [`BackupPart::archive_from`].
+    pub fn set_archive_from(&mut self, name: String) {
+        self.transfer.part.archive_from = name;
     }
 
     /// Makes the data the content of the part, unless another attempt has finished first.

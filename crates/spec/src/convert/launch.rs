@@ -2,7 +2,7 @@
 
 use super::{ms, some, time};
 use crate::FieldError;
-use crate::file::{File, OnDisconnect, Ordered, Override, Readiness, Resources, Secret};
+use crate::file::{File, OnDisconnect, Ordered, Origin, Override, Readiness, Resources, Secret};
 use crate::units::{Cpus, Millis, Size};
 use holdfast_api::v1;
 use holdfast_api::v1::probe::Ask as ProbeAction;
@@ -24,6 +24,10 @@ impl File {
         let stop_signal = self.stop_signal.take().filter(|signal| signal != "SIGTERM");
         Ok(v1::Launch {
             artifacts: artifacts.map(Into::into).collect(),
+            origin: self
+                .origin
+                .take()
+                .map(|Origin { recipe, version }| v1::RecipeOrigin { recipe, version }),
             on_disconnect: self.on_disconnect.take().map(|lease| v1::OnDisconnect {
                 stop_after_ms: lease.stop_after.0,
             }),
@@ -80,6 +84,9 @@ impl File {
         let limits = launch.limits.unwrap_or_default();
         File {
             driver: some(launch.driver),
+            origin: launch
+                .origin
+                .map(|v1::RecipeOrigin { recipe, version }| Origin { recipe, version }),
             command: some(launch.command),
             directory: some(launch.directory),
             stop_grace: time(launch.stop_grace_ms),

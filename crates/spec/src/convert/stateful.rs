@@ -2,19 +2,20 @@
 
 use super::{ms, some, time};
 use crate::FieldError;
-use crate::file::{Backup, File, Hook, Listener, Retention, Roles, Template, Volume};
+use crate::file::{Backup, File, Hook, Listener, Priority, Rank, Retention, Roles, Template, Volume};
 use crate::parse::child;
 use crate::units::Millis;
 use holdfast_api::v1;
 
 /// The fields that apply to a service as a whole, and never to a component.
-const SERVICE_FIELDS: [&str; 9] = [
+const SERVICE_FIELDS: [&str; 10] = [
     "name",
     "namespace",
     "external",
     "downtime",
     "backup",
     "restore_from",
+    "restore_to",
     "sites",
     "guard",
     "components",
@@ -122,6 +123,16 @@ impl From<Roles> for v1::Roles {
             period_ms: ms(roles.period),
             timeout_ms: ms(roles.timeout),
             failover_after_ms: ms(roles.failover_after),
+            priorities: roles
+                .priorities
+                .into_iter()
+                .flatten()
+                .map(|entry| v1::FailoverPriority {
+                    ordinals: entry.ordinals,
+                    site: entry.site,
+                    priority: entry.priority.0,
+                })
+                .collect(),
         }
     }
 }
@@ -135,6 +146,17 @@ impl From<v1::Roles> for Roles {
             period: time(roles.period_ms),
             timeout: time(roles.timeout_ms),
             failover_after: time(roles.failover_after_ms),
+            priorities: some(
+                roles
+                    .priorities
+                    .into_iter()
+                    .map(|entry| Priority {
+                        ordinals: entry.ordinals,
+                        site: entry.site,
+                        priority: Rank(entry.priority),
+                    })
+                    .collect(),
+            ),
         }
     }
 }

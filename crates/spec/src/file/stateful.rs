@@ -6,6 +6,7 @@ use holdfast_api::v1;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{self, Deserializer, IntoDeserializer, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Serialize, Serializer};
+use service_machine::workload::END_OF_ARCHIVE;
 use std::fmt;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -34,7 +35,45 @@ pub struct Roles {
     pub timeout: Option<Millis>,
     #[serde(deserialize_with = "non_zero")]
     pub failover_after: Option<Millis>,
+    pub priorities: Option<Vec<Priority>>,
 }
+
+/// The failover priority of some ordinals, of a site, or of some ordinals within a site.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(
+    deny_unknown_fields,
+    expecting = "a table such as { site = \"dr\", priority = \"never\" }"
+)]
+pub struct Priority {
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub ordinals: Vec<u32>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub site: String,
+    pub priority: Rank,
+}
+
+/// A number, or `never` for 0.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Rank(pub u32);
+
+/// The recipe that a component was expanded from.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table")]
+pub struct Origin {
+    pub recipe: String,
+    pub version: u32,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "a table")]
+pub struct Archive {
+    #[serde(deserialize_with = "non_zero")]
+    pub retain: Option<Millis>,
+}
+
+/// A time in Unix milliseconds, or `latest` for [`END_OF_ARCHIVE`].
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct RestoreTime(pub u64);
 
 /// The spelling of [`v1::Election`] in service files.
 #[derive(Serialize, Deserialize)]
@@ -87,6 +126,57 @@ pub struct Backup {
 }
 
 const FOREVER: &str = "forever";
+const NEVER: &str = "never";
+const LATEST: &str = "latest";
+
+impl Serialize for Rank {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        match self.0 {
+            0 => to.serialize_str(NEVER),
+            rank => to.serialize_u32(rank),
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for Rank {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Rank, D::Error> {
+        let text = String::deserialize(from)?;
+        if text.eq_ignore_ascii_case(NEVER) {
+            return Ok(Rank(0));
+        }
+        let invalid = |_| de::Error::custom(format!("expected a whole number or `{NEVER}`, got {text:?}"));
+        text.parse().map(Rank).map_err(invalid)
+    }
+}
+
+impl Serialize for RestoreTime {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        match chrono::DateTime::from_timestamp_millis(self.0 as i64).filter(|_| self.0 < END_OF_ARCHIVE) {
+            Some(time) => to.serialize_str(&time.to_rfc3339_opts(chrono::SecondsFormat::Millis, true)),
+            None => to.serialize_str(LATEST),
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for RestoreTime {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<RestoreTime, D::Error> {
+        let text = String::deserialize(from)?;
+        if text.eq_ignore_ascii_case(LATEST) {
+            return Ok(RestoreTime(END_OF_ARCHIVE));
+        }
+        let time = chrono::DateTime::parse_from_rfc3339(&text).ok();
+        let wall_ms = time.and_then(|time| u64::try_from(time.timestamp_millis()).ok());
+        let invalid = || {
+            de::Error::custom(format!(
+                "expected a time such as 2026-03-01T12:30:00Z or `{LATEST}`, got {text:?}"
+            ))
+        };
+        wall_ms
+            .filter(|wall_ms| *wall_ms > 0)
+            .map(RestoreTime)
+            .ok_or_else(invalid)
+    }
+}
 
 impl Serialize for Retention {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {

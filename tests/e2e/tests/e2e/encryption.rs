@@ -206,6 +206,7 @@ fn part(backup: &str, shard: u32) -> v1::BackupPartRequest {
         backup,
         component,
         shard,
+        archive: false,
     }
 }
 

@@ -1,5 +1,6 @@
 //! `holdfast service backup`: create, list, delete, restore.
 
+mod point_in_time;
 mod restore;
 
 pub use restore::check_restore_from;
@@ -71,11 +72,12 @@ Examples:
         #[arg(long)]
         yes: bool,
     },
-    /// Create a new service from a backup
+    /// Create a new service from a backup, or as of a time
     #[command(after_help = "\
 Examples:
   holdfast service backup restore default/cache/20260301T120000Z-7 --name copy --port-offset 100 --wait
   holdfast service backup restore default/cache/20260301T120000Z-7 --name copy --file cache.toml
+  holdfast service backup restore db --time 2026-03-01T12:29:59 --name copy --no-listeners --wait
 
 An existing service is never changed. Each shard runs its `load` hook instead of `bootstrap`.")]
     Restore(restore::Args),

@@ -1,4 +1,4 @@
-//! Commands on the groups of a service with components: topology, switchover and skip-hook.
+//! Commands on the groups of a service with components: topology, switchover, maintenance and skip-hook.
 
 mod table;
 #[cfg(test)]
@@ -52,6 +52,30 @@ pub struct Switchover {
     /// Promote it although a failover is blocked; acknowledged writes may be lost
     #[arg(long, requires = "to")]
     force: bool,
+}
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = "\
+Examples:
+  holdfast service maintenance db on
+  holdfast service maintenance db off
+
+In maintenance, no other instance is promoted, and updates, restarts and drains wait. A primary that exits is restarted and
+resumes. `holdfast service switchover` still works.")]
+pub struct Maintenance {
+    /// The service, as NAME or NAMESPACE/NAME
+    service: ServiceName,
+    /// Whether failovers are suspended
+    #[arg(value_parser = ["on", "off"])]
+    mode: String,
+}
+
+/// The JSON output of `maintenance`.
+#[derive(Serialize)]
+struct MaintenanceSet<'a> {
+    namespace: &'a str,
+    name: &'a str,
+    maintenance: bool,
 }
 
 #[derive(Serialize)]
@@ -133,6 +157,27 @@ pub async fn topology(session: &Session, selection: Selection) -> Result {
             table::topology(output, &topology.groups, &sites)
         }
     })
+}
+
+/// `holdfast service maintenance`.
+pub async fn maintenance(session: &Session, args: Maintenance) -> Result {
+    let service = &args.service;
+    let maintenance = args.mode == "on";
+    let set = session
+        .call(session.cluster.set_maintenance(service, maintenance))
+        .await;
+    set.map_err(|error| missing(error, "list them with: holdfast service list"))?;
+    let text = if maintenance {
+        format!("failovers of {service} are suspended until: holdfast service maintenance {service} off")
+    } else {
+        format!("failovers of {service} are enabled")
+    };
+    let done = MaintenanceSet {
+        namespace: &service.namespace,
+        name: &service.name,
+        maintenance,
+    };
+    session.output.done(&done, text)
 }
 
 /// `holdfast service skip-hook`.

@@ -84,6 +84,20 @@ pub fn service(
     parts.join("\n\n")
 }
 
+fn recipe_row(component: &v1::Component) -> Option<Vec<Text>> {
+    let origin = component.spec.as_ref()?.launch.as_ref()?.origin.as_ref()?;
+    let text = format!("{}, version {}", origin.recipe, origin.version);
+    let text = match spec::recipe::built_in_version(&origin.recipe).filter(|newest| *newest > origin.version)
+    {
+        Some(newest) => Text::styled(
+            format!("{text}; apply the service's file again to get version {newest}"),
+            Severity::Warn,
+        ),
+        None => cell(text),
+    };
+    Some(vec![cell(format!("recipe of {}", component.name)), text])
+}
+
 fn summary(view: &v1::ServiceView, wall_ms: u64) -> Vec<Vec<Text>> {
     let service = view.service.clone().unwrap_or_default();
     let status = service.status.clone().unwrap_or_default();
@@ -108,6 +122,13 @@ fn summary(view: &v1::ServiceView, wall_ms: u64) -> Vec<Vec<Text>> {
         rows.push(vec![
             cell(format!("component {}", component.name)),
             cell(component_size(component)),
+        ]);
+        rows.extend(recipe_row(component));
+    }
+    if service.maintenance {
+        rows.push(vec![
+            cell("maintenance"),
+            Text::styled("failovers are suspended", Severity::Warn),
         ]);
     }
     if let Some(window) = view

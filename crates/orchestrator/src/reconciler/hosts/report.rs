@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use planner::services::{
-    HostReport, ObservedDirectory, ObservedInstance, ObservedPrefetch, ObservedRole, ObservedTask,
-    ProcessStatus, RoleAction,
+    HostReport, InstanceDetails, ObservedArchive, ObservedDirectory, ObservedHook, ObservedInstance,
+    ObservedPrefetch, ObservedRole, ObservedTask, ProcessStatus, RoleAction,
 };
 use proto::v1;
 
@@ -155,6 +155,18 @@ fn observe(status: v1::InstanceFact, restore_epoch: Option<u64>) -> ObservedInst
         restore_epoch,
         failures: status.failures,
         host_stopping: status.host_stopping,
+        details: InstanceDetails {
+            running_hook: status.running_hook.map(|hook| ObservedHook {
+                name: hook.name,
+                started_wall_ms: hook.started_wall_ms,
+                output: hook.output,
+            }),
+            archive: status.archive.map(|archive| ObservedArchive {
+                pending: archive.pending,
+                archived_wall_ms: archive.archived_wall_ms,
+                error: archive.error,
+            }),
+        },
         prefetch: status.prefetch.map(|prefetch| ObservedPrefetch {
             version: prefetch.version,
             failures: prefetch.failures,
@@ -177,5 +189,8 @@ fn observe_role(status: v1::RoleStatus) -> ObservedRole {
         unresponsive: status.unresponsive,
         reaches_primary: status.reaches_primary,
         stale: status.stale,
+        applied: status.applied,
+        stalled: status.stalled,
+        refusing: status.refusing,
     }
 }

@@ -7,7 +7,7 @@ use service_machine::group::{Member, RolePhase};
 use service_machine::workload::{REPLICA, Roles, hook};
 
 use super::switchover::SWITCHOVER_RETRY_MS;
-use super::{choose, confirmed, live, members, probed};
+use super::{choose, confirmed, live, members, probed, resumption};
 use crate::reason::Reason;
 use crate::services::{Context, Draft, RoleAction};
 
@@ -20,6 +20,11 @@ pub(super) fn primary_failure(context: &Context<'_>, draft: &mut Draft<'_>, role
     }) else {
         return Some("the primary's process ended".to_owned());
     };
+    if context.is_in_maintenance() && replication.phase() == RolePhase::Serving {
+        draft.group.replication.checks_primary = false;
+        draft.group.replication.waiting_since_ms = 0;
+        return None;
+    }
     let is_available = |member: &&Member| {
         member.trusted != 0 && probed(context, draft, member.instance).is_some_and(|role| !role.stale)
     };
@@ -155,7 +160,7 @@ pub(super) fn finish_failover(context: &Context<'_>, draft: &mut Draft<'_>, role
     if roles.acks == 0 && awaits_any && !draft.has_elapsed(replication.since_ms, roles.failover_after_ms) {
         return;
     }
-    let successor = replication.successor(roles.acks, &positions);
+    let successor = preferred_successor(context, draft, roles, &positions);
     let primary_is_ahead =
         |successor: &u64| roles.acks == 0 && positions.get(&replication.primary) > positions.get(successor);
     if let Some(successor) = successor.filter(|successor| !primary_is_ahead(successor)) {
@@ -165,42 +170,49 @@ pub(super) fn finish_failover(context: &Context<'_>, draft: &mut Draft<'_>, role
     let may_resume = !awaits_replica
         || (positions.contains_key(&replication.primary)
             && draft.has_elapsed(replication.since_ms, roles.failover_after_ms));
-    if let Some(position) = resumable_position(context, draft, &positions).filter(|_| may_resume) {
-        positions.insert(replication.primary, position);
-        return choose(
-            context,
-            draft,
-            replication.primary,
-            positions,
-            "; the last primary resumed",
-        );
-    }
+    let vetoed = match resumption::decide(context, draft, roles, &positions) {
+        Ok(Some(compared)) if may_resume => {
+            return choose(
+                context,
+                draft,
+                replication.primary,
+                compared,
+                "; the last primary resumed",
+            );
+        }
+        decision => decision.err(),
+    };
     let fenced = replication
         .replicas()
         .filter(|member| positions.contains_key(&member.instance));
-    draft.blocked = Some(Reason::NoPrimary {
-        cause: replication.reason.clone(),
-        fenced: fenced.count(),
-        required: replication.quorum(roles.acks),
+    draft.blocked = Some(if context.is_in_maintenance() {
+        Reason::FailoverSuspended(replication.reason.clone())
+    } else if replication.successor(roles.acks, &positions).is_some() && successor.is_none() {
+        Reason::NoEligiblePrimary
+    } else {
+        vetoed.unwrap_or(Reason::NoPrimary {
+            cause: replication.reason.clone(),
+            fenced: fenced.count(),
+            required: replication.quorum(roles.acks),
+        })
     });
 }
 
-/// The position of the last primary if it is fenced, and nothing suggests that it has lost data.
-fn resumable_position(
+/// The most advanced replica with the highest priority. One with priority 0 is chosen only if it can then hand over.
+fn preferred_successor(
     context: &Context<'_>,
     draft: &Draft<'_>,
+    roles: &Roles,
     positions: &BTreeMap<u64, u64>,
 ) -> Option<u64> {
-    let replication = &draft.group.replication;
-    let role = confirmed(context, draft, replication.primary, RoleAction::Fence)?;
-    let is_empty = |member: &Member| {
-        confirmed(context, draft, member.instance, RoleAction::Fence).is_some_and(|role| role.empty)
+    let priority = |id: &u64| {
+        draft
+            .instances
+            .get(id)
+            .map_or(0, |instance| context.priority(instance))
     };
-    let is_fenced = |member: &Member| confirmed(context, draft, member.instance, RoleAction::Fence).is_some();
-    // A restart may have cost it the end of its log, and the replicas would then copy that loss.
-    let is_unchecked =
-        replication.replicas().any(|member| member.in_sync) && !replication.replicas().any(is_fenced);
-    let may_lack_data = !positions.contains_key(&replication.primary)
-        && (is_unchecked || (role.empty && !replication.replicas().all(is_empty)));
-    (!may_lack_data && positions.values().all(|other| *other <= role.position)).then_some(role.position)
+    let successors = draft.group.replication.successors(roles.acks, positions);
+    let best = successors.into_iter().max_by_key(priority)?;
+    let has_eligible = positions.keys().any(|id| priority(id) > 0);
+    (has_eligible && !context.is_in_maintenance()).then_some(best)
 }

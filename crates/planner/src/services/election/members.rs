@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use service_machine::group::{Member, RolePhase, Stage};
+use service_machine::group::{Member, RolePhase, Stage, Tail};
 use service_machine::workload::{Election, PRIMARY, Roles, hook};
 use service_machine::{Instance, InstanceIntent, InstanceState, instance_name};
 use types::injected_bug::{self, InjectedBug};
@@ -219,6 +219,7 @@ fn update_member(context: &Context<'_>, draft: &Draft<'_>, member: &mut Member, 
     if let Some(instance) = instance.filter(is_up).filter(|_| has_joined && !leaving) {
         member.follows = instance.incarnation;
         member.may_acknowledge = true;
+        member.diverged = false;
     }
     let needs_barrier = if leaving {
         is_expelled || !member.may_acknowledge
@@ -233,12 +234,13 @@ fn update_member(context: &Context<'_>, draft: &Draft<'_>, member: &mut Member, 
     member.target = member.target.or(reported.map(|role| role.position));
     let role =
         confirmed(context, draft, id, RoleAction::Follow).filter(|role| role.linked && member.follows != 0);
-    if role
+    if let Some((role, target)) = role
         .zip(member.target)
-        .is_some_and(|(role, target)| role.position >= target)
+        .filter(|(role, target)| role.position >= *target)
     {
         member.trusted = member.follows;
-        member.in_sync = true;
+        member.in_sync |= role.applied() >= target;
+        member.set_tail(Tail::None);
     }
 }
 

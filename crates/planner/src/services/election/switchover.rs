@@ -10,13 +10,14 @@ use service_machine::{Instance, InstanceIntent, InstanceState, instance_name};
 use super::{
     begin_failover, begin_term, choose, confirmed, is_healthy, is_host_stopping, probed, record_change,
 };
+use crate::reason::Reason;
 use crate::services::{Context, Draft, RoleAction};
 
 /// How long a switchover waits for the candidate to catch up, or for the probes to show its result.
 pub(super) const CATCH_UP_TIMEOUT_MS: u64 = 10_000;
 /// Delay before the planner repeats a switchover that has failed.
 pub(super) const SWITCHOVER_RETRY_MS: u64 = 30_000;
-/// The healthy replica `to`, or with 0 the best one: up to date, staying on its host, and most advanced.
+/// The healthy replica `to`, or with 0 the best one: up to date, staying on its host, preferred, and most advanced.
 pub(in crate::services) fn switchover_candidate(
     context: &Context<'_>,
     draft: &Draft<'_>,
@@ -27,6 +28,7 @@ pub(in crate::services) fn switchover_candidate(
             && (to == 0 || to == instance.id)
             && is_healthy(context, draft, instance)
             && !is_host_stopping(context, draft, instance.id)
+            && (to != 0 || context.priority(instance) > 0)
     };
     let rank = |instance: &&Instance| {
         let stays = context
@@ -38,6 +40,7 @@ pub(in crate::services) fn switchover_candidate(
             instance.permit.is_none(),
             context.is_current(instance),
             stays,
+            context.priority(instance),
             probed(context, draft, instance.id).map(|role| role.position),
             std::cmp::Reverse(instance.ordinal),
         )
@@ -105,6 +108,30 @@ pub(super) fn take_switchover_request(context: &Context<'_>, draft: &mut Draft<'
         BTreeMap::new(),
         &format!("switchover failed: {failure}"),
     );
+}
+
+/// Hands over from a primary with the priority `never`.
+pub(super) fn replace_ineligible_primary(context: &Context<'_>, draft: &mut Draft<'_>) {
+    let replication = &draft.group.replication;
+    let primary = draft.instances.get(&replication.primary);
+    let Some(primary) = primary.filter(|primary| context.priority(primary) == 0) else {
+        draft.group.replication.relays = false;
+        return;
+    };
+    if replication.phase() != RolePhase::Serving || context.is_in_maintenance() {
+        return;
+    }
+    let name = instance_name(primary);
+    let retry_ms = replication.retry_ms;
+    match switchover_candidate(context, draft, 0) {
+        Some(candidate) if draft.has_elapsed(retry_ms, 0) => begin_switchover(
+            context,
+            draft,
+            candidate,
+            "switchover from an instance with the priority `never`",
+        ),
+        _ => draft.blocked = Some(Reason::IneligiblePrimary(name)),
+    }
 }
 
 /// The time that the old primary has for its hooks in a switchover.

@@ -2,7 +2,7 @@
 
 use super::super::change::Wait;
 use super::super::display::missing;
-use super::{LIST_HINT, Session};
+use super::{LIST_HINT, Session, point_in_time};
 use crate::failure::{Failure, Result};
 use crate::output::count;
 use crate::progress::service::Goal;
@@ -13,8 +13,11 @@ use std::path::PathBuf;
 
 #[derive(clap::Args, Debug)]
 pub struct Args {
-    /// The backup, as NAMESPACE/SERVICE/ID
+    /// The backup, as NAMESPACE/SERVICE/ID; with --time also a service, whose newest suitable backup is used
     backup: String,
+    /// Replay the archive through this second in UTC, or with `latest` to its end
+    #[arg(long, value_parser = point_in_time::parse)]
+    time: Option<u64>,
     /// The service to create, as NAME or NAMESPACE/NAME
     #[arg(long, value_name = "NEW")]
     name: ServiceName,
@@ -43,6 +46,7 @@ struct Restored<'a> {
 /// Checks that a new service fits the backup that its `restore_from` names, so that no shard is left out.
 pub async fn check_restore_from(session: &Session, spec: &v1::Spec) -> Result {
     let backup = complete_backup(session, &spec.restore_from).await?;
+    point_in_time::check(&backup, spec.restore_to_wall_ms)?;
     check_parts(spec, &backup.parts)
         .map_err(|text| Failure::failed(format!("cannot restore backup {}: {text}", backup.name)))
 }
@@ -60,7 +64,14 @@ async fn complete_backup(session: &Session, name: &str) -> Result<v1::Backup> {
 pub async fn run(session: &Session, args: Args) -> Result {
     let cluster = &session.cluster;
     let service = &args.name;
-    let mut backup = complete_backup(session, &args.backup).await?;
+    let name = match args.time {
+        Some(time) if args.backup.matches('/').count() < 2 => {
+            point_in_time::base_backup(session, &args.backup, time).await?
+        }
+        _ => args.backup.clone(),
+    };
+    let mut backup = complete_backup(session, &name).await?;
+    point_in_time::check(&backup, args.time.unwrap_or(0))?;
     if ignore_not_found(session.call(cluster.service(service)).await)?.is_some() {
         return Err(Failure::failed(format!("service {service} already exists"))
             .with_hint("a restore creates a new service; choose another --name"));
@@ -78,6 +89,7 @@ pub async fn run(session: &Session, args: Args) -> Result {
         )
     })?;
     spec.restore_from.clone_from(&backup.name);
+    spec.restore_to_wall_ms = args.time.unwrap_or(0);
     for component in spec
         .components
         .iter_mut()

@@ -47,7 +47,7 @@ pub fn topology(output: &Output, groups: &[v1::GroupInfo], sites: &ServiceSites)
         ),
         (
             &["PENDING HOOK", "ON", "STARTED", "FAILURES", "OUTPUT"],
-            groups.iter().filter_map(hook_row).collect(),
+            groups.iter().flat_map(hook_rows).collect(),
         ),
         (
             &[
@@ -83,7 +83,11 @@ fn group_row(group: &v1::GroupInfo) -> Vec<Text> {
     vec![
         cell(&group.component),
         cell(group.shard),
-        cell(&group.stage),
+        cell(if group.maintenance {
+            format!("{}, in maintenance", group.stage)
+        } else {
+            group.stage.clone()
+        }),
         health(&status),
         cell(group.version),
         cell(number_or(group.term, "-")),
@@ -107,9 +111,43 @@ fn member_row(member: &v1::MemberInfo, sites: &ServiceSites) -> Vec<Text> {
         or_dash(&addresses(&instance)),
         number(member.position),
         number(member.lag),
-        cell(note(&instance)),
+        cell(notes(member, &instance)),
     ]);
     row
+}
+
+fn notes(member: &v1::MemberInfo, instance: &v1::Instance) -> String {
+    let archive = member.archive.clone().unwrap_or_default();
+    let is_primary = instance.role() == v1::InstanceRole::Primary;
+    let notes = [
+        Some(note(instance).to_string()),
+        member.restart_pending.then(|| "restart pending".to_owned()),
+        (member.refusing && is_primary).then(|| "refusing connections".to_owned()),
+        (member.linked == Some(false) && is_primary).then(|| "not connected to its source".to_owned()),
+        (archive.pending > 1).then(|| format!("{} files to archive", archive.pending)),
+        Some(archive.error),
+    ];
+    let notes: Vec<String> = notes
+        .into_iter()
+        .flatten()
+        .filter(|note| !note.is_empty())
+        .collect();
+    notes.join("; ")
+}
+
+/// The group's lifecycle hook, and its members' role hooks that are taking long.
+fn hook_rows(group: &v1::GroupInfo) -> impl Iterator<Item = Vec<Text>> {
+    let running = group.members.iter().filter_map(|member| {
+        let hook = member.running_hook.as_ref()?;
+        Some(vec![
+            cell(&hook.name),
+            cell(&member.name),
+            cell(date(hook.started_wall_ms)),
+            cell("-"),
+            cell(&hook.output),
+        ])
+    });
+    hook_row(group).into_iter().chain(running)
 }
 
 fn hook_row(group: &v1::GroupInfo) -> Option<Vec<Text>> {

@@ -18,7 +18,7 @@ fn group(role: &str) -> v1::GroupInfo {
         instance: Some(instance),
         host_name: "a1".to_owned(),
         position: Some(40),
-        lag: None,
+        ..Default::default()
     };
     let change = v1::PrimaryChange {
         term: 3,

@@ -1,0 +1,249 @@
+//! Continuous archiving: moves the files in an instance's spool to the repository, and fetches them for a restore.
+//!
+//! The database renames each finished file into the spool. A file is removed only once the repository has one of its name, so
+//! an outage or a restart at any point only delays it. Every member may spool the same file, and the first upload wins.
+
+use std::io::{self, Read, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_client::v1;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use types::limits::{ARCHIVE_FILE_BYTES, SERVICE_TEXT_BYTES};
+
+use super::hook_file::{self, HookFile};
+use super::{Failure, MESSAGE_BYTES, Rotation, Transfer, Upload, part_of};
+use crate::sandbox::Sandbox;
+use crate::volume;
+
+/// Interval between listings of the spool, and the delay after a failure.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Time limit for one attempt at one file.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(300);
+/// Maximum size of a sandbox's listing.
+const LISTING_BYTES: usize = 16 * 1024 * 1024;
+
+/// A directory of an instance, on the host or in its sandbox.
+#[derive(Clone)]
+pub struct InstanceDirectory {
+    pub transfer: Transfer,
+    pub path: PathBuf,
+    /// With the tag of the commands that access it.
+    pub sandbox: Option<(Arc<Sandbox>, u64)>,
+}
+
+/// Uploads the files of `spool` in the order of their names, as files of `group`. Never returns.
+pub async fn upload_spool(
+    spool: InstanceDirectory,
+    group: v1::ArchiveFile,
+    status: watch::Sender<v1::ArchiveStatus>,
+) {
+    let part = v1::BackupPartRequest {
+        component: group.component.clone(),
+        shard: group.shard,
+        ..v1::BackupPartRequest::default()
+    };
+    let mut rotation = Rotation::new(&spool.transfer, &part);
+    let mut current = v1::ArchiveStatus::default();
+    loop {
+        let round = async {
+            let names = spool.list().await?;
+            current.pending = names.len() as u32;
+            for name in names {
+                status.send_replace(current.clone());
+                let file = v1::ArchiveFile {
+                    name,
+                    ..group.clone()
+                };
+                let attempt = timeout(ATTEMPT_TIMEOUT, upload(&spool, &mut rotation, &file)).await;
+                if let Err(Failure::Transient(error) | Failure::Permanent(error)) =
+                    attempt.unwrap_or_else(|_| Err(Failure::Transient("timed out".to_owned())))
+                {
+                    return Err(format!("cannot archive {}: {error}", file.name));
+                }
+                spool.remove(&file.name).await?;
+                current.pending -= 1;
+                current.archived_wall_ms = spool.transfer.wall_ms();
+                current.error.clear();
+            }
+            Ok(())
+        };
+        let mut error = round.await.err().unwrap_or_default();
+        error.truncate(error.floor_char_boundary(SERVICE_TEXT_BYTES));
+        if !error.is_empty() && current.error.is_empty() {
+            tracing::warn!(service = group.service, error, "failed to archive; retrying");
+        }
+        current.error = error;
+        status.send_if_modified(|published| std::mem::replace(published, current.clone()) != current);
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn upload(
+    spool: &InstanceDirectory,
+    rotation: &mut Rotation<'_>,
+    file: &v1::ArchiveFile,
+) -> Result<(), Failure> {
+    let first = v1::UploadBackupRequest {
+        archive_file: Some(file.clone()),
+        ..v1::UploadBackupRequest::default()
+    };
+    let Some(mut upload) = Upload::open(&rotation.next().await?, first).await? else {
+        return Ok(());
+    };
+    let content = spool.read(&file.name).await.map_err(Failure::Permanent)?;
+    for data in content.chunks(MESSAGE_BYTES as usize) {
+        let message = v1::UploadBackupRequest {
+            data: data.to_vec(),
+            ..v1::UploadBackupRequest::default()
+        };
+        upload.send(message).await?;
+    }
+    let last = v1::UploadBackupRequest {
+        total_bytes: Some(content.len() as u64),
+        ..v1::UploadBackupRequest::default()
+    };
+    upload.send(last).await.map(drop)
+}
+
+/// Downloads the archived files that continue the part of a `load` task.
+pub async fn download(directory: &InstanceDirectory, assignment: &v1::GroupAssignment) -> Result<(), String> {
+    let part = v1::BackupPartRequest {
+        archive: true,
+        ..part_of(assignment)
+    };
+    let mut rotation = Rotation::new(&directory.transfer, &part);
+    loop {
+        let attempt = async {
+            let mut chunks = rotation.next().await?.download_backup_part(part.clone()).await?;
+            let mut name = String::new();
+            let mut content = Vec::new();
+            loop {
+                let chunk = chunks.next().await?;
+                if chunk.name != name && !name.is_empty() {
+                    let written = directory.write(&name, std::mem::take(&mut content)).await;
+                    written.map_err(Failure::Permanent)?;
+                }
+                if chunk.verified {
+                    return Ok(());
+                }
+                name = chunk.name;
+                content.extend(chunk.data);
+            }
+        };
+        let attempt = attempt.await;
+        if let Some(result) = rotation.conclude(attempt).await {
+            return result;
+        }
+    }
+}
+
+impl InstanceDirectory {
+    /// The sorted names of its files. One with a leading dot is still being written.
+    async fn list(&self) -> Result<Vec<String>, String> {
+        let mut names = match &self.sandbox {
+            Some((sandbox, tag)) => {
+                let command = [
+                    "sh",
+                    "-c",
+                    r#"[ ! -d "$0" ] || ls "$0""#,
+                    &self.path.to_string_lossy(),
+                ];
+                let listing = sandbox.output(&command, *tag, LISTING_BYTES).await?;
+                String::from_utf8_lossy(&listing)
+                    .lines()
+                    .map(str::to_owned)
+                    .collect()
+            }
+            None => self.on_host("list", self.path.clone(), hook_file::list).await?,
+        };
+        names.retain(|name| !name.starts_with('.'));
+        names.sort();
+        Ok(names)
+    }
+
+    async fn read(&self, name: &str) -> Result<Vec<u8>, String> {
+        let path = self.path.join(name);
+        let limit = ARCHIVE_FILE_BYTES + 1;
+        let read = move |path: &Path| {
+            let mut content = Vec::new();
+            HookFile::kept(path)?
+                .open()?
+                .take(limit as u64)
+                .read_to_end(&mut content)?;
+            Ok(content)
+        };
+        let content = match &self.sandbox {
+            Some((sandbox, tag)) => {
+                sandbox
+                    .output(&["cat", &path.to_string_lossy()], *tag, limit)
+                    .await?
+            }
+            None => self.on_host("read", path, read).await?,
+        };
+        if content.len() == limit {
+            return Err(format!("it is larger than {ARCHIVE_FILE_BYTES} bytes"));
+        }
+        Ok(content)
+    }
+
+    async fn write(&self, name: &str, content: Vec<u8>) -> Result<(), String> {
+        if name.contains('/') || name.starts_with('.') {
+            return Err(format!("invalid file name {name:?}"));
+        }
+        let path = self.path.join(name);
+        let Some((sandbox, _)) = &self.sandbox else {
+            let write = move |path: &Path| HookFile::kept(path)?.create()?.write_all(&content);
+            return self.on_host("write", path, write).await;
+        };
+        sandbox.write(&path, Vec::new(), false).await?;
+        for data in content.chunks(MESSAGE_BYTES as usize) {
+            sandbox.write(&path, data.to_vec(), true).await?;
+        }
+        Ok(())
+    }
+
+    async fn remove(&self, name: &str) -> Result<(), String> {
+        let path = self.path.join(name);
+        match &self.sandbox {
+            Some((sandbox, tag)) => sandbox
+                .output(&["rm", "-f", &path.to_string_lossy()], *tag, 0)
+                .await
+                .map(drop),
+            None => {
+                self.on_host("remove", path, |path| HookFile::kept(path)?.remove())
+                    .await
+            }
+        }
+    }
+
+    /// Removes the directory with its files.
+    pub async fn erase(&self) -> Result<(), String> {
+        match &self.sandbox {
+            Some((sandbox, tag)) => sandbox
+                .output(&["rm", "-rf", &self.path.to_string_lossy()], *tag, 0)
+                .await
+                .map(drop),
+            None => self.on_host("remove", self.path.clone(), volume::erase).await,
+        }
+    }
+
+    async fn on_host<T: Send + 'static>(
+        &self,
+        operation: &str,
+        path: PathBuf,
+        work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, String> {
+        let shown = path.display().to_string();
+        let done = self
+            .transfer
+            .env
+            .blocking
+            .run(move || work(&path))
+            .await
+            .flatten();
+        done.map_err(|error| format!("cannot {operation} {shown}: {error}"))
+    }
+}

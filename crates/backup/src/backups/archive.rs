@@ -1,0 +1,87 @@
+//! The side of `Backups.Upload` that stores the files of continuous archives.
+
+use auth::Call;
+use machine::record::meta::service_space;
+use proto::v1;
+use snapshot::{Archive, BackupSource, PartId, Repository};
+use tokio::sync::mpsc;
+use tonic::{Status, Streaming};
+use types::limits::ARCHIVE_FILE_BYTES;
+
+use super::{Backups, authorize};
+
+/// Number of files that a node receives at a time.
+pub(super) const CONCURRENT_FILES: usize = 4;
+
+/// Stores one file, unless the archive has it. Sends `granted`, but not the last response.
+pub(super) async fn upload(
+    backups: &Backups,
+    call: &Call,
+    file: v1::ArchiveFile,
+    mut requests: Streaming<v1::UploadBackupRequest>,
+    responses: &mpsc::Sender<v1::UploadBackupResponse>,
+) -> Result<(), Status> {
+    let archive = Archive {
+        source: BackupSource::new(&file.namespace, &file.service).map_err(Status::invalid_argument)?,
+        space: file.space,
+        part: PartId::new(&file.component, file.shard).map_err(Status::invalid_argument)?,
+    };
+    Archive::check_name(&file.name).map_err(Status::invalid_argument)?;
+    authorize::check_archiver(backups, call, &file).await?;
+    let service = service_space(&file.namespace, &file.service);
+    if backups.core.find_key_space(&service).await?.id.0 != file.space {
+        return Err(Status::failed_precondition(format!(
+            "the instance belongs to an earlier service {service}"
+        )));
+    }
+    let found = archive.clone();
+    let name = file.name.clone();
+    if backups
+        .query(move |repository: Repository| async move { repository.is_archived(&found, &name).await })
+        .await?
+    {
+        return Ok(());
+    }
+    backups.check_free_space()?;
+    let _permit = backups.archive_permits.acquire().await;
+    // If the agent is gone, so is its next message.
+    let _ = responses
+        .send(v1::UploadBackupResponse {
+            granted: true,
+            stored: false,
+        })
+        .await;
+    let content = receive(&mut requests).await?;
+    let bytes = content.len() as u64;
+    let store = move |repository: Repository| async move {
+        repository
+            .archive_file(&archive, &file.name, content.into())
+            .await
+    };
+    backups.query(store).await?;
+    backups.shared.metrics.backups.uploaded_bytes.inc_by(bytes);
+    Ok(())
+}
+
+async fn receive(requests: &mut Streaming<v1::UploadBackupRequest>) -> Result<Vec<u8>, Status> {
+    let mut content = Vec::new();
+    while let Some(message) = requests.message().await? {
+        content.extend(message.data);
+        let received = content.len();
+        match message.total_bytes {
+            _ if received > ARCHIVE_FILE_BYTES => {
+                return Err(Status::invalid_argument(format!(
+                    "an archived file can have at most {ARCHIVE_FILE_BYTES} bytes"
+                )));
+            }
+            None => {}
+            Some(total) if total == received as u64 => return Ok(content),
+            Some(total) => {
+                return Err(Status::invalid_argument(format!(
+                    "received {received} of {total} bytes"
+                )));
+            }
+        }
+    }
+    Err(Status::cancelled("the agent ended the upload early"))
+}

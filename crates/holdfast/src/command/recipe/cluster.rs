@@ -1,0 +1,200 @@
+//! The local cluster of `holdfast recipe test`: one controller and some agents, as child processes.
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::net::TcpListener;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use holdfast_client::{Client, Options};
+use tokio::process::{Child, Command};
+use tokio::time::sleep;
+
+use crate::process;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The client ports that are tried for the controller. They lie below those that agents assign.
+const BASE_PORTS: std::ops::Range<u16> = 17_000..19_000;
+
+/// A running cluster, whose processes end with [`Cluster::stop`].
+pub struct Cluster {
+    pub directory: PathBuf,
+    pub client: Client,
+    endpoint: String,
+    controller: Child,
+    /// The agent of each host, unless that is powered off.
+    agents: Vec<Option<Child>>,
+}
+
+/// Returns random hexadecimal digits.
+pub fn random_text(bytes: usize) -> io::Result<String> {
+    let mut random = vec![0; bytes];
+    File::open("/dev/urandom")?.read_exact(&mut random)?;
+    Ok(random.iter().map(|byte| format!("{byte:02x}")).collect())
+}
+
+/// Creates a directory that instances of other users can pass through.
+pub fn create_directory() -> io::Result<PathBuf> {
+    let directory = std::env::temp_dir().join(format!("holdfast-{}", random_text(4)?));
+    fs::DirBuilder::new().mode(0o711).create(&directory)?;
+    directory.canonicalize()
+}
+
+/// This program, without the caller's endpoints and credentials.
+fn holdfast(directory: &Path) -> io::Result<Command> {
+    let mut command = Command::new(std::env::current_exe()?);
+    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("HOLDFAST_")) {
+        command.env_remove(name);
+    }
+    // Without a home, it finds no saved context.
+    command.env("HOME", directory).env_remove("XDG_CONFIG_HOME");
+    command
+        .current_dir(directory)
+        .stdin(Stdio::null())
+        .process_group(0)
+        .kill_on_drop(true);
+    process::tie_to_parent(&mut command);
+    Ok(command)
+}
+
+fn spawn(directory: &Path, log: &str, arguments: &[&str]) -> io::Result<Child> {
+    let log = File::options()
+        .create(true)
+        .append(true)
+        .open(directory.join(format!("{log}.log")))?;
+    holdfast(directory)?
+        .args(arguments)
+        .stdout(log.try_clone()?)
+        .stderr(log)
+        .spawn()
+}
+
+impl Cluster {
+    /// Starts the controller and the agents. They are ready a moment later.
+    pub fn start(directory: &Path, hosts: usize) -> io::Result<Cluster> {
+        let is_free =
+            |base: &u16| (0..3).all(|offset| TcpListener::bind(("127.0.0.1", base + offset)).is_ok());
+        // Concurrent tests start at different ports.
+        let mut ports = BASE_PORTS
+            .step_by(10)
+            .cycle()
+            .skip(std::process::id() as usize % 200)
+            .take(200);
+        let port = ports
+            .find(is_free)
+            .ok_or_else(|| io::Error::other("no port from 17000 to 19000 is free"))?;
+        let endpoint = format!("127.0.0.1:{port}");
+        let arguments = [
+            "dev",
+            "--nodes=1",
+            "--partitions=1",
+            "--data-dir=cluster",
+            &format!("--base-port={port}"),
+        ];
+        let mut cluster = Cluster {
+            directory: directory.to_owned(),
+            client: Client::new([&endpoint], Options::default()).map_err(io::Error::other)?,
+            controller: spawn(directory, "controller", &arguments)?,
+            agents: (0..hosts).map(|_| None).collect(),
+            endpoint,
+        };
+        cluster.power_on()?;
+        Ok(cluster)
+    }
+
+    /// Starts the agents that are not running. Each has a loopback address of its own.
+    pub fn power_on(&mut self) -> io::Result<()> {
+        let network = std::process::id() % 250 + 1;
+        for (index, agent) in self
+            .agents
+            .iter_mut()
+            .enumerate()
+            .filter(|(_, agent)| agent.is_none())
+        {
+            let name = format!("host-{}", index + 1);
+            let arguments = [
+                "agent",
+                "--no-cgroups",
+                &format!("--endpoints={}", self.endpoint),
+                &format!("--name={name}"),
+                &format!("--label=zone={name}"),
+                &format!("--data-dir={}", self.directory.join(&name).display()),
+                &format!("--address=127.77.{network}.{}", index + 1),
+            ];
+            *agent = Some(spawn(&self.directory, &name, &arguments)?);
+        }
+        Ok(())
+    }
+
+    /// Kills the agent of the named host, or those of all, with their instances.
+    pub async fn power_off(&mut self, host: Option<&str>) {
+        for (index, agent) in self.agents.iter_mut().enumerate() {
+            if host.is_none_or(|host| host == format!("host-{}", index + 1))
+                && let Some(mut agent) = agent.take()
+            {
+                let _ = agent.kill().await;
+            }
+        }
+        let hosts = (1..=self.agents.len()).map(|number| format!("host-{number}"));
+        let hosts: Vec<PathBuf> = hosts
+            .filter(|name| host.is_none_or(|host| host == name))
+            .map(|name| self.directory.join(name))
+            .collect();
+        while kill_processes_in(&hosts) {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Runs a command of the CLI, and returns its output or its error.
+    pub async fn run(&self, arguments: &[&str]) -> Result<String, String> {
+        let mut command = holdfast(&self.directory).map_err(|error| error.to_string())?;
+        let output = command
+            .args(["--endpoints", &self.endpoint])
+            .args(arguments)
+            .output()
+            .await;
+        let output = output.map_err(|error| format!("cannot run holdfast: {error}"))?;
+        if output.status.success() {
+            return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+        }
+        let errors = String::from_utf8_lossy(&output.stderr);
+        let error = errors.rsplit_once("error: ").map_or(&*errors, |(_, error)| error);
+        Err(error
+            .lines()
+            .filter(|line| !line.starts_with("hint: "))
+            .collect::<Vec<_>>()
+            .join(" "))
+    }
+
+    /// Ends all processes.
+    pub async fn stop(mut self) {
+        self.power_off(None).await;
+        if self
+            .controller
+            .id()
+            .is_some_and(|pid| process::signal(pid, process::TERMINATE).is_ok())
+        {
+            let _ = self.controller.wait().await;
+        }
+    }
+}
+
+/// Kills the instances and hooks of some hosts, which work in their directories. Returns whether there were any.
+fn kill_processes_in(hosts: &[PathBuf]) -> bool {
+    let is_instance = |pid: &u32| {
+        let directory = fs::read_link(format!("/proc/{pid}/cwd"));
+        directory.is_ok_and(|directory| {
+            hosts
+                .iter()
+                .any(|host| directory.starts_with(host.join("instances")))
+        })
+    };
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    pids.filter(is_instance)
+        .filter(|pid| process::signal(*pid, process::KILL).is_ok())
+        .count()
+        > 0
+}

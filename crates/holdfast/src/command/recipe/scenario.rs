@@ -1,0 +1,141 @@
+//! `holdfast recipe test`: takes a recipe through one step after another while a client writes, and stops at the first rule
+//! that it breaks.
+
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use holdfast_client::{ServiceName, v1};
+use serde::Serialize;
+use spec::recipe::Recipe;
+use tokio::signal::unix::{SignalKind, signal};
+
+use super::cluster::{self, Cluster};
+use super::service_file::ServiceFile;
+use super::steps::{Outcome, Run};
+use super::writer::Writer;
+use crate::failure::{Failure, Result};
+use crate::output::{Output, Severity, Text, cell, time};
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = "\
+Examples:
+  holdfast recipe test postgres
+  holdfast recipe test postgres --set 'bin = \"/opt/postgresql-18/bin\"' --set 'user = \"\"'
+  holdfast recipe test ./my-recipe --keep
+
+It starts a controller and agents on this machine, on loopback addresses, and needs the database's programs. Unless you
+are root, clear the recipe's `user`. Power loss kills processes, but keeps what they have written without syncing.
+Exit status: 0 the recipe has kept every rule; 1 it has not.")]
+pub struct Args {
+    /// A built-in recipe, or a directory such as ./my-recipe
+    pub recipe: String,
+    /// A line of TOML for the recipe's component; may be repeated
+    #[arg(long = "set", value_name = "KEY = VALUE")]
+    settings: Vec<String>,
+    /// Time limit for each step
+    #[arg(long, default_value = "3m", value_parser = crate::args::duration)]
+    step_timeout: Duration,
+    /// Keep the data and logs even if all steps pass
+    #[arg(long)]
+    keep: bool,
+}
+
+#[derive(Serialize)]
+struct Report<'a> {
+    recipe: &'a str,
+    steps: &'a [Outcome],
+}
+
+fn local_failure(error: io::Error) -> Failure {
+    Failure::failed(format!("cannot set up the test: {error}"))
+}
+
+/// Runs the command.
+pub async fn run(recipe: Recipe, args: Args, output: &Output) -> Result {
+    let directory = cluster::create_directory().map_err(local_failure)?;
+    let outcomes = run_in(&directory, &recipe, &args).await;
+    let has_failed = outcomes
+        .iter()
+        .flatten()
+        .any(|outcome| outcome.result == "failed");
+    if args.keep || has_failed {
+        eprintln!("the data and logs are in {}", directory.display());
+    } else if let Err(error) = std::fs::remove_dir_all(&directory) {
+        eprintln!("warning: cannot remove {}: {error}", directory.display());
+    }
+    let outcomes = outcomes?;
+    output.show(
+        &Report {
+            recipe: &recipe.name,
+            steps: &outcomes,
+        },
+        |output| table(output, &outcomes),
+    )?;
+    match outcomes.last().filter(|_| has_failed) {
+        Some(Outcome {
+            hooks, rule, error, ..
+        }) => Err(Failure::failed(format!(
+            "the rule of {hooks} that {rule} is broken: {error}"
+        ))),
+        None => Ok(()),
+    }
+}
+
+async fn run_in(directory: &Path, recipe: &Recipe, args: &Args) -> Result<Vec<Outcome>> {
+    let test = recipe.manifest.test.as_ref();
+    let test = test.ok_or_else(|| Failure::usage(format!("recipe {} has no [test] table", recipe.name)))?;
+    let files = directory.join("recipe");
+    std::fs::create_dir(&files)
+        .and_then(|()| recipe.write_to(&files))
+        .map_err(local_failure)?;
+    let file = ServiceFile::new(recipe, &args.settings, directory).map_err(Failure::usage)?;
+    let spec = file.write(&[]).map_err(Failure::usage)?;
+    let size = |component: &v1::Component| Some(component.spec.as_ref()?.scaling.as_ref()?.min as usize);
+    let hosts = spec.components.iter().filter_map(size).max().unwrap_or(1).max(3);
+    let password = cluster::random_text(16).map_err(local_failure)?;
+    let mut terminated = signal(SignalKind::terminate()).map_err(local_failure)?;
+    let mut cluster = Cluster::start(directory, hosts).map_err(local_failure)?;
+    let main = &spec.components[0];
+    let writer = Writer::new(cluster.client.clone(), files.join(&test.client), main, &password);
+    let service = ServiceName::new("default", "test");
+    let mut run = Run {
+        cluster: &mut cluster,
+        writer: &writer,
+        file: &file,
+        test,
+        spec: main.spec.clone().unwrap_or_default(),
+        service: service.clone(),
+        backup: None,
+        awaited: String::new(),
+    };
+    let outcomes = tokio::select! {
+        outcomes = run.all(hosts, &password, args.step_timeout) => outcomes,
+        () = writer.run(&service) => unreachable!("the writer never returns"),
+        _ = tokio::signal::ctrl_c() => Err(Failure::failed("interrupted")),
+        _ = terminated.recv() => Err(Failure::failed("terminated")),
+    };
+    cluster.stop().await;
+    outcomes
+}
+
+fn table(output: &Output, outcomes: &[Outcome]) -> String {
+    let row = |outcome: &Outcome| {
+        let severity = if outcome.result == "failed" {
+            Severity::Bad
+        } else {
+            Severity::Plain
+        };
+        vec![
+            cell(outcome.step.name()),
+            Text::styled(outcome.result, severity),
+            cell(time(outcome.duration_ms)),
+            cell(outcome.hooks),
+            cell(outcome.rule),
+        ]
+    };
+    output.table(
+        &["STEP", "RESULT", "TIME", "HOOKS", "RULE"],
+        outcomes.iter().map(row).collect(),
+    )
+}

@@ -1,0 +1,155 @@
+//! The client of `holdfast recipe test`. It runs the recipe's script, and remembers which writes were acknowledged.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::Duration;
+
+use holdfast_client::{Client, ServiceName, v1};
+use tokio::process::Command;
+use tokio::time::{sleep, timeout};
+
+/// Time limit for one run of the script. The outcome of a write that exceeds it is unknown.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Pause between two writes.
+const WRITE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Writes distinct keys to the primary of one component's first shard.
+pub struct Writer {
+    cluster: Client,
+    script: PathBuf,
+    component: String,
+    /// Name of the port that clients use.
+    port: String,
+    environment: BTreeMap<String, String>,
+    last_key: Cell<u64>,
+    pub is_paused: Cell<bool>,
+    pub acknowledged: RefCell<BTreeSet<u64>>,
+    pub last_error: RefCell<String>,
+}
+
+impl Writer {
+    /// Prepares to run `script` with the variables of `component`, whose secrets all have the value `password`.
+    pub fn new(cluster: Client, script: PathBuf, component: &v1::Component, password: &str) -> Writer {
+        let launch = component
+            .spec
+            .clone()
+            .unwrap_or_default()
+            .launch
+            .unwrap_or_default();
+        let mut environment = launch.environment;
+        environment.extend(
+            launch
+                .secrets
+                .into_iter()
+                .map(|secret| (secret.variable, password.to_owned())),
+        );
+        Writer {
+            cluster,
+            script,
+            component: component.name.clone(),
+            port: launch
+                .ports
+                .first()
+                .map(|port| port.name.clone())
+                .unwrap_or_default(),
+            environment,
+            last_key: Cell::new(0),
+            is_paused: Cell::new(true),
+            acknowledged: RefCell::default(),
+            last_error: RefCell::default(),
+        }
+    }
+
+    /// The members of the group that have a role, the primary first. Fails if there is no primary.
+    pub async fn members(&self, service: &ServiceName) -> Result<Vec<v1::MemberInfo>, String> {
+        let groups = self
+            .cluster
+            .topology(service)
+            .await
+            .map_err(|error| error.to_string())?;
+        let group = groups.into_iter().find(|group| group.component == self.component);
+        let mut members = group.unwrap_or_default().members;
+        let role = |member: &v1::MemberInfo| {
+            member
+                .instance
+                .as_ref()
+                .map(|instance| instance.role.clone())
+                .unwrap_or_default()
+        };
+        members.retain(|member| !role(member).is_empty());
+        members.sort_by_key(role);
+        match members.first() {
+            Some(first) if role(first) == "primary" => Ok(members),
+            _ => Err("there is no primary".to_owned()),
+        }
+    }
+
+    /// Runs the script against a member, and returns its output.
+    pub async fn call(&self, member: &v1::MemberInfo, arguments: &[&str]) -> Result<String, String> {
+        let address = member
+            .instance
+            .as_ref()
+            .and_then(|instance| instance.addresses.get(&self.port));
+        let (host, port) = address
+            .and_then(|address| address.rsplit_once(':'))
+            .ok_or("the member has no address")?;
+        let mut command = Command::new("sh");
+        command
+            .arg(&self.script)
+            .args(arguments)
+            .envs(&self.environment)
+            .env("HOST", host)
+            .env("PORT", port);
+        let output = timeout(
+            CALL_TIMEOUT,
+            command.stdin(Stdio::null()).kill_on_drop(true).output(),
+        )
+        .await;
+        let output = output
+            .map_err(|_| "the client timed out")?
+            .map_err(|error| format!("cannot run sh: {error}"))?;
+        if output.status.success() {
+            return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+        }
+        Err(format!(
+            "the client failed: {}",
+            String::from_utf8_lossy(&output.stderr).trim()
+        ))
+    }
+
+    /// Writes a new key to a member, and returns the key if the write was acknowledged.
+    pub async fn write(&self, member: &v1::MemberInfo) -> Result<u64, String> {
+        let key = self.last_key.replace(self.last_key.get() + 1) + 1;
+        self.call(member, &["write", &key.to_string()]).await.map(|_| key)
+    }
+
+    /// Keeps writing to the primary. Never returns.
+    pub async fn run(&self, service: &ServiceName) {
+        loop {
+            sleep(WRITE_INTERVAL).await;
+            if self.is_paused.get() {
+                continue;
+            }
+            match async { self.write(&self.members(service).await?[0]).await }.await {
+                Ok(key) => drop(self.acknowledged.borrow_mut().insert(key)),
+                Err(error) => drop(self.last_error.replace(error)),
+            }
+        }
+    }
+
+    /// The `keys` that the primary of `service` lacks.
+    pub async fn missing(
+        &self,
+        service: &ServiceName,
+        keys: &BTreeSet<u64>,
+    ) -> Result<BTreeSet<u64>, String> {
+        let output = self.call(&self.members(service).await?[0], &["read"]).await?;
+        let present: BTreeSet<u64> = output
+            .split_whitespace()
+            .filter_map(|word| word.parse().ok())
+            .collect();
+        Ok(keys - &present)
+    }
+}

@@ -1,0 +1,94 @@
+//! Chooses the base backup for a restore to a time, and checks that the archive reaches that time.
+
+use holdfast_client::{ServiceName, v1};
+use service_machine::workload::END_OF_ARCHIVE;
+
+use super::{LIST_HINT, Session};
+use crate::args::timestamp;
+use crate::failure::{Failure, Result};
+use crate::output::date;
+
+/// Parses the value of `--time`.
+pub fn parse(text: &str) -> std::result::Result<u64, String> {
+    if text == "latest" {
+        Ok(END_OF_ARCHIVE)
+    } else {
+        timestamp(text)
+    }
+}
+
+fn is_base(backup: &v1::Backup) -> bool {
+    backup.complete && backup.parts.iter().any(|part| !part.archive_from.is_empty())
+}
+
+/// The name of the service's newest backup from which its archive can be replayed to `wall_ms`.
+pub async fn base_backup(session: &Session, service: &str, wall_ms: u64) -> Result<String> {
+    let service: ServiceName = service
+        .parse()
+        .map_err(|error| Failure::usage(format!("invalid service {service:?}: {error}")))?;
+    let mut backups = session.call(session.cluster.backups(&service)).await?;
+    backups.retain(is_base);
+    if let Some(backup) = backups.iter().rfind(|backup| backup.finished_wall_ms <= wall_ms) {
+        return Ok(backup.name.clone());
+    }
+    let text = match backups.first() {
+        Some(oldest) => format!(
+            "the earliest time to which {service} can be restored is {}",
+            date(oldest.finished_wall_ms)
+        ),
+        None => format!("service {service} has no backup that was taken with `archive`"),
+    };
+    Err(Failure::failed(text).with_hint(LIST_HINT))
+}
+
+/// Checks that a backup and its archive span `wall_ms`, unless that is 0.
+pub fn check(backup: &v1::Backup, wall_ms: u64) -> Result {
+    let name = &backup.name;
+    let archived = backup.parts.iter().filter(|part| !part.archive_from.is_empty());
+    let end_ms = archived
+        .map(|part| part.archive_end_wall_ms.max(backup.finished_wall_ms))
+        .min();
+    match end_ms {
+        _ if wall_ms == 0 => Ok(()),
+        None => Err(
+            Failure::failed(format!("backup {name} was taken without `archive`"))
+                .with_hint("restore it without a time"),
+        ),
+        Some(_) if wall_ms < backup.finished_wall_ms => {
+            let text = format!(
+                "backup {name} was completed only at {}",
+                date(backup.finished_wall_ms)
+            );
+            Err(Failure::failed(text).with_hint("name its service instead, which selects an earlier backup"))
+        }
+        Some(end_ms) if wall_ms > end_ms && wall_ms != END_OF_ARCHIVE => {
+            let text = format!("the archive of backup {name} ends at {}", date(end_ms));
+            Err(Failure::failed(text)
+                .with_hint("times are in UTC; wait a minute for more of it, or use --time latest"))
+        }
+        Some(_) => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_must_lie_between_the_backup_and_the_end_of_its_archive() {
+        let backup = |archive_from: &str| v1::Backup {
+            finished_wall_ms: 10,
+            parts: vec![v1::BackupPart {
+                archive_from: archive_from.to_owned(),
+                archive_end_wall_ms: 20,
+                ..Default::default()
+            }],
+            ..Default::default()
+        };
+        let accepted = |backup: v1::Backup| {
+            [0, 9, 10, 20, 21, END_OF_ARCHIVE].map(|wall_ms| check(&backup, wall_ms).is_ok())
+        };
+        assert_eq!(accepted(backup("first")), [true, false, true, true, false, true]);
+        assert_eq!(accepted(backup("")), [true, false, false, false, false, false]);
+    }
+}

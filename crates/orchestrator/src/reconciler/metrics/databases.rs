@@ -1,0 +1,191 @@
+//! The gauges that name a service with components: its primaries, lag, backups and archive. They are computed for each
+//! scrape, because most of their inputs change without a reconcile pass.
+
+use machine::record::Space;
+use node::{Core, MetricsPage};
+use proto::v1;
+use service_machine::group::{BACKUP_OPERATION, RolePhase, Stage};
+use service_machine::{Desired, Group, InstanceState, OperationState, ServiceRecords, read};
+
+use crate::reconciler::hosts::Hosts;
+use crate::reconciler::topology;
+
+/// A running service that this node leads.
+struct Database {
+    name: String,
+    records: ServiceRecords,
+    members: Vec<v1::MemberInfo>,
+    wall_ms: u64,
+}
+
+/// The name, the help text and the value of a gauge. An unknown value has no sample.
+type Gauge = (&'static str, &'static str, fn(&Database) -> Option<f64>);
+
+const GAUGES: [Gauge; 7] = [
+    (
+        "holdfast_service_primary_present",
+        "1 if every shard of the service has a ready primary, and otherwise 0",
+        primary_present,
+    ),
+    (
+        "holdfast_service_replication_lag",
+        "How far the service's slowest replica is behind its primary, in the unit of the role probe",
+        |database| Some(database.members.iter().filter_map(|member| member.lag).max()? as f64),
+    ),
+    (
+        "holdfast_service_pending_restarts",
+        "Instances of the service that need a restart to apply their configuration",
+        |database| {
+            Some(
+                database
+                    .members
+                    .iter()
+                    .filter(|member| member.restart_pending)
+                    .count() as f64,
+            )
+        },
+    ),
+    (
+        "holdfast_service_last_backup_age_seconds",
+        "Time since the service's last complete backup began, or since its creation if one is scheduled and it has none",
+        backup_age,
+    ),
+    (
+        "holdfast_service_backup_interval_seconds",
+        "Scheduled interval between the service's backups",
+        |database| Some(seconds(database.backup_interval_ms()?)),
+    ),
+    (
+        "holdfast_service_archive_pending_files",
+        "The most files that an instance of the service has yet to archive",
+        |database| {
+            Some(
+                database
+                    .members
+                    .iter()
+                    .filter_map(|member| Some(member.archive.as_ref()?.pending))
+                    .max()?
+                    .into(),
+            )
+        },
+    ),
+    (
+        "holdfast_service_last_archived_age_seconds",
+        "Time since an instance of the service last archived a file, preferring those that have more to archive",
+        archive_age,
+    ),
+];
+
+/// Writes the gauges of the services in these key spaces.
+pub(super) fn write(core: &Core, hosts: &Hosts, spaces: &[u32], page: &mut MetricsPage) {
+    let databases: Vec<Database> = spaces
+        .iter()
+        .filter_map(|id| Database::read(core, hosts, *id))
+        .collect();
+    for (name, help, value) in GAUGES {
+        page.describe(name, "gauge", help);
+        for database in &databases {
+            if let Some(value) = value(database) {
+                page.sample(name, &[("name", &database.name)], value);
+            }
+        }
+    }
+}
+
+impl Database {
+    fn read(core: &Core, hosts: &Hosts, id: u32) -> Option<Database> {
+        let found = core.key_space_by_id(id)?;
+        let space = Space {
+            slot: found.slot,
+            namespace: found.id,
+        };
+        let records = read::service_records(&*core.local_view(found.partition)?, space).ok()??;
+        let wall_ms = core.env().clock.wall_ms();
+        if records.service.desired() != Desired::Running || records.spec()?.in_downtime(wall_ms) {
+            return None;
+        }
+        let members = |group| topology::describe(core, hosts, id, &records, group).members;
+        Some(Database {
+            name: found.name.to_string(),
+            members: records.groups.values().flat_map(members).collect(),
+            records,
+            wall_ms,
+        })
+    }
+
+    fn backup_interval_ms(&self) -> Option<u64> {
+        Some(self.records.spec()?.backup.as_ref()?.every_ms).filter(|every_ms| *every_ms > 0)
+    }
+
+    fn age(&self, wall_ms: u64) -> f64 {
+        seconds(self.wall_ms.saturating_sub(wall_ms))
+    }
+}
+
+fn seconds(ms: u64) -> f64 {
+    ms as f64 / 1000.0
+}
+
+fn primary_present(database: &Database) -> Option<f64> {
+    let records = &database.records;
+    // A new group has no clients yet.
+    let needs_primary = |group: &&Group| {
+        let part = records.part(group.version, &group.id.component);
+        group.stage() == Stage::Active && part.is_some_and(|part| part.roles.is_some())
+    };
+    let has_primary = |group: &Group| {
+        let replication = &group.replication;
+        let primary = records.instance(replication.primary);
+        replication.phase() == RolePhase::Serving
+            && !replication.relays
+            && primary
+                .is_some_and(|primary| primary.state() == InstanceState::Ready || primary.presumed_ready)
+    };
+    let present = records
+        .groups
+        .values()
+        .filter(needs_primary)
+        .map(has_primary)
+        .min()?;
+    Some(u8::from(present).into())
+}
+
+fn backup_age(database: &Database) -> Option<f64> {
+    let records = &database.records;
+    let operations = records.operations.iter();
+    let complete = operations
+        .clone()
+        .filter(|operation| operation.kind == BACKUP_OPERATION && operation.state() == OperationState::Done);
+    // Operations are forgotten in order, so a backup that is no longer listed is older than all that are.
+    let is_pruned = records.service.last.operation > records.operations.len() as u64;
+    let oldest_ms = operations
+        .map(|operation| operation.started_wall_ms)
+        .min()
+        .filter(|_| is_pruned);
+    let fallback_ms = database
+        .backup_interval_ms()
+        .map(|_| oldest_ms.unwrap_or(records.service.created_wall_ms));
+    Some(
+        database.age(
+            complete
+                .map(|backup| backup.started_wall_ms)
+                .max()
+                .or(fallback_ms)?,
+        ),
+    )
+}
+
+fn archive_age(database: &Database) -> Option<f64> {
+    let statuses = || {
+        database
+            .members
+            .iter()
+            .filter_map(|member| member.archive.as_ref())
+    };
+    let waiting = statuses()
+        .filter(|status| status.pending > 0)
+        .map(|status| status.archived_wall_ms)
+        .min();
+    let archived_ms = waiting.or(statuses().map(|status| status.archived_wall_ms).max())?;
+    (archived_ms != 0).then(|| database.age(archived_ms))
+}

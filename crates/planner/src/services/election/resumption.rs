@@ -1,0 +1,79 @@
+//! Decides whether the last primary may resume when no quorum of replicas can choose a successor.
+//!
+//! It had every write, but a restart may have cost it some: the end of its log, or all since an older copy of its disk. The
+//! replicas would then copy that loss. So it is compared with the members that have followed it, and any that is ahead
+//! vetoes the resumption, although a restarted member is not trusted to have *all* writes itself.
+
+use std::collections::BTreeMap;
+
+use service_machine::group::Member;
+use service_machine::workload::Roles;
+use service_machine::{InstanceIntent, instance_name};
+
+use super::{HAND_OVER_FAILURES, confirmed, live};
+use crate::reason::Reason;
+use crate::services::{Context, Draft, RoleAction};
+
+/// How long a restarted primary waits for a first follower that is running, and may be replaying its log.
+const FIRST_FOLLOWER_MS: u64 = 5 * 60 * 1000;
+
+/// Returns the positions that were compared if the last primary may resume, `None` if it may not yet, or the veto. `trusted`
+/// has the positions of the trusted, fenced members.
+pub(super) fn decide(
+    context: &Context<'_>,
+    draft: &mut Draft<'_>,
+    roles: &Roles,
+    trusted: &BTreeMap<u64, u64>,
+) -> Result<Option<BTreeMap<u64, u64>>, Reason> {
+    let replication = draft.group.replication.clone();
+    let fenced = |id: u64| confirmed(context, draft, id, RoleAction::Fence);
+    let Some(primary) = fenced(replication.primary) else {
+        return Ok(None);
+    };
+    let mut compared = trusted.clone();
+    let has_restarted = compared.insert(replication.primary, primary.position).is_none();
+    let followers = replication
+        .replicas()
+        .filter(|member| has_restarted && !member.diverged);
+    let position = |member: &Member| Some((member.instance, fenced(member.instance)?.position));
+    compared.extend(followers.clone().filter_map(position));
+    let ahead = compared.iter().max_by_key(|(_, position)| **position);
+    if let Some((ahead, _)) = ahead.filter(|(_, position)| **position > primary.position) {
+        return Err(Reason::StalePrimary {
+            primary: instance_name(&draft.instances[&replication.primary]),
+            ahead: instance_name(&draft.instances[ahead]),
+        });
+    }
+    let mut replicas = replication.replicas();
+    let is_checked = replicas
+        .clone()
+        .any(|member| compared.contains_key(&member.instance));
+    let is_unchecked = !is_checked && replicas.clone().any(|member| member.in_sync);
+    let is_empty = |member: &Member| fenced(member.instance).is_some_and(|role| role.empty);
+    if has_restarted && (is_unchecked || (primary.empty && !replicas.all(is_empty))) {
+        return Ok(None);
+    }
+    let limit_ms = if is_checked {
+        3 * roles.failover_after_ms
+    } else {
+        FIRST_FOLLOWER_MS
+    };
+    let mut outstanding =
+        followers.filter(|member| member.trusted == 0 && !compared.contains_key(&member.instance));
+    let is_waiting = outstanding.any(|member| is_awaited(context, draft, member.instance, limit_ms));
+    Ok((!is_waiting).then_some(compared))
+}
+
+/// Whether a member has started less than `limit_ms` ago, or is about to.
+fn is_awaited(context: &Context<'_>, draft: &mut Draft<'_>, id: u64, limit_ms: u64) -> bool {
+    let Some(instance) = draft.instances.get(&id) else {
+        return false;
+    };
+    let is_starting = instance.holds_ordinal()
+        && instance.intent() == InstanceIntent::Same
+        && context.is_reachable(instance.host);
+    let since_ms = instance.since_ms.max(draft.group.replication.since_ms);
+    (is_starting || live(context, draft, id).is_some())
+        && instance.failures_ms.len() <= HAND_OVER_FAILURES
+        && !draft.has_elapsed(since_ms, limit_ms)
+}

@@ -1,0 +1,55 @@
+//! Has the target's `validate` hook check it on one running member, before any member gets it.
+
+use service_machine::workload::hook;
+use service_machine::{Instance, InstanceState, ReasonKind, instance_name};
+
+use super::{Context, Draft};
+use crate::reason::Reason;
+
+/// Failed attempts after which the target counts as rejected. One failure may be a timeout.
+const ATTEMPTS: u32 = 2;
+
+/// Whether the target has yet to be accepted. A rollback and the repair of a group without a primary do not wait for that.
+pub(super) fn is_due(context: &Context<'_>, draft: &Draft<'_>) -> bool {
+    let target = context.input.records.service.version;
+    let is_waiting = |instance: &Instance| {
+        instance.version != target
+            && instance.state() == InstanceState::Ready
+            && !context.is_held(instance.id)
+    };
+    context.spec.hooks.contains_key(hook::VALIDATE)
+        && draft.group.validated != target
+        && !context.holds.is_rollback
+        && !draft.group.lacks_primary(context.spec)
+        && draft.holders().any(is_waiting)
+}
+
+/// Returns whether instances may get the target, and fails the rollout once the hook has rejected it.
+pub(super) fn admits_target(context: &Context<'_>, draft: &mut Draft<'_>) -> bool {
+    let target = context.input.records.service.version;
+    // Such an agent could not start the target after it has stopped the instance.
+    let outdated = draft.holders().find(|instance| {
+        let host = context.input.hosts.get(&instance.host);
+        context.spec.launch.origin.is_some()
+            && host.is_some_and(|host| host.is_reachable() && host.lacks_protocol_4)
+            && instance.version != target
+    });
+    if let Some(name) = outdated.map(instance_name) {
+        draft.blocked.get_or_insert(Reason::Instance {
+            name,
+            kind: ReasonKind::NoCapacity,
+            text: "not updated, because its agent is too old for recipes; upgrade it".to_owned(),
+        });
+        return false;
+    }
+    if !is_due(context, draft) {
+        return true;
+    }
+    let task = draft.group.task.as_ref();
+    if task.is_some_and(|task| task.version == target && task.failures >= ATTEMPTS)
+        && let Some(rollout) = &mut draft.status.rollout
+    {
+        rollout.failures = rollout.failures.max(context.spec.update.max_failures());
+    }
+    false
+}

@@ -1,0 +1,206 @@
+//! Recipes: a manifest with typed parameters, and the files of its hooks.
+//!
+//! A recipe is expanded when a service file is read, so the cluster stores an ordinary specification, and a newer recipe changes
+//! nothing until the file is applied again. See docs/guides/writing-recipes.md for the format.
+
+mod built_in;
+mod expand;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
+
+use crate::Syntax;
+use crate::node::Node;
+use crate::parse::Document;
+use crate::source::Source;
+pub(crate) use expand::expand;
+
+/// The name of the manifest within a recipe's directory.
+pub const MANIFEST: &str = "recipe.toml";
+
+/// A recipe with all of its files.
+#[derive(Clone, Debug)]
+pub struct Recipe {
+    /// A built-in recipe's name, or that of the directory.
+    pub name: String,
+    pub manifest: Manifest,
+    /// The files that the manifest names, and the manifest itself.
+    pub files: BTreeMap<String, String>,
+    /// The manifest's components. The first is the one that a service file names.
+    components: Vec<(String, Node)>,
+}
+
+/// The fields of `recipe.toml`.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub struct Manifest {
+    /// Increases with each change of the recipe.
+    pub version: u32,
+    pub description: String,
+    #[serde(default)]
+    pub parameters: BTreeMap<String, Parameter>,
+    #[serde(skip_serializing)]
+    pub test: Option<Test>,
+    #[serde(rename = "components", skip_serializing)]
+    _components: IgnoredAny,
+}
+
+/// A key that a component with this recipe accepts.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub struct Parameter {
+    #[serde(rename = "type")]
+    pub kind: Kind,
+    pub description: String,
+    #[serde(default)]
+    pub required: bool,
+    /// The environment variable that holds it, or their prefix. Changing it then restarts the instances.
+    pub variable: Option<String>,
+    /// The other parameters that it needs.
+    #[serde(default)]
+    pub requires: Vec<String>,
+    /// The keys that a table must not have, because the recipe sets them.
+    #[serde(default)]
+    pub reserved: Vec<String>,
+}
+
+/// The type of a parameter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Kind {
+    /// One line.
+    Text,
+    Boolean,
+    /// Lines of text.
+    List,
+    /// A line of text for each name.
+    Table,
+    /// The name of a secret.
+    Secret,
+    /// The name of a secret that the instance gets as a file.
+    SecretFile,
+    /// The name of a secret for each name.
+    Secrets,
+}
+
+/// What `holdfast recipe test` needs to know.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Test {
+    /// The script that writes and reads keys.
+    pub client: String,
+    /// Whether a failover keeps every acknowledged write.
+    #[serde(default)]
+    pub lossless: bool,
+    /// Parameters that need a restart, as TOML.
+    pub change: Option<String>,
+    /// Parameters that `validate` must reject, as TOML.
+    pub invalid: Option<String>,
+}
+
+impl Recipe {
+    /// All built-in recipes.
+    pub fn built_in() -> Vec<Recipe> {
+        let load =
+            |(name, _): &(&str, _)| Recipe::find(name, None).expect("a test loads each built-in recipe");
+        built_in::RECIPES.iter().map(load).collect()
+    }
+
+    /// Loads a built-in recipe or, if `reference` has a slash, a directory below `base`.
+    pub fn find(reference: &str, base: Option<&Path>) -> Result<Recipe, String> {
+        if reference.contains('/') {
+            let directory = base
+                .ok_or("only built-in recipes are available here")?
+                .join(reference);
+            let absolute = directory
+                .canonicalize()
+                .map_err(|error| format!("cannot read {}: {error}", directory.display()))?;
+            let name = absolute.file_name().unwrap_or_default().to_string_lossy();
+            let read = |file: &str| Source::read(&directory.join(file)).map_err(|error| error.to_string());
+            // A shell takes a carriage return for part of a word.
+            return Recipe::load(&format!("./{name}"), |file| {
+                Ok(read(file)?.text.replace("\r\n", "\n"))
+            });
+        }
+        let Some((_, files)) = built_in::RECIPES.iter().find(|(name, _)| *name == reference) else {
+            let names: Vec<&str> = built_in::RECIPES.iter().map(|(name, _)| *name).collect();
+            return Err(format!(
+                "there is no built-in recipe {reference:?}; use one of {}, or a directory such as ./{reference}",
+                names.join(", ")
+            ));
+        };
+        Recipe::load(reference, |file| {
+            let found = files.iter().find(|(name, _)| *name == file);
+            found
+                .map(|(_, text)| (*text).to_owned())
+                .ok_or_else(|| format!("{file} is not built in"))
+        })
+    }
+
+    fn load(name: &str, read: impl Fn(&str) -> Result<String, String>) -> Result<Recipe, String> {
+        let text = read(MANIFEST)?;
+        let invalid = |error: crate::FieldError| format!("{name}/{MANIFEST}:{error}");
+        let document = Document::parse(&text, Syntax::Toml).map_err(invalid)?.remove(0);
+        let manifest: Manifest = serde_path_to_error::deserialize(&document.root)
+            .map_err(|error| invalid(document.locate(crate::FieldError::from_serde(&error))))?;
+        let components = document
+            .root
+            .get("components")
+            .map_or(&[][..], Node::fields)
+            .to_vec();
+        if components.is_empty() {
+            return Err(format!("{name}/{MANIFEST} has no component"));
+        }
+        let mut names: Vec<String> = components
+            .iter()
+            .flat_map(|(_, component)| included(component))
+            .collect();
+        names.extend(manifest.test.iter().map(|test| test.client.clone()));
+        let mut files = BTreeMap::from([(MANIFEST.to_owned(), text)]);
+        for file in names {
+            if file.contains('/') {
+                return Err(format!(
+                    "{name}/{MANIFEST} names {file}, which is outside its directory"
+                ));
+            }
+            let text = read(&file)?;
+            files.insert(file, text);
+        }
+        Ok(Recipe {
+            name: name.to_owned(),
+            manifest,
+            files,
+            components,
+        })
+    }
+
+    /// Writes the files into an existing directory.
+    pub fn write_to(&self, directory: &Path) -> std::io::Result<()> {
+        self.files
+            .iter()
+            .try_for_each(|(name, text)| std::fs::write(directory.join(name), text))
+    }
+
+    /// The name of the component that takes the parameters.
+    pub fn main_component(&self) -> &str {
+        &self.components[0].0
+    }
+}
+
+/// The names in a component's `include`.
+fn included(component: &Node) -> Vec<String> {
+    let names = component
+        .get("include")
+        .and_then(|names| Vec::deserialize(names).ok());
+    names.unwrap_or_default()
+}
+
+/// The version of the built-in recipe of this name, if there is one.
+pub fn built_in_version(name: &str) -> Option<u32> {
+    Some(Recipe::find(name, None).ok()?.manifest.version)
+}

@@ -1,0 +1,18 @@
+//! The recipes in the binary, from the repository's `recipes/` directory.
+
+/// A recipe's name, and the names and contents of its files.
+type BuiltIn = (&'static str, &'static [(&'static str, &'static str)]);
+
+macro_rules! recipe {
+    ($name:literal: $($file:literal),*) => {
+        ($name, &[$(($file, include_str!(concat!("../../../../recipes/", $name, "/", $file)))),*])
+    };
+}
+
+pub const RECIPES: [BuiltIn; 5] = [
+    recipe!("postgres": "recipe.toml", "run.sh", "server.sh", "config.sh", "roles.sh", "copy.sh", "backup.sh", "client.sh"),
+    recipe!("mariadb": "recipe.toml", "run.sh", "client.sh"),
+    recipe!("redis": "recipe.toml", "run.sh", "server.sh", "client.sh"),
+    recipe!("redis-sentinel": "recipe.toml", "run.sh", "server.sh", "sentinel.sh", "client.sh"),
+    recipe!("redis-cluster": "recipe.toml", "run.sh", "server.sh", "client.sh"),
+];

@@ -1,0 +1,296 @@
+//! Replaces each component's `recipe` and parameters by the fields that they stand for.
+//!
+//! A parameter's value never passes through a template or a shell. It becomes an environment variable, a reference to a secret,
+//! or a quoted assignment in `parameters.sh`.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use serde::Deserialize;
+
+use super::{Kind, Parameter, Recipe, included};
+use crate::FieldError;
+use crate::node::Node;
+use crate::parse::{Document, child};
+
+/// The file with the parameters that have no variable, and with `true` for each secret that is set.
+const PARAMETERS: &str = "parameters.sh";
+
+/// Expands the recipes of a document. `base` is the directory of its file, if it may refer to others.
+pub fn expand(document: &mut Document, base: Option<&Path>) -> Result<(), FieldError> {
+    if document.root.get("recipe").is_some() {
+        return Err(document.locate(FieldError::new("recipe", "belongs under [components.NAME]")));
+    }
+    let has_user = document.root.get("user").is_some();
+    let mut components = document
+        .root
+        .get("components")
+        .map_or(&[][..], Node::fields)
+        .to_vec();
+    let mut is_changed = false;
+    for index in 0..components.len() {
+        let (name, own) = &mut components[index];
+        let Some(reference) = take(own, "recipe") else {
+            continue;
+        };
+        let path = child("components", name);
+        let expanded = expand_component(&reference, name, own, base);
+        for (name, mut defaults) in expanded.map_err(|error| document.locate(error.within(&path)))? {
+            if has_user {
+                take(&mut defaults, "user");
+            }
+            match components.iter_mut().find(|(known, _)| *known == name) {
+                Some((_, own)) => *own = merge(defaults, std::mem::take(own)),
+                None => components.push((name, defaults)),
+            }
+        }
+        is_changed = true;
+    }
+    if is_changed {
+        set(&mut document.root, &["components"], Node::Table(components));
+    }
+    Ok(())
+}
+
+/// Takes the parameters from `own`, and returns the recipe's components.
+fn expand_component(
+    reference: &Node,
+    name: &str,
+    own: &mut Node,
+    base: Option<&Path>,
+) -> Result<Vec<(String, Node)>, FieldError> {
+    let invalid = |text: String| FieldError::new("recipe", text);
+    let reference = reference
+        .text()
+        .ok_or_else(|| invalid("expected a recipe's name or directory".to_owned()))?;
+    let recipe = Recipe::find(reference, base).map_err(invalid)?;
+    let main = recipe.main_component();
+    if recipe.components.len() > 1 && name != main {
+        return Err(invalid(format!(
+            "its components refer to each other, so this one must be named `{main}`"
+        )));
+    }
+    let mut components = recipe.components.clone();
+    components[0].0 = name.to_owned();
+    for (_, component) in &mut components {
+        for file in included(component) {
+            set(
+                component,
+                &["files", &file],
+                text(&verbatim(&recipe.files[&file])),
+            );
+        }
+        take(component, "include");
+        set(component, &["origin", "recipe"], text(&recipe.name));
+        set(
+            component,
+            &["origin", "version"],
+            text(&recipe.manifest.version.to_string()),
+        );
+        if let Some(mut discovered) = component
+            .get("discover")
+            .and_then(|names| Vec::<String>::deserialize(names).ok())
+        {
+            discovered
+                .iter_mut()
+                .filter(|other| *other == main)
+                .for_each(|other| name.clone_into(other));
+            set(
+                component,
+                &["discover"],
+                Node::List(discovered.iter().map(|name| text(name)).collect()),
+            );
+        }
+    }
+    let parameters = &recipe.manifest.parameters;
+    let values: BTreeMap<&String, Node> = parameters
+        .keys()
+        .filter_map(|key| Some((key, take(own, key)?)))
+        .collect();
+    let mut script = String::new();
+    for (key, parameter) in parameters {
+        let invalid = |text: String| FieldError::new(key, text);
+        let value = match values.get(key) {
+            None if parameter.required => {
+                return Err(invalid(format!("is required: {}", parameter.description)));
+            }
+            None => String::new(),
+            Some(value) => {
+                if let Some(missing) = parameter
+                    .requires
+                    .iter()
+                    .find(|other| !values.contains_key(other))
+                {
+                    return Err(invalid(format!("requires `{missing}`")));
+                }
+                apply(parameter, value, &mut components).map_err(invalid)?
+            }
+        };
+        if parameter.variable.is_none()
+            || matches!(parameter.kind, Kind::Secret | Kind::SecretFile | Kind::Secrets)
+        {
+            let variable = key
+                .to_ascii_uppercase()
+                .replace(|c: char| !c.is_ascii_alphanumeric(), "_");
+            script += &format!("PARAMETER_{variable}='{}'\n", value.replace('\'', r"'\''"));
+        }
+    }
+    set(
+        &mut components[0].1,
+        &["files", PARAMETERS],
+        text(&verbatim(&script)),
+    );
+    Ok(components)
+}
+
+/// Adds a parameter's variables and secrets to the components, and returns its value as text.
+fn apply(parameter: &Parameter, value: &Node, components: &mut [(String, Node)]) -> Result<String, String> {
+    let variable = parameter.variable.as_deref();
+    let needed = || variable.ok_or("the recipe gives this secret no `variable`");
+    let lines = match parameter.kind {
+        Kind::Text => vec![parse(value)?],
+        Kind::Boolean => vec![parse::<bool>(value)?.to_string()],
+        Kind::List => parse(value)?,
+        Kind::Table => entries(parameter, value)?
+            .iter()
+            .map(|(name, value)| format!("{name} {value}"))
+            .collect(),
+        Kind::Secret | Kind::SecretFile => {
+            let name: String = parse(value)?;
+            let is_file = parameter.kind == Kind::SecretFile;
+            for (_, component) in components {
+                set(component, &["secrets", needed()?, "name"], text(&name));
+                set(
+                    component,
+                    &["secrets", needed()?, "file"],
+                    text(&is_file.to_string()),
+                );
+            }
+            return Ok("true".to_owned());
+        }
+        Kind::Secrets => {
+            let mut lines = Vec::new();
+            for (name, secret) in entries(parameter, value)? {
+                let variable = format!("{}_{}", needed()?, lines.len() + 1);
+                set(&mut components[0].1, &["secrets", &variable], text(&secret));
+                lines.push(format!("{name} {variable}"));
+            }
+            return Ok(lines.join("\n"));
+        }
+    };
+    if lines.iter().any(|line: &String| line.contains(char::is_control)) {
+        return Err("a value must be one line, without control characters".to_owned());
+    }
+    let value = lines.join("\n");
+    for (variable, (_, component)) in variable.into_iter().cycle().zip(components) {
+        set(component, &["environment", variable], text(&value));
+    }
+    Ok(value)
+}
+
+fn parse<'n, T: Deserialize<'n>>(value: &'n Node) -> Result<T, String> {
+    T::deserialize(value).map_err(|error| error.to_string())
+}
+
+/// The entries of a table, by name. TOML reads a dotted name, such as `auto_explain.log_min_duration`, as nested tables.
+fn entries(parameter: &Parameter, table: &Node) -> Result<BTreeMap<String, String>, String> {
+    if !matches!(table, Node::Table(_) | Node::Null) {
+        return Err("expected a table".to_owned());
+    }
+    let mut found = BTreeMap::new();
+    let mut open: Vec<(String, &Node)> = table
+        .fields()
+        .iter()
+        .map(|(name, value)| (name.clone(), value))
+        .collect();
+    while let Some((name, value)) = open.pop() {
+        if let Node::Table(fields) = value {
+            open.extend(
+                fields
+                    .iter()
+                    .map(|(inner, value)| (format!("{name}.{inner}"), value)),
+            );
+            continue;
+        }
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-.".contains(c);
+        if !name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_') || !name.chars().all(is_plain) {
+            return Err(format!(
+                "{name:?} must be letters, digits, dots, dashes or underscores, and start with a letter"
+            ));
+        }
+        let normal = |name: &str| name.to_ascii_lowercase().replace('-', "_");
+        if parameter
+            .reserved
+            .iter()
+            .any(|reserved| normal(reserved) == normal(&name))
+        {
+            return Err(format!("`{name}` is managed by the recipe"));
+        }
+        let value = parse(value).map_err(|error| format!("`{name}`: {error}"))?;
+        found.insert(name, value);
+    }
+    Ok(found)
+}
+
+/// A template that renders as `text`.
+fn verbatim(text: &str) -> String {
+    let mut template = String::with_capacity(text.len());
+    for (at, character) in text.char_indices() {
+        if character == '{' && text[at + 1..].starts_with(['{', '%', '#']) {
+            template += "{{ '{' }}";
+        } else {
+            template.push(character);
+        }
+    }
+    template
+}
+
+fn text(text: &str) -> Node {
+    Node::scalar(text, text)
+}
+
+fn take(table: &mut Node, name: &str) -> Option<Node> {
+    let Node::Table(fields) = table else {
+        return None;
+    };
+    let index = fields.iter().position(|(known, _)| known == name)?;
+    Some(fields.remove(index).1)
+}
+
+/// Sets the value at a path of names, and creates the tables on the way.
+fn set(node: &mut Node, path: &[&str], value: Node) {
+    let Some((name, rest)) = path.split_first() else {
+        *node = value;
+        return;
+    };
+    let mut fields = match std::mem::take(node) {
+        Node::Table(fields) => fields,
+        _ => Vec::new(),
+    };
+    let index = fields
+        .iter()
+        .position(|(known, _)| known == name)
+        .unwrap_or_else(|| {
+            fields.push(((*name).to_owned(), Node::Null));
+            fields.len() - 1
+        });
+    set(&mut fields[index].1, rest, value);
+    *node = Node::Table(fields);
+}
+
+/// Tables are merged field by field. Any other value of the user's replaces the recipe's.
+fn merge(defaults: Node, own: Node) -> Node {
+    match (defaults, own) {
+        (Node::Table(mut fields), Node::Table(own)) => {
+            for (name, value) in own {
+                match fields.iter_mut().find(|(known, _)| *known == name) {
+                    Some((_, default)) => *default = merge(std::mem::take(default), value),
+                    None => fields.push((name, value)),
+                }
+            }
+            Node::Table(fields)
+        }
+        (defaults, Node::Null) => defaults,
+        (_, own) => own,
+    }
+}

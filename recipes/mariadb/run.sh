@@ -1,0 +1,233 @@
+#!/bin/sh
+# Usage: run.sh FUNCTION
+#
+# The volume holds the database in `db`, and beside it:
+#   member        exists once the data is the group's
+#   incomplete    exists while the data is being replaced
+#   settings.cnf  the last settings that were valid; `started.cnf` has those of the running server
+#   aside         dumps of data that was replaced, but may have commits that no other member has
+set -eu
+cd "$HOLDFAST_DATA"
+# shellcheck source=/dev/null
+. "$HOLDFAST_FILES/parameters.sh"
+
+BASE=${MARIADB_BASE:-/usr}
+PATH=$BASE/bin:$BASE/sbin:$PATH
+
+fail() { echo "$*" >&2; exit 1; }
+client() { mariadb --no-defaults -S db.sock -u "$(id -un)" "$@"; }
+sql() { client -N -B -e "$1"; }
+replica_status() { client -e 'show slave status\G' | awk -v name="$1:" '$1 == name { $1 = ""; print substr($0, 2) }'; }
+await_server() { until sql 'select 1' >/dev/null 2>&1; do sleep 0.1; done; }
+quoted() { printf "'%s'" "$(printf %s "$1" | sed "s/['\\\\]/&&/g")"; }
+
+# Fails unless the server knows all settings.
+write_settings() {
+    case $PARAMETER_KEEP_DISCARDED_DAYS in *[!0-9]*) fail "keep_discarded_days must be a whole number" ;; esac
+    ! printf '%s\n' "$PARAMETER_DATABASES" | grep -Evqx '([^ ]+ [A-Za-z0-9_.-]+)?' || fail "a database's user must be a name"
+    {
+        printf '%s\n' '[mariadbd]' sync_binlog=1 sync_relay_log=1 binlog_format=ROW binlog_expire_logs_seconds=604800 \
+            slave_net_timeout=4 skip_name_resolve=1 character_set_server=utf8mb4
+        printf '%s\n' "$PARAMETER_SETTINGS" | sed '/^$/d; s/["\\]/\\&/g; s/ /="/; s/$/"/'
+    } >"$1"
+    mkdir -p check
+    errors=$(mariadbd --defaults-file="$PWD/$1" --basedir="$BASE" --datadir="$PWD/check" --help --verbose 2>&1 >/dev/null) || true
+    rm -rf check
+    ! printf '%s\n' "$errors" | grep -E '\[ERROR\].*([Uu]nknown (variable|option|suffix)|while setting value)' >&2
+}
+
+accept_settings() { (write_settings "settings.$$") && mv "settings.$$" settings.cnf; }
+
+validate() {
+    [ -z "${TLS_CERTIFICATE:-}" ] && has_tls='' || has_tls=true
+    [ "$has_tls" = "$PARAMETER_TLS_CERTIFICATE" ] ||
+        fail "members with and without TLS cannot replicate; restore a backup as a new service instead"
+    [ "$(cat "$HOLDFAST_FILES/acks")" -le 1 ] || fail "MariaDB waits for one replica at most, so roles.acks must be 0 or 1"
+    write_settings candidate.cnf
+}
+
+# Every start is read-only and replicates nothing.
+start() {
+    command -v mariadbd >/dev/null || fail "MariaDB is not installed, or not in \`base\`"
+    accept_settings || [ -e settings.cnf ] || exit
+    [ "$(cat "$HOLDFAST_FILES/acks")" -le 1 ] || fail "MariaDB waits for one replica at most, so roles.acks must be 0 or 1"
+    cp settings.cnf started.cnf
+    if [ ! -d db ]; then
+        rm -rf db.new
+        mariadb-install-db --defaults-file="$PWD/started.cnf" --basedir="$BASE" --datadir="$PWD/db.new" --skip-test-db \
+            --auth-root-socket-user="$(id -un)" >/dev/null
+        mv db.new db
+    fi
+    [ ! -d aside ] || find aside -type f -mmin +$((${PARAMETER_KEEP_DISCARDED_DAYS:-7} * 24 * 60)) -exec rm {} +
+    exec mariadbd --defaults-file="$PWD/started.cnf" --user="$(id -un)" --basedir="$BASE" --datadir="$PWD/db" \
+        --socket="$PWD/db.sock" --pid-file="$PWD/server.pid" --bind-address="$HOLDFAST_ADDRESS" --port="$PORT" \
+        --server-id="$HOLDFAST_INSTANCE" --read-only --skip-slave-start --log-bin=bin --relay-log=relay --log-slave-updates \
+        --gtid-strict-mode --rpl-semi-sync-slave-enabled --rpl-semi-sync-master-wait-point=AFTER_SYNC \
+        --rpl-semi-sync-master-timeout=4000000000 \
+        ${TLS_CERTIFICATE:+--require-secure-transport "--ssl-cert=$TLS_CERTIFICATE" "--ssl-key=$TLS_KEY"}
+}
+
+# A position is the sum of the sequence numbers in a GTID list.
+probe() {
+    [ ! -e incomplete ] || fail "being copied"
+    if ! state=$(client -e 'select @@read_only + 0 as ro, @@gtid_current_pos as pos\G show slave status\G' 2>&1); then
+        case $state in *1040*) echo refusing=true; return ;; *) fail "$state" ;; esac
+    fi
+    printf '%s\n' "$state" | awk '
+        function sum(list, gtids, parts, i, total) {
+            for (i = split(list, gtids, ","); i > 0; i--) { split(gtids[i], parts, "-"); total += parts[3] }
+            return total
+        }
+        { status[$1] = $2 }
+        END {
+            received = applied = sum(status["pos:"])
+            if (status["ro:"] == 0) print "role=primary"
+            else if (status["Slave_IO_Running:"] ~ /Yes|Connecting|Preparing/) {
+                print "role=replica upstream=" status["Master_Host:"] ":" status["Master_Port:"]
+                print "linked=" (status["Slave_IO_Running:"] == "Yes" ? "true" : "false")
+                if (sum(status["Gtid_IO_Pos:"]) > applied) received = sum(status["Gtid_IO_Pos:"])
+                printf "applied=%.0f\n", applied
+            } else if ("Master_Host:" in status) { print "replication has stopped" > "/dev/stderr"; exit 1 }
+            else print "role=none"
+            printf "position=%.0f\n", received
+        }'
+    [ -e member ] || echo empty=true
+    cmp -s settings.cnf started.cnf || echo restart=true
+}
+
+# Each member has the declared accounts without the binary log, because a logged statement would wait for a replica. Only
+# the local user may write while the server is read-only.
+account_statements() {
+    printf '%s\n' "set sql_log_bin = 0, sql_mode = '';" \
+        "grant all on *.* to $(quoted "$(id -un)")@localhost identified via unix_socket with grant option;" \
+        "grant all on *.* to admin identified by $(quoted "$MYSQL_PWD") with grant option;" \
+        "revoke read_only admin on *.* from admin;"
+    printf '%s\n' "$PARAMETER_USERS" | while read -r name variable; do
+        [ -z "$name" ] || printf '%s\n' "grant usage on *.* to '$name' identified by $(quoted "$(printenv "$variable")");"
+    done
+    printf '%s\n' "$PARAMETER_DATABASES" | while read -r name user; do
+        [ -z "$name" ] || printf '%s\n' "create database if not exists \`$name\`;" \
+            "set statement sql_mode = NO_AUTO_CREATE_USER for grant all on \`$(echo "$name" | sed 's/_/\\_/g')\`.* to '$user';"
+    done
+}
+
+create_accounts() { account_statements | client; }
+
+bootstrap() {
+    await_server
+    touch member
+}
+
+await_replicas() {
+    [ "$(cat "$HOLDFAST_FILES/acks")" = 0 ] && enabled=0 || enabled=1
+    sql "set global rpl_semi_sync_master_enabled = $enabled"
+}
+
+reconfigure() {
+    accept_settings
+    await_server
+    [ -e incomplete ] || create_accounts
+    [ "$(sql 'select @@read_only + 0')" = 1 ] || await_replicas
+}
+
+# An open statement would keep the server from becoming read-only.
+disconnect_clients() {
+    sql "select concat('kill ', id, ';') from information_schema.processlist
+        where id <> connection_id() and command not like 'Binlog%' and command <> 'Daemon' and host <> 'localhost'
+            and user <> 'system user'" | client --force 2>/dev/null || true
+}
+
+fence() {
+    await_server
+    # Commits that wait for a replica keep it from becoming read-only, and releasing them would acknowledge them.
+    if ! timeout 5 mariadb --no-defaults -S db.sock -u "$(id -un)" -e 'set global read_only = 1'; then
+        kill -s KILL "$(cat server.pid)"
+        fail "ended the server, which did not become read-only"
+    fi
+    sql 'set global rpl_semi_sync_master_enabled = 0; stop slave io_thread'
+    # It has acknowledged what is in its relay log.
+    received=$(replica_status Gtid_IO_Pos)
+    while [ -n "$received" ] && [ "$(sql "select master_gtid_wait('$received', 0.5)")" != 0 ]; do
+        [ "$(replica_status Slave_SQL_Running)" = Yes ] || [ "${1:-}" = discard ] ||
+            fail "it cannot apply its relay log: $(replica_status Last_SQL_Error)"
+        [ "$(replica_status Slave_SQL_Running)" = Yes ] || break
+    done
+    sql 'stop slave; reset slave all'
+}
+
+promote() {
+    [ ! -e incomplete ] || fail "it has no data"
+    bootstrap
+    [ "$(sql 'select @@read_only + 0')" = 0 ] || fence
+    create_accounts
+    await_replicas
+    sql 'set global read_only = 0'
+}
+
+# Succeeds if the primary can continue this member's log, and fails with status 3 if it never will.
+attach() {
+    printf '%s\n' "set sql_mode = ''; change master to master_host = $(quoted "$PRIMARY_HOST"), master_port = $PRIMARY_PORT," \
+        "master_user = 'admin', master_password = $(quoted "$MYSQL_PWD"), ${TLS_CERTIFICATE:+master_ssl = 1,}" \
+        "master_ssl_verify_server_cert = 0, master_use_gtid = slave_pos, master_connect_retry = 1; start slave" | client || exit
+    # The name of the primary's log arrives only once it has accepted the position.
+    until [ -n "$(replica_status Master_Log_File)" ] && [ "$(replica_status Slave_IO_Running)" = Yes ]; do
+        [ "$(replica_status Last_IO_Errno)" != 1236 ] || return 3
+        [ "$(replica_status Slave_IO_Running)" != No ] || [ "$(replica_status Last_IO_Errno)" = 0 ] ||
+            fail "$(replica_status Last_IO_Error)"
+        sleep 0.02
+    done
+}
+
+follow() {
+    # The new primary has every acknowledged commit, so a relay log that cannot be applied is not needed.
+    fence discard
+    if [ -e member ] && [ ! -e incomplete ]; then
+        create_accounts
+        sql 'set global gtid_slave_pos = @@gtid_current_pos'
+        ! attach || return 0
+        sql 'stop slave; reset slave all'
+        if [ "$HOLDFAST_TAIL" != unacknowledged ]; then
+            mkdir -p aside
+            aside=aside/$(date -u +%Y%m%dT%H%M%SZ).sql
+            echo "dumping the old data to $HOLDFAST_DATA/$aside, because it may have commits that the primary lacks"
+            dump_local >"$aside"
+            sync "$aside"
+        fi
+    fi
+    echo "copying the primary at $PRIMARY_HOST:$PRIMARY_PORT"
+    dump_all -h "$PRIMARY_HOST" -P "$PRIMARY_PORT" -u admin ${TLS_CERTIFICATE:+--ssl} --disable-ssl-verify-server-cert \
+        --gtid --master-data >copy.sql
+    replace_data copy.sql
+    rm copy.sql
+    attach
+}
+
+dump_all() {
+    mariadb-dump --no-defaults --all-databases --single-transaction --routines --events --hex-blob \
+        --ignore-table=mysql.gtid_slave_pos "$@"
+}
+dump_local() { dump_all -S db.sock -u "$(id -un)"; }
+dump() { dump_local >"$HOLDFAST_BACKUP_FILE"; }
+
+replace_data() {
+    touch incomplete
+    sync incomplete .
+    {
+        echo 'set sql_log_bin = 0, foreign_key_checks = 0; reset master;'
+        client -N -B -r -e "select concat('drop database \`', replace(schema_name, '\`', '\`\`'), '\`;')
+            from information_schema.schemata where schema_name not in ('mysql', 'sys', 'information_schema', 'performance_schema')"
+        cat "$1"
+        echo 'flush privileges;'
+        account_statements
+    } | client --binary-mode
+    sql 'flush no_write_to_binlog engine logs'
+    touch member
+    rm incomplete
+}
+
+load() {
+    await_server
+    [ -e member ] || replace_data "$HOLDFAST_BACKUP_FILE"
+}
+
+"$@"

@@ -1,0 +1,145 @@
+# shellcheck shell=sh
+# Base backups, continuous archiving, and restores to a time.
+#
+# An archived file is named NAME-ID. The ID is the checksum of its timeline's history, because two promotions in a row can
+# choose the same timeline number, and the archive keeps the first file of each name.
+
+history_id() { if [ -e "$1" ]; then cksum <"$1" | cut -d ' ' -f 1; else echo 0; fi; }
+
+# The server's archive_command: PATH NAME
+archive() {
+    case $2 in *.backup | *.partial) return 0 ;; esac
+    read -r spool <"$HOLDFAST_FILES/spool"
+    [ -n "$spool" ] || return 0
+    for _ in $(seq 100); do [ -e promoting ] || break; sleep 0.05; done
+    [ ! -e promoting ] || fail "the timeline's history is not complete yet"
+    history=$(printf %.8s "$2").history
+    id=$(history_id "pgdata/pg_wal/$history")
+    mkdir -p "$spool"
+    # It may be older than the archive.
+    if [ "$id" != 0 ] && [ "$(cat archived_history 2>/dev/null)" != "$id" ]; then
+        put_in_spool "pgdata/pg_wal/$history" "$history-$id"
+        echo "$id" >archived_history
+    fi
+    [ "$2" = "$history" ] || put_in_spool "pgdata/$1" "$2-$id"
+}
+
+put_in_spool() {
+    gzip -1 <"$1" >"$spool/.new"
+    sync "$spool/.new"
+    mv "$spool/.new" "$spool/$2"
+    sync "$spool"
+}
+
+# A backup is a tar file of base.tar.gz, pg_wal.tar.gz and an OID.tar.gz for each tablespace.
+dump() {
+    read -r spool <"$HOLDFAST_FILES/spool"
+    if [ -n "$spool" ]; then
+        [ "$(sql 'show archive_mode')" = always ] || echo "waiting for the restart that enables archiving"
+        until [ "$(sql 'show archive_mode')" = always ]; do sleep 1; done
+        echo "archive_from=$(control "Latest checkpoint's REDO WAL file")"
+    fi
+    rm -rf dump
+    pg_basebackup -d "$LOCAL user=postgres" -D dump --format tar --gzip --checkpoint fast --no-manifest --no-sync
+    tar -C dump -cf "$HOLDFAST_BACKUP_FILE" .
+    rm -rf dump
+}
+
+load() {
+    [ ! -d pgdata ] || return 0
+    accept_config
+    erase pgdata.new
+    mkdir -m 700 pgdata.new
+    # The example file postgres.toml of earlier releases wrote only base.tar.gz.
+    if [ "$(od -An -N2 -tx1 "$HOLDFAST_BACKUP_FILE" | tr -d ' ')" = 1f8b ]; then
+        tar -xzf "$HOLDFAST_BACKUP_FILE" -C pgdata.new
+    else
+        unpack base pgdata.new
+        unpack pg_wal pgdata.new/pg_wal
+        for oid in $(tar -tf "$HOLDFAST_BACKUP_FILE" | sed -n 's|^\./\([0-9]*\)\.tar\.gz$|\1|p'); do
+            location=$(tablespace_directory "$oid" "")
+            rm -rf "pgdata.new/pg_tblspc/$oid"
+            ln -s "$location" "pgdata.new/pg_tblspc/$oid"
+            unpack "$oid" "$location"
+        done
+        rm -f pgdata.new/tablespace_map
+    fi
+    [ "$(cat pgdata.new/PG_VERSION)" = "$(major_version)" ] ||
+        fail "the backup is of PostgreSQL $(cat pgdata.new/PG_VERSION), but the programs are of $(major_version)"
+    [ -z "${HOLDFAST_RESTORE_TO:-}" ] || replay_archive
+    # The copy is a database of its own, with the passwords of its own secrets.
+    rm -f pgdata.new/holdfast_following
+    touch pgdata.new/holdfast_new
+    sync -f pgdata.new
+    install
+    fence
+}
+
+unpack() {
+    mkdir -p "$2"
+    chmod 700 "$2"
+    tar -xOf "$HOLDFAST_BACKUP_FILE" "./$1.tar.gz" | tar -xzf - -C "$2"
+}
+
+last_term() { printf '%s\n' "$1" | awk '/^# Promoted/ { term = $NF } END { print term + 0 }'; }
+
+# Links the archived files of the newest timeline that descends from the backup, and of its ancestors, into `wal`.
+select_lineage() {
+    base=$(cat /dev/null "$(history_file pgdata.new)" 2>/dev/null) || true
+    newest=$base
+    for file in "$HOLDFAST_ARCHIVE"/*.history-*; do
+        [ -e "$file" ] || continue
+        history=$(gzip -dc <"$file")
+        case $history in
+            "$newest"*) newest=$history ;;
+            "$base"*) [ "$(last_term "$history")" -le "$(last_term "$newest")" ] || newest=$history ;;
+        esac
+    done
+    ids=0
+    for file in pgdata.new/pg_wal/*.history; do ids="$ids $(history_id "$file")"; done
+    for file in "$HOLDFAST_ARCHIVE"/*.history-*; do
+        [ -e "$file" ] || continue
+        case $newest in "$(gzip -dc <"$file")"*) ids="$ids ${file##*-}" ;; esac
+    done
+    rm -rf wal
+    mkdir wal
+    for id in $ids; do
+        for file in "$HOLDFAST_ARCHIVE"/*-"$id"; do
+            name=${file##*/}
+            [ ! -e "$file" ] || ln -sf "$file" "wal/${name%-*}"
+        done
+    done
+}
+
+replay_archive() {
+    select_lineage
+    rm -f pgdata.new/standby.signal
+    timeline=$(cd wal && printf '%s\n' * | sed -n 's/\.history$//p' | tail -n 1)
+    set -- -c "recovery_target_timeline=$([ -z "$timeline" ] && echo latest || echo $((0x$timeline)))"
+    if [ "$HOLDFAST_RESTORE_TO" != latest ]; then
+        time=$(date -u -d "@${HOLDFAST_RESTORE_TO%???}" '+%Y-%m-%d %H:%M:%S').${HOLDFAST_RESTORE_TO#"${HOLDFAST_RESTORE_TO%???}"}999+00
+        if recover "$@" -c "recovery_target_time=$time" -c recovery_target_action=promote; then
+            rm -rf wal
+            return
+        fi
+        grep -q 'recovery ended before configured recovery target' recovery.log || fail "the replay has failed"
+        echo "the archive has no commit after $time"
+    fi
+    recover "$@" || fail "the replay has failed"
+    # Replay ends quietly at the first missing segment.
+    last=$(cd wal && printf '%s\n' * | grep -Ex '[0-9A-F]{24}' | tail -n 1) || true
+    [ -z "$last" ] || grep -qx "$last" wal/.restored 2>/dev/null ||
+        fail "the archive has a gap after $(grep -v history wal/.restored | sort | tail -n 1); restore to an earlier time"
+    rm -rf wal
+}
+
+recover() {
+    touch pgdata.new/recovery.signal
+    # shellcheck disable=SC2046 # one word per option
+    postgres --single -D pgdata.new -c config_file="$HOLDFAST_DATA/config/postgresql.conf" \
+        $(standby_limits pgdata.new | limit_options) -c hot_standby=off -c archive_mode=off -c lc_messages=C \
+        -c log_min_messages=log -c 'restore_command=test -e ../wal/%f && gzip -dc <../wal/%f >%p && echo %f >>../wal/.restored' \
+        "$@" template1 </dev/null >recovery.log 2>&1 && status=0 || status=$?
+    grep -v 'restored log file' recovery.log | tail -n 10
+    return "$status"
+}

@@ -1,0 +1,169 @@
+# shellcheck shell=sh disable=SC2153 # server.sh sets SLOT
+# The server's configuration. It reads only what `accept_config` has checked, so no setting can keep a member from being fenced.
+
+# A standby must have at least its primary's values of these. A line of five numbers stands for them, in pg_control's order.
+LIMITS="max_connections max_worker_processes max_wal_senders max_prepared_transactions max_locks_per_transaction"
+
+limit_options() { awk -v names="$LIMITS" '{ split(names, name); for (i = 1; i <= NF; i++) print "-c", name[i] "=" $i }'; }
+
+# Prints the higher of the configured limits and those of the primary whose WAL the data has last replayed.
+standby_limits() {
+    { cat config/limits; control 'max_[a-z_]* setting' "${1:-pgdata}"; } |
+        awk 'NR == 1 { split($0, limit); next } $1 > limit[NR - 1] { limit[NR - 1] = $1 }
+            END { print limit[1], limit[2], limit[3], limit[4], limit[5] }'
+}
+
+must_lower_limits() {
+    cat config/limits limits | awk 'NR == 1 { split($0, wanted); next } { for (i = 1; i <= NF; i++) if ($i > wanted[i]) found = 1 }
+        END { exit !found }'
+}
+
+major_version() { postgres --version | sed 's/^[^0-9]*\([0-9]*\).*/\1/'; }
+
+# Writes postgresql.conf and pg_hba.conf into a directory.
+write_config() {
+    major=$(major_version)
+    read -r spool <"$HOLDFAST_FILES/spool"
+    {
+        cat <<END
+max_connections = 100
+max_wal_senders = 20
+max_replication_slots = 40
+wal_keep_size = 1GB
+max_slot_wal_keep_size = 8GB
+# A primary that shuts down waits this long for an unreachable standby.
+wal_sender_timeout = 5s
+wal_receiver_timeout = 10s
+wal_retrieve_retry_interval = 200ms
+END
+        [ -z "$spool" ] || echo "archive_timeout = 30s"
+        if [ "$major" -ge 17 ] && printf '%s\n' "$PARAMETER_SETTINGS" | grep -qix 'wal_level logical'; then
+            printf '%s\n' "sync_replication_slots = on" "hot_standby_feedback = on"
+        fi
+        echo "include_if_exists '$HOLDFAST_DATA/altered.conf'"
+        printf '%s\n' "$PARAMETER_SETTINGS" | sed "/^\$/d; s/['\\\\]/&&/g; s/ / = '/; s/\$/'/"
+        # After a crash the instance exits, and Holdfast decides who is primary. pg_rewind needs the hints in the WAL.
+        printf '%s\n' "restart_after_crash = off" "wal_log_hints = on" "ident_file = '/dev/null'"
+        [ "$major" -lt 17 ] || echo "allow_alter_system = off"
+        # Every member archives, so that a segment survives the loss of the primary's spool.
+        [ -z "$spool" ] || printf '%s\n' "archive_mode = always" \
+            "archive_command = 'sh \"\$HOLDFAST_FILES/run.sh\" archive %p %f'"
+        [ -z "${TLS_CERTIFICATE:-}" ] || printf '%s\n' "ssl = on" "ssl_cert_file = '$TLS_CERTIFICATE'" \
+            "ssl_key_file = '$TLS_KEY'" "ssl_ca_file = '${TLS_CA:-}'"
+    } >"$1/postgresql.conf"
+    host=host${TLS_CERTIFICATE:+ssl}
+    # An adopted server may still have MD5 passwords. That method accepts both kinds.
+    [ -z "$PARAMETER_SOURCE" ] && method=scram-sha-256 || method=md5
+    printf '%s\n' "local all postgres trust" "local replication postgres trust" \
+        "$host all postgres all $method" "$host replication postgres all $method" \
+        "${PARAMETER_HBA:-$host all all all $method}" >"$1/pg_hba.conf"
+}
+
+check_parameters() {
+    case $PARAMETER_KEEP_DISCARDED_DAYS in *[!0-9]*) fail "keep_discarded_days must be a whole number" ;; esac
+    printf '%s\n' "$PARAMETER_SOURCE" | grep -Eqx '(\[?[A-Za-z0-9_.:-]+\]?:[0-9]+)?' || fail "source must be HOST:PORT"
+    ! printf '%s\n' "$PARAMETER_DATABASES" | grep -Evqx '([^ ]+ [A-Za-z0-9_.-]+)?' ||
+        fail "a database's owner must be the name of a role"
+}
+
+# Makes the parameters the configuration, unless the server would reject them.
+accept_config() (
+    check_parameters
+    trap 'rm -rf "$new"' EXIT
+    new=$(mktemp -d "$HOLDFAST_DATA/config.XXXXXX")
+    touch altered.conf
+    write_config "$new"
+    if ! cmp -s "$new/postgresql.conf" config/postgresql.conf; then
+        limits=
+        for name in $LIMITS; do
+            limits="${limits:+$limits }$(postgres -D . -c config_file="$new/postgresql.conf" -C "$name")" || exit
+        done
+        echo "$limits" >"$new/limits"
+    fi
+    sync "$new"/*
+    if [ -d config ]; then mv "$new"/* config; else mv "$new" config; fi
+)
+
+# ALTER SYSTEM would change one member, and override the settings that failovers rely on. What it has set so far stays in
+# effect beneath the parameters. Before version 17, a directory in place of its temporary file makes it fail.
+carry_altered_settings() {
+    [ -d pgdata ] || return 0
+    if grep '^[^#]' pgdata/postgresql.auto.conf >>altered.conf 2>/dev/null; then
+        sync altered.conf
+        : >pgdata/postgresql.auto.conf
+    fi
+    mkdir -p pgdata/postgresql.auto.conf.tmp
+}
+
+# Writes the settings that follow from the group. Only recorded members acknowledge commits, because a failover fences only those.
+configure() {
+    standbys=$(awk 'FILENAME == "left" { left[$1]; next } NF && !($1 in left) { printf ",%s", $1 }' \
+        left "$HOLDFAST_FILES/members")
+    read -r acks <"$HOLDFAST_FILES/acks"
+    [ "$acks" = 0 ] && synchronous='' || synchronous="ANY $acks (i$HOLDFAST_INSTANCE$standbys)"
+    [ -e leading ] && slot=$(source_slot) || slot=$SLOT
+    # The server's start and a hook can both be here, and the one that has read an older upstream must not win.
+    until
+        upstream=$(cat upstream)
+        cat >"server.conf.$$" <<END
+include '$HOLDFAST_DATA/config/postgresql.conf'
+hba_file = '$HOLDFAST_DATA/config/pg_hba.conf'
+listen_addresses = '$HOLDFAST_ADDRESS'
+port = $PORT
+unix_socket_directories = '$HOLDFAST_DATA'
+unix_socket_permissions = 0700
+cluster_name = 'i$HOLDFAST_INSTANCE'
+primary_conninfo = '${upstream:+$upstream user=postgres dbname=postgres}'
+primary_slot_name = '$slot'
+synchronous_standby_names = '$synchronous'
+END
+        mv "server.conf.$$" server.conf || exit
+        [ "$(cat upstream)" = "$upstream" ]
+    do :; done
+    signal HUP || true
+}
+
+set_upstream() {
+    if [ -n "$1" ]; then
+        touch streamed
+        rm -f fenced_at
+    fi
+    printf %s "$1" >upstream
+    configure
+}
+
+# Starts an empty server with the configuration, which finds what a check of the file alone does not.
+validate() {
+    check_parameters
+    if [ -s pgdata/PG_VERSION ] && [ "$(cat pgdata/PG_VERSION)" != "$(major_version)" ]; then
+        fail "the data is of PostgreSQL $(cat pgdata/PG_VERSION), but the programs are of $(major_version)"
+    fi
+    validate_source
+    check_owners
+    rm -rf check
+    trap 'rm -rf check' EXIT
+    initdb -D check -U postgres --auth trust -E UTF8 --no-sync >/dev/null
+    write_config check
+    options="-c listen_addresses='' -k '$HOLDFAST_DATA/check' -c archive_mode=off -c huge_pages=off -c logging_collector=off"
+    if ! pg_ctl start -s -D check -l check/log -o "$options -p 5432 -c log_line_prefix=" 2>/dev/null; then
+        fail "$(sed "/shut down/d; /^LOG:  \(starting\|listening\)/d; s|$HOLDFAST_DATA/check/||" check/log)"
+    fi
+    streams=$(psql -XAtq -h "$HOLDFAST_DATA/check" -U postgres -p 5432 -c "select current_setting('max_wal_senders')::int > 2")
+    pg_ctl stop -s -D check -m immediate
+    [ "$streams" = t ] || fail "max_wal_senders must be at least 3, for the standbys and for backups"
+}
+
+check_owners() {
+    printf '%s\n' "$PARAMETER_DATABASES" | while read -r name owner; do
+        [ -z "$name" ] || printf '%s\n' "$PARAMETER_USERS" | cut -d ' ' -f 1 | grep -qxF "$owner" ||
+            [ "$(sql "select count(*) from pg_roles where rolname = '$owner'")" = 1 ] ||
+            fail "the owner of database $name, $owner, is not in \`users\`"
+    done
+}
+
+reconfigure() {
+    accept_config
+    configure
+    follow_or_leave_source
+    if [ -d pgdata ] && [ ! -e pgdata/standby.signal ] && [ "$(server_state)" = accepting ]; then create_accounts; fi
+}

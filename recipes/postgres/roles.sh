@@ -1,0 +1,236 @@
+# shellcheck shell=sh
+# The role probe, the hooks that change a member's role without replacing its data, and the adoption of a running server.
+
+probe() {
+    [ ! -e incomplete ] || fail "being rewound or copied"
+    [ -d pgdata ] || { echo role=none empty=true; return; }
+    if state=$(probe_sql 2>&1); then
+        # Any earlier line is about a connection that was refused.
+        state=$(printf '%s\n' "$state" | tail -n 1)
+        case $state in role=*) ;; *) fail "replaying WAL" ;; esac
+        ! needs_other_limits "$state" || state="$state restart=true"
+        case $state in *" paused"*) state=${state%% paused*}${state#* paused} ;; esac
+        echo "$state" "$(unarchived)"
+        return
+    fi
+    case $(server_state) in
+        accepting) echo refusing=true ;;
+        rejecting) probe_without_sql ;;
+        *) fail "$state" ;;
+    esac
+}
+
+# A standby is fenced once its startup process has found no source of WAL. Before that it may still be receiving, or replaying
+# its own WAL after a restart. One that waits for more WAL has applied all but part of a record.
+probe_sql() {
+    [ -e promoted ] && promoted=true || promoted=false
+    [ -e leading ] && leading=true || leading=false
+    sql "
+        select case
+            when not pg_is_in_recovery() then 'role=primary position=' || pg_current_wal_flush_lsn() - '0/0'
+            else case
+                when $leading then 'role=primary linked=' || linked
+                when upstream is not null then 'role=replica upstream=' || upstream || ' linked=' || linked || ' applied='
+                    || case when waiting then received else pg_last_wal_replay_lsn() end - '0/0'
+                when not $promoted and idle then 'role=none'
+            end || ' position=' || received - '0/0' || case when pg_is_wal_replay_paused() then ' paused' else '' end
+        end || ' restart=' || exists (
+            select from pg_settings where pending_restart and name <> all (string_to_array('hot_standby $LIMITS', ' ')))
+        from array_to_string(regexp_match(current_setting('primary_conninfo'), 'host=([^ ]*) port=([^ ]*)'), ':') as upstream,
+            greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn()) as received,
+            lateral (select exists (select from pg_stat_get_wal_receiver()
+                where status = 'streaming' and sender_host || ':' || sender_port = upstream) as linked) as receiver,
+            (select bool_or(wait_event = 'RecoveryRetrieveRetryInterval') as idle,
+                bool_or(wait_event in ('RecoveryRetrieveRetryInterval', 'RecoveryWalStream')) as waiting
+                from pg_stat_get_activity(null) where backend_type = 'startup') as startup"
+}
+
+# A standby reports a restart only once it could start with other limits. So raised ones reach the standbys first, and lowered
+# ones the primary. Replay pauses when it finds that the primary has higher ones.
+needs_other_limits() {
+    read -r running <limits
+    read -r wanted <config/limits
+    if [ ! -e pgdata/standby.signal ]; then
+        [ "$running" != "$wanted" ]
+    else
+        case $1 in *paused*) ;; *) [ "$running" != "$wanted" ] || return 1 ;; esac
+        [ "$running" != "$(standby_limits)" ]
+    fi
+}
+
+unarchived() {
+    set -- pgdata/pg_wal/archive_status/*.ready
+    [ ! -e "$1" ] || echo "unarchived=$#"
+}
+
+# A standby accepts no connections while its WAL shows an open transaction with more than 64 savepoints. It replicates all the
+# same, and can be promoted.
+probe_without_sql() {
+    upstream=$(cat upstream)
+    if [ -z "$upstream" ] && [ ! -e promoted ] && [ -s fenced_at ]; then
+        echo "role=none position=$(cat fenced_at) refusing=true"
+    elif [ -n "$upstream" ] && position=$(streamed_position "$upstream") && [ -n "$position" ]; then
+        if [ -e leading ]; then role=primary; else role=replica; fi
+        echo "role=$role upstream=$(echo "$upstream" | sed 's/host=//; s/ port=/:/') position=$position refusing=true"
+    else
+        fail "replaying WAL"
+    fi
+}
+
+# Prints what this member has acknowledged to a server, if it is streaming from it.
+streamed_position() {
+    query "$1" "select flush_lsn - '0/0' from pg_stat_replication where state = 'streaming' and pid in (
+        select active_pid from pg_replication_slots where slot_name in ('$SLOT', '$(source_slot)'))"
+}
+
+# Prints the end of the last complete record in pg_wal, on the newest timeline that has one.
+end_of_wal() {
+    segments=$(cd pgdata/pg_wal && printf '%s\n' * | grep -Ex '[0-9A-F]{24}')
+    for timeline in $(echo "$segments" | cut -c 1-8 | sort -ru); do
+        start=$(control "Latest checkpoint's REDO location")
+        if [ $((0x$timeline)) -gt "$(control "Latest checkpoint's TimeLineID")" ]; then
+            start=$(awk '/^[0-9]/ { fork = $2 } END { print fork }' "pgdata/pg_wal/$timeline.history")
+        fi
+        # Without an end, pg_waldump gives up at the first missing segment before it has printed anything.
+        limit=$(segment_start "$(echo "$segments" | grep "^$timeline" | tail -n 1)")
+        limit=$((limit + $(control 'Bytes per WAL segment')))
+        end=$(LC_ALL=C pg_waldump --stats -p pgdata/pg_wal -t $((0x$timeline)) -s "$start" \
+            -e "$(printf %X/%X $((limit >> 32)) $((limit & 0xFFFFFFFF)))" 2>/dev/null |
+            sed -n 's/^WAL statistics between .* and \(.*\):$/\1/p')
+        [ -z "$end" ] || { lsn "$end"; return; }
+    done
+    return 1
+}
+
+# Prints the position at which a segment begins. Its name may lack the timeline.
+segment_start() {
+    number=${1#"${1%????????????????}"}
+    echo $(((0x${number%????????} << 32) + 0x${number#????????} * $(control 'Bytes per WAL segment')))
+}
+
+has_role() { (probe) 2>/dev/null | grep -q "role=$1"; }
+
+# A primary cannot become a standby without a restart. Its shutdown sends the standbys all of its WAL.
+fence() {
+    rm -f lowering promoting leading
+    [ -d config ] || return 0
+    set_upstream ""
+    [ ! -e incomplete ] || fail "its data is incomplete until it follows a primary"
+    attempts=0
+    until
+        if [ -e promoted ]; then stop_server; fi
+        has_role none
+    do
+        attempts=$((attempts + 1))
+        [ $((attempts % 25)) != 0 ] || help_fence
+        sleep 0.01
+    done
+}
+
+help_fence() {
+    case $(server_state) in
+        accepting)
+            # Promoted by hand, paused, or out of connections. Resuming would end a server whose limits are too low.
+            is_running=$(sql "select case when pg_is_in_recovery() then not pg_is_wal_replay_paused() end") || true
+            [ "$is_running" = t ] || stop_server
+            ;;
+        rejecting)
+            if [ -e streamed ]; then
+                stop_server
+            elif [ ! -e promoted ] && end_of_wal >fenced_at.new; then
+                mv fenced_at.new fenced_at
+            fi
+            ;;
+    esac
+}
+
+promote() {
+    if [ ! -d pgdata ] || [ -e incomplete ]; then fail "it has no data"; fi
+    [ -n "$PARAMETER_SOURCE" ] || rm -f pgdata/holdfast_following
+    if [ -e pgdata/holdfast_following ]; then
+        lead
+        return
+    fi
+    touch promoting
+    end_recovery
+    # Two promotions in a row can choose the same timeline number. This comment tells them apart.
+    if tail -n 1 "$(history_file)" | grep -q '^[0-9]'; then
+        echo "# Promoted instance $HOLDFAST_INSTANCE in term $HOLDFAST_TERM." >>"$(history_file)"
+        sync "$(history_file)"
+    fi
+    rm -f promoting
+    # Otherwise `upkeep` does this, outside the pause.
+    [ ! -e pgdata/holdfast_new ] || create_accounts
+}
+
+end_recovery() {
+    set_upstream ""
+    touch led
+    if [ -e pgdata/standby.signal ] && must_lower_limits; then
+        touch lowering
+        stop_server
+        while [ -e lowering ]; do sleep 0.01; done
+    fi
+    touch promoted
+    until [ "$(sql 'select pg_is_in_recovery()' 2>/dev/null)" = f ]; do
+        pg_ctl promote -s -W -D pgdata 2>/dev/null || true
+        sleep 0.01
+    done
+    rm -f leading fenced_at
+}
+
+history_file() {
+    set -- "${1:-pgdata}"/pg_wal/*.history
+    shift $(($# - 1))
+    [ ! -e "$1" ] || echo "$1"
+}
+
+member_leave() {
+    awk '$2 == ENVIRON["MEMBER_HOST"] ":" ENVIRON["MEMBER_PORT"] { print $1 }' "$HOLDFAST_FILES/members" >>left
+    configure
+    while sql "select application_name from pg_stat_replication where sync_priority > 0" >acknowledging; do
+        grep -qxFf left acknowledging || return 0
+        sleep 0.1
+    done
+    return 1
+}
+
+# While pgdata/holdfast_following exists, the group's primary is a standby of the source, and the others are standbys of it.
+source_address() { echo "host=$(echo "${PARAMETER_SOURCE%:*}" | tr -d '[]') port=${PARAMETER_SOURCE##*:}"; }
+
+source_slot() { printf holdfast_%.50s "$(printf %s "${HOLDFAST_NAMESPACE}_$HOLDFAST_SERVICE" | tr '[:upper:].-' '[:lower:]__')"; }
+
+lead() {
+    touch leading
+    set_upstream "$(source_address)"
+    # The group serves reads while its source is down.
+    query "$(source_address)" "$(slot_statements "$(source_slot)")" >/dev/null || true
+    sql "select 1" >/dev/null || [ "$(server_state)" != down ]
+}
+
+follow_or_leave_source() {
+    [ -n "$PARAMETER_SOURCE" ] || rm -f pgdata/holdfast_following
+    [ -e leading ] || return 0
+    if [ -e pgdata/holdfast_following ]; then
+        lead
+    else
+        # The standbys fetch the new history as soon as it exists, so it gets no comment.
+        touch pgdata/holdfast_new
+        end_recovery
+    fi
+}
+
+# A cutover loses nothing if the last record from the source is its shutdown checkpoint.
+validate_source() {
+    if [ ! -e pgdata/holdfast_following ]; then
+        [ -z "$PARAMETER_SOURCE" ] || fail "only a new service can follow a source"
+    elif [ -z "$PARAMETER_SOURCE" ] && [ "$PARAMETER_ABANDON_SOURCE" != true ]; then
+        sql checkpoint
+        has_stopped=$(sql "
+            select redo_lsn = checkpoint_lsn and not exists (select from pg_stat_wal_receiver where status = 'streaming')
+                and greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn()) - checkpoint_lsn < 200
+            from pg_control_checkpoint()")
+        [ "$has_stopped" = t ] ||
+            fail "the source's shutdown has not arrived; stop it with \`pg_ctl stop\` first, or set \`abandon_source\`"
+    fi
+}

@@ -1,0 +1,36 @@
+#!/bin/sh
+# Usage: run.sh FUNCTION [ARGUMENT...]
+#
+# Any hook can be killed at any point, so all state is in the volume:
+#   pgdata      the database
+#   config      the last configuration that was valid
+#   limits      the limits that the server was started with (config.sh)
+#   upstream    the server to replicate from; empty while fenced
+#   streamed    exists once the running server has had an upstream
+#   fenced_at   the position of a fenced server that accepts no connections
+#   promoted    exists from the request for a promotion until the next start as a standby
+#   promoting   exists until the new timeline's history is complete
+#   lowering    asks for a start with the configured limits, which only a promotion may follow
+#   led         exists from a promotion until the member has dropped its logical slots
+#   leading     exists while the member is the primary of a group that follows a source
+#   incomplete  exists while pgdata is being rewound or replaced
+#   left        members that may no longer acknowledge commits
+#   aside       data that was replaced, but may have commits that no other member has
+set -eu
+cd "$HOLDFAST_DATA"
+
+# shellcheck source=/dev/null
+. "$HOLDFAST_FILES/parameters.sh"
+# shellcheck source=recipes/postgres/server.sh
+. "$HOLDFAST_FILES/server.sh"
+# shellcheck source=recipes/postgres/config.sh
+. "$HOLDFAST_FILES/config.sh"
+# shellcheck source=recipes/postgres/roles.sh
+. "$HOLDFAST_FILES/roles.sh"
+# shellcheck source=recipes/postgres/copy.sh
+. "$HOLDFAST_FILES/copy.sh"
+# shellcheck source=recipes/postgres/backup.sh
+. "$HOLDFAST_FILES/backup.sh"
+
+find_programs
+"$@"

@@ -1,0 +1,184 @@
+# shellcheck shell=sh
+# The server's process, connections to it, and its periodic upkeep.
+
+SLOT=holdfast_$HOLDFAST_INSTANCE
+LOCAL="host='$HOLDFAST_DATA' port=$PORT"
+PRIMARY="host=${PRIMARY_HOST:-} port=${PRIMARY_PORT:-}"
+# No default of a role or a database may keep the recipe's own statements from finishing.
+SESSION="user=postgres dbname=postgres connect_timeout=5 application_name=holdfast options='-c statement_timeout=0 \
+-c synchronous_commit=local -c default_transaction_read_only=off -c search_path=pg_catalog'"
+
+fail() { echo "$*" >&2; exit 1; }
+
+# Debian keeps the programs of each major version off the PATH. Existing data needs its own version.
+find_programs() {
+    if [ -z "${PGBIN:-}" ]; then
+        major='*'
+        [ ! -s pgdata/PG_VERSION ] || read -r major <pgdata/PG_VERSION
+        for program in /usr/lib/postgresql/$major/bin/postgres; do
+            [ ! -x "$program" ] || PGBIN=${program%/*}
+        done
+    fi
+    PATH=${PGBIN:+$PGBIN:}$PATH
+}
+
+# Clients can take every ordinary connection, but not those for replication, which run SQL too.
+query() {
+    psql -XAtq -d "$1 $SESSION" -c "$2" || { [ $? = 2 ] && psql -XAtq -d "$1 $SESSION replication=database" -c "$2"; }
+}
+sql() { query "$LOCAL" "$1"; }
+primary_sql() { query "$PRIMARY" "$1"; }
+
+# Prints `accepting`, `rejecting` while the server starts or stops, or `down`.
+server_state() {
+    pg_isready -q -d "$LOCAL user=postgres dbname=postgres" && status=0 || status=$?
+    case $status in 0) echo accepting ;; 1) echo rejecting ;; *) echo down ;; esac
+}
+
+# Prints a field of pg_control.
+control() { LC_ALL=C pg_controldata "${2:-pgdata}" | sed -n "s/^$1: *//p"; }
+
+# Converts an LSN such as 0/3000060 to a number.
+lsn() { echo $(((0x${1%/*} << 32) + 0x${1#*/})); }
+
+signal() { { read -r pid <server.pid && kill -s "$1" "$pid"; } 2>/dev/null; }
+
+# `supervise` starts it again.
+stop_server() {
+    signal INT || return 0
+    while kill -s INT "$pid" 2>/dev/null; do sleep 0.01; done
+}
+
+# Hooks stop the server in order to fence or rewind it, so it cannot be the instance's main process. Every start is as a
+# standby, and the first has no upstream.
+supervise() {
+    # For PostgreSQL, SIGTERM lets open sessions go on committing. SIGINT ends them.
+    trap 'stop_server; exit' TERM INT
+    trap '' HUP # inherited, so that a reload does not kill a server that is just starting
+    command -v postgres >/dev/null || fail "PostgreSQL is not installed, or not in \`bin\`"
+    # The agent has ended all earlier processes, and others may have their IDs by now.
+    rm -f server.pid pgdata/postmaster.pid .s.PGSQL.* lowering promoting leading
+    touch left
+    : >upstream
+    carry_altered_settings
+    accept_config || [ -d config ] || until [ -d config ]; do sleep 1; done
+    keep_up &
+    while :; do
+        until [ -d pgdata ] && { [ ! -e incomplete ] || [ -s upstream ]; }; do sleep 0.1; done
+        run_server
+    done
+}
+
+run_server() {
+    touch pgdata/standby.signal
+    carry_altered_settings
+    [ ! -e leading ] || : >upstream
+    rm -f fenced_at leading accounts
+    [ -s upstream ] || rm -f streamed
+    configure
+    # A hot standby refuses to start with lower limits than its last primary's.
+    if mv lowering promoted 2>/dev/null; then
+        hot_standby=off
+        cp config/limits limits.new
+    else
+        hot_standby=on
+        rm -f promoted
+        standby_limits >limits.new
+    fi
+    mv limits.new limits
+    # shellcheck disable=SC2046 # one word per option
+    postgres -D pgdata -c config_file="$HOLDFAST_DATA/server.conf" -c hot_standby=$hot_standby $(limit_options <limits) &
+    echo $! >server.pid
+    wait $! && has_crashed=false || has_crashed=true
+    rm server.pid
+    # Replay ends the server when it finds that the primary had higher limits.
+    if $has_crashed && { [ -e promoted ] || [ "$(standby_limits)" = "$(cat limits)" ]; }; then
+        fail "the server has crashed"
+    fi
+}
+
+keep_up() {
+    seconds=0
+    while sleep 1; do
+        seconds=$((seconds + 1))
+        if [ $((seconds % 10)) = 0 ] || { [ -e promoted ] && [ ! -e accounts ] && [ $((seconds % 2)) = 0 ]; }; then
+            # A new shell reads the current files.
+            sh "$HOLDFAST_FILES/run.sh" upkeep || true
+        fi
+    done
+}
+
+upkeep() {
+    expire_discarded_data
+    [ ! -e incomplete ] && [ ! -e promoting ] && [ "$(server_state)" = accepting ] || return 0
+    if [ -e leading ] || [ ! -e pgdata/standby.signal ]; then
+        keep_member_slots
+        [ -e leading ] || create_accounts
+    elif [ -s upstream ]; then
+        mirror_slots
+    fi
+}
+
+# Prints the statements that give a server a usable slot of this name.
+slot_statements() {
+    echo "select pg_drop_replication_slot(slot_name) from pg_replication_slots
+        where slot_name = '$1' and not active and (wal_status = 'lost' or restart_lsn is null);
+        select pg_create_physical_replication_slot('$1', true)
+        where not exists (select from pg_replication_slots where slot_name = '$1');"
+}
+
+# The primary retains WAL for each member, up to max_slot_wal_keep_size.
+keep_member_slots() {
+    slots=$(awk -v own="i$HOLDFAST_INSTANCE" 'NF && $1 != own { print "holdfast_" substr($1, 2) }' "$HOLDFAST_FILES/members")
+    sql "select pg_drop_replication_slot(slot_name) from pg_replication_slots
+        where slot_name ~ '^holdfast_[0-9]+\$' and not active and slot_name <> all (string_to_array('$slots', E'\n'));
+        $(for slot in $slots; do slot_statements "$slot"; done)" >/dev/null
+}
+
+# Slots are not replicated. A standby copies the primary's physical ones, so that it has them if it is promoted.
+mirror_slots() {
+    slots=$(query "$(cat upstream)" "
+        select coalesce(json_object_agg(slot_name, restart_lsn), '{}') from pg_replication_slots
+        where slot_type = 'physical' and not temporary and slot_name <> '$SLOT'" 2>/dev/null) || return 0
+    theirs="(select key, value::pg_lsn from json_each_text('$slots') where pg_is_in_recovery()) as theirs"
+    sql "select pg_drop_replication_slot(slot_name) from pg_replication_slots
+        where pg_is_in_recovery() and slot_type = 'physical' and not active
+            and (wal_status = 'lost' or not '$slots'::jsonb ? slot_name);
+        select pg_create_physical_replication_slot(key, value is not null) from $theirs
+        where key not in (select slot_name from pg_replication_slots);
+        select pg_drop_replication_slot(slot_name), pg_create_physical_replication_slot(slot_name, true)
+        from pg_replication_slots join $theirs on key = slot_name where restart_lsn is null and value is not null;
+        select pg_replication_slot_advance(slot_name, value)
+        from pg_replication_slots join $theirs on key = slot_name where not active and value > restart_lsn" >/dev/null
+    # Its subscribers have moved on to the new primary. PostgreSQL 17 and later keep the failover slots current.
+    [ -e led ] || return 0
+    sql "select pg_drop_replication_slot(slot_name) from pg_replication_slots as slot
+        where pg_is_in_recovery() and slot_type = 'logical' and not active
+            and to_jsonb(slot) ->> 'synced' is distinct from 'true'" >/dev/null
+    rm -f led
+}
+
+# Creates the declared roles and databases, and sets their passwords. It drops nothing.
+create_accounts() {
+    declared="$PARAMETER_USERS $PARAMETER_DATABASES"
+    [ "$(cat accounts 2>/dev/null)" != "$declared" ] || [ -e pgdata/holdfast_new ] || return 0
+    account_statements | psql -XAtq -v ON_ERROR_STOP=1 -d "$LOCAL $SESSION" >/dev/null
+    rm -f pgdata/holdfast_new
+    printf %s "$declared" >accounts
+}
+
+account_statements() {
+    # The statements contain passwords.
+    echo "set log_statement = none; set log_min_duration_statement = -1; set log_min_error_statement = panic;"
+    printf '%s\n' '\set VERBOSITY terse'
+    [ ! -e pgdata/holdfast_new ] || printf '%s\n' '\getenv password PGPASSWORD' "alter role postgres password :'password';"
+    printf '%s\n' "$PARAMETER_USERS" | while read -r name variable; do
+        [ -z "$name" ] || printf '%s\n' "\\getenv password $variable" \
+            "select 'create role \"$name\"' where not exists (select from pg_roles where rolname = '$name') \\gexec" \
+            "alter role \"$name\" login password :'password';"
+    done
+    printf '%s\n' "$PARAMETER_DATABASES" | while read -r name owner; do
+        [ -z "$name" ] || printf '%s\n' "select 'create database \"$name\" owner \"$owner\"'" \
+            "where not exists (select from pg_database where datname = '$name') \\gexec"
+    done
+}

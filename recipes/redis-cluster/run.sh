@@ -1,0 +1,191 @@
+#!/bin/sh
+# Usage: run.sh FUNCTION
+set -eu
+# shellcheck source=recipes/redis/server.sh
+. "$HOLDFAST_FILES/server.sh"
+
+address=$(resolve "$HOLDFAST_ADDRESS")
+me=$address:$PORT_REDIS
+
+# Replica migration would let a primary that has given up its last slot join another shard. The user `replica` exists only on
+# members, so a primary that has lost its volume cannot pass the loss on.
+start() {
+    config=$(server_config)
+    [ -e member ] && user="user replica on $(quoted ">$REDISCLI_AUTH") +psync +replconf +ping" || user=
+    exec $SERVER - --masteruser replica --cluster-enabled yes --cluster-port "$PORT_BUS" --cluster-announce-ip "$address" \
+        ${TLS_CA:+--tls-cluster yes} <<END
+cluster-allow-replica-migration no
+cluster-require-full-coverage no
+cluster-node-timeout 5000
+$config
+$user
+END
+}
+
+# All nodes of the service, as "SHARD IP PORT BUS-PORT".
+listed_nodes() {
+    while read -r shard host ports; do
+        echo "$shard $(resolve "$host" || echo "$host") $ports"
+    done <"$HOLDFAST_FILES/nodes"
+}
+
+# The shard's slots, as "FIRST LAST" for each range.
+ranges() {
+    nodes=$(redis cluster nodes) || return
+    owner=$(echo "$nodes" | awk '$3 ~ /myself/ { print $4 == "-" ? $1 : $4 }')
+    echo "$nodes" | awk -v owner="$owner" '$1 == owner {
+        for (i = 9; i <= NF; i++) if ($i !~ /^\[/) { n = split($i, ends, "-"); print ends[1], ends[n] } }'
+}
+slots() { owned=$(ranges) && echo "$owned" | awk 'NF { count += $2 - $1 + 1 } END { print count + 0 }'; }
+
+# The node that owns the most slots, as "COUNT ID".
+largest() {
+    redis cluster nodes | awk '{
+        count = 0
+        for (i = 9; i <= NF; i++) if ($i !~ /^\[/) { n = split($i, ends, "-"); count += ends[n] - ends[1] + 1 }
+        if (count > most) { most = count; id = $1 }
+    } END { if (!most) exit 1; print most, id }'
+}
+
+# Redis starts every new node as a primary. It has no role here until a hook has made it a member.
+probe() {
+    [ -e member ] || { redis ping >/dev/null && echo role=none; return; }
+    state=$(probe_info "info replication" "cluster info")
+    printf '%s\n' "$state" | awk '
+        { info[$1] = $2 }
+        END {
+            if ("refusing" in info) { print "refusing=true"; exit }
+            if (!("cluster_my_epoch" in info)) exit 1
+            if (info["role"] == "master") print "role=primary"
+            else print "role=replica linked=" (info["master_link_status"] == "up" ? "true" : "false")
+            print "position=" info["master_repl_offset"], "epoch=" info["cluster_my_epoch"]
+        }'
+    restart_word
+}
+
+bootstrap() {
+    await_server
+    printf '>%s' "$REDISCLI_AUTH" | redis -x acl setuser replica on +psync +replconf +ping
+    touch member
+    sync member .
+}
+
+member_join() {
+    await_server
+    id=$(remote -e -h "$PRIMARY_HOST" -p "$PRIMARY_PORT_REDIS" cluster myid)
+    redis cluster meet "$(resolve "$PRIMARY_HOST")" "$PRIMARY_PORT_REDIS" "$PRIMARY_PORT_BUS"
+    until redis cluster replicate "$id" >/dev/null 2>&1; do sleep 0.1; done
+    bootstrap
+}
+
+switchover() {
+    is_primary() { [ "$(redis role | head -n 1)" = master ]; }
+    is_primary || return 0
+    remote -e -h "$MEMBER_HOST" -p "$MEMBER_PORT_REDIS" cluster failover
+    while is_primary; do sleep 0.05; done
+}
+
+# Succeeds if all slots are covered, none is being moved, and all nodes agree.
+consistent() { remote --cluster check "$me" >cluster.log 2>&1; }
+
+# An interrupted move leaves a slot open, and Redis moves no other until that is fixed. Without `--cluster-yes`,
+# `fix` never gives away the slots of a primary that is down.
+repair() {
+    for _ in 1 2 3 4 5 6 7 8 9 10; do
+        consistent && return
+        ! grep -q 'slots are open' cluster.log || remote --cluster fix "$me" </dev/null | tail -n 3
+        sleep 1
+    done
+    fail "$(grep -e ERR -e WARNING -e 'Could not' cluster.log)"
+}
+
+# Runs a `--cluster` command and condenses its output. Callers check the outcome instead of its status.
+move() {
+    remote --cluster "$@" --cluster-pipeline 100 </dev/null 2>&1 | grep -e ERR -e rror -e '^Moving [0-9]* slots' &
+    while kill -0 $! 2>/dev/null; do
+        echo "shard $HOLDFAST_SHARD owns $(slots) slots"
+        sleep 1
+    done
+}
+
+shard_add() {
+    initial=${HOLDFAST_INITIAL_SHARDS:-0}
+    # The first shards are empty, or were restored with their slots, so nothing has to move.
+    if [ "$initial" -gt 0 ] && [ "$(slots)" = 0 ]; then
+        redis cluster addslotsrange $((16384 * HOLDFAST_SHARD / initial)) $((16384 * (HOLDFAST_SHARD + 1) / initial - 1))
+    fi
+    listed_nodes | while read -r shard host port bus; do
+        [ "$shard" -ge "$HOLDFAST_SHARD" ] || redis cluster meet "$host" "$port" "$bus" >/dev/null
+    done
+    [ $((HOLDFAST_SHARD + 1)) -ge "$initial" ] || return 0
+    repair
+    # A node refuses keys for a few seconds after it first sees a majority.
+    while read -r _ host port _; do
+        while timeout 2 "$CLI" ${TLS_CA:+--tls --cacert "$TLS_CA"} -h "$host" -p "$port" cluster info </dev/null |
+            tr -d '\r' | tr '\n' ' ' | grep -q 'cluster_state:fail cluster_slots_assigned:16384'; do sleep 0.2; done
+    done <"$HOLDFAST_FILES/nodes"
+    [ "$initial" = 0 ] || return 0
+    # Not `rebalance`, which would also give slots to a replica that is just joining. Each donor gives only its
+    # surplus, so the shards end up even wherever an earlier attempt was interrupted.
+    share=$((16384 / (HOLDFAST_SHARD + 1)))
+    while missing=$((share - $(slots))) && [ "$missing" -gt 0 ]; do
+        donor=$(largest)
+        surplus=$((${donor% *} - share))
+        [ "$surplus" -gt 0 ] || break
+        move reshard "$me" --cluster-from "${donor#* }" --cluster-to "$(redis cluster myid)" \
+            --cluster-slots $((surplus < missing ? surplus : missing)) --cluster-yes
+        repair
+        [ $((share - $(slots))) -lt "$missing" ] || fail "no slot could be moved"
+    done
+}
+
+shard_remove() {
+    repair
+    [ "$(slots)" = 0 ] || move rebalance "$me" --cluster-weight "$(redis cluster myid)=0"
+    repair
+    [ "$(redis role | head -n 1)" = master ] || fail "$me is no longer the shard's primary"
+    [ "$(slots) $(redis dbsize)" = "0 0" ] || fail "the shard still owns $(slots) slots and $(redis dbsize) keys"
+}
+
+# Each node has to forget a removed one by itself. One that still answers may be new instead, so this fails, and
+# is repeated, until it has stopped or is listed.
+forget_removed_nodes() {
+    listed_nodes >nodes.listed
+    redis cluster nodes | awk '
+        FILENAME != "-" { listed[$2 ":" $3]; next }
+        { split($2, address, "@") }
+        !(address[1] in listed) && NF == 8 && $3 !~ /myself|handshake/ { print $1, address[1], $8 }
+    ' nodes.listed - | while read -r id node link; do
+        [ "$link" = disconnected ] || fail "$node is connected, but is not part of the service"
+        # A replica can miss a switchover, and then still follows the node that was removed.
+        if redis cluster nodes | grep -q "myself,slave $id "; then
+            redis cluster replicate "$(remote -e -h "$PRIMARY_HOST" -p "$PRIMARY_PORT_REDIS" cluster myid </dev/null)"
+        fi
+        redis cluster forget "$id"
+    done
+}
+
+reconfigure() {
+    apply_settings
+    forget_removed_nodes
+}
+
+# A backup is a line with the shard's slots, followed by an RDB file.
+dump() {
+    before=$(ranges)
+    consistent || ! grep -q 'slots are open' cluster.log || fail "slots are being moved"
+    redis --rdb backup.rdb
+    [ "$(ranges)" = "$before" ] || fail "slots were moved during the dump"
+    echo "$before" | paste -s -d " " - | cat - backup.rdb >"$HOLDFAST_BACKUP_FILE"
+    rm backup.rdb
+}
+
+load() {
+    await_server
+    # shellcheck disable=SC2046 # two words per range
+    [ "$(slots)" != 0 ] || redis cluster addslotsrange $(head -n 1 "$HOLDFAST_BACKUP_FILE")
+    tail -n +2 "$HOLDFAST_BACKUP_FILE" | load_rdb
+    bootstrap
+}
+
+"$@"

@@ -1,0 +1,116 @@
+#!/bin/sh
+# Usage: run.sh FUNCTION
+set -eu
+# shellcheck source=recipes/redis/server.sh
+. "$HOLDFAST_FILES/server.sh"
+
+address=$(resolve "$HOLDFAST_ADDRESS")
+me="$address $PORT"
+shard=shard-$HOLDFAST_SHARD
+
+# Prints "EPOCH IP PORT" for the primary of the highest epoch that any Sentinel knows, and then that Sentinel's "HOST PORT".
+elected() {
+    while read -r host port; do
+        printf 'sentinel get-master-addr-by-name %s\nsentinel master %s\n' "$shard" "$shard" |
+            timeout 1 "$CLI" -h "$host" -p "$port" 2>/dev/null | awk -v sentinel="$host $port" '
+                NR <= 2 { primary = primary " " $0 }
+                previous == "config-epoch" { print $0 primary, sentinel }
+                { previous = $0 }' &
+    done <"$HOLDFAST_FILES/sentinels" | sort -n | tail -n 1
+}
+
+elected_primary() { elected | cut -d ' ' -f 2,3; }
+
+# Sentinel records the role in server.conf. Without that file, the server is a replica of itself, which accepts no writes and
+# feeds no replica.
+start() {
+    upstream=$me
+    [ ! -e server.conf ] || upstream=$(sed -n 's/^replicaof //p' server.conf)
+    # A former primary stays down for a while, so that Sentinel promotes a replica with newer data.
+    for _ in 1 2 3 4 5 6 7 8 9 10; do
+        primary=$(elected_primary)
+        [ "$primary" = "$me" ] || { [ ! -e server.conf ] || upstream=${primary:-$upstream}; break; }
+        sleep 1
+    done
+    umask 077
+    {
+        server_config
+        printf '%s\n' "replica-announce-ip $address" "${upstream:+replicaof $upstream}"
+    } >server.conf.new
+    mv server.conf.new server.conf
+    exec $SERVER "$HOLDFAST_DATA/server.conf"
+}
+
+# A primary claims the epoch in which Sentinel elected it, so one that missed a failover is not believed. Each promotion starts
+# a new replication ID, for which the epoch is cached.
+probe() {
+    state=$(probe_info "info replication")
+    read -r role position id linked upstream <<FIELDS
+$(printf '%s\n' "$state" | awk '
+    { info[$1] = $2 }
+    END { print ("refusing" in info) ? "refusing" : info["role"], info["master_repl_offset"], info["master_replid"],
+        info["master_link_status"] == "up" ? "true" : "false", info["master_host"], info["master_port"] }')
+FIELDS
+    if [ "$role" = refusing ]; then
+        echo refusing=true
+    elif [ "$upstream" = "$me" ]; then
+        echo "role=none position=$position"
+    elif [ "$role" != master ]; then
+        echo "role=replica position=$position linked=$linked"
+    else
+        { read -r cached epoch <elected; } 2>/dev/null || cached=
+        if [ "$cached" != "$id" ]; then
+            epoch=$(elected | awk -v me="$me" '$2 " " $3 == me { print $1 }')
+            [ -z "$epoch" ] || echo "$id $epoch" >elected
+        fi
+        echo "role=primary position=$position epoch=${epoch:-0}"
+    fi
+    restart_word
+}
+
+replicate() {
+    await_server
+    redis replicaof "$1" "$2"
+    redis config rewrite
+}
+
+bootstrap() { replicate no one; }
+member_join() { replicate "$(resolve "$PRIMARY_HOST")" "$PRIMARY_PORT"; }
+candidate() { remote -e -h "$MEMBER_HOST" -p "$MEMBER_PORT" "$@"; }
+sentinel() { remote -e -h "$sentinel_host" -p "$sentinel_port" sentinel "$@"; }
+
+# `SENTINEL FAILOVER` alone would lose the writes that the old primary accepts in the meantime.
+switchover() {
+    read -r _ host port sentinel_host sentinel_port <<END
+$(elected)
+END
+    [ -n "$sentinel_port" ] || fail "no Sentinel is reachable"
+    primary="$host $port"
+    if [ "$primary" = "$me" ]; then
+        # Sentinel prefers the lowest priority, which it reads every 10 seconds.
+        candidate config set replica-priority 1
+        until sentinel replicas "$shard" | awk -v wanted="$(resolve "$MEMBER_HOST") $MEMBER_PORT" '
+            previous == "ip" { ip = $0 }
+            previous == "port" { replica = ip " " $0 }
+            previous == "slave-priority" && replica == wanted && $0 == 1 { found = 1 }
+            { previous = $0 }
+            END { exit !found }'; do sleep 0.2; done
+        trap 'candidate config set replica-priority 100; redis client unpause' EXIT
+        redis client pause 10000 write
+        position=$(info master_repl_offset)
+        until [ "$(candidate role | sed -n 5p)" -ge "$position" ]; do sleep 0.02; done
+        sentinel failover "$shard"
+        while primary=$(elected_primary) && [ "${primary:-$me}" = "$me" ]; do sleep 0.05; done
+    fi
+    replicate "${primary% *}" "${primary#* }"
+}
+
+dump() { redis --rdb "$HOLDFAST_BACKUP_FILE"; }
+
+load() {
+    await_server
+    load_rdb <"$HOLDFAST_BACKUP_FILE"
+    bootstrap
+}
+
+"$@"

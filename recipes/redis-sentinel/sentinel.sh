@@ -1,0 +1,37 @@
+#!/bin/sh
+# Usage: sentinel.sh FUNCTION
+set -eu
+# shellcheck source=recipes/redis/server.sh
+. "$HOLDFAST_FILES/server.sh"
+
+client() { remote -e -h "$HOLDFAST_ADDRESS" -p "$PORT" "$@"; }
+
+# Sentinel keeps its state in its configuration file. A replacement takes the ID of its predecessor, or the others would count
+# both towards a majority.
+start() {
+    umask 077
+    address=$(resolve "$HOLDFAST_ADDRESS")
+    [ -e sentinel.conf ] || printf 'sentinel myid %040d\n' "$HOLDFAST_ORDINAL" >sentinel.conf
+    sed -i '/^requirepass /d; /^user default /d; /^sentinel announce-ip /d' sentinel.conf
+    printf '%s\n' "requirepass $(quoted "$REDISCLI_AUTH")" "sentinel announce-ip $address" >>sentinel.conf
+    (until sh "$HOLDFAST_FILES/sentinel.sh" monitor 2>/dev/null; do sleep 0.2; done &)
+    exec $SERVER "$HOLDFAST_DATA/sentinel.conf" --sentinel --bind "$address" --port "$PORT"
+}
+
+monitor() {
+    while read -r shard host port; do
+        [ -n "$host" ] || continue
+        # Holdfast's view is only the starting point. From then on Sentinel knows better.
+        client sentinel master "$shard" 2>/dev/null || client sentinel monitor "$shard" "$(resolve "$host")" "$port" 2
+        printf %s "$REDISCLI_AUTH" | client -x sentinel set "$shard" auth-pass
+        client sentinel set "$shard" down-after-milliseconds 3000 failover-timeout 10000
+    done <"$HOLDFAST_FILES/primaries" >/dev/null
+}
+
+has_quorum() {
+    while read -r shard _; do
+        client sentinel ckquorum "$shard"
+    done <"$HOLDFAST_FILES/primaries"
+}
+
+"$@"
