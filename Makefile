@@ -89,9 +89,10 @@ lint: deps ## check formatting, clippy lints and the repository's layout
 	$(CARGO) build --locked --workspace --bin xtask
 	CARGO_MANIFEST_DIR=$(CURDIR)/xtask $(DEV)/xtask tidy
 
-check: deps-test lint dev ## run the lints, then check rustdoc, Python, docs/reference and dependencies; changes nothing
+check: deps-test lint dev ## run the lints, then check rustdoc, Python, recipes, docs/reference and dependencies; changes nothing
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --workspace --no-deps
 	scripts/check-python.sh
+	shellcheck --external-sources recipes/*/*.sh
 	scripts/reference/pages.py --check $(DEV)/holdfast
 	scripts/check-dependencies.sh
 
@@ -148,12 +149,12 @@ test-console: dev ## open every page and run every action of the web console in 
 	@scripts/install-deps.sh console
 	$(CONSOLE_PYTHON) -m unittest discover -v -s tests/integration/console $(if $(FILTER),-k $(FILTER))
 
-test-failover: dev ## fail over the Redis and PostgreSQL recipes a few times each and look for lost writes; needs root
-	@scripts/install-deps.sh chaos recipes
+test-failover: dev ## fail over the Redis, PostgreSQL and MariaDB recipes a few times each and look for lost writes; needs root
+	@scripts/install-deps.sh chaos recipes databases
 	HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=jepsen:tests/compat python3 -m unittest discover -v -s jepsen/failover/tests
 
-test-recipes: dev ## run examples/recipes with real Redis and PostgreSQL servers: [FILTER=name]
-	@scripts/install-deps.sh recipes
+test-recipes: dev ## run the built-in and the released recipes with real databases: [FILTER=name]
+	@scripts/install-deps.sh recipes databases
 	PATH="$$PATH:$$(printf '%s:' /usr/lib/postgresql/*/bin)/usr/bin" HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat:tests/integration \
 	python3 -m unittest discover -v -s tests/integration/recipes $(if $(FILTER),-k $(FILTER))
 
@@ -219,9 +220,9 @@ mutants: ## run mutation tests on SHARD=0/20 of CRATES; needs cargo-mutants
 chaos: ## inject every kind of fault into real processes for TIME (5m); needs root
 	jepsen/run --workload all --nemesis mixed --time $(or $(TIME),5m)
 
-chaos-failover: dev ## fail over the Redis and PostgreSQL recipes FAILOVERS (100) times each and look for lost writes; needs root
-	@scripts/install-deps.sh chaos recipes
-	status=0; for recipe in redis postgres; do \
+chaos-failover: dev ## fail over the Redis, PostgreSQL and MariaDB recipes FAILOVERS (100) times each and look for lost writes; needs root
+	@scripts/install-deps.sh chaos recipes databases
+	status=0; for recipe in redis postgres mariadb; do \
 	jepsen/run-failover chaos $$recipe --holdfast $(DEV)/holdfast --failovers $(or $(FAILOVERS),100) || status=$$?; done; exit $$status
 
 second-opinion: ## compare our linearizability checker with porcupine-rs on a million histories

@@ -1,12 +1,14 @@
 #!/usr/bin/env bash
 # Installs the dependencies that are missing on this machine.
-# Usage: scripts/install-deps.sh build|test|integration|kubernetes|redis|recipes|monitoring|console|systemd|bench|chaos|image|deny ...
+# Usage: scripts/install-deps.sh build|test|integration|kubernetes|redis|recipes|databases|monitoring|console|systemd|bench|chaos|image|deny ...
 #   build  Rust, a C++ compiler, clang, libclang and protoc; also compiles RocksDB once (scripts/build-rocksdb.sh)
-#   test   etcd and etcdctl, nginx, wrk, an S3 server, Envoy, iproute2, procps, strace, valgrind, OpenSSL, e2fsprogs, Python
+#   test   etcd and etcdctl, nginx, wrk, an S3 server, Envoy, iproute2, procps, strace, valgrind, OpenSSL, e2fsprogs,
+#          ShellCheck, Python
 #   integration  PostgreSQL, Patroni, and kube-apiserver if micromamba is installed
 #   kubernetes  containerd, runc, etcd, Redis; Kubernetes, Helm, CoreDNS and CNI plugins if micromamba is installed
 #   redis  Redis, which includes Sentinel
-#   recipes  Redis, nutcracker and PostgreSQL (examples/recipes)
+#   recipes  Redis, nutcracker and PostgreSQL (recipes/)
+#   databases  MariaDB; PostgreSQL 18, Redis 8 and Valkey if micromamba is installed
 #   monitoring  Prometheus, which includes promtool (deploy/monitoring)
 #   console  Chromium, its WebDriver server, fonts, Redis, and this checkout's Python client
 #   systemd  qemu, and the tools that build the Debian package and the guest's disk
@@ -67,6 +69,7 @@ need_test() {
     need curl curl
     need openssl openssl
     need mkfs.ext4 e2fsprogs
+    need shellcheck shellcheck
     need python3 python3
     if have python3; then
         python3 -c 'import venv, ensurepip' 2>/dev/null || missing+=(python3-venv)
@@ -170,6 +173,7 @@ apt_install() {
     for package in "${packages[@]}"; do
         case $package in
             etcd-server) service=etcd ;;
+            mariadb-server) service=mariadb ;;
             redis-server | nutcracker | haproxy | prometheus) service=$package ;;
             *) continue ;;
         esac
@@ -347,6 +351,18 @@ install_from_conda() { # PACKAGE=VERSION DIRECTORY-IN-PACKAGE PROGRAM...
     done
 }
 
+# Newer versions of the databases, each in its own directory. PostgreSQL does not run as root, and cannot enter root's home.
+install_databases() {
+    local directory package
+    [ "$(id -u)" = 0 ] && directory=/opt/holdfast-databases || directory=$(tools_dir)/databases
+    for package in postgresql=18 redis-server=8 valkey-server=9; do
+        [ ! -d "$directory/${package%=*}/bin" ] || continue
+        have micromamba || { say "install micromamba so that $package can be downloaded"; continue; }
+        say "downloading $package into $directory"
+        micromamba create --yes --quiet --prefix "$directory/${package%=*}" --channel conda-forge "$package" >&2
+    done
+}
+
 # Debian does not package Kubernetes' servers, but conda-forge does.
 kubernetes_version=1.34.3
 
@@ -368,6 +384,7 @@ main() {
             bench) need_test; need haproxy haproxy; need unshare util-linux ;;
             redis) need_redis ;;
             recipes) need_redis; need_postgres; need nutcracker nutcracker ;;
+            databases) need mariadbd mariadb-server; need openssl openssl ;;
             monitoring) need prometheus prometheus; need python3 python3 ;;
             console) need_console ;;
             integration) need_integration ;;
@@ -376,7 +393,7 @@ main() {
             deny) ;;
             chaos) need_chaos ;;
             image) need_image ;;
-            *) say "unknown group $group; expected build, test, integration, kubernetes, redis, recipes, monitoring, console, systemd, bench, chaos, image or deny"; exit 2 ;;
+            *) say "unknown group $group; expected build, test, integration, kubernetes, redis, recipes, databases, monitoring, console, systemd, bench, chaos, image or deny"; exit 2 ;;
         esac
     done
     if ! rust_is_recent && ! have rustup; then
@@ -407,6 +424,7 @@ main() {
     [[ " $* " != *" console "* ]] || install_python_client
     [[ " $* " != *" integration "* && " $* " != *" bench "* ]] \
         || install_from_conda kubernetes-server=$kubernetes_version bin kube-apiserver kubeadm
+    [[ " $* " != *" databases "* ]] || install_databases
     [[ " $* " != *" kubernetes "* ]] || install_kubernetes
     [[ " $* " != *" systemd "* ]] || install_qemu
     [[ " $* " != *" deny "* ]] || install_from_conda cargo-deny=0.19.0 bin cargo-deny

@@ -152,6 +152,36 @@ groups:
         annotations:
           summary: "{{ $value }} services have fewer ready instances than desired."
           runbook_url: docs/operating/runbooks.md#unhealthy-service
+      - alert: HoldfastNoPrimary
+        expr: max by (cluster, name) (holdfast_service_primary_present) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "A shard of {{ $labels.name }} has no primary, and accepts no writes."
+          runbook_url: docs/operating/runbooks.md#database-without-a-primary
+      - alert: HoldfastDatabaseLagging
+        expr: max by (cluster, name) (holdfast_service_replication_lag) > 100e6
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A replica of {{ $labels.name }} is {{ $value | humanize }} behind its primary."
+          runbook_url: docs/operating/runbooks.md#lagging-database-replica
+      - alert: HoldfastBackupTooOld
+        expr: holdfast_service_last_backup_age_seconds > 2 * holdfast_service_backup_interval_seconds
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The last backup of {{ $labels.name }} is {{ $value | humanizeDuration }} old."
+          runbook_url: docs/operating/runbooks.md#missing-backup-or-failing-archive
+      - alert: HoldfastArchiveFailing
+        expr: |
+          max by (cluster, name) (holdfast_service_archive_pending_files) > 64
+          or max by (cluster, name) (holdfast_service_archive_pending_files > 0 unless holdfast_service_last_archived_age_seconds < 120)
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} files of {{ $labels.name }} are not archived, and will fill its disks."
+          runbook_url: docs/operating/runbooks.md#missing-backup-or-failing-archive
       - alert: HoldfastHooksFailing
         expr: sum by (cluster) (rate(holdfast_service_hook_failures_total[10m])) > 0
         for: 15m

@@ -13,6 +13,7 @@ import collections
 import contextlib
 import itertools
 import random
+import shutil
 import signal
 import threading
 import time
@@ -20,7 +21,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 
-from harness import Failure, until
+from harness import Failure, output, until
 
 from .cluster import Cluster, Group
 from .databases import Database
@@ -30,6 +31,7 @@ from .hosts import Host, Network, log, send_signal
 CLIENTS = 3
 WRITE_PAUSE_S = 0.05
 FAILOVER_DEADLINE_S = 60
+ROLLOUT_DEADLINE_S = 300
 # Several times the recipes' `failover_after`.
 OBSERVATION_S = 10
 
@@ -220,6 +222,60 @@ class Run:
                 raise Violation(f"{survivor.host.name} was promoted although two members were lost")
             time.sleep(1)
 
+    def reconfigure(self, group: Group) -> None:
+        """A setting that needs restarts reaches every member, although one of them crashes during the rollout."""
+        name, *values = self.cluster.database.setting
+        self.cluster.configure(name, values[self.counts["reconfigure"] % 2])
+        time.sleep(self.random.uniform(0, 8))
+        self.cluster.kill_database(self.random.choice(group.members).host)
+
+        def is_complete() -> bool:
+            service = self.cluster.sandbox.json("service", "describe", self.cluster.service)["service"]
+            pending = [member["restart_pending"] for member in self.cluster.topology()["members"]]
+            return service["status"]["phase"] == "running" and not any(pending)
+
+        until("the setting is in effect", is_complete, ROLLOUT_DEADLINE_S, 1)
+
+    def fail_in_transaction(self, group: Group) -> None:
+        """An open transaction holds up no failover, and leaves nothing behind."""
+        with self.cluster.database(group.primary.address) as connection:
+            connection.begin()
+            self.history.wait_for_write(time.monotonic(), "listener")
+            self.fail_primary(group, self.random.choice(["kill-process", "kill-host", "cut"]))
+
+    def restore_stale_disk(self, group: Group, everything: bool) -> None:
+        """The primary's host returns with an older copy of its volume, alone or after all hosts were down."""
+        volume, stale = self.cluster.volume(group.primary), self.cluster.directory / "stale"
+        group.primary.host.suspend()
+        output("cp", "-a", volume, stale)
+        group.primary.host.resume()
+        self.cluster.verify()
+        self.history.wait_for_write(time.monotonic() + 1, "listener")
+        victims = group.members if everything else [group.primary]
+        for member in victims:
+            member.host.suspend()
+        for member in victims:
+            kill_host(self.cluster, member.host)
+        shutil.rmtree(volume)
+        stale.rename(volume)
+        self.cluster.heal()
+        self.choose_primary()
+
+    def choose_primary(self) -> None:
+        """Plays the operator, who picks the member with the most data when the controllers ask for a choice."""
+        start = time.monotonic()
+
+        def serves() -> bool:
+            topology = self.cluster.topology()
+            positions = {member["instance"]["id"]: member["position"] for member in topology["members"]}
+            if "less data" in topology["status"]["reason"] and None not in positions.values():
+                self.note("with the operator's choice")
+                best = max(positions, key=positions.__getitem__)
+                self.cluster.sandbox.output("service", "switchover", self.cluster.service, "--to", best, "--force")
+            return self.history.acknowledged[-1].start > start
+
+        until("the group serves again", serves, ROLLOUT_DEADLINE_S, 1)
+
     def remove_write(self, _: Group) -> None:
         """Tests the test: removes an acknowledged value, which must fail the run."""
         with self.cluster.database(self.cluster.listener) as connection:
@@ -245,6 +301,10 @@ SCENARIOS: dict[str, Callable[[Run, Group], None]] = {
     "kill-controllers": Run.kill_controllers,
     "cut-two": partial(Run.lose_two, fault="cut"),
     "kill-two": partial(Run.lose_two, fault="kill-host"),
+    "reconfigure": Run.reconfigure,
+    "long-transaction": Run.fail_in_transaction,
+    "stale-disk": partial(Run.restore_stale_disk, everything=False),
+    "stale-disk-after-outage": partial(Run.restore_stale_disk, everything=True),
     "remove-write": Run.remove_write,
 }
 
@@ -262,7 +322,7 @@ def run(
     cluster = Cluster(network, binary, database)
     test = Run(cluster, seed)
     # Redis promises nothing about two members that both restart.
-    excluded = {"remove-write"} | ({"kill-two"} if database.recipe == "redis" else set())
+    excluded = {"remove-write"} | ({"kill-two", "stale-disk-after-outage"} if database.recipe == "redis" else set())
     names = only or [name for name in SCENARIOS if name not in excluded]
     if failovers and not FAULTS.keys() & names:
         raise Failure("none of these faults causes a failover; pass --failovers 0")

@@ -101,7 +101,8 @@ class Cluster:
         self.keyring = self.directory / f"{name}-keyring"
         self.keyring.write_bytes(base64.b64encode(os.urandom(32)))
         self.file = self.directory / f"{name}.toml"
-        self.file.write_text(recipe + RESTARTS.format(component=find(r"^\[components\.([\w-]+)\]", recipe)))
+        self.text = recipe + RESTARTS.format(component=find(r"^\[components\.([\w-]+)\]", recipe))
+        self.file.write_text(self.text)
 
     def start(self) -> Group:
         """Starts everything, and waits until the database serves."""
@@ -117,6 +118,22 @@ class Cluster:
         until("all members are ready", self.ready_group)
         until("the listener serves", self.create)
         return self.verify()
+
+    def configure(self, name: str, value: int) -> None:
+        """Begins the rollout of a setting."""
+        lines = f'\nsettings.{name} = {value}\nupdate.bake = "500ms"\nrecipe = '
+        self.file.write_text(self.text.replace("\nrecipe = ", lines))
+        self.sandbox.output("service", "apply", self.file)
+
+    def volume(self, member: Member) -> Path:
+        return next(self.sandbox.instances_dir(member.host.name).glob(f"*-{member.id}")) / "data"
+
+    def topology(self) -> dict[str, Any]:
+        groups: list[dict[str, Any]] = self.sandbox.json("service", "topology", self.service)["groups"]
+        (self.directory / f"{self.database.recipe}-topology.json").write_text(json.dumps(groups, indent=1))
+        if not groups:
+            raise Failure("the service has no group")
+        return groups[0]
 
     def restart(self, host: Host) -> None:
         """Starts the host's controller or agent again."""
@@ -155,17 +172,14 @@ class Cluster:
         return next((host for name, host in self.sandbox.placement.items() if name in leaders), None)
 
     def group(self) -> Group:
-        groups = self.sandbox.json("service", "topology", self.service)["groups"]
-        (self.directory / f"{self.database.recipe}-topology.json").write_text(json.dumps(groups, indent=1))
-        if not groups:
-            raise Failure("the service has no group")
-        for change in groups[0]["changes"]:
+        group = self.topology()
+        for change in group["changes"]:
             if self.changes.get(change["term"]) != change:
                 self.changes[change["term"]] = change
                 self.history.record("change", **change)
         hosts = {host.name: host for host in self.hosts}
         members = []
-        for member in groups[0]["members"]:
+        for member in group["members"]:
             instance = member["instance"]
             if member["host_name"]:
                 address = parse_address(next(iter(instance["addresses"].values()), ":0"))
@@ -173,7 +187,7 @@ class Cluster:
                 members.append(
                     Member(instance["id"], hosts[member["host_name"]], address, ready, instance["role"])
                 )
-        return Group(groups[0]["term"], groups[0]["primary"], members)
+        return Group(group["term"], group["primary"], members)
 
     def ready_group(self) -> Group:
         group = self.group()

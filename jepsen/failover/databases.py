@@ -1,4 +1,4 @@
-"""Minimal Redis and PostgreSQL clients for a set of integers.
+"""Minimal Redis, PostgreSQL and MariaDB clients for a set of integers.
 
 Unlike the usual libraries, they never retry or reconnect, so the history shows every attempt.
 """
@@ -30,6 +30,8 @@ class Database(ABC):
     # The name of the file in examples/recipes, and that of the server's processes.
     recipe: ClassVar[str]
     process: ClassVar[str]
+    # A setting that needs a restart, and two values for it.
+    setting: ClassVar[tuple[str, int, int]]
 
     def __init__(self, address: Address, timeout: float = 30.0) -> None:
         self.socket = socket.create_connection(address, CONNECT_TIMEOUT_S)
@@ -85,6 +87,10 @@ class Database(ABC):
         """All values on this server."""
 
     @abstractmethod
+    def begin(self) -> None:
+        """Opens a large transaction, which adds negative values and must never take effect."""
+
+    @abstractmethod
     def is_primary(self) -> bool:
         """Whether the server considers itself a primary."""
 
@@ -92,6 +98,7 @@ class Database(ABC):
 class Redis(Database):
     recipe = "redis"
     process = "redis-server"
+    setting = ("databases", 8, 32)
 
     def call(self, *words: object) -> Any:
         self.socket.sendall(" ".join(map(str, words)).encode() + b"\r\n")
@@ -134,13 +141,49 @@ class Redis(Database):
     def values(self) -> set[int]:
         return set(map(int, self.call("SMEMBERS", "chaos")))
 
+    def begin(self) -> None:
+        self.call("MULTI")
+        self.call("SADD", "chaos", -1)
+
     def is_primary(self) -> bool:
         return bool(self.call("ROLE")[0] == "master")
 
 
-class Postgres(Database):
+class Sql(Database):
+    table: ClassVar[str]
+
+    @abstractmethod
+    def query(self, sql: str) -> list[str]:
+        """Runs a statement, and returns the first column of its rows."""
+
+    def create(self) -> None:
+        self.query(f"CREATE TABLE IF NOT EXISTS {self.table} (value bigint PRIMARY KEY)")
+
+    def add(self, value: int) -> None:
+        self.query(f"INSERT INTO {self.table} VALUES ({value})")
+
+    def remove(self, value: int) -> None:
+        self.query(f"DELETE FROM {self.table} WHERE value = {value}")
+
+    def contains(self, value: int) -> bool:
+        return bool(self.query(f"SELECT value FROM {self.table} WHERE value = {value}"))
+
+    def values(self) -> set[int]:
+        return set(map(int, self.query(f"SELECT value FROM {self.table}")))
+
+    def begin(self) -> None:
+        self.query("BEGIN")
+        # PostgreSQL's standbys track only 64 savepoints of a transaction.
+        for value in range(1, 100):
+            self.query(f"SAVEPOINT s{value}")
+            self.add(-value)
+
+
+class Postgres(Sql):
     recipe = "postgres"
     process = "postgres"
+    setting = ("max_connections", 50, 150)
+    table = "chaos"
 
     def log_in(self) -> None:
         self.send(b"", struct.pack("!HH", 3, 0) + b"user\0postgres\0database\0postgres\0\0")
@@ -167,7 +210,7 @@ class Postgres(Database):
         self.socket.sendall(kind + struct.pack("!I", len(body) + 4) + body)
 
     def query(self, sql: str) -> list[str]:
-        """Runs a statement in its own transaction, and returns the first column of its rows."""
+        
         self.send(b"Q", sql.encode() + b"\0")
         return self.results()
 
@@ -191,23 +234,57 @@ class Postgres(Database):
                 rows.append(message[1][6:].decode())
         return rows
 
-    def create(self) -> None:
-        self.query("CREATE TABLE IF NOT EXISTS chaos (value bigint PRIMARY KEY)")
-
-    def add(self, value: int) -> None:
-        self.query(f"INSERT INTO chaos VALUES ({value})")
-
-    def remove(self, value: int) -> None:
-        self.query(f"DELETE FROM chaos WHERE value = {value}")
-
-    def contains(self, value: int) -> bool:
-        return bool(self.query(f"SELECT value FROM chaos WHERE value = {value}"))
-
-    def values(self) -> set[int]:
-        return set(map(int, self.query("SELECT value FROM chaos")))
+    def begin(self) -> None:
+        super().begin()
+        self.query("CHECKPOINT")
 
     def is_primary(self) -> bool:
         return self.query("SELECT pg_is_in_recovery()") == ["f"]
 
 
-DATABASES: dict[str, type[Database]] = {"redis": Redis, "postgres": Postgres}
+class MariaDb(Sql):
+    recipe = "mariadb"
+    process = "mariadbd"
+    setting = ("max_connections", 50, 150)
+    table = "chaos.chaos"
+
+    def log_in(self) -> None:
+        """Authenticates with mysql_native_password, in version 4.1 of the protocol."""
+        greeting = self.packet()
+        start = greeting.index(0, 1) + 5
+        seed = greeting[start : start + 8] + greeting[start + 27 : start + 39]
+        key = hashlib.sha1(PASSWORD.encode()).digest()
+        proof = bytes(a ^ b for a, b in zip(key, hashlib.sha1(seed + hashlib.sha1(key).digest()).digest()))
+        self.send(1, struct.pack("<IIB23x", 0x8201, 1 << 24, 45) + b"admin\0\x14" + proof)
+        self.packet()
+
+    def send(self, sequence: int, body: bytes) -> None:
+        self.socket.sendall(struct.pack("<I", len(body) | sequence << 24) + body)
+
+    def packet(self) -> bytes:
+        body = self.receive(int.from_bytes(self.receive(4)[:3], "little"))
+        if body[0] == 0xFF:
+            raise Failure(body[3:].decode(errors="replace"))
+        return body
+
+    def query(self, sql: str) -> list[str]:
+        self.send(0, b"\x03" + sql.encode())
+        if self.packet()[0] == 0:
+            return []
+        # An end marker follows the columns, and another the rows.
+        while self.packet()[0] != 0xFE:
+            pass
+        rows = []
+        while (row := self.packet())[0] != 0xFE:
+            rows.append(row[1 : 1 + row[0]].decode())
+        return rows
+
+    def create(self) -> None:
+        self.query("CREATE DATABASE IF NOT EXISTS chaos")
+        super().create()
+
+    def is_primary(self) -> bool:
+        return self.query("SELECT @@read_only + 0") == ["0"]
+
+
+DATABASES: dict[str, type[Database]] = {"redis": Redis, "postgres": Postgres, "mariadb": MariaDb}

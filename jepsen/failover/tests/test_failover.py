@@ -50,8 +50,9 @@ class ChaosTest(unittest.TestCase):
     def chaos(self, recipe, failovers, *faults):
         if os.geteuid() != 0:
             skip("machine", self.id(), "needs root")
-        for program in ["nft", "ip", "pgrep", {"redis": "redis-server", "postgres": "psql"}[recipe]]:
-            require(self.id(), "chaos recipes", program)
+        server = {"redis": "redis-server", "postgres": "psql", "mariadb": "mariadbd"}[recipe]
+        for program in ["nft", "ip", "pgrep", server]:
+            require(self.id(), "chaos recipes databases", program)
         command = [PROGRAM, "chaos", recipe, "--holdfast", os.environ["HOLDFAST_BIN"]]
         command += [f"--failovers={failovers}", *(f"--fault={fault}" for fault in faults)]
         return subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
@@ -63,6 +64,13 @@ class ChaosTest(unittest.TestCase):
     def test_postgres_loses_no_write(self):
         result = self.chaos("postgres", 3, "kill-process", "kill-host", "cut-controllers", "kill-two")
         self.assertEqual(result.returncode, 0, result.stdout)
+
+    def test_administration_loses_no_write(self):
+        faults = ["kill-host", "reconfigure", "long-transaction", "stale-disk", "stale-disk-after-outage"]
+        for recipe in ["postgres", "mariadb"]:
+            with self.subTest(recipe):
+                result = self.chaos(recipe, 2, *faults)
+                self.assertEqual(result.returncode, 0, result.stdout)
 
     def test_removed_write_fails_the_run_and_keeps_the_history(self):
         result = self.chaos("redis", 0, "remove-write")

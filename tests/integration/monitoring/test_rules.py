@@ -63,6 +63,16 @@ CASES = {
         ('holdfast_services{health="idle"}', "0", "1"),
     ],
     "ServiceDegraded": [('holdfast_services{health="degraded"}', "1", BRIEFLY)],
+    "NoPrimary": [('holdfast_service_primary_present{name="default/db"}', "0", f"1x{MINUTES - 1} 0")],
+    "DatabaseLagging": [('holdfast_service_replication_lag{name="default/db"}', "2e8", "1e6")],
+    "BackupTooOld": [
+        ('holdfast_service_last_backup_age_seconds{name="default/db"}', "8000", "4000"),
+        ('holdfast_service_backup_interval_seconds{name="default/db"}', "3600", "3600"),
+    ],
+    "ArchiveFailing": [
+        ('holdfast_service_archive_pending_files{name="default/db"}', "3", "3"),
+        ('holdfast_service_last_archived_age_seconds{name="default/db"}', "+60", "10"),
+    ],
     "HooksFailing": [("holdfast_service_hook_failures_total", "+1", BRIEFLY)],
     "ChangeBlocked": [
         ('holdfast_change_plans{state="blocked"}', "1", BRIEFLY),

@@ -108,8 +108,9 @@ class RedisCluster:
 class Postgres:
     """One session of `psql`, which exits at the first error."""
 
-    def __init__(self, psql: os.PathLike, address: str) -> None:
-        url = f"postgresql://postgres:{PASSWORD}@{address}/postgres?sslmode=disable&gssencmode=disable"
+    def __init__(self, psql: os.PathLike, address: str, login: str = "", database: str = "postgres") -> None:
+        """`login` is USER:PASSWORD."""
+        url = f"postgresql://{login or f'postgres:{PASSWORD}'}@{address}/{database}?gssencmode=disable"
         self.child = subprocess.Popen(
             [psql, "-XAtq", "-v", "ON_ERROR_STOP=1", url],
             env={"LC_ALL": "C"},

@@ -1,4 +1,4 @@
-"""Three controllers, agents and load balancers that run the recipes of examples/recipes."""
+"""Three controllers, agents and load balancers that run recipes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from harness import DEADLINE, Sandbox, free_address, processes, send, until
+from harness import DEADLINE, GOLDEN, Sandbox, free_address, processes, send, until
 from store import StoreTest
 
 from clients import PASSWORD, Load
@@ -29,16 +29,26 @@ def edit(text: str, old: str, new: str) -> str:
 
 def with_new_release(text: str) -> str:
     """Returns a recipe with one more variable, which replaces its instances."""
-    if "[environment]" not in text:
-        text = edit(text, "[secrets]", "[environment]\n[secrets]")
-    return edit(text, "[environment]", '[environment]\nRELEASE = "2"')
+    return f'{text}\n[environment]\nRELEASE = "2"\n'
 
 
 def read_recipe(name: str) -> str:
-    """Returns a recipe whose failure detection tolerates an overloaded machine."""
-    text = (RECIPES / f"{name}.toml").read_text()
+    """Returns a released recipe file whose failure detection tolerates an overloaded machine."""
+    text = (GOLDEN / f"7c20a0b/services/{name}.toml").read_text()
     separator = ", " if "roles = {" in text else "\n"
     return edit(text, "probe = ", separator.join(['timeout = "10s"', 'failover_after = "10s"', "probe = "]))
+
+
+def with_lines(text: str, *lines: str) -> str:
+    """Adds lines to the component that has a built-in recipe."""
+    return edit(text, "\nrecipe = ", "\n".join(["", *lines, "recipe = "]))
+
+
+def built_in(name: str, *lines: str) -> str:
+    """Like `read_recipe`, for the example of a built-in recipe."""
+    patient = ['roles.timeout = "10s"', 'roles.failover_after = "10s"']
+    user = [] if os.geteuid() == 0 else ['user = ""']
+    return with_lines((RECIPES / f"{name}.toml").read_text(), *patient, *user, *lines)
 
 
 def command_lines(directory: Path) -> dict[int, str]:
@@ -69,8 +79,9 @@ class PatientSandbox(Sandbox):
 
 
 class Deployment:
-    def __init__(self, agents: int) -> None:
-        self.agent_count, self.services = agents, []
+    def __init__(self, agents: int, address: str = "") -> None:
+        """With an `address`, all agents advertise it, and each has its own ports."""
+        self.agent_count, self.address, self.services = agents, address, []
 
     def __enter__(self) -> Deployment:
         self.sandbox = PatientSandbox()
@@ -81,10 +92,11 @@ class Deployment:
             keyring = self.dir / self.sandbox.write("keyring", base64.b64encode(os.urandom(32)).decode())
             repository = f"snapshots.repository=file://{self.dir}/repository"
             self.sandbox.cluster(3, 1, "--set", repository, "--set", f"auth.keyring={keyring}")
-            for name in ["redis-password", "postgres-password"]:
+            for name in ["redis-password", "postgres-password", "mariadb-password"]:
                 self.set_secret(name, PASSWORD)
             for number in range(1, self.agent_count + 1):
-                self.sandbox.add_host(f"host-{number}")
+                ports = [f"--ports={24000 + 200 * number}-{24199 + 200 * number}"] if self.address else []
+                self.sandbox.add_host(f"host-{number}", *ports, address=self.address)
         except BaseException as error:
             self.__exit__(type(error))
             raise
@@ -141,19 +153,23 @@ class Service:
     def __init__(self, deployment: Deployment, name: str, text: str) -> None:
         self.deployment, self.sandbox, self.name = deployment, deployment.sandbox, name
         self.host = f"{self.sandbox.network}.{100 + len(deployment.services)}"
+        self.base = int(free_address().split(":")[1])
+        self.use(text)
+        deployment.services.append(self)
+
+    def use(self, text: str) -> None:
+        """Replaces the service's file."""
         self.listeners, lines = [], []
-        base = int(free_address().split(":")[1])
         for line in text.splitlines():
             if line.startswith("name = "):
-                line = f'name = "{name}"'
+                line = f'name = "{self.name}"'
             elif 'tcp = "127.0.0.1:' in line:
-                self.listeners.append(base + 10 * len(self.listeners))
+                self.listeners.append(self.base + 10 * len(self.listeners))
                 line = edit(line, line.split('"')[1], f"{self.host}:{self.listeners[-1]}")
             elif line.startswith("instances = "):
                 lines.append('update = { bake = "500ms" }')
             lines.append(line)
         self.text = "\n".join(lines)
-        deployment.services.append(self)
 
     def address(self, listener: int = 0, shard: int = 0) -> str:
         return f"{self.host}:{self.listeners[listener] + shard}"
@@ -161,11 +177,10 @@ class Service:
     def file(self) -> str:
         return self.sandbox.write(f"{self.name}.toml", self.text)
 
-    def start(self, backup: str | None = None) -> Service:
+    def start(self, backup: str | None = None, *options: str) -> Service:
         if backup:
-            self.sandbox.output(
-                "service", "backup", "restore", backup, "--name", self.name, "--file", self.file()
-            )
+            target = ["--name", self.name, "--file", self.file()]
+            self.sandbox.output("service", "backup", "restore", backup, *target, *options)
         else:
             self.apply()
         self.sandbox.spawn(f"lb-{self.name}", "lb", "--service", self.name, "--data-dir", f"lb-{self.name}")
@@ -176,6 +191,11 @@ class Service:
 
     def apply(self) -> None:
         self.sandbox.output("service", "apply", self.file())
+
+    def update(self, text: str) -> subprocess.CompletedProcess[str]:
+        """Applies another file, and waits for the outcome."""
+        self.use(text)
+        return self.sandbox.run("service", "apply", self.file(), "--wait")
 
     def command(self, verb: str, *arguments: object) -> str:
         return self.sandbox.output("service", verb, self.name, *arguments)
@@ -224,6 +244,7 @@ class Service:
             spec, instances = specs[group["component"]]["spec"], members(group)
             assert group["stage"] == "active" and not group["hook"], group
             assert group["status"]["phase"] == "running", group["status"]
+            assert not any(member["restart_pending"] for member in group["members"]), "a restart is pending"
             assert [member.state for member in instances] == ["ready"] * spec["scaling"]["min"], instances
             assert not spec["roles"] or [member.role for member in instances].count("primary") == 1, instances
         return True
@@ -289,8 +310,8 @@ def lost_writes(connect: Callable, keys: list[int]) -> list[int]:
 class RecipeTest(StoreTest):
     has_failed = True
 
-    def deploy(self, agents: int) -> None:
-        self.deployment = Deployment(agents).__enter__()
+    def deploy(self, agents: int, address: str = "") -> None:
+        self.deployment = Deployment(agents, address).__enter__()
         self.sandbox = self.deployment.sandbox
         self.addCleanup(lambda: self.deployment.__exit__(self.has_failed))
 

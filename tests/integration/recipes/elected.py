@@ -12,9 +12,9 @@ from deployment import (
     Service,
     await_writes,
     command_lines,
-    edit,
     lost_writes,
     members,
+    with_lines,
     with_new_release,
 )
 from harness import send, until
@@ -33,7 +33,7 @@ class ElectedScenarios:
         for hook in ["promote", "dump"]:
             gate = f"{self.gates}/{hook}-$HOLDFAST_INSTANCE"
             pause = f"while [ -e {gate} ]; do touch {self.gates}/held; sleep 0.1; done; "
-            text = edit(text, f"\n{hook} = '", f"\n{hook} = '{pause}")
+            text = with_lines(text, f"hooks.{hook} = '{pause}sh $HOLDFAST_FILES/run.sh {hook}'")
         self.service = Service(self.deployment, "first", text).start()
         self.prepare()
         self.start_load(lambda: self.connect_to(self.service.address()))

@@ -1,4 +1,4 @@
-"""examples/recipes/postgres.toml: a primary and two synchronous standbys, elected by Holdfast."""
+"""The recipe `postgres`: a primary and two synchronous standbys, elected by Holdfast."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import contextlib
 import os
 import signal
 
-from deployment import RecipeTest, edit, read_recipe
+from deployment import RecipeTest, built_in
 from elected import ElectedScenarios
 from harness import send, until
 
@@ -16,8 +16,7 @@ from clients import Postgres
 class PostgresTest(ElectedScenarios, RecipeTest):
     def recipe(self) -> str:
         self.programs = self.require("postgres").parent
-        text = edit(read_recipe("postgres"), "/usr/lib/postgresql/15/bin", str(self.programs))
-        return text if os.geteuid() == 0 else edit(text, 'user = "postgres"', "")
+        return built_in("postgres", f'bin = "{self.programs}"')
 
     def connect_to(self, address: str) -> Postgres:
         return Postgres(self.programs / "psql", address)

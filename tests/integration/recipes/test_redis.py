@@ -1,11 +1,11 @@
-"""examples/recipes/redis.toml: a primary and two replicas, elected by Holdfast."""
+"""The recipe `redis`: a primary and two replicas, elected by Holdfast."""
 
 from __future__ import annotations
 
 import contextlib
 
 import demo_outage
-from deployment import RecipeTest, Service, edit, lost_writes, read_recipe
+from deployment import RecipeTest, Service, built_in, edit, lost_writes
 from elected import ElectedScenarios
 
 from clients import Redis
@@ -15,7 +15,7 @@ class RedisTest(ElectedScenarios, RecipeTest):
     def recipe(self) -> str:
         self.require("redis-server")
         # With `everysec`, a slow disk delays writes to the file, and some scenarios kill every member.
-        return edit(read_recipe("redis"), "appendfsync everysec", "appendfsync no")
+        return built_in("redis", 'settings.appendfsync = "no"')
 
     def connect_to(self, address: str) -> Redis:
         return Redis(address, replicas=1)

@@ -1,4 +1,4 @@
-"""examples/recipes/redis-cluster.toml: Redis Cluster, whose hooks move slots between shards."""
+"""The recipe `redis-cluster`: Redis Cluster, whose hooks move slots between shards."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from deployment import (
     command_lines,
     lost_writes,
     members,
-    read_recipe,
+    built_in,
     with_new_release,
 )
 from harness import until
@@ -39,7 +39,7 @@ def slots(member: Member) -> int:
 class ClusterTest(RecipeTest):
     def setUp(self) -> None:
         self.require("redis-server")
-        self.recipe = read_recipe("redis-cluster")
+        self.recipe = built_in("redis-cluster")
         self.deploy(3)
         self.service = Service(self.deployment, "first", self.recipe).start()
         self.start_load(lambda: RedisCluster(self.service.address()))
@@ -62,7 +62,7 @@ class ClusterTest(RecipeTest):
             for pid in movers:
                 os.kill(pid, signal.SIGSTOP)
             is_open = bool(movers) and "[" in call(primary, "CLUSTER", "NODES")
-            for pid in [pid for pid, command in hook.items() if "; shard_" in command and is_open] + movers:
+            for pid in [pid for pid, command in hook.items() if "run.sh\0shard_" in command and is_open] + movers:
                 os.kill(pid, signal.SIGKILL if is_open else signal.SIGCONT)
             return is_open
 

@@ -1,10 +1,10 @@
-"""examples/recipes/redis-sentinel.toml: shards of Redis, Sentinel and nutcracker, as three components."""
+"""The recipe `redis-sentinel`: shards of Redis, Sentinel and nutcracker, as three components."""
 
 from __future__ import annotations
 
 import shutil
 
-from deployment import RecipeTest, Service, await_writes, lost_writes, members, read_recipe, with_new_release
+from deployment import RecipeTest, Service, await_writes, lost_writes, members, built_in, with_new_release
 from harness import until
 
 from clients import Redis
@@ -16,7 +16,7 @@ class SentinelTest(RecipeTest):
     def setUp(self) -> None:
         self.require("redis-server")
         self.require("nutcracker")
-        self.recipe = read_recipe("redis-sentinel")
+        self.recipe = built_in("redis-sentinel")
         self.deploy(4)
         self.service = Service(self.deployment, "first", self.recipe)
 

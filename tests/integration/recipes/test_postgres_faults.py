@@ -1,0 +1,136 @@
+"""What PostgreSQL's manual warns of: stale disks, savepoints, connection limits, tablespaces and slots."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+import signal
+import time
+
+from administration import PostgresCase
+from deployment import Service, await_writes, edit, lost_writes, with_lines
+from harness import until
+
+
+class FaultsTest(PostgresCase):
+    def test_primary_with_an_older_disk_does_not_resume(self) -> None:
+        service = self.start()
+        old = service.primary()
+        host, port = old.addresses["sql"].split(":")
+        earlier = self.owned_directory("earlier")
+        self.as_owner("pg_basebackup", "-h", host, "-p", port, "-U", "postgres", "-D", earlier, "-c", "fast", "-N")
+        await_writes(self.load, 100)
+        self.load.stop()
+        service.await_replication()
+        replicas, data = service.replicas(), self.data(old)
+        for member in service.members():
+            self.sandbox.hosts[member.host].stop(signal.SIGKILL)
+        for member in [old, *replicas]:
+            service.kill_host(member)
+        shutil.rmtree(data / "pgdata")
+        earlier.rename(data / "pgdata")
+        self.deployment.start_stopped()
+        until("the operator is asked", lambda: "less data" in service.group()["status"]["reason"])
+
+        # The wrong choice keeps the replicas' data.
+        service.command("switchover", "--to", old.id, "--force")
+        service.settle()
+        self.assertNotEqual(lost_writes(self.connect, self.load.acknowledged), [])
+        for replica in replicas:
+            self.assertEqual(len(list(self.data(replica).glob("aside/*/PG_VERSION"))), 1)
+
+    def crash_with_savepoints(self, everything: bool) -> None:
+        service = self.service
+        with contextlib.closing(self.connect()) as session:
+            session.query("begin;" + "savepoint s; insert into writes values (-1);" * 70 + "select")
+            self.query("checkpoint")
+            await_writes(self.load)
+            self.on_all("checkpoint")
+            old = service.primary()
+            if everything:
+                self.crash_all()
+            else:
+                service.kill(old)
+                service.await_failover(old)
+        self.assert_nothing_lost()
+        service.settle()
+        self.assertEqual(self.on_all("select count(*) from writes where key = -1"), ["0"] * 3)
+
+    def test_members_return_after_a_crash_with_many_savepoints(self) -> None:
+        self.start()
+        self.crash_with_savepoints(everything=False)
+        self.crash_with_savepoints(everything=True)
+
+    def test_clients_that_take_every_connection_cause_no_failover(self) -> None:
+        service = self.start("settings.max_connections = 12")
+        before = service.group()["term"]
+        with contextlib.ExitStack() as sessions:
+            with self.assertRaisesRegex(OSError, "too many clients"):
+                for _ in range(13):
+                    sessions.enter_context(contextlib.closing(self.connect())).query("select 1")
+            # Longer than `failover_after`.
+            end = time.monotonic() + 15
+            while time.monotonic() < end:
+                await_writes(self.load)
+            self.assertEqual(service.group()["term"], before)
+            service.command("switchover")
+        self.assert_nothing_lost()
+
+    def test_tablespaces_are_copied_backed_up_and_restored(self) -> None:
+        # The members of this test share a file system, so the tablespace must exist before the standbys do.
+        self.deploy(3)
+        service = self.serve(with_lines(edit(self.recipe(), "instances = 3", "instances = 1"), "roles.acks = 0"))
+        self.query(f"create tablespace fast location '{self.owned_directory('fast')}'")
+        self.query("alter table writes set tablespace fast")
+        self.update()
+        self.assertIn("ANY 1", self.query("show synchronous_standby_names")[0])
+        service.command("switchover")
+        self.assert_nothing_lost()
+        self.load.stop()
+        service.await_replication()
+        copy = Service(self.deployment, "copy", self.recipe()).start(service.backup())
+        copy.command("switchover")
+        self.assertEqual(lost_writes(lambda: self.connect(copy.address()), self.load.acknowledged), [])
+
+    def test_slots_follow_the_primary_and_retain_nothing_elsewhere(self) -> None:
+        service = self.start('settings.wal_level = "logical"')
+        old = service.primary()
+        self.query("select pg_create_physical_replication_slot('external', true)")
+        self.query("select pg_create_logical_replication_slot('changes', 'pgoutput')")
+        position = "select restart_lsn from pg_replication_slots where slot_name = 'external'"
+        until("the standbys have the slot", lambda: len(self.on_all(position)) == 3)
+        service.command("switchover")
+        self.assert_nothing_lost()
+        self.query("select pg_replication_slot_advance('external', pg_current_wal_flush_lsn())")
+        until("the old primary's slot has advanced", lambda: self.query(position, old) == self.query(position))
+        self.query("select pg_drop_replication_slot('external')")
+        names = "select slot_name from pg_replication_slots where slot_name !~ '^holdfast_'"
+        until("no member has a stale slot", lambda: self.on_all(names) == [])
+
+    def test_hook_that_hangs_is_visible(self) -> None:
+        self.deploy(3)
+        gate = self.deployment.dir / "gate"
+        wait = f"while [ -e {gate} ]; do echo held; sleep 1; done"
+        service = self.serve(self.recipe(f"hooks.follow = '{wait}; sh $HOLDFAST_FILES/run.sh follow'"))
+        gate.touch()
+        replica = service.replicas()[0]
+        service.kill(replica)
+        until("the hook is listed", lambda: "held" in service.command("topology"))
+        self.assertRegex(service.command("topology"), r"\nfollow +postgres-0-\d ")
+        gate.unlink()
+        service.settle()
+
+    def test_primary_that_crashes_while_it_is_drained_hands_over_its_data(self) -> None:
+        self.deploy(2)
+        gate = self.deployment.dir / "gate"
+        gate.touch()
+        follow = f"hooks.follow = 'while [ -e {gate} ]; do sleep 0.1; done; sh $HOLDFAST_FILES/run.sh follow'"
+        service = self.serve(edit(self.recipe("roles.acks = 0", follow), "instances = 3", "instances = 1"))
+        old = service.primary()
+        self.sandbox.output("host", "drain", old.host)
+        until("the replacement exists", lambda: len(service.members()) == 2)
+        service.kill(old)
+        until("it has resumed", lambda: service.primary().incarnation > old.incarnation)
+        gate.unlink()
+        service.await_failover(old)
+        self.assert_nothing_lost()

@@ -1,0 +1,127 @@
+"""Continuous archiving, restores to a time, and the adoption of a running PostgreSQL."""
+
+from __future__ import annotations
+
+import datetime
+import re
+import time
+
+from administration import PostgresCase
+from deployment import Service, await_writes, lost_writes
+from harness import free_address, http_get, until
+
+from clients import PASSWORD
+
+
+def utc(seconds: int) -> str:
+    return datetime.datetime.fromtimestamp(seconds, datetime.UTC).strftime("%Y-%m-%d %H:%M:%S")
+
+
+class RecoveryTest(PostgresCase):
+    def gauge(self, name: str) -> float:
+        page = "".join(http_get(node.http, "/metrics")[1] for node in self.sandbox.controllers)
+        found = re.search(rf'^holdfast_service_{name}{{name="default/first"}} (.*)', page, re.MULTILINE)
+        assert found, f"there is no {name}"
+        return float(found[1])
+
+    def flush_archive(self) -> None:
+        name = self.query("select pg_walfile_name(pg_switch_wal())")[0]
+        until(f"{name} is archived", lambda: list(self.deployment.dir.glob(f"repository/**/{name}-*")))
+
+    def test_dropped_table_is_restored_to_the_second_before_across_failovers(self) -> None:
+        service = self.start("archive = {}")
+        service.await_backup()
+        await_writes(self.load)
+        old = service.primary()
+        service.kill_host(old)
+        service.await_failover(old)
+        await_writes(self.load)
+        self.deployment.start_stopped()
+        service.settle()
+        service.command("switchover")
+        await_writes(self.load)
+        self.load.stop()
+        second = int(time.time())
+        until("the next second has begun", lambda: time.time() > second + 1)
+        self.query("drop table writes")
+        self.flush_archive()
+        self.assertLess(self.gauge("last_archived_age_seconds") + self.gauge("last_backup_age_seconds"), 3600)
+
+        for wrong, expected in [(second - 86400, "earliest time"), (second + 86400, "ends at")]:
+            refused = self.sandbox.run("service", "backup", "restore", "first", "--name=x", "--time", utc(wrong))
+            self.assertIn(expected, refused.stderr)
+        copy = Service(self.deployment, "copy", self.recipe()).start("first", "--time", utc(second))
+        self.assertEqual(lost_writes(lambda: self.connect(copy.address()), self.load.acknowledged), [])
+
+    def test_archive_outlasts_the_group_and_a_gap_is_not_ignored(self) -> None:
+        service = self.start()
+        self.update("archive = {}")
+        service.await_backup()
+        await_writes(self.load)
+        self.flush_archive()
+        await_writes(self.load)
+        self.load.stop()
+        # The server switches segments by itself.
+        last = self.query("select pg_walfile_name(pg_current_wal_lsn())")[0]
+        files = until("the last commit is archived", lambda: list(self.deployment.dir.glob(f"repository/**/{last}-*")), 60)
+        service.command("delete", "--yes", "--wait")
+        self.deployment.services.remove(service)
+        copy = Service(self.deployment, "copy", self.recipe()).start("first", "--time", "latest")
+        self.assertEqual(lost_writes(lambda: self.connect(copy.address()), self.load.acknowledged), [])
+
+        sorted(files[0].parent.glob("0" * 7 + "?" * 17 + "-*"))[-2].unlink()
+        broken = Service(self.deployment, "broken", self.recipe())
+        self.sandbox.output("service", "backup", "restore", "first", "--time=latest", "--name=broken", "--no-listeners")
+        until("the gap is reported", lambda: "has a gap" in broken.command("topology"))
+
+    def test_failing_archive_is_reported_and_retention_trims_it(self) -> None:
+        service = self.start('archive = { retain = "1s" }')
+        first = service.await_backup()
+        self.flush_archive()
+        (directory,) = self.deployment.dir.glob("repository/backups/*/*/*/archive/*/*")
+        oldest = min(directory.glob("0" * 7 + "?" * 17 + "-*"))
+        directory.rename(directory.with_name("away"))
+        directory.touch()
+        await_writes(self.load)
+        self.query("select pg_switch_wal()")
+        until("the failure is shown", lambda: "cannot archive" in service.command("topology"))
+        self.assertGreater(self.gauge("archive_pending_files"), 0)
+        directory.unlink()
+        directory.with_name("away").rename(directory)
+        until("the backlog is gone", lambda: self.gauge("archive_pending_files") == 0)
+
+        def has_expired() -> bool:
+            self.query("checkpoint")
+            self.sandbox.output("service", "backup", "create", "first", "--wait")
+            return not oldest.exists() and first not in self.sandbox.output("service", "backup", "list")
+
+        until("the first backup and its segments have expired", has_expired)
+
+    def test_running_server_is_followed_and_cut_over(self) -> None:
+        self.deploy(3)
+        source, address = self.owned_directory("source"), free_address()
+        self.as_owner("initdb", "-D", source, "-U", "postgres", "-A", "trust", "-N")
+        options = f"-h 127.0.0.1 -p {address.split(':')[1]} -k {source} -N 150"
+        control = ["pg_ctl", "-D", source, "-l", source / "log", "-o", options]
+        (source / "pg_hba.conf").write_text("host all all all trust\nhost replication all all trust\n")
+        self.as_owner(*control, "start")
+        self.addCleanup(lambda: (source / "postmaster.pid").exists() and self.as_owner(*control, "stop"))
+        self.query(f"create table writes (key int); alter role postgres password '{PASSWORD}'", address=address)
+        self.start_load(lambda: self.connect(address))
+
+        service = self.service = Service(self.deployment, "first", self.recipe(f'source = "{address}"')).start()
+        old = service.primary()
+        service.kill(old)
+        service.await_failover(old)
+        service.settle()
+        self.assertRaisesRegex(OSError, "read-only", self.query, "insert into writes values (-1)")
+        self.assertIn("shutdown has not arrived", service.update(self.recipe()).stderr)
+        service.settle()
+
+        await_writes(self.load)
+        self.as_owner(*control, "stop")
+        self.load.connect = self.connect
+        self.update()
+        self.assert_nothing_lost()
+        service.command("switchover")
+        self.assert_nothing_lost()

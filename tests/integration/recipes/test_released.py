@@ -1,0 +1,60 @@
+"""Services of the four released recipe files keep working, and move to the built-in recipes under load."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+
+from deployment import RecipeTest, Service, built_in, edit, lost_writes, read_recipe
+from harness import until
+
+from clients import Postgres, Redis, RedisCluster
+
+
+class ReleasedTest(RecipeTest):
+    def move(self, name: str, connect, released: str = "", *lines: str) -> Service:
+        self.deploy(3)
+        service = Service(self.deployment, "first", released or read_recipe(name)).start()
+        if name == "postgres":
+            with contextlib.closing(until("the listener serves", lambda: connect(service.address()))) as session:
+                session.query("create table writes (key int)")
+                session.query("alter system set work_mem = '7MB'")
+        self.start_load(lambda: connect(service.address()))
+        service.command("switchover", "--shard", 0)
+        service.settle()
+        saved = list(self.load.acknowledged)
+        self.assert_nothing_lost()
+        backup = service.backup()
+        before = {member.id for member in service.members()}
+
+        result = service.update(built_in(name, *lines))
+        self.assertEqual(result.returncode, 0, result.stderr)
+        service.settle()
+        self.assertIn(f"{name}, version", service.command("describe"))
+        self.assertEqual({member.id for member in service.members()}, before)
+        service.command("switchover", "--shard", 0)
+        service.settle()
+        self.assert_nothing_lost()
+        copy = Service(self.deployment, "copy", built_in(name, *lines)).start(backup)
+        self.assertEqual(lost_writes(lambda: connect(copy.address()), saved), [])
+        return service
+
+    def test_postgres(self) -> None:
+        programs = self.require("postgres").parent
+        text = edit(read_recipe("postgres"), "/usr/lib/postgresql/15/bin", str(programs))
+        text = text if os.geteuid() == 0 else edit(text, 'user = "postgres"', "")
+        service = self.move("postgres", lambda address: Postgres(programs / "psql", address), text, f'bin = "{programs}"')
+        with contextlib.closing(Postgres(programs / "psql", service.members()[0].addresses["sql"])) as session:
+            self.assertEqual(session.query("show work_mem"), ["7MB"])
+
+    def test_redis(self) -> None:
+        self.require("redis-server")
+        self.move("redis", lambda address: Redis(address, replicas=1))
+
+    def test_redis_sentinel(self) -> None:
+        self.require("nutcracker")
+        self.move("redis-sentinel", Redis)
+
+    def test_redis_cluster(self) -> None:
+        self.require("redis-server")
+        self.move("redis-cluster", RedisCluster)

@@ -1,0 +1,104 @@
+"""`holdfast recipe test` passes each built-in recipe on each version of its database, and blames a broken hook."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+from deployment import RecipeTest, Service, built_in, edit
+from harness import Sandbox, binary, output, skip
+
+PATIENT = ['roles.timeout = "10s"', 'roles.failover_after = "10s"']
+
+
+class RulesTest(RecipeTest):
+    def newer(self, package: str) -> str:
+        """The parameter that selects the programs of `scripts/install-deps.sh databases`."""
+        tools = Path(os.environ.get("CARGO_TARGET_DIR", Path.home() / ".cache/holdfast/target")).parent / "tools"
+        programs = (Path("/opt/holdfast-databases") if os.geteuid() == 0 else tools / "databases") / package / "bin"
+        if not programs.exists():
+            skip("program", self.id(), f"{programs} is missing; run scripts/install-deps.sh databases")
+        return f'bin = "{programs}"'
+
+    def run_recipe(self, recipe: object, *lines: str) -> dict[str, dict]:
+        user = [] if os.geteuid() == 0 else ['user = ""']
+        settings = [f"--set={line}" for line in [*PATIENT, *user, *lines]]
+        command = [binary(), "recipe", "test", recipe, "-o", "json", *settings]
+        result = subprocess.run(command, capture_output=True, text=True, timeout=3600)
+        self.assertTrue(result.stdout, result.stderr)
+        self.kept = result.stderr.partition("the data and logs are in ")[2].split("\n")[0]
+        return {step["step"]: step for step in json.loads(result.stdout)["steps"]}
+
+    def check(self, recipe: str, *lines: str) -> None:
+        steps = self.run_recipe(recipe, *lines)
+        self.assertEqual([step for step in steps.values() if step["result"] != "passed"], [], self.kept)
+        self.assertIn("restore", steps)
+
+    def test_postgres(self) -> None:
+        self.check("postgres", f'bin = "{self.require("postgres").parent}"')
+
+    def test_postgres_18(self) -> None:
+        self.check("postgres", self.newer("postgresql"), "archive = {}", 'settings.wal_level = "logical"')
+
+    def test_mariadb(self) -> None:
+        self.require("mariadbd", "databases")
+        self.check("mariadb", 'users.app = "password"', 'databases.my_shop = "app"')
+
+    def test_redis(self) -> None:
+        self.require("redis-server")
+        self.check("redis", 'users.app = "password"')
+
+    def test_redis_8(self) -> None:
+        self.check("redis", self.newer("redis-server"))
+
+    def test_valkey(self) -> None:
+        self.check("redis", self.newer("valkey-server"))
+
+    def test_sentinel_on_redis_8(self) -> None:
+        self.require("nutcracker")
+        self.check("redis-sentinel", self.newer("redis-server"))
+
+    def test_cluster_on_valkey(self) -> None:
+        self.check("redis-cluster", self.newer("valkey-server"))
+
+    def test_hook_that_breaks_its_rule_is_named(self) -> None:
+        self.require("redis-server")
+        with Sandbox() as sandbox:
+            recipe = sandbox.dir / "mine"
+            output(binary(), "recipe", "export", "redis", recipe)
+            script = (recipe / "run.sh").read_text()
+            (recipe / "run.sh").write_text(edit(script, 'load_rdb <"$HOLDFAST_BACKUP_FILE"', ""))
+            manifest = (recipe / "recipe.toml").read_text()
+            (recipe / "recipe.toml").write_text(manifest[: manifest.index("change = ")])
+            steps = self.run_recipe(recipe)
+        shutil.rmtree(self.kept)
+        self.assertEqual(steps["reconfigure"]["result"], "skipped")
+        self.assertEqual((steps["restore"]["result"], steps["restore"]["hooks"]), ("failed", "load"))
+        self.assertIn("lost", steps["restore"]["error"])
+
+
+class AddressTest(RecipeTest):
+    """Agents may advertise a name or an IPv6 address."""
+
+    def check(self, address: str) -> None:
+        self.require("nutcracker")
+        self.require("postgres")
+        self.deploy(3, address)
+        for recipe in ["redis", "redis-sentinel", "redis-cluster", "postgres"]:
+            service = Service(self.deployment, recipe, built_in(recipe)).start()
+            old = service.primary()
+            service.command("switchover", "--shard", 0)
+            service.await_failover(old)
+            service.settle()
+            service.command("delete", "--yes", "--wait")
+
+    def test_name(self) -> None:
+        self.check("localhost")
+
+    def test_ipv6(self) -> None:
+        if "00000000000000000000000000000001" not in Path("/proc/net/if_inet6").read_text():
+            skip("machine", self.id(), "needs IPv6 on the loopback interface")
+        self.check("::1")
