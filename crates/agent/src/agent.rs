@@ -465,6 +465,7 @@ impl Agent {
             devices: self.config.devices.clone(),
             drivers: self.drivers.keys().cloned().collect(),
             utilization: None,
+            accepts_partial: true,
         }
     }
 }

@@ -8,6 +8,8 @@
 //! Each stream carries a heartbeat. A controller tells the agent of a deleted service in response to a report
 //! about it, so reports that would otherwise never change are repeated.
 
+mod partials;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::path::PathBuf;
@@ -28,6 +30,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 use types::limits::HOST_HEARTBEAT_MS;
 
+use self::partials::Partials;
 use crate::config::Config;
 use crate::exec::log::read_chunk;
 use crate::monitor::{Monitor, StatusReports};
@@ -324,6 +327,7 @@ impl ControllerLinks {
         repeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
         repeats.reset();
         let mut cluster = 0;
+        let mut partials = Partials::default();
         let mut log_reads: VecDeque<v1::ReadLog> = VecDeque::new();
         loop {
             let update = next_report(&reports.borrow_and_update(), &sent);
@@ -334,6 +338,7 @@ impl ControllerLinks {
                     None => return Ok(()),
                     Some(Some(Inbound::Welcome(welcome))) => {
                         cluster = welcome.cluster_id;
+                        partials = Partials::new(welcome);
                         tracing::info!(controller = address, host = welcome.host, "attached");
                     }
                     // Protocol violation: the first message must be the welcome.
@@ -344,7 +349,8 @@ impl ControllerLinks {
                     // Too many pending reads. The requester will retry.
                     Some(Some(Inbound::Log(_))) => {}
                     Some(Some(what)) => {
-                        // Fails only if the agent has stopped.
+                        // Protocol violation, if there is nothing to complete.
+                        let Some(what) = partials.complete(what) else { return Ok(()) };
                         (self.on_message)(cluster, what).await;
                     }
                     // A message type from a newer version.
@@ -352,7 +358,7 @@ impl ControllerLinks {
                 },
                 permit = sender.reserve(), if update.is_some() => {
                     let (Ok(permit), Some(update)) = (permit, update) else { return Ok(()) };
-                    permit.send(message(Outbound::Facts((*update).clone())));
+                    permit.send(message(Outbound::Facts(partials.shorten(&update))));
                     sent.insert(update.space, Some(update));
                 }
                 permit = sender.reserve(), if update.is_none() && !log_reads.is_empty() => {
@@ -367,7 +373,10 @@ impl ControllerLinks {
                 Ok(()) = reports.changed(), if update.is_none() => {}
                 // If the channel is full, the message in it serves as the heartbeat.
                 _ = heartbeats.tick() => drop(sender.try_send(FromHost::default())),
-                _ = repeats.tick() => repeat_idle_reports(&reports.borrow(), &mut sent),
+                _ = repeats.tick() => {
+                    repeat_idle_reports(&reports.borrow(), &mut sent);
+                    partials.forget_reports();
+                }
             }
         }
     }

@@ -24,6 +24,7 @@ pub use holdfast_id as id;
 pub mod v1 {
     mod change;
     mod endpoint;
+    mod partial;
     mod state;
 
     pub use state::{

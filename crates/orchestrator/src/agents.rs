@@ -230,6 +230,7 @@ fn outbound_stream(
     let welcome = v1::HostWelcome {
         host,
         cluster_id: core.cluster_id().0,
+        accepts_partial: true,
     };
     let welcome = v1::ToHost {
         what: Some(v1::to_host::What::Welcome(welcome)),

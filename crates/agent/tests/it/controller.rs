@@ -149,6 +149,7 @@ impl Agents for Service {
         let welcome = HostWelcome {
             host: 1,
             cluster_id: self.cluster,
+            accepts_partial: false,
         };
         let _ = sender.send(Ok(message(What::Welcome(welcome))));
         let mut state = self.state.lock().expect("not poisoned");

@@ -21,6 +21,9 @@ pub(super) fn used_hosts(records: &ServiceRecords) -> BTreeSet<u64> {
     instances.chain(volumes).collect()
 }
 
+/// The hosts whose assignments have changed. `Some` has the groups, if the change is limited to their orders and views.
+pub(super) type ChangedHosts = BTreeMap<u64, Option<BTreeSet<GroupId>>>;
+
 /// Sends assignments to the hosts in `used`, and to any other host that reports on the service. With `changed`,
 /// hosts that are not in it and already have an assignment are skipped. `restarts_locally` says whether the cluster
 /// version can record the agents' own restarts.
@@ -29,7 +32,7 @@ pub(super) fn send(
     space: &KeySpace,
     records: &ServiceRecords,
     used: &BTreeSet<u64>,
-    changed: Option<&BTreeSet<u64>>,
+    changed: Option<&ChangedHosts>,
     restarts_locally: bool,
 ) {
     let mut targets = hosts.hosts_with(space.id.0);
@@ -38,11 +41,25 @@ pub(super) fn send(
         let Some(connection) = hosts.connection(host) else {
             continue;
         };
-        if changed.is_none_or(|changed| changed.contains(&host)) || !connection.has_assignment(space.id.0) {
-            let mut assigned = for_host(space, records, host, hosts.hello(host).as_ref());
-            for order in assigned.orders.iter_mut().filter(|_| !restarts_locally) {
-                order.restarts = None;
-            }
+        let groups = match changed
+            .filter(|_| connection.has_assignment(space.id.0))
+            .map(|changed| changed.get(&host))
+        {
+            Some(None) => continue,
+            Some(Some(groups)) => groups.as_ref(),
+            None => None,
+        };
+        let hello = hosts.hello(host);
+        let mut assigned = match groups.zip(hello.as_ref().filter(|hello| hello.accepts_partial)) {
+            Some((groups, hello)) => for_groups(space, records, host, hello, groups),
+            None => for_host(space, records, host, hello.as_ref()),
+        };
+        for order in assigned.orders.iter_mut().filter(|_| !restarts_locally) {
+            order.restarts = None;
+        }
+        if assigned.partial {
+            connection.send_partial(assigned);
+        } else {
             connection.send_assignment(assigned);
         }
     }
@@ -77,6 +94,19 @@ impl GroupExcerpt {
     /// Whether both have the same instances on the same hosts.
     pub(super) fn has_same_placement(&self, other: &GroupExcerpt) -> bool {
         self.orders.keys().eq(other.orders.keys())
+    }
+
+    /// Whether a partial assignment can turn one into the other: the same instances have orders, and discover the same groups.
+    pub(super) fn has_same_entries(&self, other: &GroupExcerpt) -> bool {
+        fn discovered(order: &Option<v1::Order>) -> Option<&[String]> {
+            Some(&order.as_ref()?.group.as_ref()?.discover)
+        }
+        self.has_same_placement(other)
+            && self
+                .orders
+                .values()
+                .map(discovered)
+                .eq(other.orders.values().map(discovered))
     }
 
     /// The hosts for which the two differ.
@@ -156,17 +186,51 @@ pub(super) fn for_host(
         space: space.id.0,
         namespace: namespace.to_owned(),
         name: name.to_owned(),
-        fence: Some(v1::Fence {
-            restore_epoch: records.service.restore_epoch,
-            owner_epoch: records.service.owner.as_ref().map_or(0, |owner| owner.epoch),
-            generation: records.service.generation,
-        }),
+        fence: Some(fence(records)),
         erase: erased_directories(records, host),
         groups: visible
             .filter(|group| group.stage() != Stage::Removed || is_own(&group.id))
             .map(|group| view(records, group))
             .collect(),
         orders,
+        partial: false,
+    }
+}
+
+/// Builds the part of one host's assignment that concerns these groups.
+pub(super) fn for_groups(
+    space: &KeySpace,
+    records: &ServiceRecords,
+    host: u64,
+    hello: &v1::HostHello,
+    groups: &BTreeSet<GroupId>,
+) -> v1::HostOrders {
+    let is_kubernetes = hello.drivers == [KUBERNETES_DRIVER];
+    let groups = groups.iter().filter_map(|id| records.groups.get(id));
+    let instances = groups
+        .clone()
+        .flat_map(|group| &group.instances)
+        .filter_map(|id| records.instance(*id));
+    let assigned = instances
+        .filter(|instance| instance.host == host)
+        .filter_map(|instance| assignment(records, instance));
+    v1::HostOrders {
+        space: space.id.0,
+        fence: Some(fence(records)),
+        orders: assigned
+            .map(|assignment| order(&space.name, records, &assignment, is_kubernetes))
+            .collect(),
+        groups: groups.map(|group| view(records, group)).collect(),
+        partial: true,
+        ..v1::HostOrders::default()
+    }
+}
+
+fn fence(records: &ServiceRecords) -> v1::Fence {
+    v1::Fence {
+        restore_epoch: records.service.restore_epoch,
+        owner_epoch: records.service.owner.as_ref().map_or(0, |owner| owner.epoch),
+        generation: records.service.generation,
     }
 }
 

@@ -22,7 +22,7 @@ use service_machine::{
 };
 use tokio::task::JoinHandle;
 
-use super::assignments::{GroupExcerpt, other_affected_hosts, used_hosts};
+use super::assignments::{ChangedHosts, GroupExcerpt, other_affected_hosts, used_hosts};
 
 /// Maximum size of the revision log that is read instead of all records.
 const HISTORY_BYTES: u64 = 1024 * 1024;
@@ -39,7 +39,7 @@ pub(super) struct ServiceCache {
     /// The step that has been committed since `records` were read.
     pub(super) committed: Option<Reconcile>,
     /// The hosts whose assignments may have changed since they were last sent; `None` for all.
-    pub(super) changed_hosts: Option<BTreeSet<u64>>,
+    pub(super) changed_hosts: Option<ChangedHosts>,
     /// The limits under which the assignments were last sent.
     pub(super) limits: Option<planner::services::ServiceLimits>,
     /// The task that is writing a backup's manifest.
@@ -105,14 +105,23 @@ impl ServiceCache {
         let mut has_same_hosts = step.volumes.is_empty() && step.removed_volumes.is_empty();
         for (id, before) in excerpts {
             let after = GroupExcerpt::new(&self.records, id);
-            affected.extend(after.changed_hosts(&before));
+            let hosts = after.changed_hosts(&before);
+            if !after.has_same_entries(&before) {
+                affected.extend(hosts);
+            } else if let Some(changed) = &mut self.changed_hosts {
+                for host in hosts {
+                    if let Some(groups) = changed.entry(host).or_insert(Some(BTreeSet::new())) {
+                        groups.insert(id.clone());
+                    }
+                }
+            }
             has_same_hosts &= after.has_same_placement(&before);
         }
         if !has_same_hosts {
             self.used_hosts = used_hosts(&self.records);
         }
         if let Some(changed) = &mut self.changed_hosts {
-            changed.extend(affected);
+            changed.extend(affected.into_iter().map(|host| (host, None)));
         }
         Ok(())
     }

@@ -5,8 +5,8 @@
 //!
 //! Invariants:
 //!
-//! - Reports and assignments carry the full state of one service on one host, never a delta, so the next
-//!   message makes up for a lost one.
+//! - On each connection, the first report and the first assignment of a service carry its full state on that host.
+//!   Later ones may be partial, because a stream loses and reorders nothing.
 //! - A host has at most one connection. A new one closes the old one and clears the host's reports, which the
 //!   agent then sends again.
 //! - A disconnected host keeps its last reports. It counts as unreachable only after [`RECONNECT_GRACE`],
@@ -168,6 +168,12 @@ impl Hosts {
             return false;
         };
         let space = report.space;
+        if report.partial {
+            return state
+                .reports
+                .get_mut(&space)
+                .is_some_and(|known| known.update(report));
+        }
         let content = |state: &HostState| Some(state.reports.get(&space)?.content.clone());
         let before = content(state);
         state.record(report);

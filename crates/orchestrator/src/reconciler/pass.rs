@@ -289,7 +289,7 @@ impl ReconcilePass<'_> {
             let has_same_limits = cache.limits.replace(limits) == Some(limits);
             let changed = cache
                 .changed_hosts
-                .replace(BTreeSet::new())
+                .replace(assignments::ChangedHosts::new())
                 .filter(|_| has_same_limits);
             let records = &cache.records;
             let used = &cache.used_hosts;

@@ -313,10 +313,7 @@ impl ObservedInstance {
         } = previous;
         let mut role = role.clone();
         if let Some((old, new)) = role.as_mut().zip(self.role.as_ref())
-            && matches!(
-                old.action,
-                RoleAction::Observe | RoleAction::Promote | RoleAction::Follow
-            )
+            && old.is_expected_to_advance()
         {
             old.position = old.position.max(new.position);
             old.applied = new.applied;
@@ -328,6 +325,16 @@ impl ObservedInstance {
             && (applied_version, prefetch) == (&self.applied_version, &self.prefetch)
             && (restore_epoch, failures, host_stopping)
                 == (&self.restore_epoch, &self.failures, &self.host_stopping)
+    }
+}
+
+impl ObservedRole {
+    /// Whether a higher position is routine. That of a fenced or demoted member decides an election.
+    pub fn is_expected_to_advance(&self) -> bool {
+        matches!(
+            self.action,
+            RoleAction::Observe | RoleAction::Promote | RoleAction::Follow
+        )
     }
 }
 

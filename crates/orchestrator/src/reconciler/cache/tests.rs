@@ -69,24 +69,33 @@ impl Leader {
         let stored = read::service_records(&self.view, SPACE).expect("read");
         assert_eq!(Some(&self.cache.records), stored.as_ref());
         assert_eq!(self.cache.used_hosts, used_hosts(&self.cache.records));
-        let changed = self.cache.changed_hosts.replace(BTreeSet::new())?;
-        for ((host, old), new) in HOSTS.zip(before).zip(self.assignments()) {
-            assert!(old == new || changed.contains(&host), "{old:#?} {new:#?}");
+        let changed = self.cache.changed_hosts.replace(ChangedHosts::new())?;
+        for ((host, mut known), new) in HOSTS.zip(before).zip(self.assignments()) {
+            match changed.get(&host) {
+                Some(None) => continue,
+                Some(Some(groups)) => {
+                    let hello = v1::HostHello::default();
+                    known.update(super::super::assignments::for_groups(
+                        &key_space(),
+                        &self.cache.records,
+                        host,
+                        &hello,
+                        groups,
+                    ));
+                    known.fence = None;
+                }
+                None => {}
+            }
+            assert_eq!(known, new);
         }
-        Some(changed)
+        Some(changed.into_keys().collect())
     }
 
     /// The assignment of each host, without its fencing token.
     fn assignments(&self) -> Vec<v1::HostOrders> {
-        let space = KeySpace {
-            id: SPACE.namespace,
-            slot: SPACE.slot,
-            partition: PartitionId(1),
-            name: "db".into(),
-        };
         let unfenced = |host| v1::HostOrders {
             fence: None,
-            ..for_host(&space, &self.cache.records, host, None)
+            ..for_host(&key_space(), &self.cache.records, host, None)
         };
         HOSTS.map(unfenced).collect()
     }
@@ -222,6 +231,15 @@ fn obedient_host(records: &ServiceRecords, host: u64) -> ObservedHost {
             ..HostReport::default()
         }),
         ..ObservedHost::default()
+    }
+}
+
+fn key_space() -> KeySpace {
+    KeySpace {
+        id: SPACE.namespace,
+        slot: SPACE.slot,
+        partition: PartitionId(1),
+        name: "db".into(),
     }
 }
 

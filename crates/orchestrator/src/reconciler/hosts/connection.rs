@@ -68,6 +68,22 @@ impl HostConnection {
         self.notify.notify_one();
     }
 
+    /// Queues changes to a service's previous assignment.
+    pub fn send_partial(&self, changes: v1::HostOrders) {
+        let mut outbox = self.outbox.lock();
+        let Some(content) = outbox.assignments.get_mut(&changes.space) else {
+            return;
+        };
+        // The host no longer has that, so the next full assignment is sent in any case.
+        content.clear();
+        match outbox.unsent.get_mut(&changes.space) {
+            Some(unsent) => unsent.update(changes),
+            None => drop(outbox.unsent.insert(changes.space, changes)),
+        }
+        drop(outbox);
+        self.notify.notify_one();
+    }
+
     /// Whether an assignment for the service has been queued on this connection.
     pub fn has_assignment(&self, service: u32) -> bool {
         self.outbox.lock().assignments.contains_key(&service)

@@ -117,6 +117,30 @@ impl ServiceReport {
             usage,
         }
     }
+
+    /// Applies a partial report, which leaves the usage as it is. Returns whether only positions have advanced.
+    pub(super) fn update(&mut self, changes: v1::HostFacts) -> bool {
+        let instances = &mut Arc::make_mut(&mut self.content).instances;
+        let mut is_routine = true;
+        for moved in changes.positions {
+            if let Some(role) = instances
+                .get_mut(&moved.instance)
+                .and_then(|known| known.role.as_mut())
+            {
+                is_routine &= role.is_expected_to_advance() && moved.position >= role.position;
+                role.position = moved.position;
+                role.applied = moved.applied;
+            }
+        }
+        for status in changes.instances {
+            if let Some(known) = instances.get_mut(&status.instance) {
+                let observed = observe(status, changes.restore_epoch);
+                is_routine &= observed.has_only_advanced(known);
+                *known = observed;
+            }
+        }
+        is_routine
+    }
 }
 
 fn observe(status: v1::InstanceFact, restore_epoch: Option<u64>) -> ObservedInstance {

@@ -162,3 +162,68 @@ async fn assignments_are_coalesced_and_deduplicated() {
     connection.close();
     assert_eq!(connection.next().await, None);
 }
+
+#[tokio::test(start_paused = true)]
+async fn partial_reports_have_the_effect_of_full_ones() {
+    let report = |position: u64, action: v1::RoleAction, ready: bool| {
+        let mut report = status_report(7, &[(1, ready), (2, true)]);
+        report.instances[0].role = Some(v1::RoleStatus {
+            position,
+            action: action as i32,
+            ..v1::RoleStatus::default()
+        });
+        report
+    };
+    let hosts = Hosts::default();
+    let mut previous = report(5, v1::RoleAction::RoleFollow, true);
+    for host in [1, 2] {
+        hosts.connect(host, v1::HostHello::default());
+        hosts.record_report(host, previous.clone());
+    }
+    for (position, action, is_routine) in [
+        (6, v1::RoleAction::RoleFollow, true),
+        (4, v1::RoleAction::RoleFollow, false),
+        (4, v1::RoleAction::RoleFence, false),
+        (9, v1::RoleAction::RoleFence, false),
+    ] {
+        let next = report(position, action, true);
+        let changes = next.changes_since(&previous).expect("only a role has changed");
+        assert_eq!(changes.instances.len() + changes.positions.len(), 1);
+        assert_eq!(hosts.record_report(1, changes), is_routine);
+        assert_eq!(hosts.record_report(2, next.clone()), is_routine);
+        let observed = hosts.observe(&[host(1), host(2)], 7);
+        assert_eq!(observed[&1].report, observed[&2].report);
+        previous = next;
+    }
+    assert_eq!(
+        report(9, v1::RoleAction::RoleFence, false).changes_since(&previous),
+        None
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn partial_assignments_are_merged_until_sent_and_hide_no_full_one() {
+    let connection = HostConnection::default();
+    let next = async || match connection.next().await.and_then(|message| message.what) {
+        Some(v1::to_host::What::Orders(orders)) => orders,
+        other => panic!("{other:?}"),
+    };
+    let started = |instance: u64| {
+        let mut changes = assignment(7, 1, 2, &[instance]);
+        changes.orders[0].runs = true;
+        changes.partial = true;
+        changes
+    };
+    let running = |orders: &v1::HostOrders| orders.orders.iter().filter(|order| order.runs).count();
+    let full = assignment(7, 1, 1, &[1, 2, 3]);
+    connection.send_assignment(full.clone());
+    connection.send_partial(started(1));
+    let mut known = next().await;
+    assert_eq!((known.partial, running(&known)), (false, 1));
+    connection.send_partial(started(2));
+    connection.send_partial(started(3));
+    known.update(next().await);
+    assert_eq!(running(&known), 3);
+    connection.send_assignment(full.clone());
+    assert_eq!(next().await, full);
+}

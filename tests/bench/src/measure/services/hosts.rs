@@ -41,6 +41,9 @@ struct Host {
 struct HostState {
     /// Status reports by service number.
     statuses: BTreeMap<u32, HostFacts>,
+    /// The status reports as they were last sent, and the full assignments.
+    sent: BTreeMap<u32, HostFacts>,
+    assigned: BTreeMap<u32, HostOrders>,
     /// Newest fencing token of each service: owner epoch and generation.
     fences: BTreeMap<u32, (u64, u64)>,
     /// Instances that have exited: the incarnation, and when a restart was assigned.
@@ -184,6 +187,7 @@ impl Host {
             cpu_milli: 1_000_000,
             memory_bytes: 1 << 40,
             protocol: 1,
+            accepts_partial: true,
             ..HostHello::default()
         };
         let mut table = self.table.lock();
@@ -281,7 +285,9 @@ impl HostState {
             space,
             ..HostFacts::default()
         };
-        for order in orders.orders {
+        let assigned = self.assigned.entry(space).or_default();
+        assigned.update(orders);
+        for order in &assigned.orders {
             let instance_key = (space, order.instance);
             if let Some((incarnation, restarted_at)) = self.exited.get_mut(&instance_key)
                 && *incarnation < order.incarnation
@@ -292,7 +298,7 @@ impl HostState {
                 .exited
                 .get(&instance_key)
                 .is_some_and(|(ended, _)| *ended == order.incarnation);
-            let launch = order.launch.unwrap_or_default();
+            let launch = order.launch.clone().unwrap_or_default();
             if order.runs {
                 facts.cpu_milli += launch.cpu_milli;
                 facts.memory_bytes += launch.memory_bytes;
@@ -365,8 +371,11 @@ impl HostState {
             ..HostFacts::default()
         };
         let facts = self.statuses.get(&space).cloned().unwrap_or_else(none);
+        let changes = self.sent.get(&space).and_then(|sent| facts.changes_since(sent));
+        let message = changes.unwrap_or_else(|| facts.clone());
+        self.sent.insert(space, facts);
         self.controllers.retain(|sender| {
-            let outbound = Some(Outbound::Facts(facts.clone()));
+            let outbound = Some(Outbound::Facts(message.clone()));
             sender.unbounded_send(FromHost { what: outbound }).is_ok()
         });
     }
