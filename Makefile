@@ -154,8 +154,8 @@ test-failover: dev ## fail over the Redis, PostgreSQL and MariaDB recipes a few 
 	HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=jepsen:tests/compat python3 -m unittest discover -v -s jepsen/failover/tests
 
 test-recipes: dev ## run the built-in and the released recipes with real databases: [FILTER=name]
-	@scripts/install-deps.sh recipes databases
-	PATH="$$PATH:$$(printf '%s:' /usr/lib/postgresql/*/bin)/usr/bin" HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat:tests/integration \
+	@scripts/install-deps.sh test recipes databases
+	PATH="$$PATH:$(TOOLS):$$(printf '%s:' /usr/lib/postgresql/*/bin)/usr/bin" HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat:tests/integration \
 	python3 -m unittest discover -v -s tests/integration/recipes $(if $(FILTER),-k $(FILTER))
 
 test-kubernetes: deps ## run the driver, the webhook and the Helm chart on real Kubernetes clusters: [FILTER=module]; needs root

@@ -262,7 +262,7 @@ class Run:
         self.choose_primary()
 
     def choose_primary(self) -> None:
-        """Plays the operator, who picks the member with the most data when the controllers ask for a choice."""
+        """Plays the operator, who picks the member with the most data when the controllers ask."""
         start = time.monotonic()
 
         def serves() -> bool:
@@ -271,7 +271,9 @@ class Run:
             if "less data" in topology["status"]["reason"] and None not in positions.values():
                 self.note("with the operator's choice")
                 best = max(positions, key=positions.__getitem__)
-                self.cluster.sandbox.output("service", "switchover", self.cluster.service, "--to", best, "--force")
+                self.cluster.sandbox.output(
+                    "service", "switchover", self.cluster.service, "--to", best, "--force"
+                )
             return self.history.acknowledged[-1].start > start
 
         until("the group serves again", serves, ROLLOUT_DEADLINE_S, 1)
@@ -322,7 +324,9 @@ def run(
     cluster = Cluster(network, binary, database)
     test = Run(cluster, seed)
     # Redis promises nothing about two members that both restart.
-    excluded = {"remove-write"} | ({"kill-two", "stale-disk-after-outage"} if database.recipe == "redis" else set())
+    excluded = {"remove-write"} | (
+        {"kill-two", "stale-disk-after-outage"} if database.recipe == "redis" else set()
+    )
     names = only or [name for name in SCENARIOS if name not in excluded]
     if failovers and not FAULTS.keys() & names:
         raise Failure("none of these faults causes a failover; pass --failovers 0")

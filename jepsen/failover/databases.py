@@ -210,7 +210,7 @@ class Postgres(Sql):
         self.socket.sendall(kind + struct.pack("!I", len(body) + 4) + body)
 
     def query(self, sql: str) -> list[str]:
-        
+
         self.send(b"Q", sql.encode() + b"\0")
         return self.results()
 

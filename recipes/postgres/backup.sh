@@ -25,7 +25,8 @@ archive() {
 }
 
 put_in_spool() {
-    gzip -1 <"$1" >"$spool/.new"
+    # The header records when the file was last written.
+    gzip -1 -c "$1" >"$spool/.new"
     sync "$spool/.new"
     mv "$spool/.new" "$spool/$2"
     sync "$spool"
@@ -116,6 +117,7 @@ replay_archive() {
     rm -f pgdata.new/standby.signal
     timeline=$(cd wal && printf '%s\n' * | sed -n 's/\.history$//p' | tail -n 1)
     set -- -c "recovery_target_timeline=$([ -z "$timeline" ] && echo latest || echo $((0x$timeline)))"
+    last=$(cd wal && printf '%s\n' * | grep -Ex '[0-9A-F]{24}' | tail -n 1) || true
     if [ "$HOLDFAST_RESTORE_TO" != latest ]; then
         time=$(date -u -d "@${HOLDFAST_RESTORE_TO%???}" '+%Y-%m-%d %H:%M:%S').${HOLDFAST_RESTORE_TO#"${HOLDFAST_RESTORE_TO%???}"}999+00
         if recover "$@" -c "recovery_target_time=$time" -c recovery_target_action=promote; then
@@ -123,11 +125,13 @@ replay_archive() {
             return
         fi
         grep -q 'recovery ended before configured recovery target' recovery.log || fail "the replay has failed"
-        echo "the archive has no commit after $time"
+        # The last segment may have been uploaded long after it was closed, with later ones still waiting.
+        closed=$([ -z "$last" ] || od -An -j4 -N4 -tu4 "wal/$last" | tr -d ' ')
+        [ -z "$closed" ] || [ "$closed" -ge "${HOLDFAST_RESTORE_TO%???}" ] ||
+            fail "the archive ends at $(date -u -d "@$closed" '+%F %T'); restore to that time, or to \`latest\`"
     fi
     recover "$@" || fail "the replay has failed"
     # Replay ends quietly at the first missing segment.
-    last=$(cd wal && printf '%s\n' * | grep -Ex '[0-9A-F]{24}' | tail -n 1) || true
     [ -z "$last" ] || grep -qx "$last" wal/.restored 2>/dev/null ||
         fail "the archive has a gap after $(grep -v history wal/.restored | sort | tail -n 1); restore to an earlier time"
     rm -rf wal

@@ -52,11 +52,10 @@ END
             "ssl_key_file = '$TLS_KEY'" "ssl_ca_file = '${TLS_CA:-}'"
     } >"$1/postgresql.conf"
     host=host${TLS_CERTIFICATE:+ssl}
-    # An adopted server may still have MD5 passwords. That method accepts both kinds.
-    [ -z "$PARAMETER_SOURCE" ] && method=scram-sha-256 || method=md5
+    # The method `md5` uses SCRAM, except for the roles of an adopted server that still have MD5 passwords.
     printf '%s\n' "local all postgres trust" "local replication postgres trust" \
-        "$host all postgres all $method" "$host replication postgres all $method" \
-        "${PARAMETER_HBA:-$host all all all $method}" >"$1/pg_hba.conf"
+        "$host all postgres all md5" "$host replication postgres all md5" \
+        "${PARAMETER_HBA:-$host all all all md5}" >"$1/pg_hba.conf"
 }
 
 check_parameters() {

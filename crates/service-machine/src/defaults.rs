@@ -35,10 +35,8 @@ impl Spec {
         }
         // An archive is useless without base backups. Retention spares those that it needs.
         if self.archive_retention_ms().is_some() {
-            self.backup.get_or_insert(BackupPolicy {
-                every_ms: DAY_MS,
-                keep: 1,
-            });
+            let backup = self.backup.get_or_insert(BackupPolicy { every_ms: 0, keep: 1 });
+            fill(&mut backup.every_ms, DAY_MS);
         }
         for component in &mut self.components {
             fill(&mut component.shards, 1);

@@ -190,6 +190,11 @@ impl Recipe {
     pub fn main_component(&self) -> &str {
         &self.components[0].0
     }
+
+    /// The names of the components, the main one first.
+    pub fn component_names(&self) -> impl Iterator<Item = &str> {
+        self.components.iter().map(|(name, _)| name.as_str())
+    }
 }
 
 /// The names in a component's `include`.

@@ -79,9 +79,30 @@ class PatientSandbox(Sandbox):
 
 
 class Deployment:
-    def __init__(self, agents: int, address: str = "") -> None:
+    def __init__(self, agents: int, address: str = "", s3_server: Path | None = None) -> None:
         """With an `address`, all agents advertise it, and each has its own ports."""
-        self.agent_count, self.address, self.services = agents, address, []
+        self.agent_count, self.address, self.s3_server, self.services = agents, address, s3_server, []
+
+    def start_repository(self) -> str:
+        """Returns its URL. Either kind keeps its files in `repository`."""
+        if not self.s3_server:
+            return f"file://{self.dir}/repository"
+        (self.dir / "repository").mkdir()
+        address = free_address()
+        options = [
+            "--host=127.0.0.1",
+            f"--port={address.split(':')[1]}",
+            "--access-key=id",
+            "--secret-key=key",
+        ]
+        self.sandbox.launch("s3", self.s3_server, *options, self.dir)
+        self.sandbox.environment |= {
+            "AWS_ENDPOINT": f"http://{address}",
+            "AWS_REGION": "us-east-1",
+            "AWS_ACCESS_KEY_ID": "id",
+            "AWS_SECRET_ACCESS_KEY": "key",
+        }
+        return "s3://repository/holdfast"
 
     def __enter__(self) -> Deployment:
         self.sandbox = PatientSandbox()
@@ -90,7 +111,7 @@ class Deployment:
         self.dir.chmod(0o755)
         try:
             keyring = self.dir / self.sandbox.write("keyring", base64.b64encode(os.urandom(32)).decode())
-            repository = f"snapshots.repository=file://{self.dir}/repository"
+            repository = f"snapshots.repository={self.start_repository()}"
             self.sandbox.cluster(3, 1, "--set", repository, "--set", f"auth.keyring={keyring}")
             for name in ["redis-password", "postgres-password", "mariadb-password"]:
                 self.set_secret(name, PASSWORD)
@@ -310,8 +331,8 @@ def lost_writes(connect: Callable, keys: list[int]) -> list[int]:
 class RecipeTest(StoreTest):
     has_failed = True
 
-    def deploy(self, agents: int, address: str = "") -> None:
-        self.deployment = Deployment(agents, address).__enter__()
+    def deploy(self, agents: int, address: str = "", s3_server: Path | None = None) -> None:
+        self.deployment = Deployment(agents, address, s3_server).__enter__()
         self.sandbox = self.deployment.sandbox
         self.addCleanup(lambda: self.deployment.__exit__(self.has_failed))
 

@@ -18,7 +18,9 @@ class FaultsTest(PostgresCase):
         old = service.primary()
         host, port = old.addresses["sql"].split(":")
         earlier = self.owned_directory("earlier")
-        self.as_owner("pg_basebackup", "-h", host, "-p", port, "-U", "postgres", "-D", earlier, "-c", "fast", "-N")
+        self.as_owner(
+            "pg_basebackup", "-h", host, "-p", port, "-U", "postgres", "-D", earlier, "-c", "fast", "-N"
+        )
         await_writes(self.load, 100)
         self.load.stop()
         service.await_replication()
@@ -79,7 +81,9 @@ class FaultsTest(PostgresCase):
     def test_tablespaces_are_copied_backed_up_and_restored(self) -> None:
         # The members of this test share a file system, so the tablespace must exist before the standbys do.
         self.deploy(3)
-        service = self.serve(with_lines(edit(self.recipe(), "instances = 3", "instances = 1"), "roles.acks = 0"))
+        service = self.serve(
+            with_lines(edit(self.recipe(), "instances = 3", "instances = 1"), "roles.acks = 0")
+        )
         self.query(f"create tablespace fast location '{self.owned_directory('fast')}'")
         self.query("alter table writes set tablespace fast")
         self.update()
@@ -102,7 +106,9 @@ class FaultsTest(PostgresCase):
         service.command("switchover")
         self.assert_nothing_lost()
         self.query("select pg_replication_slot_advance('external', pg_current_wal_flush_lsn())")
-        until("the old primary's slot has advanced", lambda: self.query(position, old) == self.query(position))
+        until(
+            "the old primary's slot has advanced", lambda: self.query(position, old) == self.query(position)
+        )
         self.query("select pg_drop_replication_slot('external')")
         names = "select slot_name from pg_replication_slots where slot_name !~ '^holdfast_'"
         until("no member has a stale slot", lambda: self.on_all(names) == [])
@@ -121,14 +127,17 @@ class FaultsTest(PostgresCase):
         service.settle()
 
     def test_primary_that_crashes_while_it_is_drained_hands_over_its_data(self) -> None:
-        self.deploy(2)
+        self.deploy(3)
         gate = self.deployment.dir / "gate"
-        gate.touch()
         follow = f"hooks.follow = 'while [ -e {gate} ]; do sleep 0.1; done; sh $HOLDFAST_FILES/run.sh follow'"
-        service = self.serve(edit(self.recipe("roles.acks = 0", follow), "instances = 3", "instances = 1"))
-        old = service.primary()
+        service = self.serve(edit(self.recipe("roles.acks = 0", follow), "instances = 3", "instances = 2"))
+        old, replica = service.members()
+        gate.touch()
+        service.command("maintenance", "on")
         self.sandbox.output("host", "drain", old.host)
-        until("the replacement exists", lambda: len(service.members()) == 2)
+        service.kill(replica)
+        until("the replica has restarted", lambda: service.members()[1].incarnation > replica.incarnation)
+        service.command("maintenance", "off")
         service.kill(old)
         until("it has resumed", lambda: service.primary().incarnation > old.incarnation)
         gate.unlink()

@@ -29,7 +29,8 @@ class RecoveryTest(PostgresCase):
         until(f"{name} is archived", lambda: list(self.deployment.dir.glob(f"repository/**/{name}-*")))
 
     def test_dropped_table_is_restored_to_the_second_before_across_failovers(self) -> None:
-        service = self.start("archive = {}")
+        self.deploy(3, s3_server=self.require("s3s-fs", "test"))
+        service = self.serve(self.recipe("archive = {}"))
         service.await_backup()
         await_writes(self.load)
         old = service.primary()
@@ -48,7 +49,9 @@ class RecoveryTest(PostgresCase):
         self.assertLess(self.gauge("last_archived_age_seconds") + self.gauge("last_backup_age_seconds"), 3600)
 
         for wrong, expected in [(second - 86400, "earliest time"), (second + 86400, "ends at")]:
-            refused = self.sandbox.run("service", "backup", "restore", "first", "--name=x", "--time", utc(wrong))
+            refused = self.sandbox.run(
+                "service", "backup", "restore", "first", "--name=x", "--time", utc(wrong)
+            )
             self.assertIn(expected, refused.stderr)
         copy = Service(self.deployment, "copy", self.recipe()).start("first", "--time", utc(second))
         self.assertEqual(lost_writes(lambda: self.connect(copy.address()), self.load.acknowledged), [])
@@ -63,7 +66,11 @@ class RecoveryTest(PostgresCase):
         self.load.stop()
         # The server switches segments by itself.
         last = self.query("select pg_walfile_name(pg_current_wal_lsn())")[0]
-        files = until("the last commit is archived", lambda: list(self.deployment.dir.glob(f"repository/**/{last}-*")), 60)
+        files = until(
+            "the last commit is archived",
+            lambda: list(self.deployment.dir.glob(f"repository/**/{last}-*")),
+            60,
+        )
         service.command("delete", "--yes", "--wait")
         self.deployment.services.remove(service)
         copy = Service(self.deployment, "copy", self.recipe()).start("first", "--time", "latest")
@@ -71,7 +78,9 @@ class RecoveryTest(PostgresCase):
 
         sorted(files[0].parent.glob("0" * 7 + "?" * 17 + "-*"))[-2].unlink()
         broken = Service(self.deployment, "broken", self.recipe())
-        self.sandbox.output("service", "backup", "restore", "first", "--time=latest", "--name=broken", "--no-listeners")
+        self.sandbox.output(
+            "service", "backup", "restore", "first", "--time=latest", "--name=broken", "--no-listeners"
+        )
         until("the gap is reported", lambda: "has a gap" in broken.command("topology"))
 
     def test_failing_archive_is_reported_and_retention_trims_it(self) -> None:
@@ -106,10 +115,14 @@ class RecoveryTest(PostgresCase):
         (source / "pg_hba.conf").write_text("host all all all trust\nhost replication all all trust\n")
         self.as_owner(*control, "start")
         self.addCleanup(lambda: (source / "postmaster.pid").exists() and self.as_owner(*control, "stop"))
-        self.query(f"create table writes (key int); alter role postgres password '{PASSWORD}'", address=address)
+        self.query(
+            f"create table writes (key int); alter role postgres password '{PASSWORD}'", address=address
+        )
         self.start_load(lambda: self.connect(address))
 
-        service = self.service = Service(self.deployment, "first", self.recipe(f'source = "{address}"')).start()
+        service = self.service = Service(
+            self.deployment, "first", self.recipe(f'source = "{address}"')
+        ).start()
         old = service.primary()
         service.kill(old)
         service.await_failover(old)

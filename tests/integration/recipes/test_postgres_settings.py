@@ -49,14 +49,19 @@ class SettingsTest(PostgresCase):
         service.command("maintenance", "on")
         service.use(self.recipe("settings.max_connections = 200"))
         service.apply()
-        pending = until("a restart is pending", lambda: [m for m in service.group()["members"] if m["restart_pending"]])
+        pending = until(
+            "a restart is pending", lambda: [m for m in service.group()["members"] if m["restart_pending"]]
+        )
         self.assertIn("restart pending", service.command("topology"))
         raised = next(member for member in service.members() if member.id == pending[0]["instance"]["id"])
         service.kill(raised)
         until("it has the limit", lambda: self.query("show max_connections", raised) == ["200"])
         until("it is the primary", lambda: service.command("switchover", "--to", raised.id))
         await_writes(self.load)
-        until("no stale replica is ready", lambda: all(m.state != "ready" for m in service.members() if m.id != raised.id))
+        until(
+            "no stale replica is ready",
+            lambda: all(m.state != "ready" for m in service.members() if m.id != raised.id),
+        )
         service.command("maintenance", "off")
         service.settle()
         self.assertEqual(self.on_all("show max_connections"), ["200"] * 3)
@@ -70,12 +75,17 @@ class SettingsTest(PostgresCase):
         for name in ["db.key", "db.crt"]:
             self.deployment.set_secret(name, (directory / name).read_text())
         self.deployment.set_secret("app", "it's-secret")
-        self.update('users.app = "app"', 'databases.shop = "app"', 'tls_certificate = "db.crt"', 'tls_key = "db.key"')
+        self.update(
+            'users.app = "app"', 'databases.shop = "app"', 'tls_certificate = "db.crt"', 'tls_key = "db.key"'
+        )
 
         def identity(password: str) -> list[str]:
             with contextlib.closing(self.connect(login=f"app:{password}", database="shop")) as session:
                 session.query("create table if not exists orders (id int)")
-                return session.query("select current_setting('is_superuser'), ssl from pg_stat_ssl where pid = pg_backend_pid()")
+                return session.query(
+                    "select current_setting('is_superuser'), ssl "
+                    "from pg_stat_ssl where pid = pg_backend_pid()"
+                )
 
         self.assertEqual(until("the role exists", lambda: identity("it%27s-secret")), ["off|t"])
         self.deployment.set_secret("app", "second")
@@ -93,9 +103,14 @@ class SettingsTest(PostgresCase):
         def gauges() -> str:
             return "".join(http_get(node.http, "/metrics")[1] for node in self.sandbox.controllers)
 
-        until("the metric names the service", lambda: 'holdfast_service_primary_present{name="default/first"} 0' in gauges())
+        until(
+            "the metric names the service",
+            lambda: 'holdfast_service_primary_present{name="default/first"} 0' in gauges(),
+        )
         self.assertEqual(service.group()["changes"][-1]["to"], old.id)
+        self.assertNotIn("ready", [member.state for member in service.members()])
         service.command("maintenance", "off")
         self.assertEqual(service.await_failover(old).id, other.id)
         self.assert_nothing_lost()
         self.assertIn('holdfast_service_primary_present{name="default/first"} 1', gauges())
+        self.deployment.start_stopped()

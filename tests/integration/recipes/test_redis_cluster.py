@@ -11,10 +11,10 @@ from deployment import (
     RecipeTest,
     Service,
     await_writes,
+    built_in,
     command_lines,
     lost_writes,
     members,
-    built_in,
     with_new_release,
 )
 from harness import until
@@ -62,7 +62,9 @@ class ClusterTest(RecipeTest):
             for pid in movers:
                 os.kill(pid, signal.SIGSTOP)
             is_open = bool(movers) and "[" in call(primary, "CLUSTER", "NODES")
-            for pid in [pid for pid, command in hook.items() if "run.sh\0shard_" in command and is_open] + movers:
+            for pid in [
+                pid for pid, command in hook.items() if "run.sh\0shard_" in command and is_open
+            ] + movers:
                 os.kill(pid, signal.SIGKILL if is_open else signal.SIGCONT)
             return is_open
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 
-from deployment import RecipeTest, Service, await_writes, lost_writes, members, built_in, with_new_release
+from deployment import RecipeTest, Service, await_writes, built_in, lost_writes, members, with_new_release
 from harness import until
 
 from clients import Redis

@@ -16,7 +16,9 @@ class ReleasedTest(RecipeTest):
         self.deploy(3)
         service = Service(self.deployment, "first", released or read_recipe(name)).start()
         if name == "postgres":
-            with contextlib.closing(until("the listener serves", lambda: connect(service.address()))) as session:
+            with contextlib.closing(
+                until("the listener serves", lambda: connect(service.address()))
+            ) as session:
                 session.query("create table writes (key int)")
                 session.query("alter system set work_mem = '7MB'")
         self.start_load(lambda: connect(service.address()))
@@ -43,8 +45,12 @@ class ReleasedTest(RecipeTest):
         programs = self.require("postgres").parent
         text = edit(read_recipe("postgres"), "/usr/lib/postgresql/15/bin", str(programs))
         text = text if os.geteuid() == 0 else edit(text, 'user = "postgres"', "")
-        service = self.move("postgres", lambda address: Postgres(programs / "psql", address), text, f'bin = "{programs}"')
-        with contextlib.closing(Postgres(programs / "psql", service.members()[0].addresses["sql"])) as session:
+        service = self.move(
+            "postgres", lambda address: Postgres(programs / "psql", address), text, f'bin = "{programs}"'
+        )
+        with contextlib.closing(
+            Postgres(programs / "psql", service.members()[0].addresses["sql"])
+        ) as session:
             self.assertEqual(session.query("show work_mem"), ["7MB"])
 
     def test_redis(self) -> None:

@@ -1,4 +1,4 @@
-"""`holdfast recipe test` passes each built-in recipe on each version of its database, and blames a broken hook."""
+"""`holdfast recipe test` passes the built-in recipes on each supported version, and blames a broken hook."""
 
 from __future__ import annotations
 
@@ -17,8 +17,12 @@ PATIENT = ['roles.timeout = "10s"', 'roles.failover_after = "10s"']
 class RulesTest(RecipeTest):
     def newer(self, package: str) -> str:
         """The parameter that selects the programs of `scripts/install-deps.sh databases`."""
-        tools = Path(os.environ.get("CARGO_TARGET_DIR", Path.home() / ".cache/holdfast/target")).parent / "tools"
-        programs = (Path("/opt/holdfast-databases") if os.geteuid() == 0 else tools / "databases") / package / "bin"
+        tools = (
+            Path(os.environ.get("CARGO_TARGET_DIR", Path.home() / ".cache/holdfast/target")).parent / "tools"
+        )
+        programs = (
+            (Path("/opt/holdfast-databases") if os.geteuid() == 0 else tools / "databases") / package / "bin"
+        )
         if not programs.exists():
             skip("program", self.id(), f"{programs} is missing; run scripts/install-deps.sh databases")
         return f'bin = "{programs}"'
@@ -86,8 +90,9 @@ class AddressTest(RecipeTest):
     def check(self, address: str) -> None:
         self.require("nutcracker")
         self.require("postgres")
+        self.require("mariadbd", "databases")
         self.deploy(3, address)
-        for recipe in ["redis", "redis-sentinel", "redis-cluster", "postgres"]:
+        for recipe in ["redis", "redis-sentinel", "redis-cluster", "postgres", "mariadb"]:
             service = Service(self.deployment, recipe, built_in(recipe)).start()
             old = service.primary()
             service.command("switchover", "--shard", 0)
@@ -102,3 +107,29 @@ class AddressTest(RecipeTest):
         if "00000000000000000000000000000001" not in Path("/proc/net/if_inet6").read_text():
             skip("machine", self.id(), "needs IPv6 on the loopback interface")
         self.check("::1")
+
+
+class TlsTest(RecipeTest):
+    def test_members_replicate_and_fail_over_with_tls(self) -> None:
+        self.require("redis-server")
+        self.require("mariadbd", "databases")
+        self.deploy(3)
+        directory = self.deployment.dir
+        files = ["-keyout", directory / "db.key", "-out", directory / "db.crt"]
+        output("openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=db", *files)
+        for name in ["db.key", "db.crt"]:
+            self.deployment.set_secret(name, (directory / name).read_text())
+        for recipe in ["redis", "redis-cluster", "mariadb"]:
+            lines = ['tls_certificate = "db.crt"', 'tls_key = "db.key"']
+            lines += ['tls_ca = "db.crt"'] * (recipe != "mariadb")
+            service = Service(self.deployment, recipe, built_in(recipe, *lines)).start()
+            old = service.primary()
+            service.command("switchover", "--shard", 0)
+            service.await_failover(old)
+            service.settle()
+            service.backup()
+            host, port = service.primary().addresses["sql" if recipe == "mariadb" else "redis"].split(":")
+            starttls = ["-starttls", "mysql"] * (recipe == "mariadb")
+            shown = output("openssl", "s_client", "-connect", f"{host}:{port}", *starttls, stdin="")
+            self.assertRegex(shown, "subject=CN ?= ?db")
+            service.command("delete", "--yes", "--wait")

@@ -84,8 +84,12 @@ fn instance_failures(snapshot: Snapshot<'_>, stable: &Spec, rollout: &mut Rollou
     for instance in
         holders(all).filter(|instance| instance.version == rollout.to && !instance.failures_ms.is_empty())
     {
-        *counts.entry((&instance.component, instance.shard)).or_default() +=
-            instance.failures_ms.len() as u32;
+        // An instance that was reconfigured in place still has the failures of its earlier version.
+        let failures = instance
+            .failures_ms
+            .iter()
+            .filter(|failed_ms| **failed_ms >= rollout.started_ms);
+        *counts.entry((&instance.component, instance.shard)).or_default() += failures.count() as u32;
         has_given_up |= instance.state() == InstanceState::Failed && limit(&instance.component).is_some();
     }
     let of_groups = all.groups.values().filter_map(|group| {

@@ -193,8 +193,11 @@ pub(super) fn role_gate(
         } else {
             "waiting for a primary"
         })
+    } else if let Some(role) = confirmed(context, draft, instance.id, RoleAction::Follow) {
+        replica_fault(role)
     } else {
-        confirmed(context, draft, instance.id, RoleAction::Follow).and_then(replica_fault)
+        // A `follow` that is repeated, or keeps failing, has not cured it.
+        (is_serving && instance.state() == InstanceState::NotReady).then_some("not connected to the primary")
     }
 }
 

@@ -8,6 +8,8 @@ use crate::reason::Reason;
 
 /// Failed attempts after which the target counts as rejected. One failure may be a timeout.
 const ATTEMPTS: u32 = 2;
+/// How long a target waits for a change of primary to end. After that it may be the repair, and needs no validation.
+const ELECTION_MS: u64 = 30_000;
 
 /// Whether the target has yet to be accepted. A rollback and the repair of a group without a primary do not wait for that.
 pub(super) fn is_due(context: &Context<'_>, draft: &Draft<'_>) -> bool {
@@ -43,7 +45,7 @@ pub(super) fn admits_target(context: &Context<'_>, draft: &mut Draft<'_>) -> boo
         return false;
     }
     if !is_due(context, draft) {
-        return true;
+        return !awaits_election(context, draft);
     }
     let task = draft.group.task.as_ref();
     if task.is_some_and(|task| task.version == target && task.failures >= ATTEMPTS)
@@ -52,4 +54,17 @@ pub(super) fn admits_target(context: &Context<'_>, draft: &mut Draft<'_>) -> boo
         rollout.failures = rollout.failures.max(context.spec.update.max_failures());
     }
     false
+}
+
+/// Whether the target cannot be validated yet, because the group is changing its primary.
+fn awaits_election(context: &Context<'_>, draft: &mut Draft<'_>) -> bool {
+    let target = context.input.records.service.version;
+    let since_ms = draft.group.replication.since_ms;
+    context.spec.hooks.contains_key(hook::VALIDATE)
+        && draft.group.validated != target
+        && !context.holds.is_rollback
+        && draft.group.lacks_primary(context.spec)
+        && draft.holders().all(|instance| instance.version != target)
+        && draft.group.replication.replicas().any(|member| member.in_sync)
+        && !draft.has_elapsed(since_ms, ELECTION_MS)
 }

@@ -174,3 +174,31 @@ fn failing_probe_keeps_the_role_until_the_instance_is_unresponsive() {
     );
     assert_eq!(fixture.probe("role=primary position=9"), healthy);
 }
+
+#[test]
+fn server_that_refuses_connections_keeps_its_last_known_role() {
+    let mut fixture = Fixture::new(2, RolePromote);
+    fixture.run_hook("promote", Ok(()));
+    let before = fixture.probe("role=primary position=7");
+    let expected = RoleStatus {
+        refusing: true,
+        ..before
+    };
+    assert_eq!(fixture.probe("refusing=true"), expected);
+    assert_eq!(fixture.role.errors().count(), 0);
+}
+
+#[test]
+fn replica_is_stalled_only_while_it_applies_nothing_of_what_it_has() {
+    let mut fixture = Fixture::new(2, RoleObserve);
+    let mut is_stalled = |position: u64, applied: u64| {
+        fixture.now += STALL_AFTER;
+        let output = format!("role=replica position={position} applied={applied}");
+        fixture.probe(&output).stalled
+    };
+    assert!(!is_stalled(9, 5));
+    assert!(is_stalled(10, 5));
+    assert!(!is_stalled(10, 6));
+    assert!(!is_stalled(10, 10));
+    assert!(!is_stalled(10, 10));
+}

@@ -91,12 +91,19 @@ async fn run_in(directory: &Path, recipe: &Recipe, args: &Args) -> Result<Vec<Ou
         .map_err(local_failure)?;
     let file = ServiceFile::new(recipe, &args.settings, directory).map_err(Failure::usage)?;
     let spec = file.write(&[]).map_err(Failure::usage)?;
-    let size = |component: &v1::Component| Some(component.spec.as_ref()?.scaling.as_ref()?.min as usize);
-    let hosts = spec.components.iter().filter_map(size).max().unwrap_or(1).max(3);
+    // A failover costs one member only. Two shards' primaries on one host could be a majority.
+    let size = |component: &v1::Component| {
+        Some(component.spec.as_ref()?.scaling.as_ref()?.min * component.shards.max(1))
+    };
+    let hosts = spec.components.iter().filter_map(size).max().unwrap_or(1).max(3) as usize;
     let password = cluster::random_text(16).map_err(local_failure)?;
     let mut terminated = signal(SignalKind::terminate()).map_err(local_failure)?;
     let mut cluster = Cluster::start(directory, hosts).map_err(local_failure)?;
-    let main = &spec.components[0];
+    let main = spec
+        .components
+        .iter()
+        .find(|component| component.name == file.component);
+    let main = main.expect("the file has the main component");
     let writer = Writer::new(cluster.client.clone(), files.join(&test.client), main, &password);
     let service = ServiceName::new("default", "test");
     let mut run = Run {

@@ -13,6 +13,13 @@ pub struct ServiceFile {
     pub path: PathBuf,
     pub component: String,
     fields: toml::Table,
+    /// The recipe's other components.
+    others: Vec<String>,
+}
+
+/// Keeps each update short.
+fn short_bake() -> toml::Table {
+    toml::toml! { update = { bake = "1s" } }
 }
 
 fn merge(table: &mut toml::Table, other: toml::Table) {
@@ -27,10 +34,8 @@ fn merge(table: &mut toml::Table, other: toml::Table) {
 impl ServiceFile {
     /// Prepares a file in `directory`, which has a copy of the recipe in `recipe/`. `settings` are lines of TOML.
     pub fn new(recipe: &Recipe, settings: &[String], directory: &Path) -> Result<ServiceFile, String> {
-        let mut fields = toml::toml! {
-            listeners = []
-            update = { bake = "1s" }
-        };
+        let mut fields = short_bake();
+        fields.insert("listeners".to_owned(), toml::Value::Array(Vec::new()));
         let reference = if recipe.name.contains('/') {
             "./recipe"
         } else {
@@ -52,6 +57,7 @@ impl ServiceFile {
             path: directory.join("service.toml"),
             component: recipe.main_component().to_owned(),
             fields,
+            others: recipe.component_names().skip(1).map(str::to_owned).collect(),
         })
     }
 
@@ -66,7 +72,8 @@ impl ServiceFile {
                     .map_err(|error| format!("invalid TOML in the recipe's [test]: {error}"))?,
             );
         }
-        let components = toml::Table::from_iter([(self.component.clone(), fields.into())]);
+        let mut components = toml::Table::from_iter([(self.component.clone(), fields.into())]);
+        components.extend(self.others.iter().map(|name| (name.clone(), short_bake().into())));
         let service = toml::Table::from_iter([
             ("name".to_owned(), "test".into()),
             ("components".to_owned(), components.into()),

@@ -60,8 +60,8 @@ Examples:
   holdfast service maintenance db on
   holdfast service maintenance db off
 
-In maintenance, no other instance is promoted, and updates, restarts and drains wait. A primary that exits is restarted and
-resumes. `holdfast service switchover` still works.")]
+In maintenance, no other instance is promoted, and no member is stopped for an update, a restart or a drain. A primary that
+exits is restarted and resumes. `holdfast service switchover` still works.")]
 pub struct Maintenance {
     /// The service, as NAME or NAMESPACE/NAME
     service: ServiceName,

@@ -5,7 +5,7 @@ use machine::record::Space;
 use node::{Core, MetricsPage};
 use proto::v1;
 use service_machine::group::{BACKUP_OPERATION, RolePhase, Stage};
-use service_machine::{Desired, Group, InstanceState, OperationState, ServiceRecords, read};
+use service_machine::{Desired, Group, Instance, InstanceState, OperationState, ServiceRecords, read};
 
 use crate::reconciler::hosts::Hosts;
 use crate::reconciler::topology;
@@ -117,6 +117,18 @@ impl Database {
         Some(self.records.spec()?.backup.as_ref()?.every_ms).filter(|every_ms| *every_ms > 0)
     }
 
+    /// Whether some replicas report on their link to the primary, and none of them has one.
+    fn has_only_unlinked_replicas(&self, group: &Group) -> bool {
+        let is_replica = |id: u64| id != group.replication.primary && group.instances.contains(&id);
+        let replicas = self.members.iter().filter(|member| {
+            member
+                .instance
+                .as_ref()
+                .is_some_and(|instance| is_replica(instance.id))
+        });
+        replicas.filter_map(|member| member.linked).max() == Some(false)
+    }
+
     fn age(&self, wall_ms: u64) -> f64 {
         seconds(self.wall_ms.saturating_sub(wall_ms))
     }
@@ -135,11 +147,13 @@ fn primary_present(database: &Database) -> Option<f64> {
     };
     let has_primary = |group: &Group| {
         let replication = &group.replication;
-        let primary = records.instance(replication.primary);
+        let is_up = |primary: &Instance| {
+            primary.state() == InstanceState::Ready
+                || (primary.presumed_ready && !database.has_only_unlinked_replicas(group))
+        };
         replication.phase() == RolePhase::Serving
             && !replication.relays
-            && primary
-                .is_some_and(|primary| primary.state() == InstanceState::Ready || primary.presumed_ready)
+            && records.instance(replication.primary).is_some_and(is_up)
     };
     let present = records
         .groups

@@ -1,6 +1,7 @@
 //! Scenarios for what an operator sets or asks for: maintenance, priorities, validation, and drains that meet a crash.
 
 use checker::database::Loss;
+use service_machine::group::RolePhase;
 use service_machine::workload::{Component, FailoverPriority, PRIMARY, hook};
 use service_machine::{Change, InstanceIntent, ReasonKind};
 
@@ -139,4 +140,29 @@ fn primary_that_crashes_while_it_is_drained_is_restarted_to_hand_over() {
     world.heal();
     world.settle();
     assert_ne!(world.primary(), old);
+}
+
+#[test]
+fn version_that_is_applied_during_a_failover_is_validated_too() {
+    let mut component = database(3, 1, &[hook::VALIDATE]);
+    let mut world = World::running(&[component.clone()]);
+    for member in world.members::<3>() {
+        world
+            .programs
+            .failing
+            .insert((world.name(member), hook::VALIDATE));
+    }
+    world.kill(world.primary(), Loss::Nothing);
+    world.until(|world| world.group().replication.phase() != RolePhase::Serving);
+    component.spec.launch.command = vec!["second".to_owned()];
+    world.apply(&[component]);
+    world.until(|world| {
+        assert!(
+            world
+                .members::<3>()
+                .iter()
+                .all(|id| world.instance(*id).version == 1)
+        );
+        world.records.service.version == 1
+    });
 }

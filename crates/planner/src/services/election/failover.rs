@@ -185,7 +185,7 @@ pub(super) fn finish_failover(context: &Context<'_>, draft: &mut Draft<'_>, role
     let fenced = replication
         .replicas()
         .filter(|member| positions.contains_key(&member.instance));
-    draft.blocked = Some(if context.is_in_maintenance() {
+    draft.blocked = Some(if context.is_in_maintenance() && vetoed.is_none() {
         Reason::FailoverSuspended(replication.reason.clone())
     } else if replication.successor(roles.acks, &positions).is_some() && successor.is_none() {
         Reason::NoEligiblePrimary

@@ -66,3 +66,15 @@ fn rejected_file_reaches_one_instance_and_is_rolled_back() {
         ["reconfigure db-0-2", "reconfigure db-0-2"]
     );
 }
+
+#[test]
+fn crashes_before_a_changed_file_do_not_count_against_it() {
+    let mut world = running(&configured("old", &[]));
+    for member in world.members::<3>() {
+        world.kill(member, checker::database::Loss::Nothing);
+        world.settle();
+    }
+    world.commit(apply(configured("new", &[])));
+    world.settle();
+    assert_eq!(world.records.service.status.last_good, 2);
+}
