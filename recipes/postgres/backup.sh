@@ -68,6 +68,7 @@ load() {
     [ "$(cat pgdata.new/PG_VERSION)" = "$(major_version)" ] ||
         fail "the backup is of PostgreSQL $(cat pgdata.new/PG_VERSION), but the programs are of $(major_version)"
     [ -z "${HOLDFAST_RESTORE_TO:-}" ] || replay_archive
+    check_prepared_transactions
     # The copy is a database of its own, with the passwords of its own secrets.
     rm -f pgdata.new/holdfast_following
     touch pgdata.new/holdfast_new
@@ -137,13 +138,24 @@ replay_archive() {
     rm -rf wal
 }
 
+# Replay stops where the WAL needs higher limits than it was started with. It has recorded them in pg_control by then.
 recover() {
-    touch pgdata.new/recovery.signal
-    # shellcheck disable=SC2046 # one word per option
-    postgres --single -D pgdata.new -c config_file="$HOLDFAST_DATA/config/postgresql.conf" \
-        $(standby_limits pgdata.new | limit_options) -c hot_standby=off -c archive_mode=off -c lc_messages=C \
-        -c log_min_messages=log -c 'restore_command=test -e ../wal/%f && gzip -dc <../wal/%f >%p && echo %f >>../wal/.restored' \
-        "$@" template1 </dev/null >recovery.log 2>&1 && status=0 || status=$?
-    grep -v 'restored log file' recovery.log | tail -n 10
-    return "$status"
+    while :; do
+        limits=$(standby_limits pgdata.new)
+        touch pgdata.new/recovery.signal
+        # shellcheck disable=SC2046 # one word per option
+        postgres --single -D pgdata.new -c config_file="$HOLDFAST_DATA/config/postgresql.conf" \
+            $(echo "$limits" | limit_options) -c hot_standby=off -c archive_mode=off -c lc_messages=C -c log_min_messages=log \
+            -c 'restore_command=test -e ../wal/%f && gzip -dc <../wal/%f >%p && echo %f >>../wal/.restored' \
+            "$@" template1 </dev/null >recovery.log 2>&1 && status=0 || status=$?
+        grep -v 'restored log file' recovery.log | tail -n 10
+        if [ "$status" = 0 ] || [ "$(standby_limits pgdata.new)" = "$limits" ]; then return "$status"; fi
+    done
+}
+
+check_prepared_transactions() {
+    prepared=$(find pgdata.new/pg_twophase -type f | wc -l)
+    read -r _ _ _ allowed _ <config/limits
+    [ "$prepared" -le "$allowed" ] ||
+        fail "it has prepared transactions; restore it with a --file that sets max_prepared_transactions to at least $prepared"
 }

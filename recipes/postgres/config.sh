@@ -147,9 +147,25 @@ validate() {
     if ! pg_ctl start -s -D check -l check/log -o "$options -p 5432 -c log_line_prefix=" 2>/dev/null; then
         fail "$(sed "/shut down/d; /^LOG:  \(starting\|listening\)/d; s|$HOLDFAST_DATA/check/||" check/log)"
     fi
-    streams=$(psql -XAtq -h "$HOLDFAST_DATA/check" -U postgres -p 5432 -c "select current_setting('max_wal_senders')::int > 2")
+    chosen=$(psql -XAtq -h "$HOLDFAST_DATA/check" -U postgres -p 5432 -c "select json_object_agg(name, setting) from pg_settings
+        where name in ('max_wal_senders', 'max_replication_slots', 'max_prepared_transactions', 'wal_level')")
     pg_ctl stop -s -D check -m immediate
-    [ "$streams" = t ] || fail "max_wal_senders must be at least 3, for the standbys and for backups"
+    check_against_data "$chosen"
+}
+
+# Rejects settings, given as JSON, with which an empty server starts but the group's members would not.
+check_against_data() {
+    members=$(grep -c . "$HOLDFAST_FILES/members")
+    faults=$(sql "
+        select format('%s must be at least %s, for %s', name, needed, reason) from (values
+            ('max_wal_senders', $members + 2, 'the standbys and a backup'),
+            ('max_replication_slots', $members + 1 + (select count(*) from pg_replication_slots
+                where slot_name !~ '^holdfast_[0-9]+\$' and not temporary), 'the members, a backup and the existing slots'),
+            ('max_prepared_transactions', (select count(*) from pg_prepared_xacts), 'the transactions that are prepared')
+        ) as needs (name, needed, reason) where ('$1'::json ->> name)::int < needed
+        union all select 'wal_level must be logical, for the slot ' || slot_name from pg_replication_slots
+        where slot_type = 'logical' and '$1'::json ->> 'wal_level' <> 'logical'")
+    [ -z "$faults" ] || fail "$faults"
 }
 
 check_owners() {
@@ -164,5 +180,9 @@ reconfigure() {
     accept_config
     configure
     follow_or_leave_source
-    if [ -d pgdata ] && [ ! -e pgdata/standby.signal ] && [ "$(server_state)" = accepting ]; then create_accounts; fi
+    if [ -d pgdata ] && [ ! -e pgdata/standby.signal ] && [ "$(server_state)" = accepting ]; then
+        create_accounts
+        # A rollback is not validated.
+        [ -z "$PARAMETER_SOURCE" ] || fail "it was cut over and cannot follow a source again; remove \`source\`"
+    fi
 }

@@ -71,10 +71,12 @@ class RecoveryTest(PostgresCase):
             lambda: list(self.deployment.dir.glob(f"repository/**/{last}-*")),
             60,
         )
+        # A stop archives the rest.
+        self.query("insert into writes values (-1)")
         service.command("delete", "--yes", "--wait")
         self.deployment.services.remove(service)
         copy = Service(self.deployment, "copy", self.recipe()).start("first", "--time", "latest")
-        self.assertEqual(lost_writes(lambda: self.connect(copy.address()), self.load.acknowledged), [])
+        self.assertEqual(lost_writes(lambda: self.connect(copy.address()), [-1, *self.load.acknowledged]), [])
 
         sorted(files[0].parent.glob("0" * 7 + "?" * 17 + "-*"))[-2].unlink()
         broken = Service(self.deployment, "broken", self.recipe())
@@ -82,6 +84,17 @@ class RecoveryTest(PostgresCase):
             "service", "backup", "restore", "first", "--time=latest", "--name=broken", "--no-listeners"
         )
         until("the gap is reported", lambda: "has a gap" in broken.command("topology"))
+
+    def test_replay_passes_limits_that_were_raised_after_the_base_backup(self) -> None:
+        service = self.start("archive = {}")
+        service.await_backup()
+        self.update("archive = {}", "settings.max_prepared_transactions = 5")
+        self.load.stop()
+        self.query("begin; insert into writes values (-1); prepare transaction 'x'")
+        self.query("commit prepared 'x'")
+        self.flush_archive()
+        copy = Service(self.deployment, "copy", self.recipe()).start("first", "--time", "latest")
+        self.assertEqual(lost_writes(lambda: self.connect(copy.address()), [-1]), [])
 
     def test_failing_archive_is_reported_and_retention_trims_it(self) -> None:
         service = self.start('archive = { retain = "1s" }')

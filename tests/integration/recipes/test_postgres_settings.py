@@ -31,6 +31,17 @@ class SettingsTest(PostgresCase):
         service.await_failover(old)
         self.assert_nothing_lost()
 
+    def test_settings_that_the_data_would_not_survive_are_rejected(self) -> None:
+        needed = {"max_prepared_transactions": 5, "max_replication_slots": 10, "wal_level": '"logical"'}
+        service = self.start(*(f"settings.{name} = {value}" for name, value in needed.items()))
+        self.query("select pg_create_logical_replication_slot('changes', 'pgoutput')")
+        self.query("begin; insert into writes values (-1); prepare transaction 'x'")
+        result = service.update(self.recipe("settings.max_replication_slots = 4"))
+        for name in needed:
+            self.assertIn(name, result.stderr)
+        service.settle()
+        self.assertEqual(service.group()["term"], 1)
+
     def test_limits_are_raised_and_lowered_and_other_settings_reload(self) -> None:
         service = self.start()
         for limit in [200, 50]:

@@ -9,11 +9,13 @@ use std::sync::Arc;
 
 use proto::driver::driver_server::Driver;
 use proto::driver::{Call, LaunchRequest, Process, Start as DriverStart, StopRequest};
+use proto::v1::ArchiveFile;
 use tonic::{Request, Response, Status};
 
 use super::admission::Denial;
 use super::context::InstanceContext;
 use super::{Agent, InstanceKey};
+use crate::backup::archive::{InstanceDirectory, flush_spool};
 use crate::disk::{self, PrepareError};
 use crate::drivers;
 use crate::expand::expand_command;
@@ -153,12 +155,14 @@ impl Agent {
         };
         let driver = self.driver(instance);
         let leftovers = self.kill_commands(key, instance);
+        let archived = self.flush_archive(key, instance);
         Box::pin(async move {
             driver?
                 .stop(Request::new(request))
                 .await
                 .map_err(describe_status)?;
             leftovers.await;
+            archived.await;
             Ok(if forget {
                 ObservedState::Absent
             } else {
@@ -169,6 +173,36 @@ impl Agent {
                 }
             })
         })
+    }
+
+    /// Uploads what an instance has spooled up to its exit. The files of a sandbox are out of reach by then.
+    fn flush_archive(&self, key: InstanceKey, instance: &Instance) -> impl Future<Output = ()> + use<> {
+        let group = instance
+            .assignment
+            .as_ref()
+            .and_then(|order| order.group.as_ref());
+        let group = group.filter(|group| group.archives && self.sandbox_driver(&instance.driver).is_none());
+        let flush = group.zip(self.services.get(&key.0)).map(|(group, service)| {
+            let spool = InstanceDirectory {
+                transfer: self.transfer.clone(),
+                path: self.context(key, instance).paths.spool(),
+                sandbox: None,
+            };
+            let file = ArchiveFile {
+                namespace: service.namespace.clone(),
+                service: service.name.clone(),
+                space: key.0,
+                component: group.component.clone(),
+                shard: group.shard,
+                ..ArchiveFile::default()
+            };
+            flush_spool(spool, file)
+        });
+        async move {
+            if let Some(flush) = flush {
+                flush.await;
+            }
+        }
     }
 
     /// Kills what is left of an instance's hooks and role probes.

@@ -22,6 +22,8 @@ use crate::volume;
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Time limit for one attempt at one file.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long a stop waits for the files that the process has left in the spool.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum size of a sandbox's listing.
 const LISTING_BYTES: usize = 16 * 1024 * 1024;
 
@@ -40,45 +42,75 @@ pub async fn upload_spool(
     group: v1::ArchiveFile,
     status: watch::Sender<v1::ArchiveStatus>,
 ) {
-    let part = v1::BackupPartRequest {
+    let mut rotation = Rotation::new(&spool.transfer, &part_of_group(&group));
+    loop {
+        let mut error = upload_all(&spool, &mut rotation, &group, &status)
+            .await
+            .err()
+            .unwrap_or_default();
+        error.truncate(error.floor_char_boundary(SERVICE_TEXT_BYTES));
+        if !error.is_empty() && status.borrow().error.is_empty() {
+            tracing::warn!(service = group.service, error, "failed to archive; retrying");
+        }
+        status.send_if_modified(|status| std::mem::replace(&mut status.error, error) != status.error);
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Uploads what a stopped process has left in `spool`. It may never run again, as when its service is being deleted.
+pub async fn flush_spool(spool: InstanceDirectory, group: v1::ArchiveFile) {
+    let mut rotation = Rotation::new(&spool.transfer, &part_of_group(&group));
+    let status = watch::Sender::default();
+    let mut error = "timed out".to_owned();
+    let attempts = async {
+        while let Err(cause) = upload_all(&spool, &mut rotation, &group, &status).await {
+            error = cause;
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    if timeout(FLUSH_TIMEOUT, attempts).await.is_err() {
+        tracing::warn!(service = group.service, error, spool = %spool.path.display(), "a stopped instance has files that are not archived");
+    }
+}
+
+fn part_of_group(group: &v1::ArchiveFile) -> v1::BackupPartRequest {
+    v1::BackupPartRequest {
         component: group.component.clone(),
         shard: group.shard,
         ..v1::BackupPartRequest::default()
-    };
-    let mut rotation = Rotation::new(&spool.transfer, &part);
-    let mut current = v1::ArchiveStatus::default();
-    loop {
-        let round = async {
-            let names = spool.list().await?;
-            current.pending = names.len() as u32;
-            for name in names {
-                status.send_replace(current.clone());
-                let file = v1::ArchiveFile {
-                    name,
-                    ..group.clone()
-                };
-                let attempt = timeout(ATTEMPT_TIMEOUT, upload(&spool, &mut rotation, &file)).await;
-                if let Err(Failure::Transient(error) | Failure::Permanent(error)) =
-                    attempt.unwrap_or_else(|_| Err(Failure::Transient("timed out".to_owned())))
-                {
-                    return Err(format!("cannot archive {}: {error}", file.name));
-                }
-                spool.remove(&file.name).await?;
-                current.pending -= 1;
-                current.archived_wall_ms = spool.transfer.wall_ms();
-                current.error.clear();
-            }
-            Ok(())
-        };
-        let mut error = round.await.err().unwrap_or_default();
-        error.truncate(error.floor_char_boundary(SERVICE_TEXT_BYTES));
-        if !error.is_empty() && current.error.is_empty() {
-            tracing::warn!(service = group.service, error, "failed to archive; retrying");
-        }
-        current.error = error;
-        status.send_if_modified(|published| std::mem::replace(published, current.clone()) != current);
-        sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Uploads and removes the files that are in the spool now.
+async fn upload_all(
+    spool: &InstanceDirectory,
+    rotation: &mut Rotation<'_>,
+    group: &v1::ArchiveFile,
+    status: &watch::Sender<v1::ArchiveStatus>,
+) -> Result<(), String> {
+    let names = spool.list().await?;
+    status.send_if_modified(|status| {
+        std::mem::replace(&mut status.pending, names.len() as u32) != status.pending
+    });
+    for name in names {
+        let file = v1::ArchiveFile {
+            name,
+            ..group.clone()
+        };
+        let attempt = timeout(ATTEMPT_TIMEOUT, upload(spool, rotation, &file)).await;
+        if let Err(Failure::Transient(error) | Failure::Permanent(error)) =
+            attempt.unwrap_or_else(|_| Err(Failure::Transient("timed out".to_owned())))
+        {
+            return Err(format!("cannot archive {}: {error}", file.name));
+        }
+        spool.remove(&file.name).await?;
+        status.send_modify(|status| {
+            status.pending -= 1;
+            status.archived_wall_ms = spool.transfer.wall_ms();
+            status.error.clear();
+        });
+    }
+    Ok(())
 }
 
 async fn upload(
