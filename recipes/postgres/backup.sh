@@ -24,6 +24,14 @@ archive() {
     [ "$2" = "$history" ] || put_in_spool "pgdata/$1" "$2-$id"
 }
 
+# The signal that stops the instance reaches the server's archiver too, which then leaves the last segments behind.
+archive_rest() {
+    for ready in pgdata/pg_wal/archive_status/*.ready; do
+        name=${ready##*/}
+        [ ! -e "$ready" ] || [ -e incomplete ] || archive "pg_wal/${name%.ready}" "${name%.ready}"
+    done
+}
+
 put_in_spool() {
     # The header records when the file was last written.
     gzip -1 -c "$1" >"$spool/.new"

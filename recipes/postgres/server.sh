@@ -53,7 +53,7 @@ stop_server() {
 # standby, and the first has no upstream.
 supervise() {
     # For PostgreSQL, SIGTERM lets open sessions go on committing. SIGINT ends them.
-    trap 'stop_server; exit' TERM INT
+    trap 'stop_server; archive_rest; exit' TERM INT
     trap '' HUP # inherited, so that a reload does not kill a server that is just starting
     command -v postgres >/dev/null || fail "PostgreSQL is not installed, or not in \`bin\`"
     # The agent has ended all earlier processes, and others may have their IDs by now.
