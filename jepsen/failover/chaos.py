@@ -223,7 +223,7 @@ class Run:
             time.sleep(1)
 
     def reconfigure(self, group: Group) -> None:
-        """A setting that needs restarts reaches every member, although one of them crashes during the rollout."""
+        """A setting that needs restarts reaches every member, although one crashes during the rollout."""
         name, *values = self.cluster.database.setting
         self.cluster.configure(name, values[self.counts["reconfigure"] % 2])
         time.sleep(self.random.uniform(0, 8))

@@ -52,6 +52,7 @@ start() {
     accept_settings || [ -e settings.cnf ] || exit
     [ "$(cat "$HOLDFAST_FILES/acks")" -le 1 ] || fail "MariaDB waits for one replica at most, so roles.acks must be 0 or 1"
     cp settings.cnf started.cnf
+    rm -f packet_limit
     if [ ! -d db ]; then
         rm -rf db.new
         mariadb-install-db --defaults-file="$PWD/started.cnf" --basedir="$BASE" --datadir="$PWD/db.new" --skip-test-db \
@@ -84,7 +85,8 @@ probe() {
             if (status["ro:"] == 0) print "role=primary"
             else if (status["Slave_IO_Running:"] ~ /Yes|Connecting|Preparing/) {
                 print "role=replica upstream=" status["Master_Host:"] ":" status["Master_Port:"]
-                print "linked=" (status["Slave_IO_Running:"] == "Yes" ? "true" : "false")
+                # One that cannot apply the log counts as unlinked, so that `follow` runs again and copies the primary.
+                print "linked=" (status["Slave_IO_Running:"] status["Slave_SQL_Running:"] == "YesYes" ? "true" : "false")
                 if (sum(status["Gtid_IO_Pos:"]) > applied) received = sum(status["Gtid_IO_Pos:"])
                 printf "applied=%.0f\n", applied
             } else if ("Master_Host:" in status) { print "replication has stopped" > "/dev/stderr"; exit 1 }
@@ -162,6 +164,16 @@ promote() {
     create_accounts
     await_replicas
     sql 'set global read_only = 0'
+    alter_events SLAVESIDE_DISABLED enable
+}
+
+# Only the primary runs events. Changes those with a status, and keeps their definers.
+alter_events() {
+    client -N -B -r -e "select concat('set sql_log_bin = 0; alter definer = ',
+        quote(left(definer, char_length(definer) - locate('@', reverse(definer)))), '@', quote(substring_index(definer, '@', -1)),
+        ' event \`', replace(event_schema, '\`', '\`\`'), '\`.\`', replace(event_name, '\`', '\`\`'), '\` $2;')
+        from information_schema.events where status = '$1'" >events.sql
+    [ ! -s events.sql ] || client --binary-mode --init-command="set sql_mode = ''" <events.sql
 }
 
 # Succeeds if the primary can continue this member's log, and fails with status 3 if it never will.
@@ -179,39 +191,66 @@ attach() {
 }
 
 follow() {
-    # The new primary has every acknowledged commit, so a relay log that cannot be applied is not needed.
+    await_server
+    error=$(replica_status Last_SQL_Error)
+    if [ -n "$error" ] && [ ! -e incomplete ]; then
+        echo "replication has stopped: $error"
+        # It has acknowledged its relay log, so without that it must not count in a failover.
+        set_aside
+        touch incomplete
+        sync incomplete .
+    fi
     fence discard
     if [ -e member ] && [ ! -e incomplete ]; then
         create_accounts
+        alter_events ENABLED 'disable on slave'
         sql 'set global gtid_slave_pos = @@gtid_current_pos'
         ! attach || return 0
         sql 'stop slave; reset slave all'
-        if [ "$HOLDFAST_TAIL" != unacknowledged ]; then
-            mkdir -p aside
-            aside=aside/$(date -u +%Y%m%dT%H%M%SZ).sql
-            echo "dumping the old data to $HOLDFAST_DATA/$aside, because it may have commits that the primary lacks"
-            dump_local >"$aside"
-            sync "$aside"
-        fi
+        [ "$HOLDFAST_TAIL" = unacknowledged ] || set_aside
     fi
     echo "copying the primary at $PRIMARY_HOST:$PRIMARY_PORT"
-    dump_all -h "$PRIMARY_HOST" -P "$PRIMARY_PORT" -u admin ${TLS_CERTIFICATE:+--ssl} --disable-ssl-verify-server-cert \
-        --gtid --master-data >copy.sql
+    dump_all 1 -h "$PRIMARY_HOST" -P "$PRIMARY_PORT" -u admin ${TLS_CERTIFICATE:+--ssl} --disable-ssl-verify-server-cert >copy.sql
     replace_data copy.sql
     rm copy.sql
+    alter_events ENABLED 'disable on slave'
     attach
 }
 
-dump_all() {
-    mariadb-dump --no-defaults --all-databases --single-transaction --routines --events --hex-blob \
-        --ignore-table=mysql.gtid_slave_pos "$@"
+set_aside() {
+    mkdir -p aside
+    aside=aside/$(date -u +%Y%m%dT%H%M%SZ).sql
+    echo "dumping the old data to $HOLDFAST_DATA/$aside, because it may have commits that the primary lacks"
+    dump_local >"$aside"
+    sync "$aside"
 }
-dump_local() { dump_all -S db.sock -u "$(id -un)"; }
+
+# The first argument is 1 to include the replication position, and the others say where to connect.
+dump_all() {
+    position=$1
+    shift
+    # A view whose tables have changed beneath it can be neither dumped nor loaded.
+    invalid=$(mariadb --no-defaults "$@" -N -B -r -e "select concat(table_schema, '.', table_name) from information_schema.views
+        where table_schema not in ('mysql', 'sys')
+        except select concat(table_schema, '.', table_name) from information_schema.columns")
+    while IFS= read -r view; do
+        [ -z "$view" ] || { echo "leaving out the invalid view $view" >&2; set -- "$@" "--ignore-table=$view"; }
+    done <<END
+$invalid
+END
+    [ "$position" = 0 ] || set -- "$@" --gtid --master-data
+    mariadb-dump --no-defaults --all-databases --single-transaction --routines --events --hex-blob --dump-history \
+        --max-allowed-packet=1G --ignore-table=mysql.gtid_slave_pos  "$@"
+}
+dump_local() { dump_all 0 -S db.sock -u "$(id -un)"; }
 dump() { dump_local >"$HOLDFAST_BACKUP_FILE"; }
 
 replace_data() {
     touch incomplete
     sync incomplete .
+    # A row is larger in a dump than it was in the statement that wrote it.
+    [ -s packet_limit ] || sql 'select @@global.max_allowed_packet' >packet_limit
+    sql 'set global max_allowed_packet = 1073741824'
     {
         echo 'set sql_log_bin = 0, foreign_key_checks = 0; reset master;'
         client -N -B -r -e "select concat('drop database \`', replace(schema_name, '\`', '\`\`'), '\`;')
@@ -219,8 +258,9 @@ replace_data() {
         cat "$1"
         echo 'flush privileges;'
         account_statements
-    } | client --binary-mode
-    sql 'flush no_write_to_binlog engine logs'
+    } | client --binary-mode --max-allowed-packet=1G --skip-print-query-on-error
+    sql "set global max_allowed_packet = $(cat packet_limit); flush no_write_to_binlog engine logs"
+    rm packet_limit
     touch member
     rm incomplete
 }
