@@ -15,16 +15,28 @@ from store import StoreTest, request_json
 # A busy machine can meet the conditions of these alerts, though not for long enough to fire them.
 LOAD_DEPENDENT = {"HoldfastWritesSlow", "HoldfastDiskSlow", "HoldfastDiskSpaceLow"}
 VARIABLES = {"$cluster": "main", "$__rate_interval": "1m"}
+# The smallest service that has a primary, backups and an archive.
+DATABASE = """
+name = "db"
+[components.db]
+command = 'mkdir -p $HOLDFAST_SPOOL; touch $HOLDFAST_SPOOL/1; exec sleep infinity'
+ports = { sql = 0 }
+volume = {}
+roles = { election = "self", probe = "echo role=primary position=1" }
+hooks = { dump = 'echo data >$HOLDFAST_BACKUP_FILE; echo archive_from=1', load = "true" }
+archive = {}
+"""
 
 
 class PrometheusTest(StoreTest):
     def start_cluster(self):
-        """Starts the cluster with a ready service and a snapshot. Returns the addresses to scrape."""
+        """Starts the cluster with two ready services and a snapshot. Returns the addresses to scrape."""
         self.start_store(secure=True, repository=True)
         sandbox = self.sandbox
         hosts = [free_address(), free_address()]
         sandbox.spawn("agent", "agent", "--name", "host", "--data-dir", "host", "--listen-http", hosts[0])
         sandbox.output("service", "apply", sandbox.web_service(1), "--wait")
+        sandbox.output("service", "apply", sandbox.write("db.toml", DATABASE), "--wait")
         listen = ["--listen", free_address(), "--listen-http", hosts[1]]
         listen += ["--tls-cert=tls/node.crt", "--tls-key=tls/node.key"]
         sandbox.spawn("lb", "lb", "--service", "web", "--data-dir", "lb", *listen)
@@ -89,7 +101,7 @@ class PrometheusTest(StoreTest):
         for title in ["Nodes down", "No quorum", "Services down", "Parked messages"]:
             self.assertEqual(self.stat(title), 0, title)
         self.assertLess(self.stat("Snapshot age"), time.monotonic() - self.started)
-        self.assertEqual(self.query('sum(holdfast_services{health="ready"})'), [1])
+        self.assertEqual(self.query('sum(holdfast_services{health="ready"})'), [2])
 
     def check_rules(self):
         """Every rule can be evaluated and selects series that exist, and the healthy cluster meets none."""
