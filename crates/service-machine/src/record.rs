@@ -21,11 +21,14 @@
 //!
 //! `NUMBER` is 16 hexadecimal digits, so keys sort numerically.
 
+mod endpoint;
+
 use std::collections::BTreeMap;
 use types::epoch::RestoreJump;
 
 use bytes::Bytes;
 
+pub use self::endpoint::Endpoint;
 use super::job::Jobs;
 use super::policy::Permit;
 use super::reason::{ReasonKind, StopReason};
@@ -436,46 +439,6 @@ pub enum InstanceIntent {
     Offline = 1,
     /// To be deleted. Its volume is retained.
     Gone = 2,
-}
-
-/// An address that can receive requests. Load balancers watch these records.
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct Endpoint {
-    #[prost(uint64, tag = "1")]
-    pub instance: u64,
-    #[prost(uint64, tag = "2")]
-    pub incarnation: u64,
-    /// `host:port`.
-    #[prost(string, tag = "3")]
-    pub address: String,
-    #[prost(string, tag = "4")]
-    pub zone: String,
-    #[prost(uint64, tag = "5")]
-    pub version: u64,
-    /// The instance finishes in-flight requests but gets no new ones.
-    #[prost(bool, tag = "6")]
-    pub draining: bool,
-    /// The traffic weight of the instance's version.
-    #[prost(uint32, tag = "7")]
-    pub weight: u32,
-    /// Name of the instance's component. Empty for a service without components.
-    #[prost(string, tag = "8")]
-    pub component: String,
-    /// Number of its shard.
-    #[prost(uint32, tag = "9")]
-    pub shard: u32,
-    /// `primary` or `replica`. Empty without roles.
-    #[prost(string, tag = "10")]
-    pub role: String,
-    /// Ordinal within its shard. 0 for a service without components.
-    #[prost(uint32, tag = "11")]
-    pub ordinal: u32,
-    /// All of its addresses, by port name. Empty for a service without components.
-    #[prost(btree_map = "string, string", tag = "12")]
-    pub addresses: BTreeMap<String, String>,
-    /// See [`Instance::presumed_ready`].
-    #[prost(bool, tag = "13")]
-    pub unknown: bool,
 }
 
 /// A state change of an instance or of the service, for display.

@@ -367,9 +367,10 @@ class SitesTest(unittest.TestCase):
         old, pods, starts = self.service.primary(), self.pods(self.west), self.starts(*SITES)
         self.west.kubectl(OWN, "scale", "statefulset/holdfast-agent", "--replicas=0")
         try:
-            self.service.await_failover(old)
             self.await_status("site west is cut off")
             await_writes(self.loads[0])
+            # Its replicas still reach it.
+            self.assertEqual(self.service.group()["primary"], old.id)
             self.assertEqual(self.starts(*SITES), starts)
         finally:
             self.west.kubectl(OWN, "scale", "statefulset/holdfast-agent", "--replicas=1")

@@ -3,7 +3,7 @@
 //! and none happens without the guard's permit.
 
 use service_machine::group::RolePhase;
-use service_machine::workload::{Election, hook};
+use service_machine::workload::{Election, REPLICA, hook};
 use service_machine::{Cause, Instance, InstanceIntent, InstanceState, StopReason, instance_name};
 
 use super::place::is_unplaceable;
@@ -290,8 +290,9 @@ pub(super) fn restart_for_files(context: &Context<'_>, draft: &mut Draft<'_>, pe
     let is_steady = draft
         .holders()
         .all(|other| is_ready(other) || other.intent() == InstanceIntent::Offline);
+    let next = next.filter(|instance| is_steady || !is_ready(instance)).cloned();
     if let Some(id) = next
-        .filter(|instance| is_steady || !is_ready(instance))
+        .filter(|instance| !may_have_lost_primary(context, draft, instance))
         .map(|instance| instance.id)
     {
         stop(
@@ -302,4 +303,16 @@ pub(super) fn restart_for_files(context: &Context<'_>, draft: &mut Draft<'_>, pe
             "restarting because a file has changed",
         );
     }
+}
+
+/// Whether a replica has only just lost its link. The primary may have failed, and a failover cannot count a restarted member.
+fn may_have_lost_primary(context: &Context<'_>, draft: &mut Draft<'_>, instance: &Instance) -> bool {
+    let role = election::live(context, draft, instance.id).and_then(|report| report.role.as_ref());
+    role.is_some_and(|role| role.role == REPLICA && !role.linked)
+        && draft
+            .group
+            .replication
+            .member(instance.id)
+            .is_some_and(|member| member.in_sync)
+        && !draft.has_elapsed(instance.since_ms, BROKEN_AFTER_MS)
 }

@@ -72,11 +72,15 @@ fn replace_unreachable(context: &Context<'_>, draft: &mut Draft<'_>) {
         .volume
         .as_ref()
         .map_or(0, |policy| policy.replace_after_ms);
+    // A primary that is out of touch may come back with less data than the replicas have.
+    let primary = draft.instances.get(&draft.group.replication.primary);
+    let has_source = primary.is_none_or(|primary| context.is_reachable(primary.host));
     for id in draft.ids(|instance| instance.holds_ordinal() && instance.unreachable_since_ms != 0) {
         let instance = draft.instances[&id].clone();
         let never_ran = !instance.has_pinned_data() && instance.state() == InstanceState::Lost;
         let may_replace = instance.intent() == InstanceIntent::Same
             && draft.group.replication.primary != id
+            && (has_source || never_ran)
             && !may_have_only_copy(context, draft, &instance);
         if may_replace
             && (never_ran || (after_ms != 0 && draft.has_elapsed(instance.unreachable_since_ms, after_ms)))

@@ -56,15 +56,14 @@ pub(super) fn admits_target(context: &Context<'_>, draft: &mut Draft<'_>) -> boo
     false
 }
 
-/// Whether the target cannot be validated yet, because the group is changing its primary.
+/// Whether the target cannot be validated yet, because the group is changing its primary or has only just done so.
 fn awaits_election(context: &Context<'_>, draft: &mut Draft<'_>) -> bool {
     let target = context.input.records.service.version;
     let since_ms = draft.group.replication.since_ms;
     context.spec.hooks.contains_key(hook::VALIDATE)
         && draft.group.validated != target
         && !context.holds.is_rollback
-        && draft.group.lacks_primary(context.spec)
+        && draft.group.replication.term > 1
         && draft.holders().all(|instance| instance.version != target)
-        && draft.group.replication.replicas().any(|member| member.in_sync)
         && !draft.has_elapsed(since_ms, ELECTION_MS)
 }

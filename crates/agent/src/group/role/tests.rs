@@ -193,7 +193,7 @@ fn replica_is_stalled_only_while_it_applies_nothing_of_what_it_has() {
     let mut fixture = Fixture::new(2, RoleObserve);
     let mut is_stalled = |position: u64, applied: u64| {
         fixture.now += STALL_AFTER;
-        let output = format!("role=replica position={position} applied={applied}");
+        let output = format!("role=replica upstream=a:9 position={position} applied={applied}");
         fixture.probe(&output).stalled
     };
     assert!(!is_stalled(9, 5));

@@ -3,7 +3,7 @@
 use checker::database::Loss;
 use service_machine::group::RolePhase;
 use service_machine::workload::{Component, FailoverPriority, PRIMARY, hook};
-use service_machine::{Change, InstanceIntent, ReasonKind};
+use service_machine::{Change, InstanceIntent, InstanceState, ReasonKind};
 
 use super::failover::assert_writable;
 use super::world::World;
@@ -164,5 +164,22 @@ fn version_that_is_applied_during_a_failover_is_validated_too() {
                 .all(|id| world.instance(*id).version == 1)
         );
         world.records.service.version == 1
+    });
+}
+
+#[test]
+fn replica_that_has_just_lost_its_link_is_not_restarted_for_a_file() {
+    let mut world = World::running(&[database(3, 1, &[])]);
+    let [old, replica, other] = world.members();
+    for id in [old, other] {
+        world.host(world.instance(id).host).report_delay_ms = 1200;
+    }
+    world.run_for(2000);
+    world.kill(old, Loss::Nothing);
+    world.until(|world| world.instance(replica).state() == InstanceState::NotReady);
+    world.outdated.insert(replica);
+    world.until(|world| {
+        assert_ne!(world.instance(replica).state(), InstanceState::Terminating);
+        ![0, old].contains(&world.primary())
     });
 }

@@ -72,6 +72,8 @@ pub struct World {
     pub programs: Programs,
     /// The replicas that stay linked but copy nothing.
     pub stalled: BTreeSet<u64>,
+    /// The instances that report a pending restart.
+    pub outdated: BTreeSet<u64>,
     /// Whether the service gets a new owner after each step.
     pub changes_owner: bool,
     /// The latest plan, without its step.
@@ -280,13 +282,19 @@ impl World {
             host.report_delay_ms
         };
         let silent_ms = (self.programs.now_ms - heard_ms).saturating_sub(delay_ms);
+        let mut report = host.received.clone().unwrap_or_default().1;
+        for id in &self.outdated {
+            if let Some(instance) = Arc::make_mut(&mut report).instances.get_mut(id) {
+                instance.needs_restart = true;
+            }
+        }
         ObservedHost {
             draining: host.draining,
             labels: host.labels.clone(),
             silent_ms: if silent_ms >= SILENCE_MS.0 { silent_ms } else { 0 },
             unreachable: silent_ms >= SILENCE_MS.1,
             reachability_unknown: host.received.is_none() && silent_ms < SILENCE_MS.1,
-            report: host.received.clone().unwrap_or_default().1,
+            report,
             ..ObservedHost::default()
         }
     }
