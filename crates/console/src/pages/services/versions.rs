@@ -19,7 +19,7 @@ use crate::page::PageResult;
 use crate::ui::{self, Tone};
 
 /// The fields whose texts hold no credentials, by their table in a service file. `*` stands for a name.
-const PUBLIC_FIELDS: [(&str, &str); 21] = [
+const PUBLIC_FIELDS: [(&str, &str); 22] = [
     (
         "",
         "after components discover driver image on_disconnect.stop_after ports restore_from retain_data setup_timeout sites start",
@@ -32,6 +32,7 @@ const PUBLIC_FIELDS: [(&str, &str); 21] = [
         "",
         "sites.*.ordinals downtime.from downtime.until schedule.from schedule.until backup.every",
     ),
+    ("", "archive.retain restore_to origin.recipe"),
     ("instances.", "up_delay down_delay window target.latency"),
     (
         "readiness.",
@@ -49,7 +50,10 @@ const PUBLIC_FIELDS: [(&str, &str); 21] = [
     ("traffic.journal.", "header bytes keep"),
     ("listeners.", "tcp role port"),
     ("overrides.", "resources.memory labels.*"),
-    ("roles.", "election period timeout failover_after"),
+    (
+        "roles.",
+        "election period timeout failover_after priorities.ordinals priorities.site priorities.priority",
+    ),
     (
         "kubernetes.",
         "image image_pull_policy storage storage_class node_selector.*",

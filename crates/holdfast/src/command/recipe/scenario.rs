@@ -21,7 +21,7 @@ use crate::output::{Output, Severity, Text, cell, time};
 #[command(after_help = "\
 Examples:
   holdfast recipe test postgres
-  holdfast recipe test postgres --set 'bin = \"/opt/postgresql-18/bin\"' --set 'user = \"\"'
+  holdfast recipe test postgres --set 'bin=\"/opt/postgresql-18/bin\"' --set 'user=\"\"'
   holdfast recipe test ./my-recipe --keep
 
 It starts a controller and agents on this machine, on loopback addresses, and needs the database's programs. Unless you
