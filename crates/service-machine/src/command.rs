@@ -221,7 +221,7 @@ pub struct Apply {
     #[prost(bool, tag = "3")]
     pub create_only: bool,
     /// Who applied it; empty without a credential. It is not taken from the command's own principal, which nodes
-    /// before [`AUTH_SINCE`] would not store.
+    /// before [`types::epoch::AUTH_SINCE`] would not store.
     #[prost(string, tag = "4")]
     pub principal: String,
     /// Names the secrets' versions if the leader is rotating them. No caller would see a refusal, so it is
