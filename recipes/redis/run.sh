@@ -8,6 +8,8 @@ set -eu
 # cannot pass the loss on.
 start() {
     config=$(server_config)
+    # Redis 8 starts with the offset of its last rewrite, which says nothing about how much data it has.
+    touch restarted
     exec $SERVER - --replicaof "$HOLDFAST_ADDRESS" "$PORT" --replica-announce-ip "$HOLDFAST_ADDRESS" <<END
 $config
 END
@@ -15,7 +17,7 @@ END
 
 probe() {
     state=$(probe_info "info replication persistence keyspace")
-    printf '%s\n' "$state" | awk '
+    printf '%s\n' "$state" | awk -v restarted="$([ ! -e restarted ] || echo 1)" '
         { info[$1] = $2 }
         /^db[0-9]/ { keys = 1 }
         END {
@@ -27,14 +29,14 @@ probe() {
             }
             if (info["role"] == "master") print "role=primary"
             else print "role=replica upstream=" upstream, "linked=" (info["master_link_status"] == "up" ? "true" : "false")
-            print "position=" info["master_repl_offset"], "empty=" (keys ? "false" : "true")
+            print "position=" (restarted ? 0 : info["master_repl_offset"]), "empty=" (keys ? "false" : "true")
         }'
     restart_word
 }
 
 fence() { redis replicaof "$HOLDFAST_ADDRESS" "$PORT"; }
-promote() { redis replicaof no one; }
-follow() { redis replicaof "$PRIMARY_HOST" "$PRIMARY_PORT"; }
+promote() { rm -f restarted; redis replicaof no one; }
+follow() { rm -f restarted; redis replicaof "$PRIMARY_HOST" "$PRIMARY_PORT"; }
 dump() { redis --rdb "$HOLDFAST_BACKUP_FILE"; }
 
 load() {
