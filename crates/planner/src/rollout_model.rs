@@ -77,6 +77,12 @@ fn invariants_hold_for_random_scenarios() {
     check_seeds(0..300, |seed| check(Scenario::draw(seed)));
 }
 
+/// In both, a member with a version that never gets ready takes over, and is stopped before the old primary follows it.
+#[test]
+fn invariants_hold_when_a_new_primary_stops_at_once() {
+    [2352, 11816].map(Scenario::draw).into_iter().for_each(check);
+}
+
 #[test]
 fn invariants_hold_for_known_cases() {
     let cases = scenario::known_cases().into_iter().enumerate();

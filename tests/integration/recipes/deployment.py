@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from harness import DEADLINE, GOLDEN, Sandbox, free_address, processes, send, until
+from harness import DEADLINE, GOLDEN, Sandbox, free_address, processes, send, skip, until
 from store import StoreTest
 
 from clients import PASSWORD, Load
@@ -346,6 +346,15 @@ class RecipeTest(StoreTest):
 
         setattr(self, self._testMethodName, watched)
         return super().run(result)
+
+    def newer_programs(self, package: str) -> Path:
+        """The directory with the programs of `scripts/install-deps.sh databases`."""
+        target = Path(os.environ.get("CARGO_TARGET_DIR", Path.home() / ".cache/holdfast/target"))
+        root = Path("/opt/holdfast-databases") if os.geteuid() == 0 else target.parent / "tools/databases"
+        programs = root / package / "bin"
+        if not programs.exists():
+            skip("program", self.id(), f"{programs} is missing; run scripts/install-deps.sh databases")
+        return programs
 
     def start_load(self, connect: Callable) -> None:
         self.load = Load(connect)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import signal
 
 from deployment import RecipeTest, Service, built_in, edit, lost_writes, read_recipe
 from harness import until
@@ -56,6 +57,31 @@ class ReleasedTest(RecipeTest):
     def test_redis(self) -> None:
         self.require("redis-server")
         self.move("redis", lambda address: Redis(address, replicas=1))
+
+    def test_redis_8_resumes_after_all_members_have_restarted(self) -> None:
+        path = f"{self.newer_programs('redis-server')}:{os.environ['PATH']}"
+        self.deploy(3)
+        text = f'{read_recipe("redis")}\n[environment]\nPATH = "{path}"\n'
+        service = Service(self.deployment, "first", text).start()
+        self.start_load(lambda: Redis(service.address(), replicas=1))
+        self.load.stop()
+        old = service.primary()
+        with contextlib.closing(Redis(service.replicas()[0].addresses["redis"])) as replica:
+            self.assertIn("redis_version:8", replica.call("INFO", "server"))
+            # It will restart with the offset of this rewrite, and the primary with a lower one.
+            replica.call("BGREWRITEAOF")
+            until("it is rewritten", lambda: "aof_rewrite_in_progress:0" in replica.call("INFO"))
+        with contextlib.closing(Redis(old.addresses["redis"])) as primary:
+            primary.call("SET", "last", "write")
+            primary.call("WAITAOF", 1, 0, 0)
+        for host in self.sandbox.hosts.values():
+            host.stop(signal.SIGKILL)
+        for host in self.sandbox.hosts:
+            self.sandbox.kill_host(host)
+        self.deployment.start_stopped()
+        until("the primary has resumed", lambda: service.primary().incarnation > old.incarnation)
+        service.settle()
+        self.assertEqual(lost_writes(self.load.connect, self.load.acknowledged), [])
 
     def test_redis_sentinel(self) -> None:
         self.require("nutcracker")

@@ -16,16 +16,8 @@ PATIENT = ['roles.timeout = "10s"', 'roles.failover_after = "10s"']
 
 class RulesTest(RecipeTest):
     def newer(self, package: str) -> str:
-        """The parameter that selects the programs of `scripts/install-deps.sh databases`."""
-        tools = (
-            Path(os.environ.get("CARGO_TARGET_DIR", Path.home() / ".cache/holdfast/target")).parent / "tools"
-        )
-        programs = (
-            (Path("/opt/holdfast-databases") if os.geteuid() == 0 else tools / "databases") / package / "bin"
-        )
-        if not programs.exists():
-            skip("program", self.id(), f"{programs} is missing; run scripts/install-deps.sh databases")
-        return f'bin = "{programs}"'
+        """The parameter that selects a newer version."""
+        return f'bin = "{self.newer_programs(package)}"'
 
     def run_recipe(self, recipe: object, *lines: str) -> dict[str, dict]:
         user = [] if os.geteuid() == 0 else ['user = ""']

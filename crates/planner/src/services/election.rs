@@ -287,6 +287,7 @@ fn begin_term(context: &Context<'_>, draft: &mut Draft<'_>, phase: RolePhase, re
         .and_then(|report| report.role.as_ref())
         .map_or(0, |role| role.position);
     enter(context, draft, phase);
+    resumption::note_unfollowed(context, draft);
     let replication = &mut draft.group.replication;
     replication.term += 1;
     replication.reason = truncate_text(reason);

@@ -28,6 +28,24 @@ fn restarted_replica_that_is_ahead_vetoes_the_last_primary() {
 }
 
 #[test]
+fn offset_of_a_restarted_redis_vetoes_nothing() {
+    let mut redis = database(3, 1, &[]);
+    let roles = redis.spec.roles.as_mut().unwrap();
+    roles
+        .probe
+        .push(r#"print "position=" info["master_repl_offset"]"#.to_owned());
+    let mut world = World::running(&[redis]);
+    world.run_for(1000);
+    let primary = world.primary();
+    world.power_off(world.instance(primary).host, Loss::Position);
+    (1..=HOSTS).for_each(|host| world.power_off(host, Loss::Nothing));
+    world.heal();
+    world.settle();
+    assert_eq!(world.primary(), primary);
+    assert_writable(&mut world);
+}
+
+#[test]
 fn last_primary_waits_for_replicas_that_are_slow_to_be_fenced() {
     let mut world = World::running(&[database(3, 1, &[])]);
     let [_, first, second] = world.members();
@@ -58,6 +76,35 @@ fn unacknowledged_tail_of_a_deposed_primary_vetoes_nothing() {
     (1..=HOSTS).for_each(|host| world.power_off(host, Loss::Nothing));
     world.crash_controller();
     world.run_for(10_000);
+    world.heal();
+    world.settle();
+    assert_eq!(world.primary(), new);
+    assert_writable(&mut world);
+}
+
+#[test]
+fn tail_vetoes_nothing_while_its_member_has_not_begun_to_follow() {
+    let mut world = World::running(&[database(3, 1, &[])]);
+    let old = world.primary();
+    let host = world.instance(old).host;
+    world.host(host).is_isolated = true;
+    world.delay(old, super::world::CUT);
+    world.until(|world| ![0, old].contains(&world.primary()));
+    world.run_for(2000);
+    let new = world.primary();
+    world.heal();
+    world.programs.hanging.insert((world.name(old), hook::FOLLOW));
+    world.until(|world| {
+        world
+            .group()
+            .replication
+            .member(old)
+            .is_some_and(|member| !member.diverged)
+    });
+    let mut position = |id| world.database().status(id).map(|status| status.position);
+    assert!(position(old) > position(new));
+    world.kill(new, Loss::Nothing);
+    world.run_for(1000);
     world.heal();
     world.settle();
     assert_eq!(world.primary(), new);

@@ -9,7 +9,7 @@ use service_machine::workload::{REPLICA, Roles, hook};
 use super::switchover::SWITCHOVER_RETRY_MS;
 use super::{choose, confirmed, live, members, probed, resumption};
 use crate::reason::Reason;
-use crate::services::{Context, Draft, RoleAction};
+use crate::services::{Context, Draft, ProcessStatus, RoleAction};
 
 /// Describes why the primary has to be replaced, if it has.
 pub(super) fn primary_failure(context: &Context<'_>, draft: &mut Draft<'_>, roles: &Roles) -> Option<String> {
@@ -212,7 +212,14 @@ fn preferred_successor(
             .map_or(0, |instance| context.priority(instance))
     };
     let successors = draft.group.replication.successors(roles.acks, positions);
-    let best = successors.into_iter().max_by_key(priority)?;
+    // One that fails its readiness probe, as with a bad version, may be restarted for that.
+    let is_ready = |id: u64| {
+        live(context, draft, id)
+            .is_some_and(|report| report.process == ProcessStatus::Running { ready: true })
+    };
+    let best = successors
+        .into_iter()
+        .max_by_key(|id| (priority(id), is_ready(*id)))?;
     let has_eligible = positions.keys().any(|id| priority(id) > 0);
     (has_eligible && !context.is_in_maintenance()).then_some(best)
 }

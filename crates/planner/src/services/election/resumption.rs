@@ -6,11 +6,11 @@
 
 use std::collections::BTreeMap;
 
-use service_machine::group::Member;
-use service_machine::workload::Roles;
-use service_machine::{InstanceIntent, instance_name};
+use service_machine::group::{Member, Tail};
+use service_machine::workload::{REPLICA, Roles};
+use service_machine::{Instance, InstanceIntent, instance_name};
 
-use super::{HAND_OVER_FAILURES, confirmed, live};
+use super::{HAND_OVER_FAILURES, confirmed, live, probed};
 use crate::reason::Reason;
 use crate::services::{Context, Draft, RoleAction};
 
@@ -35,7 +35,12 @@ pub(super) fn decide(
     let followers = replication
         .replicas()
         .filter(|member| has_restarted && !member.diverged);
-    let position = |member: &Member| Some((member.instance, fenced(member.instance)?.position));
+    let keeps_positions = keeps_positions(roles);
+    let position = |member: &Member| {
+        let reported = fenced(member.instance)?.position;
+        let is_known = keeps_positions || member.trusted != 0;
+        Some((member.instance, if is_known { reported } else { 0 }))
+    };
     compared.extend(followers.clone().filter_map(position));
     let ahead = compared.iter().max_by_key(|(_, position)| **position);
     if let Some((ahead, _)) = ahead.filter(|(_, position)| **position > primary.position) {
@@ -62,6 +67,25 @@ pub(super) fn decide(
         followers.filter(|member| member.trusted == 0 && !compared.contains_key(&member.instance));
     let is_waiting = outstanding.any(|member| is_awaited(context, draft, member.instance, limit_ms));
     Ok((!is_waiting).then_some(compared))
+}
+
+/// Whether a position still measures the data after a restart. Redis's offset does not: version 8 restores that of the last
+/// rewrite of its file. The built-in recipe reports 0 instead, but the released `redis.toml` and its copies print the offset.
+fn keeps_positions(roles: &Roles) -> bool {
+    !roles.probe.iter().any(|word| word.contains("master_repl_offset"))
+}
+
+/// Notes, as a term ends, which members with a tail were assigned to follow but are seen not to have begun. Their positions
+/// are still those of an earlier primary's log.
+pub(super) fn note_unfollowed(context: &Context<'_>, draft: &mut Draft<'_>) {
+    let mut members = std::mem::take(&mut draft.group.replication.members);
+    for member in &mut members {
+        let instance = draft.instances.get(&member.instance);
+        let has_not_begun = instance.is_some_and(Instance::is_backing_off)
+            || probed(context, draft, member.instance).is_some_and(|role| role.role != REPLICA);
+        member.diverged |= member.follows != 0 && member.tail() != Tail::None && has_not_begun;
+    }
+    draft.group.replication.members = members;
 }
 
 /// Whether a member has started less than `limit_ms` ago, or is about to.
