@@ -10,6 +10,7 @@ cd "$(dirname "$0")/.."
 tools=(
     ruff==0.17.8
     mypy==2.5.0
+    "msgspec>=0.19"
     types-grpcio==1.85.0.20261028
     types-protobuf==7.37.0.20261223
     types-setuptools==84.2.0.20261204
@@ -44,6 +45,8 @@ while IFS= read -r file; do
         clients/python/tests/etcd3_check.py | clients/python/tests/test_client.py) ;;
         # jepsen/failover imports it.
         tests/compat/harness.py) files+=("$file"); sources+=("$file") ;;
+        # Only mypy can run this test.
+        clients/python/tests/typed_calls.py) files+=("$file"); sources+=("$file") ;;
         tests/* | */tests/*) files+=("$file") ;;
         *) files+=("$file"); sources+=("$file") ;;
     esac

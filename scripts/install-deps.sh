@@ -323,10 +323,10 @@ install_python_client() {
 install_python_grpc() {
     local venv
     venv=$(tools_dir)/python-grpc
-    ! "$venv/bin/python" -c 'import grpc_tools.protoc' 2>/dev/null || return 0
+    ! "$venv/bin/python" -c 'import grpc_tools.protoc, msgspec' 2>/dev/null || return 0
     say "installing gRPC for Python into $venv"
     python3 -m venv --clear "$venv"
-    "$venv/bin/pip" install --quiet --disable-pip-version-check \
+    "$venv/bin/pip" install --quiet --disable-pip-version-check "msgspec>=0.19" \
         "grpcio-tools==1.62.3; python_version < '3.13'" "grpcio-tools==1.86.0; python_version >= '3.13'" >&2
 }
 

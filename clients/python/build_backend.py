@@ -22,13 +22,13 @@ MIN_GRPCIO = "1.60"
 
 
 def runtime_requirements() -> str:
-    """Returns the requirements of the generated code, one per line."""
+    """Returns the requirements, one per line. All but msgspec are those of the generated code."""
     protobuf = re.search(r"Protobuf Python Version: ([\d.]+)", (STUBS / "cluster_pb2.py").read_text())
     if protobuf is None:
         raise RuntimeError(f"cannot find the protobuf version in {STUBS}; upgrade grpcio-tools")
     # Only grpcio-tools 1.63 and later emit a minimum grpcio version.
     grpcio = re.search(r"GRPC_GENERATED_VERSION = '(.+)'", (STUBS / "cluster_pb2_grpc.py").read_text())
-    return f"grpcio>={grpcio[1] if grpcio else MIN_GRPCIO}\nprotobuf>={protobuf[1]}\n"
+    return f"grpcio>={grpcio[1] if grpcio else MIN_GRPCIO}\nprotobuf>={protobuf[1]}\nmsgspec>=0.19\n"
 
 
 def _generate() -> None:

@@ -23,8 +23,6 @@ class Cart:
 
     @handler
     async def add(self, ctx: Context, sku: str) -> dict[str, int]:
-        if not isinstance(sku, str):
-            raise Rejected('the argument must be a SKU, such as "tea"')
         self.items[sku] = self.items.get(sku, 0) + 1
         ctx.set_timer("reminder", HOUR, "remind")
         return self.items

@@ -14,6 +14,10 @@ import threading
 import unittest
 import uuid
 from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass, field
+from datetime import datetime, timezone
+from decimal import Decimal
+from typing import TypedDict
 from unittest import mock
 
 from holdfast import Client, HoldfastError, Kind
@@ -103,6 +107,49 @@ class One(Probe):
         self.log.append("activated")
 
 
+@dataclass
+class Line:
+    price: Decimal
+    at: datetime
+
+
+class Note(TypedDict):
+    weight: float
+
+
+@app.entity("order")
+@dataclass
+class Order:
+    lines: dict[int, Line] = field(default_factory=dict)
+    total: Decimal = Decimal(0)
+    note: "OnlyForTypeCheckers" = None  # noqa: F821
+
+    @handler
+    async def add(self, ctx, line: Line) -> Decimal:
+        self.lines[len(self.lines)] = line
+        self.total = sum(line.price for line in self.lines.values())
+        return self.total
+
+    @handler
+    async def copy(self, ctx, to: str) -> Decimal:
+        return await ctx.ref(Order, to).add(self.lines[0])
+
+    @handler
+    def get(self, ctx, number: int = 0) -> Line:
+        return self.lines[number or 0]
+
+    @handler
+    async def echo(self, ctx, note: Note):
+        return repr(note)
+
+    @handler
+    async def spoil(self, ctx, how: str):
+        name, value = {"key": ("counts", {1: 1}), "type": ("note", Decimal(1)), "line": ("lines", {0: 1})}[
+            how
+        ]
+        setattr(self, name, value)
+
+
 class Scenarios:
     """What holds both in the kit and in a cluster, so that the two cannot drift apart."""
 
@@ -141,6 +188,28 @@ class Scenarios:
         await self.assert_fails(ErrorKind.INVALID, self.act("p/a", "stop", "p/b"), "child")
         await self.assert_fails(ErrorKind.INVALID, self.act("p/a", "send", "nameless", "add", 1), "TYPE/ID")
         self.assertEqual(await read("p/a", "add", 0, stale=True), 3)
+
+    async def test_annotated_types_survive_calls_and_storage(self):
+        line = Line(Decimal("0.10"), datetime(2030, 1, 2, tzinfo=timezone.utc))
+        order = self.entities.ref(Order, "a")
+        self.assertEqual([await order.add(line), await order.add(line=line)], [line.price, 2 * line.price])
+        self.assertEqual(await self.entities.ref(Order, "a", read_only=True).get(1), line)
+        self.assertEqual(await order.get(), line)
+        self.assertEqual(await order.copy("b"), line.price)
+        for _ in range(2):
+            self.assertEqual(await self.entities.ref(Order, "b", request_id="r").add(line), 2 * line.price)
+        self.assertEqual(await order.echo({"weight": 1, "more": 2}), "{'weight': 1, 'more': 2}")
+        self.assertRaisesRegex(AttributeError, "no handler total", getattr, order, "total")
+        self.assertRaisesRegex(TypeError, "exactly one", self.entities.ref, Probe, "a")
+
+    async def test_a_wrong_argument_or_lossy_state_changes_nothing(self):
+        order = self.entities.ref(Order, "a")
+        await self.assert_fails(ErrorKind.INVALID, order.add({"price": "1"}), "missing required field `at`")
+        await self.assert_fails(ErrorKind.INVALID, order.copy(1), "Expected `str`, got `int`")
+        await self.assert_fails(ErrorKind.FAILED, order.spoil("key"), "counts is not JSON serializable")
+        await self.assert_fails(ErrorKind.FAILED, order.spoil("type"), "annotate it")
+        await self.assert_fails(ErrorKind.FAILED, order.spoil("line"), "it must be dict[int")
+        await self.assert_fails(ErrorKind.FAILED, order.get(), "KeyError")
 
     async def test_handlers_call_other_entities_but_not_in_a_cycle(self):
         self.assertEqual(await self.entities.call("p/a", "relay", ["p/b", 'p/é/"c']), 1)
@@ -308,6 +377,20 @@ class ProcessTest(ClusterCase):
         await until(one_is_left)
         finished.set()
         await callers
+
+    async def test_a_frozen_member_loses_its_shards_until_it_continues(self):
+        frozen, _ = [await self.start_member() for _ in range(2)]
+        # Its bridge keeps running.
+        frozen.send_signal(signal.SIGSTOP)
+
+        async def has_owners(count):
+            return len(self.owners()) == count
+
+        await until(lambda: has_owners(1))
+        for number in range(8):
+            self.assertEqual(await self.entities.call(f"counter/{number}", "add", 1), 1)
+        frozen.send_signal(signal.SIGCONT)
+        await until(lambda: has_owners(2))
 
 
 async def enter(test, manager):

@@ -4,6 +4,7 @@
 //! program sends requests and gets a `reply` to each. The bridge sends `invoke` and gets `done`. Any number of
 //! both are in flight, in any order. The bridge ends with its input, so it never outlives the program.
 
+mod pulse;
 mod wire;
 
 use crate::client::{DEFAULT_TIMEOUT, Route, deadline, decode};
@@ -13,6 +14,7 @@ use crate::{
 };
 use holdfast_client::{Client, ServiceName};
 use parking_lot::Mutex;
+use pulse::Pulse;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
@@ -125,7 +127,14 @@ impl Bridge {
 
     fn host(&mut self, id: u64, line: &[u8]) -> Result<(), Error> {
         let host: wire::Host = decode("the entity types", line)?;
+        let pulse = host.pulse.and_then(|path| {
+            let warn = |error: &io::Error| {
+                tracing::warn!(%error, "cannot open the program's pulse; it keeps its shards if it is frozen");
+            };
+            Pulse::open(&path).inspect_err(warn).ok()
+        });
         let handlers = ProgramHandlers {
+            pulse,
             types: host.types.into_iter().map(Into::into).collect(),
             program: self.program.clone(),
         };
@@ -231,6 +240,7 @@ impl Drop for CancelOnDrop<'_> {
 }
 
 struct ProgramHandlers {
+    pulse: Option<Pulse>,
     types: Vec<TypeInfo>,
     program: Arc<Program>,
 }
@@ -239,6 +249,12 @@ struct ProgramHandlers {
 impl Handlers for ProgramHandlers {
     fn types(&self) -> Vec<TypeInfo> {
         self.types.clone()
+    }
+
+    async fn wait_until_running(&self) {
+        if let Some(pulse) = &self.pulse {
+            pulse.wait().await;
+        }
     }
 
     async fn invoke(&self, mut invocation: Invocation) -> Result<Effects, HandlerError> {

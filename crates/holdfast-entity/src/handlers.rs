@@ -25,6 +25,10 @@ pub trait Handlers: Send + Sync + 'static {
     /// Runs one handler. An entity has one invocation at a time. A panic counts as [`HandlerError::Failed`], and so does
     /// a timeout, at which the future is dropped. An invocation can be repeated, and then only one's effects count.
     async fn invoke(&self, invocation: Invocation) -> Result<Effects, HandlerError>;
+
+    /// Completes once the code can run. The member sends no heartbeat meanwhile, and so loses its shards. Only
+    /// handlers that run in another process need this.
+    async fn wait_until_running(&self) {}
 }
 
 /// The declaration of an entity type.

@@ -14,6 +14,7 @@ mod router;
 mod testing;
 mod ticket;
 mod trace;
+mod typed;
 
 pub use app::App;
 pub use client::Entities;
@@ -33,3 +34,4 @@ pub use testing::TestKit;
 pub use ticket::Ticket;
 /// The attribute for implementations of [`Handlers`] and [`RouteSource`].
 pub use tonic::async_trait;
+pub use typed::Caller;

@@ -17,10 +17,11 @@
 a child process, so they need the `holdfast` binary in `HOLDFAST_BIN` or on the `PATH`.
 """
 
-from ._app import App, handler
+from ._app import App
 from ._client import Entities, TestKit
 from ._context import Context, Supervision
 from ._errors import EntityError, ErrorKind, Rejected
+from ._typed import handler
 
 __all__ = [
     "App",

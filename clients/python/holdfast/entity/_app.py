@@ -9,33 +9,27 @@ import re
 import signal
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import cached_property
 from typing import Any, TypeVar
 
 from ._bridge import Bridge, Message, decode, encode, millis
 from ._context import Context, Supervision
 from ._errors import EntityError, ErrorKind, Rejected
+from ._pulse import pulse
+from ._typed import TYPE_NAMES, codecs, is_handler
+from ._values import Codec, attribute_codecs
 
 #: The handlers without `async` that can run at the same time.
 HANDLER_THREADS = 128
 #: The optional methods of an entity's class, by the name under which they are invoked.
 HOOKS = {"$activate": "on_activate", "$failed": "on_child_failed", "$terminated": "on_terminated"}
+UNTYPED = Codec()
 IDENTIFIER = re.compile(r"[A-Za-z0-9_-]{1,64}")
 
-F = TypeVar("F", bound=Callable[..., Any])
 C = TypeVar("C", bound=type)
 Migration = Callable[[int, dict[str, Any]], dict[str, Any]]
 
 log = logging.getLogger("holdfast.entity")
-
-
-def handler(function: F) -> F:
-    """Makes `method(self, ctx)` or `method(self, ctx, argument)` available to calls, messages and timers.
-
-    The argument and the result are JSON values. Raising `Rejected` declines the call, and any other exception
-    is a failure. An `async` handler must not block the event loop. A plain one runs in a thread.
-    """
-    vars(function)["_is_entity_handler"] = True
-    return function
 
 
 class _Method:
@@ -53,7 +47,7 @@ class _Type:
         self.cls, self.info, self.migrate = cls, info, migrate
         self.methods: dict[str, _Method] = {}
         for name, value in inspect.getmembers(cls):
-            if hasattr(value, "_is_entity_handler"):
+            if is_handler(value):
                 self.methods[name] = _Method(value, (0, 1))
             elif isinstance(value, (list, dict, set)) and name.islower() and not name.startswith("_"):
                 raise TypeError(f"all entities would share {cls.__name__}.{name}; set it in __init__")
@@ -64,8 +58,18 @@ class _Type:
             if hasattr(cls, name):
                 self.methods[method] = _Method(getattr(cls, name), (0,) if method == "$activate" else (2,))
         info["has_activate"] = "$activate" in self.methods
-        # Fails now, instead of in every call, if the initial state cannot be created or stored.
+        # Fails now, instead of in every call. `App._host` checks the types of the initial state.
         encode(vars(cls()))
+
+    @cached_property
+    def attributes(self) -> dict[str, Codec]:
+        """Resolved on first use, because annotations can name classes that are defined later."""
+        return attribute_codecs(self.cls)
+
+    def dump(self, instance: object) -> str:
+        """Returns the state to store."""
+        codec, items = self.attributes.get, vars(instance).items()
+        return encode({name: codec(name, UNTYPED).store(name, value) for name, value in items})
 
     def load(self, invocation: Message) -> tuple[object, str | None]:
         """Returns the entity, and the state that does not need to be stored again."""
@@ -73,11 +77,12 @@ class _Type:
         is_old = stored is not None and invocation["schema"] < self.info["schema"]
         if stored is not None:
             state = decode(stored)
-            vars(instance).update(
-                self.migrate(invocation["schema"], state) if is_old and self.migrate else state
-            )
+            if is_old and self.migrate:
+                state = self.migrate(invocation["schema"], state)
+            for name, value in state.items():
+                vars(instance)[name] = self.attributes.get(name, UNTYPED).load(value)
         if stored is None or invocation["read_only"]:
-            return instance, encode(vars(instance))
+            return instance, self.dump(instance)
         return instance, None if is_old else stored
 
 
@@ -102,7 +107,8 @@ class App:
         """Returns a decorator that defines the type `name` by a class.
 
         Calling the class without arguments gives the initial state. The instance's attributes are stored as
-        JSON, and each handler gets a new instance with them. Besides its handlers, the class can have:
+        JSON, and each handler gets a new instance with them. One that holds other types than JSON's needs an
+        annotation in the class. Besides its handlers, the class can have:
 
         - `on_activate(self, ctx)`: the entity has entered memory or was restarted.
         - `on_child_failed(self, ctx, child, reason)`: see `Context.spawn`.
@@ -129,6 +135,7 @@ class App:
             if name in self._types:
                 raise ValueError(f"the entity type {name} is defined twice")
             self._types[name] = _Type(cls, info, migrate)
+            TYPE_NAMES.setdefault(cls, set()).add(name)
             return cls
 
         return define
@@ -160,20 +167,23 @@ class App:
         The defaults of `service` and `endpoints` are `HOLDFAST_SERVICE` and `HOLDFAST_ENDPOINTS`. Raises
         `EntityError` if the controllers reject the member, or if a failure is escalated past a root.
         """
-        bridge = await Bridge.start(service, endpoints, self._invoke)
+        with pulse(handler_timeout) as pipe:
+            bridge = await Bridge.start(service, endpoints, self._invoke, inherited=[pipe])
 
-        async def drain() -> None:
-            await stop.wait()
-            bridge.send("drain", 0, {})
+            async def drain() -> None:
+                await stop.wait()
+                bridge.send("drain", 0, {})
 
-        draining = asyncio.create_task(drain())
-        try:
-            await self._host(bridge, handler_timeout_ms=millis(handler_timeout))
-        finally:
-            draining.cancel()
-            await bridge.close()
+            draining = asyncio.create_task(drain())
+            try:
+                await self._host(bridge, handler_timeout_ms=millis(handler_timeout), pulse=f"/dev/fd/{pipe}")
+            finally:
+                draining.cancel()
+                await bridge.close()
 
     async def _host(self, bridge: Bridge, **options: Any) -> None:
+        for kind in self._types.values():
+            kind.dump(kind.cls())
         await bridge.request("host", types=[kind.info for kind in self._types.values()], **options)
 
     async def _invoke(self, bridge: Bridge, invocation: Message) -> Message:
@@ -201,7 +211,7 @@ class App:
                 loop = asyncio.get_running_loop()
                 response = await loop.run_in_executor(self._threads, method.function, *arguments)
             effects["response"] = encode(response)
-            if "delete" not in effects and (state := encode(vars(instance))) != unchanged:
+            if "delete" not in effects and (state := kind.dump(instance)) != unchanged:
                 effects["state"] = state
             if "actions" in effects:
                 encode(effects["actions"])  # A target that is no string is this handler's failure.
@@ -220,7 +230,7 @@ def _arguments(method: _Method, invocation: Message) -> tuple[Any, ...]:
     argument = decode(invocation["payload"])
     if method.arguments == 0 and argument is not None:
         raise ValueError("it takes none")
-    return (argument,)[: method.arguments]
+    return (codecs(method.function)[0].check(argument),)[: method.arguments]
 
 
 def _error(kind: ErrorKind, message: str) -> Message:

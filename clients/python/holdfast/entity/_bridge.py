@@ -13,6 +13,7 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any
 
 from ._errors import EntityError, ErrorKind, error_of
+from ._values import to_plain
 
 #: Holds the largest state and the largest payload, even if every byte is escaped.
 MAX_LINE_BYTES = 8 << 20
@@ -20,7 +21,7 @@ MAX_LINE_BYTES = 8 << 20
 Message = dict[str, Any]
 Invoke = Callable[["Bridge", Message], Coroutine[Any, Any, Message]]
 
-encode = json.JSONEncoder(separators=(",", ":"), allow_nan=False).encode
+encode = json.JSONEncoder(separators=(",", ":"), allow_nan=False, default=to_plain).encode
 
 
 def decode(text: str | None) -> Any:
@@ -41,7 +42,11 @@ class Bridge:
 
     @classmethod
     async def start(
-        cls, service: str | None, endpoints: Sequence[str] | None, invoke: Invoke | None = None
+        cls,
+        service: str | None,
+        endpoints: Sequence[str] | None,
+        invoke: Invoke | None = None,
+        inherited: Sequence[int] = (),
     ) -> Bridge:
         binary = os.environ.get("HOLDFAST_BIN") or "holdfast"
         command = [binary, "entity", "bridge"]
@@ -51,7 +56,7 @@ class Bridge:
         pipe = asyncio.subprocess.PIPE
         try:
             child = await asyncio.create_subprocess_exec(
-                *command, stdin=pipe, stdout=pipe, limit=MAX_LINE_BYTES
+                *command, stdin=pipe, stdout=pipe, limit=MAX_LINE_BYTES, pass_fds=inherited
             )
         except OSError as error:
             message = f"cannot run {binary}: {error.strerror}; install holdfast or set HOLDFAST_BIN"

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any, TypeVar
 
 from ..v1 import entities_pb2 as pb
 from ._app import App
 from ._bridge import Bridge, encode, millis, trace_fields
+from ._typed import E, reference
 
 _Self = TypeVar("_Self", bound="Entities")
 
@@ -39,6 +41,15 @@ class Entities:
         bridge, self._bridge = self._bridge, None
         if bridge:
             await bridge.close()
+
+    def ref(self, cls: type[E], entity_id: str, *, read_only: bool = False, request_id: str = "") -> E:
+        """Returns a reference whose methods `call` or `read` an entity: `await ref(Counter, "a").add(1)`.
+
+        Responses have the types of the handlers' annotations. With a `request_id`, use it for one call.
+        """
+        return reference(
+            cls, entity_id, self.read if read_only else partial(self.call, request_id=request_id)
+        )
 
     async def call(
         self,

@@ -9,6 +9,7 @@ from typing import Any
 from ..v1 import entities_pb2 as pb
 from ..v1 import entity_store_pb2 as store
 from ._bridge import Bridge, Message, encode, millis, trace_fields
+from ._typed import E, reference
 
 
 @dataclass(frozen=True)
@@ -57,7 +58,7 @@ class Context:
         #: This entity's `TYPE/ID`.
         self.entity: str = invocation["entity"]
         #: This entity's `ID`.
-        self.id = self.entity.partition("/")[2]
+        self.id: str = self.entity.partition("/")[2]
         #: The entity that has sent the message or made the call, if an entity has.
         self.sender: str | None = invocation["sender"] or None
         #: The same if the handler is repeated. With `entity`, an idempotency key for outside effects.
@@ -67,6 +68,10 @@ class Context:
         self.trace_context: dict[str, str] = trace_fields(invocation)
         self._bridge, self._invocation, self._effects = bridge, invocation["id"], effects
         self._calls = itertools.count()
+
+    def ref(self, cls: type[E], entity_id: str, *, read_only: bool = False) -> E:
+        """Returns a reference whose methods `call` or `read` another entity, like `Entities.ref`."""
+        return reference(cls, entity_id, self.read if read_only else self.call)
 
     async def call(self, entity: str, method: str, argument: Any = None) -> Any:
         """Calls another entity and returns its response.

@@ -2,6 +2,7 @@
 
 use crate::{Effects, Error, ErrorKind, HandlerError, TypeInfo, v1};
 use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// The part of a program's line that is read first, so that an error in the rest concerns only one request.
@@ -37,6 +38,8 @@ pub struct Host {
     #[serde(default)]
     pub test: bool,
     pub handler_timeout_ms: Option<u64>,
+    /// The pipe for a [`Pulse`](super::pulse::Pulse).
+    pub pulse: Option<PathBuf>,
 }
 
 #[derive(Default, Deserialize)]

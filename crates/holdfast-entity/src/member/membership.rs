@@ -151,6 +151,7 @@ pub(super) async fn attach(runtime: &Runtime, identity: v1::ApplicationMember) -
     let mut rejected_since = None;
     let mut is_reported = false;
     loop {
+        runtime.handlers.wait_until_running().await;
         let error = match shared
             .store
             .client
@@ -206,6 +207,7 @@ async fn keep_alive(
             let requested = shared.membership.heartbeat_requested.notified();
             let _ = timeout(HEARTBEAT_INTERVAL, requested).await;
             sleep_until(received_at + MIN_HEARTBEAT_INTERVAL).await;
+            runtime.handlers.wait_until_running().await;
         };
         tokio::select! {
             biased;

@@ -178,7 +178,7 @@ async fn python_etcd3_works_unchanged() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn python_client_works() -> Result<()> {
     // The build tools are in the cached environment, so that only the first run needs a package index.
-    let interpreter = python(&["grpcio-tools", "setuptools>=77"], "holdfast-package")?;
+    let interpreter = python(&["grpcio-tools", "msgspec", "setuptools>=77"], "holdfast-package")?;
     let root = Path::new(&std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo sets it")).join("../..");
     let out = Command::new(&interpreter)
         .args(["-m", "pip", "install", "-q", "--no-index", "--no-build-isolation"])

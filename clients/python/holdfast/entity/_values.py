@@ -1,0 +1,131 @@
+"""Converts between JSON and the types that annotations name.
+
+A value whose annotation names only JSON's own types is never converted: `5` stays an `int` for a `float`, and
+a `TypedDict` keeps its unknown keys.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import json
+import types
+import typing
+from typing import Any
+
+import msgspec
+from msgspec import inspect as schema
+
+_JSON_SCALARS = (schema.NoneType, schema.BoolType, schema.IntType, schema.FloatType, schema.StrType)
+_JSON_OTHERS = (schema.AnyType, schema.LiteralType, schema.UnionType, schema.ListType, schema.TypedDictType)
+
+
+class Codec:
+    """The conversion for one annotation. One that cannot be checked counts as `Any`."""
+
+    def __init__(self, annotation: Any = Any) -> None:
+        try:
+            parts = _parts(schema.type_info(annotation))
+        except (TypeError, NameError):
+            parts = []
+        is_checked = bool(parts) and not any(isinstance(part, schema.CustomType) for part in parts)
+        self.annotation = annotation if is_checked else Any
+        self.converts = is_checked and not all(map(_is_json_type, parts))
+
+    def check(self, plain: Any) -> Any:
+        """Returns the value for decoded JSON, or raises `ValueError` if that has another type."""
+        if self.annotation is Any:
+            return plain
+        try:
+            converted = msgspec.convert(plain, self.annotation, str_keys=True)
+        except msgspec.ValidationError as error:
+            raise ValueError(str(error)) from None
+        return converted if self.converts else plain
+
+    def load(self, plain: Any) -> Any:
+        """Like `check`, for stored state. `None` and JSON's own types are taken as they were stored."""
+        return self.check(plain) if self.converts and plain is not None else plain
+
+    def store(self, name: str, value: Any) -> Any:
+        """Returns an attribute as JSON's own types, or raises `TypeError` if `load` would not restore it."""
+        if not self.converts and _is_json(value):
+            return value
+        with contextlib.suppress(TypeError, ValueError):
+            plain = to_plain(value)
+            if self.load(json.loads(json.dumps(plain))) == value or _is_json(value):
+                return plain
+        expected = "annotate it in the class" if self.annotation is Any else f"it must be {self.annotation}"
+        raise TypeError(f"{name} is not JSON serializable without loss; {expected}: {value!r:.200}")
+
+
+def to_plain(value: Any) -> Any:
+    return msgspec.to_builtins(value, str_keys=True)
+
+
+def attribute_codecs(cls: type) -> dict[str, Codec]:
+    return {
+        name: Codec(_resolve(annotation, base))
+        for base in reversed(cls.__mro__)
+        for name, annotation in _annotations(base).items()
+    }
+
+
+def handler_codecs(function: Any) -> tuple[Codec, Codec]:
+    """Returns those of the argument and of the response."""
+    signature = inspect.signature(function)
+    argument = Any
+    for parameter in list(signature.parameters.values())[2:3]:
+        argument = _resolve(parameter.annotation, function)
+        if parameter.default is not parameter.empty and argument is not Any:
+            argument = typing.Optional[argument]  # type: ignore[assignment]
+    return Codec(argument), Codec(_resolve(signature.return_annotation, function))
+
+
+def _annotations(cls: type) -> dict[str, Any]:
+    with contextlib.suppress(NameError):
+        # `inspect.get_annotations` exists from Python 3.10 on.
+        read = getattr(inspect, "get_annotations", lambda cls: vars(cls).get("__annotations__", {}))
+        return dict(read(cls))
+    return {}
+
+
+def _resolve(annotation: Any, owner: Any) -> Any:
+    """Evaluates one annotation, so that another's name that exists only for type checkers does no harm."""
+    if annotation is inspect.Signature.empty:
+        return Any
+    holder = types.SimpleNamespace(__annotations__={"value": annotation})
+    names = getattr(inspect.unwrap(owner), "__globals__", None) or getattr(
+        inspect.getmodule(owner), "__dict__", {}
+    )
+    try:
+        return typing.get_type_hints(holder, names, include_extras=True)["value"]
+    except (NameError, AttributeError, TypeError, SyntaxError):
+        return Any
+
+
+def _parts(root: schema.Type) -> list[schema.Type]:
+    """Returns a type and all types within it. They can be recursive."""
+    parts = [root]
+    for part in parts:
+        inner = [getattr(part, name, None) for name in ("type", "item_type", "key_type", "value_type")]
+        inner += [*getattr(part, "types", ()), *getattr(part, "item_types", ())]
+        inner += [field.type for field in getattr(part, "fields", ())]
+        for found in inner:
+            if isinstance(found, schema.Type) and not any(found is known for known in parts):
+                parts.append(found)
+    return parts
+
+
+def _is_json_type(part: schema.Type) -> bool:
+    if isinstance(part, schema.DictType):
+        return isinstance(part.key_type, (schema.StrType, schema.AnyType))
+    return isinstance(part, (*_JSON_SCALARS, *_JSON_OTHERS, schema.Metadata))
+
+
+def _is_json(value: Any) -> bool:
+    """Whether JSON keeps a value's content. A tuple returns as a list."""
+    if isinstance(value, dict):
+        return all(isinstance(key, str) and _is_json(item) for key, item in value.items())
+    if isinstance(value, (list, tuple)):
+        return all(map(_is_json, value))
+    return value is None or isinstance(value, (str, int, float))
