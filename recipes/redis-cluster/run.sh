@@ -12,6 +12,7 @@ me=$address:$PORT_REDIS
 start() {
     config=$(server_config)
     [ -e member ] && user="user replica on $(quoted ">$REDISCLI_AUTH") +psync +replconf +ping" || user=
+    (until [ -e member ]; do sleep 2; sh "$HOLDFAST_FILES/run.sh" rejoin 2>/dev/null || true; done &)
     exec $SERVER - --masteruser replica --cluster-enabled yes --cluster-port "$PORT_BUS" --cluster-announce-ip "$address" \
         ${TLS_CA:+--tls-cluster yes} <<END
 cluster-allow-replica-migration no
@@ -70,12 +71,52 @@ bootstrap() {
     sync member .
 }
 
-member_join() {
+# Becomes a replica of the node at HOST PORT BUS-PORT.
+join_node() {
     await_server
-    id=$(remote -e -h "$PRIMARY_HOST" -p "$PRIMARY_PORT_REDIS" cluster myid)
-    redis cluster meet "$(resolve "$PRIMARY_HOST")" "$PRIMARY_PORT_REDIS" "$PRIMARY_PORT_BUS"
+    id=$(remote -e -h "$1" -p "$2" cluster myid)
+    redis cluster meet "$(resolve "$1")" "$2" "$3"
     until redis cluster replicate "$id" >/dev/null 2>&1; do sleep 0.1; done
     bootstrap
+}
+
+member_join() { join_node "$PRIMARY_HOST" "$PRIMARY_PORT_REDIS" "$PRIMARY_PORT_BUS"; }
+
+# Runs a command on the node at HOST PORT, which may be down.
+ask() {
+    host=$1 port=$2
+    shift 2
+    timeout 2 "$CLI" ${TLS_CA:+--tls --cacert "$TLS_CA"} -e -h "$host" -p "$port" "$@" </dev/null
+}
+
+# A node that has lost its volume returns under a new ID. The others then mark its old one `noaddr`, but never as failed, so
+# no replica would take over. It asks the most advanced one to, and then joins it.
+rejoin() {
+    read -r _ role lost host port bus <<END
+$(shard_views | sort -n | tail -n 1)
+END
+    if [ "$role" = orphan ]; then
+        ask "$host" "$port" cluster failover force
+    elif [ "$role" = owner ] && [ ! -e member ]; then
+        join_node "$host" "$port" "$bus"
+        listed_nodes | while read -r _ host port _; do ask "$host" "$port" cluster forget "$lost" || true; done
+    fi
+}
+
+# Prints "RANK owner|orphan LOST-ID HOST PORT BUS-PORT" for the shard's other nodes that know a lost ID. A primary with slots
+# outranks the replicas of that ID, which rank by their offsets.
+shard_views() {
+    listed_nodes | while read -r shard host port bus; do
+        if [ "$shard" != "$HOLDFAST_SHARD" ] || [ "$host:$port" = "$me" ]; then continue; fi
+        offset=$(ask "$host" "$port" info replication | field master_repl_offset)
+        ask "$host" "$port" cluster nodes | awk -v offset="$offset" -v node="$host $port $bus" '
+            $3 ~ /noaddr/ { lost[$1]; if (NF == 8) unused = $1 }
+            $3 ~ /myself/ { primary = $4; owns = NF > 8 }
+            END {
+                if (primary in lost) print offset, "orphan", primary, node
+                else if (owns && unused) print "9223372036854775807 owner", unused, node
+            }'
+    done
 }
 
 switchover() {
@@ -108,6 +149,15 @@ move() {
     done
 }
 
+# Functions belong to a node, and do not move with its slots.
+copy_functions() {
+    source=$(redis cluster nodes | awk -v id="$(largest | cut -d ' ' -f 2)" '$1 == id { sub(/@.*/, "", $2); print $2 }')
+    remote -e -h "${source%:*}" -p "${source##*:}" function dump >functions.dump
+    # The client has added a newline.
+    head -c -1 functions.dump | redis -X payload function restore payload replace
+    rm functions.dump
+}
+
 shard_add() {
     initial=${HOLDFAST_INITIAL_SHARDS:-0}
     # The first shards are empty, or were restored with their slots, so nothing has to move.
@@ -121,10 +171,11 @@ shard_add() {
     repair
     # A node refuses keys for a few seconds after it first sees a majority.
     while read -r _ host port _; do
-        while timeout 2 "$CLI" ${TLS_CA:+--tls --cacert "$TLS_CA"} -h "$host" -p "$port" cluster info </dev/null |
+        while ask "$host" "$port" cluster info |
             tr -d '\r' | tr '\n' ' ' | grep -q 'cluster_state:fail cluster_slots_assigned:16384'; do sleep 0.2; done
     done <"$HOLDFAST_FILES/nodes"
     [ "$initial" = 0 ] || return 0
+    copy_functions
     # Not `rebalance`, which would also give slots to a replica that is just joining. Each donor gives only its
     # surplus, so the shards end up even wherever an earlier attempt was interrupted.
     share=$((16384 / (HOLDFAST_SHARD + 1)))

@@ -35,7 +35,8 @@ start() {
     umask 077
     {
         server_config
-        printf '%s\n' "replica-announce-ip $address" "${upstream:+replicaof $upstream}"
+        printf '%s\n' "replica-announce-ip $address" "${upstream:+replicaof $upstream}" \
+            "user $(sentinel_user "$shard") on $(quoted ">$REDISCLI_AUTH") ~* &* +@all"
     } >server.conf.new
     mv server.conf.new server.conf
     exec $SERVER "$HOLDFAST_DATA/server.conf"

@@ -23,7 +23,7 @@ monitor() {
         [ -n "$host" ] || continue
         # Holdfast's view is only the starting point. From then on Sentinel knows better.
         client sentinel master "$shard" 2>/dev/null || client sentinel monitor "$shard" "$(resolve "$host")" "$port" 2
-        printf %s "$REDISCLI_AUTH" | client -x sentinel set "$shard" auth-pass
+        printf %s "$REDISCLI_AUTH" | client -x sentinel set "$shard" auth-user "$(sentinel_user "$shard")" auth-pass
         client sentinel set "$shard" down-after-milliseconds 3000 failover-timeout 10000
     done <"$HOLDFAST_FILES/primaries" >/dev/null
 }

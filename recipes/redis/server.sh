@@ -32,6 +32,10 @@ resolve() {
 
 quoted() { printf '"%s"' "$(printf %s "$1" | sed 's/["\\]/\\&/g')"; }
 
+# Sentinel never forgets a replica, whose address may later be that of another shard's member. It logs in as a user that exists
+# only in the shard, so it can neither reconfigure nor promote a stranger.
+sentinel_user() { echo "sentinel.$HOLDFAST_NAMESPACE.$HOLDFAST_SERVICE.$1"; }
+
 # Runs INFO for a probe. A server that has reached `maxclients` is alive, and is reported as refusing.
 probe_info() {
     reply=$(printf '%s\n' "$@" | $CLI -s redis.sock 2>&1) || true

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 import signal
 
 from deployment import (
@@ -17,7 +18,7 @@ from deployment import (
     members,
     with_new_release,
 )
-from harness import until
+from harness import send, until
 
 from clients import Redis, RedisCluster
 
@@ -94,6 +95,36 @@ class ClusterTest(RecipeTest):
             lines = (service.home(member) / "data/nodes.conf").read_text().splitlines()
             own = next(line.split() for line in lines if "myself" in line)
             self.assertEqual((own[2], own[8:]), ("myself,master", []))
+
+    def test_nodes_that_lose_their_volumes_rejoin(self) -> None:
+        service = self.service
+        self.load.stop()
+        for victim in [service.primary, lambda: service.replicas()[0]]:
+            count = call(service.primary(), "DBSIZE")
+            until("the replica has every key", lambda n=count: call(service.replicas()[0], "DBSIZE") == n)
+            old = victim()
+            send(service.home(old), signal.SIGSTOP)
+            for path in (service.home(old) / "data").iterdir():
+                shutil.rmtree(path) if path.is_dir() else path.unlink()
+            service.kill(old)
+            until(
+                "it has rejoined",
+                lambda old=old: any(
+                    m.id == old.id and m.incarnation > old.incarnation for m in service.replicas()
+                ),
+            )
+            service.settle()
+            self.assert_balanced(3)
+        self.load.start()
+        self.assert_nothing_lost()
+
+    def test_new_shard_gets_the_functions_before_its_first_slot(self) -> None:
+        library = '#!lua name=shop\nredis.register_function("one", function() return 1 end)'
+        for shard in range(3):
+            call(self.service.primary(shard), "FUNCTION", "LOAD", library)
+        self.service.command("scale", "--shards", 4)
+        until("slots move to the new shard", lambda: slots(self.service.primary(3)) > 0)
+        self.assertEqual(call(self.service.primary(3), "FCALL", "one", 0), 1)
 
     def test_failover_planned_changes_and_backup(self) -> None:
         service = self.service

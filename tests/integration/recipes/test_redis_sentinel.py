@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import shutil
 
 from deployment import RecipeTest, Service, await_writes, built_in, lost_writes, members, with_new_release
 from harness import until
 
-from clients import Redis
+from clients import PASSWORD, Redis
 
 ORDER = ["redis", "sentinel", "proxy"]
 
@@ -86,6 +87,23 @@ class SentinelTest(RecipeTest):
         self.pause_load()
         copy = Service(self.deployment, "copy", self.recipe).start(service.backup())
         self.assertEqual(lost_writes(lambda: Redis(copy.address()), self.load.acknowledged), [])
+
+    def test_sentinels_leave_a_stranger_at_a_former_address_alone(self) -> None:
+        self.start()
+        service = self.service
+        gone = service.replicas()[0]
+        host, port = gone.addresses["redis"].split(":")
+        self.sandbox.output("host", "drain", gone.host)
+        until("the replica has moved", lambda: all(m.host != gone.host for m in service.members()))
+        service.settle()
+        # Like a member of another shard, it has the same password.
+        options = ["--bind", host, "--port", port, "--requirepass", PASSWORD, "--dbfilename", "stranger.rdb"]
+        self.sandbox.launch("stranger", "redis-server", *options)
+        with contextlib.closing(until("it listens", lambda: Redis(f"{host}:{port}"))) as stranger:
+            until("a Sentinel is refused", lambda: stranger.call("ACL", "LOG"))
+            self.assertEqual(stranger.call("PUBSUB", "CHANNELS"), [])
+            self.assertEqual(stranger.call("ROLE")[0], "master")
+        self.assert_nothing_lost()
 
     def test_planned_changes_lose_nothing(self) -> None:
         self.start()
