@@ -16,13 +16,13 @@ from pathlib import Path
 from harness import output, spawn, until
 
 from . import peers
-from .cluster import Cluster, Group
+from .cluster import Cluster, Group, parse_address
 from .databases import PASSWORD, Address, Postgres, Redis
 from .history import Writer
 from .hosts import Network, log, send_signal
 from .peers import WRITE_PAUSE_S, WRITE_TIMEOUT_S
 
-PARTS = ("redis", "throughput", "sentinel", "postgres", "patroni")
+PARTS = ("redis", "throughput", "sentinel", "postgres", "archive", "patroni")
 # Faults that are over quickly are repeated this often in each round.
 REPEATS = 3
 REQUESTS = 100_000
@@ -35,6 +35,16 @@ listen redis
     timeout client 1h
     timeout server 1h
     server primary {}:{}
+"""
+COPY = """
+name = "copy"
+[components.postgres]
+recipe = "postgres"
+password = "postgres-password"
+instances = 1
+roles.acks = 0
+listeners = []
+placement.labels.zone = "{zone}"
 """
 
 
@@ -70,6 +80,34 @@ class Bench:
         cluster.verify()
         # `verify` fails the run on any loss.
         self.samples["lost"] = [0]
+
+    def archive_losses(self, cluster: Cluster) -> None:
+        history, sandbox = cluster.history, cluster.sandbox
+        spare = cluster.network.add_host("spare")
+        cluster.add_agent(spare)
+        copy = sandbox.write("copy.toml", COPY.format(zone=spare.name))
+        backups = partial(sandbox.json, "service", "backup", "list", cluster.service)
+        until("there is a base backup", lambda: any(backup["complete"] for backup in backups()["backups"]))
+        for _ in range(self.rounds):
+            with Writer(
+                history, "listener", Postgres, lambda: cluster.listener, WRITE_PAUSE_S, WRITE_TIMEOUT_S
+            ):
+                # Anywhere in the second period of the recipe's `archive_timeout`.
+                time.sleep(random.uniform(30, 60))
+                for host in cluster.hosts:
+                    host.kill()
+                end = time.monotonic()
+            target = ["--time=latest", "--name=copy", "--file", copy, "--wait"]
+            sandbox.output("service", "backup", "restore", cluster.service, *target)
+            (member,) = sandbox.json("service", "topology", "copy")["groups"][0]["members"]
+            with Postgres(parse_address(member["instance"]["addresses"]["sql"])) as restored:
+                found = restored.values()
+            lost = [write.end for write in history.acknowledged if write.value not in found]
+            self.add("archive loss", end - min(lost, default=end))
+            sandbox.output("service", "delete", "copy", "--yes", "--wait")
+            cluster.heal()
+            cluster.verify()
+        spare.kill()
 
     def throughput(self, cluster: Cluster, bare: Address) -> None:
         """Measures all four paths in each round, so that they share the machine's noise."""
@@ -133,6 +171,9 @@ def run(network: Network, binary: Path, etcd: str, rounds: int, parts: list[str]
         with started(Cluster(network, binary, Postgres)) as cluster:
             bench.outages(cluster, "switchover", rounds)
             bench.outages(cluster, "cut", rounds)
+    if "archive" in parts:
+        with started(Cluster(network, binary, Postgres, "archive", "archive = {}")) as cluster:
+            bench.archive_losses(cluster)
     if "patroni" in parts:
         bench.add("patroni cut", *peers.patroni_failovers(network, others, etcd, rounds))
     print(json.dumps(bench.samples))

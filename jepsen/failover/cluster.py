@@ -83,19 +83,23 @@ class HostedSandbox(Sandbox):
 
 
 class Cluster:
-    def __init__(self, network: Network, binary: Path, database: type[Database]) -> None:
+    def __init__(
+        self, network: Network, binary: Path, database: type[Database], name: str = "", lines: str = ""
+    ) -> None:
+        """The `name` tells clusters of one recipe apart. The `lines` are added to its component."""
         self.network, self.database = network, database
-        name = database.recipe
+        name = name or database.recipe
         self.directory = network.directory
         self.history = History(self.directory / f"{name}-history.jsonl")
         self.controllers = [network.add_host(f"{name}-controller-{number}") for number in (1, 2, 3)]
         self.hosts = [network.add_host(f"{name}-host-{number}") for number in (1, 2, 3)]
-        names = [f"{kind}-{number}" for kind in ("node", "host") for number in (1, 2, 3)]
-        placement = dict(zip(names, self.controllers + self.hosts))
+        placement = {f"node-{number}": host for number, host in enumerate(self.controllers, 1)}
         self.sandbox = HostedSandbox(binary, self.directory / name, placement)
         # Every change of primary that the controllers have shown, by term.
         self.changes: dict[int, dict[str, Any]] = {}
-        recipe = (RECIPES / f"{name}.toml").read_text()
+        recipe = (
+            (RECIPES / f"{database.recipe}.toml").read_text().replace("\nrecipe = ", f"\n{lines}\nrecipe = ")
+        )
         self.service = find(r'^name = "(.+?)"', recipe)
         self.listener = parse_address(find(r'tcp = "(.+?)"', recipe))
         self.keyring = self.directory / f"{name}-keyring"
@@ -106,11 +110,10 @@ class Cluster:
 
     def start(self) -> Group:
         """Starts everything, and waits until the database serves."""
-        self.sandbox.cluster(len(self.controllers), 1, f"--set=auth.keyring={self.keyring}")
+        repository = f"--set=snapshots.repository=file://{self.sandbox.dir}/repository"
+        self.sandbox.cluster(len(self.controllers), 1, f"--set=auth.keyring={self.keyring}", repository)
         for host in self.hosts:
-            # Cgroups belong to the machine, and would outlive the run.
-            options = ["--no-cgroups", f"--label=zone={host.name}", "--capacity=cpu=8,mem=16GiB"]
-            self.sandbox.add_host(host.name, *options, address=host.address)
+            self.add_agent(host)
         password = self.sandbox.write("password", PASSWORD)
         self.sandbox.output("secret", "set", f"{self.database.recipe}-password", "--file", password)
         self.sandbox.output("service", "apply", self.file)
@@ -118,6 +121,12 @@ class Cluster:
         until("all members are ready", self.ready_group)
         until("the listener serves", self.create)
         return self.verify()
+
+    def add_agent(self, host: Host) -> None:
+        self.sandbox.placement[f"host-{len(self.sandbox.hosts) + 1}"] = host
+        # Cgroups belong to the machine, and would outlive the run.
+        options = ["--no-cgroups", f"--label=zone={host.name}", "--capacity=cpu=8,mem=16GiB"]
+        self.sandbox.add_host(host.name, *options, address=host.address)
 
     def configure(self, name: str, value: int) -> None:
         """Begins the rollout of a setting."""

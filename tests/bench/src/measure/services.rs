@@ -1,6 +1,7 @@
 //! Service orchestration: how fast all services are reconciled when a controller dies, and how fast a new
 //! service becomes ready. The submodules measure endpoint updates, the load balancer and resource growth.
 
+mod applies;
 pub mod balancer;
 pub mod changes;
 pub mod endpoints;
@@ -8,6 +9,7 @@ pub mod fleet;
 mod hosts;
 pub mod shards;
 
+use std::ops::Range;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -47,13 +49,16 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
     let mut rows = measure_reconciliation(options).await?;
     rows.extend(measure_idle_hosts(options).await?);
     rows.extend(measure_startup(options).await?);
+    rows.extend(applies::measure(options).await?);
     let note = format!(
         "{SERVICES} services of {INSTANCES} instances on {HOSTS} simulated hosts, which speak the agent \
          protocol but run nothing, with {PARTITIONS} partitions. One instance of each service exits, and \
          the time runs until the last restart is assigned: first with all three controllers up, then from a \
          kill -9 of one of them (the slowest of {TRIALS} trials). The idle rows show the maximum over the \
          controllers during 20 s, with the same services on {MANY_HOSTS} hosts. The `apply` rows start \
-         {STARTED_INSTANCES} instances of `sleep` on {AGENTS} real agents. Command: `make bench ONLY=services`."
+         {STARTED_INSTANCES} instances of `sleep` on {AGENTS} real agents. One `apply` creates a service of one \
+         instance; its CPU is that of all three controllers until the instance is ready, less their idle use, \
+         as the mean of 100 in a row. Command: `make bench ONLY=services`."
     );
     Ok(Section {
         title: "Service reconciliation".to_string(),
@@ -73,7 +78,7 @@ async fn measure_reconciliation(options: &Options) -> anyhow::Result<Vec<Row>> {
         let system = System::start(options, Kind::Holdfast { partitions }).await?;
         let hosts = Hosts::start(&system.endpoints, HOSTS).await?;
         let start = Instant::now();
-        create_services(&system.endpoints).await?;
+        create_services(&system.endpoints, 0..SERVICES, INSTANCES).await?;
         hosts.wait_ready(SERVICES * INSTANCES as usize).await?;
         created_s.push(start.elapsed().as_secs_f64());
         healthy_s.push(time_restarts(&hosts).await?);
@@ -108,7 +113,7 @@ async fn measure_idle_hosts(options: &Options) -> anyhow::Result<Vec<Row>> {
     let partitions = PARTITIONS;
     let system = System::start(options, Kind::Holdfast { partitions }).await?;
     let hosts = Hosts::start(&system.endpoints, MANY_HOSTS).await?;
-    create_services(&system.endpoints).await?;
+    create_services(&system.endpoints, 0..SERVICES, INSTANCES).await?;
     hosts.wait_ready(SERVICES * INSTANCES as usize).await?;
     let cost = idle::measure_idle(&system).await?;
     system.stop().await?;
@@ -137,13 +142,16 @@ async fn time_restarts(hosts: &Hosts) -> anyhow::Result<f64> {
     Ok(last.duration_since(start).as_secs_f64())
 }
 
-async fn create_services(endpoints: &[String]) -> anyhow::Result<()> {
+fn numbered(number: usize) -> ServiceName {
+    ServiceName::new(NAMESPACE, &format!("service-{number:04}"))
+}
+
+async fn create_services(endpoints: &[String], numbers: Range<usize>, instances: u32) -> anyhow::Result<()> {
     let creators = (0..CREATOR_TASKS).map(|creator| async move {
         // A client's writes are sequential, so each task needs its own.
         let client = Client::new(endpoints, holdfast_client::Options::default())?;
-        for number in (creator..SERVICES).step_by(CREATOR_TASKS) {
-            let service = ServiceName::new(NAMESPACE, &format!("service-{number:04}"));
-            apply(&client, &service, INSTANCES, v1::Launch::default()).await?;
+        for number in (numbers.start + creator..numbers.end).step_by(CREATOR_TASKS) {
+            apply(&client, &numbered(number), instances, v1::Launch::default()).await?;
         }
         anyhow::Ok(())
     });

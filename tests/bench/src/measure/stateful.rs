@@ -9,7 +9,7 @@ use std::process::Stdio;
 use anyhow::{Context, ensure};
 use tokio::process::Command;
 
-use super::median;
+use super::{largest, median};
 use crate::Options;
 use crate::report::{Section, Target, medians, row};
 
@@ -26,19 +26,23 @@ primary. Patroni runs on three etcd members with its shortest TTL (20 s, `loop_w
 replication; its rounds are separate clusters that are cut off together, and their clients try both replicas \
 directly. `redis-benchmark` uses its default 50 connections. The bare Redis has the same persistence settings and \
 two replicas, and all of Holdfast's processes are suspended while it is measured. HAProxy runs in TCP mode in \
-front of the managed primary. Command: `make bench ONLY=stateful`, as root.";
+front of the managed primary. For the loss of a whole group, PostgreSQL archives into a directory, all three hosts are \
+killed at a random time, and a fourth restores the archive; the loss lasts from the first acknowledged commit that is \
+missing until the kill. Command: `make bench ONLY=stateful`, as root.";
 
 /// How a row is derived from the named series of samples.
 enum Figure {
     /// The median and range of a series, in this unit.
     Median(&'static str, &'static str),
+    /// The largest sample of a series, in this unit.
+    Largest(&'static str, &'static str),
     /// The ratio of the medians of two series.
     Ratio(&'static str, &'static str),
 }
 
 #[rustfmt::skip]
-const ROWS: [(&str, Figure, Target); 23] = {
-    use Figure::{Median, Ratio};
+const ROWS: [(&str, Figure, Target); 24] = {
+    use Figure::{Largest, Median, Ratio};
     use Target::{AtLeast, AtMost, None};
     [
         ("Redis primary's process killed", Median("redis kill", "s"), AtMost(1.0)),
@@ -52,6 +56,7 @@ const ROWS: [(&str, Figure, Target); 23] = {
         ("Redis switchover, pause", Median("redis switchover", "s"), AtMost(0.5)),
         ("PostgreSQL switchover, pause", Median("postgres switchover", "s"), AtMost(0.5)),
         ("acknowledged writes lost in all of Holdfast's rounds", Median("lost", ""), AtMost(0.0)),
+        ("PostgreSQL commits lost with all members and disks, worst round", Largest("archive loss", "s"), AtMost(60.0)),
         ("`SET`, managed Redis", Median("managed SET", "/s"), None),
         ("`GET`, managed Redis", Median("managed GET", "/s"), None),
         ("`SET`, bare Redis", Median("bare SET", "/s"), None),
@@ -90,6 +95,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
     for (label, figure, target) in ROWS {
         rows.push(match figure {
             Figure::Median(name, unit) => medians(label, unit, &series(name)?, &[], target),
+            Figure::Largest(name, unit) => row(label, unit, largest(&series(name)?), target),
             Figure::Ratio(ours, peer) => {
                 row(label, "x", median(series(ours)?) / median(series(peer)?), target)
             }
