@@ -26,7 +26,7 @@ pub trait Handlers: Send + Sync + 'static {
     /// a timeout, at which the future is dropped. An invocation can be repeated, and then only one's effects count.
     async fn invoke(&self, invocation: Invocation) -> Result<Effects, HandlerError>;
 
-    /// Completes once the code can run. The member sends no heartbeat meanwhile, and so loses its shards. Only
+    /// Completes once the code can run. Until then the member sends no heartbeat, and so loses its shards. Only
     /// handlers that run in another process need this.
     async fn wait_until_running(&self) {}
 }
