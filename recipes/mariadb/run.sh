@@ -139,6 +139,20 @@ disconnect_clients() {
             and user <> 'system user'" | client --force 2>/dev/null || true
 }
 
+# After a restart, MariaDB discards the relay log instead of applying it. What cannot be applied here shows in the position.
+recover_relay_log() {
+    applied=$(applied_position)
+    mariadb-binlog --no-defaults --skip-gtid-strict-mode ${applied:+"--start-position=$applied"} db/relay.[0-9]* |
+        client --binary-mode --max-allowed-packet=1G --skip-print-query-on-error || echo "the relay log was applied only in part" >&2
+    sql "set global gtid_slave_pos = '$(applied_position)'"
+}
+
+# The last transaction of each domain. The binary log lacks what was copied, and the replica's position what was recovered.
+applied_position() {
+    sql "select concat(@@gtid_slave_pos, ',', @@gtid_binlog_pos)" | tr , '\n' | sort -t- -k1,1n -k3,3nr |
+        awk -F- 'NF && !seen[$1]++' | paste -s -d,
+}
+
 fence() {
     await_server
     # Commits that wait for a replica keep it from becoming read-only, and releasing them would acknowledge them.
@@ -149,6 +163,7 @@ fence() {
     sql 'set global rpl_semi_sync_master_enabled = 0; stop slave io_thread'
     # It has acknowledged what is in its relay log.
     received=$(replica_status Gtid_IO_Pos)
+    [ -n "$received" ] || [ -z "$(replica_status Master_Host)" ] || [ -e incomplete ] || recover_relay_log
     while [ -n "$received" ] && [ "$(sql "select master_gtid_wait('$received', 0.5)")" != 0 ]; do
         [ "$(replica_status Slave_SQL_Running)" = Yes ] || [ "${1:-}" = discard ] ||
             fail "it cannot apply its relay log: $(replica_status Last_SQL_Error)"

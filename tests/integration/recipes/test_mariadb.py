@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 
 from deployment import Member, RecipeTest, Service, built_in
 from harness import checked, run, until
@@ -66,3 +67,17 @@ class MariaDbTest(RecipeTest):
         self.assertEqual(len(list(self.service.home(broken).glob("data/aside/*.sql"))), 1)
         self.service.command("switchover", "--to", broken.id)
         self.assertEqual(until("there is a primary", self.count), 1)
+
+    def test_restarted_replica_keeps_what_it_has_only_received(self) -> None:
+        service = self.service
+        replicas = service.replicas()
+        for replica in replicas:
+            until("the replica has the table", lambda replica=replica: self.count(replica) == 0)
+            self.query("stop slave; change master to master_delay = 3600; start slave", replica)
+        self.query("insert into shop.writes values (1)")
+        primary = service.primary()
+        for member in [*replicas, primary]:
+            service.kill_host(member)
+        shutil.rmtree(service.home(primary) / "data")
+        self.deployment.start_stopped()
+        until("a replica has the row", lambda: any(self.count(replica) for replica in service.replicas()))
