@@ -12,7 +12,7 @@
 #   monitoring  Prometheus, which includes promtool (deploy/monitoring)
 #   console  Chromium, its WebDriver server, fonts, Redis, and this checkout's Python client
 #   systemd  qemu, and the tools that build the Debian package and the guest's disk
-#   bench  newer etcd versions, HAProxy, Patroni and Ray to compare with, and kube-apiserver if micromamba is installed
+#   bench  newer etcd versions, HAProxy, Patroni and Ray to compare with, and Temporal and kube-apiserver if micromamba is installed
 #   chaos  nftables, iproute2, util-linux (jepsen/)
 #   image  docker-compose, and debootstrap to build the base image when it cannot be pulled
 #   deny  cargo-deny, if micromamba is installed
@@ -301,13 +301,13 @@ install_patroni() {
     ln -sf ../patroni/bin/patroni "$tools/bin/patroni"
 }
 
-# Ray, and this checkout's Python client, for the benchmark of entities.
+# Ray, Temporal's SDK and this checkout's Python client, for the benchmark of entities.
 install_ray() {
     local version=2.60.0 venv
     venv=$(tools_dir)/ray
     say "installing Ray $version and clients/python into $venv"
     [ -x "$venv/bin/pip" ] || python3 -m venv "$venv"
-    "$venv/bin/pip" install --quiet --disable-pip-version-check "ray==$version" "$root/clients/python" >&2
+    "$venv/bin/pip" install --quiet --disable-pip-version-check "ray==$version" "temporalio==1.*" "$root/clients/python" >&2
 }
 
 # This checkout's Python client, for the entity application in the console's tests.
@@ -421,6 +421,7 @@ main() {
     [[ " $* " != *" integration "* && " $* " != *" bench "* ]] || install_patroni
     [[ " $* " != *" bench "* ]] || install_newest_etcd
     [[ " $* " != *" bench "* ]] || install_ray
+    [[ " $* " != *" bench "* ]] || install_from_conda temporalio-cli=1 bin temporal
     [[ " $* " != *" console "* ]] || install_python_client
     [[ " $* " != *" integration "* && " $* " != *" bench "* ]] \
         || install_from_conda kubernetes-server=$kubernetes_version bin kube-apiserver kubeadm

@@ -216,6 +216,20 @@ groups:
         annotations:
           summary: "{{ $value }} messages to entities are parked."
           runbook_url: docs/operating/runbooks.md#parked-messages
+      - alert: HoldfastEntityBacklog
+        expr: max by (cluster, name) (holdfast_entity_backlog_ratio) > 0.8 or max by (cluster, name) (holdfast_entity_message_delay_seconds) > 300
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The entities of {{ $labels.name }} do not keep up with their messages."
+          runbook_url: docs/operating/runbooks.md#entity-backlog
+      - alert: HoldfastInvocationStuck
+        expr: max by (cluster, name) (holdfast_entity_invocation_delay_seconds) > 600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "An invocation of {{ $labels.name }} has made no step for {{ $value | humanizeDuration }}."
+          runbook_url: docs/operating/runbooks.md#stuck-invocations
       - alert: HoldfastAgentDetached
         expr: holdfast_agent_controllers_attached < clamp_min(holdfast_agent_controllers, 1)
         for: 5m

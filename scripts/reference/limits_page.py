@@ -9,7 +9,7 @@ from reference_support import ROOT, SourceError, table
 
 SOURCES = ["crates/types/src/limits.rs", "crates/id/src/entity.rs"]
 SOURCE = " and ".join(f"`{source}`" for source in SOURCES)
-CONSTANT = re.compile(r"((?:^(?:///|#\[).*\n)*)^pub const (\w+):[^=]+=([^;]+);", re.MULTILINE)
+CONSTANT = re.compile(r"((?:^(?:///|#\[).*\n)*)^pub const (\w+):[^=&]+=([^;]+);", re.MULTILINE)
 
 BYTES = [(1 << 30, "GiB"), (1 << 20, "MiB"), (10**6, "MB"), (1 << 10, "KiB"), (1, "bytes")]
 MILLISECONDS = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "min"), (1000, "s"), (1, "ms")]

@@ -71,10 +71,21 @@ class EntityMethods(Transport):
         return self._unary("Entities.GetRoutes", request, pb.EntityRoutes)
 
     def list_entities(
-        self, name: str, prefix: str = "", *, parked: bool = False, namespace: str = "default"
+        self,
+        name: str,
+        prefix: str = "",
+        *,
+        parked: bool = False,
+        running: bool = False,
+        namespace: str = "default",
     ) -> Generator[pb.EntityInfo, None, None]:
-        """Yields the entities by name, without their state. `parked` selects those with parked messages."""
-        request = pb.ListEntitiesRequest(namespace=namespace, name=name, prefix=prefix, parked=parked)
+        """Yields the entities by name, without their state.
+
+        `parked` selects those with parked messages, and `running` those with a running invocation.
+        """
+        request = pb.ListEntitiesRequest(
+            namespace=namespace, name=name, prefix=prefix, parked=parked, running=running
+        )
         while True:
             page = self._unary("Entities.List", request, pb.ListEntitiesResponse)
             yield from page.entities
@@ -97,15 +108,54 @@ class EntityMethods(Transport):
         request = pb.EntityRequest(namespace=namespace, name=name, entity=entity)
         self._unary("Entities.Resume", request, pb.EntityChanged, Retry.IDEMPOTENT)
 
-    def retry_parked(self, name: str, entity: str, message: int = 0, *, namespace: str = "default") -> None:
-        """Returns a parked message, by default each, to the entity's mailbox."""
-        request = pb.ParkedMessagesRequest(namespace=namespace, name=name, entity=entity, message=message)
+    def retry_parked(
+        self, name: str, entity: str, message: int = 0, *, force: bool = False, namespace: str = "default"
+    ) -> None:
+        """Returns a parked message, by default each, to the entity's mailbox.
+
+        `force` continues an invocation even if the entity's state has changed since it began.
+        """
+        request = pb.ParkedMessagesRequest(
+            namespace=namespace, name=name, entity=entity, message=message, force=force
+        )
         self._unary("Entities.RetryParked", request, pb.EntityChanged, Retry.IDEMPOTENT)
 
     def drop_parked(self, name: str, entity: str, message: int = 0, *, namespace: str = "default") -> None:
         """Permanently deletes a parked message, by default each."""
         request = pb.ParkedMessagesRequest(namespace=namespace, name=name, entity=entity, message=message)
         self._unary("Entities.DropParked", request, pb.EntityChanged, Retry.IDEMPOTENT)
+
+    def get_entity_result(
+        self, name: str, entity: str, request_id: str, *, namespace: str = "default"
+    ) -> pb.EntityResult:
+        """Returns the progress or the result of a call or a one-way message. It does not wait."""
+        request = pb.EntityRequestId(namespace=namespace, name=name, entity=entity, request_id=request_id)
+        return self._unary("Entities.GetResult", request, pb.EntityResult)
+
+    def cancel_entity_request(
+        self, name: str, entity: str, request_id: str, *, namespace: str = "default"
+    ) -> None:
+        """Removes a pending one-way message, or asks an invocation to end."""
+        request = pb.EntityRequestId(namespace=namespace, name=name, entity=entity, request_id=request_id)
+        self._unary("Entities.CancelRequest", request, pb.CanceledMessages, Retry.IDEMPOTENT)
+
+    def cancel_entity_message(
+        self, name: str, entity: str, message: int, *, force: bool = False, namespace: str = "default"
+    ) -> None:
+        """Removes a message or a timer, or asks an invocation to end. `force` ends that immediately."""
+        request = pb.CancelMessagesRequest(
+            namespace=namespace, name=name, entity=entity, message=message, force=force
+        )
+        self._unary("Entities.CancelMessages", request, pb.CanceledMessages, Retry.IDEMPOTENT)
+
+    def purge_entity_messages(
+        self, name: str, entity: str, method: str = "", *, namespace: str = "default"
+    ) -> int:
+        """Permanently deletes the pending messages, or those for `method`, and returns their number."""
+        request = pb.CancelMessagesRequest(
+            namespace=namespace, name=name, entity=entity, all=True, method=method
+        )
+        return self._unary("Entities.CancelMessages", request, pb.CanceledMessages, Retry.IDEMPOTENT).removed
 
     # EntityStore: the protocol of members. Applications use `holdfast.entity.App` instead.
 

@@ -21,7 +21,18 @@ from typing import TypedDict
 from unittest import mock
 
 from holdfast import Client, HoldfastError, Kind
-from holdfast.entity import App, Entities, EntityError, ErrorKind, Rejected, Supervision, TestKit, handler
+from holdfast.entity import (
+    App,
+    Cancelled,
+    Entities,
+    EntityError,
+    ErrorKind,
+    Rejected,
+    Supervision,
+    TestKit,
+    durable,
+    handler,
+)
 from holdfast.v1 import entities_pb2
 from holdfast.v1 import services_pb2 as pb
 
@@ -30,6 +41,7 @@ sys.path.insert(0, str(EXAMPLES))
 sys.path.append(str(EXAMPLES.parents[1] / "tests" / "compat"))
 import cart  # noqa: E402
 import harness  # noqa: E402
+import order  # noqa: E402
 
 TIMEOUT_SECONDS = 60
 # The tests fail handlers on purpose.
@@ -94,6 +106,24 @@ class Probe:
 
     async def on_terminated(self, ctx, entity, reason):
         self.log.append(f"terminated {entity}")
+
+
+tries = []
+
+
+def quote(failures) -> Decimal:
+    tries.append(failures)
+    if len(tries) <= failures:
+        raise ConnectionError("no answer")
+    return Decimal("1.50")
+
+
+@app.entity("saga")
+class Saga:
+    @durable
+    async def buy(self, ctx, failures):
+        price, _ = await asyncio.gather(ctx.run("quote", quote, failures), ctx.sleep(1.2))
+        return [type(price).__name__, await ctx.call(f"p/{ctx.id}", "add", 1)]
 
 
 app.entity("p")(Probe)
@@ -168,6 +198,25 @@ class Scenarios:
             return (await self.entities.read(entity, "get"))[field] == value
 
         await until(reached)
+
+    async def test_steps_are_retried_and_not_repeated(self):
+        tries.clear()
+        await self.entities.send("saga/a", "buy", 2, request_id="r")
+        await self.pass_time()
+        self.assertEqual(await self.entities.result("saga/a", "r"), ["Decimal", 1])
+        self.assertEqual(len(tries), 3)
+        await self.assert_fails(
+            ErrorKind.INVALID, self.entities.send("saga/a", "buy", 1, request_id="r"), "already used"
+        )
+
+    async def test_a_pending_message_is_cancelled(self):
+        await self.entities.send("p/a", "add", 1, delay=3600, request_id="r")
+        await self.assert_fails(
+            ErrorKind.UNAVAILABLE, self.entities.result("p/a", "r", wait=False), "mailbox"
+        )
+        await self.entities.cancel("p/a", "r")
+        with self.assertRaises(Cancelled):
+            await self.entities.result("p/a", "r")
 
     async def test_only_a_successful_new_request_changes_state(self):
         call, read = self.entities.call, self.entities.read
@@ -279,6 +328,14 @@ class KitTest(Scenarios, unittest.IsolatedAsyncioTestCase):
             self.assertIsNone(await kit.state("cart/42"))
             self.assertEqual(await kit.state("shop/singleton"), {"sold": 3, "reminders": 1})
 
+    async def test_order_example(self):
+        async with TestKit(order.app) as kit:
+            place = [
+                kit.ref(order.Order, card).place(order.Purchase("tea", card)) for card in ("valid", "expired")
+            ]
+            self.assertEqual(await asyncio.gather(*place), ["shipped", "undone: the card was declined"])
+            self.assertEqual(await kit.state("stock/tea"), {"count": 9})
+
     async def test_mistakes_are_reported_early(self):
         with self.assertRaisesRegex(TypeError, "share Shared.items"):
             App().entity("t")(type("Shared", (), {"items": []}))
@@ -335,16 +392,38 @@ class ClusterTest(Scenarios, ClusterCase):
         self.assertIs(caught.exception.kind, Kind.NOT_FOUND)
 
 
+CRASHING = """
+import asyncio, os, signal
+from holdfast.entity import App, handler
+
+app = App()
+
+@app.entity("doc")
+class Doc:
+    @handler
+    async def parse(self, ctx, is_deadly):
+        await asyncio.sleep(0.1 if is_deadly else 0.3)
+        if is_deadly:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+app.run()
+"""
+
+
 class ProcessTest(ClusterCase):
-    async def start_member(self):
-        count = len(self.owners())
+    def spawn(self, *arguments):
         member = subprocess.Popen(
-            [sys.executable, EXAMPLES / "counter.py"],
+            [sys.executable, *arguments],
             env={**os.environ, "HOLDFAST_SERVICE": self.name},
             start_new_session=True,
         )
         self.addCleanup(member.wait)
         self.addCleanup(member.kill)
+        return member
+
+    async def start_member(self, program="counter.py"):
+        count = len(self.owners())
+        member = self.spawn(EXAMPLES / program)
 
         async def joined():
             return len(self.owners()) > count
@@ -377,6 +456,35 @@ class ProcessTest(ClusterCase):
         await until(one_is_left)
         finished.set()
         await callers
+
+    async def test_an_order_outlasts_its_member_and_is_undone_when_cancelled(self):
+        first = await self.start_member("order.py")
+        await self.entities.send("order/1", "place", order.Purchase("tea", "valid"), request_id="r")
+
+        async def sleeps():
+            return self.client.get_entity(self.name, "order/1").running.delay_ms > 60_000
+
+        await until(sleeps)
+        first.kill()
+        await self.entities.cancel("order/1", "r")
+        self.spawn(EXAMPLES / "order.py")
+        self.assertEqual(await self.entities.result("order/1", "r"), "undone: the request was cancelled")
+        self.assertEqual(self.client.get_entity(self.name, "stock/tea").state, b'{"count":10}')
+
+    async def test_a_message_that_kills_its_member_is_parked_and_no_other(self):
+        for number in range(8):
+            await self.entities.send(f"doc/{number}", "parse", number == 3)
+        members = [self.spawn("-c", CRASHING)]
+
+        async def is_settled():
+            if members[-1].poll() is not None:
+                members.append(self.spawn("-c", CRASHING))
+            return self.client.get_application(self.name).messages == 0
+
+        await until(is_settled)
+        (parked,) = self.client.list_entities(self.name, parked=True)
+        self.assertEqual((parked.entity, parked.parked[0].attempts), ("doc/3", 5))
+        self.assertLessEqual(len(members), 6)
 
     async def test_a_frozen_member_loses_its_shards_until_it_continues(self):
         frozen, _ = [await self.start_member() for _ in range(2)]

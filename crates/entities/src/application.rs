@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use entity_machine::{EntityChange, EntityQueryKind, EntityQueryResult};
+use entity_machine::{Cancel, CancelResult, EntityChange, EntityQueryKind, EntityQueryResult};
 use holdfast_entity::Ticket;
 use machine::Query;
 use machine::outcome::{CommandResult, Empty, Refusal, RefusalKind};
@@ -13,7 +13,7 @@ use node::{Core, KeySpace, ServerError};
 use proto::v1;
 use tonic::Response;
 use types::entity::ENTITY_TICKET_MS;
-use types::epoch::ENTITIES_SINCE;
+use types::epoch::{ENTITIES_SINCE, JOURNALS_SINCE};
 
 use crate::convert;
 
@@ -53,6 +53,46 @@ impl Application {
         }
         let core = core.clone();
         Ok(Application { core, space })
+    }
+
+    /// Whether all nodes know invocations, and the commands and queries that came with them.
+    pub(crate) fn has_journals(&self) -> bool {
+        self.core.map().version() >= JOURNALS_SINCE
+    }
+
+    pub(crate) fn require_journals(&self) -> Result<(), ServerError> {
+        let text = format!("requires cluster version {JOURNALS_SINCE}; upgrade all nodes");
+        self.has_journals()
+            .then_some(())
+            .ok_or(ServerError::Unavailable { text })
+    }
+
+    /// Repeats a cancellation until it has searched the whole mailbox. `selected` describes what it must find, if anything.
+    pub(crate) async fn cancel(
+        &self,
+        mut cancel: Cancel,
+        selected: Option<String>,
+    ) -> Result<v1::CanceledMessages, ServerError> {
+        self.require_journals()?;
+        let mut removed = 0;
+        loop {
+            let result: CancelResult = result_of(self.propose(EntityChange::Cancel(cancel.clone())).await?)?;
+            removed += result.removed;
+            cancel.from = result.next;
+            if !cancel.from.is_empty() {
+                continue;
+            }
+            return match selected {
+                Some(selected) if removed == 0 && !result.is_requested => {
+                    let text = format!(
+                        "{} has no {selected} that is pending, running or parked",
+                        cancel.entity
+                    );
+                    Err(refused(RefusalKind::NotFound, text))
+                }
+                Some(_) | None => Ok(v1::CanceledMessages { removed }),
+            };
+        }
     }
 
     pub(crate) async fn propose(&self, change: EntityChange) -> Result<Option<CommandResult>, ServerError> {
@@ -119,8 +159,19 @@ impl Application {
     }
 }
 
-/// Decodes the result of a query or a commit.
-pub(crate) fn decode<M: prost::Message + Default>(result: bytes::Bytes) -> Result<M, ServerError> {
+/// Decodes the result of a command that has one.
+pub(crate) fn result_of<M: prost::Message + Default>(
+    result: Option<CommandResult>,
+) -> Result<M, ServerError> {
+    match result {
+        Some(CommandResult::Entities(bytes)) => decode(bytes),
+        _ => Err(ServerError::Internal {
+            text: "an entity command has returned another kind of result".to_owned(),
+        }),
+    }
+}
+
+fn decode<M: prost::Message + Default>(result: bytes::Bytes) -> Result<M, ServerError> {
     M::decode(result).map_err(|error| ServerError::Internal {
         text: format!("cannot decode the state machine's result: {error}"),
     })

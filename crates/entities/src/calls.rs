@@ -5,9 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
+use entity_machine::{CommitResult, EntityChange};
 use env::Net;
 use holdfast_client::{Dialer, Transport};
-use holdfast_entity::{Error, ErrorKind, RouteSource, Router, RouterOptions};
+use holdfast_entity::{
+    Error, ErrorKind, RouteSource, Router, RouterOptions, message_outcome, message_update,
+};
 use node::ServerError;
 use parking_lot::Mutex;
 use proto::v1;
@@ -17,7 +20,8 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 use types::entity::ENTITY_ERROR_BYTES;
 
-use crate::application::Application;
+use crate::application::{Application, result_of};
+use crate::convert;
 
 /// Timeout of a call whose request has none.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -75,10 +79,25 @@ impl Routers {
 #[tonic::async_trait]
 impl RouteSource for Application {
     async fn routes(&self) -> Result<v1::EntityRoutes, Error> {
-        Application::routes(self).await.map_err(|error| match error {
-            ServerError::Refused(refusal) => Error::new(ErrorKind::Invalid, refusal.text),
-            other => Error::new(ErrorKind::Unavailable, other.to_string()),
-        })
+        Application::routes(self).await.map_err(to_error)
+    }
+
+    async fn store_message(&self, call: &v1::EntityCall) -> Result<(), Error> {
+        self.require_journals().map_err(to_error)?;
+        let update = convert::update(message_update(call));
+        let proposed = self.propose(EntityChange::Send(Box::new(update))).await;
+        let mut committed: CommitResult = proposed.and_then(result_of).map_err(to_error)?;
+        message_outcome(
+            call,
+            convert::update_result(committed.results.pop().unwrap_or_default()),
+        )
+    }
+}
+
+fn to_error(error: ServerError) -> Error {
+    match error {
+        ServerError::Refused(refusal) => Error::new(ErrorKind::Invalid, refusal.text),
+        other => Error::new(ErrorKind::Unavailable, other.to_string()),
     }
 }
 

@@ -1,26 +1,147 @@
 //! Conversions between the public messages and the state machine's. Times on the partition clock become delays. Enums
 //! have the same numbers on both sides, and `apply` rejects unknown ones.
 
+use std::collections::BTreeSet;
+
 use entity_machine::{
-    Action, EntityQueryResult, Failure, Loaded, Member, Message, NamedEntity, Response, State, Supervision,
-    Update, UpdateResult, Wake,
+    Action, Cancellation, EntityQueryResult, Failure, Handover, InvocationStart, InvocationUpdate, Journal,
+    Loaded, Member, Message, NamedEntity, Response, State, Step, StepRef, Supervision, Update, UpdateResult,
+    Wake,
 };
+use prost::Message as _;
 use proto::v1;
 
 pub(crate) fn each<A, B>(items: Vec<A>, convert: impl FnMut(A) -> B) -> Vec<B> {
     items.into_iter().map(convert).collect()
 }
 
-pub(crate) fn member(member: v1::ApplicationMember, stream: u64) -> Member {
-    Member {
-        id: member.id,
-        name: member.name,
-        address: member.address,
-        schemas: member.schemas,
-        draining: member.draining,
-        active: member.active,
+/// Converts a heartbeat. Without `has_journals`, it drops what older controllers would.
+pub(crate) fn member(heartbeat: v1::MemberHeartbeat, stream: u64, has_journals: bool) -> Member {
+    let declared = heartbeat.member.unwrap_or_default();
+    let mut member = Member {
+        id: declared.id,
+        name: declared.name,
+        address: declared.address,
+        schemas: declared.schemas,
+        draining: declared.draining,
+        active: declared.active,
         stream,
-        deadline_ms: 0,
+        ..Member::default()
+    };
+    if has_journals {
+        member.methods = heartbeat.methods;
+        member.missing = heartbeat.missing;
+        member.handover = heartbeat.handover.map(|handover| Handover {
+            generation: handover.generation,
+            finishing: handover.finishing,
+        });
+    }
+    member
+}
+
+/// Converts the result of an `Application` query for the member `id`.
+pub(crate) fn status(observed: EntityQueryResult, id: u64) -> v1::MemberStatus {
+    let live = observed
+        .members
+        .iter()
+        .filter(|member| member.deadline_ms > observed.clock_ms);
+    let handovers = live.clone().filter_map(|member| {
+        let handover = member.handover.as_ref()?;
+        let is_behind = handover.generation < member.lost_generation;
+        (is_behind || !handover.finishing.is_empty()).then(|| v1::Handover {
+            generation: handover.generation,
+            finishing: handover.finishing.clone(),
+            member: member.id,
+            is_behind,
+        })
+    });
+    let serving = live.clone().filter(|member| !member.draining);
+    let mut other_methods: BTreeSet<&String> = serving.flat_map(|member| &member.methods).collect();
+    for method in live
+        .filter(|member| member.id == id)
+        .flat_map(|member| &member.methods)
+    {
+        other_methods.remove(method);
+    }
+    v1::MemberStatus {
+        clock_ms: observed.clock_ms,
+        handovers: handovers.collect(),
+        other_methods: other_methods.into_iter().cloned().collect(),
+        application: Some(application(observed)),
+        ..v1::MemberStatus::default()
+    }
+}
+
+pub(crate) fn response(remembered: v1::RememberedResponse) -> Response {
+    Response {
+        request_id: remembered.request_id,
+        response: remembered.response.into(),
+        step: remembered.step.map(step_ref),
+    }
+}
+
+fn step_ref(link: v1::StepRef) -> StepRef {
+    StepRef {
+        entity: link.entity,
+        invocation: link.invocation,
+        number: link.number,
+    }
+}
+
+fn invocation_update(update: v1::InvocationUpdate) -> InvocationUpdate {
+    InvocationUpdate {
+        id: update.id,
+        start: update.start.map(|start| {
+            let call = start.call.unwrap_or_default();
+            InvocationStart {
+                message: start.message,
+                request: (!call.request_id.is_empty()).then(|| Response {
+                    request_id: call.request_id,
+                    step: call.step.map(step_ref),
+                    ..Response::default()
+                }),
+                method: call.method,
+                payload: call.payload.into(),
+                chain: call.chain,
+                request_digest: start.request_digest,
+                handler_id: start.handler_id,
+                is_durable: start.durable,
+            }
+        }),
+        next_step: update.next_step,
+        steps: each(update.steps, |step| Step {
+            number: step.number,
+            kind: step.kind,
+            target: step.target,
+            method: step.method,
+            digest: step.digest,
+            request_id: step.request_id,
+            due_ms: step.delay_ms,
+            is_cancellable: step.cancelable,
+            result: step.result.map(|result| result.encode_to_vec().into()),
+            callee: 0,
+            is_last_try: step.last_try,
+        }),
+        awaited: update.awaited,
+        response: update.response.map(Into::into),
+        park: update.park,
+    }
+}
+
+fn step(step: Step, clock_ms: u64) -> v1::JournalStep {
+    v1::JournalStep {
+        number: step.number,
+        kind: step.kind,
+        target: step.target,
+        method: step.method,
+        digest: step.digest,
+        request_id: step.request_id,
+        delay_ms: step.due_ms.saturating_sub(clock_ms),
+        cancelable: step.is_cancellable,
+        result: step
+            .result
+            .map(|result| v1::OwnerResponse::decode(result).unwrap_or_default()),
+        last_try: step.is_last_try,
     }
 }
 
@@ -29,10 +150,7 @@ pub(crate) fn update(update: v1::EntityUpdate) -> Update {
         entity: update.entity,
         epoch: update.epoch,
         version: update.version,
-        responses: each(update.responses, |remembered| Response {
-            request_id: remembered.request_id,
-            response: remembered.response.into(),
-        }),
+        responses: each(update.responses, response),
         consumed: update.consumed,
         state: update.state.map(|state| State {
             schema: state.schema,
@@ -47,6 +165,7 @@ pub(crate) fn update(update: v1::EntityUpdate) -> Update {
             delay_ms: action.delay_ms,
             timer: action.timer,
             supervision: action.supervision.map(supervision),
+            request_id: action.request_id,
         }),
         delete: update.delete,
         failure: update.failure.map(|failure| Failure {
@@ -55,6 +174,11 @@ pub(crate) fn update(update: v1::EntityUpdate) -> Update {
             max_attempts: failure.max_attempts,
         }),
         supervision: update.supervision.map(supervision),
+        invocation: update
+            .invocation
+            .map(|update| Box::new(invocation_update(update))),
+        results: update.results,
+        started: update.started,
     }
 }
 
@@ -76,9 +200,12 @@ pub(crate) fn update_result(result: UpdateResult) -> v1::UpdateResult {
         duplicates: each(result.duplicates, |first| v1::RememberedResponse {
             request_id: first.request_id,
             response: first.response.into(),
+            step: None,
         }),
         wakes: each(result.wakes, wake),
         escalated: result.escalated,
+        invocation: result.invocation,
+        steps: each(result.steps, |ended| step(ended, u64::MAX)),
     }
 }
 
@@ -89,7 +216,17 @@ pub(crate) fn wake(wake: Wake) -> v1::EntityWake {
     }
 }
 
-pub(crate) fn loaded(loaded: Loaded, clock_ms: u64) -> v1::LoadedEntity {
+/// Converts an entity for its owner `member`, with the deaths that each message has seen once it is started.
+pub(crate) fn loaded(loaded: Loaded, member: u64, clock_ms: u64, died_ms: u64) -> v1::LoadedEntity {
+    let suspected = |stored: Message, journal: Option<Journal>| {
+        let suspicion = stored.suspicion(member, died_ms);
+        let converted = message(stored, journal, clock_ms);
+        v1::EntityMessage {
+            needs_start: suspicion.is_some(),
+            deaths: suspicion.unwrap_or(converted.deaths),
+            ..converted
+        }
+    };
     v1::LoadedEntity {
         epoch: loaded.epoch,
         version: loaded.version,
@@ -100,22 +237,46 @@ pub(crate) fn loaded(loaded: Loaded, clock_ms: u64) -> v1::LoadedEntity {
         stopped: loaded.stopped,
         suspended_ms: loaded.suspended_ms,
         keep_active: loaded.keep_active,
-        messages: messages(loaded.messages, clock_ms),
+        messages: each(loaded.messages, |due| suspected(due, None)),
         wake_in_ms: loaded.wake_in_ms,
+        next_page: loaded.journal.as_ref().map_or(0, |journal| journal.next_page),
+        running: loaded.running.map(|running| suspected(running, loaded.journal)),
+        responses: each(loaded.responses, Into::into),
     }
 }
 
-fn messages(messages: Vec<Message>, clock_ms: u64) -> Vec<v1::EntityMessage> {
-    each(messages, |message| v1::EntityMessage {
+fn message(message: Message, journal: Option<Journal>, clock_ms: u64) -> v1::EntityMessage {
+    let is_waiting = message.invocation.as_ref().is_some_and(|open| open.is_waiting);
+    v1::EntityMessage {
         id: message.id,
         method: message.method,
         payload: message.payload.into(),
         sender: message.sender,
         timer: message.timer,
-        delay_ms: message.due_ms.saturating_sub(clock_ms),
+        delay_ms: if is_waiting {
+            0
+        } else {
+            message.due_ms.saturating_sub(clock_ms)
+        },
         attempts: message.attempts,
         error: message.error,
-    })
+        request_id: message.request_id,
+        deaths: message.deaths,
+        needs_start: false,
+        invocation: message.invocation.map(|open| v1::InvocationInfo {
+            canceled: open.cancellation() != Cancellation::None,
+            handler_id: open.handler_id,
+            is_call: open.is_call,
+            chain: open.chain,
+            next_step: open.next_step,
+            optional_from: open.optional_from,
+            journal: each(journal.unwrap_or_default().steps, |recorded| {
+                step(recorded, clock_ms)
+            }),
+            waiting: is_waiting,
+            age_ms: clock_ms.saturating_sub(open.opened_ms),
+        }),
+    }
 }
 
 /// Converts the result of an `Application` query.
@@ -141,11 +302,15 @@ pub(crate) fn application(observed: EntityQueryResult) -> v1::Application {
             memory_bytes: options.memory_bytes,
             max_attempts: options.max_attempts,
             activation_rate: options.activation_rate,
+            request_retention_ms: options.request_retention_ms,
+            max_backlog_bytes: options.max_backlog_bytes,
         }),
         entities: observed.usage.entities,
         stored_bytes: observed.usage.bytes,
         messages: observed.usage.messages,
         parked: observed.usage.parked,
+        invocations: observed.usage.invocations,
+        backlog_bytes: observed.usage.backlog_bytes,
     }
 }
 
@@ -153,13 +318,20 @@ pub(crate) fn application(observed: EntityQueryResult) -> v1::Application {
 pub(crate) fn infos(result: EntityQueryResult) -> impl Iterator<Item = v1::EntityInfo> {
     let shards = result.application.shards.len();
     let clock_ms = result.clock_ms;
+    let mut journals = result.journals;
     result
         .entities
         .into_iter()
-        .map(move |named| info(named, shards, clock_ms))
+        .map(move |named| info(named, &mut journals, shards, clock_ms))
 }
 
-fn info(named: NamedEntity, shards: usize, clock_ms: u64) -> v1::EntityInfo {
+fn info(named: NamedEntity, journals: &mut Vec<Journal>, shards: usize, clock_ms: u64) -> v1::EntityInfo {
+    let mut convert = |stored: Message| {
+        let journal = journals
+            .extract_if(.., |journal| journal.invocation == stored.id)
+            .next();
+        message(stored, journal, clock_ms)
+    };
     let record = named.record;
     let state = record.state.unwrap_or_default();
     v1::EntityInfo {
@@ -182,7 +354,21 @@ fn info(named: NamedEntity, shards: usize, clock_ms: u64) -> v1::EntityInfo {
         keep_active: record.keep_active,
         watchers: record.watchers,
         pending: named.pending,
-        messages: messages(record.messages, clock_ms),
-        parked: messages(record.parked, clock_ms),
+        messages: each(record.messages, &mut convert),
+        parked: each(record.parked, &mut convert),
+        running: record.running.map(convert),
+    }
+}
+
+/// Converts the result of a `Result` query.
+pub(crate) fn request_result(result: EntityQueryResult) -> v1::EntityResult {
+    let outcome = result.outcome.unwrap_or_default();
+    v1::EntityResult {
+        state: result.request_state,
+        payload: outcome.payload.into(),
+        error: outcome.error.map(|error| v1::EntityError {
+            kind: error.kind,
+            message: error.message,
+        }),
     }
 }

@@ -134,8 +134,9 @@ impl Attachment {
             let text = "the namespace, the service and the member's ID must not change within a stream";
             return Err(Status::invalid_argument(text));
         }
+        let journals = self.application.has_journals();
         let change = EntityChange::Heartbeat(Heartbeat {
-            member: convert::member(heartbeat.member.unwrap_or_default(), self.stream),
+            member: convert::member(heartbeat, self.stream, journals),
             ticket_key: self.ticket_key.clone(),
         });
         let renewed = self.application.propose(change).await;
@@ -144,13 +145,13 @@ impl Attachment {
         let observed = self.assign().await?;
         let grants = self.call.grants().map_err(|denial| denial.status())?;
         Ok(v1::MemberStatus {
-            clock_ms: observed.clock_ms,
+            journals,
             ticket_key: if grants.enforced {
                 observed.application.ticket_key.to_vec()
             } else {
                 Vec::new()
             },
-            application: Some(convert::application(observed)),
+            ..convert::status(observed, member_id(&self.first))
         })
     }
 

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use entity_machine::{EntityChange, EntityQueryKind, List, Manage, ManageKind};
+use entity_machine::{Cancel, EntityChange, EntityQueryKind, List, Manage, ManageKind, RequestId};
+use machine::guard::Initiator;
 use node::Core;
 use node::rpc::{RpcResult, into_rpc_result};
 use proto::v1;
 use proto::v1::entities_server::Entities;
-use tonic::{Request, Response};
+use tonic::{Request, Response, Status};
 
 use crate::application::Application;
 use crate::calls::{self, Routers};
@@ -21,20 +22,14 @@ pub(crate) struct EntitiesService {
 }
 
 impl EntitiesService {
-    async fn manage(
-        &self,
-        kind: ManageKind,
-        request: v1::EntityRequest,
-        message: u64,
-    ) -> RpcResult<v1::EntityChanged> {
-        let application = Application::find(&self.core, &request.namespace, &request.name).await?;
-        let manage = Manage {
-            kind: kind.into(),
+    async fn manage(&self, kind: ManageKind, request: v1::EntityRequest) -> RpcResult<v1::EntityChanged> {
+        let request = v1::ParkedMessagesRequest {
+            namespace: request.namespace,
+            name: request.name,
             entity: request.entity,
-            message,
+            ..Default::default()
         };
-        application.propose(EntityChange::Manage(manage)).await?;
-        Ok(Response::new(v1::EntityChanged {}))
+        self.manage_parked(kind, request).await
     }
 
     async fn manage_parked(
@@ -42,12 +37,21 @@ impl EntitiesService {
         kind: ManageKind,
         request: v1::ParkedMessagesRequest,
     ) -> RpcResult<v1::EntityChanged> {
-        let entity = v1::EntityRequest {
-            namespace: request.namespace,
-            name: request.name,
+        let application = Application::find(&self.core, &request.namespace, &request.name).await?;
+        if request.force {
+            application.require_journals()?;
+        }
+        let is_guarded = kind == ManageKind::Delete && application.has_journals();
+        let caller = || auth::current().map_or_else(|_| Initiator::anonymous(), |call| call.initiator());
+        let manage = Manage {
+            kind: kind.into(),
             entity: request.entity,
+            message: request.message,
+            force: request.force,
+            initiator: is_guarded.then(caller),
         };
-        self.manage(kind, entity, request.message).await
+        application.propose(EntityChange::Manage(manage)).await?;
+        Ok(Response::new(v1::EntityChanged {}))
     }
 }
 
@@ -83,7 +87,14 @@ impl Entities for EntitiesService {
     async fn list(&self, request: Request<v1::ListEntitiesRequest>) -> RpcResult<v1::ListEntitiesResponse> {
         let request = request.into_inner();
         let application = Application::find(&self.core, &request.namespace, &request.name).await?;
+        if request.running {
+            application.require_journals()?;
+        }
+        if request.running && request.parked {
+            return Err(Status::invalid_argument("set only one of `parked` and `running`"));
+        }
         let list = EntityQueryKind::List(List {
+            running: request.running,
             prefix: request.prefix,
             after: request.after,
             limit: request.limit,
@@ -106,11 +117,11 @@ impl Entities for EntitiesService {
     }
 
     async fn delete(&self, request: Request<v1::EntityRequest>) -> RpcResult<v1::EntityChanged> {
-        self.manage(ManageKind::Delete, request.into_inner(), 0).await
+        self.manage(ManageKind::Delete, request.into_inner()).await
     }
 
     async fn resume(&self, request: Request<v1::EntityRequest>) -> RpcResult<v1::EntityChanged> {
-        self.manage(ManageKind::Resume, request.into_inner(), 0).await
+        self.manage(ManageKind::Resume, request.into_inner()).await
     }
 
     async fn retry_parked(
@@ -124,5 +135,53 @@ impl Entities for EntitiesService {
     async fn drop_parked(&self, request: Request<v1::ParkedMessagesRequest>) -> RpcResult<v1::EntityChanged> {
         self.manage_parked(ManageKind::DropParked, request.into_inner())
             .await
+    }
+
+    async fn get_result(&self, request: Request<v1::EntityRequestId>) -> RpcResult<v1::EntityResult> {
+        let request = request.into_inner();
+        let application = Application::find(&self.core, &request.namespace, &request.name).await?;
+        application.require_journals()?;
+        let query = EntityQueryKind::Result(RequestId {
+            entity: request.entity,
+            request_id: request.request_id,
+        });
+        Ok(application.respond(query, convert::request_result).await?)
+    }
+
+    async fn cancel_request(&self, request: Request<v1::EntityRequestId>) -> RpcResult<v1::CanceledMessages> {
+        let request = request.into_inner();
+        let application = Application::find(&self.core, &request.namespace, &request.name).await?;
+        if request.request_id.is_empty() {
+            return Err(Status::invalid_argument("the request ID must not be empty"));
+        }
+        let selected = format!("request {:?}", request.request_id);
+        let cancel = Cancel {
+            entity: request.entity,
+            request_id: request.request_id,
+            ..Cancel::default()
+        };
+        into_rpc_result(application.cancel(cancel, Some(selected)).await)
+    }
+
+    async fn cancel_messages(
+        &self,
+        request: Request<v1::CancelMessagesRequest>,
+    ) -> RpcResult<v1::CanceledMessages> {
+        let request = request.into_inner();
+        let application = Application::find(&self.core, &request.namespace, &request.name).await?;
+        if request.all == (request.message != 0) || (!request.all && !request.method.is_empty()) {
+            return Err(Status::invalid_argument(
+                "set either `message`, or `all` and optionally `method`",
+            ));
+        }
+        let selected = (!request.all).then(|| format!("message {}", request.message));
+        let cancel = Cancel {
+            entity: request.entity,
+            message: request.message,
+            method: request.method,
+            force: request.force,
+            ..Cancel::default()
+        };
+        into_rpc_result(application.cancel(cancel, selected).await)
     }
 }

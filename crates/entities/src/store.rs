@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use entity_machine::{Commit, EntityChange, EntityQueryKind, Load, LoadOne, Scan, UpdateStatus};
 use futures::future::Either;
-use machine::outcome::CommandResult;
 use node::Core;
 use node::rpc::{RpcResult, RpcStream};
 use prost::Message;
@@ -51,11 +50,16 @@ impl EntityStore for StoreService {
                 entity: candidate.entity,
                 version: candidate.version,
                 messages: candidate.messages,
+                journals: candidate.journals,
+                first_step: candidate.first_step,
+                requests: each(candidate.requests, convert::response),
             }),
         });
         let page = application.respond(load, |result| {
             self.metrics.loads.inc_by(result.loaded.len() as u64);
-            let entities = each(result.loaded, |loaded| convert::loaded(loaded, result.clock_ms));
+            let entities = each(result.loaded, |loaded| {
+                convert::loaded(loaded, request.member, result.clock_ms, result.died_ms)
+            });
             v1::LoadEntitiesResponse { entities }
         });
         Ok(page.await?)
@@ -88,10 +92,7 @@ impl EntityStore for StoreService {
                 .iter_mut()
                 .for_each(|(_, span)| span.fail("the proposal failed"));
         }
-        let Some(CommandResult::Entities(committed)) = proposed? else {
-            return Err(Status::internal("a commit has returned another kind of result"));
-        };
-        let results = crate::application::decode::<entity_machine::CommitResult>(committed)?.results;
+        let results = crate::application::result_of::<entity_machine::CommitResult>(proposed?)?.results;
         for (position, mut span) in spans {
             if results.get(position).map(|result| result.status()) != Some(UpdateStatus::Committed) {
                 span.fail("not committed");

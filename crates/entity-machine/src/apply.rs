@@ -1,20 +1,25 @@
-//! Applies entity commands. This module has those about members, operators and imports; [`commit`] has the handlers'.
+//! Applies entity commands. This module has those about members and imports; [`commit`] has the handlers', and
+//! [`manage`] the operators'.
 
 mod commit;
 mod edit;
+mod invocation;
+mod mailbox;
+mod manage;
 mod supervision;
-mod validation;
+pub(crate) mod validation;
 
 use bytes::Bytes;
 use prost::Message;
 use types::entity::{ENTITY_MEMBER_GRACE_MS, ENTITY_MEMBER_LEASE_MS, ENTITY_MEMBERS, ENTITY_SHARDS};
 
 use crate::{
-    Application, Assign, Disconnect, Entity, EntityChange, EntityCommand, Heartbeat, Import, Manage,
-    ManageKind, Member, Shard, UpdateStatus, Usage, keys, read,
+    Application, Assign, Disconnect, Entity, EntityChange, EntityCommand, Heartbeat, Import, Member, Shard,
+    UpdateStatus, Usage, keys, read,
 };
 use edit::{Edit, Rejection};
 use machine::apply::{CommandError, Context, refusal};
+use machine::command::ROLLOUTS_FORMAT;
 use machine::outcome::{CommandResult, Empty, RefusalKind};
 use machine::record::key::{self, Kind};
 use machine::record::{Space, encode};
@@ -57,6 +62,8 @@ pub(crate) fn apply(
         EntityChange::Commit(commit) => result = CommandResult::Entities(encode(&store.commit(commit)?)),
         EntityChange::Manage(manage) => store.manage(manage)?,
         EntityChange::Import(import) => store.import(import)?,
+        EntityChange::Send(update) => result = CommandResult::Entities(encode(&store.send(update)?)),
+        EntityChange::Cancel(cancel) => result = CommandResult::Entities(encode(&store.cancel(cancel)?)),
     }
     if store.usage != usage {
         store.put(key::single(space, Kind::EntityUsage), &store.usage)?;
@@ -65,6 +72,37 @@ pub(crate) fn apply(
 }
 
 impl Store<'_, '_> {
+    /// Whether the log has reached the format from which mailboxes overflow, retries wait longer and deaths are recorded.
+    fn has_overflow(&self) -> bool {
+        self.context.state.format >= ROLLOUTS_FORMAT
+    }
+
+    /// Fails unless the service is an application that can run, and notes the options that commits need.
+    fn require_application(&mut self) -> Result<(), CommandError> {
+        let view = &self.context.overlay;
+        let service = service_machine::read::service(view, self.space)?;
+        let service = service.ok_or_else(|| refusal(RefusalKind::NotFound, "service not found"))?;
+        let options = read::options(view, self.space, service.version)?;
+        let options =
+            options.ok_or_else(|| refusal(RefusalKind::Stale, "the service has no [entities] table"))?;
+        if self.usage.importing {
+            return Err(refusal(
+                RefusalKind::Restoring,
+                "the service's entities are being restored; if that was interrupted, delete the service",
+            )
+            .into());
+        }
+        self.usage.max_backlog_bytes = options.max_backlog_bytes;
+        self.usage.request_retention_ms = options.request_retention_ms;
+        Ok(())
+    }
+
+    fn record_end(&mut self, member: &Member) {
+        if self.has_overflow() && !member.draining {
+            self.usage.died_ms = self.context.clock_ms();
+        }
+    }
+
     fn put(&self, key: Bytes, record: &impl Message) -> Result<(), ViewError> {
         self.context.overlay.put(key, encode(record))
     }
@@ -82,23 +120,13 @@ impl Store<'_, '_> {
     }
 
     fn heartbeat(&mut self, heartbeat: &Heartbeat) -> Result<(), CommandError> {
+        validation::member(&heartbeat.member).map_err(|text| refusal(RefusalKind::Invalid, text))?;
+        self.require_application()?;
         let view = &self.context.overlay;
         let space = self.space;
         let clock_ms = self.context.clock_ms();
-        validation::member(&heartbeat.member).map_err(|text| refusal(RefusalKind::Invalid, text))?;
-        let service = service_machine::read::service(view, space)?;
-        let service = service.ok_or_else(|| refusal(RefusalKind::NotFound, "service not found"))?;
-        if read::options(view, space, service.version)?.is_none() {
-            return Err(refusal(RefusalKind::Stale, "the service has no [entities] table").into());
-        }
-        if self.usage.importing {
-            return Err(refusal(
-                RefusalKind::Restoring,
-                "the service's entities are being restored; if that was interrupted, delete the service",
-            )
-            .into());
-        }
-        if self.member(heartbeat.member.id)?.is_none() {
+        let known = self.member(heartbeat.member.id)?;
+        if known.is_none() {
             // Expired members do not count, because only a heartbeat leads to their removal.
             let members = read::members(view, space)?;
             if members
@@ -118,22 +146,25 @@ impl Store<'_, '_> {
         }
         self.put_member(&Member {
             deadline_ms: clock_ms.saturating_add(ENTITY_MEMBER_LEASE_MS),
+            lost_generation: known.map_or(0, |known| known.lost_generation),
             ..heartbeat.member.clone()
         })?;
         Ok(self.sweep(SWEPT_PER_HEARTBEAT)?)
     }
 
-    fn disconnect(&self, disconnect: &Disconnect) -> Result<(), ViewError> {
+    fn disconnect(&mut self, disconnect: &Disconnect) -> Result<(), ViewError> {
         let member = self.member(disconnect.member)?;
         let Some(mut member) = member.filter(|member| member.stream == disconnect.stream) else {
             return Ok(());
         };
         let grace_ms = self.context.clock_ms().saturating_add(ENTITY_MEMBER_GRACE_MS);
         member.deadline_ms = member.deadline_ms.min(grace_ms);
+        // Its successor may get some of its shards before it expires.
+        self.record_end(&member);
         self.put_member(&member)
     }
 
-    fn assign(&self, assign: &Assign) -> Result<(), CommandError> {
+    fn assign(&mut self, assign: &Assign) -> Result<(), CommandError> {
         let view = &self.context.overlay;
         let clock_ms = self.context.clock_ms();
         let (expired, remaining): (Vec<_>, Vec<_>) = read::members(view, self.space)?
@@ -150,7 +181,17 @@ impl Store<'_, '_> {
         let mut application =
             application.ok_or_else(|| refusal(RefusalKind::Stale, "the plan is outdated"))?;
         application.generation += 1;
-        if application.shards.len() != assign.owners.len() {
+        let is_resharded = application.shards.len() != assign.owners.len();
+        for mut member in remaining.into_iter().filter(|member| member.handover.is_some()) {
+            let mut shards = application.shards.iter().enumerate();
+            if shards.any(|(number, shard)| {
+                shard.owner == member.id && (is_resharded || assign.owners[number] != member.id)
+            }) {
+                member.lost_generation = application.generation;
+                self.put_member(&member)?;
+            }
+        }
+        if is_resharded {
             application.shards = vec![Shard::default(); assign.owners.len()];
         }
         for (shard, &owner) in application.shards.iter_mut().zip(&assign.owners) {
@@ -160,37 +201,12 @@ impl Store<'_, '_> {
             }
         }
         for member in expired {
-            view.remove(key::number(self.space, Kind::EntityMember, member.id))?;
+            self.context
+                .overlay
+                .remove(key::number(self.space, Kind::EntityMember, member.id))?;
+            self.record_end(&member);
         }
         Ok(self.put(key::single(self.space, Kind::EntityApplication), &application)?)
-    }
-
-    fn manage(&mut self, manage: &Manage) -> Result<(), CommandError> {
-        let name = &manage.entity;
-        let not_found = |text| refusal(RefusalKind::NotFound, text);
-        types::entity::split(name).map_err(|text| refusal(RefusalKind::Invalid, text))?;
-        let kind = ManageKind::try_from(manage.kind);
-        let kind = kind.map_err(|_| refusal(RefusalKind::Invalid, "unknown change of an entity"))?;
-        let entity = read::entity(&self.context.overlay, self.space, name)?;
-        let entity = entity.ok_or_else(|| not_found(format!("entity {name} not found")))?;
-        let is_selected = |id: u64| manage.message == 0 || manage.message == id;
-        let needs_message = matches!(kind, ManageKind::RetryParked | ManageKind::DropParked);
-        if needs_message && !entity.parked.iter().any(|message| is_selected(message.id)) {
-            return Err(not_found(format!("entity {name} has no such parked message")).into());
-        }
-        let mut edit = Edit::new(self);
-        match kind {
-            ManageKind::Resume => edit.resume(name)?,
-            ManageKind::Delete => edit.delete(name)?,
-            ManageKind::RetryParked => edit.retry_parked(name, is_selected)?,
-            ManageKind::DropParked => edit
-                .entity(name)?
-                .parked
-                .retain(|message| !is_selected(message.id)),
-        }
-        edit.check_mailboxes(true)?;
-        edit.write()?;
-        Ok(())
     }
 
     fn import(&mut self, import: &Import) -> Result<(), CommandError> {
@@ -209,9 +225,28 @@ impl Store<'_, '_> {
             let entity = edit.entity(&named.name)?;
             *entity = Entity {
                 wake_ms: 0,
+                overflow: None,
+                backlog_bytes: 0,
                 ..named.record.clone()
             };
             entity.rebase(0, clock_ms);
+        }
+        for record in &import.records {
+            let family_key = record.key.get(1..).unwrap_or_default();
+            let malformed = |_| refusal(RefusalKind::Invalid, "an imported record has a malformed key");
+            if let Some(mut step) = record.step.clone() {
+                step.due_ms = if step.is_timed() {
+                    step.due_ms.saturating_add(clock_ms)
+                } else {
+                    0
+                };
+                edit.put_step(key::number_at(family_key, 0).map_err(malformed)?, &step);
+            } else if let Some(mut message) = record.message.clone() {
+                let name = keys::overflow_name(family_key).map_err(malformed)?;
+                types::entity::split(name).map_err(|text| refusal(RefusalKind::Invalid, text))?;
+                message.rebase(0, clock_ms);
+                edit.enqueue(name, message)?;
+            }
         }
         edit.write()?;
         self.usage.sequence = self.usage.sequence.max(import.sequence);
@@ -241,6 +276,7 @@ impl Store<'_, '_> {
             overlay.remove_hashed(key, hash)?;
         }
         self.usage.bytes -= bytes;
+        self.usage.retentions.retain(|_, period| *period >= oldest_kept);
         self.usage.swept = rest.unwrap_or(to)[key::PREFIX_BYTES..].to_vec();
         Ok(())
     }

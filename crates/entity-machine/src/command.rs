@@ -5,18 +5,19 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{Member, NamedEntity, State, Supervision};
+use super::{Member, Message, NamedEntity, State, Step, StepRef, Supervision};
 use machine::command::Body;
+use machine::guard::Initiator;
 use machine::record::encode;
 
 /// A change to the entities of a service. It is never proposed in a session.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct EntityCommand {
-    #[prost(oneof = "EntityChange", tags = "1, 2, 3, 4, 5, 6")]
+    #[prost(oneof = "EntityChange", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
     pub change: Option<EntityChange>,
 }
 
-/// The kinds of [`EntityCommand`]. Only a commit has a result other than `Empty`.
+/// The kinds of [`EntityCommand`]. Only a commit, a send and a cancellation have a result other than `Empty`.
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub enum EntityChange {
     /// Adds a member or renews its lease. Fails with `Stale` if the service has no `[entities]` table, and with
@@ -39,6 +40,12 @@ pub enum EntityChange {
     /// no member may ever have joined.
     #[prost(message, tag = "6")]
     Import(Import),
+    /// Stores a caller's one-way message while its entity has no owner. The result is a [`CommitResult`].
+    #[prost(message, tag = "7")]
+    Send(Box<Update>),
+    /// Removes pending messages, or ends an invocation. The result is a [`CancelResult`].
+    #[prost(message, tag = "8")]
+    Cancel(Cancel),
 }
 
 impl From<EntityChange> for Body {
@@ -117,6 +124,54 @@ pub struct Update {
     /// The policy of the entity's type.
     #[prost(message, optional, tag = "11")]
     pub supervision: Option<Supervision>,
+    #[prost(message, optional, boxed, tag = "13")]
+    pub invocation: Option<Box<InvocationUpdate>>,
+    #[prost(btree_map = "uint64, bytes", tag = "14")]
+    pub results: BTreeMap<u64, Vec<u8>>,
+    #[prost(uint64, repeated, tag = "15")]
+    pub started: Vec<u64>,
+}
+
+/// Opens, advances, suspends or ends an invocation.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct InvocationUpdate {
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    #[prost(message, optional, tag = "2")]
+    pub start: Option<InvocationStart>,
+    #[prost(uint32, tag = "3")]
+    pub next_step: u32,
+    #[prost(message, repeated, tag = "4")]
+    pub steps: Vec<Step>,
+    #[prost(uint32, repeated, tag = "5")]
+    pub awaited: Vec<u32>,
+    #[prost(bytes = "bytes", optional, tag = "6")]
+    pub response: Option<Bytes>,
+    #[prost(string, tag = "7")]
+    pub park: String,
+}
+
+/// The request of a new invocation.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct InvocationStart {
+    /// A message in the mailbox, or 0.
+    #[prost(uint64, tag = "1")]
+    pub message: u64,
+    /// For a call, its request id and its caller's step.
+    #[prost(message, optional, tag = "2")]
+    pub request: Option<Response>,
+    #[prost(string, tag = "3")]
+    pub method: String,
+    #[prost(bytes = "bytes", tag = "4")]
+    pub payload: Bytes,
+    #[prost(string, repeated, tag = "5")]
+    pub chain: Vec<String>,
+    #[prost(fixed64, tag = "6")]
+    pub request_digest: u64,
+    #[prost(string, tag = "7")]
+    pub handler_id: String,
+    #[prost(bool, tag = "8")]
+    pub is_durable: bool,
 }
 
 /// The response to a request id.
@@ -126,6 +181,9 @@ pub struct Response {
     pub request_id: String,
     #[prost(bytes = "bytes", tag = "2")]
     pub response: Bytes,
+    /// The step in whose journal it is stored instead.
+    #[prost(message, optional, tag = "3")]
+    pub step: Option<StepRef>,
 }
 
 /// An effect of a handler besides its state and its response.
@@ -146,6 +204,8 @@ pub struct Action {
     pub timer: String,
     #[prost(message, optional, tag = "7")]
     pub supervision: Option<Supervision>,
+    #[prost(string, tag = "8")]
+    pub request_id: String,
 }
 
 /// The kinds of [`Action`].
@@ -196,6 +256,10 @@ pub struct UpdateResult {
     pub wakes: Vec<Wake>,
     #[prost(bool, tag = "6")]
     pub escalated: bool,
+    #[prost(uint64, tag = "7")]
+    pub invocation: u64,
+    #[prost(message, repeated, tag = "8")]
+    pub steps: Vec<Step>,
 }
 
 /// Whether an [`Update`] was applied, and why not.
@@ -231,6 +295,45 @@ pub struct Manage {
     /// A parked message, or 0 for all.
     #[prost(uint64, tag = "3")]
     pub message: u64,
+    /// Whether a parked invocation continues although the entity's state has changed.
+    #[prost(bool, tag = "4")]
+    pub force: bool,
+    /// If set, the guard checks a deletion.
+    #[prost(message, optional, tag = "5")]
+    pub initiator: Option<Initiator>,
+}
+
+/// See [`EntityChange::Cancel`]. It selects by `message` or by `request_id`, or else all pending messages with `method`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Cancel {
+    #[prost(string, tag = "1")]
+    pub entity: String,
+    #[prost(uint64, tag = "2")]
+    pub message: u64,
+    #[prost(string, tag = "3")]
+    pub request_id: String,
+    /// Empty for any.
+    #[prost(string, tag = "4")]
+    pub method: String,
+    /// Whether an invocation is removed, rather than asked to end.
+    #[prost(bool, tag = "5")]
+    pub force: bool,
+    /// [`CancelResult::next`] of the previous command.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub from: Bytes,
+}
+
+/// The result of a [`Cancel`].
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct CancelResult {
+    #[prost(uint64, tag = "1")]
+    pub removed: u64,
+    /// Whether an invocation was asked to end.
+    #[prost(bool, tag = "2")]
+    pub is_requested: bool,
+    /// Where the search through the overflow continues. Empty at its end.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub next: Bytes,
 }
 
 /// The kinds of [`Manage`].
@@ -261,4 +364,19 @@ pub struct Import {
     /// Whether this is the last step.
     #[prost(bool, tag = "5")]
     pub is_last: bool,
+    /// Steps and overflowing messages, which follow all entities.
+    #[prost(message, repeated, tag = "6")]
+    pub records: Vec<ImportedRecord>,
+}
+
+/// A step or an overflowing message in an [`Import`].
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct ImportedRecord {
+    /// Its key in the source, from the kind on.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: Bytes,
+    #[prost(message, optional, tag = "2")]
+    pub step: Option<Step>,
+    #[prost(message, optional, tag = "3")]
+    pub message: Option<Message>,
 }

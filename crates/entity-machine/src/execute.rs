@@ -2,14 +2,15 @@
 
 use bytes::Bytes;
 use prost::Message as _;
-use types::entity::{ENTITY_BATCH, ENTITY_SCAN_HORIZON_MS, ENTITY_UPDATE_HANDLERS};
+use types::entity::{ENTITY_BATCH, ENTITY_MAILBOX_MESSAGES, ENTITY_SCAN_HORIZON_MS, ENTITY_UPDATE_HANDLERS};
 use types::injected_bug::{self, InjectedBug};
 
 use super::keys::{self, Index};
 use super::{
     Application, Entity, EntityQuery, EntityQueryKind, EntityQueryResult, List, Load, LoadOne, Loaded,
-    NamedEntity, Scan, Wake, read,
+    NamedEntity, Scan, Usage, Wake, read,
 };
+use crate::responses::Lookup;
 use machine::apply::{CommandError, refusal};
 use machine::outcome::RefusalKind;
 use machine::record::key::{self, Kind, PREFIX_BYTES};
@@ -22,6 +23,12 @@ const PAGE_BYTES: usize = 2 * 1024 * 1024;
 const PAGE_ENTITIES: usize = 1000;
 /// Number of index records that one scan examines, including those of other members.
 const SCANNED_RECORDS: usize = 8192;
+/// Size after which the steps of one entity end their page, and so do the responses that were looked up.
+const PART_BYTES: usize = 512 * 1024;
+/// The time for which an entity with an invocation appears suspended to a member that cannot run it.
+const UNSUPPORTED_SUSPENSION_MS: u64 = 1000;
+/// An outcome whose payload is present and has length 0.
+const EMPTY_PAYLOAD: &[u8] = &[0x0a, 0];
 
 /// Executes a query. `leader_clock_ms` may be ahead of the applied clock.
 pub(crate) fn execute(
@@ -44,7 +51,9 @@ pub(crate) fn execute(
     };
     match &query.kind {
         Some(EntityQueryKind::Load(load)) => {
-            result.loaded = reader.load(load)?;
+            let usage = read::usage(view, space)?;
+            result.loaded = reader.load(load, &usage)?;
+            result.died_ms = usage.died_ms;
             return Ok(result);
         }
         Some(EntityQueryKind::Scan(scan)) => {
@@ -59,11 +68,21 @@ pub(crate) fn execute(
             result.usage = read::usage(view, space)?;
         }
         Some(EntityQueryKind::List(list)) => reader.list(list, &mut result)?,
-        Some(EntityQueryKind::Get(name)) => {
-            types::entity::split(name).map_err(|text| refusal(RefusalKind::Invalid, text))?;
-            let not_found = || refusal(RefusalKind::NotFound, format!("entity {name} not found"));
-            let record = read::entity(view, space, name)?.ok_or_else(not_found)?;
-            result.entities.push(NamedEntity::new(name, record));
+        Some(EntityQueryKind::Get(name)) => reader.get(name, &mut result)?,
+        Some(EntityQueryKind::Result(request)) => {
+            let name = &request.entity;
+            let id = &request.request_id;
+            crate::apply::validation::request(name, id)
+                .map_err(|text| refusal(RefusalKind::Invalid, text))?;
+            let entity = read::entity(view, space, name)?.unwrap_or_default();
+            let progress = reader
+                .lookup(name, &entity, &read::usage(view, space)?)
+                .progress(id)?;
+            let unknown = || format!("{name} has not stored request {id:?}, or no longer remembers it");
+            let (state, outcome) = progress.ok_or_else(|| refusal(RefusalKind::NotFound, unknown()))?;
+            result.request_state = state as i32;
+            result.outcome = Some(outcome);
+            return Ok(result);
         }
         None => return Err(refusal(RefusalKind::Invalid, "unknown entity query").into()),
     }
@@ -80,7 +99,44 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    fn load(&self, load: &Load) -> Result<Vec<Loaded>, CommandError> {
+    fn lookup<'a>(&'a self, name: &'a str, entity: &'a Entity, usage: &'a Usage) -> Lookup<'a> {
+        Lookup {
+            view: self.view,
+            space: self.space,
+            usage,
+            clock_ms: self.applied_ms,
+            name,
+            entity,
+        }
+    }
+
+    fn get(&self, name: &str, result: &mut EntityQueryResult) -> Result<(), CommandError> {
+        types::entity::split(name).map_err(|text| refusal(RefusalKind::Invalid, text))?;
+        let not_found = || refusal(RefusalKind::NotFound, format!("entity {name} not found"));
+        let record = read::entity(self.view, self.space, name)?.ok_or_else(not_found)?;
+        let mut bytes = 0;
+        for message in record.unfinished().filter(|message| message.invocation.is_some()) {
+            if bytes < PAGE_BYTES {
+                let journal = read::journal(self.view, self.space, message.id, 0, PART_BYTES)?;
+                bytes += journal.encoded_len();
+                result.journals.push(journal);
+            }
+        }
+        let in_record = record
+            .messages
+            .iter()
+            .filter(|message| !message.is_timer())
+            .count();
+        let more = ENTITY_MAILBOX_MESSAGES.saturating_sub(in_record);
+        let overflow = read::overflow(self.view, self.space, name, &record, &[], more)?;
+        let mut named = NamedEntity::new(name, record);
+        named.record.messages.extend(overflow.messages);
+        named.record.messages.sort_by_key(|message| message.due_ms);
+        result.entities.push(named);
+        Ok(())
+    }
+
+    fn load(&self, load: &Load, usage: &Usage) -> Result<Vec<Loaded>, CommandError> {
         let count = load.entities.len();
         if count > ENTITY_BATCH {
             let text = format!("a load must have at most {ENTITY_BATCH} entities, got {count}");
@@ -89,7 +145,7 @@ impl Reader<'_> {
         let mut page = Vec::with_capacity(count);
         let mut bytes = 0;
         for request in &load.entities {
-            let loaded = self.load_one(load.member, request)?;
+            let loaded = self.load_one(load.member, request, usage)?;
             bytes += loaded.encoded_len();
             page.push(loaded);
             if bytes > PAGE_BYTES {
@@ -99,7 +155,7 @@ impl Reader<'_> {
         Ok(page)
     }
 
-    fn load_one(&self, member: u64, request: &LoadOne) -> Result<Loaded, ViewError> {
+    fn load_one(&self, member: u64, request: &LoadOne, usage: &Usage) -> Result<Loaded, ViewError> {
         let Some(epoch) = self.application.epoch_of(member, &request.entity) else {
             if injected_bug::is_enabled(InjectedBug::EntityStaleRead) && request.version != 0 {
                 return Ok(Loaded {
@@ -113,9 +169,11 @@ impl Reader<'_> {
         let entity = read::entity(self.view, self.space, &request.entity)?.unwrap_or_default();
         let wake_in_ms = entity.due_ms().map(|due_ms| due_ms.saturating_sub(self.clock_ms));
         let is_due = request.messages && wake_in_ms == Some(0);
+        let responses = self.first_responses(request, &entity, usage)?;
+        let is_free = entity.running.is_none();
         let due = entity.messages.into_iter();
-        let due = due.take_while(|message| is_due && message.due_ms <= self.clock_ms);
-        Ok(Loaded {
+        let due = due.take_while(|message| is_due && is_free && message.due_ms <= self.clock_ms);
+        let mut loaded = Loaded {
             epoch,
             version: entity.version,
             state: entity.state.filter(|_| entity.version != request.version),
@@ -124,7 +182,51 @@ impl Reader<'_> {
             keep_active: entity.keep_active,
             messages: due.take(ENTITY_UPDATE_HANDLERS).collect(),
             wake_in_ms,
-        })
+            responses,
+            ..Loaded::default()
+        };
+        match entity.running {
+            None => {}
+            Some(_) if !request.journals => {
+                loaded.suspended_ms = UNSUPPORTED_SUSPENSION_MS;
+                loaded.wake_in_ms = None;
+            }
+            Some(mut running) => {
+                if is_due {
+                    let page =
+                        read::journal(self.view, self.space, running.id, request.first_step, PART_BYTES);
+                    loaded.journal = Some(page?);
+                } else {
+                    running.payload = Bytes::new();
+                }
+                loaded.running = Some(running);
+            }
+        }
+        Ok(loaded)
+    }
+
+    fn first_responses(
+        &self,
+        request: &LoadOne,
+        entity: &Entity,
+        usage: &Usage,
+    ) -> Result<Vec<Bytes>, ViewError> {
+        let lookup = self.lookup(&request.entity, entity, usage);
+        let mut responses = Vec::new();
+        let mut bytes = 0;
+        for asked in request.requests.iter().take(ENTITY_UPDATE_HANDLERS) {
+            if bytes > PART_BYTES {
+                break;
+            }
+            let response = match lookup.first_response(asked)? {
+                // An empty payload has an empty encoding, which would mean that the request is new.
+                Some(response) if response.is_empty() => Bytes::from_static(EMPTY_PAYLOAD),
+                response => response.unwrap_or_default(),
+            };
+            bytes += response.len();
+            responses.push(response);
+        }
+        Ok(responses)
     }
 
     fn scan(&self, scan: &Scan, result: &mut EntityQueryResult) -> Result<(), ViewError> {
@@ -165,6 +267,8 @@ impl Reader<'_> {
     fn list(&self, list: &List, result: &mut EntityQueryResult) -> Result<(), ViewError> {
         let base = if list.parked {
             keys::index(self.space, Index::Parked, 0, b"")
+        } else if list.running {
+            keys::index(self.space, Index::Running, 0, b"")
         } else {
             key::single(self.space, Kind::Entity)
         };
@@ -177,7 +281,7 @@ impl Reader<'_> {
                 return Ok(false);
             }
             let name = keys::name(&key[base.len()..])?;
-            let record = if list.parked {
+            let record = if list.parked || list.running {
                 read::entity(self.view, self.space, name)?.unwrap_or_default()
             } else {
                 decode("an entity record", Bytes::copy_from_slice(value))?
@@ -205,7 +309,11 @@ fn summarize(name: &str, record: Entity) -> NamedEntity {
     let mut summary = NamedEntity::new(name, record);
     let record = &mut summary.record;
     record.messages.clear();
-    let payloads = record.parked.iter_mut().map(|message| &mut message.payload);
+    let payloads = record
+        .parked
+        .iter_mut()
+        .chain(&mut record.running)
+        .map(|message| &mut message.payload);
     for data in payloads.chain(record.state.as_mut().map(|state| &mut state.data)) {
         *data = Bytes::new();
     }

@@ -9,9 +9,9 @@ use machine::outcome::{CommandResult, RefusalKind};
 use machine::record::{Space, encode};
 use machine::{Machine, View, ViewError};
 use prost::Message;
-use types::epoch::ENTITIES_SINCE;
+use types::epoch::{ENTITIES_SINCE, JOURNALS_SINCE};
 
-use crate::command::{EntityChange, EntityCommand};
+use crate::command::{EntityChange, EntityCommand, Update};
 use crate::query::EntityQuery;
 
 /// The whole state machine, as controllers run it: the core, services and entities.
@@ -55,18 +55,51 @@ impl QueryExtension for Entities {
 
 impl ExtensionCommand for EntityCommand {
     fn properties(&self) -> Properties {
-        use EntityChange::{Assign, Commit, Disconnect, Heartbeat, Import};
+        use EntityChange::{Assign, Commit, Disconnect, Heartbeat, Import, Send};
         // These maintain the members and owners, and so must not wait behind commits.
         let is_membership = matches!(self.change, Some(Heartbeat(_) | Disconnect(_) | Assign(_)));
         Properties {
-            min_cluster_version: ENTITIES_SINCE,
+            min_cluster_version: if self.change.as_ref().is_some_and(needs_journals) {
+                JOURNALS_SINCE
+            } else {
+                ENTITIES_SINCE
+            },
             is_urgent: is_membership,
             is_idempotent: is_membership || matches!(self.change, Some(Import(_))),
-            adds_data: matches!(self.change, Some(Commit(_) | Import(_))),
+            adds_data: matches!(self.change, Some(Commit(_) | Import(_) | Send(_))),
         }
     }
 
     fn apply(&self, context: &mut Context<'_>, space: Space) -> Result<CommandResult, CommandError> {
         crate::apply::apply(context, space, self)
+    }
+}
+
+/// Whether controllers before [`JOURNALS_SINCE`] would not know the change, or would drop one of its fields.
+fn needs_journals(change: &EntityChange) -> bool {
+    let in_update = |update: &Update| {
+        update.invocation.is_some()
+            || !update.results.is_empty()
+            || !update.started.is_empty()
+            || update.responses.iter().any(|response| response.step.is_some())
+            || update.actions.iter().any(|action| !action.request_id.is_empty())
+    };
+    match change {
+        EntityChange::Heartbeat(heartbeat) => {
+            let member = &heartbeat.member;
+            member.handover.is_some() || !member.methods.is_empty() || !member.missing.is_empty()
+        }
+        EntityChange::Disconnect(_) | EntityChange::Assign(_) => false,
+        EntityChange::Commit(commit) => commit.updates.iter().any(in_update),
+        EntityChange::Manage(manage) => manage.force || manage.initiator.is_some(),
+        // Every entity that has a newer field has a backlog.
+        EntityChange::Import(import) => {
+            !import.records.is_empty()
+                || import
+                    .entities
+                    .iter()
+                    .any(|named| named.record.backlog_bytes != 0)
+        }
+        EntityChange::Send(_) | EntityChange::Cancel(_) => true,
     }
 }

@@ -1,9 +1,10 @@
-//! The keys of an application's index and response records.
+//! The keys of an application's index, response, step and overflow records.
 
 use bytes::Bytes;
 use types::entity::ENTITY_RESPONSE_RETENTION_MS;
 
 use super::Entity;
+use crate::responses::Stored;
 use machine::record::Space;
 use machine::record::key::{self, Kind};
 use machine::view::ViewError;
@@ -14,6 +15,7 @@ pub(crate) enum Index {
     Due = 1,
     KeepActive = 2,
     Parked = 3,
+    Running = 4,
 }
 
 /// A key with the given parts as its family key.
@@ -38,19 +40,37 @@ pub(crate) fn name(bytes: &[u8]) -> Result<&str, ViewError> {
     str::from_utf8(bytes).map_err(|_| ViewError::new(format!("entity name {bytes:02x?} is not UTF-8")))
 }
 
-/// The period under which a response is stored.
+/// The unit in which responses expire.
 pub(crate) fn period(clock_ms: u64) -> u64 {
     clock_ms / ENTITY_RESPONSE_RETENTION_MS
 }
 
-/// Identifies a request among those of all entities. A name contains no zero byte.
-pub(crate) fn request_hash(name: &str, request_id: &str) -> [u8; 16] {
-    let text = [name.as_bytes(), &[0], request_id.as_bytes()].concat();
+/// Identifies a request among those of all entities. A name contains no control character.
+pub(crate) fn request_hash(name: &str, what: Stored, request_id: &str) -> [u8; 16] {
+    let text = [name.as_bytes(), &[what as u8], request_id.as_bytes()].concat();
     xxhash_rust::xxh3::xxh3_128(&text).to_be_bytes()
 }
 
 pub(crate) fn response(space: Space, period: u64, hash: &[u8]) -> Bytes {
     join(space, Kind::EntityResponse, &[&period.to_be_bytes(), hash])
+}
+
+pub(crate) fn step(space: Space, invocation: u64, number: u32) -> Bytes {
+    join(
+        space,
+        Kind::EntityStep,
+        &[&invocation.to_be_bytes(), &number.to_be_bytes()],
+    )
+}
+
+pub(crate) fn overflow(space: Space, name: &str, due_ms: u64, id: u64) -> Bytes {
+    let parts: [&[u8]; 4] = [name.as_bytes(), &[0], &due_ms.to_be_bytes(), &id.to_be_bytes()];
+    join(space, Kind::EntityOverflow, &parts)
+}
+
+/// Returns the name in the family key of an overflow record.
+pub(crate) fn overflow_name(family_key: &[u8]) -> Result<&str, ViewError> {
+    name(family_key.split(|byte| *byte == 0).next().unwrap_or_default())
 }
 
 impl Entity {
@@ -60,6 +80,7 @@ impl Entity {
             (self.wake_ms != 0, Index::Due, self.wake_ms),
             (self.keep_active, Index::KeepActive, 0),
             (!self.parked.is_empty(), Index::Parked, 0),
+            (self.running.is_some(), Index::Running, 0),
         ];
         let present = entries.into_iter().filter(|(is_present, ..)| *is_present);
         present

@@ -9,6 +9,8 @@
 //! - Each shard's owner is a member, or 0.
 //! - The index records are exactly those that [`Entity::index_keys`] derives.
 //! - An entity that has a deliverable message is in the due index, and its mailbox is sorted by due time.
+//! - An entity's [`Overflow`] counts its overflow records, and it has a message in its record if it has any there.
+//! - Each [`Step`] belongs to a running or parked [`Invocation`].
 //! - [`Usage`] counts the records, and no version or message id exceeds its sequence.
 
 mod apply;
@@ -16,20 +18,27 @@ mod command;
 mod execute;
 mod extension;
 mod invariant;
+mod journal;
 mod keys;
 mod query;
 pub mod read;
 mod record;
+mod responses;
 
 pub use command::{
-    Action, ActionKind, Assign, Commit, CommitResult, Disconnect, EntityChange, EntityCommand, Failure,
-    Heartbeat, Import, Manage, ManageKind, Response, Update, UpdateResult, UpdateStatus, Wake,
+    Action, ActionKind, Assign, Cancel, CancelResult, Commit, CommitResult, Disconnect, EntityChange,
+    EntityCommand, Failure, Heartbeat, Import, ImportedRecord, InvocationStart, InvocationUpdate, Manage,
+    ManageKind, Response, Update, UpdateResult, UpdateStatus, Wake,
 };
 pub use extension::MACHINE;
+pub use journal::{Cancellation, Invocation, Retry, Step, StepKind, StepRef, Wait};
 pub use query::{
-    EntityQuery, EntityQueryKind, EntityQueryResult, List, Load, LoadOne, Loaded, NamedEntity, Scan,
+    EntityQuery, EntityQueryKind, EntityQueryResult, Journal, List, Load, LoadOne, Loaded, NamedEntity,
+    RequestId, Scan,
 };
 pub use record::{
-    Application, Entity, FAILED, Member, Message, Shard, State, Strategy, Supervision, TERMINATED, Usage,
+    Application, Entity, FAILED, Handover, Member, Message, Overflow, Shard, State, Strategy, Supervision,
+    TERMINATED, Usage,
 };
+pub use responses::{ErrorKind, Outcome, OutcomeError, RequestState};
 pub use service_machine::spec::EntityOptions;

@@ -2,7 +2,10 @@
 
 use bytes::Bytes;
 
-use super::{Application, Entity, EntityOptions, Member, Message, State, Usage, Wake};
+use super::{
+    Application, Entity, EntityOptions, Member, Message, Outcome, RequestState, Response, State, Step, Usage,
+    Wake,
+};
 use machine::outcome::Empty;
 use machine::query::QueryKind;
 use machine::record::encode;
@@ -13,7 +16,7 @@ const CHEAP_LOAD: usize = 64;
 /// A query on the entities of a service.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct EntityQuery {
-    #[prost(oneof = "EntityQueryKind", tags = "1, 2, 3, 4, 5")]
+    #[prost(oneof = "EntityQueryKind", tags = "1, 2, 3, 4, 5, 6")]
     pub kind: Option<EntityQueryKind>,
 }
 
@@ -23,7 +26,8 @@ impl EntityQuery {
         match &self.kind {
             Some(EntityQueryKind::Load(load)) => load.entities.len() > CHEAP_LOAD,
             Some(EntityQueryKind::Scan(_) | EntityQueryKind::List(_)) => true,
-            Some(EntityQueryKind::Application(_) | EntityQueryKind::Get(_)) | None => false,
+            Some(EntityQueryKind::Application(_) | EntityQueryKind::Get(_) | EntityQueryKind::Result(_))
+            | None => false,
         }
     }
 }
@@ -34,7 +38,7 @@ pub enum EntityQueryKind {
     /// Sets `members`, `usage` and `options`. Fails with `NotFound` if there is no service.
     #[prost(message, tag = "1")]
     Application(Empty),
-    /// Sets `loaded`.
+    /// Sets `loaded` and `died_ms`.
     #[prost(message, tag = "2")]
     Load(Load),
     /// Sets `wakes`, `next` and `low_water`.
@@ -43,9 +47,21 @@ pub enum EntityQueryKind {
     /// Sets `entities` and `next`, which is the name to continue after.
     #[prost(message, tag = "4")]
     List(List),
-    /// Sets `entities` to the named one. Fails with `NotFound` if it has no record.
+    /// Sets `entities` to the named one, with its journals. Fails with `NotFound` if it has no record.
     #[prost(string, tag = "5")]
     Get(String),
+    /// Sets `request_state` and `outcome`. Fails with `NotFound` if the request is unknown.
+    #[prost(message, tag = "6")]
+    Result(RequestId),
+}
+
+/// Names a caller's request.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct RequestId {
+    #[prost(string, tag = "1")]
+    pub entity: String,
+    #[prost(string, tag = "2")]
+    pub request_id: String,
 }
 
 impl From<EntityQueryKind> for QueryKind {
@@ -74,6 +90,14 @@ pub struct LoadOne {
     /// Whether to return the messages that are due.
     #[prost(bool, tag = "3")]
     pub messages: bool,
+    /// Whether the member can run invocations.
+    #[prost(bool, tag = "4")]
+    pub journals: bool,
+    #[prost(uint32, tag = "5")]
+    pub first_step: u32,
+    /// The requests to look up.
+    #[prost(message, repeated, tag = "6")]
+    pub requests: Vec<Response>,
 }
 
 /// Lists a member's entities that have messages or stay active.
@@ -101,6 +125,9 @@ pub struct List {
     /// Whether to list only entities with parked messages.
     #[prost(bool, tag = "4")]
     pub parked: bool,
+    /// Whether to list only entities with a running invocation.
+    #[prost(bool, tag = "5")]
+    pub running: bool,
 }
 
 /// The result of an [`EntityQuery`].
@@ -128,6 +155,28 @@ pub struct EntityQueryResult {
     pub next: Bytes,
     #[prost(bytes = "bytes", tag = "10")]
     pub low_water: Bytes,
+    /// [`Usage::died_ms`].
+    #[prost(uint64, tag = "11")]
+    pub died_ms: u64,
+    #[prost(enumeration = "RequestState", tag = "12")]
+    pub request_state: i32,
+    #[prost(message, optional, tag = "13")]
+    pub outcome: Option<Outcome>,
+    /// Set by `Get`: the first steps of the running and parked invocations.
+    #[prost(message, repeated, tag = "14")]
+    pub journals: Vec<Journal>,
+}
+
+/// Steps of one invocation.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Journal {
+    #[prost(uint64, tag = "1")]
+    pub invocation: u64,
+    #[prost(message, repeated, tag = "2")]
+    pub steps: Vec<Step>,
+    /// The number of the next step that exists, or 0 if these are the last.
+    #[prost(uint32, tag = "3")]
+    pub next_page: u32,
 }
 
 /// An entity as its owner needs it; see `LoadedEntity` in `entity_store.proto`.
@@ -149,6 +198,12 @@ pub struct Loaded {
     pub messages: Vec<Message>,
     #[prost(uint64, optional, tag = "8")]
     pub wake_in_ms: Option<u64>,
+    #[prost(message, optional, tag = "9")]
+    pub running: Option<Message>,
+    #[prost(message, optional, tag = "10")]
+    pub journal: Option<Journal>,
+    #[prost(bytes = "bytes", repeated, tag = "11")]
+    pub responses: Vec<Bytes>,
 }
 
 /// An entity's record with its name.
@@ -172,7 +227,7 @@ impl NamedEntity {
         NamedEntity {
             name: name.to_owned(),
             state_bytes: record.state.as_ref().map_or(0, |state| state.data.len() as u64),
-            pending: record.messages.len() as u32,
+            pending: u32::try_from(record.pending()).unwrap_or(u32::MAX),
             record,
         }
     }

@@ -4,10 +4,14 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use crate::Invocation;
+
 /// The method of the message that reports a child's failure to its parent.
 pub const FAILED: &str = "$failed";
 /// The method of the message that reports an entity's termination to its watchers.
 pub const TERMINATED: &str = "$terminated";
+/// What a message counts in the backlog besides its texts and its payload, in bytes.
+const MESSAGE_OVERHEAD_BYTES: usize = 32;
 
 /// The assignment of shards. The first heartbeat creates it.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -49,7 +53,7 @@ pub struct Usage {
     pub sequence: u64,
     #[prost(uint64, tag = "2")]
     pub entities: u64,
-    /// Size of the entity and response records, with their keys.
+    /// Size of the entity, response, step and overflow records, with their keys.
     #[prost(uint64, tag = "3")]
     pub bytes: u64,
     /// Pending messages and timers.
@@ -69,6 +73,27 @@ pub struct Usage {
     /// Whether an import is in progress, during which no member can join.
     #[prost(bool, tag = "9")]
     pub importing: bool,
+    /// Running invocations.
+    #[prost(uint64, tag = "10")]
+    pub invocations: u64,
+    /// The sum of [`Entity::backlog_bytes`].
+    #[prost(uint64, tag = "11")]
+    pub backlog_bytes: u64,
+    /// [`crate::EntityOptions::max_backlog_bytes`] at the last heartbeat, so that a commit need not decode the spec.
+    #[prost(uint64, tag = "12")]
+    pub max_backlog_bytes: u64,
+    /// [`crate::EntityOptions::request_retention_ms`], likewise.
+    #[prost(uint64, tag = "13")]
+    pub request_retention_ms: u64,
+    /// For each retention that is not the default, in periods, the last period under which it has stored a response.
+    #[prost(btree_map = "uint64, uint64", tag = "14")]
+    pub retentions: BTreeMap<u64, u64>,
+    /// When a member last vanished without draining. The messages that were due then are suspects.
+    #[prost(uint64, tag = "15")]
+    pub died_ms: u64,
+    /// Whether it has ever had an invocation, so that its shards belong with members that can run them.
+    #[prost(bool, tag = "16")]
+    pub has_journals: bool,
 }
 
 /// A process that hosts entities.
@@ -94,6 +119,29 @@ pub struct Member {
     /// End of its lease. `apply` sets it.
     #[prost(uint64, tag = "8")]
     pub deadline_ms: u64,
+    /// `None` if its code cannot run invocations.
+    #[prost(message, optional, tag = "9")]
+    pub handover: Option<Handover>,
+    /// The last generation that took a shard from it, if it has a `handover`. `apply` sets it.
+    #[prost(uint64, tag = "10")]
+    pub lost_generation: u64,
+    /// Its handlers, as `TYPE.METHOD`.
+    #[prost(string, repeated, tag = "11")]
+    pub methods: Vec<String>,
+    /// The types and handlers that it was asked for and lacks.
+    #[prost(string, repeated, tag = "12")]
+    pub missing: Vec<String>,
+}
+
+/// What a member may still be running in shards that it has lost.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Handover {
+    /// It starts no handler in a shard that it does not own at this generation.
+    #[prost(uint64, tag = "1")]
+    pub generation: u64,
+    /// The hashes of the names of the entities whose handlers have yet to return.
+    #[prost(fixed64, repeated, tag = "2")]
+    pub finishing: Vec<u64>,
 }
 
 /// Everything about one entity. An entity whose record would be empty has none.
@@ -107,7 +155,7 @@ pub struct Entity {
     pub state: Option<State>,
     #[prost(bool, tag = "3")]
     pub keep_active: bool,
-    /// Pending messages and timers, in the order of their delivery.
+    /// Pending timers and the first pending messages, in the order of their delivery.
     #[prost(message, repeated, tag = "4")]
     pub messages: Vec<Message>,
     #[prost(message, repeated, tag = "5")]
@@ -137,30 +185,109 @@ pub struct Entity {
     /// The times of its restarts in the policy's window.
     #[prost(uint64, repeated, tag = "14")]
     pub restarts_ms: Vec<u64>,
+    /// The request of its running invocation. No message is delivered until that has ended or is parked.
+    #[prost(message, optional, tag = "15")]
+    pub running: Option<Message>,
+    #[prost(message, optional, tag = "16")]
+    pub overflow: Option<Overflow>,
+    /// [`Entity::backlog`] when it was last written, which is its share of [`Usage::backlog_bytes`].
+    #[prost(uint64, tag = "17")]
+    pub backlog_bytes: u64,
+}
+
+/// The messages that follow those in an entity's record. Each has a record of its own.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub struct Overflow {
+    #[prost(uint64, tag = "1")]
+    pub count: u64,
+    /// The sum of their [`Message::size`].
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+    /// None is before this due time and id. A scan starts here, so that it crosses no deleted records.
+    #[prost(uint64, tag = "3")]
+    pub first_due_ms: u64,
+    #[prost(uint64, tag = "4")]
+    pub first_id: u64,
 }
 
 impl Entity {
-    /// The time at which its first message may be delivered.
+    /// The time at which its invocation may continue, or else its first message may be delivered.
     pub fn due_ms(&self) -> Option<u64> {
-        let first = self.messages.first().filter(|_| self.stopped.is_empty())?;
-        Some(first.due_ms.max(self.retry_ms).max(self.resume_ms))
+        let due_ms = match &self.running {
+            Some(running) if running.invocation.as_ref().is_some_and(|open| open.is_waiting) => return None,
+            Some(running) => running.due_ms,
+            None => self.messages.first()?.due_ms.max(self.retry_ms),
+        };
+        self.stopped.is_empty().then_some(due_ms.max(self.resume_ms))
+    }
+
+    /// The number of its pending messages and timers.
+    pub fn pending(&self) -> u64 {
+        self.messages.len() as u64 + self.overflow.map_or(0, |overflow| overflow.count)
     }
 
     /// The number of its pending and parked messages, and the size of their payloads.
     pub(crate) fn mailbox_size(&self) -> (usize, usize) {
         let all = self.messages.iter().chain(&self.parked);
-        let bytes = all.map(|message| message.payload.len()).sum();
-        (self.messages.len() + self.parked.len(), bytes)
+        let bytes: usize = all.map(|message| message.payload.len()).sum();
+        let overflow_bytes = self.overflow.map_or(0, |overflow| overflow.bytes as usize);
+        (
+            self.pending() as usize + self.parked.len(),
+            bytes + overflow_bytes,
+        )
+    }
+
+    /// The size of the work that it has yet to do. Timers are part of a steady state, and do not count.
+    pub(crate) fn backlog(&self) -> u64 {
+        let pending = self.messages.iter().filter(|message| !message.is_timer());
+        let bytes: u64 = pending.chain(self.unfinished()).map(Message::size).sum();
+        bytes + self.overflow.map_or(0, |overflow| overflow.bytes)
+    }
+
+    /// Its running invocation and its parked messages, which are the ones that can have a journal.
+    pub(crate) fn unfinished(&self) -> impl Iterator<Item = &Message> {
+        self.running.iter().chain(&self.parked)
+    }
+
+    /// Its running or parked invocation with this id.
+    pub(crate) fn invocation_mut(&mut self, id: u64) -> Option<&mut Invocation> {
+        let mut unfinished = self.running.iter_mut().chain(&mut self.parked);
+        unfinished
+            .find(|message| message.id == id)?
+            .invocation
+            .as_deref_mut()
+    }
+
+    /// Identifies its state, which unlike its version does not change when it is stopped or restarted.
+    pub(crate) fn state_hash(&self) -> u64 {
+        let hash = |state: &State| xxhash_rust::xxh3::xxh3_64_with_seed(&state.data, state.schema.into());
+        self.state.as_ref().map_or(0, hash)
     }
 
     /// Converts its times from one clock to another. Past times become the present.
     pub(crate) fn rebase(&mut self, from_ms: u64, to_ms: u64) {
-        let due = self.messages.iter_mut().map(|message| &mut message.due_ms);
-        for time_ms in due.chain([&mut self.retry_ms, &mut self.resume_ms]) {
-            *time_ms = time_ms.saturating_sub(from_ms).saturating_add(to_ms);
+        for time_ms in [&mut self.retry_ms, &mut self.resume_ms] {
+            *time_ms = rebase(*time_ms, from_ms, to_ms);
+        }
+        let invocations = self
+            .parked
+            .iter_mut()
+            .filter(|message| message.invocation.is_some());
+        for message in self
+            .messages
+            .iter_mut()
+            .chain(&mut self.running)
+            .chain(invocations)
+        {
+            message.rebase(from_ms, to_ms);
         }
         self.restarts_ms.clear();
     }
+}
+
+/// Converts a time from one clock to another. A past time becomes the present.
+pub(crate) fn rebase(time_ms: u64, from_ms: u64, to_ms: u64) -> u64 {
+    time_ms.saturating_sub(from_ms).saturating_add(to_ms)
 }
 
 /// The serialized state of an entity.
@@ -172,7 +299,7 @@ pub struct State {
     pub data: Bytes,
 }
 
-/// A one-way message, a timer or a notification.
+/// A one-way message, a timer, a notification, or the request of an invocation.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Message {
     #[prost(uint64, tag = "1")]
@@ -195,6 +322,57 @@ pub struct Message {
     /// The last of them.
     #[prost(string, tag = "8")]
     pub error: String,
+    /// The request id under which its result is remembered, if any.
+    #[prost(string, tag = "9")]
+    pub request_id: String,
+    /// The member that has announced to run it and has not reported a result, or 0.
+    #[prost(fixed64, tag = "10")]
+    pub started_by: u64,
+    #[prost(uint64, tag = "11")]
+    pub started_ms: u64,
+    /// Number of members that had died by then, while it may have been running.
+    #[prost(uint32, tag = "12")]
+    pub deaths: u32,
+    #[prost(message, optional, boxed, tag = "13")]
+    pub invocation: Option<Box<Invocation>>,
+}
+
+impl Message {
+    pub(crate) fn is_timer(&self) -> bool {
+        !self.timer.is_empty()
+    }
+
+    /// What it counts in the backlog. Its attempts do not change that.
+    pub(crate) fn size(&self) -> u64 {
+        (MESSAGE_OVERHEAD_BYTES + self.method.len() + self.payload.len() + self.sender.len()) as u64
+    }
+
+    /// If `member` must announce its run, returns the number of deaths that it has seen by then.
+    ///
+    /// Nobody knows what a dead member was running, so every message that was due is suspected of the first death. Later
+    /// ones count only against the messages that were announced and have no result.
+    pub fn suspicion(&self, member: u64, died_ms: u64) -> Option<u32> {
+        match self.started_by {
+            0 => (died_ms != 0 && self.due_ms <= died_ms).then_some(1),
+            starter if starter == member => None,
+            _ => Some(self.deaths + u32::from(self.started_ms <= died_ms)),
+        }
+    }
+
+    pub(crate) fn clear_suspicion(&mut self) {
+        self.started_by = 0;
+        self.started_ms = 0;
+        self.deaths = 0;
+    }
+
+    pub(crate) fn rebase(&mut self, from_ms: u64, to_ms: u64) {
+        self.due_ms = rebase(self.due_ms, from_ms, to_ms);
+        self.clear_suspicion();
+        if let Some(invocation) = &mut self.invocation {
+            invocation.opened_ms = to_ms;
+            invocation.progress_ms = self.due_ms;
+        }
+    }
 }
 
 /// What happens when a handler fails.

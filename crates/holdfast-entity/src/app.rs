@@ -70,6 +70,19 @@ impl Handlers for App {
             .collect()
     }
 
+    fn methods(&self) -> Vec<String> {
+        self.types
+            .values()
+            .flat_map(|handlers| handlers.methods())
+            .collect()
+    }
+
+    fn is_durable(&self, kind: &str, method: &str) -> bool {
+        self.types
+            .get(kind)
+            .is_some_and(|handlers| handlers.is_durable(kind, method))
+    }
+
     async fn invoke(&self, invocation: Invocation) -> Result<Effects, HandlerError> {
         let kind = invocation.entity.split('/').next().unwrap_or_default();
         match self.types.get(kind) {
@@ -85,6 +98,16 @@ impl Handlers for App {
 impl<S: State> Handlers for EntityType<S> {
     fn types(&self) -> Vec<TypeInfo> {
         vec![self.info.clone()]
+    }
+
+    fn methods(&self) -> Vec<String> {
+        self.method_names()
+            .map(|method| format!("{}.{method}", self.info.name))
+            .collect()
+    }
+
+    fn is_durable(&self, _: &str, method: &str) -> bool {
+        self.durable.contains(method)
     }
 
     async fn invoke(&self, invocation: Invocation) -> Result<Effects, HandlerError> {

@@ -1,13 +1,14 @@
 //! Hosts and calls entities for a program in another language, which runs `holdfast entity bridge` as a child.
 //!
 //! Each side writes one JSON object per line, with an `op` and an `id`; `bridge/wire.rs` defines them. The
-//! program sends requests and gets a `reply` to each. The bridge sends `invoke` and gets `done`. Any number of
-//! both are in flight, in any order. The bridge ends with its input, so it never outlives the program.
+//! program sends requests and gets a `reply` to each. The bridge sends `invoke` and gets `done`, and for a `run` step
+//! it may send `execute` and get `executed`. Any number of these are in flight, in any order. The bridge ends with its input, so it never outlives the program.
 
 mod pulse;
 mod wire;
 
-use crate::client::{DEFAULT_TIMEOUT, Route, deadline, decode};
+use crate::client::{DEFAULT_TIMEOUT, Route, deadline, decode, outcome_of};
+use crate::error::Outcome;
 use crate::{
     Effects, Error, ErrorKind, HandlerError, Handlers, Invocation, Member, MemberOptions, Router, TestKit,
     TypeInfo,
@@ -15,7 +16,7 @@ use crate::{
 use holdfast_client::{Client, ServiceName};
 use parking_lot::Mutex;
 use pulse::Pulse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -55,6 +56,7 @@ pub async fn serve(
         program: Arc::new(Program {
             output: sender,
             running: Mutex::default(),
+            executing: Mutex::default(),
             last_id: AtomicU64::new(0),
         }),
         drain: CancellationToken::new(),
@@ -103,12 +105,18 @@ impl Bridge {
                 self.program.finish(id, line);
                 Ok(())
             }
+            Op::Executed => {
+                self.program.finish_step(id, line);
+                Ok(())
+            }
             _ if self.requests.len() >= MAX_REQUESTS => {
                 let message = format!("the limit of {MAX_REQUESTS} calls in flight is reached");
                 Err(Error::new(ErrorKind::Exhausted, message))
             }
             Op::Host => self.host(id, line),
             Op::Call => self.call(id, line),
+            Op::Run | Op::Sleep => self.step(op, id, line),
+            Op::Result | Op::CancelRequest => self.control_request(op, id, line),
             Op::Advance | Op::GetState | Op::SetState => self.control_kit(op, id, line),
         };
         if let Err(error) = started {
@@ -135,6 +143,8 @@ impl Bridge {
         });
         let handlers = ProgramHandlers {
             pulse,
+            methods: host.methods,
+            durable: host.durable,
             types: host.types.into_iter().map(Into::into).collect(),
             program: self.program.clone(),
         };
@@ -168,15 +178,50 @@ impl Bridge {
             self.spawn(id, async move { route.call(call.into(), deadline).await });
             return Ok(());
         };
-        let origin = self
-            .program
-            .running
-            .lock()
-            .get(&parent)
-            .map(|running| running.origin.clone());
-        let origin = origin.ok_or_else(|| Error::new(ErrorKind::Invalid, "the calling handler has ended"))?;
+        let origin = self.program.origin(parent)?;
         self.spawn(id, async move {
             Route::nested(origin.0.as_ref(), &origin.1, sequence, call.into()).await
+        });
+        Ok(())
+    }
+
+    fn step(&mut self, op: Op, id: u64, line: &[u8]) -> Result<(), Error> {
+        let step: wire::Step = decode("the step", line)?;
+        let origin = self.program.origin(step.parent)?;
+        let program = self.program.clone();
+        self.spawn(id, async move {
+            let (route, invocation) = &*origin;
+            let route = Route::for_step(route.as_ref(), invocation)?;
+            if matches!(op, Op::Sleep) {
+                return route
+                    .sleep(Duration::from_millis(step.time_ms))
+                    .await
+                    .map(|()| Vec::new());
+            }
+            let outcome = route.run(invocation, &step.name, || program.execute(id)).await;
+            program.executing.lock().remove(&id);
+            outcome
+        });
+        Ok(())
+    }
+
+    fn control_request(&mut self, op: Op, id: u64, line: &[u8]) -> Result<(), Error> {
+        let wire::Request {
+            entity,
+            request_id,
+            timeout_ms,
+        } = decode("the request", line)?;
+        let route = self.route.clone()?;
+        self.spawn(id, async move {
+            match (op, timeout_ms) {
+                (Op::CancelRequest, _) => route.cancel(&entity, &request_id).await.map(|()| Vec::new()),
+                (_, None) => outcome_of(route.result(&entity, &request_id).await?),
+                (_, Some(timeout_ms)) => {
+                    route
+                        .wait_for_result(&entity, &request_id, deadline(Duration::from_millis(timeout_ms)))
+                        .await
+                }
+            }
         });
         Ok(())
     }
@@ -204,21 +249,57 @@ impl Bridge {
 struct Program {
     output: mpsc::Sender<Vec<u8>>,
     running: Mutex<BTreeMap<u64, Running>>,
+    /// The `run` steps whose functions it is executing, by the ID of their requests.
+    executing: Mutex<BTreeMap<u64, oneshot::Sender<Outcome>>>,
     last_id: AtomicU64,
 }
 
+type Origin = Arc<(Option<Route>, Invocation)>;
+
 struct Running {
     /// What the handler's own calls need.
-    origin: Arc<(Option<Route>, Invocation)>,
+    origin: Origin,
     done: oneshot::Sender<Result<Effects, HandlerError>>,
 }
 
+fn decode_done(line: &[u8]) -> Result<Effects, HandlerError> {
+    decode::<wire::Done>("the handler's effects", line).map_or_else(
+        |error| Err(HandlerError::Failed(error.message)),
+        wire::Done::into_result,
+    )
+}
+
 impl Program {
+    fn origin(&self, id: u64) -> Result<Origin, Error> {
+        let origin = self.running.lock().get(&id).map(|running| running.origin.clone());
+        origin.ok_or_else(|| Error::new(ErrorKind::Invalid, "the calling handler has ended"))
+    }
+
+    /// Makes the program execute the function of its step `id` once.
+    async fn execute(&self, id: u64) -> Outcome {
+        let (executed, outcome) = oneshot::channel();
+        self.executing.lock().insert(id, executed);
+        if self.output.send(Output::Execute { id }.line()).await.is_ok()
+            && let Ok(outcome) = outcome.await
+        {
+            return outcome;
+        }
+        // The bridge is ending, which must not be recorded as the step's failure.
+        std::future::pending().await
+    }
+
+    fn finish_step(&self, id: u64, line: &[u8]) {
+        if let Some(executed) = self.executing.lock().remove(&id) {
+            let _ = executed.send(
+                decode_done(line)
+                    .map(|effects| effects.response)
+                    .map_err(Error::from),
+            );
+        }
+    }
+
     fn finish(&self, id: u64, line: &[u8]) {
-        let result = decode::<wire::Done>("the handler's effects", line).map_or_else(
-            |error| Err(HandlerError::Failed(error.message)),
-            wire::Done::into_result,
-        );
+        let result = decode_done(line);
         // A handler that has timed out is no longer registered.
         if let Some(running) = self.running.lock().remove(&id) {
             let _ = running.done.send(result);
@@ -232,9 +313,11 @@ struct CancelOnDrop<'a>(&'a Program, u64);
 impl Drop for CancelOnDrop<'_> {
     fn drop(&mut self) {
         let CancelOnDrop(program, id) = *self;
-        if program.running.lock().remove(&id).is_some() {
+        if let Some(running) = program.running.lock().remove(&id) {
+            let journal = running.origin.1.router.as_ref().and_then(Router::journal);
+            let quiet = journal.is_some_and(|journal| journal.is_interrupted());
             // If the queue is full, the handler runs on and its result is ignored.
-            let _ = program.output.try_send(Output::Cancel { id }.line());
+            let _ = program.output.try_send(Output::Cancel { id, quiet }.line());
         }
     }
 }
@@ -242,6 +325,8 @@ impl Drop for CancelOnDrop<'_> {
 struct ProgramHandlers {
     pulse: Option<Pulse>,
     types: Vec<TypeInfo>,
+    methods: Vec<String>,
+    durable: BTreeSet<String>,
     program: Arc<Program>,
 }
 
@@ -249,6 +334,14 @@ struct ProgramHandlers {
 impl Handlers for ProgramHandlers {
     fn types(&self) -> Vec<TypeInfo> {
         self.types.clone()
+    }
+
+    fn methods(&self) -> Vec<String> {
+        self.methods.clone()
+    }
+
+    fn is_durable(&self, kind: &str, method: &str) -> bool {
+        !self.durable.is_empty() && self.durable.contains(&format!("{kind}.{method}"))
     }
 
     async fn wait_until_running(&self) {

@@ -1,17 +1,22 @@
 //! Typed calls of entities, with JSON arguments and responses.
 
 use crate::entity::millis;
+use crate::error::Outcome;
 use crate::testing::{self, Store};
 use crate::v1::{self, EntityCallKind};
 use crate::{Error, ErrorKind, Invocation, Router};
+use holdfast_api::Backoff;
 use holdfast_client::{Client, ServiceName};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, timeout_at};
 
-pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Exceeds the default timeout of a handler, so that a slow one is answered.
+pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(35);
+/// The delays between two requests for a result.
+const RESULT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
 /// Longer timeouts are shortened to this, so that a deadline cannot overflow.
 const MAX_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -54,7 +59,7 @@ impl Entities {
         }
     }
 
-    /// Returns a clone whose calls may take `timeout`, including retries. Default: 10 s.
+    /// Returns a clone whose calls may take `timeout`, including retries. Default: 35 s.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Entities {
         Entities {
@@ -63,8 +68,8 @@ impl Entities {
         }
     }
 
-    /// Returns a clone for one call that you may have to repeat. For at least five minutes, an entity answers a
-    /// repeated request ID with its first response and changes nothing.
+    /// Returns a clone for one call that you may have to repeat. For the application's `request_retention`, an entity
+    /// answers a repeated request with its first response and changes nothing. Another request with that ID is `Invalid`.
     #[must_use]
     pub fn with_request_id(&self, request_id: impl Into<String>) -> Entities {
         Entities {
@@ -138,6 +143,42 @@ impl Entities {
         self.request(call).await
     }
 
+    /// Waits for the result of a call or a one-way message that was made [with a request ID](Entities::with_request_id).
+    ///
+    /// # Errors
+    ///
+    /// Those of the request, and `Unavailable` if it has not ended within the timeout or is unknown.
+    pub async fn result<R: DeserializeOwned>(&self, entity: &str, request_id: &str) -> Result<R, Error> {
+        let response = self
+            .route
+            .wait_for_result(entity, request_id, deadline(self.timeout))
+            .await?;
+        decode("the response", &response)
+    }
+
+    /// Like [`Entities::result`], but returns `None` if the request has not ended, and `Invalid` if it is unknown.
+    pub async fn try_result<R: DeserializeOwned>(
+        &self,
+        entity: &str,
+        request_id: &str,
+    ) -> Result<Option<R>, Error> {
+        let result = self.route.result(entity, request_id).await?;
+        if result.state() != v1::RequestState::RequestDone {
+            return Ok(None);
+        }
+        decode("the response", &outcome_of(result)?).map(Some)
+    }
+
+    /// Removes a pending one-way message, or asks a running handler to end: its current sleep or its next step then
+    /// [fails](Error::is_cancelled). It may still succeed, which its [result](Entities::result) shows.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the request has ended or is unknown.
+    pub async fn cancel(&self, entity: &str, request_id: &str) -> Result<(), Error> {
+        self.route.cancel(entity, request_id).await
+    }
+
     async fn request<R: DeserializeOwned>(&self, mut call: v1::EntityCall) -> Result<R, Error> {
         call.request_id.clone_from(&self.request_id);
         call.traceparent.clone_from(&self.traceparent);
@@ -182,16 +223,115 @@ impl Route {
         invocation: &Invocation,
         sequence: u32,
         call: v1::EntityCall,
-    ) -> Result<Vec<u8>, Error> {
-        let invalid = |message| Error::new(ErrorKind::Invalid, message);
+    ) -> Outcome {
         if invocation.is_read_only && call.kind() != EntityCallKind::CallRead {
-            return Err(invalid("a read-only call can make only read-only calls"));
+            return Err(Error::new(
+                ErrorKind::Invalid,
+                "a read-only call can make only read-only calls",
+            ));
         }
-        let route = route.ok_or_else(|| invalid("the handler runs in neither a member nor a test kit"))?;
-        route
-            .call(invocation.nested(sequence, call), invocation.deadline)
-            .await
+        let call = invocation.nested(sequence, call);
+        match route.ok_or_else(no_route)? {
+            Route::Cluster(router) => router.call(call, invocation.deadline).await,
+            Route::Test(store) => {
+                store
+                    .step(invocation, || store.call(call.clone(), invocation.deadline))
+                    .await
+            }
+        }
     }
+
+    /// Returns the route for a handler's [`Route::run`] and [`Route::sleep`].
+    pub fn for_step<'a>(route: Option<&'a Route>, invocation: &Invocation) -> Result<&'a Route, Error> {
+        if invocation.is_read_only {
+            return Err(Error::new(
+                ErrorKind::Invalid,
+                "a read-only call can neither run a step nor sleep",
+            ));
+        }
+        route.ok_or_else(no_route)
+    }
+
+    pub async fn run<F: Future<Output = Outcome>>(
+        &self,
+        invocation: &Invocation,
+        name: &str,
+        action: impl FnMut() -> F,
+    ) -> Outcome {
+        let invalid = |message| Error::new(ErrorKind::Invalid, message);
+        crate::router::check_size(
+            "a step's name",
+            name.len(),
+            crate::limits::ENTITY_REQUEST_ID_BYTES,
+        )
+        .map_err(invalid)?;
+        match self {
+            Route::Cluster(router) => router.journal().ok_or_else(no_route)?.run(name, action).await,
+            Route::Test(store) => store.step(invocation, action).await,
+        }
+    }
+
+    pub async fn sleep(&self, time: Duration) -> Result<(), Error> {
+        match self {
+            Route::Cluster(router) => router.journal().ok_or_else(no_route)?.sleep(time).await,
+            Route::Test(store) => {
+                store.skip(time);
+                Ok(())
+            }
+        }
+    }
+
+    pub async fn result(&self, entity: &str, request_id: &str) -> Result<v1::EntityResult, Error> {
+        match self {
+            Route::Cluster(router) => router.source().result(entity, request_id).await,
+            Route::Test(store) => store.result(entity, request_id),
+        }
+    }
+
+    /// Polls for a result. A call that is still in its owner's memory is unknown, so that does not end the wait.
+    pub async fn wait_for_result(&self, entity: &str, request_id: &str, deadline: Instant) -> Outcome {
+        crate::limits::split(entity).map_err(|rule| Error::new(ErrorKind::Invalid, rule))?;
+        let mut cause = "no response".to_owned();
+        let mut backoff = RESULT_BACKOFF;
+        let poll = async {
+            loop {
+                match self.result(entity, request_id).await {
+                    Ok(result) if result.state() == v1::RequestState::RequestDone => {
+                        return outcome_of(result);
+                    }
+                    Ok(result) => cause = result.error.unwrap_or_default().message,
+                    Err(error) if matches!(error.kind, ErrorKind::Invalid | ErrorKind::Unavailable) => {
+                        cause = error.message
+                    }
+                    Err(error) => return Err(error),
+                }
+                sleep(backoff.next_delay_with(0)).await;
+            }
+        };
+        timeout_at(deadline, poll).await.unwrap_or_else(|_| {
+            let message = format!("timed out waiting for the result from {entity}: {cause}");
+            Err(Error::new(ErrorKind::Unavailable, message))
+        })
+    }
+
+    pub async fn cancel(&self, entity: &str, request_id: &str) -> Result<(), Error> {
+        match self {
+            Route::Cluster(router) => router.source().cancel(entity, request_id).await,
+            Route::Test(store) => store.cancel(entity, request_id),
+        }
+    }
+}
+
+fn no_route() -> Error {
+    Error::new(
+        ErrorKind::Invalid,
+        "the handler runs in neither a member nor a test kit",
+    )
+}
+
+/// Returns the outcome of a request, which is `Unavailable` if it has not ended.
+pub(crate) fn outcome_of(result: v1::EntityResult) -> Outcome {
+    result.error.map_or(Ok(result.payload), |error| Err(error.into()))
 }
 
 pub(crate) fn deadline(timeout: Duration) -> Instant {

@@ -1,7 +1,7 @@
 //! What a handler can do besides changing its state.
 
 use crate::client::{Route, decode, encode, new_call};
-use crate::entity::millis;
+use crate::entity::{classify, millis};
 use crate::v1::{self, EntityActionKind as Action, EntityCallKind};
 use crate::{Effects, Error, Invocation, Supervision};
 use serde::Serialize;
@@ -11,8 +11,9 @@ use std::time::Duration;
 
 /// A handler's access to other entities, timers and supervision. Entities are named `TYPE/ID`.
 ///
-/// [`Context::call`] and [`Context::read`] happen immediately. Everything else is committed atomically with
-/// the state, and only if the handler succeeds.
+/// [`Context::call`], [`Context::read`], [`Context::run`] and [`Context::sleep`] are *steps*. They happen immediately, and
+/// a repeated handler gets their recorded results. Everything else is committed atomically with the state, and only if the
+/// handler succeeds.
 pub struct Context {
     invocation: Invocation,
     route: Option<Route>,
@@ -86,6 +87,38 @@ impl Context {
         argument: impl Serialize,
     ) -> Result<R, Error> {
         self.request(new_call(EntityCallKind::CallRead, entity, method, argument)?)
+            .await
+    }
+
+    /// Performs an effect outside Holdfast, or reads something that changes, such as the time. Once its result is recorded,
+    /// a repeated handler gets that instead. `action` runs again only after a failure, or if its member ends before that.
+    ///
+    /// # Errors
+    ///
+    /// `Rejected` if `action` has [rejected](crate::reject) or the request [was cancelled](Error::is_cancelled), and `Failed`
+    /// for any other error of `action`.
+    pub async fn run<R, F>(&self, name: &str, mut action: impl FnMut() -> F) -> Result<R, Error>
+    where
+        R: Serialize + DeserializeOwned,
+        F: Future<Output = crate::Result<R>>,
+    {
+        let perform = || {
+            let result = action();
+            async { encode("the result", &result.await.map_err(classify)?) }
+        };
+        let route = Route::for_step(self.route.as_ref(), &self.invocation)?;
+        decode("the result", &route.run(&self.invocation, name, perform).await?)
+    }
+
+    /// Waits, also across restarts. For longer than a second, the handler leaves memory and is then repeated up to here.
+    /// Until it has ended, the entity answers only read-only calls.
+    ///
+    /// # Errors
+    ///
+    /// `Rejected` if the request [was cancelled](Error::is_cancelled).
+    pub async fn sleep(&self, time: Duration) -> Result<(), Error> {
+        Route::for_step(self.route.as_ref(), &self.invocation)?
+            .sleep(time)
             .await
     }
 

@@ -9,7 +9,7 @@ use futures::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -135,6 +135,7 @@ type Migration = Box<dyn Fn(u32, Value) -> Result<Value> + Send + Sync>;
 pub struct EntityType<S> {
     pub(crate) info: TypeInfo,
     methods: BTreeMap<String, Method<S>>,
+    pub(crate) durable: BTreeSet<String>,
     migration: Option<Migration>,
 }
 
@@ -153,6 +154,7 @@ impl<S: State> EntityType<S> {
                 ..TypeInfo::default()
             },
             methods: BTreeMap::new(),
+            durable: BTreeSet::new(),
             migration: None,
         }
     }
@@ -170,6 +172,23 @@ impl<S: State> EntityType<S> {
     {
         assert_identifier("a method", name);
         self.insert(name, handler)
+    }
+
+    /// Makes the method `name` durable. Each of its calls and [`Context::run`] steps is tried up to `max_attempts` times
+    /// before the handler sees the failure, it can wait for another entity without holding memory, and it times out only if
+    /// one step does. In return, each run must make the same steps with the same arguments.
+    ///
+    /// # Panics
+    ///
+    /// If the type has no such method yet.
+    pub fn durable(mut self, name: &str) -> Self {
+        assert!(
+            self.methods.contains_key(name),
+            "{} has no method {name}",
+            self.info.name
+        );
+        self.durable.insert(name.to_owned());
+        self
     }
 
     /// Runs `handler` when an entity has entered memory or was restarted: before its first durable call or
@@ -246,6 +265,13 @@ impl<S: State> EntityType<S> {
         self
     }
 
+    pub(crate) fn method_names(&self) -> impl Iterator<Item = &str> {
+        self.methods
+            .keys()
+            .map(String::as_str)
+            .filter(|name| !name.starts_with('$'))
+    }
+
     fn load(&self, stored: &v1::EntityState) -> Result<S> {
         Ok(match &self.migration {
             Some(migrate) if stored.schema < self.info.schema => {
@@ -257,8 +283,7 @@ impl<S: State> EntityType<S> {
 
     pub(crate) async fn handle(&self, mut invocation: Invocation) -> Handled<Effects> {
         let method = self.methods.get(&invocation.method).ok_or_else(|| {
-            let known = self.methods.keys().filter(|name| !name.starts_with('$'));
-            let known = known.map(String::as_str).collect::<Vec<_>>().join(", ");
+            let known = self.method_names().collect::<Vec<_>>().join(", ");
             let kind = &self.info.name;
             let method = &invocation.method;
             HandlerError::Unimplemented(format!("{kind} has no method {method}; it has: {known}"))
@@ -314,7 +339,7 @@ fn failed(error: impl ToString) -> HandlerError {
     HandlerError::Failed(error.to_string())
 }
 
-fn classify(error: BoxError) -> HandlerError {
+pub(crate) fn classify(error: BoxError) -> HandlerError {
     match error.downcast_ref::<Error>() {
         Some(error) if error.kind == ErrorKind::Rejected => HandlerError::Rejected(error.message.clone()),
         Some(_) | None => failed(holdfast_client::chain(&*error)),

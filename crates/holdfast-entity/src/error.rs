@@ -21,7 +21,7 @@ pub enum ErrorKind {
     Unimplemented,
     /// A queue, a mailbox or the quota is full. Retry later with the same request ID.
     Exhausted,
-    /// The entity is already waiting for this call, further up the chain.
+    /// The entity is waiting for the caller, directly or through others.
     Cycle,
     /// The entity's state has a newer schema than the owner's code.
     Schema,
@@ -75,6 +75,28 @@ impl Error {
             message: message.into(),
         }
     }
+
+    /// Returns whether this is the rejection with which a cancelled step or request ends.
+    pub fn is_cancelled(&self) -> bool {
+        self.kind == ErrorKind::Rejected && self.message == crate::limits::CANCELLED
+    }
+
+    /// Returns whether another try of a step could end differently.
+    pub(crate) fn is_transient(&self) -> bool {
+        !matches!(
+            self.kind,
+            ErrorKind::Rejected | ErrorKind::Invalid | ErrorKind::Cycle
+        )
+    }
+
+    /// Shortens the message to the length that is stored.
+    pub(crate) fn truncated(mut self) -> Error {
+        self.message.truncate(
+            self.message
+                .floor_char_boundary(crate::limits::ENTITY_ERROR_BYTES),
+        );
+        self
+    }
 }
 
 impl From<v1::EntityError> for Error {
@@ -118,10 +140,13 @@ pub(crate) type Outcome = Result<Vec<u8>, Error>;
 
 pub(crate) fn to_response(outcome: Outcome) -> v1::OwnerResponse {
     match outcome {
-        Ok(payload) => v1::OwnerResponse { payload, error: None },
+        Ok(payload) => v1::OwnerResponse {
+            payload,
+            ..Default::default()
+        },
         Err(error) => v1::OwnerResponse {
-            payload: Vec::new(),
             error: Some(error.into()),
+            ..Default::default()
         },
     }
 }

@@ -22,9 +22,21 @@ pub trait Handlers: Send + Sync + 'static {
     /// Returns the entity types. It is called once.
     fn types(&self) -> Vec<TypeInfo>;
 
-    /// Runs one handler. An entity has one invocation at a time. A panic counts as [`HandlerError::Failed`], and so does
-    /// a timeout, at which the future is dropped. An invocation can be repeated, and then only one's effects count.
+    /// Runs one handler. An entity has one that writes at a time. A panic counts as [`HandlerError::Failed`], and so does
+    /// a timeout. The future is dropped then, and when the handler is suspended in a step. An invocation can be repeated, and then only one's effects count.
     async fn invoke(&self, invocation: Invocation) -> Result<Effects, HandlerError>;
+
+    /// Returns the handlers as `TYPE.METHOD`, so that a rolling update sends a call to a member that has its handler. It is
+    /// called once.
+    fn methods(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Returns whether a handler of the type `kind` is durable; see [`EntityType::durable`](crate::EntityType::durable).
+    fn is_durable(&self, kind: &str, method: &str) -> bool {
+        let _ = (kind, method);
+        false
+    }
 
     /// Completes once the code can run. Until then the member sends no heartbeat, and so loses its shards. Only
     /// handlers that run in another process need this.
@@ -82,9 +94,9 @@ pub struct Invocation {
 }
 
 impl Invocation {
-    /// Prepares this handler's call number `sequence`, counted from 0, of another entity. It sets the chain, and a request
-    /// ID that is the same when the handler is repeated, so that the call takes effect once. A call without a trace context gets
-    /// this handler's.
+    /// Prepares this handler's call number `sequence`, counted from 0, of another entity. It sets the chain. Unless the
+    /// call has a request ID, it becomes a step of the handler's journal, and takes effect once even if the handler is repeated.
+    /// A call without a trace context gets this handler's.
     pub fn nested(&self, sequence: u32, mut call: v1::EntityCall) -> v1::EntityCall {
         call.chain = self.chain.iter().chain([&self.entity]).cloned().collect();
         if call.traceparent.is_empty() {
@@ -97,6 +109,8 @@ impl Invocation {
                 self.entity, call.method, self.request_id
             );
             call.request_id = blake3::hash(origin.as_bytes()).to_hex()[..32].to_owned();
+            // The handler's router completes it.
+            call.step = Some(v1::StepRef::default());
         }
         call
     }

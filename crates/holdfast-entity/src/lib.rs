@@ -10,6 +10,7 @@ mod entity;
 mod error;
 mod handlers;
 mod member;
+mod request;
 mod router;
 mod testing;
 mod ticket;
@@ -29,6 +30,7 @@ pub use holdfast_api::id::entity as limits;
 /// The messages of `holdfast.v1`.
 pub use holdfast_api::v1;
 pub use member::{Incoming, Member, MemberOptions, MemberStats};
+pub use request::{message_outcome, message_update};
 pub use router::{RouteSource, Router, RouterOptions, check_call};
 pub use testing::TestKit;
 pub use ticket::Ticket;

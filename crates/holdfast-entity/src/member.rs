@@ -11,32 +11,39 @@
 mod actor;
 mod batch;
 mod cache;
+mod handover;
+mod journal;
 mod membership;
+mod metrics;
 mod options;
+mod reads;
 mod server;
 mod store;
 mod table;
 mod wakes;
 
+pub(crate) use journal::Journal;
 pub(crate) use options::client_from_env;
 pub use options::{Incoming, MemberOptions};
 
-use crate::limits::{self, ENTITY_TYPES};
+use crate::limits::{self, ENTITY_METHODS, ENTITY_TYPES};
 use crate::{Error, ErrorKind, Handlers, Router, RouterOptions, SINGLETON_ID, TypeInfo, v1};
 use membership::Membership;
+use metrics::Metrics;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use store::Store;
 use table::Table;
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use wakes::Wakes;
 
-/// How long a stopping member waits for its shards to move.
+/// How long a stopping member waits for its shards to move, and for its handlers to return.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long it then waits for the calls in flight. Their callers retry elsewhere.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -81,6 +88,13 @@ struct Runtime {
     handlers: Arc<dyn Handlers>,
     types: BTreeMap<String, TypeInfo>,
     handler_timeout: Duration,
+    /// The handlers, as `TYPE.METHOD`.
+    methods: Vec<String>,
+    /// The types and handlers that were asked for, and that only other members have.
+    missing: Mutex<BTreeSet<String>>,
+    /// Has one permit, for the message that runs in isolation.
+    isolation: Semaphore,
+    metrics: Metrics,
     wakes: Wakes,
     /// Cancelled when the member begins to drain.
     draining: CancellationToken,
@@ -121,16 +135,7 @@ impl Member {
 
     /// Returns the current counters.
     pub fn stats(&self) -> MemberStats {
-        let table = self.0.table.lock();
-        let (loads, commits) = self.0.store.requests();
-        MemberStats {
-            shards: table.cache.owned_shards(),
-            active: table.active(),
-            memory_bytes: table.cache.bytes(),
-            calls: self.0.calls.load(Ordering::Relaxed),
-            loads,
-            commits,
-        }
+        self.0.stats()
     }
 
     /// Completes once the member has joined.
@@ -166,6 +171,12 @@ impl Member {
             ..Default::default()
         };
         let runtime = Arc::new(Runtime {
+            methods: Some(handlers.methods())
+                .filter(|methods| methods.len() <= ENTITY_METHODS)
+                .unwrap_or_default(),
+            missing: Mutex::default(),
+            isolation: Semaphore::new(1),
+            metrics: Metrics::new(types.keys()),
             shared: self.0.clone(),
             handlers,
             types,
@@ -181,6 +192,7 @@ impl Member {
         let shared = self.0.clone();
         tasks.spawn(async move { shared.store.run().await });
         tasks.spawn(wakes::run(runtime.clone()));
+        tasks.spawn(handover::announce(runtime.clone()));
         server.spawn(server::serve(
             runtime.clone(),
             options.incoming,
@@ -199,6 +211,30 @@ impl Member {
             error = membership::attach(&runtime, identity) => Err(error),
             () = stop => runtime.escalation.get().cloned().map_or(Ok(()), Err),
         }
+    }
+}
+
+impl Shared {
+    fn stats(&self) -> MemberStats {
+        let table = self.table.lock();
+        let (loads, commits) = self.store.requests();
+        MemberStats {
+            shards: table.cache.owned_shards(),
+            active: table.active(),
+            memory_bytes: table.cache.bytes(),
+            calls: self.calls.load(Ordering::Relaxed),
+            loads,
+            commits,
+        }
+    }
+
+    /// Whether the controllers know invocations.
+    fn has_journals(&self) -> bool {
+        self.membership.view().is_some_and(|view| view.has_journals)
+    }
+
+    fn max_attempts(&self) -> u32 {
+        self.membership.view().map_or(0, |view| view.options.max_attempts)
     }
 }
 

@@ -8,10 +8,9 @@ mod routes;
 
 use crate::error::{Outcome, from_response};
 use crate::limits::{self, ENTITY_DEPTH, ENTITY_PAYLOAD_BYTES, ENTITY_REQUEST_ID_BYTES};
+use crate::member::Journal;
 use crate::v1::{self, EntityCallKind};
 use crate::{Error, ErrorKind};
-use futures::channel::oneshot;
-use futures::future::Shared;
 use holdfast_api::Backoff;
 use holdfast_client::{Client, Dialer, ServiceName};
 use holdfast_tls::Tls;
@@ -23,6 +22,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(100));
+/// The delays between the attempts of a call whose entity waits in an invocation, which can take days.
+const BUSY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
 /// How often a call that waits for its response checks that the owner is still the same.
 const OWNER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The age up to which routes count as current after a failed attempt.
@@ -34,6 +35,31 @@ pub trait RouteSource: Send + Sync + 'static {
     /// Returns the current routes and a ticket, within a bounded time. After `Unavailable` the router retries; any other
     /// error fails the calls that need new routes.
     async fn routes(&self) -> Result<v1::EntityRoutes, Error>;
+
+    /// Stores a one-way message for an entity without a live owner. After `Unavailable`, the router retries.
+    async fn store_message(&self, call: &v1::EntityCall) -> Result<(), Error> {
+        Err(Error::new(
+            ErrorKind::NotOwner,
+            format!("no member owns the shard of {}", call.entity),
+        ))
+    }
+
+    /// Returns the progress or the result of a request, or `Invalid` if it is unknown.
+    async fn result(&self, entity: &str, request_id: &str) -> Result<v1::EntityResult, Error> {
+        Err(unsupported("get the result of", entity, request_id))
+    }
+
+    /// Cancels a request.
+    async fn cancel(&self, entity: &str, request_id: &str) -> Result<(), Error> {
+        Err(unsupported("cancel", entity, request_id))
+    }
+}
+
+fn unsupported(verb: &str, entity: &str, request_id: &str) -> Error {
+    let message = format!(
+        "cannot {verb} request {request_id:?} of {entity}: the router has no client of the controllers"
+    );
+    Error::new(ErrorKind::Unimplemented, message)
 }
 
 struct Controllers(Client, ServiceName);
@@ -42,6 +68,22 @@ struct Controllers(Client, ServiceName);
 impl RouteSource for Controllers {
     async fn routes(&self) -> Result<v1::EntityRoutes, Error> {
         Ok(self.0.entity_routes(&self.1).await?)
+    }
+
+    async fn store_message(&self, call: &v1::EntityCall) -> Result<(), Error> {
+        Ok(self.0.call_entity(&self.1, call.clone()).await.map(drop)?)
+    }
+
+    async fn result(&self, entity: &str, request_id: &str) -> Result<v1::EntityResult, Error> {
+        Ok(self.0.entity_result(&self.1, entity, request_id).await?)
+    }
+
+    async fn cancel(&self, entity: &str, request_id: &str) -> Result<(), Error> {
+        Ok(self
+            .0
+            .cancel_entity_request(&self.1, entity, request_id)
+            .await
+            .map(drop)?)
     }
 }
 
@@ -71,8 +113,8 @@ impl RouterOptions {
 #[derive(Clone)]
 pub struct Router {
     cache: Arc<RouteCache>,
-    /// In a handler that runs on uncommitted state: completes when that state is committed, and fails if it is discarded.
-    gate: Option<Shared<oneshot::Receiver<()>>>,
+    /// In a handler, its journal.
+    journal: Option<Arc<Journal>>,
 }
 
 impl fmt::Debug for Router {
@@ -83,7 +125,14 @@ impl fmt::Debug for Router {
 
 /// What the attempts of a call have shown so far.
 #[derive(Default)]
-struct Attempts {
+pub(crate) struct Attempts {
+    /// Whether no owner can have seen the request ID.
+    pub is_new: bool,
+    /// Whether to return as soon as the entity is known to wait in an invocation.
+    pub detaches: bool,
+    /// Whether the response is in the caller's journal.
+    pub is_journaled: bool,
+    is_busy: bool,
     may_have_effect: bool,
     last_error: Option<Error>,
 }
@@ -93,7 +142,7 @@ impl Router {
     pub fn new(source: impl RouteSource, options: RouterOptions) -> Router {
         Router {
             cache: Arc::new(RouteCache::new(Box::new(source), options)),
-            gate: None,
+            journal: None,
         }
     }
 
@@ -107,11 +156,39 @@ impl Router {
         Router::new(Controllers(client.clone(), service.clone()), options)
     }
 
-    pub(crate) fn gated(&self, gate: Option<Shared<oneshot::Receiver<()>>>) -> Router {
+    pub(crate) fn for_handler(&self, journal: Arc<Journal>) -> Router {
         Router {
             cache: self.cache.clone(),
-            gate,
+            journal: Some(journal),
         }
+    }
+
+    pub(crate) fn journal(&self) -> Option<&Journal> {
+        self.journal.as_deref()
+    }
+
+    pub(crate) fn source(&self) -> &dyn RouteSource {
+        &*self.cache.source
+    }
+
+    /// Tells a member that the owners have changed, so that it asks the controllers now.
+    pub(crate) async fn announce(&self, member: u64, generation: u64) -> Result<(), Error> {
+        if self.cache.current().member(member).is_none() {
+            self.cache.refresh(Duration::ZERO).await?;
+        }
+        let routes = self.cache.current();
+        let Some(owner) = routes.member(member) else {
+            return Ok(());
+        };
+        let request = v1::OwnerRequest {
+            member,
+            generation,
+            ..Default::default()
+        };
+        owner
+            .send(owner.connect(&self.cache.options).await?, request)
+            .await
+            .map(drop)
     }
 
     pub(crate) fn random(&self) -> u64 {
@@ -130,27 +207,37 @@ impl Router {
     /// `Unavailable` if the outcome is unknown, as it is at `deadline`. After any other error, the call has had no effect.
     pub async fn call(&self, mut call: v1::EntityCall, deadline: Instant) -> Result<Vec<u8>, Error> {
         check_call(&call)?;
+        if let Some(journal) = &self.journal {
+            return Box::pin(journal.call(self, call, deadline)).await;
+        }
+        call.step = None;
+        self.send(call, deadline, &mut Attempts::default()).await
+    }
+
+    /// Like [`Router::call`], for a valid call and without a journal.
+    pub(crate) async fn send(
+        &self,
+        mut call: v1::EntityCall,
+        deadline: Instant,
+        attempts: &mut Attempts,
+    ) -> Outcome {
         if call.request_id.is_empty() && is_write(&call) {
             call.request_id = self.new_request_id();
+            attempts.is_new = true;
         }
-        let mut attempts = Attempts::default();
-        if let Ok(outcome) = timeout_at(deadline, self.retry(&call, deadline, &mut attempts)).await {
+        if let Ok(outcome) = timeout_at(deadline, self.retry(&call, deadline, attempts)).await {
             return outcome;
         }
         let cause = attempts
             .last_error
+            .take()
             .map_or_else(|| "no response".to_owned(), |error| error.message);
         let message = format!("the call of {} timed out: {cause}", call.entity);
         Err(Error::new(ErrorKind::Unavailable, message))
     }
 
     async fn retry(&self, call: &v1::EntityCall, deadline: Instant, attempts: &mut Attempts) -> Outcome {
-        if let Some(gate) = self.gate.clone() {
-            let message =
-                "the state that this handler has read was not committed; the handler will be repeated";
-            gate.await
-                .map_err(|_| Error::new(ErrorKind::Unavailable, message))?;
-        }
+        let mut busy_backoff = BUSY_BACKOFF;
         let mut backoff = BACKOFF;
         loop {
             let routes = self.cache.current();
@@ -161,6 +248,14 @@ impl Router {
                 },
                 None => Error::new(ErrorKind::NotOwner, "no member owns the entity's shard"),
             };
+            if std::mem::take(&mut attempts.is_busy) {
+                if attempts.detaches {
+                    return Err(error);
+                }
+                attempts.last_error = Some(error);
+                sleep(busy_backoff.next_delay_with(self.random())).await;
+                continue;
+            }
             let error = attempts.last_error.insert(error);
             // The known owner is tried again while the controllers do not respond.
             match timeout(OWNER_CHECK_INTERVAL, self.cache.refresh(MIN_REFRESH_INTERVAL)).await {
@@ -183,10 +278,33 @@ impl Router {
             {
                 return Err(error.clone());
             }
+            let is_unowned = current
+                .owner(&call.entity)
+                .is_none_or(|owner| owner.member.expired);
+            if is_unowned
+                && call.kind() == EntityCallKind::CallSend
+                && let Some(outcome) = Box::pin(self.store_message(call, attempts)).await
+            {
+                return outcome;
+            }
             if current.owner_id(&call.entity) == routes.owner_id(&call.entity) {
                 sleep(backoff.next_delay_with(self.random())).await;
             }
         }
+    }
+
+    /// Stores a one-way message without an owner. Returns `None` if the call must be retried.
+    async fn store_message(&self, call: &v1::EntityCall, attempts: &mut Attempts) -> Option<Outcome> {
+        let Err(error) = self.source().store_message(call).await else {
+            return Some(Ok(Vec::new()));
+        };
+        attempts.is_new = false;
+        attempts.may_have_effect |= error.kind == ErrorKind::Unavailable;
+        if error.kind != ErrorKind::NotOwner && !attempts.may_have_effect {
+            return Some(Err(error));
+        }
+        attempts.last_error = Some(error);
+        None
     }
 
     /// Returns the outcome of the call, or else an error after which it is retried.
@@ -212,9 +330,13 @@ impl Router {
                 generation: routes.generation,
                 ticket: routes.ticket.clone(),
                 timeout_ms: u32::try_from(remaining.as_millis() + 1).unwrap_or(u32::MAX),
+                is_new: std::mem::take(&mut attempts.is_new),
             };
             attempts.may_have_effect |= is_write(call);
-            let error = match from_response(owner.send(connection, request).await?) {
+            let response = owner.send(connection, request).await?;
+            attempts.is_journaled = response.journaled;
+            attempts.is_busy = response.running || response.busy;
+            let error = match from_response(response) {
                 Err(error) if error.kind == ErrorKind::Unavailable => return Err(error),
                 Err(error) => error,
                 response => return Ok(response),

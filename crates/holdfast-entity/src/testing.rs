@@ -4,6 +4,7 @@ mod records;
 
 use crate::client::{Route, decode, encode};
 use crate::entity::millis;
+use crate::error::{Outcome, to_response};
 use crate::v1::{self, EntityCallKind};
 use crate::{
     ACTIVATE, EXPIRE, Entities, Error, ErrorKind, FAILED, HandlerError, Handlers, Invocation, SINGLETON_ID,
@@ -11,7 +12,7 @@ use crate::{
 };
 use futures::FutureExt;
 use parking_lot::Mutex;
-use records::{Message, Records};
+use records::{Message, Records, Request};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::panic::AssertUnwindSafe;
@@ -23,6 +24,8 @@ use tokio::time::{Instant, timeout_at};
 const MAX_DELIVERIES: usize = 100_000;
 /// The time that the handler of a message may take.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The tries of a durable handler's step: the default of `max_attempts`.
+const STEP_TRIES: u32 = 5;
 
 tokio::task_local! {
     static CURRENT: Arc<Store>;
@@ -36,7 +39,8 @@ pub(crate) fn current() -> Option<Arc<Store>> {
 /// An application in memory, with a manual clock. It dereferences to [`Entities`] for calls.
 ///
 /// Messages and timers wait for [`TestKit::deliver`] or [`TestKit::advance`]. Unlike a cluster, the kit tries a
-/// message once, restarts without a backoff, and does not limit the size of state and mailboxes.
+/// message once, restarts and retries steps without a backoff, and does not limit the size of state and mailboxes. A
+/// handler's sleep moves the clock on and returns immediately.
 pub struct TestKit {
     pub(crate) store: Arc<Store>,
     entities: Entities,
@@ -119,22 +123,92 @@ impl Store {
         self.records.lock().entry(entity).state = Some(v1::EntityState { schema, data });
     }
 
+    /// Performs a handler's step, and retries it if the handler is durable.
+    pub async fn step<F: Future<Output = Outcome>>(
+        &self,
+        invocation: &Invocation,
+        mut action: impl FnMut() -> F,
+    ) -> Outcome {
+        let kind = invocation.entity.split('/').next().unwrap_or_default();
+        let retries = if self.handlers.is_durable(kind, &invocation.method) {
+            STEP_TRIES - 1
+        } else {
+            0
+        };
+        for _ in 0..retries {
+            let outcome = action().await;
+            if !outcome.as_ref().is_err_and(Error::is_transient) {
+                return outcome;
+            }
+        }
+        action().await
+    }
+
+    pub fn skip(&self, time: Duration) {
+        let now_ms = &mut self.records.lock().now_ms;
+        *now_ms = now_ms.saturating_add(millis(time));
+    }
+
+    pub fn result(&self, entity: &str, request_id: &str) -> Result<v1::EntityResult, Error> {
+        let records = self.records.lock();
+        let request = records.requests.get(&(entity.to_owned(), request_id.to_owned()));
+        let unknown = || {
+            Error::new(
+                ErrorKind::Invalid,
+                format!("{entity} has not stored request {request_id:?}"),
+            )
+        };
+        let (state, outcome) = match request.ok_or_else(unknown)?.result.clone() {
+            Some(outcome) => (v1::RequestState::RequestDone, outcome),
+            None => (
+                v1::RequestState::RequestPending,
+                Err(Error::new(
+                    ErrorKind::Unavailable,
+                    "the request waits in the mailbox",
+                )),
+            ),
+        };
+        let v1::OwnerResponse { payload, error, .. } = to_response(outcome);
+        Ok(v1::EntityResult {
+            state: state.into(),
+            payload,
+            error,
+        })
+    }
+
+    pub fn cancel(&self, entity: &str, request_id: &str) -> Result<(), Error> {
+        let not_pending = || {
+            Error::new(
+                ErrorKind::Invalid,
+                format!("{entity} has no request {request_id:?} that is pending"),
+            )
+        };
+        self.records
+            .lock()
+            .cancel(entity, request_id)
+            .then_some(())
+            .ok_or_else(not_pending)
+    }
+
     pub async fn call(self: &Arc<Self>, call: v1::EntityCall, deadline: Instant) -> Result<Vec<u8>, Error> {
         check_call(&call)?;
         let turn = self.records.lock().entry(&call.entity).turn.clone();
         let timed_out = |_| Error::new(ErrorKind::Unavailable, format!("{} is busy", call.entity));
         let _turn = timeout_at(deadline, turn.lock()).await.map_err(timed_out)?;
         let is_read_only = matches!(call.kind(), EntityCallKind::CallRead | EntityCallKind::CallStale);
-        let is_remembered = !is_read_only && !call.request_id.is_empty();
+        let is_remembered = !is_read_only && !call.request_id.is_empty() && call.step.is_none();
+        let is_send = call.kind() == EntityCallKind::CallSend;
         let key = (call.entity.clone(), call.request_id.clone());
-        if is_remembered && let Some(outcome) = self.records.lock().responses.get(&key) {
-            return outcome.clone();
+        let digest = crate::request::digest(&call);
+        if is_remembered && let Some(first) = self.records.lock().requests.get(&key) {
+            return crate::error::from_response(crate::request::repeat(&first.response, digest));
         }
-        let outcome = if call.kind() == EntityCallKind::CallSend {
+        let outcome = if is_send {
             let message = Message {
                 entity: call.entity,
                 method: call.method,
                 payload: call.payload,
+                request_id: call.request_id,
                 ..Message::default()
             };
             self.records.lock().send(message, call.delay_ms);
@@ -159,7 +233,15 @@ impl Store {
         };
         let is_stopped = matches!(&outcome, Err(error) if error.kind == ErrorKind::Stopped);
         if is_remembered && !is_stopped {
-            self.records.lock().responses.insert(key, outcome.clone());
+            let response = v1::OwnerResponse {
+                request_digest: digest,
+                ..to_response(outcome.clone())
+            };
+            let request = Request {
+                response: prost::Message::encode_to_vec(&response),
+                result: (!is_send).then(|| outcome.clone()),
+            };
+            self.records.lock().requests.insert(key, request);
         }
         outcome
     }
@@ -172,6 +254,7 @@ impl Store {
             return Ok(());
         }
         let what = format!("{} {}", message.entity, message.method);
+        let key = (message.entity.clone(), message.request_id);
         let is_optional = matches!(message.method.as_str(), FAILED | TERMINATED);
         let invocation = Invocation {
             entity: message.entity,
@@ -188,7 +271,11 @@ impl Store {
             is_read_only: false,
             router: None,
         };
-        match self.run(invocation).await {
+        let outcome = self.run(invocation).await;
+        if let Some(request) = self.records.lock().requests.get_mut(&key) {
+            request.result = Some(outcome.clone());
+        }
+        match outcome {
             Err(error) if matches!(error.kind, ErrorKind::Rejected | ErrorKind::Stopped) => Ok(()),
             Err(error) if is_optional && error.kind == ErrorKind::Unimplemented => Ok(()),
             Err(error) => Err(Error::new(error.kind, format!("{what}: {error}"))),

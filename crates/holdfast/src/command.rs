@@ -127,8 +127,17 @@ pub fn run(args: Args) -> Result {
 }
 
 fn session(global: &Global, output: Output) -> Result<Session> {
+    session_with_default(global, output, global.timeout)
+}
+
+/// Opens a session whose requests time out after `timeout`, unless `--timeout` is given.
+fn session_with_default(global: &Global, output: Output, timeout: std::time::Duration) -> Result<Session> {
     let options = Options {
-        timeout: global.timeout,
+        timeout: if global.sources.has_flag("timeout") {
+            global.timeout
+        } else {
+            timeout
+        },
         ..Options::default()
     };
     let connection = global.connection()?;

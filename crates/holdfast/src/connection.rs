@@ -39,6 +39,11 @@ impl Sources {
             environment: from(ValueSource::EnvVariable),
         }
     }
+
+    /// Whether the option with this ID is on the command line.
+    pub fn has_flag(&self, id: &str) -> bool {
+        self.flags.iter().any(|flag| flag == id)
+    }
 }
 
 impl Global {

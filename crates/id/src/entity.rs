@@ -10,10 +10,27 @@ pub const ENTITY_REQUEST_ID_BYTES: usize = 128;
 pub const ENTITY_STATE_BYTES: usize = 256 * 1024;
 /// Maximum size of the payload of an entity's call, response, message or timer, in bytes.
 pub const ENTITY_PAYLOAD_BYTES: usize = 256 * 1024;
-/// Maximum number of an entity's pending and parked messages and timers.
+/// Number of an entity's pending and parked messages and timers at which callers cannot add more. It is also the maximum
+/// number of its parked messages, and half the maximum number of its timers.
 pub const ENTITY_MAILBOX_MESSAGES: usize = 256;
-/// Maximum size of the payloads in an entity's mailbox, in bytes.
+/// Size of the payloads in an entity's mailbox at which callers cannot add more, in bytes.
 pub const ENTITY_MAILBOX_BYTES: usize = 512 * 1024;
+/// Default size of an application's messages and invocations at which callers cannot add more, in bytes.
+pub const ENTITY_BACKLOG_BYTES: u64 = 1024 * 1024 * 1024;
+/// Maximum number of steps of one invocation of an entity, including its reads and retries.
+pub const ENTITY_JOURNAL_STEPS: u32 = 10_000;
+/// Size of an invocation's journal at which it can begin no further step, in bytes.
+pub const ENTITY_JOURNAL_BYTES: u64 = 16 * 1024 * 1024;
+/// Maximum number of calls that one handler of an entity has in flight. Further ones wait.
+pub const ENTITY_CONCURRENT_CALLS: usize = 128;
+/// Maximum number of handlers that a member declares. With more, a rolling update does not consider them.
+pub const ENTITY_METHODS: usize = 1024;
+/// Maximum number of entities that a member reports as still running after their shards have moved.
+pub const ENTITY_FINISHING: usize = 4096;
+/// Delay before the first retry of an entity's message or step, in milliseconds. Each further one waits four times as long.
+pub const ENTITY_RETRY_MIN_MS: u64 = 250;
+/// Longest delay before a retry of an entity's message or step, in milliseconds.
+pub const ENTITY_RETRY_MAX_MS: u64 = 60 * 1000;
 /// Maximum number of messages, timers and other actions in one commit of an entity.
 pub const ENTITY_ACTIONS: usize = 256;
 /// Maximum number of an entity's calls and messages that are committed together.
@@ -36,8 +53,10 @@ pub const ENTITY_SHARDS: usize = 1024;
 pub const ENTITY_MEMBERS: usize = 256;
 /// Maximum number of an application's entity types.
 pub const ENTITY_TYPES: usize = 256;
-/// Time for which the response to an entity's request ID is remembered at least, in milliseconds.
+/// Time for which the response to an entity's request ID is remembered at least, by default, in milliseconds.
 pub const ENTITY_RESPONSE_RETENTION_MS: u64 = 5 * 60 * 1000;
+/// Maximum of `entities.request_retention`, in milliseconds.
+pub const ENTITY_RESPONSE_RETENTION_MAX_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 /// Time after its last heartbeat at which a member loses its shards, in milliseconds.
 pub const ENTITY_MEMBER_LEASE_MS: u64 = 4 * 1000;
 /// Time in which a member whose stream has broken must attach again, in milliseconds.
@@ -46,6 +65,17 @@ pub const ENTITY_MEMBER_GRACE_MS: u64 = 400;
 pub const ENTITY_TICKET_MS: u64 = 30 * 1000;
 /// How far ahead a member finds the messages and timers of its entities, in milliseconds.
 pub const ENTITY_SCAN_HORIZON_MS: u64 = 1500;
+
+/// The message of the rejection with which a cancelled request or step ends.
+pub const CANCELLED: &str = "the request was cancelled";
+
+/// Returns the delay before the next attempt of a message or a step that has failed `earlier` times before this one.
+pub fn retry_delay_ms(earlier: u32) -> u64 {
+    let factor = 4_u64.saturating_pow(earlier);
+    ENTITY_RETRY_MIN_MS
+        .saturating_mul(factor)
+        .min(ENTITY_RETRY_MAX_MS)
+}
 
 /// Splits `TYPE/ID`.
 ///
@@ -81,10 +111,15 @@ pub fn check_identifier(what: &str, name: &str) -> Result<(), String> {
 /// Returns the shard of an entity, among `shards`: the 64-bit FNV-1a hash of its name, with the upper half folded into the
 /// lower by XOR, modulo `shards`. Callers and controllers must agree on it, so it never changes.
 pub fn shard(name: &str, shards: usize) -> usize {
-    let hash = name.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
-        (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
-    });
+    let hash = name_hash(name);
     ((hash ^ (hash >> 32)) % shards.max(1) as u64) as usize
+}
+
+/// Returns the 64-bit FNV-1a hash of an entity's name.
+pub fn name_hash(name: &str) -> u64 {
+    name.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
+    })
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Assigns the shards of an entity application to its members: evenly, and with as few moves as possible.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use entity_machine::{Assign, EntityQueryResult, Member};
 
@@ -24,7 +24,17 @@ pub fn plan_shards(observed: &EntityQueryResult) -> Option<Assign> {
     );
 
     // Staying matters more than current code, because a draining member is about to exit.
-    let rank = |member: &Member| (!member.draining, can_read_all(member, &observed.usage.schemas));
+    let missing: BTreeSet<&String> = live.iter().flat_map(|member| &member.missing).collect();
+    let rank = |member: &Member| {
+        (
+            !member.draining,
+            can_read_all(member, &observed.usage.schemas),
+            member.handover.is_some() || !observed.usage.has_journals,
+            missing
+                .iter()
+                .all(|name| member.schemas.contains_key(*name) || member.methods.contains(name)),
+        )
+    };
     let best = live.iter().map(|member| rank(member)).max();
     let candidates = live.iter().filter(|member| Some(rank(member)) == best);
     let mut counts: BTreeMap<u64, usize> = candidates.map(|member| (member.id, 0)).collect();
@@ -127,6 +137,15 @@ mod tests {
         assert_eq!(owners(&observed), [2; 6]);
         observed.members[1].draining = true;
         assert_eq!(plan_shards(&observed), None);
+    }
+
+    #[test]
+    fn shards_follow_a_handler_that_was_asked_for() {
+        let mut observed = application(&[1, 2, 1, 2, 1, 2], &[1, 2]);
+        observed.members[1].methods.push("cart.share".into());
+        assert_eq!(plan_shards(&observed), None);
+        observed.members[0].missing.push("cart.share".into());
+        assert_eq!(owners(&observed), [2; 6]);
     }
 
     #[test]

@@ -176,6 +176,9 @@ impl Spec {
             || self.launch.origin.is_some()
             || self.archive.is_some()
             || self.restore_to_wall_ms != 0
+            || self
+                .entities
+                .is_some_and(|entities| entities.request_retention_ms != 0 || entities.max_backlog_bytes != 0)
             || self.hooks.contains_key(hook::VALIDATE)
             || self
                 .roles

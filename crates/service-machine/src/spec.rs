@@ -453,6 +453,12 @@ pub struct EntityOptions {
     pub max_attempts: u32,
     #[prost(uint32, tag = "5")]
     pub activation_rate: u32,
+    /// 0 selects the default, which is not stored because older controllers would drop it.
+    #[prost(uint64, tag = "6")]
+    pub request_retention_ms: u64,
+    /// 0 selects the default, likewise.
+    #[prost(uint64, tag = "7")]
+    pub max_backlog_bytes: u64,
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 
 pub use machine::validation::ValidationError;
 use machine::validation::{ValidationErrors, validate_window};
+use types::entity::{ENTITY_RESPONSE_RETENTION_MAX_MS, ENTITY_RESPONSE_RETENTION_MS};
 use types::limits;
 
 use super::schedule::ScalingSchedule;
@@ -43,6 +44,12 @@ impl Spec {
                 entities.shards as usize,
                 types::entity::ENTITY_SHARDS,
                 "entities.shards",
+            );
+            let retentions = ENTITY_RESPONSE_RETENTION_MS..=ENTITY_RESPONSE_RETENTION_MAX_MS;
+            errors.require(
+                entities.request_retention_ms == 0 || retentions.contains(&entities.request_retention_ms),
+                "entities.request_retention",
+                "must be from 5 minutes to 7 days",
             );
         }
         for (n, window) in self.downtime.iter().enumerate() {

@@ -156,6 +156,8 @@ impl From<Entities> for v1::EntityOptions {
             memory_bytes: entities.memory.unwrap_or_default().0,
             max_attempts: entities.max_attempts.unwrap_or_default(),
             activation_rate: entities.activation_rate.unwrap_or_default(),
+            request_retention_ms: ms(entities.request_retention),
+            max_backlog_bytes: entities.max_backlog.unwrap_or_default().0,
         }
     }
 }
@@ -168,6 +170,8 @@ impl From<v1::EntityOptions> for Entities {
             memory: some(Size(options.memory_bytes)),
             max_attempts: some(options.max_attempts),
             activation_rate: some(options.activation_rate),
+            request_retention: time(options.request_retention_ms),
+            max_backlog: some(Size(options.max_backlog_bytes)),
         }
     }
 }

@@ -81,7 +81,7 @@ impl RestoreJump {
 /// 12. Entities.
 /// 13. Large values that are stored once, in blob files, and batched lease renewals.
 /// 14. Rollouts between templates, typed reasons, artifacts, gates on traffic and waves by policy. Restore epochs from
-///     the clock, roles that belong to one token, and join tokens.
+///     the clock, roles that belong to one token, and join tokens. Journals and overflowing mailboxes of entities.
 pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(14);
 
 /// The first version with snapshot jobs.
@@ -147,6 +147,9 @@ pub const BATCHED_RENEWALS_SINCE: ClusterVersion = ClusterVersion(13);
 
 /// The first version with rollouts between templates, typed reasons, artifacts, gates on traffic and waves by policy.
 pub const ROLLOUTS_SINCE: ClusterVersion = ClusterVersion(14);
+
+/// The first version in which entities have invocations with journals, and mailboxes that overflow.
+pub const JOURNALS_SINCE: ClusterVersion = ClusterVersion(14);
 
 /// The first version with roles that belong to one token, and with join tokens.
 pub const TOKEN_ROLES_SINCE: ClusterVersion = ClusterVersion(14);

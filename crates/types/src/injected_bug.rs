@@ -118,6 +118,8 @@ injected_bugs! {
     EntityStaleRead = "entity-stale-read",
     /// Some processed messages stay in their mailbox.
     EntityMessageKept = "entity-message-kept",
+    /// A callee's commit does not reach the caller's journal.
+    EntityStepUnrecorded = "entity-step-unrecorded",
     /// A primary that its agent has restarted takes its role again without a controller.
     RestartPromoted = "restart-promoted",
     /// An agent restarts an instance only while it is attached to a controller.

@@ -72,7 +72,7 @@ pub struct Options {
     /// The kube-apiserver binary, for `listing`.
     #[arg(long, default_value = "kube-apiserver", value_name = "PROGRAM")]
     kube_apiserver: PathBuf,
-    /// For `entities`, a Python interpreter with Ray and Holdfast's client.
+    /// For `entities`, a Python interpreter with Ray, Temporal's SDK and Holdfast's client.
     #[arg(long, default_value = "python3", value_name = "PROGRAM")]
     python: PathBuf,
     /// Markdown page to update. Each table replaces the section with the same title. Tables are always
@@ -187,7 +187,7 @@ enum Part {
     Shards,
     /// Planning, rollout and admission in a service of --shards shards over ten sites.
     Fleet,
-    /// Calls, memory use and failover of entities, compared with a service on etcd and with Ray.
+    /// Calls, memory use and failover of entities, compared with a service on etcd, Ray and Temporal.
     Entities,
     /// Time and size of the web console's pages, with 1,024 partitions and with the service of `fleet`.
     Console,

@@ -81,6 +81,11 @@ CASES = {
     "GuardHalted": [("holdfast_guard_halted_services", "1", "0")],
     "GuardBypassed": [("holdfast_guard_bypasses_total", BRIEFLY, "1")],
     "MessagesParked": [("holdfast_entity_parked_messages", "1", "0")],
+    "EntityBacklog": [
+        ('holdfast_entity_backlog_ratio{name="default/shop"}', "0.1", "0.7"),
+        ('holdfast_entity_message_delay_seconds{name="default/shop"}', "400", "200"),
+    ],
+    "InvocationStuck": [('holdfast_entity_invocation_delay_seconds{name="default/shop"}', "700", "500")],
     "AgentDetached": [
         ("holdfast_agent_controllers", "3", "3"),
         ("holdfast_agent_controllers_attached", "2", "3"),

@@ -86,7 +86,7 @@ impl Plan {
         // A short log forces a snapshot transfer to any replica that was down for a while.
         let log_entries = *rng.pick(&[10, 50, 300, 50_000]);
         let fault_free = rng.once_in(8);
-        Plan {
+        let mut plan = Plan {
             seed,
             nodes,
             partitions,
@@ -116,6 +116,19 @@ impl Plan {
             } else {
                 pick_faults(seed, faults)
             },
+        };
+        plan.match_member_faults();
+        plan
+    }
+
+    /// Has the faults of members exactly if the `entities` workload runs: only graceful restarts in a fault-free run.
+    fn match_member_faults(&mut self) {
+        self.faults
+            .retain(|name| MemberFault::ALL.iter().all(|kind| kind.name() != name));
+        if self.workloads.iter().any(|name| name == entities::NAME) {
+            let kinds = MemberFault::ALL.into_iter();
+            let kinds = kinds.filter(|kind| !self.fault_free || *kind == MemberFault::Restart);
+            self.faults.extend(kinds.map(|kind| kind.name().to_owned()));
         }
     }
 
@@ -153,20 +166,16 @@ impl Plan {
         )
     }
 
-    /// Overrides the plan's workloads and faults with each list that is not empty. Without a list of faults, the
-    /// `entities` workload adds those of its members: only graceful restarts in a fault-free run. With
+    /// Overrides the plan's workloads and faults with each list that is not empty. Without a list of faults, and with
     /// `outages`, every third seed with faults has only the loss of all controllers.
     pub fn with_overrides(mut self, workloads: &[String], faults: &[String]) -> Plan {
         if !workloads.is_empty() {
             self.workloads = workloads.to_vec();
+            self.match_member_faults();
         }
         if !faults.is_empty() {
             self.faults = faults.to_vec();
             self.fault_free = false;
-        } else if workloads.iter().any(|name| name == entities::NAME) {
-            let kinds = MemberFault::ALL.into_iter();
-            let kinds = kinds.filter(|kind| !self.fault_free || *kind == MemberFault::Restart);
-            self.faults.extend(kinds.map(|kind| kind.name().to_owned()));
         } else if workloads.iter().any(|name| name == outages::NAME)
             && !self.fault_free
             && self.seed.is_multiple_of(3)
@@ -187,10 +196,10 @@ fn pick_faults(seed: u64, names: &[&str]) -> Vec<String> {
 
 /// Workloads that are each selected by their own random stream. Add new workloads here, so that regression
 /// seeds keep their other choices.
-const INDEPENDENT_WORKLOADS: &[&str] = &["groups", "services", "sites", "snapshots", "unique"];
+const INDEPENDENT_WORKLOADS: &[&str] = &["entities", "groups", "services", "sites", "snapshots", "unique"];
 
 /// Picks one to three workloads, and occasionally all. Many lightly loaded seeds find more bugs than a few
-/// heavily loaded ones. Those in [`workload::ON_REQUEST`] are left out.
+/// heavily loaded ones. `outages` is left out.
 fn pick_workloads(seed: u64, rng: &mut RandomStream) -> Vec<String> {
     let first = workload::NAMES
         .iter()

@@ -1,12 +1,14 @@
-//! Entity workload: bank accounts with transfers and timers, and registers that are deleted and recreated.
+//! Entity workload: bank accounts with transfers and timers, wallets and orders with calls and durable steps, and
+//! registers that are deleted and recreated.
 //!
-//! The harness runs the members, which serve [`App`], and injects their faults. Each client has two loops. One calls
-//! entities as an application would, and also repeats requests. The other holds on to old routes, so that deposed
+//! The harness runs the members, which serve [`App`], and injects their faults. Each client has three loops. Two call
+//! entities as an application would, and also repeat requests. The third holds on to old routes, so that deposed
 //! owners keep receiving calls, and then tries to commit under their epochs. The module `check` lists what must hold.
 
 mod app;
 mod check;
 mod requests;
+mod wallets;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,6 +27,7 @@ pub use app::App;
 use app::Change;
 pub use requests::NetDialer;
 use requests::{Call, Caller, Path, Request, Response};
+use wallets::Payment;
 
 /// The name of the workload, of its namespace and of its service.
 pub const NAME: &str = "entities";
@@ -38,8 +41,10 @@ const ACCOUNT_ROTATION_NS: u64 = 20_000_000_000;
 const REGISTER_ROTATION_NS: u64 = 3_000_000_000;
 /// The age up to which a request is repeated, in nanoseconds. It is far below the retention of responses.
 const REPEAT_WINDOW_NS: u64 = 30_000_000_000;
-/// Added to a client's id for its second loop.
+/// Added to a client's id for the loop with old routes.
 const STALE_CLIENT_OFFSET: u64 = 5000;
+/// Added to a client's id for its payments.
+const PAYER_OFFSET: u64 = 7000;
 
 /// Returns the service whose members the harness runs. It exists once the workload is prepared.
 pub fn service() -> ServiceName {
@@ -52,7 +57,7 @@ pub struct Entities {
     record: Recorder<Entities>,
     /// Allocates request ids.
     ids: AtomicU64,
-    /// The accounts that have been named, and whether each is closed.
+    /// The accounts and wallets that have been named, and whether each is closed.
     accounts: Mutex<BTreeMap<String, bool>>,
 }
 
@@ -71,7 +76,15 @@ impl Workload for Entities {
             id: client.id + STALE_CLIENT_OFFSET,
             ..client.clone()
         };
-        tokio::join!(self.call_owners(&client), self.call_former_owners(&stale));
+        let payer = Client {
+            id: client.id + PAYER_OFFSET,
+            ..client.clone()
+        };
+        tokio::join!(
+            self.call_owners(&client, Entities::random_call, 60),
+            self.call_owners(&payer, Entities::random_payment, 400),
+            self.call_former_owners(&stale)
+        );
     }
 
     /// Closes the accounts, so that no call with an unknown outcome can still change them. Once all messages and
@@ -82,7 +95,12 @@ impl Workload for Entities {
         let mut process_id = ProcessId::initial(client);
         let accounts = self.accounts.lock().clone();
         for (account, _) in accounts.iter().filter(|(_, is_closed)| !**is_closed) {
-            let close = self.call(account.clone(), Path::Controller, Request::Close);
+            let request = if is_wallet(account) {
+                Request::Payment(Payment::Close)
+            } else {
+                Request::Close
+            };
+            let close = self.call(account.clone(), Path::Controller, request);
             match self.execute(&caller, &mut process_id, close).await {
                 Some(Response::Done) => self.accounts.lock().insert(account.clone(), true),
                 other => return Err(format!("cannot close {account}: {other:?}")),
@@ -92,13 +110,21 @@ impl Workload for Entities {
             .await
             .map_err(|status| status.to_string())?;
         let application = routes.application.unwrap_or_default();
-        if application.messages + application.parked > 0 {
+        if application.messages + application.parked + application.invocations > 0 {
             let pending = application.messages;
             let parked = application.parked;
-            return Err(format!("{pending} messages are pending and {parked} are parked"));
+            let running = application.invocations;
+            return Err(format!(
+                "{pending} messages are pending and {parked} are parked, and {running} invocations run"
+            ));
         }
         for account in accounts.into_keys() {
-            let audit = self.call(account.clone(), Path::Router, Request::Audit);
+            let request = if is_wallet(&account) {
+                Request::Payment(Payment::Audit)
+            } else {
+                Request::Audit
+            };
+            let audit = self.call(account.clone(), Path::Router, request);
             let audited = self.execute(&caller, &mut process_id, audit).await;
             audited.ok_or_else(|| format!("cannot read {account}"))?;
         }
@@ -110,9 +136,13 @@ impl Workload for Entities {
     }
 }
 
+fn is_wallet(name: &str) -> bool {
+    name.starts_with(wallets::WALLET)
+}
+
 impl Entities {
     /// Calls the current owners, directly or through a controller, and occasionally changes the number of shards.
-    async fn call_owners(&self, client: &Client) {
+    async fn call_owners(&self, client: &Client, next: fn(&Entities, &Client) -> Call, pause_ms: u64) {
         let caller = Caller::new(client);
         let mut process_id = ProcessId::initial(client);
         let mut recent: Vec<(u64, Call)> = Vec::new();
@@ -122,14 +152,16 @@ impl Entities {
             let call = match recent.get(client.below(8 * recent.len() as u64) as usize) {
                 Some((_, earlier)) => earlier.clone(),
                 None => {
-                    let call = self.random_call(client);
+                    let call = next(self, client);
                     if call.is_repeatable() {
                         recent.push((now_ns, call.clone()));
                     }
                     call
                 }
             };
-            if call.is_repeatable() && client.once_in(8) {
+            if matches!(call.request, Request::Payment(Payment::Order { .. })) && client.once_in(3) {
+                self.execute_and_cancel(&caller, &mut process_id, call).await;
+            } else if call.is_repeatable() && client.once_in(8) {
                 self.execute_twice(&caller, &mut process_id, call).await;
             } else {
                 self.execute(&caller, &mut process_id, call).await;
@@ -138,7 +170,7 @@ impl Entities {
                 // Any outcome is acceptable.
                 let _ = requests::apply_service(client).await;
             }
-            client.pause(0, 60).await;
+            client.pause(0, pause_ms).await;
         }
     }
 
@@ -185,15 +217,67 @@ impl Entities {
 
     /// Sends a request twice concurrently, like a retry that overlaps the original.
     async fn execute_twice(&self, caller: &Caller, process_id: &mut ProcessId, call: Call) {
-        let mut other_id = ProcessId::initial(&Client {
-            // Far above the ids that the harnesses assign.
-            id: (1 << 24) + self.ids.fetch_add(1, Ordering::Relaxed),
-            ..caller.client.clone()
-        });
+        let mut other_id = self.extra_process(caller);
         tokio::join!(
             self.execute(caller, process_id, call.clone()),
             self.execute(caller, &mut other_id, call)
         );
+    }
+
+    async fn execute_and_cancel(&self, caller: &Caller, process_id: &mut ProcessId, order: Call) {
+        let request = Request::Payment(Payment::Cancel { order: order.id });
+        let cancel = self.call(order.entity.clone(), Path::Controller, request);
+        let cancel = async {
+            tokio::time::sleep(Duration::from_millis(caller.client.below(1000))).await;
+            self.execute(caller, &mut self.extra_process(caller), cancel)
+                .await
+        };
+        tokio::join!(self.execute(caller, process_id, order), cancel);
+    }
+
+    fn extra_process(&self, caller: &Caller) -> ProcessId {
+        ProcessId::initial(&Client {
+            // Far above the ids that the harnesses assign.
+            id: (1 << 24) + self.ids.fetch_add(1, Ordering::Relaxed),
+            ..caller.client.clone()
+        })
+    }
+
+    /// Returns a wallet of the current group. Any of them can be paid, so all are audited.
+    fn wallet(&self, client: &Client) -> String {
+        let period = client.now_ns() / ACCOUNT_ROTATION_NS;
+        let name = |number| format!("{}/{period}-{number}", wallets::WALLET);
+        for number in 0..wallets::GROUP {
+            self.accounts.lock().entry(name(number)).or_default();
+        }
+        name(client.below(wallets::GROUP))
+    }
+
+    fn random_payment(&self, client: &Client) -> Call {
+        let path = if client.once_in(5) {
+            Path::Controller
+        } else {
+            Path::Router
+        };
+        let hops = client.below(4);
+        let payment = match client.below(40) {
+            0 => Payment::Burst,
+            1..10 => {
+                let order = Payment::Order {
+                    from: self.wallet(client),
+                    to: self.wallet(client),
+                    sleep_ms: client.below(2500),
+                };
+                return self.call(
+                    format!("{}/{}", wallets::ORDER, client.below(8)),
+                    path,
+                    Request::Payment(order),
+                );
+            }
+            10..20 => Payment::PayLater { hops },
+            _ => Payment::Pay { hops },
+        };
+        self.call(self.wallet(client), path, Request::Payment(payment))
     }
 
     fn call(&self, entity: String, path: Path, request: Request) -> Call {

@@ -43,7 +43,7 @@ use checker::page::Failure;
 pub use client::{Client, ClientContext};
 use record::DynRecorder;
 
-/// The workloads that run only if they are named. They add hosts and kinds of fault.
+/// The workloads that add hosts and kinds of fault. With real processes, they run only if they are named.
 pub const ON_REQUEST: &[&str] = &[entities::NAME, outages::NAME];
 
 /// A violation, or an inconclusive check.

@@ -20,11 +20,12 @@ a child process, so they need the `holdfast` binary in `HOLDFAST_BIN` or on the 
 from ._app import App
 from ._client import Entities, TestKit
 from ._context import Context, Supervision
-from ._errors import EntityError, ErrorKind, Rejected
-from ._typed import handler
+from ._errors import Cancelled, EntityError, ErrorKind, Rejected
+from ._typed import durable, handler
 
 __all__ = [
     "App",
+    "Cancelled",
     "Context",
     "Entities",
     "EntityError",
@@ -32,5 +33,6 @@ __all__ = [
     "Rejected",
     "Supervision",
     "TestKit",
+    "durable",
     "handler",
 ]

@@ -14,9 +14,9 @@ from typing import Any, TypeVar
 
 from ._bridge import Bridge, Message, decode, encode, millis
 from ._context import Context, Supervision
-from ._errors import EntityError, ErrorKind, Rejected
+from ._errors import EntityError, ErrorKind, Rejected, fault
 from ._pulse import pulse
-from ._typed import TYPE_NAMES, codecs, is_handler
+from ._typed import TYPE_NAMES, codecs, is_durable, is_handler
 from ._values import Codec, attribute_codecs
 
 #: The handlers without `async` that can run at the same time.
@@ -184,7 +184,19 @@ class App:
     async def _host(self, bridge: Bridge, **options: Any) -> None:
         for kind in self._types.values():
             kind.dump(kind.cls())
-        await bridge.request("host", types=[kind.info for kind in self._types.values()], **options)
+        methods = {
+            f"{kind}.{name}": method.function
+            for kind, defined in self._types.items()
+            for name, method in defined.methods.items()
+            if name not in HOOKS
+        }
+        await bridge.request(
+            "host",
+            types=[kind.info for kind in self._types.values()],
+            methods=list(methods),
+            durable=[name for name, function in methods.items() if is_durable(function)],
+            **options,
+        )
 
     async def _invoke(self, bridge: Bridge, invocation: Message) -> Message:
         """Runs a handler, and returns its effects or its error."""
@@ -192,19 +204,19 @@ class App:
         kind = self._types[entity.partition("/")[0]]
         if not (method := kind.methods.get(name)):
             known = ", ".join(other for other in kind.methods if other not in HOOKS)
-            return _error(
+            return fault(
                 ErrorKind.UNIMPLEMENTED, f"{kind.info['name']} has no method {name}; it has: {known}"
             )
         try:
             arguments = _arguments(method, invocation)
         except (ValueError, RecursionError) as error:
-            return _error(
+            return fault(
                 ErrorKind.INVALID, f"cannot decode the argument of {kind.info['name']}.{name}: {error}"
             )
         effects: Message = {}
         try:
             instance, unchanged = kind.load(invocation)
-            arguments = (instance, Context(bridge, invocation, effects), *arguments)
+            arguments = (instance, Context(bridge, invocation, effects, self._threads), *arguments)
             if method.is_async:
                 response = await method.function(*arguments)
             else:
@@ -217,11 +229,12 @@ class App:
                 encode(effects["actions"])  # A target that is no string is this handler's failure.
             return effects
         except Rejected as error:
-            return _error(ErrorKind.REJECTED, str(error))
+            return fault(ErrorKind.REJECTED, str(error))
         except (Exception, asyncio.CancelledError) as error:
             # After a timeout, the traceback shows where the handler was waiting.
-            log.exception("%s %s failed", entity, name)
-            return _error(ErrorKind.FAILED, f"{type(error).__name__}: {error}")
+            if not invocation.get("is_interrupted"):
+                log.exception("%s %s failed", entity, name)
+            return fault(ErrorKind.FAILED, f"{type(error).__name__}: {error}")
 
 
 def _arguments(method: _Method, invocation: Message) -> tuple[Any, ...]:
@@ -231,7 +244,3 @@ def _arguments(method: _Method, invocation: Message) -> tuple[Any, ...]:
     if method.arguments == 0 and argument is not None:
         raise ValueError("it takes none")
     return (codecs(method.function)[0].check(argument),)[: method.arguments]
-
-
-def _error(kind: ErrorKind, message: str) -> Message:
-    return {"error": {"kind": kind.value, "message": message}}

@@ -9,14 +9,16 @@ import asyncio
 import itertools
 import json
 import os
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any
 
-from ._errors import EntityError, ErrorKind, error_of
+from ._errors import EntityError, ErrorKind, error_of, fault
 from ._values import to_plain
 
 #: Holds the largest state and the largest payload, even if every byte is escaped.
 MAX_LINE_BYTES = 8 << 20
+#: Stands for a reply when the bridge wants a step's function to be executed.
+EXECUTE = object()
 
 Message = dict[str, Any]
 Invoke = Callable[["Bridge", Message], Coroutine[Any, Any, Message]]
@@ -71,7 +73,7 @@ class Bridge:
         self._ids = itertools.count(1)
         self._lines: list[str] = []
         self._requests: dict[int, asyncio.Future[Any]] = {}
-        self._handlers: dict[int, asyncio.Task[None]] = {}
+        self._handlers: dict[int, tuple[asyncio.Task[None], Message]] = {}
         self._reader = self._loop.create_task(self._read())
 
     async def request(self, op: str, **fields: Any) -> Any:
@@ -82,6 +84,23 @@ class Bridge:
         self.send(op, number, fields)
         self._requests[number] = reply = self._loop.create_future()
         return decode(await reply)
+
+    async def run_step(self, execute: Callable[[], Awaitable[Message]], **fields: Any) -> Any:
+        """Like `request`, for a `run` step. `execute` makes each try that the bridge asks for."""
+        if self._reader.done():
+            raise self._ended()
+        number = next(self._ids)
+        self.send("run", number, fields)
+        self._requests[number] = reply = self._loop.create_future()
+        try:
+            while (payload := await reply) is EXECUTE:
+                self._requests[number] = reply = self._loop.create_future()
+                self.send("executed", number, await execute())
+        except asyncio.CancelledError:
+            reply.cancel()
+            self.send("executed", number, fault(ErrorKind.REJECTED, "the handler has abandoned the step"))
+            raise
+        return decode(payload)
 
     def send(self, op: str, number: int, fields: Message) -> None:
         """Queues a line. The lines of one iteration of the event loop are written together."""
@@ -107,7 +126,8 @@ class Bridge:
         finally:
             # First, so that the cancellation of a handler is not reported as its failure.
             self._input.close()
-            for task in self._handlers.values():
+            for task, invocation in self._handlers.values():
+                invocation["is_interrupted"] = True
                 task.cancel()
             for reply in self._requests.values():
                 if not reply.done():
@@ -116,9 +136,13 @@ class Bridge:
     def _receive(self, message: Message) -> None:
         op, number = message["op"], message["id"]
         if op == "invoke":
-            self._handlers[number] = self._loop.create_task(self._handle(message))
+            self._handlers[number] = (self._loop.create_task(self._handle(message)), message)
         elif op == "cancel" and number in self._handlers:
-            self._handlers.pop(number).cancel()
+            task, invocation = self._handlers.pop(number)
+            invocation["is_interrupted"] = message.get("quiet")
+            task.cancel()
+        elif op == "execute" and not (reply := self._requests[number]).done():
+            reply.set_result(EXECUTE)
         elif op == "reply" and not (reply := self._requests.pop(number)).done():
             if error := message["error"]:
                 reply.set_exception(error_of(ErrorKind(error["kind"]), error["message"]))

@@ -25,10 +25,10 @@ class Entities:
     Args:
         service: `NAME`, in `HOLDFAST_NAMESPACE` or `default`; or `NAMESPACE/NAME`.
         endpoints: `host:port` of one or more controllers. Default: `HOLDFAST_ENDPOINTS`.
-        timeout: Seconds that a call may take, including retries.
+        timeout: Seconds that a call may take, including retries. The default exceeds a handler's own.
     """
 
-    def __init__(self, service: str, endpoints: Sequence[str] | None = None, *, timeout: float = 10) -> None:
+    def __init__(self, service: str, endpoints: Sequence[str] | None = None, *, timeout: float = 35) -> None:
         self.timeout = timeout
         self._service, self._endpoints = service, endpoints
         self._bridge: Bridge | None = None
@@ -62,7 +62,8 @@ class Entities:
     ) -> Any:
         """Runs a handler, and returns its response once its effects are committed.
 
-        For at least five minutes, an entity answers a repeated `request_id` with its first response.
+        For the application's `request_retention`, an entity answers a repeated request with its first
+        response. Another request with the same `request_id` is invalid.
         """
         trace = trace_fields(trace_context)
         return await self._call(pb.CALL_DURABLE, entity, method, argument, request_id=request_id, **trace)
@@ -96,6 +97,22 @@ class Entities:
             pb.CALL_SEND, entity, method, argument, request_id=request_id, delay_ms=millis(delay), **trace
         )
 
+    async def result(self, entity: str, request_id: str, *, wait: bool = True) -> Any:
+        """Returns the response to a call or a one-way message with a `request_id`, or raises its error.
+
+        It raises `UNAVAILABLE` if the request has not ended within the timeout, or without `wait`, by now. An
+        unknown request is waited for too; without `wait`, it is `INVALID`.
+        """
+        timeout_ms = millis(self.timeout) if wait else None
+        return await self._request("result", entity=entity, request_id=request_id, timeout_ms=timeout_ms)
+
+    async def cancel(self, entity: str, request_id: str) -> None:
+        """Removes a pending message, or makes a handler's current sleep or next step raise `Cancelled`.
+
+        The handler may still succeed, which `result` shows. Raises `INVALID` if the request has ended.
+        """
+        await self._request("cancel_request", entity=entity, request_id=request_id)
+
     async def _start(self) -> Bridge:
         return await Bridge.start(self._service, self._endpoints)
 
@@ -113,7 +130,8 @@ class TestKit(Entities):
     """An application in memory, with a manual clock. It needs no cluster. Use it with `async with`.
 
     Messages and timers wait for `deliver` or `advance`. Unlike a cluster, the kit tries a message once,
-    restarts without a backoff, and does not limit the size of state and mailboxes.
+    restarts and retries steps without a backoff, and does not limit the size of state and mailboxes. A
+    handler's sleep moves the clock on and returns immediately.
     """
 
     __test__ = False  # For pytest, which would collect this class.

@@ -2,14 +2,26 @@
 
 from __future__ import annotations
 
+import asyncio
+import inspect
 import itertools
+import logging
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Executor
 from dataclasses import dataclass
-from typing import Any
+from functools import partial
+from typing import Any, TypeVar, overload
 
 from ..v1 import entities_pb2 as pb
 from ..v1 import entity_store_pb2 as store
 from ._bridge import Bridge, Message, encode, millis, trace_fields
+from ._errors import ErrorKind, Rejected, fault
 from ._typed import E, reference
+from ._values import result_codec
+
+R = TypeVar("R")
+
+log = logging.getLogger("holdfast.entity")
 
 
 @dataclass(frozen=True)
@@ -50,11 +62,14 @@ class Supervision:
 class Context:
     """A handler's access to other entities, timers and supervision. Times are in seconds.
 
-    `call` and `read` happen immediately. Everything else is committed atomically with the state, and only if
-    the handler succeeds.
+    `call`, `read`, `run` and `sleep` are steps. They happen immediately, and a repeated handler gets their
+    recorded results. Everything else is committed atomically with the state, and only if the handler
+    succeeds.
     """
 
-    def __init__(self, bridge: Bridge, invocation: Message, effects: Message) -> None:
+    def __init__(
+        self, bridge: Bridge, invocation: Message, effects: Message, threads: Executor | None = None
+    ) -> None:
         #: This entity's `TYPE/ID`.
         self.entity: str = invocation["entity"]
         #: This entity's `ID`.
@@ -68,6 +83,7 @@ class Context:
         self.trace_context: dict[str, str] = trace_fields(invocation)
         self._bridge, self._invocation, self._effects = bridge, invocation["id"], effects
         self._calls = itertools.count()
+        self._threads = threads
 
     def ref(self, cls: type[E], entity_id: str, *, read_only: bool = False) -> E:
         """Returns a reference whose methods `call` or `read` another entity, like `Entities.ref`."""
@@ -84,6 +100,46 @@ class Context:
     async def read(self, entity: str, method: str, argument: Any = None) -> Any:
         """Makes a linearizable read-only call of another entity."""
         return await self._call(pb.CALL_READ, entity, method, argument)
+
+    @overload
+    async def run(self, name: str, function: Callable[..., Awaitable[R]], *arguments: Any) -> R: ...
+    @overload
+    async def run(self, name: str, function: Callable[..., R], *arguments: Any) -> R: ...
+    async def run(self, name: str, function: Callable[..., Any], *arguments: Any) -> Any:
+        """Calls a function that has an effect outside Holdfast, or reads something such as the time.
+
+        Once its result is recorded, a repeated handler gets that instead. The function runs again only after
+        a failure, or if its member ends before that. One that is not `async` runs in a thread. It must
+        neither use the context nor change the entity. Its result is JSON, or has the type of its annotation.
+
+        Raises `Rejected` if the function does, `Cancelled` if the request is, and `EntityError` for any other
+        exception.
+        """
+
+        async def execute() -> Message:
+            try:
+                if inspect.iscoroutinefunction(function):
+                    result = function(*arguments)
+                else:
+                    call = partial(function, *arguments)
+                    result = await asyncio.get_running_loop().run_in_executor(self._threads, call)
+                return {"response": encode(await result if inspect.isawaitable(result) else result)}
+            except Rejected as error:
+                return fault(ErrorKind.REJECTED, str(error))
+            except Exception as error:
+                log.exception("the step %s of %s failed", name, self.entity)
+                return fault(ErrorKind.FAILED, f"{type(error).__name__}: {error}")
+
+        result = await self._bridge.run_step(execute, parent=self._invocation, name=name)
+        return result_codec(function).load(result)
+
+    async def sleep(self, seconds: float) -> None:
+        """Waits, also across restarts. Raises `Cancelled` if the request is.
+
+        For longer than a second, the handler leaves memory with `asyncio.CancelledError`, and is then
+        repeated up to here. Until it has ended, the entity answers only read-only calls.
+        """
+        await self._bridge.request("sleep", parent=self._invocation, time_ms=min(millis(seconds), 2**64 - 1))
 
     def send(self, entity: str, method: str, argument: Any = None, *, delay: float = 0) -> None:
         """Sends a one-way message. It takes effect once, and in order unless it has a delay."""

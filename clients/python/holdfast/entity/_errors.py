@@ -6,6 +6,9 @@ import enum
 
 from ..v1 import entities_pb2 as pb
 
+#: The message of the rejection with which a cancelled step or request ends.
+CANCELLED = "the request was cancelled"
+
 
 class ErrorKind(enum.Enum):
     """Why a call did not succeed. Except after `UNAVAILABLE`, it has changed nothing."""
@@ -24,7 +27,7 @@ class ErrorKind(enum.Enum):
     UNIMPLEMENTED = pb.ERROR_UNIMPLEMENTED
     #: A queue, a mailbox or the quota is full. Retry later.
     EXHAUSTED = pb.ERROR_EXHAUSTED
-    #: The entity is already waiting for this call, further up the chain.
+    #: The entity is waiting for the caller, directly or through others.
     CYCLE = pb.ERROR_CYCLE
     #: The entity's state has a newer schema than the owner's code.
     SCHEMA = pb.ERROR_SCHEMA
@@ -52,6 +55,20 @@ class Rejected(EntityError):
         super().__init__(message, ErrorKind.REJECTED)
 
 
+class Cancelled(Rejected):
+    """Raised by one step of a request that was cancelled. Unless it is caught, the caller gets it."""
+
+    def __init__(self, message: str = CANCELLED) -> None:
+        super().__init__(message)
+
+
 def error_of(kind: ErrorKind, message: str) -> EntityError:
     """Returns the exception for a failed call."""
-    return Rejected(message) if kind is ErrorKind.REJECTED else EntityError(message, kind)
+    if kind is not ErrorKind.REJECTED:
+        return EntityError(message, kind)
+    return Cancelled() if message == CANCELLED else Rejected(message)
+
+
+def fault(kind: ErrorKind, message: str) -> dict[str, object]:
+    """Returns an error as the bridge takes it."""
+    return {"error": {"kind": kind.value, "message": message}}

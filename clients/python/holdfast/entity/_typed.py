@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import cache
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast, overload
@@ -43,6 +44,25 @@ def handler(function: Any) -> Any:
     """
     vars(function)["_is_entity_handler"] = True
     return function
+
+
+def durable(
+    function: Callable[Concatenate[Any, Context, P], Coroutine[Any, Any, R]],
+) -> Handler[P, R, Coroutine[Any, Any, R]]:
+    """Like `handler`, for an `async` method whose steps are retried.
+
+    Each `call` and `run` is tried up to `max_attempts` times before it raises. The handler can wait for
+    another entity without holding memory, and times out only if one step does. In return, each run of it must
+    make the same steps with the same arguments.
+    """
+    if not inspect.iscoroutinefunction(function):
+        raise TypeError(f"{function.__qualname__} must be `async` to be durable")
+    vars(function)["_is_durable"] = True
+    return handler(function)
+
+
+def is_durable(value: object) -> bool:
+    return hasattr(value, "_is_durable")
 
 
 def is_handler(value: object) -> bool:

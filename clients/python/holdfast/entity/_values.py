@@ -7,6 +7,7 @@ a `TypedDict` keeps its unknown keys.
 from __future__ import annotations
 
 import contextlib
+import functools
 import inspect
 import json
 import types
@@ -79,6 +80,20 @@ def handler_codecs(function: Any) -> tuple[Codec, Codec]:
         if parameter.default is not parameter.empty and argument is not Any:
             argument = typing.Optional[argument]  # type: ignore[assignment]
     return Codec(argument), Codec(_resolve(signature.return_annotation, function))
+
+
+def result_codec(function: Any) -> Codec:
+    """Returns that of the result of a step's function, which may be a new closure each time."""
+    annotation = getattr(function, "__annotations__", {}).get("return", Any)
+    if annotation in (Any, None, "None"):
+        return _cached_codec(Any)
+    try:
+        return _cached_codec(_resolve(annotation, function))
+    except TypeError:  # The annotation is not hashable.
+        return Codec(_resolve(annotation, function))
+
+
+_cached_codec = functools.lru_cache(maxsize=1024)(Codec)
 
 
 def _annotations(cls: type) -> dict[str, Any]:

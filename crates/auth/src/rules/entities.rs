@@ -14,6 +14,15 @@ fn selected(message: u64) -> String {
     }
 }
 
+fn cancelled(request: &v1::CancelMessagesRequest) -> String {
+    match request.message {
+        0 if request.method.is_empty() => "all pending messages".to_owned(),
+        0 => format!("the pending messages for {}", request.method),
+        id if request.force => format!("message {id}, forced"),
+        id => format!("message {id}"),
+    }
+}
+
 /// The rules of `Entities`. A call is data, like a write to a key, and is not audited.
 pub(super) fn callers() -> Vec<Rule> {
     vec![
@@ -26,6 +35,9 @@ pub(super) fn callers() -> Vec<Rule> {
         service!("Resume", EntityRequest, Operate Entities, |r| ", entity {}", r.entity),
         service!("RetryParked", ParkedMessagesRequest, Operate Entities, |r| ", entity {}, {}", r.entity, selected(r.message)),
         service!("DropParked", ParkedMessagesRequest, Operate Entities, |r| ", entity {}, {}", r.entity, selected(r.message)),
+        service!("GetResult", EntityRequestId, Write Entities),
+        service!("CancelRequest", EntityRequestId, Write Entities),
+        service!("CancelMessages", CancelMessagesRequest, Operate Entities, |r| ", entity {}, {}", r.entity, cancelled(&r)),
     ]
 }
 

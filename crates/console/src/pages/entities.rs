@@ -142,7 +142,7 @@ async fn application_page(context: Context, Path((namespace, name)): Path<(Strin
         div .stats {
             (ui::stat("Entities", format::number(application.entities), format::size(application.stored_bytes) + " stored"))
             (ui::stat("Active", format::number(active), format!("in the memory of {}", format::count(live.len(), "member"))))
-            (ui::stat("Pending", format::number(application.messages), "messages and timers"))
+            (ui::stat("Pending", format::number(application.messages), format!("messages and timers, and {}", format::count(application.invocations as usize, "invocation"))))
             (ui::stat("Parked", format::number(application.parked), "messages that kept failing"))
         }
         (ui::card("Members", members(&context, &application)))

@@ -1,7 +1,7 @@
 //! Applies the effects of handlers. Each update is checked in this order, and is then written atomically:
 //!
 //! ```text
-//! valid?  ->  owner at this epoch?  ->  request ids new?  ->  version current?  ->  mailboxes and quota
+//! valid?  ->  owner at this epoch?  ->  request ids new?  ->  version current?  ->  backlog and quota
 //! ```
 
 use prost::Message as _;
@@ -10,13 +10,13 @@ use types::injected_bug::{self, InjectedBug};
 
 use super::edit::{Edit, Rejection, reject};
 use super::{Store, validation};
+use crate::responses::Stored;
 use crate::{
     Action, ActionKind, Application, Commit, CommitResult, Message, Response, TERMINATED, Update,
-    UpdateResult, UpdateStatus, keys,
+    UpdateResult, UpdateStatus,
 };
 use machine::apply::{CommandError, refusal};
 use machine::outcome::RefusalKind;
-use machine::view::ViewError;
 
 /// Size of the results after which a commit defers its remaining updates.
 const RESULT_BYTES: usize = 2 * 1024 * 1024;
@@ -38,21 +38,27 @@ impl Store<'_, '_> {
             } else {
                 reject(UpdateStatus::Deferred, "the commit has used up its budget")
             };
-            let result = match result {
-                Ok(result) => result,
-                Err(Rejection::View(error)) => return Err(error.into()),
-                Err(Rejection::Update(status, message)) => UpdateResult {
-                    status: status as i32,
-                    message,
-                    ..UpdateResult::default()
-                },
-            };
+            let result = into_result(result)?;
             result_bytes += result.encoded_len();
             results.push(result);
         }
         // Deleting more responses than were added keeps up with any rate.
-        let responses: usize = commit.updates.iter().map(|update| update.responses.len()).sum();
+        let stored =
+            |update: &Update| update.responses.len() + update.results.len() + update.invocation.iter().len();
+        let responses: usize = commit.updates.iter().map(stored).sum();
         self.sweep(2 * responses)?;
+        Ok(CommitResult { results })
+    }
+
+    /// Stores a caller's one-way message without an owner.
+    pub(super) fn send(&mut self, update: &Update) -> Result<CommitResult, CommandError> {
+        validation::update(update).map_err(|text| refusal(RefusalKind::Invalid, text))?;
+        if update.version.is_some() {
+            return Err(refusal(RefusalKind::Invalid, "only an owner can change an entity").into());
+        }
+        self.require_application()?;
+        let results = vec![into_result(self.apply_update(0, update))?];
+        self.sweep(2 * update.responses.len())?;
         Ok(CommitResult { results })
     }
 
@@ -62,16 +68,26 @@ impl Store<'_, '_> {
         member: u64,
         update: &Update,
     ) -> Result<UpdateResult, Rejection> {
-        let name = &update.entity;
         validation::update(update).or_else(|text| reject(UpdateStatus::Invalid, text))?;
-        let mut epoch = application.epoch_of(member, name);
+        let mut epoch = application.epoch_of(member, &update.entity);
         if injected_bug::is_enabled(InjectedBug::EntityUnfenced) {
             epoch = Some(update.epoch);
         }
-        if epoch != Some(update.epoch) {
+        if epoch != Some(update.epoch) && !update.only_records_results() {
             return reject(UpdateStatus::NotOwner, "the shard has another owner or epoch");
         }
-        let mut duplicates = self.duplicates(update)?;
+        self.apply_update(member, update)
+    }
+
+    fn apply_update(&mut self, member: u64, update: &Update) -> Result<UpdateResult, Rejection> {
+        let name = &update.entity;
+        let kind = name.split_once('/').map_or("", |(kind, _)| kind);
+        let newest_schema = self.usage.schemas.get(kind).copied();
+        let has_too_many_types =
+            update.state.is_some() && newest_schema.is_none() && self.usage.schemas.len() >= ENTITY_TYPES;
+        let mut edit = Edit::new(self);
+        edit.member = member;
+        let mut duplicates = edit.duplicates(update)?;
         if injected_bug::is_enabled(InjectedBug::EntityRequestRepeated) {
             duplicates.clear();
         }
@@ -82,17 +98,21 @@ impl Store<'_, '_> {
                 ..UpdateResult::default()
             });
         }
-        let kind = name.split_once('/').map_or("", |(kind, _)| kind);
-        let newest_schema = self.usage.schemas.get(kind).copied();
-        if update.state.is_some() && newest_schema.is_none() && self.usage.schemas.len() >= ENTITY_TYPES {
+        if has_too_many_types {
             let text = format!("an application can have at most {ENTITY_TYPES} entity types");
             return reject(UpdateStatus::Invalid, text);
         }
-        let mut edit = Edit::new(self);
         let staged = edit.stage(update);
         edit.store.context.used_bytes += edit.read_bytes;
         let mut result = staged?;
+        if let Err(rejection) = edit.check_mailbox_limits(update) {
+            return self.park_sole_message(update, rejection);
+        }
+        if update.failure.is_none() && !update.only_advances() {
+            edit.check_quota()?;
+        }
         result.wakes = edit.write()?;
+        self.usage.has_journals |= update.invocation.is_some();
         if let Some(state) = update
             .state
             .as_ref()
@@ -100,60 +120,94 @@ impl Store<'_, '_> {
         {
             self.usage.schemas.insert(kind.to_owned(), state.schema);
         }
-        self.remember(update)?;
         Ok(result)
     }
 
-    /// Returns the stored responses to the update's request ids, or the first few if they are large.
-    fn duplicates(&self, update: &Update) -> Result<Vec<Response>, ViewError> {
-        let period = keys::period(self.context.clock_ms());
+    /// Parks the message or invocation whose update has reached a hard limit, so that those behind it can shrink the backlog.
+    /// The owner repeats an update for several jobs one by one.
+    fn park_sole_message(
+        &mut self,
+        update: &Update,
+        rejection: Rejection,
+    ) -> Result<UpdateResult, Rejection> {
+        let ended = update
+            .invocation
+            .iter()
+            .filter(|update| update.response.is_some())
+            .map(|update| update.id);
+        let ids: Vec<u64> = ended.chain(update.consumed.iter().copied()).collect();
+        if let ([id], Rejection::Update(_, text)) = (&ids[..], &rejection)
+            && update.responses.is_empty()
+            && self.has_overflow()
+        {
+            let mut edit = Edit::new(self);
+            edit.park(&update.entity, *id, text)?;
+            edit.write()?;
+        }
+        Err(rejection)
+    }
+}
+
+fn into_result(result: Result<UpdateResult, Rejection>) -> Result<UpdateResult, CommandError> {
+    match result {
+        Ok(result) => Ok(result),
+        Err(Rejection::View(error)) => Err(error.into()),
+        Err(Rejection::Update(status, message)) => Ok(UpdateResult {
+            status: status as i32,
+            message,
+            ..UpdateResult::default()
+        }),
+    }
+}
+
+impl Update {
+    /// Whether it only records the progress of work that was admitted earlier, which no limit may stop.
+    fn only_advances(&self) -> bool {
+        let is_unfinished = self
+            .invocation
+            .as_ref()
+            .is_some_and(|update| update.response.is_none());
+        !self.is_for_caller() && (is_unfinished || !self.started.is_empty() || self.only_records_results())
+    }
+
+    /// Whether it answers a caller outside the application, or opens an invocation for one.
+    fn is_for_caller(&self) -> bool {
+        self.requests().any(|request| request.step.is_none())
+    }
+}
+
+impl Edit<'_, '_, '_> {
+    /// Returns the first responses to the update's requests, or the first few if they are large.
+    fn duplicates(&mut self, update: &Update) -> Result<Vec<Response>, Rejection> {
         let mut duplicates = Vec::new();
         let mut bytes = 0;
-        for Response { request_id, .. } in &update.responses {
-            let hash = keys::request_hash(&update.entity, request_id);
-            for period in period.saturating_sub(1)..=period {
-                if bytes <= ENTITY_PAYLOAD_BYTES
-                    && let Some(response) = self
-                        .context
-                        .overlay
-                        .read(&keys::response(self.space, period, &hash))?
-                {
-                    bytes += response.len();
-                    let request_id = request_id.clone();
-                    duplicates.push(Response { request_id, response });
-                }
+        for request in update.requests() {
+            if bytes <= ENTITY_PAYLOAD_BYTES
+                && let Some(response) = self.first_response(&update.entity, request)?
+            {
+                bytes += response.len();
+                duplicates.push(Response {
+                    response,
+                    ..request.clone()
+                });
             }
         }
         Ok(duplicates)
     }
 
-    fn remember(&mut self, update: &Update) -> Result<(), ViewError> {
-        let period = keys::period(self.context.clock_ms());
-        for Response { request_id, response } in &update.responses {
-            let key = keys::response(
-                self.space,
-                period,
-                &keys::request_hash(&update.entity, request_id),
-            );
-            self.usage.bytes += (key.len() + response.len()) as u64;
-            self.context.overlay.put(key, response.clone())?;
-        }
-        Ok(())
-    }
-}
-
-impl Edit<'_, '_, '_> {
     /// Stages all effects of an update, and returns its result without the wakes.
     fn stage(&mut self, update: &Update) -> Result<UpdateResult, Rejection> {
         let name = &update.entity;
+        let mut result = UpdateResult {
+            status: UpdateStatus::Committed as i32,
+            ..UpdateResult::default()
+        };
         self.check_current(update)?;
-        let mut consumed = update.consumed.clone();
-        if injected_bug::is_enabled(InjectedBug::EntityMessageKept) {
-            consumed.retain(|id| !(id + self.clock_ms).is_multiple_of(8));
+        if let Some(invocation) = &update.invocation {
+            self.advance(name, invocation, &mut result)?;
         }
-        self.entity(name)?
-            .messages
-            .retain(|message| !consumed.contains(&message.id));
+        self.mark_started(name, &update.started)?;
+        self.consume(update)?;
         if let Some(state) = &update.state {
             self.revise(name)?.state = Some(state.clone());
         }
@@ -168,20 +222,66 @@ impl Edit<'_, '_, '_> {
         if update.delete {
             self.delete(name)?;
         }
-        let mut escalated = false;
         if let Some(failure) = &update.failure {
-            escalated = self.fail(name, failure, update.supervision.unwrap_or_default())?;
+            result.escalated = self.fail(name, failure, update.supervision.unwrap_or_default())?;
         }
-        self.check_mailboxes(!update.consumed.is_empty() || update.failure.is_some())?;
-        if update.failure.is_none() {
-            self.check_quota()?;
+        for Response {
+            request_id,
+            response,
+            step,
+        } in &update.responses
+        {
+            match step {
+                Some(link) => self.respond_to_step(name, link, response.clone())?,
+                None => self.remember(name, Stored::Response, request_id, response.clone()),
+            }
         }
-        Ok(UpdateResult {
-            status: UpdateStatus::Committed as i32,
-            version: self.entity(name)?.version,
-            escalated,
-            ..UpdateResult::default()
-        })
+        result.version = self.entity(name)?.version;
+        Ok(result)
+    }
+
+    fn check_mailbox_limits(&self, update: &Update) -> Result<(), Rejection> {
+        if !self.store.has_overflow() {
+            self.check_mailboxes(!update.consumed.is_empty() || update.failure.is_some())
+        } else if update.failure.is_some() || update.only_advances() {
+            Ok(())
+        } else {
+            self.check_backlog(update.is_for_caller())
+        }
+    }
+
+    fn consume(&mut self, update: &Update) -> Result<(), Rejection> {
+        let mut ids = update.consumed.clone();
+        if injected_bug::is_enabled(InjectedBug::EntityMessageKept) {
+            ids.retain(|id| !(id + self.clock_ms).is_multiple_of(8));
+        }
+        let messages = &mut self.entity(&update.entity)?.messages;
+        for message in messages
+            .extract_if(.., |message| ids.contains(&message.id))
+            .collect::<Vec<_>>()
+        {
+            let result = update.results.get(&message.id).cloned().unwrap_or_default();
+            self.conclude(&update.entity, &message, result.into())?;
+        }
+        Ok(())
+    }
+
+    /// Records that the member is about to run these suspects, so that its death counts against them.
+    fn mark_started(&mut self, name: &str, ids: &[u64]) -> Result<(), Rejection> {
+        let member = self.member;
+        let died_ms = self.store.usage.died_ms;
+        let started_ms = self.clock_ms.max(died_ms + 1);
+        for id in ids {
+            let Some(message) = self.entity(name)?.deliverable_mut(*id) else {
+                return reject(UpdateStatus::Conflict, "the entity has changed");
+            };
+            if let Some(deaths) = message.suspicion(member, died_ms) {
+                message.deaths = deaths;
+                message.started_by = member;
+                message.started_ms = started_ms;
+            }
+        }
+        Ok(())
     }
 
     /// Rejects an update whose handlers did not run on the entity as it is now.
@@ -200,9 +300,22 @@ impl Edit<'_, '_, '_> {
             .filter(|id| *id != 0);
         let mut processed = update.consumed.iter().copied().chain(failed);
         let has_effects = update.changes_entity() || !update.actions.is_empty();
+        let running = entity.running.as_ref().map(|running| running.id);
+        // While an invocation runs, only its end changes anything else.
+        let respects_invocation = match &update.invocation {
+            Some(invocation) if invocation.response.is_some() => true,
+            Some(_) => {
+                update.state.is_none()
+                    && !update.delete
+                    && update.actions.is_empty()
+                    && update.consumed.is_empty()
+            }
+            None => running.is_none() || (!has_effects && update.responses.is_empty()),
+        };
         let is_current = version == entity.version
+            && respects_invocation
             && (entity.stopped.is_empty() || !has_effects)
-            && processed.all(|id| entity.messages.iter().any(|message| message.id == id));
+            && processed.all(|id| entity.deliverable_mut(id).is_some());
         if !is_current {
             return reject(UpdateStatus::Conflict, "the entity has changed");
         }
@@ -232,6 +345,7 @@ impl Edit<'_, '_, '_> {
                     payload: action.payload.clone(),
                     sender: update.version.map_or_else(String::new, |_| name.clone()),
                     timer: action.timer.clone(),
+                    request_id: action.request_id.clone(),
                     ..Message::default()
                 };
                 self.post(target, action.delay_ms, message)?;

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use prost::Message as _;
-use types::entity::{ENTITY_MAILBOX_BYTES, ENTITY_MAILBOX_MESSAGES};
 use types::limits;
 
 use super::Store;
-use crate::{Entity, Message, TERMINATED, UpdateStatus, Wake};
+use crate::responses::{Lookup, Stored};
+use crate::{Entity, Message, Overflow, Response, TERMINATED, UpdateStatus, Wake, keys};
 use machine::record::key::{self, Kind};
 use machine::record::{decode, encode};
 use machine::view::ViewError;
@@ -36,8 +36,36 @@ struct Staged {
     key: Bytes,
     stored: Option<Bytes>,
     index_keys: Vec<Bytes>,
-    mailbox_size: (usize, usize),
-    parked: usize,
+    before: Sizes,
+}
+
+/// What the limits and the counters need to know about an entity as it is stored.
+pub(super) struct Sizes {
+    pub mailbox: (usize, usize),
+    pub timers: (usize, usize),
+    pub backlog: u64,
+    counted_backlog: u64,
+    pending: u64,
+    parked: u64,
+    overflow: Option<Overflow>,
+    running: Option<u64>,
+    wake_ms: u64,
+}
+
+impl Sizes {
+    fn of(entity: &Entity) -> Sizes {
+        Sizes {
+            mailbox: entity.mailbox_size(),
+            timers: entity.timers_size(),
+            backlog: entity.backlog(),
+            counted_backlog: entity.backlog_bytes,
+            pending: entity.pending(),
+            parked: entity.parked.len() as u64,
+            overflow: entity.overflow,
+            running: entity.running.as_ref().map(|running| running.id),
+            wake_ms: entity.wake_ms,
+        }
+    }
 }
 
 impl Staged {
@@ -51,6 +79,12 @@ impl Staged {
 pub(super) struct Edit<'s, 'c, 'v> {
     pub store: &'s mut Store<'c, 'v>,
     staged: BTreeMap<String, Staged>,
+    /// Steps and overflowing messages. `None` removes one.
+    pub records: BTreeMap<Bytes, Option<Bytes>>,
+    /// Responses and results, by the hash of their request.
+    responses: Vec<(Stored, [u8; 16], Bytes)>,
+    /// The member whose update this is, or 0.
+    pub member: u64,
     sequence: u64,
     pub clock_ms: u64,
     /// Size of the records read so far.
@@ -61,6 +95,9 @@ impl<'s, 'c, 'v> Edit<'s, 'c, 'v> {
     pub fn new(store: &'s mut Store<'c, 'v>) -> Self {
         Edit {
             staged: BTreeMap::new(),
+            records: BTreeMap::new(),
+            responses: Vec::new(),
+            member: 0,
             sequence: store.usage.sequence,
             clock_ms: store.context.clock_ms(),
             read_bytes: 0,
@@ -81,8 +118,7 @@ impl<'s, 'c, 'v> Edit<'s, 'c, 'v> {
             let entity: Entity = decode("an entity record", stored.clone().unwrap_or_default())?;
             let staged = Staged {
                 index_keys: entity.index_keys(self.store.space, name),
-                mailbox_size: entity.mailbox_size(),
-                parked: entity.parked.len(),
+                before: Sizes::of(&entity),
                 entity,
                 key,
                 stored,
@@ -95,25 +131,53 @@ impl<'s, 'c, 'v> Edit<'s, 'c, 'v> {
 
     /// Like [`Edit::entity`], and gives the entity a new version, which invalidates its owner's copy.
     pub fn revise(&mut self, name: &str) -> Result<&mut Entity, Rejection> {
-        self.sequence += 1;
-        let version = self.sequence;
+        let version = self.next_id();
         let entity = self.entity(name)?;
         entity.version = version;
         Ok(entity)
     }
 
-    /// Adds a message with a new id, behind all that are due at the same time. A timer replaces its predecessor.
-    pub fn post(&mut self, name: &str, delay_ms: u64, mut message: Message) -> Result<(), Rejection> {
+    /// Returns an id for a message or an invocation.
+    pub fn next_id(&mut self) -> u64 {
         self.sequence += 1;
-        message.id = self.sequence;
-        message.due_ms = self.clock_ms.saturating_add(delay_ms);
-        let messages = &mut self.entity(name)?.messages;
-        if !message.timer.is_empty() {
-            messages.retain(|pending| pending.timer != message.timer);
+        self.sequence
+    }
+
+    /// Reads a record other than an entity, with the edit's changes.
+    pub fn record(&mut self, key: &Bytes) -> Result<Option<Bytes>, ViewError> {
+        if let Some(value) = self.records.get(key) {
+            return Ok(value.clone());
         }
-        let position = messages.partition_point(|pending| pending.due_ms <= message.due_ms);
-        messages.insert(position, message);
-        Ok(())
+        let value = self.store.context.overlay.read(key)?;
+        self.read_bytes += value.as_ref().map_or(0, Bytes::len) as u64;
+        Ok(value)
+    }
+
+    /// Stores a response or a result for the application's retention.
+    pub fn remember(&mut self, name: &str, what: Stored, request_id: &str, response: Bytes) {
+        self.responses
+            .push((what, keys::request_hash(name, what, request_id), response));
+    }
+
+    /// Returns the answer to a request that must not run again. It does not see the edit's steps and responses.
+    pub fn first_response(&mut self, name: &str, request: &Response) -> Result<Option<Bytes>, Rejection> {
+        self.entity(name)?;
+        let lookup = Lookup {
+            view: &self.store.context.overlay,
+            space: self.store.space,
+            usage: &self.store.usage,
+            clock_ms: self.clock_ms,
+            name,
+            entity: &self.staged[name].entity,
+        };
+        Ok(lookup.first_response(request)?)
+    }
+
+    /// Returns the entities that the edit has read, as they are now and as they are stored.
+    pub fn changes(&self) -> impl Iterator<Item = (&str, &Entity, &Sizes)> {
+        self.staged
+            .iter()
+            .map(|(name, staged)| (name.as_str(), &staged.entity, &staged.before))
     }
 
     /// Sends a notification about an entity.
@@ -140,9 +204,11 @@ impl<'s, 'c, 'v> Edit<'s, 'c, 'v> {
         let entity = self.entity(name)?;
         let mut old = std::mem::take(entity);
         old.messages.retain(|message| message.timer.is_empty());
-        old.parked.retain(|message| message.timer.is_empty());
+        old.parked
+            .retain(|message| message.timer.is_empty() || message.invocation.is_some());
         entity.messages = old.messages;
         entity.parked = old.parked;
+        entity.overflow = old.overflow;
         entity.wake_ms = old.wake_ms;
         Ok(())
     }
@@ -165,103 +231,125 @@ impl<'s, 'c, 'v> Edit<'s, 'c, 'v> {
         Ok(())
     }
 
-    /// Returns parked messages to the mailbox. A timer becomes a message, so that it replaces no newer timer.
-    pub fn retry_parked(&mut self, name: &str, is_selected: impl Fn(u64) -> bool) -> Result<(), Rejection> {
-        let parked = &mut self.entity(name)?.parked;
-        let selected: Vec<Message> = parked.extract_if(.., |message| is_selected(message.id)).collect();
-        for mut message in selected {
-            message.attempts = 0;
-            message.error.clear();
-            message.timer.clear();
-            self.post(name, 0, message)?;
-        }
-        Ok(())
-    }
-
-    /// Rejects the edit if it makes a mailbox grow beyond the limits, or beyond twice those with `has_headroom`.
-    pub fn check_mailboxes(&self, has_headroom: bool) -> Result<(), Rejection> {
-        let factor = if has_headroom { 2 } else { 1 };
-        for (name, staged) in &self.staged {
-            let (count, bytes) = staged.entity.mailbox_size();
-            let (old_count, old_bytes) = staged.mailbox_size;
-            if count > old_count.max(factor * ENTITY_MAILBOX_MESSAGES)
-                || bytes > old_bytes.max(factor * ENTITY_MAILBOX_BYTES)
-            {
-                let limits = format!("{ENTITY_MAILBOX_MESSAGES} messages and {ENTITY_MAILBOX_BYTES} bytes");
-                let text =
-                    format!("the mailbox of {name} is full: it holds at most {limits}, parked ones included");
-                return reject(UpdateStatus::Exhausted, text);
-            }
-        }
-        Ok(())
-    }
-
     /// Rejects the edit if the application has used up its quota and the edit makes its entities larger.
     pub fn check_quota(&self) -> Result<(), Rejection> {
         let used = self.store.usage.bytes;
         let quota = self.store.quota_bytes;
-        let stored = |staged: &Staged| staged.stored.as_ref().map_or(0, Bytes::len);
-        let staged = self.staged.values();
-        if used >= quota
-            && staged
-                .clone()
-                .map(|change| change.entity.encoded_len())
-                .sum::<usize>()
-                > staged.map(stored).sum()
-        {
+        if used < quota {
+            return Ok(());
+        }
+        let overflow_bytes =
+            |overflow: Option<Overflow>| overflow.map_or(0, |overflow| overflow.bytes as usize);
+        let stored = |staged: &Staged| {
+            staged.stored.as_ref().map_or(0, Bytes::len) + overflow_bytes(staged.before.overflow)
+        };
+        let changed = |staged: &Staged| staged.entity.encoded_len() + overflow_bytes(staged.entity.overflow);
+        if self.staged.values().map(changed).sum::<usize>() > self.staged.values().map(stored).sum() {
             let text = format!("quota exceeded: the service's entities use {used} of {quota} bytes");
             return reject(UpdateStatus::Exhausted, text);
         }
         Ok(())
     }
 
-    /// Writes the entities that have changed, and returns those that have messages to deliver.
-    pub fn write(self) -> Result<Vec<Wake>, ViewError> {
-        let overlay = &self.store.context.overlay;
-        let usage = &mut self.store.usage;
+    /// Writes the records that have changed, and returns the entities that have something to deliver.
+    pub fn write(mut self) -> Result<Vec<Wake>, ViewError> {
+        self.store.usage.sequence = self.sequence;
+        for (key, value) in std::mem::take(&mut self.records) {
+            self.store.replace_record(key, value)?;
+        }
+        for (what, hash, response) in std::mem::take(&mut self.responses) {
+            let period = self.store.usage.storage_period(self.clock_ms);
+            let key = keys::response(self.store.space, period, &hash);
+            match what {
+                // It was looked up before its handler's effects were accepted.
+                Stored::Response => {
+                    self.store.usage.bytes += (key.len() + response.len()) as u64;
+                    self.store.context.overlay.insert(key, response)?;
+                }
+                Stored::Result => self.store.replace_record(key, Some(response))?,
+            }
+        }
         let mut wakes = Vec::new();
-        usage.sequence = self.sequence;
-        for (name, mut staged) in self.staged {
-            let due_ms = schedule(&mut staged.entity, self.clock_ms);
-            let value = Some(encode(&staged.entity)).filter(|value| !value.is_empty());
-            if value == staged.stored {
-                continue;
-            }
-            let entity = &staged.entity;
-            let index_keys = staged.entity.index_keys(self.store.space, &name);
-            for key in staged.index_keys.iter().filter(|key| !index_keys.contains(key)) {
-                overlay.remove_known(key.clone(), Bytes::new())?;
-            }
-            for key in index_keys
-                .into_iter()
-                .filter(|key| !staged.index_keys.contains(key))
-            {
-                overlay.insert(key, Bytes::new())?;
-            }
-            let replace = |total: &mut u64, old: usize, new: usize| *total = *total - old as u64 + new as u64;
-            let bytes = value.as_ref().map_or(0, |value| staged.key.len() + value.len());
-            replace(&mut usage.bytes, staged.stored_bytes(), bytes);
-            replace(
-                &mut usage.entities,
-                staged.stored.iter().len(),
-                value.iter().len(),
-            );
-            replace(
-                &mut usage.messages,
-                staged.mailbox_size.0 - staged.parked,
-                entity.messages.len(),
-            );
-            replace(&mut usage.parked, staged.parked, entity.parked.len());
-            match value {
-                Some(value) => overlay.put(staged.key, value)?,
-                None => overlay.remove(staged.key)?,
-            }
+        for (name, staged) in std::mem::take(&mut self.staged) {
+            let due_ms = self.write_entity(&name, staged)?;
             wakes.extend(due_ms.map(|due_ms| Wake {
                 entity: name,
                 delay_ms: due_ms.saturating_sub(self.clock_ms),
             }));
         }
         Ok(wakes)
+    }
+
+    /// Returns when the entity is due, if it has changed and its owner may not know that.
+    fn write_entity(&mut self, name: &str, mut staged: Staged) -> Result<Option<u64>, ViewError> {
+        let entity = &mut staged.entity;
+        if self.store.has_overflow() {
+            self.store.balance_mailbox(name, entity)?;
+            entity.backlog_bytes = entity.backlog();
+        }
+        entity.continue_parked(self.clock_ms);
+        let due_ms = schedule(entity, self.clock_ms);
+        let value = Some(encode(entity)).filter(|value| !value.is_empty());
+        if value == staged.stored {
+            return Ok(None);
+        }
+        let overlay = &self.store.context.overlay;
+        let entity = &staged.entity;
+        let index_keys = entity.index_keys(self.store.space, name);
+        for key in staged.index_keys.iter().filter(|key| !index_keys.contains(key)) {
+            overlay.remove_known(key.clone(), Bytes::new())?;
+        }
+        for key in index_keys
+            .into_iter()
+            .filter(|key| !staged.index_keys.contains(key))
+        {
+            overlay.insert(key, Bytes::new())?;
+        }
+        let usage = &mut self.store.usage;
+        let before = &staged.before;
+        let replace = |total: &mut u64, old: u64, new: u64| *total = *total - old + new;
+        let bytes = value.as_ref().map_or(0, |value| staged.key.len() + value.len());
+        replace(&mut usage.bytes, staged.stored_bytes() as u64, bytes as u64);
+        replace(
+            &mut usage.entities,
+            staged.stored.is_some().into(),
+            value.is_some().into(),
+        );
+        replace(&mut usage.messages, before.pending, entity.pending());
+        replace(&mut usage.parked, before.parked, entity.parked.len() as u64);
+        replace(
+            &mut usage.invocations,
+            before.running.is_some().into(),
+            entity.running.is_some().into(),
+        );
+        replace(
+            &mut usage.backlog_bytes,
+            before.counted_backlog,
+            entity.backlog_bytes,
+        );
+        let running = entity.running.as_ref().map(|running| running.id);
+        let was_due = (1..=self.clock_ms).contains(&before.wake_ms) && before.wake_ms == entity.wake_ms;
+        let is_known = running.is_some() && running == before.running && was_due;
+        match value {
+            Some(value) => overlay.put(staged.key, value)?,
+            None => overlay.remove(staged.key)?,
+        }
+        Ok(due_ms.filter(|_| !is_known))
+    }
+}
+
+impl Store<'_, '_> {
+    /// Writes or removes a record other than an entity, and counts its size.
+    pub(super) fn replace_record(&mut self, key: Bytes, value: Option<Bytes>) -> Result<(), ViewError> {
+        let overlay = &self.context.overlay;
+        let size = |value: &Option<Bytes>| value.as_ref().map_or(0, |value| (key.len() + value.len()) as u64);
+        let old = overlay.read(&key)?;
+        self.usage.bytes = self.usage.bytes - size(&old) + size(&value);
+        match (value, old) {
+            (Some(value), old) => overlay.replace(key, old.as_deref(), value),
+            (None, Some(old)) => overlay.remove_known(key, old),
+            (None, None) => Ok(()),
+        }
     }
 }
 

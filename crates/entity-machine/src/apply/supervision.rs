@@ -1,11 +1,13 @@
 //! Supervision: decides what a handler's failure means for its message, its entity and that entity's ancestors.
 
-use types::entity::{ENTITY_DEPTH, ENTITY_ERROR_BYTES, ENTITY_MAILBOX_MESSAGES};
+use types::entity::{
+    ENTITY_DEPTH, ENTITY_ERROR_BYTES, ENTITY_MAILBOX_MESSAGES, ENTITY_RETRY_MAX_MS, retry_delay_ms,
+};
 
 use super::edit::{Edit, Rejection, reject};
-use crate::{FAILED, Failure, Strategy, Supervision, UpdateStatus};
+use crate::{Entity, FAILED, Failure, Message, Strategy, Supervision, UpdateStatus, read};
 
-/// Delay before the first retry of a message. It doubles with each attempt.
+/// The delays before the retries of a message in logs without overflowing mailboxes. They double with each attempt.
 const MIN_RETRY_DELAY_MS: u64 = 100;
 const MAX_RETRY_DELAY_MS: u64 = 10_000;
 
@@ -96,27 +98,68 @@ impl Edit<'_, '_, '_> {
         Ok(false)
     }
 
-    /// Delays the mailbox after a message has failed, or parks the message.
+    /// Delays a message or an invocation after it has failed, or parks it.
     fn count_attempt(&mut self, name: &str, failure: &Failure, error: &str) -> Result<(), Rejection> {
+        let id = failure.message;
+        if self
+            .entity(name)?
+            .running
+            .as_ref()
+            .is_some_and(|running| running.id == id)
+        {
+            self.rewind(name, id)?;
+        }
         let clock_ms = self.clock_ms;
+        let member = self.member;
+        let has_overflow = self.store.has_overflow();
         let entity = self.entity(name)?;
-        let Some(position) = entity
-            .messages
-            .iter()
-            .position(|message| message.id == failure.message)
-        else {
+        let Some(message) = entity.deliverable_mut(id) else {
             return Ok(());
         };
-        let message = &mut entity.messages[position];
-        let delay_ms = backoff_ms(MIN_RETRY_DELAY_MS, MAX_RETRY_DELAY_MS, message.attempts as usize);
+        let delay_ms = if has_overflow {
+            retry_delay_ms(message.attempts)
+        } else {
+            backoff_ms(MIN_RETRY_DELAY_MS, MAX_RETRY_DELAY_MS, message.attempts as usize)
+        };
+        // A member reports the failure of a message that another has started only if that keeps killing members.
+        if message.started_by == member {
+            message.clear_suspicion();
+        }
         message.attempts = message.attempts.saturating_add(1);
         error.clone_into(&mut message.error);
         if message.attempts >= failure.max_attempts {
-            let message = entity.messages.remove(position);
-            entity.parked.push(message);
-        } else {
-            entity.retry_ms = clock_ms.saturating_add(delay_ms);
+            return self.park(name, id, error);
         }
+        entity.delay(id, clock_ms.saturating_add(delay_ms));
+        Ok(())
+    }
+
+    /// Sets a message or the running invocation aside. If too many are parked, it only waits for its next attempt.
+    pub(super) fn park(&mut self, name: &str, id: u64, error: &str) -> Result<(), Rejection> {
+        let clock_ms = self.clock_ms;
+        let has_overflow = self.store.has_overflow();
+        let entity = self.entity(name)?;
+        let Some(message) = entity.deliverable_mut(id) else {
+            return Ok(());
+        };
+        error[..error.floor_char_boundary(ENTITY_ERROR_BYTES)].clone_into(&mut message.error);
+        let mut message = message.clone();
+        if has_overflow && !entity.can_park(&message) {
+            entity.delay(id, clock_ms.saturating_add(ENTITY_RETRY_MAX_MS));
+            return Ok(());
+        }
+        entity.running.take_if(|running| running.id == id);
+        entity.messages.retain(|pending| pending.id != id);
+        if message.deaths > 1 {
+            message.attempts = message.attempts.saturating_add(message.deaths);
+        }
+        message.clear_suspicion();
+        if let Some(open) = &mut message.invocation {
+            open.waits.clear();
+            open.awaited.clear();
+            open.is_waiting = false;
+        }
+        entity.parked.push(message);
         Ok(())
     }
 
@@ -134,15 +177,45 @@ impl Edit<'_, '_, '_> {
     }
 
     fn report(&mut self, parent: &str, child: &str, error: &str) -> Result<(), Rejection> {
-        let messages = &self.entity(parent)?.messages;
-        let is_redundant = messages.len() >= ENTITY_MAILBOX_MESSAGES
-            && messages
-                .iter()
-                .any(|message| message.method == FAILED && message.sender == child);
+        let is_report = |message: &Message| message.method == FAILED && message.sender == child;
+        let entity = self.entity(parent)?;
+        let mut is_redundant = false;
+        if entity.pending() >= ENTITY_MAILBOX_MESSAGES as u64 {
+            let entity = entity.clone();
+            let store = &self.store;
+            let page = read::overflow(
+                &store.context.overlay,
+                store.space,
+                parent,
+                &entity,
+                &[],
+                read::OVERFLOW_SCAN,
+            )?;
+            // No limit rejects a failure, so only this bounds its reports.
+            let is_at_limit = store.usage.backlog_bytes >= store.usage.backlog_budget().saturating_mul(2);
+            is_redundant = is_at_limit || entity.messages.iter().chain(&page.messages).any(is_report);
+        }
         if is_redundant {
             Ok(())
         } else {
             self.notify(parent, FAILED, child, error)
+        }
+    }
+}
+
+impl Entity {
+    /// Returns its running invocation or its pending message with this id.
+    pub(super) fn deliverable_mut(&mut self, id: u64) -> Option<&mut Message> {
+        self.running
+            .iter_mut()
+            .chain(&mut self.messages)
+            .find(|message| message.id == id)
+    }
+
+    fn delay(&mut self, id: u64, until_ms: u64) {
+        match &mut self.running {
+            Some(running) if running.id == id => running.due_ms = until_ms,
+            Some(_) | None => self.retry_ms = until_ms,
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Tests of entity commands and queries. `testing` checks the invariants after each command.
 
+mod invocation;
 mod mailbox;
 mod supervision;
 
@@ -62,6 +63,7 @@ fn response(request_id: &str, text: &str) -> Vec<Response> {
     vec![Response {
         request_id: request_id.into(),
         response: text.to_owned().into(),
+        step: None,
     }]
 }
 
@@ -114,6 +116,8 @@ impl App {
             entity: name.into(),
             version,
             messages: true,
+            journals: true,
+            ..LoadOne::default()
         }];
         self.query(EntityQueryKind::Load(Load { member: 1, entities }))
             .loaded
@@ -158,8 +162,39 @@ impl App {
             kind: kind as i32,
             entity: name.into(),
             message,
+            ..Manage::default()
         };
         self.0.refusal(EntityChange::Manage(manage).into())
+    }
+
+    fn cancel(&mut self, cancel: Cancel) -> CancelResult {
+        match self.0.execute(EntityChange::Cancel(cancel).into()) {
+            CommandResult::Entities(result) => decode("a result", result).unwrap(),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn configure(&mut self, options: EntityOptions) {
+        assert_eq!(self.0.refusal(apply(Some(options))), None);
+        self.wait(0);
+    }
+
+    /// Returns a replica into which the entities are restored.
+    fn restored(&self) -> App {
+        let mut target = App(Replica {
+            clock_ms: 50,
+            ..Replica::new(crate::MACHINE)
+        });
+        target.0.execute(apply(Some(EntityOptions::default())));
+        let mut previous = None;
+        while previous.as_ref().is_none_or(|step: &Import| !step.is_last) {
+            let step = read::export(&self.0.view, SPACE, previous.as_ref()).expect("memory");
+            assert_eq!(target.0.refusal(EntityChange::Import(step.clone()).into()), None);
+            previous = Some(step);
+        }
+        target.wait(0);
+        assert_eq!(target.0.refusal(assign(0, 1, &[])), None);
+        target
     }
 
     fn usage(&self) -> Usage {
@@ -270,6 +305,29 @@ fn request_id_takes_effect_once_within_the_retention() {
 }
 
 #[test]
+fn a_long_retention_outlasts_its_setting() {
+    const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+    let mut app = App::new();
+    app.configure(EntityOptions {
+        request_retention_ms: DAY_MS,
+        ..EntityOptions::default()
+    });
+    app.wait(DAY_MS - 2000);
+    let is_new = |app: &mut App| {
+        app.commit("cart/a", |update| update.responses = response("r", "x"))
+            .duplicates
+            .is_empty()
+    };
+    assert!(is_new(&mut app));
+    app.configure(EntityOptions::default());
+    app.wait(DAY_MS);
+    assert!(!is_new(&mut app));
+    app.wait(1000);
+    assert_eq!((app.usage().bytes, app.usage().retentions.len()), (0, 0));
+    assert!(is_new(&mut app));
+}
+
+#[test]
 fn lease_is_shortened_only_by_the_current_stream() {
     let mut app = App::new();
     let disconnect = |stream| EntityChange::Disconnect(Disconnect { member: 1, stream }).into();
@@ -340,7 +398,7 @@ fn listing_pages_through_a_prefix() {
             prefix: "cart/".into(),
             after: after.into(),
             limit: 2,
-            parked: false,
+            ..List::default()
         };
         let result = app.query(EntityQueryKind::List(list));
         assert!(

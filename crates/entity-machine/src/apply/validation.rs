@@ -2,7 +2,9 @@
 
 use types::entity::*;
 
-use crate::{Action, ActionKind, Member, Strategy, Supervision, Update};
+use crate::{
+    Action, ActionKind, Cancel, InvocationUpdate, Member, Response, StepKind, Strategy, Supervision, Update,
+};
 
 /// Maximum length of a member's name and of its address, in bytes.
 const MEMBER_TEXT_BYTES: usize = 256;
@@ -37,6 +39,16 @@ pub(super) fn member(member: &Member) -> Result<(), String> {
         "a member's address must start with http:// or https://",
     )?;
     at_most("the number of entity types", member.schemas.len(), ENTITY_TYPES)?;
+    for names in [&member.methods, &member.missing] {
+        at_most("the number of methods", names.len(), ENTITY_METHODS)?;
+        let longest = names.iter().map(String::len).max().unwrap_or(0);
+        at_most("the length of a method", longest, 2 * ENTITY_TYPE_BYTES + 1)?;
+    }
+    let finishing = member
+        .handover
+        .as_ref()
+        .map_or(0, |handover| handover.finishing.len());
+    at_most("the number of finishing entities", finishing, ENTITY_FINISHING)?;
     let mut kinds = member.schemas.keys();
     kinds.try_for_each(|kind| check_identifier("an entity's type", kind))
 }
@@ -69,11 +81,15 @@ pub(super) fn update(update: &Update) -> Result<(), String> {
             !id.is_empty() && is_unique,
             "request ids must be unique and not empty",
         )?;
-        at_most("the length of a request id", id.len(), ENTITY_REQUEST_ID_BYTES)?;
-        // The response is a payload or an error in an envelope.
-        let limit = ENTITY_PAYLOAD_BYTES + ENTITY_ERROR_BYTES;
-        at_most("the size of a response in bytes", response.response.len(), limit)?;
+        remembered(response)?;
     }
+    at_most(
+        "the number of started messages",
+        update.started.len(),
+        ENTITY_UPDATE_HANDLERS,
+    )?;
+    update.results.values().try_for_each(|result| outcome(result))?;
+    update.invocation.as_deref().map_or(Ok(()), invocation)?;
     update.supervision.iter().try_for_each(supervision)?;
     update
         .actions
@@ -82,11 +98,105 @@ pub(super) fn update(update: &Update) -> Result<(), String> {
     let is_post = |effect: &Action| {
         effect.kind() == ActionKind::Send && effect.timer.is_empty() && is_own(&update.entity, effect)
     };
-    let only_posts = !update.changes_entity() && update.actions.iter().all(is_post);
+    let only_posts =
+        !update.changes_entity() && update.started.is_empty() && update.actions.iter().all(is_post);
     require(
         update.version.is_some() || only_posts,
         "an update without a version can only send to its entity",
     )
+}
+
+pub(crate) fn request(name: &str, request_id: &str) -> Result<(), String> {
+    split(name)?;
+    require(!request_id.is_empty(), "the request id must not be empty")?;
+    at_most(
+        "the length of a request id",
+        request_id.len(),
+        ENTITY_REQUEST_ID_BYTES,
+    )
+}
+
+pub(super) fn cancel(cancel: &Cancel) -> Result<(), String> {
+    split(&cancel.entity)?;
+    at_most(
+        "the length of a request id",
+        cancel.request_id.len(),
+        ENTITY_REQUEST_ID_BYTES,
+    )?;
+    at_most("the length of a method", cancel.method.len(), ENTITY_TYPE_BYTES)
+}
+
+fn remembered(response: &Response) -> Result<(), String> {
+    at_most(
+        "the length of a request id",
+        response.request_id.len(),
+        ENTITY_REQUEST_ID_BYTES,
+    )?;
+    response
+        .step
+        .iter()
+        .try_for_each(|link| split(&link.entity).map(drop))?;
+    outcome(&response.response)
+}
+
+/// Checks a payload or an error in its envelope.
+fn outcome(bytes: &[u8]) -> Result<(), String> {
+    at_most(
+        "the size of a response in bytes",
+        bytes.len(),
+        ENTITY_PAYLOAD_BYTES + ENTITY_ERROR_BYTES,
+    )
+}
+
+fn invocation(update: &InvocationUpdate) -> Result<(), String> {
+    if let Some(start) = &update.start {
+        start.request.iter().try_for_each(remembered)?;
+        at_most(
+            "the length of a request id",
+            start.handler_id.len(),
+            ENTITY_REQUEST_ID_BYTES,
+        )?;
+        at_most("the length of a method", start.method.len(), ENTITY_TYPE_BYTES)?;
+        at_most(
+            "the size of a payload in bytes",
+            start.payload.len(),
+            ENTITY_PAYLOAD_BYTES,
+        )?;
+        at_most("the length of a chain of calls", start.chain.len(), ENTITY_DEPTH)?;
+        start.chain.iter().try_for_each(|name| split(name).map(drop))?;
+        require(
+            start.message == 0 || start.request.is_none(),
+            "an invocation is for a message or for a call",
+        )?;
+    }
+    at_most("the number of steps", update.steps.len(), ENTITY_ACTIONS)?;
+    at_most(
+        "the number of awaited steps",
+        update.awaited.len(),
+        ENTITY_JOURNAL_STEPS as usize,
+    )?;
+    for step in &update.steps {
+        let kind = StepKind::try_from(step.kind).map_err(|_| "unknown kind of step")?;
+        if matches!(kind, StepKind::Call | StepKind::Read) || !step.target.is_empty() {
+            split(&step.target)?;
+        }
+        at_most(
+            "the length of a step's name",
+            step.method.len(),
+            ENTITY_REQUEST_ID_BYTES,
+        )?;
+        at_most(
+            "the length of a request id",
+            step.request_id.len(),
+            ENTITY_REQUEST_ID_BYTES,
+        )?;
+        require(
+            step.result.is_some() == (kind == StepKind::Read),
+            "only a read begins with its result",
+        )?;
+        step.result.iter().try_for_each(|result| outcome(result))?;
+    }
+    update.response.iter().try_for_each(|response| outcome(response))
 }
 
 fn is_own(name: &str, action: &Action) -> bool {
@@ -95,6 +205,11 @@ fn is_own(name: &str, action: &Action) -> bool {
 
 fn action(name: &str, action: &Action) -> Result<(), String> {
     let kind = ActionKind::try_from(action.kind).map_err(|_| "unknown kind of action")?;
+    at_most(
+        "the length of a request id",
+        action.request_id.len(),
+        ENTITY_REQUEST_ID_BYTES,
+    )?;
     let is_own = is_own(name, action);
     if !is_own {
         split(&action.target)?;
@@ -142,6 +257,28 @@ impl Update {
     /// Whether it has an effect besides its responses and actions.
     pub(super) fn changes_entity(&self) -> bool {
         (self.state.is_some() || self.keep_active.is_some() || self.delete)
-            || (self.failure.is_some() || !self.consumed.is_empty())
+            || (self.failure.is_some() || !self.consumed.is_empty() || self.invocation.is_some())
+    }
+
+    /// The requests that it answers, or opens an invocation for.
+    pub(super) fn requests(&self) -> impl Iterator<Item = &Response> {
+        let start = self.invocation.as_ref().and_then(|update| update.start.as_ref());
+        self.responses
+            .iter()
+            .chain(start.and_then(|start| start.request.as_ref()))
+    }
+
+    /// Whether it only records the results of its entity's own steps. A deposed owner may do that: the step has happened.
+    pub(super) fn only_records_results(&self) -> bool {
+        let is_own = |response: &Response| {
+            response
+                .step
+                .as_ref()
+                .is_some_and(|link| link.entity == self.entity)
+        };
+        self.version.is_none()
+            && self.actions.is_empty()
+            && !self.responses.is_empty()
+            && self.responses.iter().all(is_own)
     }
 }

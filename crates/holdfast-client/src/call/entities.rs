@@ -1,4 +1,4 @@
-//! The methods for `holdfast.v1.Entities`. They need cluster version 12.
+//! The methods for `holdfast.v1.Entities`. They need cluster version 12, unless they name a later one.
 
 use crate::error::Error;
 use crate::pinning::PinnedChannel;
@@ -121,6 +121,77 @@ impl Client {
         )
         .map(drop)
     }
+
+    /// Like [`Client::retry_parked`], but continues an invocation even if the entity's state has changed since it began.
+    /// Needs cluster version 14.
+    pub async fn force_retry_parked(
+        &self,
+        service: &ServiceName,
+        entity: &str,
+        message: Option<u64>,
+    ) -> Result<(), Error> {
+        let request = v1::ParkedMessagesRequest {
+            force: true,
+            ..parked(service, entity, message)
+        };
+        read!(self, "Entities.RetryParked", retry_parked, request).map(drop)
+    }
+
+    /// Returns the progress or the result of a call or a one-way message. Read-only. Needs cluster version 14.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if the request has not been stored, or is no longer remembered.
+    pub async fn entity_result(
+        &self,
+        service: &ServiceName,
+        entity: &str,
+        request_id: &str,
+    ) -> Result<v1::EntityResult, Error> {
+        read!(
+            self,
+            "Entities.GetResult",
+            get_result,
+            request(service, entity, request_id)
+        )
+    }
+
+    /// Removes a pending one-way message, or asks an invocation to end. A retry changes nothing more. Needs cluster version 14.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if the request is neither.
+    pub async fn cancel_entity_request(
+        &self,
+        service: &ServiceName,
+        entity: &str,
+        request_id: &str,
+    ) -> Result<v1::CanceledMessages, Error> {
+        read!(
+            self,
+            "Entities.CancelRequest",
+            cancel_request,
+            request(service, entity, request_id)
+        )
+    }
+
+    /// Removes pending messages, or ends an invocation. A retry for all messages also removes those that have arrived since.
+    /// Needs cluster version 14.
+    pub async fn cancel_entity_messages(
+        &self,
+        request: v1::CancelMessagesRequest,
+    ) -> Result<v1::CanceledMessages, Error> {
+        read!(self, "Entities.CancelMessages", cancel_messages, request)
+    }
+}
+
+fn request(service: &ServiceName, entity: &str, request_id: &str) -> v1::EntityRequestId {
+    v1::EntityRequestId {
+        namespace: service.namespace.clone(),
+        name: service.name.clone(),
+        entity: entity.to_owned(),
+        request_id: request_id.to_owned(),
+    }
 }
 
 fn application(service: &ServiceName) -> v1::ApplicationRequest {
@@ -144,5 +215,6 @@ fn parked(service: &ServiceName, entity: &str, message: Option<u64>) -> v1::Park
         name: service.name.clone(),
         entity: entity.to_owned(),
         message: message.unwrap_or(0),
+        force: false,
     }
 }

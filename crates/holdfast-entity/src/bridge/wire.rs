@@ -2,6 +2,7 @@
 
 use crate::{Effects, Error, ErrorKind, HandlerError, TypeInfo, v1};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -23,6 +24,16 @@ pub enum Op {
     Call,
     /// [`Done`], with the ID of an [`Output::Invoke`]. It has no reply.
     Done,
+    /// [`Step`]: an effect outside Holdfast. Before the reply, an [`Output::Execute`] asks for each try.
+    Run,
+    /// [`Done`] with only a response or an error, and the ID of an [`Output::Execute`]. It has no reply.
+    Executed,
+    /// [`Step`].
+    Sleep,
+    /// [`Request`]: returns its result.
+    Result,
+    /// [`Request`].
+    CancelRequest,
     /// [`Kit`]: moves the test kit's clock.
     Advance,
     /// [`Kit`]: returns an entity's state in the test kit.
@@ -34,6 +45,12 @@ pub enum Op {
 #[derive(Deserialize)]
 pub struct Host {
     pub types: Vec<Type>,
+    /// The handlers, as `TYPE.METHOD`.
+    #[serde(default)]
+    pub methods: Vec<String>,
+    /// Those that are durable.
+    #[serde(default)]
+    pub durable: BTreeSet<String>,
     /// Uses a [`TestKit`](crate::TestKit) instead of the cluster.
     #[serde(default)]
     pub test: bool,
@@ -119,8 +136,26 @@ impl From<Call> for v1::EntityCall {
             chain: Vec::new(),
             traceparent: call.traceparent,
             tracestate: call.tracestate,
+            step: None,
         }
     }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub struct Step {
+    /// The ID of the handler's invocation.
+    pub parent: u64,
+    pub name: String,
+    pub time_ms: u64,
+}
+
+#[derive(Deserialize)]
+pub struct Request {
+    pub entity: String,
+    pub request_id: String,
+    /// How long to wait for a result. Without it, an unfinished request is an error.
+    pub timeout_ms: Option<u64>,
 }
 
 #[derive(Default, Deserialize)]
@@ -164,6 +199,7 @@ impl Done {
             delay_ms: action.delay_ms,
             timer: action.timer,
             supervision: action.supervision.map(Into::into),
+            request_id: String::new(),
         });
         Ok(Effects {
             response: self.response.into_bytes(),
@@ -217,8 +253,10 @@ pub enum Output<'a> {
         tracestate: &'a str,
         read_only: bool,
     },
-    /// The invocation's result is no longer needed.
-    Cancel { id: u64 },
+    /// Runs the function of the step `id`. The program responds with [`Op::Executed`].
+    Execute { id: u64 },
+    /// The invocation's result is no longer needed. That is `quiet` unless it has timed out.
+    Cancel { id: u64, quiet: bool },
 }
 
 impl Output<'_> {

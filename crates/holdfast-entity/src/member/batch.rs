@@ -2,10 +2,9 @@
 
 use super::cache::Cached;
 use super::table::Call;
-use crate::error::{Outcome, from_response, to_response};
-use crate::limits::{
-    ENTITY_ACTIONS, ENTITY_ERROR_BYTES, ENTITY_PAYLOAD_BYTES, ENTITY_STATE_BYTES, ENTITY_UPDATE_HANDLERS,
-};
+use crate::error::{Outcome, to_response};
+use crate::limits::{ENTITY_ACTIONS, ENTITY_PAYLOAD_BYTES, ENTITY_STATE_BYTES, ENTITY_UPDATE_HANDLERS};
+use crate::request::remember;
 use crate::router::check_size;
 use crate::{ACTIVATE, EXPIRE, Effects, Error, ErrorKind, FAILED, HandlerError, TERMINATED, TypeInfo, v1};
 use prost::Message;
@@ -19,6 +18,7 @@ pub(super) type HandlerResult = Result<Effects, HandlerError>;
 /// A reason to run a handler whose effects are committed.
 pub(super) enum Job {
     Activate,
+    /// A message, or the request of the running invocation.
     Message(v1::EntityMessage),
     Call(Call),
 }
@@ -28,8 +28,30 @@ impl Job {
     pub(super) fn id(&self) -> Cow<'_, str> {
         match self {
             Job::Activate => ACTIVATE.into(),
+            Job::Message(message) if message.method == ACTIVATE => ACTIVATE.into(),
+            Job::Message(v1::EntityMessage {
+                invocation: Some(open),
+                ..
+            }) => open.handler_id.as_str().into(),
             Job::Message(message) => format!("$message-{}", message.id).into(),
             Job::Call(call) => call.request.request_id.as_str().into(),
+        }
+    }
+
+    pub(super) fn method(&self) -> &str {
+        match self {
+            Job::Activate => ACTIVATE,
+            Job::Message(message) => &message.method,
+            Job::Call(call) => &call.request.method,
+        }
+    }
+
+    /// Whether its outcome goes to a caller, who may have stopped waiting.
+    pub(super) fn is_call(&self) -> bool {
+        match self {
+            Job::Activate => false,
+            Job::Message(message) => message.invocation.as_ref().is_some_and(|open| open.is_call),
+            Job::Call(_) => true,
         }
     }
 
@@ -40,21 +62,27 @@ impl Job {
     /// Checks a handler's effects, and decides which errors are failures. Only a call has a caller to report the others to.
     pub(super) fn classify(&self, result: HandlerResult, info: &TypeInfo) -> HandlerResult {
         let checked = result.and_then(|mut effects| {
-            if !matches!(self, Job::Call(_)) {
+            let is_kept = |message: &v1::EntityMessage| {
+                !message.request_id.is_empty() && effects.response.len() <= ENTITY_PAYLOAD_BYTES
+            };
+            if !self.is_call() && !matches!(self, Job::Message(message) if is_kept(message)) {
                 effects.response.clear();
             }
             check_effects(&effects, info).map_err(HandlerError::Invalid)?;
             Ok(effects)
         });
         checked.map_err(|error| match (self, error) {
-            (Job::Call(_), error) | (Job::Message(_), error @ HandlerError::Rejected(_)) => error,
+            (_, error) if self.is_call() => error,
+            (_, error) if self.method() == ACTIVATE => {
+                HandlerError::Failed(format!("the activation failed: {error}"))
+            }
+            (_, error @ HandlerError::Rejected(_)) => error,
             (Job::Message(message), HandlerError::Unimplemented(text))
                 if [FAILED, TERMINATED].contains(&message.method.as_str()) =>
             {
                 HandlerError::Rejected(text)
             }
-            (Job::Message(_), error) => HandlerError::Failed(error.to_string()),
-            (Job::Activate, error) => HandlerError::Failed(format!("the activation failed: {error}")),
+            (_, error) => HandlerError::Failed(error.to_string()),
         })
     }
 }
@@ -96,34 +124,7 @@ pub(super) fn check_effects(effects: &Effects, info: &TypeInfo) -> Result<(), St
 
 /// Converts a handler's error for its caller, with a bounded length.
 pub(super) fn to_error(error: HandlerError) -> Error {
-    let mut error = Error::from(error);
-    error
-        .message
-        .truncate(error.message.floor_char_boundary(ENTITY_ERROR_BYTES));
-    error
-}
-
-pub(super) fn remember(request_id: &str, outcome: &Outcome) -> v1::RememberedResponse {
-    v1::RememberedResponse {
-        request_id: request_id.to_owned(),
-        response: to_response(outcome.clone()).encode_to_vec(),
-    }
-}
-
-/// Returns the outcome that an earlier commit has stored for a request ID.
-pub(super) fn first_response(result: &v1::UpdateResult, request_id: &str) -> Option<Outcome> {
-    let first = result
-        .duplicates
-        .iter()
-        .find(|first| first.request_id == request_id)?;
-    let response = v1::OwnerResponse::decode(first.response.as_slice());
-    let corrupt = |error| {
-        Error::new(
-            ErrorKind::Unavailable,
-            format!("cannot decode the stored response: {error}"),
-        )
-    };
-    Some(response.map_err(corrupt).and_then(from_response))
+    Error::from(error).truncated()
 }
 
 /// Handlers that have run and are not committed yet.
@@ -204,10 +205,17 @@ impl Batch {
                 let update = &mut self.update;
                 update
                     .responses
-                    .push(remember(&call.request.request_id, &outcome));
+                    .push(remember(&call.request, call.digest, &outcome));
                 update.traceparents.extend(crate::trace::sampled(&call.request));
             }
-            Job::Message(message) if failure.is_none() => self.update.consumed.push(message.id),
+            Job::Message(message) if failure.is_none() => {
+                self.update.consumed.push(message.id);
+                if !message.request_id.is_empty() {
+                    self.update
+                        .results
+                        .insert(message.id, to_response(outcome.clone()).encode_to_vec());
+                }
+            }
             Job::Message(_) | Job::Activate => {}
         }
         self.jobs.push((job, outcome));
@@ -230,9 +238,26 @@ impl Batch {
                 data,
             });
         }
-        let is_use = is_created || !matches!(job, Job::Activate);
+        let is_use = is_created || job.method() != ACTIVATE;
         self.renews_expiry |= is_use && info.expire_after.is_some() && self.state(entity).is_some();
         effects.response
+    }
+
+    /// Makes the only job's outcome the end of its invocation.
+    pub(super) fn end_invocation(&mut self, mut invocation: v1::InvocationUpdate) {
+        let outcome = self
+            .jobs
+            .last()
+            .map_or(Ok(Vec::new()), |(_, outcome)| outcome.clone());
+        invocation.response = Some(to_response(outcome).encode_to_vec());
+        let update = &mut self.update;
+        update.invocation = Some(invocation);
+        update.responses.clear();
+        update.consumed.clear();
+        update.results.clear();
+        if let Some(failure) = &mut update.failure {
+            failure.message = 0;
+        }
     }
 
     /// Completes the update after the last handler.

@@ -1,6 +1,6 @@
 //! A member's heartbeats, and the view of the application that their responses give it.
 
-use super::Runtime;
+use super::{Runtime, handover};
 use crate::limits::ENTITY_TICKET_MS;
 use crate::{Error, ErrorKind, RouteSource, Ticket, v1};
 use holdfast_api::Backoff;
@@ -25,6 +25,9 @@ pub(super) struct View {
     pub(super) application: v1::Application,
     /// The application's options, with defaults.
     pub(super) options: v1::EntityOptions,
+    pub(super) has_journals: bool,
+    pub(super) handovers: Vec<v1::Handover>,
+    pub(super) other_methods: Vec<String>,
     ticket_key: Vec<u8>,
     clock_ms: u64,
     received_at: Instant,
@@ -46,6 +49,9 @@ impl View {
                 ..options
             },
             application,
+            has_journals: status.journals,
+            handovers: status.handovers,
+            other_methods: status.other_methods,
             ticket_key: status.ticket_key,
             clock_ms: status.clock_ms,
             received_at: Instant::now(),
@@ -97,13 +103,14 @@ impl Membership {
         refreshed.unwrap_or_else(|_| self.view())
     }
 
-    /// Completes when the member is known to be draining, and has no shards or no other member can take them.
+    /// Completes when the member is known to be draining, and has handed over its shards or no other member can take them.
     pub(super) async fn drain(&self, id: u64) {
         if self.view().is_none() {
             return;
         }
         self.request_heartbeat();
-        let is_drained = |View { application, .. }: &View| {
+        let is_drained = |view: &View| {
+            let application = &view.application;
             let serving = || {
                 application
                     .members
@@ -111,7 +118,8 @@ impl Membership {
                     .filter(|member| !member.draining && !member.expired)
             };
             let has_shards = application.shards.iter().any(|shard| shard.member == id);
-            serving().all(|member| member.id != id) && (!has_shards || serving().next().is_none())
+            let has_handed_over = !has_shards && !view.is_awaited(id);
+            serving().all(|member| member.id != id) && (has_handed_over || serving().next().is_none())
         };
         self.wait_for(is_drained).await;
     }
@@ -140,6 +148,9 @@ pub(super) async fn attach(runtime: &Runtime, identity: v1::ApplicationMember) -
     let heartbeat = || v1::MemberHeartbeat {
         namespace: shared.store.service.namespace.clone(),
         name: shared.store.service.name.clone(),
+        handover: Some(runtime.handover()),
+        methods: runtime.methods.clone(),
+        missing: runtime.still_missing(),
         member: Some(v1::ApplicationMember {
             draining: runtime.draining.is_cancelled(),
             active: shared.table.lock().active() as u64,
@@ -187,8 +198,15 @@ async fn keep_alive(
     heartbeat: impl Fn() -> v1::MemberHeartbeat,
 ) -> holdfast_client::Error {
     let shared = &runtime.shared;
+    let mut handover_backoff = handover::BACKOFF;
     loop {
         let view = View::new(status);
+        let interval = if view.is_awaited(shared.id) {
+            handover_backoff.next_delay_with(u64::MAX)
+        } else {
+            handover_backoff = handover::BACKOFF;
+            HEARTBEAT_INTERVAL
+        };
         let owners = view.application.shards.iter();
         let epochs: Vec<u64> = owners
             .map(|owner| if owner.member == shared.id { owner.epoch } else { 0 })
@@ -205,7 +223,7 @@ async fn keep_alive(
         drop(lost);
         let due = async {
             let requested = shared.membership.heartbeat_requested.notified();
-            let _ = timeout(HEARTBEAT_INTERVAL, requested).await;
+            let _ = timeout(interval, requested).await;
             sleep_until(received_at + MIN_HEARTBEAT_INTERVAL).await;
             runtime.handlers.wait_until_running().await;
         };

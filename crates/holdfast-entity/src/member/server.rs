@@ -1,20 +1,21 @@
-//! The service `EntityOwner`: accepts callers' connections, and admits their calls.
+//! The service `EntityOwner`: accepts callers' connections, and admits their calls. The same port serves the metrics.
 
-use super::batch::{first_response, remember};
+use super::metrics;
 use super::table::Call;
 use super::{Incoming, Runtime, not_owner, stopping};
 use crate::error::{Outcome, to_response};
+use crate::request::{commit_error, digest, first_response, message_update, remember};
 use crate::router::is_write;
 use crate::v1::entity_owner_server::{EntityOwner, EntityOwnerServer};
 use crate::v1::{self, EntityCallKind, UpdateStatus};
 use crate::{Error, ErrorKind, check_call, trace};
-use futures::StreamExt;
+use futures::future::{BoxFuture, Either, ok, poll_fn};
+use futures::{FutureExt, StreamExt};
 use holdfast_client::Transport;
 use holdfast_tls::{ClientAuth, HTTP2, Tls};
-use hyper::server::conn::http2;
+use hyper::http;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use hyper_util::service::TowerToHyperService;
-use std::pin::pin;
+use hyper_util::server::conn::auto;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -22,6 +23,8 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
+use tonic::body::Body;
+use tonic::codegen::Service;
 use tonic::{Request, Response, Status};
 
 /// Maximum memory of all calls in flight, in bytes.
@@ -42,13 +45,14 @@ pub(super) async fn serve(
     closing: CancellationToken,
 ) {
     let service = EntityOwnerServer::new(Server {
-        runtime,
+        runtime: runtime.clone(),
         memory: Semaphore::new(IN_FLIGHT_BYTES),
     });
     let mut connections = JoinSet::new();
     while let Some(Some(stream)) = closing.run_until_cancelled(incoming.next()).await {
         while connections.try_join_next().is_some() {}
         connections.spawn(serve_connection(
+            runtime.clone(),
             service.clone(),
             stream,
             tls.clone(),
@@ -60,31 +64,64 @@ pub(super) async fn serve(
 }
 
 async fn serve_connection(
+    runtime: Arc<Runtime>,
     service: EntityOwnerServer<Server>,
     mut stream: Box<dyn Transport>,
     tls: Option<Tls>,
     closing: CancellationToken,
 ) {
     if let Some(tls) = tls {
-        match timeout(HANDSHAKE_TIMEOUT, tls.accept(stream, ClientAuth::None, &[HTTP2])).await {
+        match timeout(
+            HANDSHAKE_TIMEOUT,
+            tls.accept(stream, ClientAuth::None, &[HTTP2, b"http/1.1"]),
+        )
+        .await
+        {
             Ok(Ok(secured)) => stream = Box::new(secured),
             Ok(Err(error)) => return tracing::debug!(%error, "TLS handshake with a caller failed"),
             Err(_) => return,
         }
     }
-    let connection = http2::Builder::new(TokioExecutor::new())
+    serve_http(runtime, service, stream, closing).await;
+}
+
+/// Serves calls over HTTP/2, and the metrics over either version. It is no `async fn`, because the compiler cannot prove
+/// that one with this connection is `Send`.
+fn serve_http(
+    runtime: Arc<Runtime>,
+    service: EntityOwnerServer<Server>,
+    stream: Box<dyn Transport>,
+    closing: CancellationToken,
+) -> BoxFuture<'static, ()> {
+    let route = hyper::service::service_fn(move |request: http::Request<hyper::body::Incoming>| {
+        if request.uri().path() != "/metrics" {
+            return Either::Left(service.clone().call(request));
+        }
+        let mut response = http::Response::new(Body::new(runtime.metrics.render(runtime.shared.stats())));
+        response.headers_mut().insert(
+            http::header::CONTENT_TYPE,
+            http::HeaderValue::from_static(metrics::CONTENT_TYPE),
+        );
+        Either::Right(ok(response))
+    });
+    let mut builder = auto::Builder::new(TokioExecutor::new());
+    builder.http1().timer(TokioTimer::new());
+    builder
+        .http2()
         .timer(TokioTimer::new())
         .auto_date_header(false)
         .keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .max_concurrent_streams(CONNECTION_CALLS)
         // A member that was paused finds many calls that their callers have already cancelled.
-        .max_pending_accept_reset_streams(CONNECTION_CALLS as usize)
-        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(service));
-    let mut connection = pin!(connection);
-    if closing.run_until_cancelled(connection.as_mut()).await.is_none() {
-        connection.as_mut().graceful_shutdown();
-        let _ = connection.await;
-    }
+        .max_pending_accept_reset_streams(CONNECTION_CALLS as usize);
+    let mut connection = Box::pin(builder.serve_connection(TokioIo::new(stream), route).into_owned());
+    let mut closing = Box::pin(closing.cancelled_owned().fuse());
+    Box::pin(poll_fn(move |context| {
+        if closing.poll_unpin(context).is_ready() {
+            connection.as_mut().graceful_shutdown();
+        }
+        connection.poll_unpin(context).map(drop)
+    }))
 }
 
 struct Server {
@@ -109,12 +146,14 @@ impl EntityOwner for Server {
         let outcome = timeout(limit, self.admit(request))
             .await
             .unwrap_or_else(timed_out);
-        Ok(Response::new(to_response(outcome)))
+        Ok(Response::new(
+            outcome.unwrap_or_else(|error| to_response(Err(error))),
+        ))
     }
 }
 
 impl Server {
-    async fn admit(&self, request: v1::OwnerRequest) -> Outcome {
+    async fn admit(&self, request: v1::OwnerRequest) -> Result<v1::OwnerResponse, Error> {
         let runtime = &self.runtime;
         let shared = &self.runtime.shared;
         shared.calls.fetch_add(1, Ordering::Relaxed);
@@ -124,7 +163,8 @@ impl Server {
         let refresh = shared
             .membership
             .refresh_unless(|view| view.application.generation >= request.generation);
-        if !refresh.await.ok_or_else(not_owner)?.admits(&request.ticket) {
+        let view = refresh.await.ok_or_else(not_owner)?;
+        if !view.admits(&request.ticket) {
             return Err(Error::new(
                 ErrorKind::Denied,
                 "the ticket is missing, wrong or expired",
@@ -133,9 +173,16 @@ impl Server {
         let mut call = request.call.unwrap_or_default();
         check_call(&call)?;
         trace::sanitize(&mut call);
+        let mut is_new = request.is_new || !is_write(&call);
         if call.request_id.is_empty() && is_write(&call) {
             call.request_id = shared.router.new_request_id();
+            is_new = true;
         }
+        let has_journals = view.has_journals;
+        drop(view);
+        call.step = call
+            .step
+            .filter(|_| has_journals && call.kind == i32::from(EntityCallKind::CallDurable));
         let memory = self
             .memory
             .try_acquire_many((call.payload.len() + CALL_OVERHEAD_BYTES) as u32);
@@ -147,7 +194,7 @@ impl Server {
             Error::new(ErrorKind::Exhausted, message)
         })?;
         match call.kind() {
-            EntityCallKind::CallSend => Box::pin(self.store_message(call)).await,
+            EntityCallKind::CallSend => Box::pin(self.store_message(call, has_journals && !is_new)).await,
             EntityCallKind::CallWake => {
                 shared
                     .table
@@ -156,18 +203,36 @@ impl Server {
                     .epoch(&call.entity)
                     .ok_or_else(not_owner)?;
                 runtime.wake_soon(&call.entity, call.delay_ms);
-                Ok(Vec::new())
+                Ok(v1::OwnerResponse::default())
             }
             EntityCallKind::CallDurable | EntityCallKind::CallRead | EntityCallKind::CallStale => {
                 let (reply, outcome) = oneshot::channel();
-                runtime.dispatch(call.entity.as_str().into(), Some(Call { request: call, reply }))?;
-                outcome.await.unwrap_or_else(|_| Err(stopping()))
+                let is_step = call.step.is_some();
+                let name = call.entity.as_str().into();
+                let digest = if is_new { 0 } else { digest(&call) };
+                runtime.dispatch(
+                    name,
+                    Some(Call {
+                        request: call,
+                        is_new,
+                        digest,
+                        reply,
+                    }),
+                )?;
+                let mut response = outcome.await.map_err(|_| stopping())?;
+                response.journaled = is_step && response.error.is_none();
+                Ok(response)
             }
         }
     }
 
-    /// Commits a caller's one-way message, which waits neither for the entity's state nor for its handlers.
-    async fn store_message(&self, call: v1::EntityCall) -> Outcome {
+    /// Commits a caller's one-way message, which waits neither for the entity's state nor for its handlers. Its result is
+    /// kept only if the caller knows the request ID with which to ask for it.
+    async fn store_message(
+        &self,
+        call: v1::EntityCall,
+        keeps_result: bool,
+    ) -> Result<v1::OwnerResponse, Error> {
         let runtime = &self.runtime;
         let epoch = runtime
             .shared
@@ -176,67 +241,49 @@ impl Server {
             .cache
             .epoch(&call.entity)
             .ok_or_else(not_owner)?;
-        let outcome = runtime
-            .type_of(&call.entity)
-            .map(|_| Vec::new())
-            .map_err(Error::from);
-        let traceparent = trace::sampled(&call);
-        let send = v1::EntityAction {
-            method: call.method,
-            payload: call.payload,
-            delay_ms: call.delay_ms,
-            ..Default::default()
-        };
-        let actions = outcome.is_ok().then_some(send).into_iter().collect();
+        let mut update = message_update(&call);
+        let mut outcome = Ok(Vec::new());
+        if !keeps_result {
+            update.actions.iter_mut().for_each(|send| send.request_id.clear());
+        }
+        if let Err(error) = runtime.type_of(&call.entity)
+            && !runtime.defers_to_other_code(&call.entity, &call.method)
+        {
+            outcome = Err(error.into());
+            update.actions.clear();
+        }
         runtime
-            .commit_response(
-                &call.entity,
-                epoch,
-                &call.request_id,
-                traceparent,
-                outcome,
-                actions,
-            )
+            .commit_response(&call, epoch, outcome, update.actions)
             .await
     }
 }
 
 impl Runtime {
-    /// Commits an outcome that does not depend on the entity's state. Returns the first outcome of the request ID.
+    /// Commits an outcome that does not depend on the entity's state. Returns the first response to the request.
     pub(super) async fn commit_response(
         self: &Arc<Self>,
-        entity: &str,
+        call: &v1::EntityCall,
         epoch: u64,
-        request_id: &str,
-        traceparent: Option<String>,
         outcome: Outcome,
         actions: Vec<v1::EntityAction>,
-    ) -> Outcome {
+    ) -> Result<v1::OwnerResponse, Error> {
+        let digest = digest(call);
         let update = v1::EntityUpdate {
-            entity: entity.to_owned(),
+            entity: call.entity.clone(),
             epoch,
-            responses: vec![remember(request_id, &outcome)],
+            responses: vec![remember(call, digest, &outcome)],
             actions,
-            traceparents: traceparent.into_iter().collect(),
+            traceparents: trace::sampled(call).into_iter().collect(),
             ..Default::default()
         };
         let result = self.shared.store.commit(update).await?;
-        let kind = match result.status() {
-            UpdateStatus::UpdateCommitted => {
-                result
-                    .wakes
-                    .iter()
-                    .for_each(|wake| self.wake_soon(&wake.entity, wake.delay_ms));
-                return outcome;
-            }
-            UpdateStatus::UpdateNotOwner => {
-                self.shared.membership.request_heartbeat();
-                ErrorKind::NotOwner
-            }
-            UpdateStatus::UpdateInvalid => ErrorKind::Invalid,
-            UpdateStatus::UpdateExhausted => ErrorKind::Exhausted,
-            _ => ErrorKind::Unavailable,
-        };
-        first_response(&result, request_id).unwrap_or(Err(Error::new(kind, result.message)))
+        if result.status() == UpdateStatus::UpdateCommitted {
+            self.wake_all(&result);
+            return Ok(to_response(outcome));
+        }
+        if result.status() == UpdateStatus::UpdateNotOwner {
+            self.shared.membership.request_heartbeat();
+        }
+        first_response(&result, &call.request_id, digest).ok_or_else(|| commit_error(&result))
     }
 }

@@ -53,6 +53,16 @@ impl Store {
         self.commits.submit(update).await
     }
 
+    /// Like [`Store::commit`], with an unknown outcome as a result without a status.
+    pub(super) async fn try_commit(&self, update: v1::EntityUpdate) -> v1::UpdateResult {
+        self.commit(update)
+            .await
+            .unwrap_or_else(|error| v1::UpdateResult {
+                message: error.message,
+                ..Default::default()
+            })
+    }
+
     pub(super) async fn scan(
         &self,
         keep_active: bool,

@@ -4,7 +4,7 @@
 use super::actor::Actor;
 use super::cache::{Cache, Cached};
 use super::{Runtime, not_owner};
-use crate::error::Outcome;
+use crate::error::{Outcome, to_response};
 use crate::limits::ENTITY_UPDATE_HANDLERS;
 use crate::{Error, ErrorKind, v1};
 use std::collections::{BTreeMap, VecDeque};
@@ -21,13 +21,21 @@ const QUEUE_BYTES: usize = 16 << 20;
 /// A call that waits for its outcome.
 pub(super) struct Call {
     pub(super) request: v1::EntityCall,
-    pub(super) reply: oneshot::Sender<Outcome>,
+    /// Whether its request ID cannot have a response yet.
+    pub(super) is_new: bool,
+    /// Tells it from another request with the same ID, or is 0.
+    pub(super) digest: u64,
+    pub(super) reply: oneshot::Sender<v1::OwnerResponse>,
 }
 
 impl Call {
     pub(super) fn respond(self, outcome: Outcome) {
+        self.respond_with(to_response(outcome));
+    }
+
+    pub(super) fn respond_with(self, response: v1::OwnerResponse) {
         // The caller may have given up.
-        let _ = self.reply.send(outcome);
+        let _ = self.reply.send(response);
     }
 }
 
@@ -38,6 +46,8 @@ pub(super) struct Work {
     pub(super) calls: VecDeque<Call>,
     /// Whether to check its mailbox.
     pub(super) is_woken: bool,
+    /// In the table, whether its current handler has made a step. Reads then do not wait for it.
+    is_in_step: bool,
 }
 
 impl Work {
@@ -112,6 +122,14 @@ impl Table {
         self.busy.len()
     }
 
+    /// The entities that still have a task although their shards have moved.
+    pub(super) fn lost_and_busy(&self) -> impl Iterator<Item = &str> {
+        self.busy
+            .keys()
+            .map(|name| &**name)
+            .filter(|name| self.cache.epoch(name).is_none())
+    }
+
     /// Gives up all shards, so that no task starts any more, and returns the running ones.
     pub(super) fn close(&mut self) -> Vec<AbortHandle> {
         self.cache = Cache::default();
@@ -144,11 +162,25 @@ impl Table {
 }
 
 impl Runtime {
+    /// Notes whether an entity's current handler has made a step. It may be waiting for a handler that reads this entity.
+    pub(super) fn set_in_step(self: &Arc<Self>, name: &str, is_in_step: bool) {
+        if let Some((queue, _)) = self.shared.table.lock().busy.get_mut(name) {
+            queue.is_in_step = is_in_step;
+            for call in queue.reads.extract_if(.., |_| is_in_step) {
+                tokio::spawn(self.clone().read_aside(call));
+            }
+        }
+    }
+
     /// Queues a call of an entity, or else a check of its mailbox, and starts the entity's task if it is idle.
     pub(super) fn dispatch(self: &Arc<Self>, name: Arc<str>, call: Option<Call>) -> Result<(), Error> {
         let mut table = self.shared.table.lock();
         table.cache.epoch(&name).ok_or_else(not_owner)?;
         let add = |work: &mut Work| match call {
+            Some(call) if work.is_in_step && call.request.kind() != v1::EntityCallKind::CallDurable => {
+                tokio::spawn(self.clone().read_aside(call));
+                Ok(())
+            }
             Some(call) => work.push(call),
             None => {
                 work.is_woken = true;

@@ -90,6 +90,14 @@ impl Runtime {
         }
     }
 
+    /// Follows the hints of a commit.
+    pub(super) fn wake_all(self: &Arc<Self>, result: &v1::UpdateResult) {
+        result
+            .wakes
+            .iter()
+            .for_each(|wake| self.wake_soon(&wake.entity, wake.delay_ms));
+    }
+
     /// Makes any entity check its mailbox after `delay_ms`, unless a scan will find it in time.
     pub(super) fn wake_soon(self: &Arc<Self>, name: &str, delay_ms: u64) {
         if delay_ms > ENTITY_SCAN_HORIZON_MS {

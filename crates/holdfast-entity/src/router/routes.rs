@@ -111,6 +111,10 @@ impl Routes {
             .get(&self.shards.get(limits::shard(entity, self.shards.len()))?.member)
     }
 
+    pub(super) fn member(&self, id: u64) -> Option<&Owner> {
+        self.members.get(&id)
+    }
+
     pub(super) fn owner_id(&self, entity: &str) -> Option<u64> {
         self.owner(entity).map(|owner| owner.member.id)
     }
@@ -138,7 +142,7 @@ struct State {
 /// The latest routes. One fetch is in flight at a time, in its own task, so that it outlasts short deadlines.
 pub(super) struct RouteCache {
     pub(super) options: RouterOptions,
-    source: Box<dyn RouteSource>,
+    pub(super) source: Box<dyn RouteSource>,
     state: watch::Sender<State>,
     random_key: [u8; 32],
     random_counter: AtomicU64,

@@ -10,11 +10,19 @@ use std::sync::Arc;
 pub struct Records {
     pub now_ms: u64,
     /// By entity and request ID.
-    pub responses: BTreeMap<(String, String), Result<Vec<u8>, Error>>,
+    pub requests: BTreeMap<(String, String), Request>,
     entities: BTreeMap<String, Record>,
     /// By due time and ID.
     messages: BTreeMap<(u64, u64), Message>,
     last_id: u64,
+}
+
+/// A caller's request with an ID.
+pub struct Request {
+    /// The encoded answer to a repetition.
+    pub response: Vec<u8>,
+    /// `None` while it is a pending message.
+    pub result: Option<Result<Vec<u8>, Error>>,
 }
 
 #[derive(Default)]
@@ -57,6 +65,7 @@ pub struct Message {
     pub payload: Vec<u8>,
     pub sender: String,
     pub timer: String,
+    pub request_id: String,
 }
 
 impl Message {
@@ -66,7 +75,7 @@ impl Message {
             method: method.to_owned(),
             payload: reason.into(),
             sender: sender.to_owned(),
-            timer: String::new(),
+            ..Message::default()
         }
     }
 }
@@ -85,6 +94,18 @@ impl Records {
         self.cancel_timer(&message.entity, &message.timer);
         let key = (self.now_ms.saturating_add(delay_ms), self.next_id());
         self.messages.insert(key, message);
+    }
+
+    /// Removes a caller's pending message. Returns whether there was one.
+    pub fn cancel(&mut self, entity: &str, request_id: &str) -> bool {
+        let request = self.requests.get_mut(&(entity.to_owned(), request_id.to_owned()));
+        let Some(request) = request.filter(|request| request.result.is_none()) else {
+            return false;
+        };
+        request.result = Some(Err(Error::new(ErrorKind::Rejected, limits::CANCELLED)));
+        self.messages
+            .retain(|_, message| message.entity != entity || message.request_id != request_id);
+        true
     }
 
     /// Removes the first message that is due by `end_ms`, and moves the clock to it, or else to `end_ms`.
@@ -164,6 +185,7 @@ impl Records {
                     payload: action.payload,
                     sender: entity.to_owned(),
                     timer: action.timer,
+                    ..Message::default()
                 };
                 self.send(message, action.delay_ms);
             }

@@ -1,7 +1,9 @@
-//! `holdfast entity`: call, list, get, delete, resume, shards, parked, bridge.
+//! `holdfast entity`: call, result, list, get, invocations, cancel, purge, delete, resume, shards, parked, bridge.
 
 pub mod bridge;
 mod call;
+mod cancel;
+mod invocations;
 mod parked;
 mod payload;
 pub mod shards;
@@ -39,6 +41,8 @@ pub struct Args {
 pub enum Command {
     /// Call an entity and print its response
     Call(call::Args),
+    /// Print the result of a call or a one-way message, by its request ID
+    Result(call::ResultArgs),
     /// List a service's entities by name
     #[command(after_help = "\
 Examples:
@@ -53,7 +57,7 @@ Examples:
         #[command(flatten)]
         page: show::Page,
     },
-    /// Show an entity's committed state, messages and timers, without activating it
+    /// Show an entity's committed state, messages, timers and journals, without activating it
     #[command(after_help = "\
 Examples:
   holdfast entity get bank account/ann
@@ -61,6 +65,12 @@ Examples:
 
 In JSON, a state or payload that is not JSON itself has the suffix _text or _base64 in its key.")]
     Get(Target),
+    /// List the handlers that are running, sleeping or waiting in a step
+    Invocations(invocations::Args),
+    /// Remove a pending message or a timer, or ask an invocation to end
+    Cancel(cancel::Args),
+    /// Permanently delete an entity's pending messages
+    Purge(cancel::PurgeArgs),
     /// Permanently delete an entity's state and timers
     #[command(after_help = "\
 Examples:
@@ -68,7 +78,7 @@ Examples:
   holdfast entity delete bank account/ann --yes   for scripts
 
 Its watchers are notified. Its children, and the messages that were sent to it, remain. The next call or message
-starts from the initial state.")]
+starts from the initial state. The service's guard treats this as the action `delete`.")]
     Delete {
         #[command(flatten)]
         target: Target,
@@ -132,9 +142,18 @@ struct Done<'a> {
 
 /// Runs the command.
 pub async fn run(global: &Global, output: Output, args: Args) -> Result {
-    let session = || super::session(global, output);
+    let timeout = if matches!(args.command, Command::Call(_)) {
+        call::DEFAULT_TIMEOUT
+    } else {
+        global.timeout
+    };
+    let session = || super::session_with_default(global, output, timeout);
     match args.command {
         Command::Call(args) => call::run(&session()?, args).await,
+        Command::Result(args) => call::result(&session()?, args).await,
+        Command::Invocations(args) => invocations::run(&session()?, args).await,
+        Command::Cancel(args) => cancel::run(&session()?, args).await,
+        Command::Purge(args) => cancel::purge(&session()?, args).await,
         Command::List {
             service,
             prefix,

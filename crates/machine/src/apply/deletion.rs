@@ -71,7 +71,7 @@ pub(super) fn clear(
             context,
             space,
             Kind::EntityApplication,
-            Kind::EntityResponse,
+            Kind::EntityOverflow,
             limit,
         )?;
     }

@@ -51,6 +51,10 @@ pub enum Kind {
     EntityIndex = 0x14,
     /// Period and hash of the request: the remembered response.
     EntityResponse = 0x15,
+    /// Invocation id and step number: the step.
+    EntityStep = 0x16,
+    /// Name, due time and id: a message that does not fit into its entity's record.
+    EntityOverflow = 0x17,
     /// No key: the partition's clock and state hash.
     State = 0x40,
     /// Slot and namespace id: empty. Marks the key space of a deleted namespace as closed.

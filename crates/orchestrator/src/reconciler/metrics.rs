@@ -2,11 +2,10 @@
 
 mod capacity;
 mod databases;
+mod entities;
 
 use std::collections::BTreeMap;
 
-use entity_machine as entity;
-use machine::record::Space;
 use node::{Core, MetricsPage};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
@@ -96,11 +95,7 @@ impl ServiceMetrics {
             page.sample("holdfast_services", &[("health", label)], count as f64);
         }
         let applications = summaries.iter().filter(|(_, summary)| summary.has_entities);
-        let parked: u64 = applications
-            .filter_map(|(id, _)| parked_messages(core, *id))
-            .sum();
-        let help = "Parked messages of the entities of the services that this node leads";
-        page.gauge("holdfast_entity_parked_messages", help, parked as f64);
+        let applications: Vec<u32> = applications.map(|(id, _)| *id).collect();
         let pending = summaries.values().flat_map(|summary| &summary.pending);
         capacity::write_pending(core, hosts, pending, page);
         capacity::write_idle(core, hosts, page);
@@ -109,6 +104,7 @@ impl ServiceMetrics {
         // Reading the groups must not hold up the reconcilers.
         drop(summaries);
         databases::write(core, hosts, &stateful, page);
+        entities::write(core, &applications, page);
     }
 
     /// Updates the gauges from a service's current records.
@@ -162,15 +158,4 @@ impl ServiceMetrics {
             }
         }
     }
-}
-
-/// Reads an application's count of parked messages. Parking one starts no reconcile pass, so no summary has it.
-fn parked_messages(core: &Core, id: u32) -> Option<u64> {
-    let found = core.key_space_by_id(id)?;
-    let space = Space {
-        slot: found.slot,
-        namespace: found.id,
-    };
-    let usage = entity::read::usage(&*core.local_view(found.partition)?, space);
-    usage.ok().map(|usage| usage.parked)
 }

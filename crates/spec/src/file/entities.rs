@@ -17,4 +17,8 @@ pub struct Entities {
     pub max_attempts: Option<u32>,
     #[serde(deserialize_with = "non_zero")]
     pub activation_rate: Option<u32>,
+    #[serde(deserialize_with = "non_zero")]
+    pub request_retention: Option<Millis>,
+    #[serde(deserialize_with = "memory")]
+    pub max_backlog: Option<Size>,
 }

@@ -57,6 +57,14 @@ fn only_an_external_application_needs_no_command() {
         ("command: [b]\nentities: {shards: 0}", "entities.shards"),
         ("command: [b]\nentities: {shards: 1025}", "entities.shards"),
         ("command: [b]\nentities: {memory: 512}", "entities.memory"),
+        (
+            "command: [b]\nentities: {request_retention: 1m}",
+            "entities.request_retention",
+        ),
+        (
+            "command: [b]\nentities: {request_retention: 169h}",
+            "entities.request_retention",
+        ),
         ("entities:\ncomponents: {db: {command: [b]}}", "entities"),
         (
             "components: {db: {command: [b], entities: true}}",

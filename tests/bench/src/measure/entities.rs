@@ -4,6 +4,7 @@ mod application;
 mod handover;
 pub mod python;
 pub mod servers;
+mod workflows;
 
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use rand::Rng;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use self::application::Application;
+use self::application::{Application, Member};
 use super::{each, median};
 use crate::load::{WARM_UP, histogram};
 use crate::report::{Row, Section, Target, medians, row};
@@ -53,20 +54,31 @@ struct Round {
 
 /// Runs the measurements and builds their table.
 pub async fn run(options: &Options) -> anyhow::Result<Section> {
-    let mut rows = rust(options).await?;
-    rows.extend(python::run(options).await?);
-    rows.extend(handover::run(options).await?);
+    let (mut rows, application, member) = rust(options).await?;
+    let stored_bytes = application.stored_bytes().await?;
+    // These fill the time until the first responses expire. That application is idle meanwhile.
+    let mut others = python::run(options).await?;
+    others.extend(workflows::run(options).await?);
+    others.extend(handover::run(options).await?);
+    rows.splice(1..1, against_etcd(options, &application, stored_bytes).await?);
+    drop(member);
+    rows.extend(others);
+    let burst = workflows::BURST;
+    let sleepers = workflows::sleepers(options);
     let all = options.entities;
     let called = called(options);
     let in_python = python::counters(options);
     let note = format!(
         "Three controllers and one member, whose entities are counters with JSON state. {CALLERS} callers call random \
-         ones of {called} active entities in a closed loop, directly at the member. The rounds end before the first \
-         remembered responses expire. The etcd column is a stateless gRPC service with the same callers, which reads a \
+         ones of {called} active entities in a closed loop, directly at the member. The comparison with etcd is made \
+         while the responses of the earlier rounds expire. The etcd column is a stateless gRPC service with the same callers, which reads a \
          counter from three etcd members and writes it with a compare-and-swap. Memory is the growth of the member's \
          anonymous resident memory from none to {all} active entities, with jemalloc, less their state. In Python, the \
          member and the {CALLERS} callers are one process each, with {in_python} counters. Ray keeps those in two \
-         asynchronous actors, which put each new value to etcd before they respond. Failovers and moves use two members \
+         asynchronous actors, which put each new value to etcd before they respond. A burst is {burst} delayed messages \
+         that fall due together and each send one. Each step of a saga returns its argument. Temporal's development \
+         server keeps its state in memory and runs the steps as activities, with 16 or 64 sagas at a time, whichever \
+         is faster. {sleepers} invocations sleep for a day. Failovers and moves use two members \
          and 16 shards. A failover lasts from the signal until every shard has committed a call. SIGSTOP stands in for \
          a host that is cut off: its connections stay open and its lease expires. During a move each shard has one \
          caller, and the pause is the longest call. Command: `make bench ONLY=entities`."
@@ -88,13 +100,32 @@ fn counter(number: u64) -> String {
     format!("counter/{number}")
 }
 
-async fn rust(options: &Options) -> anyhow::Result<Vec<Row>> {
+/// Measures durable calls while the controllers delete expired responses, and then the service on etcd.
+async fn against_etcd(
+    options: &Options,
+    application: &Application,
+    stored_bytes: u64,
+) -> anyhow::Result<Vec<Row>> {
+    progress("entities: waiting until responses expire");
+    while application.stored_bytes().await? >= stored_bytes {
+        sleep(Duration::from_secs(1)).await;
+    }
+    let durable = rounds(options, &application.callers(), Call::Durable).await?;
     progress("entities: a stateless service on etcd");
     let etcd = System::start(options, Kind::Etcd { which: 0 }).await?;
-    let (service, callers) = servers::start_stateless(&etcd, called(options)).await?;
+    let (_service, callers) = servers::start_stateless(&etcd, called(options)).await?;
     let stateless = rounds(options, &callers, Call::Durable).await?;
-    drop((service, etcd));
+    let rates = |rounds: &[Round]| each(rounds, |round| round.rate);
+    let p99 = |rounds: &[Round]| each(rounds, |round| round.p99_ms);
+    #[rustfmt::skip]
+    let rows = vec![
+        medians("the same while responses expire, against read and compare-and-swap", "/s", &rates(&durable), &rates(&stateless), Target::RatioAtLeast(2.56)),
+        medians("their p99 latency", "ms", &p99(&durable), &p99(&stateless), Target::None),
+    ];
+    Ok(rows)
+}
 
+async fn rust(options: &Options) -> anyhow::Result<(Vec<Row>, Application, Member)> {
     progress("entities: calls in Rust");
     let application = Application::start(options, 64).await?;
     let member = application.join(&mut servers::member()?, 1).await?;
@@ -121,14 +152,11 @@ async fn rust(options: &Options) -> anyhow::Result<Vec<Row>> {
     let idle_percent = (process::cpu_seconds(member.pid)? - before) * 100.0 / idle.as_secs_f64();
 
     let rates = |rounds: &[Round]| each(rounds, |round| round.rate);
-    let p99 = |rounds: &[Round]| each(rounds, |round| round.p99_ms);
     let relative = |rounds: &[Round]| median(rates(rounds)) / median(rates(&durable));
-    use Target::{AtLeast, AtMost, None, RatioAtLeast};
+    use Target::{AtLeast, AtMost, None};
     #[rustfmt::skip]
     let rows = vec![
         medians("durable calls, Rust", "/s", &rates(&durable), &[], AtLeast(10_000.0)),
-        medians("the same, against read and compare-and-swap", "/s", &rates(&durable), &rates(&stateless), RatioAtLeast(2.0)),
-        medians("their p99 latency", "ms", &p99(&durable), &p99(&stateless), None),
         medians("read-only calls, linearizable", "/s", &rates(&read), &[], None),
         row("the same, relative to durable calls", "x", relative(&read), None),
         medians("read-only calls from memory", "/s", &rates(&stale), &[], None),
@@ -136,7 +164,7 @@ async fn rust(options: &Options) -> anyhow::Result<Vec<Row>> {
         row("memory per active entity, beyond its state", "B", overhead, AtMost(500.0)),
         row("CPU use of that member when idle", "% of a core", idle_percent, AtMost(1.0)),
     ];
-    Ok(rows)
+    Ok((rows, application, member))
 }
 
 /// Makes one durable call of each of these counters.

@@ -29,6 +29,11 @@ async fn get(state: &mut Value, _: &mut Context, (): ()) -> holdfast_entity::Res
     Ok(state.clone())
 }
 
+async fn nap(_: &mut Value, ctx: &mut Context, (): ()) -> holdfast_entity::Result {
+    ctx.run("yawn", || async { Ok("tired".to_owned()) }).await?;
+    Ok(ctx.sleep(Duration::from_secs(3600)).await?)
+}
+
 /// The application `notes`, with a member in this process. A `note` holds any JSON, and a `fuse` stops when it fails.
 struct Notes {
     program: Cli,
@@ -50,6 +55,7 @@ impl Notes {
             EntityType::<Value>::new(name)
                 .method("set", set)
                 .method("get", get)
+                .method("nap", nap)
         };
         let app = App::new()
             .entity(holder("note"))
@@ -144,6 +150,58 @@ async fn entities_are_called_listed_and_deleted() -> Result<()> {
         program.check(&format!("entity {line}"), status, &[text])?;
     }
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn invocations_are_listed_and_cancelled_and_the_guard_protects_entities() -> Result<()> {
+    let notes = Notes::start().await?;
+    let program = &notes.program;
+    program.check("entity call notes note/a set 1", 0, &[])?;
+    for id in ["first", "second", "third"] {
+        program.check(
+            &format!("entity call notes note/a nap --send --request-id {id}"),
+            0,
+            &[],
+        )?;
+    }
+    let running = until("the handler sleeps", TIMEOUT, || async {
+        let running = program.json("entity invocations notes --journal")?["invocations"][0].take();
+        Ok((running["delay_ms"].as_u64() > Some(0)).then_some(running))
+    })
+    .await?;
+    assert_eq!(running["invocation"]["journal"][0]["result"]["payload"], "tired");
+    program.check(
+        "entity invocations notes --journal",
+        0,
+        &["first", "continues in", "yawn", "ends in"],
+    )?;
+    program.check("entity get notes note/a", 0, &["busy", "JOURNAL"])?;
+    program.check("entity delete notes note/a --yes", 1, &["is running invocation"])?;
+
+    program.check("entity cancel notes note/a --request-id second", 0, &["removed"])?;
+    assert_eq!(program.json("entity purge notes note/a --yes")?["removed"], 1);
+    program.check("entity cancel notes note/a --request-id first", 0, &["asked"])?;
+    for id in ["first", "second", "third"] {
+        program.check(
+            &format!("entity result notes note/a {id} --wait"),
+            1,
+            &["was cancelled"],
+        )?;
+    }
+    program.check(
+        "entity cancel notes note/a --request-id first",
+        1,
+        &["has no request"],
+    )?;
+
+    program.write(
+        "notes.toml",
+        "name = \"notes\"\nexternal = true\n[entities]\n[guard]\ndeletion_protection = true\n",
+    )?;
+    program.check("service apply notes.toml", 0, &[])?;
+    let denied = program.check("entity delete notes note/a --yes", 1, &["deletion_protection"]);
+    assert_eq!(program.json("entity get notes note/a")?["state"], 1);
+    denied.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]

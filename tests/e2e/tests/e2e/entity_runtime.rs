@@ -1,7 +1,9 @@
 //! Members and routers of entities against a real controller: faults, moves, batching, limits and activation.
 
+mod handover;
 mod harness;
 mod lifecycle;
+mod steps;
 
 use std::time::Duration;
 

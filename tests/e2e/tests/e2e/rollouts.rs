@@ -255,6 +255,7 @@ async fn a_version_with_a_newer_schema_is_not_rolled_back() -> Result<()> {
             schemas: [("counter".to_owned(), 2)].into(),
             ..Default::default()
         }),
+        ..Default::default()
     };
     let client = fixture.cluster.admin().client_at(&fixture.cluster, 0)?;
     let (_stream, status) = client.attach_member(heartbeat, TIMEOUT).await?;

@@ -14,6 +14,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::requests::{Call, Request, Response};
+use super::wallets;
 
 pub const ACCOUNT: &str = "account";
 pub const REGISTER: &str = "register";
@@ -84,12 +85,16 @@ impl Default for Account {
 /// The code of the workload's members.
 pub struct App {
     rng: Arc<dyn Rng>,
+    wallets: holdfast_entity::App,
 }
 
 impl App {
     /// Creates the handlers. `rng` selects the invocations that are slow or fail.
     pub fn new(rng: Arc<dyn Rng>) -> Arc<App> {
-        Arc::new(App { rng })
+        Arc::new(App {
+            rng,
+            wallets: wallets::app(),
+        })
     }
 }
 
@@ -101,12 +106,28 @@ impl Handlers for App {
             schema: 1,
             ..TypeInfo::default()
         };
-        [ACCOUNT, REGISTER, RELAY].map(declare).into()
+        [
+            [ACCOUNT, REGISTER, RELAY].map(declare).into(),
+            self.wallets.types(),
+        ]
+        .concat()
+    }
+
+    fn is_durable(&self, kind: &str, method: &str) -> bool {
+        self.wallets.is_durable(kind, method)
     }
 
     async fn invoke(&self, invocation: Invocation) -> Result<Effects, HandlerError> {
         if self.rng.between(0, SLOW_ONE_IN) == 0 {
             tokio::time::sleep(Duration::from_millis(self.rng.between(1, 50))).await;
+        }
+        if [wallets::WALLET, wallets::ORDER]
+            .iter()
+            .any(|kind| invocation.entity.starts_with(kind))
+        {
+            return wallets::RNG
+                .scope(self.rng.clone(), self.wallets.invoke(invocation))
+                .await;
         }
         if invocation.method != CALL {
             return match self.rng.between(0, MESSAGE_FAILS_ONE_IN) {

@@ -7,6 +7,7 @@
 //! | Messages take effect once, in order per sender | Sequence numbers; the order of the callers' messages |
 //! | A timer takes effect once, unless it was replaced or cancelled | None is left pending, and none fired otherwise |
 //! | The bank's total is conserved | The final balances |
+//! | Calls between entities and durable steps take effect once | The payments in the wallets' final states |
 //! | A deposed owner commits nothing | Commits under lost epochs |
 //!
 //! An account's final state gives the order of its changes, so its search is linear in the length of its history.
@@ -20,6 +21,7 @@ use checker::register::{self, Register};
 use super::Entities;
 use super::app::{Account, Change, INITIAL_BALANCE};
 use super::requests::{Call, Path, Request, Response};
+use super::wallets::{self, Payment};
 use crate::Finding;
 use crate::record::{Checker, History, RecordedOperation};
 use crate::register::check_linearizable;
@@ -47,7 +49,7 @@ impl Checker for Entities {
                 &operations[indexes[0]].request.request,
                 audits.get(entity.as_str()),
             ) {
-                (Request::Fence { .. }, _) => {}
+                (Request::Fence { .. } | Request::Payment(_), _) => {}
                 (Request::Register(_), _) => findings.extend(check_register(operations, &entity, indexes)),
                 (_, None) => findings.push(Finding::undecided(&format!("{entity} has no final read"))),
                 (_, Some((at, account))) => {
@@ -59,6 +61,7 @@ impl Checker for Entities {
             }
         }
         findings.extend(check_total(&audits));
+        findings.extend(check_wallets(operations));
         findings.extend(check_responses(history));
         findings
     }
@@ -68,7 +71,8 @@ impl Checker for Entities {
     }
 
     fn may_time_out(call: &Call) -> bool {
-        call.path == Path::Stale || matches!(call.request, Request::Fence { .. })
+        // A wallet waits for others, and for the backoff of a message that has made a step.
+        call.path == Path::Stale || matches!(call.request, Request::Fence { .. } | Request::Payment(_))
     }
 }
 
@@ -78,7 +82,8 @@ fn check_responses(history: &History<Entities>) -> Vec<Finding> {
     let operations = history.operations.iter().enumerate();
     let found = operations.filter_map(|(at, operation)| {
         let call = &operation.request;
-        let may_fail = !history.fault_free || call.path == Path::Stale;
+        let may_fail =
+            !history.fault_free || call.path == Path::Stale || matches!(call.request, Request::Payment(_));
         let text = match operation.response() {
             None if operation.is_failed() && !may_fail => {
                 format!("{:?} in a run without faults", operation.outcome)
@@ -102,6 +107,29 @@ fn check_responses(history: &History<Entities>) -> Vec<Finding> {
         Some(Finding::at(&call.entity, at, &text))
     });
     found.collect()
+}
+
+fn check_wallets(operations: &Operations) -> Option<Finding> {
+    let mut audits = BTreeMap::new();
+    let mut outcomes = BTreeMap::new();
+    let mut named = BTreeSet::new();
+    for operation in operations {
+        let call = &operation.request;
+        named.extend(call.entity.starts_with(wallets::WALLET).then_some(&call.entity));
+        match (&call.request, operation.response()) {
+            (_, Some(Response::Wallet(wallet))) => drop(audits.insert(&call.entity, wallet)),
+            (Request::Payment(Payment::Pay { .. } | Payment::Order { .. }), Some(response)) => {
+                outcomes.insert(call.id, *response == Response::Done);
+            }
+            _ => {}
+        }
+    }
+    if let Some(wallet) = named.iter().find(|wallet| !audits.contains_key(*wallet)) {
+        return Some(Finding::undecided(&format!("{wallet} has no final read")));
+    }
+    wallets::check(&audits.into_values().collect::<Vec<_>>(), &outcomes)
+        .err()
+        .map(Finding::new)
 }
 
 fn check_total(audits: &Audits<'_>) -> Option<Finding> {

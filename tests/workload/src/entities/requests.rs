@@ -22,6 +22,7 @@ use tonic::{Code, Status};
 
 use super::NAME;
 use super::app::{self, Account, Change};
+use super::wallets::{Payment, Wallet};
 use crate::client::{Client, REQUEST_TIMEOUT};
 
 /// How long a call is retried. It exceeds a member's lease, so that calls succeed across failovers.
@@ -72,6 +73,7 @@ pub enum Request {
     /// Reads an account's state.
     Audit,
     Register(register::Request),
+    Payment(Payment),
     /// Loads and commits the entity as a member that has lost this epoch of its shard.
     Fence {
         member: u64,
@@ -86,6 +88,7 @@ pub enum Response {
     Changes(usize),
     Done,
     Account(Account),
+    Wallet(Wallet),
     Register(register::Response),
     /// The handler's rejection, which is remembered like any other response.
     Rejected(String),
@@ -112,15 +115,22 @@ impl Path {
 impl Call {
     /// Whether the checker can tell a repetition of this call from a second effect.
     pub fn is_repeatable(&self) -> bool {
-        matches!(self.request, Request::Change(_) | Request::Note)
+        use Payment::{Order, Pay, PayLater};
+        matches!(
+            self.request,
+            Request::Change(_)
+                | Request::Note
+                | Request::Payment(Pay { .. } | PayLater { .. } | Order { .. })
+        )
     }
 
     fn encode(&self) -> v1::EntityCall {
         let kind = match self.request {
-            Request::Read | Request::Audit | Request::Register(register::Request::Read) => {
-                EntityCallKind::CallRead
-            }
-            Request::Note => EntityCallKind::CallSend,
+            Request::Read
+            | Request::Audit
+            | Request::Register(register::Request::Read)
+            | Request::Payment(Payment::Audit) => EntityCallKind::CallRead,
+            Request::Note | Request::Payment(Payment::PayLater { .. }) => EntityCallKind::CallSend,
             _ => EntityCallKind::CallDurable,
         };
         v1::EntityCall {
@@ -138,7 +148,14 @@ impl Call {
 
     fn classify(&self, result: Result<Vec<u8>, Error>) -> Result<Response, Outcome<()>> {
         let error = match result {
-            Ok(_) if self.request == Request::Note => return Ok(Response::Done),
+            Ok(_)
+                if matches!(
+                    self.request,
+                    Request::Note | Request::Payment(Payment::PayLater { .. })
+                ) =>
+            {
+                return Ok(Response::Done);
+            }
             Ok(payload) => {
                 let unexpected = |_| Response::Unexpected(String::from_utf8_lossy(&payload).into_owned());
                 return Ok(serde_json::from_slice(&payload).unwrap_or_else(unexpected));
@@ -300,6 +317,19 @@ impl Caller {
             return fenced
                 .map_err(|status| Outcome::Unknown(format!("{:?}: {}", status.code(), status.message())));
         }
+        if let Request::Payment(Payment::Cancel { order }) = call.request {
+            let request = v1::EntityRequestId {
+                namespace: NAME.to_owned(),
+                name: NAME.to_owned(),
+                entity: call.entity.clone(),
+                request_id: order.to_string(),
+            };
+            // Any outcome is acceptable.
+            let _ = EntitiesClient::new(self.client.channel(node))
+                .cancel_request(request)
+                .await;
+            return Ok(Response::Done);
+        }
         let result = match call.path {
             Path::Router | Path::Relay => {
                 self.router
@@ -345,9 +375,10 @@ impl Caller {
             generation: self.stale.generation,
             ticket: self.ticket.clone(),
             timeout_ms: STALE_TIMEOUT.as_millis() as u32,
+            is_new: false,
         };
         let response = EntityOwnerClient::new(channel).call(request).await;
-        let v1::OwnerResponse { payload, error } = response.map_err(to_error)?.into_inner();
+        let v1::OwnerResponse { payload, error, .. } = response.map_err(to_error)?.into_inner();
         error.map_or(Ok(payload), |error| Err(error.into()))
     }
 }
@@ -371,7 +402,7 @@ async fn act_as_member(channel: Channel, call: &Call, member: u64, epoch: u64) -
         version: Some(0),
         responses: vec![v1::RememberedResponse {
             request_id: call.id.to_string(),
-            response: Vec::new(),
+            ..v1::RememberedResponse::default()
         }],
         ..v1::EntityUpdate::default()
     };

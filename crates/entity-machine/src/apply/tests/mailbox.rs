@@ -113,7 +113,7 @@ fn timers_are_replaced_cancelled_and_never_early() {
 }
 
 #[test]
-fn full_mailbox_rejects_the_senders_whole_update() {
+fn full_mailbox_rejects_a_callers_whole_update() {
     let mut app = App::new();
     app.must("a/1", |update| {
         update.actions = vec![send("b/1", ""); ENTITY_MAILBOX_MESSAGES]
@@ -131,18 +131,159 @@ fn full_mailbox_rejects_the_senders_whole_update() {
     app.must("a/1", |update| {
         (update.responses, update.actions) = (response("r", ""), vec![send("", "")])
     });
-    // Processing a message can use the headroom.
-    let id = app.record("a/1").messages[0].id;
-    app.must("a/1", |update| {
-        (update.consumed, update.actions) = (vec![id], vec![send("b/1", "")])
-    });
     app.must("b/1", |update| update.state = state(1, "calls still work"));
     let large = send("d/1", &"x".repeat(ENTITY_PAYLOAD_BYTES));
+    let result = app.commit("a/1", |update| {
+        (update.responses, update.actions) = (response("s", ""), vec![large; 3])
+    });
+    assert_eq!(result.status(), UpdateStatus::Exhausted);
+}
+
+/// Consumes all due messages, and returns their payloads.
+fn drain(app: &mut App, name: &str) -> Vec<String> {
+    let mut payloads = Vec::new();
+    while let messages @ [_, ..] = &app.load(name, 0).messages[..] {
+        payloads.extend(due(app, name));
+        app.must(name, |update| {
+            update.consumed = messages.iter().map(|message| message.id).collect()
+        });
+    }
+    payloads
+}
+
+/// Sends 1,000 messages from a handler to `b/1`, and returns their payloads.
+fn flood(app: &mut App) -> Vec<String> {
+    let payloads: Vec<String> = (0..1000).map(|number| format!("{number:0400}")).collect();
+    for chunk in payloads.chunks(ENTITY_ACTIONS) {
+        app.must("a/1", |update| {
+            update.actions = chunk.iter().map(|payload| send("b/1", payload)).collect()
+        });
+        app.wait(1);
+    }
+    payloads
+}
+
+#[test]
+fn messages_between_entities_overflow_and_keep_their_order() {
+    let mut app = App::new();
+    let later = Action {
+        delay_ms: 5000,
+        ..send("b/1", "later")
+    };
+    app.must("a/1", |update| update.actions = vec![later; 100]);
+    let payloads = flood(&mut app);
     assert_eq!(
-        app.commit("a/1", |update| update.actions = vec![large; 3])
-            .status(),
-        UpdateStatus::Exhausted
+        (app.usage().messages, app.record("b/1").messages.len()),
+        (1100, 64)
     );
+    for mut app in [app.restored(), app] {
+        assert_eq!(drain(&mut app, "b/1"), payloads);
+        app.wait(5000);
+        assert_eq!(drain(&mut app, "b/1").len(), 100);
+        assert_eq!((app.usage().bytes, app.usage().backlog_bytes), (0, 0));
+    }
+}
+
+#[test]
+fn a_purge_and_a_cancellation_reach_the_overflow() {
+    let mut app = App::new();
+    let payloads = flood(&mut app);
+    let other = Action {
+        method: "other".into(),
+        ..send("b/1", "kept")
+    };
+    app.must("a/1", |update| update.actions = vec![other.clone(), other]);
+    let cancel = Cancel {
+        entity: "b/1".into(),
+        ..Cancel::default()
+    };
+    assert_eq!(
+        app.cancel(Cancel {
+            message: app.usage().sequence,
+            ..cancel.clone()
+        })
+        .removed,
+        1
+    );
+    assert_eq!(
+        app.cancel(Cancel {
+            method: "run".into(),
+            ..cancel
+        })
+        .removed,
+        payloads.len() as u64
+    );
+    assert_eq!(drain(&mut app, "b/1"), ["kept"]);
+}
+
+#[test]
+fn the_budget_stops_callers_and_twice_that_parks_handlers_that_add_more() {
+    let mut app = App::new();
+    app.configure(EntityOptions {
+        max_backlog_bytes: 1000,
+        ..EntityOptions::default()
+    });
+    app.must("a/1", |update| update.actions = vec![send("b/1", ""); 30]);
+    let result = app.commit("c/1", |update| {
+        (update.responses, update.actions) = (response("r", ""), vec![send("", "")])
+    });
+    assert!(result.message.contains("max_backlog"), "{result:?}");
+    let handle_first = |app: &mut App, sends| {
+        let id = app.record("b/1").messages[0].id;
+        app.commit("b/1", |update| {
+            (update.consumed, update.actions) = (vec![id], vec![send("c/1", ""); sends])
+        })
+        .status()
+    };
+    assert_eq!(handle_first(&mut app, 30), UpdateStatus::Committed);
+    assert_eq!(handle_first(&mut app, 2), UpdateStatus::Exhausted);
+    assert_eq!(app.usage().parked, 1);
+    assert_eq!(handle_first(&mut app, 1), UpdateStatus::Committed);
+}
+
+#[test]
+fn a_failing_message_stays_when_too_many_are_parked() {
+    let mut app = App::new();
+    flood(&mut app);
+    for _ in 0..=ENTITY_MAILBOX_MESSAGES {
+        let message = app.record("b/1").messages[0].id;
+        app.must("b/1", |update| {
+            update.failure = Some(Failure {
+                message,
+                ..Failure::default()
+            })
+        });
+    }
+    assert_eq!((app.usage().parked, app.usage().messages), (256, 744));
+    assert_eq!(app.load("b/1", 0).wake_in_ms, Some(ENTITY_RETRY_MAX_MS));
+}
+
+#[test]
+fn only_an_announced_message_counts_a_second_death() {
+    let mut app = App::new();
+    app.must("a/1", |update| {
+        update.actions = vec![send("b/1", ""), send("b/1", "")]
+    });
+    let die = |app: &mut App| {
+        app.0
+            .execute(EntityChange::Disconnect(Disconnect { member: 1, stream: 1 }).into())
+    };
+    let suspicions = |app: &App, member| -> Vec<_> {
+        app.record("b/1")
+            .messages
+            .iter()
+            .map(|message| message.suspicion(member, app.usage().died_ms))
+            .collect()
+    };
+    assert_eq!(suspicions(&app, 1), [None, None]);
+    die(&mut app);
+    let first = app.record("b/1").messages[0].id;
+    app.must("b/1", |update| update.started = vec![first]);
+    assert_eq!(suspicions(&app, 1), [None, Some(1)]);
+    assert_eq!(suspicions(&app, 2), [Some(1), Some(1)], "a move is no death");
+    app.wait(10);
+    die(&mut app);
+    assert_eq!(suspicions(&app, 2), [Some(2), Some(1)]);
 }
 
 #[test]
@@ -157,7 +298,7 @@ fn poison_message_is_retried_first_and_then_parked() {
         error: "é".repeat(ENTITY_ERROR_BYTES),
         max_attempts: 3,
     });
-    for delay_ms in [100, 200] {
+    for delay_ms in [250, 1000] {
         assert_eq!(
             app.must("b/1", |update| update.failure = failure.clone()).wakes[0].delay_ms,
             delay_ms
@@ -181,7 +322,7 @@ fn poison_message_is_retried_first_and_then_parked() {
     );
     assert_eq!(app.manage(ManageKind::RetryParked, "b/1", message), None);
     assert_eq!(due(&app, "b/1"), ["next", "poison"]);
-    let message = app.record("b/1").messages[1].id;
+    assert_eq!(app.record("b/1").messages[1].id, message);
     app.must("b/1", |update| {
         update.failure = Some(Failure {
             message,

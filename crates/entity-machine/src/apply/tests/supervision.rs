@@ -51,7 +51,7 @@ fn resume_only_reports_the_failure() {
     for _ in 0..ENTITY_MAILBOX_MESSAGES + 5 {
         fail(&mut app, "c/1");
     }
-    assert_eq!(notifications(&app, "p/1").len(), ENTITY_MAILBOX_MESSAGES);
+    assert_eq!(app.record("p/1").pending(), ENTITY_MAILBOX_MESSAGES as u64);
 }
 
 #[test]

@@ -2,7 +2,8 @@
 
 use super::{Actor, RETRY_DELAY};
 use crate::error::Outcome;
-use crate::member::batch::{Batch, Job, first_response};
+use crate::member::batch::{Batch, Job};
+use crate::request::first_response;
 use crate::v1::{self, UpdateStatus};
 use crate::{ACTIVATE, Error, ErrorKind, HandlerError, TypeInfo};
 
@@ -11,7 +12,7 @@ impl Actor {
     pub(super) async fn commit(&mut self, mut batch: Batch, info: &TypeInfo) -> bool {
         batch.finish(info);
         let Batch { mut update, jobs, .. } = batch;
-        let activates = matches!(jobs.first(), Some((Job::Activate, Ok(_))));
+        let activates = matches!(jobs.first(), Some((job, Ok(_))) if job.method() == ACTIVATE);
         if update == v1::EntityUpdate::default() {
             self.entity.is_activated |= activates;
             return true;
@@ -19,27 +20,21 @@ impl Actor {
         update.entity = self.name.to_string();
         update.epoch = self.entity.epoch;
         update.version = Some(self.entity.version);
-        let membership = &self.runtime.shared.membership;
-        if let Some(failure) = &mut update.failure {
-            failure.max_attempts = membership.view().map_or(0, |view| view.options.max_attempts);
+        if let Some((failure, (job, _))) = update.failure.as_mut().zip(jobs.last()) {
+            failure.max_attempts = self.max_attempts_of(job);
         }
+        let is_announcement = !update.started.is_empty();
         let state = update.state.clone();
         let keep_active = update.keep_active;
         let is_deleted = update.delete;
         let failure = update.failure.clone();
-        let result = self
-            .runtime
-            .shared
-            .store
-            .commit(update)
-            .await
-            .unwrap_or_else(|error| v1::UpdateResult {
-                message: error.message,
-                ..Default::default()
-            });
+        let result = self.runtime.shared.store.try_commit(update).await;
         if result.status() != UpdateStatus::UpdateCommitted {
             self.recover(jobs, &result);
             return false;
+        }
+        if is_announcement {
+            return true;
         }
         let entity = &mut self.entity;
         if let Some(failure) = failure {
@@ -56,10 +51,7 @@ impl Actor {
             entity.keep_active = keep_active.unwrap_or(entity.keep_active);
             entity.is_activated |= activates;
         }
-        result
-            .wakes
-            .iter()
-            .for_each(|wake| self.runtime.wake_soon(&wake.entity, wake.delay_ms));
+        self.runtime.wake_all(&result);
         for (job, outcome) in jobs {
             self.rejected.take_if(|(id, _)| *id == job.id() || id == ACTIVATE);
             if let Job::Call(call) = job {
@@ -87,7 +79,7 @@ impl Actor {
     }
 
     /// Decides what becomes of the jobs of an update that was not committed, or whose outcome is unknown.
-    fn recover(&mut self, jobs: Vec<(Job, Outcome)>, result: &v1::UpdateResult) {
+    pub(super) fn recover(&mut self, jobs: Vec<(Job, Outcome)>, result: &v1::UpdateResult) {
         self.entity.is_usable = false;
         let first = jobs
             .first()
@@ -124,12 +116,18 @@ impl Actor {
         }
         for (job, _) in jobs.into_iter().rev() {
             match (job, &error) {
-                (Job::Call(call), _) => {
-                    match first_response(result, &call.request.request_id).or(error.clone().map(Err)) {
-                        Some(outcome) => call.respond(outcome),
-                        None => self.work.calls.push_front(call),
+                (Job::Call(mut call), _) => match (
+                    first_response(result, &call.request.request_id, call.digest),
+                    &error,
+                ) {
+                    (Some(first), _) => call.respond_with(first),
+                    (None, Some(error)) => call.respond(Err(error.clone())),
+                    (None, None) => {
+                        // It may have opened an invocation.
+                        call.is_new = false;
+                        self.work.calls.push_front(call);
                     }
-                }
+                },
                 (job, None) => self.requeue(job),
                 (_, Some(_)) => self.wake_after(RETRY_DELAY),
             }

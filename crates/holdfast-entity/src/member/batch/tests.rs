@@ -10,6 +10,8 @@ fn call(request_id: &str) -> Job {
     };
     Job::Call(Call {
         request,
+        is_new: true,
+        digest: 0,
         reply: tokio::sync::oneshot::channel().0,
     })
 }
@@ -80,7 +82,8 @@ fn the_last_state_and_all_responses_are_committed() {
         duplicates: update.responses,
         ..Default::default()
     };
-    let first = ["a", "b", "c"].map(|id| first_response(&result, id));
+    let first = ["a", "b", "c"]
+        .map(|id| crate::request::first_response(&result, id, 0).map(crate::error::from_response));
     assert_eq!(
         first,
         [

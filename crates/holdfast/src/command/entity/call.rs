@@ -1,17 +1,40 @@
-//! `holdfast entity call`.
+//! `holdfast entity call` and `result`.
 
 use super::{SERVICE_HINT, Target, payload};
 use crate::args::duration;
 use crate::command::Session;
 use crate::command::service::display::missing;
+use crate::command::service::show::with_service_hint;
 use crate::failure::{Failure, Result};
-use crate::output::one_line;
+use crate::output::{json, one_line};
 use holdfast_client::v1::{EntityCallKind, EntityErrorKind};
 use holdfast_client::{ErrorKind, v1};
 use serde_json::json;
 use std::io::Read;
 use std::time::Duration;
 use types::entity::{ENTITY_PAYLOAD_BYTES, check_identifier};
+
+/// Exceeds the default timeout of a handler, so that a slow one is answered.
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(35);
+const RESULT_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = "\
+Examples:
+  holdfast entity result shop order/7 place-7
+  holdfast entity result shop order/7 place-7 --wait
+
+It fails with the request's error, and also if the request has not ended. JSON has its `state` in either case.")]
+pub struct ResultArgs {
+    #[command(flatten)]
+    target: Target,
+    /// The request ID of the call or the message
+    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    request_id: String,
+    /// Wait until the request has ended or is parked
+    #[arg(long)]
+    wait: bool,
+}
 
 #[derive(clap::Args, Debug)]
 #[command(after_help = "\
@@ -22,7 +45,7 @@ Examples:
   holdfast entity call bank account/ann deposit 5 --send --delay 1h      runs in an hour
   holdfast entity call bank account/ann transfer - < transfer.json
 
-The call goes through a controller, and is retried until --timeout while the entity's owner changes.")]
+The call goes through a controller, and is retried while the entity's owner changes. Its default --timeout is 35s.")]
 pub struct Args {
     #[command(flatten)]
     target: Target,
@@ -44,7 +67,7 @@ pub struct Args {
     /// With --send, deliver the message after this time, such as 30s
     #[arg(long, requires = "send", conflicts_with_all = ["read", "stale"], value_parser = duration)]
     delay: Option<Duration>,
-    /// Calls with the same ID take effect once and get the same response, for at least 5 minutes [default: random]
+    /// Calls with the same ID take effect once and get the same response, for `entities.request_retention` [default: random]
     #[arg(long, value_name = "ID", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     request_id: Option<String>,
 }
@@ -90,6 +113,44 @@ pub async fn run(session: &Session, args: Args) -> Result {
     payload::show(&session.output, &shown, |_| payload::text(&response))
 }
 
+/// `holdfast entity result`.
+pub async fn result(session: &Session, args: ResultArgs) -> Result {
+    use v1::RequestState::{RequestDone, RequestParked, RequestPending, RequestRunning};
+    let Target { service, entity } = &args.target;
+    let request_id = &args.request_id;
+    let result = loop {
+        let call = session
+            .call(session.cluster.entity_result(service, entity, request_id))
+            .await;
+        let hint = format!(
+            "a call is stored once its handler has made a step or has returned; see: holdfast entity get {service} {entity}"
+        );
+        match with_service_hint(session, service, call, hint).await? {
+            result if args.wait && matches!(result.state(), RequestPending | RequestRunning) => {
+                tokio::time::sleep(RESULT_POLL_INTERVAL).await
+            }
+            result => break result,
+        }
+    };
+    let mut shown = json!({"entity": entity, "request_id": request_id, "state": json(&result)["state"]});
+    let Some(error) = &result.error else {
+        payload::set(&mut shown, "response", &result.payload);
+        return payload::show(&session.output, &shown, |_| payload::text(&result.payload));
+    };
+    if session.output.is_json() {
+        shown["error"] = json(error);
+        payload::show(&session.output, &shown, |_| String::new())?;
+    }
+    let message = format!("{entity}: {}", one_line(&error.message));
+    Err(match result.state() {
+        RequestDone => Failure::failed(message),
+        RequestParked => Failure::failed(message).with_hint(format!(
+            "see its journal with: holdfast entity get {service} {entity}"
+        )),
+        RequestPending | RequestRunning => Failure::unavailable(message).with_hint("wait for it with --wait"),
+    })
+}
+
 fn from_input() -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let mut input = std::io::stdin().take(ENTITY_PAYLOAD_BYTES as u64 + 1);
@@ -133,6 +194,6 @@ fn failure(error: holdfast_client::Error, target: &Target, request_id: &str) -> 
     Failure::failed(message).with_hint(hint)
 }
 
-fn method_name(text: &str) -> std::result::Result<String, String> {
+pub fn method_name(text: &str) -> std::result::Result<String, String> {
     check_identifier("a method", text).map(|()| text.to_owned())
 }

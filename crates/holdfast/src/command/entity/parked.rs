@@ -1,7 +1,7 @@
 //! `holdfast entity parked`: list, retry, drop.
 
 use super::Target;
-use super::show::{Page, message_summary_json, note_truncation, origin};
+use super::show::{self, Page, message_summary_json, note_truncation, origin};
 use crate::command::Session;
 use crate::command::confirm::confirm;
 use crate::command::service::show::with_service_hint;
@@ -18,8 +18,8 @@ Examples:
   holdfast entity parked retry bank account/ann      after deploying a fix
   holdfast entity parked drop bank account/ann 17
 
-A one-way message or a timer is parked when its handler has failed `entities.max_attempts` times (default: 5). The
-entity then continues with its next message.")]
+A one-way message or a timer is parked when its handler has failed `entities.max_attempts` times (default: 5). So is an
+invocation, also when a rerun of its handler makes other steps. The entity then continues with its next message.")]
 pub struct Args {
     #[command(subcommand)]
     command: Command,
@@ -42,12 +42,18 @@ Examples:
         #[command(flatten)]
         page: Page,
     },
-    /// Return parked messages to the end of an entity's mailbox
+    /// Return parked messages to the end of an entity's mailbox, and continue parked invocations
     #[command(after_help = "\
 Examples:
   holdfast entity parked retry bank account/ann      all of the entity's
   holdfast entity parked retry bank account/ann 17")]
-    Retry(Selection),
+    Retry {
+        #[command(flatten)]
+        selection: Selection,
+        /// Continue an invocation although the entity's state has changed since it began
+        #[arg(long)]
+        force: bool,
+    },
     /// Permanently delete parked messages
     #[command(after_help = "\
 Examples:
@@ -105,9 +111,17 @@ pub async fn run(session: &Session, args: Args) -> Result {
             prefix,
             page,
         } => list(session, &service, prefix.unwrap_or_default(), &page).await,
-        Command::Retry(selection) => {
+        Command::Retry { selection, force } => {
             let Target { service, entity } = &selection.target;
-            let call = cluster.retry_parked(service, entity, selection.message);
+            let call = async {
+                if force {
+                    cluster
+                        .force_retry_parked(service, entity, selection.message)
+                        .await
+                } else {
+                    cluster.retry_parked(service, entity, selection.message).await
+                }
+            };
             selection.change(session, "requeued", call).await
         }
         Command::Drop { selection, yes } => {
@@ -123,7 +137,9 @@ pub async fn run(session: &Session, args: Args) -> Result {
 }
 
 async fn list(session: &Session, service: &ServiceName, prefix: String, page: &Page) -> Result {
-    let list = page.fetch(session, service, prefix, true).await?;
+    let list = page
+        .fetch(session, service, prefix, show::Selection::Parked)
+        .await?;
     let entities = list.entities.iter();
     let messages = entities.flat_map(|info| info.parked.iter().map(|message| (&info.entity, message)));
     let parked = messages.clone().map(|(entity, message)| {

@@ -1,6 +1,6 @@
 //! `holdfast entity list` and `get`.
 
-use super::{SERVICE_HINT, Target, payload};
+use super::{SERVICE_HINT, Target, invocations, payload};
 use crate::command::Session;
 use crate::command::service::display::{missing, or_dash};
 use crate::command::service::table::number_or;
@@ -23,14 +23,24 @@ pub struct Page {
     after: Option<String>,
 }
 
+/// Which entities to list.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Selection {
+    All,
+    /// Those that have parked messages.
+    Parked,
+    /// Those that have a running invocation.
+    Running,
+}
+
 impl Page {
-    /// Fetches the entities with `prefix`. With `parked`, only those that have parked messages.
+    /// Fetches the selected entities with `prefix`.
     pub async fn fetch(
         &self,
         session: &Session,
         service: &ServiceName,
         prefix: String,
-        parked: bool,
+        selection: Selection,
     ) -> Result<v1::ListEntitiesResponse> {
         let mut all = v1::ListEntitiesResponse {
             entities: Vec::new(),
@@ -43,7 +53,8 @@ impl Page {
                 prefix: prefix.clone(),
                 after: all.next,
                 limit: PAGE_ENTITIES.min(self.limit - all.entities.len() as u32),
-                parked,
+                parked: selection == Selection::Parked,
+                running: selection == Selection::Running,
             };
             let page = session.call(session.cluster.list_entities(request)).await;
             let page = page.map_err(|error| missing(error, SERVICE_HINT))?;
@@ -65,7 +76,7 @@ pub fn note_truncation(output: &Output, next: &str) {
 
 /// `holdfast entity list`.
 pub async fn list(session: &Session, service: &ServiceName, prefix: String, page: &Page) -> Result {
-    let list = page.fetch(session, service, prefix, false).await?;
+    let list = page.fetch(session, service, prefix, Selection::All).await?;
     let entities: Vec<Value> = list.entities.iter().map(summary_json).collect();
     let shown = serde_json::json!({"entities": entities, "next": list.next});
     session.output.show(&shown, |output| {
@@ -98,6 +109,7 @@ fn summary_json(info: &v1::EntityInfo) -> Value {
         fields.remove("messages");
     }
     value["parked"] = info.parked.iter().map(message_summary_json).collect();
+    value["running"] = info.running.as_ref().map(message_summary_json).into();
     value
 }
 
@@ -110,8 +122,12 @@ pub fn message_summary_json(message: &v1::EntityMessage) -> Value {
     value
 }
 
-fn message_json(message: &v1::EntityMessage) -> Value {
+/// A message with its payload and its journal.
+pub fn message_json(message: &v1::EntityMessage) -> Value {
     let mut value = json(message);
+    if let Some(invocation) = &message.invocation {
+        value["invocation"]["journal"] = invocation.journal.iter().map(invocations::step_json).collect();
+    }
     payload::set(&mut value, "payload", &message.payload);
     value
 }
@@ -124,6 +140,7 @@ pub async fn get(session: &Session, target: &Target) -> Result {
     payload::set(&mut shown, "state", &info.state);
     shown["messages"] = info.messages.iter().map(message_json).collect();
     shown["parked"] = info.parked.iter().map(message_json).collect();
+    shown["running"] = info.running.as_ref().map(message_json).into();
     payload::show(&session.output, &shown, |output| describe(output, &info))
 }
 
@@ -156,20 +173,34 @@ fn describe(output: &Output, info: &v1::EntityInfo) -> String {
     });
     let parked = info.parked.iter();
     let parked = parked.map(|message| (message, Text::styled("parked", Severity::Warn)));
-    let rows: Vec<_> = pending.chain(parked).map(message_row).collect();
+    let running = info
+        .running
+        .iter()
+        .map(|message| (message, invocations::status(message)));
+    let rows: Vec<_> = running.chain(pending).chain(parked).map(message_row).collect();
     if !rows.is_empty() {
         let header = ["MESSAGE", "DUE", "METHOD", "FROM", "FAILURES", "PAYLOAD", "ERROR"];
         parts.push(output.table(&header, rows));
     }
+    let hidden = (info.pending as usize).saturating_sub(info.messages.len());
+    parts.extend((hidden > 0).then(|| format!("{hidden} more messages are pending")));
+    let unfinished = info.running.iter().chain(&info.parked);
+    parts.extend(unfinished.filter_map(|message| invocations::journal(output, &info.entity, message)));
     parts.join("\n\n")
 }
 
-fn message_row((message, due): (&v1::EntityMessage, Text)) -> Vec<Text> {
+/// The start of a payload, for a table.
+pub fn abbreviated(bytes: &[u8]) -> String {
     const PAYLOAD_CHARACTERS: usize = 60;
-    let mut text = payload::text(&message.payload);
+    let mut text = payload::text(bytes);
     if let Some((end, _)) = text.char_indices().nth(PAYLOAD_CHARACTERS) {
         text.replace_range(end.., "...");
     }
+    text
+}
+
+fn message_row((message, due): (&v1::EntityMessage, Text)) -> Vec<Text> {
+    let text = abbreviated(&message.payload);
     vec![
         cell(message.id),
         due,
@@ -200,6 +231,7 @@ pub fn parked_count(parked: u64) -> Text {
 fn status(info: &v1::EntityInfo) -> Text {
     match (info.stopped.is_empty(), info.suspended_ms) {
         (false, _) => Text::styled("stopped", Severity::Bad),
+        (true, 0) if info.running.is_some() => cell("busy"),
         (true, 0) => cell("ready"),
         (true, left_ms) => Text::styled(format!("restarts in {}", time(left_ms)), Severity::Warn),
     }

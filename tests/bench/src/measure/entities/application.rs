@@ -105,6 +105,11 @@ impl Application {
         Ok(())
     }
 
+    /// Returns the size of its entities and remembered responses.
+    pub async fn stored_bytes(&self) -> anyhow::Result<u64> {
+        Ok(self.client.application(&self.service).await?.stored_bytes)
+    }
+
     /// Returns a caller with its own routes and connections.
     pub fn callers(&self) -> Entities {
         Entities::new(&self.client, &self.service).with_timeout(CALL_TIMEOUT)

@@ -32,11 +32,17 @@ pub async fn run(options: &Options) -> anyhow::Result<Vec<Row>> {
     let member = application
         .join(Command::new(&options.python).arg(MEMBER_SCRIPT), 1)
         .await?;
-    let ours = rates(application.configure(&mut callers(options, "holdfast"))).await?;
+    let ours = numbers(application.configure(&mut callers(options, "holdfast"))).await?;
     drop((member, application));
 
     progress("entities: Ray actors on etcd");
-    let ray = rates(&mut isolated()?).await?;
+    let program = std::env::current_exe().context("locate the current executable")?;
+    let ray = numbers(
+        isolated(&program)
+            .args(std::env::args_os().skip(1))
+            .arg("--ray-only"),
+    )
+    .await?;
     let relative = median(ours.clone()) / median(ray.clone());
     Ok(vec![
         medians("durable calls, Python", "/s", &ours, &[], Target::AtLeast(2000.0)),
@@ -57,12 +63,13 @@ pub async fn print_ray_rates(options: &Options) -> anyhow::Result<()> {
     );
     let etcd = System::start(options, Kind::Etcd { which: 0 }).await?;
     let mut command = callers(options, "ray");
-    let rates = rates(command.arg("--etcd").args(&etcd.endpoints)).await?;
+    let rates = numbers(command.arg("--etcd").args(&etcd.endpoints)).await?;
     println!("{}", serde_json::to_string(&rates)?);
     Ok(())
 }
 
-fn isolated() -> anyhow::Result<Command> {
+/// Runs a program in network and process namespaces of its own.
+pub fn isolated(program: &std::path::Path) -> Command {
     let mut command = Command::new("unshare");
     command
         .args([
@@ -73,10 +80,8 @@ fn isolated() -> anyhow::Result<Command> {
             "--kill-child",
             "--mount-proc",
         ])
-        .arg(std::env::current_exe().context("locate the current executable")?)
-        .args(std::env::args_os().skip(1))
-        .arg("--ray-only");
-    Ok(command)
+        .arg(program);
+    command
 }
 
 fn callers(options: &Options, system: &str) -> Command {
@@ -91,8 +96,8 @@ fn callers(options: &Options, system: &str) -> Command {
     command
 }
 
-/// Runs a program that prints the rate of each round as a JSON array.
-async fn rates(command: &mut Command) -> anyhow::Result<Vec<f64>> {
+/// Runs a program that prints the result of each round as a JSON array.
+pub async fn numbers(command: &mut Command) -> anyhow::Result<Vec<f64>> {
     let program = command.as_std().get_program().display().to_string();
     let command = command.stdin(Stdio::null()).stdout(Stdio::piped());
     let child = command.kill_on_drop(true).spawn();

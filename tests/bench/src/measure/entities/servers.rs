@@ -142,6 +142,9 @@ impl EntityOwner for Stateless {
     async fn call(&self, request: Request<v1::OwnerRequest>) -> Result<Response<v1::OwnerResponse>, Status> {
         let added = self.add(request.into_inner().call.unwrap_or_default()).await;
         let payload = added.map_err(|error| Status::internal(format!("{error:#}")))?;
-        Ok(Response::new(v1::OwnerResponse { payload, error: None }))
+        Ok(Response::new(v1::OwnerResponse {
+            payload,
+            ..Default::default()
+        }))
     }
 }

@@ -39,6 +39,7 @@ async fn check_tickets(admin: &Client, service: &ServiceName, other: &ServiceNam
             generation: application.generation,
             ticket,
             timeout_ms: TIMEOUT.as_millis() as u32,
+            is_new: false,
         };
         let response = EntityOwnerClient::new(channel.clone()).call(request).await?;
         assert_eq!(response.into_inner().error.map(|error| error.kind()), expected);

@@ -21,6 +21,7 @@ pub fn heartbeat(service: &ServiceName, id: u64) -> v1::MemberHeartbeat {
             address: "http://127.0.0.1:0".into(),
             ..Default::default()
         }),
+        ..Default::default()
     }
 }
 

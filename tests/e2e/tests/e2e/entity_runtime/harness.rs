@@ -225,7 +225,8 @@ impl App {
 
     pub async fn wait_delivered(&self) -> Result<()> {
         until("all messages are delivered", TIMEOUT, || async {
-            Ok((self.client.application(&self.service).await?.messages == 0).then_some(()))
+            let application = self.client.application(&self.service).await?;
+            Ok((application.messages + application.invocations == 0).then_some(()))
         })
         .await
     }
@@ -235,9 +236,40 @@ impl App {
     }
 
     pub async fn join_through(&self, endpoint: &str, code: &Code) -> Result<Process> {
+        self.start_member(endpoint, Arc::new(code.clone()), code.handler_timeout)
+            .await
+    }
+
+    /// Starts a member with typed entities.
+    pub async fn join_app(&self, app: holdfast_entity::App) -> Result<Process> {
+        self.start_member(&self.cluster.nodes[0].client, Arc::new(app), None)
+            .await
+    }
+
+    pub fn entities(&self) -> holdfast_entity::Entities {
+        holdfast_entity::Entities::from(self.router.clone()).with_timeout(TIMEOUT)
+    }
+
+    /// Waits until an entity's record meets a condition.
+    pub async fn wait_record(
+        &self,
+        entity: &str,
+        condition: impl Fn(&v1::EntityInfo) -> bool,
+    ) -> Result<v1::EntityInfo> {
+        until(&format!("{entity} has the expected record"), TIMEOUT, || async {
+            Ok(Some(self.client.entity(&self.service, entity).await?).filter(&condition))
+        })
+        .await
+    }
+
+    async fn start_member(
+        &self,
+        endpoint: &str,
+        code: Arc<dyn Handlers>,
+        handler_timeout: Option<Duration>,
+    ) -> Result<Process> {
         let client = Client::new([endpoint], Options::default())?;
         let service = self.service.clone();
-        let code = code.clone();
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
@@ -247,12 +279,12 @@ impl App {
         let (alive, killed) = oneshot::channel();
         let run = async move {
             let mut options = MemberOptions::bind(client, service, "127.0.0.1:0").await?;
-            options.handler_timeout = code.handler_timeout.unwrap_or(TIMEOUT * 10);
+            options.handler_timeout = handler_timeout.unwrap_or(TIMEOUT * 10);
             let address = options.address.clone();
             let member = Member::new(options);
             let _ = started.send((member.clone(), address, tokio::runtime::Handle::current()));
             member
-                .run(Arc::new(code), async { stopping.await.unwrap_or_default() })
+                .run(code, async { stopping.await.unwrap_or_default() })
                 .await
         };
         std::thread::Builder::new().name("member".into()).spawn(move || {
@@ -281,7 +313,7 @@ impl App {
 pub struct Process {
     _alive: oneshot::Sender<()>,
     pub member: Member,
-    address: String,
+    pub address: String,
     runtime: tokio::runtime::Handle,
     stop: Option<oneshot::Sender<()>>,
     exit: oneshot::Receiver<Result<(), Error>>,
@@ -307,12 +339,13 @@ impl Process {
         Ok(tokio::time::timeout(TIMEOUT, &mut self.exit).await??)
     }
 
-    /// Makes one attempt of a call at this member, whether or not it is the owner.
+    /// Makes the first attempt of a call at this member, whether or not it is the owner.
     pub async fn call(&self, call: v1::EntityCall) -> Result<Result<u64, Error>> {
         let mut owner = EntityOwnerClient::connect(format!("http://{}", self.address)).await?;
         let request = v1::OwnerRequest {
             call: Some(call),
             member: self.member.id(),
+            is_new: true,
             ..Default::default()
         };
         let response = owner.call(request).await?.into_inner();

@@ -1,0 +1,481 @@
+//! Invocations and their journals.
+//!
+//! A handler that changes other entities, or the world, cannot simply be run again. Its first such step makes its request the
+//! entity's *running invocation*, and each step is recorded before it is performed. A rerun gets the recorded results.
+//!
+//! ```text
+//!            first step                      response
+//! request --------------> running (due) ------------------> ended: the journal is deleted
+//!                          |  ^     |  ^
+//!                  awaited |  |     |  | an operator's retry
+//!                          v  |     v  |
+//!                        suspended  parked (too many failures, or a rerun that differs)
+//! ```
+//!
+//! - While an invocation runs, nothing else changes its entity's state, so each run starts from the same one.
+//! - A step gets one result. A callee stores it in the commit that applies the call, or has opened an invocation that will.
+//! - No call is recorded that would close a cycle of waits.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use prost::Message as _;
+use types::entity::{ENTITY_DEPTH, ENTITY_JOURNAL_BYTES, ENTITY_JOURNAL_STEPS};
+use types::injected_bug::{self, InjectedBug};
+
+use super::edit::{Edit, Rejection, reject};
+use crate::responses::Stored;
+use crate::{
+    Cancellation, Entity, ErrorKind, Invocation, InvocationStart, InvocationUpdate, Message, Outcome, Retry,
+    Step, StepKind, StepRef, UpdateResult, UpdateStatus, Wait, keys, read,
+};
+use machine::record::{decode, encode};
+
+/// How long an invocation is suspended for a call that its callee has not stored. It then sends the call again.
+const RESEND_MS: u64 = 2000;
+/// Number of entities after which the search for a cycle gives up.
+const CYCLE_SEARCH_ENTITIES: usize = 1024;
+/// The error of a parked invocation that needs the operator's consent.
+pub(super) const STATE_CHANGED: &str = "the entity's state has changed since the invocation began";
+
+fn conflict<T>() -> Result<T, Rejection> {
+    reject(UpdateStatus::Conflict, "the entity's invocation has changed")
+}
+
+impl Entity {
+    /// Lets the first parked invocation run that an operator has retried, unless another runs.
+    pub(super) fn continue_parked(&mut self, clock_ms: u64) {
+        let is_retried = |message: &Message| {
+            message
+                .invocation
+                .as_ref()
+                .is_some_and(|open| open.retry() != Retry::No)
+        };
+        while self.running.is_none()
+            && let Some(position) = self.parked.iter().position(is_retried)
+        {
+            let state_hash = self.state_hash();
+            let message = &mut self.parked[position];
+            let open = message.invocation.get_or_insert_default();
+            let may_run = open.retry() == Retry::Forced || open.state_hash == state_hash;
+            open.set_retry(Retry::No);
+            if may_run {
+                open.state_hash = state_hash;
+                open.progress_ms = clock_ms;
+                message.due_ms = clock_ms;
+                self.running = Some(self.parked.remove(position));
+            } else {
+                STATE_CHANGED.clone_into(&mut message.error);
+            }
+        }
+    }
+
+    /// Makes its running invocation due.
+    fn wake_invocation(&mut self, clock_ms: u64) {
+        if let Some(running) = &mut self.running
+            && let Some(open) = &mut running.invocation
+        {
+            open.is_waiting = false;
+            open.awaited.clear();
+            open.progress_ms = clock_ms;
+            running.due_ms = running.due_ms.min(clock_ms);
+        }
+    }
+}
+
+impl Edit<'_, '_, '_> {
+    fn step(&mut self, invocation: u64, number: u32) -> Result<Option<Step>, Rejection> {
+        let value = self.record(&keys::step(self.store.space, invocation, number))?;
+        Ok(value.map(|value| decode("a step record", value)).transpose()?)
+    }
+
+    pub(super) fn put_step(&mut self, invocation: u64, step: &Step) {
+        self.records.insert(
+            keys::step(self.store.space, invocation, step.number),
+            Some(encode(step)),
+        );
+    }
+
+    fn remove_step(&mut self, invocation: u64, number: u32) {
+        self.records
+            .insert(keys::step(self.store.space, invocation, number), None);
+    }
+
+    /// Returns an entity's running or parked invocation.
+    fn invocation(&mut self, name: &str, id: u64) -> Result<&mut Invocation, Rejection> {
+        self.entity(name)?.invocation_mut(id).map_or_else(conflict, Ok)
+    }
+
+    fn running(&mut self, name: &str) -> Result<&mut Message, Rejection> {
+        self.entity(name)?.running.as_mut().map_or_else(conflict, Ok)
+    }
+
+    /// Applies the part of an update that concerns its entity's invocation.
+    pub(super) fn advance(
+        &mut self,
+        name: &str,
+        update: &InvocationUpdate,
+        result: &mut UpdateResult,
+    ) -> Result<(), Rejection> {
+        let id = match &update.start {
+            Some(start) => self.open(name, start)?,
+            None => update.id,
+        };
+        if self.running(name)?.id != id || self.invocation(name, id)?.next_step != update.next_step {
+            return conflict();
+        }
+        result.invocation = id;
+        if !self.invocation(name, id)?.awaited.is_empty() {
+            let clock_ms = self.clock_ms;
+            self.entity(name)?.wake_invocation(clock_ms);
+        }
+        for step in &update.steps {
+            let step = self.begin_step(name, id, step)?;
+            result.steps.extend(step.filter(|step| step.result.is_some()));
+        }
+        if !update.awaited.is_empty() {
+            self.suspend(name, id, &update.awaited)?;
+        }
+        if !update.park.is_empty() {
+            self.park(name, id, &update.park)?;
+        }
+        if let Some(response) = &update.response
+            && let Some(message) = self.entity(name)?.running.take()
+        {
+            self.conclude(name, &message, response.clone())?;
+        }
+        Ok(())
+    }
+
+    fn open(&mut self, name: &str, start: &InvocationStart) -> Result<u64, Rejection> {
+        let clock_ms = self.clock_ms;
+        let request = start.request.clone().unwrap_or_default();
+        let mut message = if start.message == 0 {
+            Message {
+                id: self.next_id(),
+                method: start.method.clone(),
+                payload: start.payload.clone(),
+                sender: start.chain.last().cloned().unwrap_or_default(),
+                request_id: if request.step.is_none() {
+                    request.request_id
+                } else {
+                    String::new()
+                },
+                due_ms: clock_ms,
+                ..Message::default()
+            }
+        } else {
+            let messages = &mut self.entity(name)?.messages;
+            let Some(position) = messages.iter().position(|message| message.id == start.message) else {
+                return conflict();
+            };
+            messages.remove(position)
+        };
+        let id = message.id;
+        if let Some(link) = &request.step
+            && let Some(step) = self.step(link.invocation, link.number)?
+        {
+            self.put_step(link.invocation, &Step { callee: id, ..step });
+        }
+        let entity = self.entity(name)?;
+        message.invocation = Some(Box::new(Invocation {
+            handler_id: start.handler_id.clone(),
+            is_call: start.request.is_some(),
+            request_digest: start.request_digest,
+            caller: request.step,
+            chain: start.chain.clone(),
+            is_durable: start.is_durable,
+            state_hash: entity.state_hash(),
+            opened_ms: clock_ms,
+            progress_ms: clock_ms,
+            ..Invocation::default()
+        }));
+        entity.running.replace(message).map_or(Ok(id), |_| conflict())
+    }
+
+    /// Records a new step, or the wait of one that is performed again. Returns it, unless it is a read.
+    fn begin_step(&mut self, name: &str, id: u64, asked: &Step) -> Result<Option<Step>, Rejection> {
+        let clock_ms = self.clock_ms;
+        let open = self.invocation(name, id)?;
+        let mut step = if asked.number < open.next_step {
+            self.step(id, asked.number)?.map_or_else(conflict, Ok)?
+        } else if asked.number > open.next_step {
+            return conflict();
+        } else if open.next_step >= ENTITY_JOURNAL_STEPS || open.journal_bytes >= ENTITY_JOURNAL_BYTES {
+            let text = format!(
+                "a handler can have at most {ENTITY_JOURNAL_STEPS} steps, with {ENTITY_JOURNAL_BYTES} bytes"
+            );
+            return reject(UpdateStatus::Invalid, text);
+        } else {
+            open.next_step += 1;
+            open.journal_bytes += asked.encoded_len() as u64;
+            open.progress_ms = clock_ms;
+            let mut step = Step {
+                callee: 0,
+                ..asked.clone()
+            };
+            step.due_ms = if step.is_timed() {
+                clock_ms.saturating_add(asked.due_ms)
+            } else {
+                0
+            };
+            if step.is_cancellable && open.cancellation() == Cancellation::Requested {
+                open.set_cancellation(Cancellation::Delivered);
+                step.result = Some(encode(&Outcome::cancelled()));
+            }
+            step
+        };
+        if step.kind() == StepKind::Call && step.result.is_none() {
+            let cycle = if step.callee == 0 {
+                self.find_cycle(name, &step.target)?
+            } else {
+                None
+            };
+            let waits = &mut self.invocation(name, id)?.waits;
+            waits.retain(|wait| wait.step != step.number);
+            match cycle {
+                Some(path) => {
+                    step.result = Some(encode(&Outcome::error(
+                        ErrorKind::Cycle,
+                        format!("cycle of calls: {path}"),
+                    )))
+                }
+                None => waits.push(Wait {
+                    step: step.number,
+                    target: step.target.clone(),
+                }),
+            }
+        }
+        self.put_step(id, &step);
+        Ok(Some(step).filter(|step| step.kind() != StepKind::Read))
+    }
+
+    /// Returns the path on which `target` waits for `name`, if there is one.
+    fn find_cycle(&mut self, name: &str, target: &str) -> Result<Option<String>, Rejection> {
+        let mut seen = BTreeSet::new();
+        let mut paths = vec![vec![name.to_owned(), target.to_owned()]];
+        while let Some(path) = paths.pop() {
+            let last = &path[path.len() - 1];
+            if last == name {
+                let shown = &path[path.len().saturating_sub(ENTITY_DEPTH)..];
+                return Ok(Some(shown.join(" -> ")));
+            }
+            if seen.len() >= CYCLE_SEARCH_ENTITIES || !seen.insert(last.clone()) {
+                continue;
+            }
+            let entity =
+                read::entity(&self.store.context.overlay, self.store.space, last)?.unwrap_or_default();
+            self.read_bytes += entity.encoded_len() as u64;
+            let waits = entity
+                .running
+                .and_then(|running| running.invocation)
+                .map(|open| open.waits);
+            for wait in waits.unwrap_or_default() {
+                paths.push([&path[..], &[wait.target]].concat());
+            }
+        }
+        Ok(None)
+    }
+
+    /// Stores the result of a step that has none, and continues its invocation if that awaits it.
+    pub(super) fn record_result(&mut self, link: &StepRef, result: Bytes) -> Result<(), Rejection> {
+        let clock_ms = self.clock_ms;
+        let step = self.step(link.invocation, link.number)?;
+        let Some(mut step) = step.filter(|step| step.result.is_none()) else {
+            return Ok(());
+        };
+        let entity = self.entity(&link.entity)?;
+        let Some(open) = entity.invocation_mut(link.invocation) else {
+            return reject(
+                UpdateStatus::Invalid,
+                format!("{} has no such invocation", link.entity),
+            );
+        };
+        open.waits.retain(|wait| wait.step != link.number);
+        open.journal_bytes += result.len() as u64;
+        open.progress_ms = open.progress_ms.max(clock_ms);
+        if open.cancellation() == Cancellation::Forwarded && step.callee != 0 {
+            let has_ended_it = Outcome::read(&result).error.is_some();
+            open.set_cancellation(if has_ended_it {
+                Cancellation::Delivered
+            } else {
+                Cancellation::Requested
+            });
+        }
+        if open.awaited.contains(&link.number) {
+            entity.wake_invocation(clock_ms);
+        }
+        step.result = Some(result);
+        self.put_step(link.invocation, &step);
+        Ok(())
+    }
+
+    /// Stores a callee's response in its caller's journal.
+    pub(super) fn respond_to_step(
+        &mut self,
+        name: &str,
+        link: &StepRef,
+        response: Bytes,
+    ) -> Result<(), Rejection> {
+        if injected_bug::is_enabled(InjectedBug::EntityStepUnrecorded) && link.entity != name {
+            return Ok(());
+        }
+        self.record_result(link, response)
+    }
+
+    fn suspend(&mut self, name: &str, id: u64, awaited: &[u32]) -> Result<(), Rejection> {
+        let clock_ms = self.clock_ms;
+        let mut due_ms = u64::MAX;
+        let mut needs_resend = false;
+        for &number in awaited {
+            match self.step(id, number)? {
+                Some(step) if step.result.is_none() && step.is_timed() => due_ms = due_ms.min(step.due_ms),
+                Some(step) if step.result.is_none() => needs_resend |= step.callee == 0,
+                Some(_) | None => due_ms = clock_ms,
+            }
+        }
+        let running = self.running(name)?;
+        running.clear_suspicion();
+        running.due_ms = if needs_resend {
+            due_ms.min(clock_ms.saturating_add(RESEND_MS))
+        } else {
+            due_ms
+        };
+        let is_waiting = running.due_ms == u64::MAX;
+        let open = self.invocation(name, id)?;
+        open.awaited = awaited.to_vec();
+        open.is_waiting = is_waiting;
+        if !needs_resend && !is_waiting {
+            open.progress_ms = due_ms;
+        }
+        self.deliver_cancellation(name, id, ENTITY_DEPTH)
+    }
+
+    /// Asks a running or parked invocation to end. `depth` bounds the callees to which that is passed on.
+    pub(super) fn request_cancellation(
+        &mut self,
+        name: &str,
+        id: u64,
+        depth: usize,
+    ) -> Result<(), Rejection> {
+        let open = self.invocation(name, id)?;
+        if open.cancellation() == Cancellation::None {
+            open.set_cancellation(Cancellation::Requested);
+        }
+        self.deliver_cancellation(name, id, depth)
+    }
+
+    /// Ends a step that a suspended invocation awaits. A handler in memory gets the cancellation with its next step instead,
+    /// because it would not notice a change to an earlier one.
+    fn deliver_cancellation(&mut self, name: &str, id: u64, depth: usize) -> Result<(), Rejection> {
+        let clock_ms = self.clock_ms;
+        let open = self.invocation(name, id)?;
+        if open.cancellation() != Cancellation::Requested {
+            return Ok(());
+        }
+        for number in open.awaited.clone() {
+            let is_open = |step: &Step| step.result.is_none() && (!step.is_timed() || step.due_ms > clock_ms);
+            let Some(step) = self
+                .step(id, number)?
+                .filter(|step| step.is_cancellable && is_open(step))
+            else {
+                continue;
+            };
+            if step.callee == 0 {
+                self.invocation(name, id)?
+                    .set_cancellation(Cancellation::Delivered);
+                let link = StepRef {
+                    entity: name.to_owned(),
+                    invocation: id,
+                    number,
+                };
+                return self.record_result(&link, encode(&Outcome::cancelled()));
+            }
+            if depth > 0 {
+                self.invocation(name, id)?
+                    .set_cancellation(Cancellation::Forwarded);
+                return self.request_cancellation(&step.target, step.callee, depth - 1);
+            }
+        }
+        Ok(())
+    }
+
+    /// Delivers the outcome of a message or an invocation that has left its entity for good, and deletes its journal.
+    pub(super) fn conclude(
+        &mut self,
+        name: &str,
+        message: &Message,
+        response: Bytes,
+    ) -> Result<(), Rejection> {
+        let open = message.invocation.as_deref();
+        (0..open.map_or(0, |open| open.next_step)).for_each(|number| self.remove_step(message.id, number));
+        match open {
+            Some(Invocation {
+                caller: Some(link), ..
+            }) => return self.respond_to_step(name, link, response),
+            _ if message.request_id.is_empty() => {}
+            Some(open) if open.is_call => {
+                let outcome = Outcome {
+                    request_digest: open.request_digest,
+                    ..Outcome::read(&response)
+                };
+                self.remember(name, Stored::Response, &message.request_id, encode(&outcome));
+            }
+            Some(_) | None => self.remember(name, Stored::Result, &message.request_id, response),
+        }
+        Ok(())
+    }
+
+    fn journal(&mut self, name: &str, id: u64) -> Result<Vec<Step>, Rejection> {
+        let numbers = 0..self.invocation(name, id)?.next_step;
+        numbers
+            .filter_map(|number| self.step(id, number).transpose())
+            .collect()
+    }
+
+    /// Prepares the running invocation for another attempt after its handler has failed. One whose steps have changed
+    /// nothing becomes a message again, so that it does not hold the entity during the backoff.
+    pub(super) fn rewind(&mut self, name: &str, id: u64) -> Result<(), Rejection> {
+        let journal = self.journal(name, id)?;
+        let open = self.invocation(name, id)?;
+        let is_message = !open.is_call && open.cancellation() == Cancellation::None;
+        if !open.is_durable {
+            let failures: Vec<u32> = journal
+                .iter()
+                .filter(|step| step.is_failure())
+                .map(|step| step.number)
+                .collect();
+            open.optional_from = open
+                .optional_from
+                .into_iter()
+                .chain(failures.first().copied())
+                .min();
+            failures
+                .into_iter()
+                .for_each(|number| self.remove_step(id, number));
+        }
+        if is_message && !journal.iter().any(Step::has_effect) {
+            journal.iter().for_each(|step| self.remove_step(id, step.number));
+            let entity = self.entity(name)?;
+            if let Some(mut message) = entity.running.take() {
+                message.invocation = None;
+                message.due_ms = entity
+                    .messages
+                    .first()
+                    .map_or(message.due_ms, |first| first.due_ms.min(message.due_ms));
+                entity.messages.insert(0, message);
+            }
+        }
+        Ok(())
+    }
+
+    /// Lets a parked invocation continue, with new tries for the step that it failed at.
+    pub(super) fn retry_invocation(&mut self, name: &str, id: u64, retry: Retry) -> Result<(), Rejection> {
+        let journal = self.journal(name, id)?;
+        for step in journal.iter().rev().take_while(|step| !step.has_effect()) {
+            self.remove_step(id, step.number);
+        }
+        self.invocation(name, id)?.set_retry(retry);
+        Ok(())
+    }
+}

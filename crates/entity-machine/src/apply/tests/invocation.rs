@@ -1,0 +1,345 @@
+//! Invocations: their journals, waits, failures and cancellation.
+
+use bytes::Bytes;
+use machine::record::encode;
+
+use super::*;
+
+fn call(target: &str) -> Step {
+    Step {
+        target: target.into(),
+        is_cancellable: true,
+        ..Step::default()
+    }
+}
+
+fn sleep(length_ms: u64) -> Step {
+    Step {
+        kind: StepKind::Sleep as i32,
+        due_ms: length_ms,
+        is_cancellable: true,
+        ..Step::default()
+    }
+}
+
+fn success(payload: &'static str) -> Bytes {
+    encode(&Outcome {
+        payload: payload.into(),
+        ..Outcome::default()
+    })
+}
+
+fn failure() -> Bytes {
+    encode(&Outcome::error(ErrorKind::Failed, "broken"))
+}
+
+fn request(step: Option<StepRef>, response: Bytes) -> Response {
+    Response {
+        request_id: "r".into(),
+        response,
+        step,
+    }
+}
+
+impl App {
+    /// Opens an invocation for a call, with its first step.
+    fn open(&mut self, name: &str, caller: Option<StepRef>, step: Step) -> UpdateResult {
+        let start = InvocationStart {
+            request: Some(request(caller, Bytes::new())),
+            ..InvocationStart::default()
+        };
+        let update = InvocationUpdate {
+            start: Some(start),
+            steps: vec![step],
+            ..InvocationUpdate::default()
+        };
+        self.commit(name, |whole| whole.invocation = Some(Box::new(update)))
+    }
+
+    fn position(&self, name: &str) -> Box<InvocationUpdate> {
+        let running = self.record(name).running.expect("an invocation");
+        Box::new(InvocationUpdate {
+            id: running.id,
+            next_step: running.invocation.unwrap().next_step,
+            ..InvocationUpdate::default()
+        })
+    }
+
+    #[track_caller]
+    fn advance(&mut self, name: &str, change: impl FnOnce(&mut InvocationUpdate)) -> UpdateResult {
+        let mut update = self.position(name);
+        change(&mut update);
+        self.must(name, |whole| whole.invocation = Some(update))
+    }
+
+    fn begin(&mut self, name: &str, step: Step) -> Option<Outcome> {
+        let result = self.advance(name, |update| {
+            update.steps = vec![Step {
+                number: update.next_step,
+                ..step
+            }]
+        });
+        result
+            .steps
+            .first()
+            .and_then(|step| step.result.as_ref())
+            .map(Outcome::read)
+    }
+
+    fn link(&self, name: &str, number: u32) -> Option<StepRef> {
+        Some(StepRef {
+            entity: name.into(),
+            invocation: self.position(name).id,
+            number,
+        })
+    }
+
+    fn respond(&mut self, callee: &str, link: Option<StepRef>, response: Bytes) -> UpdateResult {
+        self.commit(callee, |update| {
+            (update.responses, update.state) = (vec![request(link, response)], state(1, "changed"))
+        })
+    }
+
+    fn fail(&mut self, name: &str, max_attempts: u32) {
+        let position = self.position(name);
+        let failure = Failure {
+            message: position.id,
+            error: "broken".into(),
+            max_attempts,
+        };
+        self.must(name, |update| {
+            (update.invocation, update.failure) = (Some(position), Some(failure))
+        });
+    }
+
+    fn results(&self, name: &str) -> Vec<Option<Bytes>> {
+        let mut journals = self.query(EntityQueryKind::Get(name.into())).journals;
+        journals
+            .remove(0)
+            .steps
+            .into_iter()
+            .map(|step| step.result)
+            .collect()
+    }
+
+    fn progress(&self, name: &str) -> (RequestState, Outcome) {
+        let result = self.query(EntityQueryKind::Result(RequestId {
+            entity: name.into(),
+            request_id: "r".into(),
+        }));
+        (result.request_state(), result.outcome.unwrap())
+    }
+
+    fn cancel_request(&mut self, name: &str) {
+        assert!(
+            self.cancel(Cancel {
+                entity: name.into(),
+                request_id: "r".into(),
+                ..Cancel::default()
+            })
+            .is_requested
+        );
+    }
+}
+
+#[test]
+fn a_step_takes_effect_once_however_long_its_invocation_lasts() {
+    let mut app = App::new();
+    app.open("a/1", None, call("b/1"));
+    let link = app.link("a/1", 0);
+    assert_eq!(
+        app.respond("b/1", link.clone(), success("first")).status(),
+        UpdateStatus::Committed
+    );
+    app.wait(10 * ENTITY_RESPONSE_RETENTION_MS);
+    for mut app in [app.restored(), app] {
+        assert_eq!(
+            app.respond("b/1", link.clone(), success("second")).duplicates[0].response,
+            success("first")
+        );
+        assert!(Outcome::read(&app.open("a/1", None, call("c/1")).duplicates[0].response).is_running);
+        assert_eq!(
+            app.commit("a/1", |update| update.state = state(1, "x")).status(),
+            UpdateStatus::Conflict
+        );
+        assert_eq!(app.manage(ManageKind::Delete, "a/1", 0), Some(RefusalKind::Stale));
+        app.advance("a/1", |update| update.response = Some(success("done")));
+        assert_eq!(
+            app.open("a/1", None, call("c/1")).duplicates[0].response,
+            success("done")
+        );
+        assert_eq!(
+            app.respond("b/1", link.clone(), success("late")).status(),
+            UpdateStatus::Duplicate
+        );
+        assert_eq!((app.usage().invocations, app.usage().backlog_bytes), (0, 0));
+    }
+}
+
+#[test]
+fn the_call_that_would_close_a_cycle_of_independent_requests_fails() {
+    let mut app = App::new();
+    app.open("a/1", None, call("b/1"));
+    app.open("b/1", None, call("c/1"));
+    let steps = app.open("c/1", None, call("a/1")).steps;
+    let error = Outcome::read(steps[0].result.as_ref().unwrap()).error.unwrap();
+    assert_eq!(error.message, "cycle of calls: c/1 -> a/1 -> b/1 -> c/1");
+    app.fail("b/1", 1);
+    assert_eq!(app.begin("c/1", call("a/1")), None, "parking has released b/1");
+}
+
+#[test]
+fn a_suspended_invocation_is_due_when_its_sleep_or_its_callee_ends() {
+    let mut app = App::new();
+    app.open("a/1", None, call("b/1"));
+    app.open("b/1", app.link("a/1", 0), sleep(60_000));
+    for name in ["a/1", "b/1"] {
+        app.advance(name, |update| update.awaited = vec![0]);
+    }
+    assert_eq!(
+        ["a/1", "b/1"].map(|name| app.load(name, 0).wake_in_ms),
+        [None, Some(60_000)]
+    );
+    app.wait(20_000);
+    assert_eq!(app.restored().load("b/1", 0).wake_in_ms, Some(40_000));
+    app.wait(40_000);
+    let wakes = app
+        .advance("b/1", |update| update.response = Some(success("done")))
+        .wakes;
+    assert_eq!(
+        wakes,
+        [Wake {
+            entity: "a/1".into(),
+            delay_ms: 0
+        }]
+    );
+    assert_eq!(app.results("a/1"), [Some(success("done"))]);
+}
+
+#[test]
+fn a_cancellation_reaches_the_callee_and_ends_one_step() {
+    let mut app = App::new();
+    app.open("a/1", None, call("b/1"));
+    app.open("b/1", app.link("a/1", 0), sleep(60_000));
+    app.advance("a/1", |update| update.awaited = vec![0]);
+    app.cancel_request("a/1");
+    // The callee was in memory, so its sleep ends when it is suspended.
+    app.advance("b/1", |update| update.awaited = vec![0]);
+    let cancelled = encode(&Outcome::cancelled());
+    assert_eq!(
+        (app.results("b/1"), app.load("b/1", 0).wake_in_ms),
+        (vec![Some(cancelled.clone())], Some(0))
+    );
+    app.advance("b/1", |update| update.response = Some(cancelled));
+    app.cancel_request("a/1");
+    assert_eq!(app.begin("a/1", call("c/1")), None, "the compensation runs");
+
+    app.open("d/1", None, call("b/1"));
+    app.cancel_request("d/1");
+    assert_eq!(
+        app.begin(
+            "d/1",
+            Step {
+                is_cancellable: false,
+                ..call("b/2")
+            }
+        ),
+        None
+    );
+    assert_eq!(app.begin("d/1", call("b/3")), Some(Outcome::cancelled()));
+}
+
+#[test]
+fn a_failed_attempt_forgets_its_callees_failures_but_not_their_effects() {
+    let mut app = App::new();
+    app.must("x/1", |update| {
+        update.actions = vec![action(ActionKind::Send, "a/1")]
+    });
+    let message = app.record("a/1").messages[0].id;
+    let open = |app: &mut App| {
+        let start = Some(InvocationStart {
+            message,
+            ..InvocationStart::default()
+        });
+        let update = InvocationUpdate {
+            start,
+            steps: vec![call("b/1")],
+            ..InvocationUpdate::default()
+        };
+        app.must("a/1", |whole| whole.invocation = Some(Box::new(update)));
+    };
+    open(&mut app);
+    app.respond("b/1", app.link("a/1", 0), failure());
+    app.fail("a/1", 5);
+    let record = app.record("a/1");
+    assert_eq!(
+        (record.running, record.messages[0].attempts),
+        (None, 1),
+        "nothing has happened, so it is a message again"
+    );
+
+    open(&mut app);
+    app.respond("b/1", app.link("a/1", 0), success("once"));
+    app.begin("a/1", call("c/1"));
+    app.respond("c/1", app.link("a/1", 1), failure());
+    app.fail("a/1", 2);
+    assert_eq!(
+        (app.results("a/1"), app.usage().parked),
+        (vec![Some(success("once"))], 1)
+    );
+    assert_eq!(app.manage(ManageKind::RetryParked, "a/1", 0), None);
+    assert_eq!(app.position("a/1").id, message);
+}
+
+#[test]
+fn a_parked_invocation_needs_consent_for_a_changed_state_and_answers_when_dropped() {
+    let mut app = App::new();
+    app.open("a/1", None, sleep(0));
+    app.advance("a/1", |update| update.park = "diverged".into());
+    assert_eq!(app.progress("a/1").0, RequestState::Parked);
+    app.must("a/1", |update| update.state = state(1, "x"));
+    assert_eq!(
+        app.manage(ManageKind::RetryParked, "a/1", 0),
+        Some(RefusalKind::Stale)
+    );
+    let forced = Manage {
+        kind: ManageKind::RetryParked as i32,
+        entity: "a/1".into(),
+        force: true,
+        ..Manage::default()
+    };
+    assert_eq!(app.0.refusal(EntityChange::Manage(forced).into()), None);
+    assert_eq!(app.progress("a/1").0, RequestState::Running);
+    app.fail("a/1", 1);
+    assert_eq!(app.manage(ManageKind::DropParked, "a/1", 0), None);
+    let (progress, outcome) = app.progress("a/1");
+    assert!(
+        progress == RequestState::Done && outcome.is_failure(),
+        "{outcome:?}"
+    );
+}
+
+#[test]
+fn a_deposed_owner_can_record_a_result_but_begin_no_step() {
+    let mut app = App::new();
+    app.open(
+        "a/1",
+        None,
+        Step {
+            kind: StepKind::Run as i32,
+            ..Step::default()
+        },
+    );
+    app.0.execute(heartbeat(2, 2));
+    app.0.execute(assign(1, 2, &[]));
+    let link = app.link("a/1", 0);
+    app.must("a/1", |update| {
+        (update.version, update.responses) = (None, vec![request(link, success("charged"))])
+    });
+    let position = app.position("a/1");
+    assert_eq!(
+        app.commit("a/1", |update| update.invocation = Some(position))
+            .status(),
+        UpdateStatus::NotOwner
+    );
+}

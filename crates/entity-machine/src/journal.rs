@@ -1,0 +1,156 @@
+//! The records of an invocation: a handler's run that has begun steps, and that is repeated until it ends.
+
+use bytes::Bytes;
+
+use crate::Outcome;
+
+/// The part of a [`crate::Message`] that makes it an invocation. Its steps are records of their own.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Invocation {
+    /// The request id that the handler sees.
+    #[prost(string, tag = "1")]
+    pub handler_id: String,
+    #[prost(bool, tag = "2")]
+    pub is_call: bool,
+    #[prost(fixed64, tag = "3")]
+    pub request_digest: u64,
+    /// The step of another invocation that gets the response.
+    #[prost(message, optional, tag = "4")]
+    pub caller: Option<StepRef>,
+    #[prost(string, repeated, tag = "5")]
+    pub chain: Vec<String>,
+    /// Whether the failures of its steps outlast its own.
+    #[prost(bool, tag = "6")]
+    pub is_durable: bool,
+    /// The hash of the entity's state when it began. Each run must start from that state.
+    #[prost(fixed64, tag = "7")]
+    pub state_hash: u64,
+    #[prost(uint32, tag = "8")]
+    pub next_step: u32,
+    /// Size of the steps that it has had, for their limit.
+    #[prost(uint64, tag = "9")]
+    pub journal_bytes: u64,
+    /// The number of its first forgotten step.
+    #[prost(uint32, optional, tag = "10")]
+    pub optional_from: Option<u32>,
+    /// Its calls without a result, which are the edges of the graph in which cycles are sought.
+    #[prost(message, repeated, tag = "11")]
+    pub waits: Vec<Wait>,
+    /// While it is suspended, the steps whose end continues it.
+    #[prost(uint32, repeated, tag = "12")]
+    pub awaited: Vec<u32>,
+    /// Whether only a callee's result can continue it, so that it has no due time.
+    #[prost(bool, tag = "13")]
+    pub is_waiting: bool,
+    #[prost(enumeration = "Cancellation", tag = "14")]
+    pub cancellation: i32,
+    #[prost(enumeration = "Retry", tag = "15")]
+    pub retry: i32,
+    #[prost(uint64, tag = "16")]
+    pub opened_ms: u64,
+    /// When its journal last grew, or when its sleep ends.
+    #[prost(uint64, tag = "17")]
+    pub progress_ms: u64,
+}
+
+/// How far the cancellation of an invocation is. It ends one step, so that the later ones can compensate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+#[repr(i32)]
+pub enum Cancellation {
+    None = 0,
+    Requested = 1,
+    /// It was passed on to a callee, and is delivered if that ends with an error.
+    Forwarded = 2,
+    Delivered = 3,
+}
+
+/// Whether a parked invocation continues as soon as its entity runs no other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+#[repr(i32)]
+pub enum Retry {
+    No = 0,
+    /// If the entity's state is still the one that it began with.
+    IfUnchanged = 1,
+    Forced = 2,
+}
+
+/// A call that has no result yet.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Wait {
+    #[prost(uint32, tag = "1")]
+    pub step: u32,
+    #[prost(string, tag = "2")]
+    pub target: String,
+}
+
+/// Names a step.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct StepRef {
+    #[prost(string, tag = "1")]
+    pub entity: String,
+    #[prost(uint64, tag = "2")]
+    pub invocation: u64,
+    #[prost(uint32, tag = "3")]
+    pub number: u32,
+}
+
+/// One step; see `JournalStep` in `entities.proto`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Step {
+    #[prost(uint32, tag = "1")]
+    pub number: u32,
+    #[prost(enumeration = "StepKind", tag = "2")]
+    pub kind: i32,
+    #[prost(string, tag = "3")]
+    pub target: String,
+    #[prost(string, tag = "4")]
+    pub method: String,
+    #[prost(fixed64, tag = "5")]
+    pub digest: u64,
+    #[prost(string, tag = "6")]
+    pub request_id: String,
+    /// The end of a sleep. In a command, its length.
+    #[prost(uint64, tag = "7")]
+    pub due_ms: u64,
+    #[prost(bool, tag = "8")]
+    pub is_cancellable: bool,
+    /// An encoded [`Outcome`].
+    #[prost(bytes = "bytes", optional, tag = "9")]
+    pub result: Option<Bytes>,
+    /// The id of the invocation that the callee has opened for this call, or 0. Only that can then store the result.
+    #[prost(uint64, tag = "10")]
+    pub callee: u64,
+    #[prost(bool, tag = "11")]
+    pub is_last_try: bool,
+}
+
+/// The kinds of [`Step`], numbered as in the public API.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+#[repr(i32)]
+pub enum StepKind {
+    Call = 0,
+    Read = 1,
+    Run = 2,
+    Sleep = 3,
+    Backoff = 4,
+}
+
+impl Step {
+    /// Whether it ends at [`Step::due_ms`].
+    pub fn is_timed(&self) -> bool {
+        matches!(self.kind(), StepKind::Sleep | StepKind::Backoff)
+    }
+
+    /// Whether it has ended with an error other than a rejection, or only delays the next try of such a step.
+    pub(crate) fn is_failure(&self) -> bool {
+        match &self.result {
+            Some(result) => Outcome::read(result).is_failure(),
+            None => self.kind() == StepKind::Backoff,
+        }
+    }
+
+    /// Whether it has changed something that a later run must not change again, or may have.
+    pub(crate) fn has_effect(&self) -> bool {
+        self.kind() != StepKind::Read && !self.is_failure()
+    }
+}

@@ -1,0 +1,383 @@
+//! The side of a journal that its entity's task runs: it commits the queued steps, and decides when to drop the handler.
+
+use super::replay::{Replay, describe};
+use super::{Journal, REPLAY_TIMEOUT};
+use crate::limits::{ENTITY_ACTIONS, ENTITY_JOURNAL_BYTES, ENTITY_JOURNAL_STEPS};
+use crate::request::commit_error;
+use crate::v1::{self, UpdateStatus};
+use crate::{Error, ErrorKind};
+use prost::Message;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
+
+/// How long a handler whose steps all wait may take to begin another, before it is suspended.
+const SUSPENSION_DELAY: Duration = Duration::from_millis(50);
+/// Size of the steps after which a commit takes no more. With a request and one more step, they fit into it.
+const COMMIT_BYTES: usize = 512 * 1024;
+
+type Committed = Result<v1::JournalStep, Error>;
+
+/// What a handler runs on.
+pub(in crate::member) struct Origin {
+    pub entity: String,
+    pub epoch: u64,
+    pub version: u64,
+    /// The request ID that the handler sees.
+    pub handler_id: String,
+}
+
+/// Why a handler was dropped.
+pub(in crate::member) enum Interruption {
+    /// It only waits for these steps.
+    Suspended(Vec<u32>),
+    /// It has asked for another step than the recorded one.
+    Diverged(String),
+    /// A step was not committed, or may not have been.
+    Uncommitted(v1::UpdateResult),
+}
+
+/// How far a run of an invocation has come.
+pub(in crate::member) struct Progress {
+    /// Names the invocation.
+    pub update: v1::InvocationUpdate,
+    pub is_durable: bool,
+    pub has_effects: bool,
+    pub has_open_calls: bool,
+    /// Describes the first recorded step that the run has not asked for.
+    pub expected: Option<String>,
+}
+
+struct Queued {
+    step: v1::JournalStep,
+    is_new: bool,
+    /// `None` for a read.
+    waiter: Option<oneshot::Sender<Committed>>,
+}
+
+#[derive(Default)]
+pub(super) struct State {
+    /// Whether the state that the handler has read is committed, so that others may learn of it.
+    pub is_released: bool,
+    pub has_seen_error: bool,
+    pub renewed_at: Option<Instant>,
+    pub replay: Replay,
+    has_stepped: bool,
+    is_interrupted: bool,
+    origin: Option<Origin>,
+    /// 0 until the invocation is open.
+    id: u64,
+    next_step: u32,
+    queue: VecDeque<Queued>,
+    /// The size of all reads so far.
+    read_bytes: u64,
+    /// Why no further step can be recorded.
+    failure: Option<Error>,
+    divergence: Option<String>,
+    working: usize,
+    awaited: BTreeSet<u32>,
+    /// When a step last began, ended or was replayed.
+    active_at: Option<Instant>,
+    /// How often the handler has made each distinct call.
+    repetitions: BTreeMap<String, u32>,
+}
+
+impl State {
+    pub(super) fn new(running: Option<&v1::EntityMessage>) -> State {
+        let Some(v1::EntityMessage {
+            id,
+            invocation: Some(invocation),
+            ..
+        }) = running
+        else {
+            return State::default();
+        };
+        State {
+            id: *id,
+            next_step: invocation.next_step,
+            replay: Replay::new(invocation),
+            ..State::default()
+        }
+    }
+
+    pub(super) fn link(&self, number: u32) -> v1::StepRef {
+        v1::StepRef {
+            entity: self
+                .origin
+                .as_ref()
+                .map(|origin| origin.entity.clone())
+                .unwrap_or_default(),
+            invocation: self.id,
+            number,
+        }
+    }
+
+    /// Returns a request ID for a call that is the same in each run, in whichever order concurrent calls are made.
+    pub(super) fn request_id_for(&mut self, call: &v1::JournalStep) -> String {
+        let origin = self
+            .origin
+            .as_ref()
+            .map(|origin| (&origin.entity, &origin.handler_id));
+        let text = format!("{origin:?}\n{}\n{}\n{}", call.target, call.method, call.digest);
+        let count = self.repetitions.entry(text.clone()).or_default();
+        *count += 1;
+        blake3::hash(format!("{text}\n{count}").as_bytes()).to_hex()[..32].to_owned()
+    }
+
+    pub(super) fn claim(&mut self, asked: &v1::JournalStep, is_durable: bool) -> Option<v1::JournalStep> {
+        self.active_at = Some(Instant::now());
+        self.replay.claim(asked, is_durable)
+    }
+
+    pub(super) fn enter(&mut self, awaited: Option<u32>) {
+        self.active_at = Some(Instant::now());
+        self.working += usize::from(awaited.is_none());
+        self.awaited.extend(awaited);
+    }
+
+    pub(super) fn leave(&mut self, awaited: Option<u32>) {
+        self.active_at = Some(Instant::now());
+        match awaited {
+            Some(number) => drop(self.awaited.remove(&number)),
+            None => self.working -= 1,
+        }
+    }
+
+    pub(super) fn add_read(&mut self, step: v1::JournalStep) {
+        self.read_bytes += step.encoded_len() as u64;
+        if self.read_bytes > ENTITY_JOURNAL_BYTES || self.queue.len() >= ENTITY_JOURNAL_STEPS as usize {
+            let message = format!(
+                "a handler that makes a step can have read at most {ENTITY_JOURNAL_STEPS} times and {ENTITY_JOURNAL_BYTES} bytes"
+            );
+            self.failure
+                .get_or_insert(Error::new(ErrorKind::Invalid, message));
+        } else {
+            self.queue.push_back(Queued {
+                step,
+                is_new: true,
+                waiter: None,
+            });
+        }
+    }
+
+    /// Queues a step for the next commit, which gives a new one its number.
+    pub(super) fn queue(
+        &mut self,
+        step: v1::JournalStep,
+        is_new: bool,
+    ) -> Result<oneshot::Receiver<Committed>, Error> {
+        self.failure.clone().map_or(Ok(()), Err)?;
+        let (waiter, committed) = oneshot::channel();
+        self.queue.push_back(Queued {
+            step,
+            is_new,
+            waiter: Some(waiter),
+        });
+        Ok(committed)
+    }
+
+    pub(super) fn diverge(&mut self, asked: &v1::JournalStep) {
+        let expected = self.replay.expected().unwrap_or_default();
+        let asked = describe(asked);
+        self.divergence.get_or_insert(format!(
+            "the handler has asked for {asked} that is not recorded, while {expected}"
+        ));
+    }
+
+    /// Takes the steps for one commit, if any is waited for.
+    fn take_steps(&mut self) -> Vec<Queued> {
+        if self.queue.iter().all(|queued| queued.waiter.is_none()) {
+            return Vec::new();
+        }
+        let mut number = self.next_step;
+        let mut bytes = 0;
+        let mut taken = Vec::new();
+        while let Some(mut queued) = self
+            .queue
+            .pop_front_if(|_| taken.len() < ENTITY_ACTIONS && bytes < COMMIT_BYTES)
+        {
+            if queued.is_new {
+                queued.step.number = number;
+                number += 1;
+            }
+            bytes += queued.step.encoded_len();
+            taken.push(queued);
+        }
+        taken
+    }
+
+    /// Returns when to suspend the handler if nothing happens until then.
+    fn suspension_time(&self) -> Option<Instant> {
+        let delay = if self.replay.remaining() == 0 {
+            SUSPENSION_DELAY
+        } else {
+            REPLAY_TIMEOUT
+        };
+        let is_idle = self.working == 0 && !self.awaited.is_empty();
+        self.active_at
+            .filter(|_| is_idle)
+            .map(|active_at| active_at + delay)
+    }
+
+    fn update(&self) -> v1::InvocationUpdate {
+        v1::InvocationUpdate {
+            id: self.id,
+            next_step: self.next_step,
+            ..Default::default()
+        }
+    }
+}
+
+impl Journal {
+    /// Lets reads pass the handler, and asks the entity's task to commit what the handler has read.
+    pub(super) fn announce_step(&self) {
+        let is_first = !std::mem::replace(&mut self.state.lock().has_stepped, true);
+        if is_first && !self.closed.is_cancelled() {
+            self.task
+                .iter()
+                .for_each(|name| self.runtime.set_in_step(name, true));
+            self.changed.notify_waiters();
+        }
+    }
+
+    /// Completes when the handler has asked for its first step.
+    pub(in crate::member) async fn first_step(&self) {
+        self.wait_until(|state| state.has_stepped).await;
+    }
+
+    /// Lets steps begin, because the state that the handler has read is committed.
+    pub(in crate::member) fn release(&self, origin: Origin) {
+        let mut state = self.state.lock();
+        state.origin = Some(origin);
+        state.is_released = true;
+        drop(state);
+        self.changed.notify_waiters();
+    }
+
+    /// Notes that the handler is about to be dropped through no fault of its own.
+    pub(in crate::member) fn interrupt(&self) {
+        self.state.lock().is_interrupted = true;
+    }
+
+    pub(crate) fn is_interrupted(&self) -> bool {
+        self.state.lock().is_interrupted
+    }
+
+    /// Ends the steps of a handler that has returned or was dropped.
+    pub(in crate::member) fn close(&self) {
+        self.closed.cancel();
+        if self.state.lock().has_stepped {
+            self.task
+                .iter()
+                .for_each(|name| self.runtime.set_in_step(name, false));
+            self.work.notify_one();
+        }
+    }
+
+    /// Returns how far the invocation has come, or `None` if the handler has none.
+    pub(in crate::member) fn progress(&self) -> Option<Progress> {
+        let state = self.state.lock();
+        (state.id != 0).then(|| Progress {
+            update: state.update(),
+            is_durable: self.is_durable,
+            has_effects: state.replay.has_effects(),
+            has_open_calls: state.replay.has_open_calls(),
+            expected: state.replay.expected(),
+        })
+    }
+
+    /// Commits steps until the journal is closed, or else returns why the handler must be dropped. `start` describes the
+    /// request for the commit that opens the invocation.
+    pub(in crate::member) async fn drive(
+        &self,
+        start: impl Fn() -> v1::InvocationStart,
+    ) -> Option<Interruption> {
+        while !self.closed.is_cancelled() {
+            if let Some(reason) = self.state.lock().divergence.take() {
+                return Some(Interruption::Diverged(reason));
+            }
+            let steps = self.state.lock().take_steps();
+            if !steps.is_empty() {
+                if let Err(result) = self.commit(steps, &start).await {
+                    return Some(Interruption::Uncommitted(result));
+                }
+                continue;
+            }
+            let suspension_time = self.state.lock().suspension_time();
+            match suspension_time {
+                Some(time) if time <= Instant::now() => {
+                    return Some(Interruption::Suspended(
+                        self.state.lock().awaited.iter().copied().collect(),
+                    ));
+                }
+                Some(time) => drop(timeout_at(time, self.work.notified()).await),
+                None => self.work.notified().await,
+            }
+        }
+        None
+    }
+
+    async fn commit(
+        &self,
+        taken: Vec<Queued>,
+        start: impl Fn() -> v1::InvocationStart,
+    ) -> Result<(), v1::UpdateResult> {
+        let update = {
+            let state = self.state.lock();
+            let origin = state
+                .origin
+                .as_ref()
+                .expect("no step is queued before the release");
+            let start = (state.id == 0).then(|| v1::InvocationStart {
+                handler_id: origin.handler_id.clone(),
+                durable: self.is_durable,
+                ..start()
+            });
+            v1::EntityUpdate {
+                entity: origin.entity.clone(),
+                epoch: origin.epoch,
+                version: Some(origin.version),
+                invocation: Some(v1::InvocationUpdate {
+                    start,
+                    steps: taken.iter().map(|queued| queued.step.clone()).collect(),
+                    ..state.update()
+                }),
+                ..Default::default()
+            }
+        };
+        let result = self.runtime.shared.store.try_commit(update).await;
+        let mut state = self.state.lock();
+        match result.status() {
+            UpdateStatus::UpdateCommitted => state.id = result.invocation,
+            UpdateStatus::UpdateInvalid => {
+                let error = commit_error(&result);
+                state.failure = Some(error.clone());
+                let waiters = taken
+                    .into_iter()
+                    .chain(state.queue.drain(..))
+                    .filter_map(|queued| queued.waiter);
+                waiters.for_each(|waiter| drop(waiter.send(Err(error.clone()))));
+                return Ok(());
+            }
+            _ => return Err(result),
+        }
+        for Queued {
+            mut step,
+            is_new,
+            waiter,
+        } in taken
+        {
+            if let Some(ended) = result.steps.iter().find(|ended| ended.number == step.number) {
+                step.result.clone_from(&ended.result);
+            }
+            state.next_step += u32::from(is_new);
+            state.replay.note_step(&step);
+            self.runtime.metrics.steps.inc_by(is_new.into());
+            waiter
+                .into_iter()
+                .for_each(|waiter| drop(waiter.send(Ok(step.clone()))));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,163 @@
+//! Matches the steps that a rerun asks for with those that are recorded.
+//!
+//! Steps are matched by what they do and not by their position, because concurrent ones begin in another order each time.
+
+use crate::v1::{self, JournalStepKind as Kind};
+use crate::{Error, ErrorKind};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// The recorded steps of an invocation.
+#[derive(Default)]
+pub(super) struct Replay {
+    /// Those that the run has not asked for, by kind, target and method.
+    unclaimed: BTreeMap<(i32, String, String), VecDeque<v1::JournalStep>>,
+    /// A description of those among them that it must ask for, by number.
+    required: BTreeMap<u32, String>,
+    /// The steps that have changed something, or may have.
+    effective: BTreeSet<u32>,
+    /// The calls whose outcome is unknown.
+    open_calls: BTreeSet<u32>,
+}
+
+pub(super) fn describe(step: &v1::JournalStep) -> String {
+    match step.kind() {
+        Kind::JournalCall => format!("a call of {} {}", step.target, step.method),
+        Kind::JournalRead => format!("a read of {} {}", step.target, step.method),
+        Kind::JournalRun => format!("the step {:?}", step.method),
+        Kind::JournalSleep => "a sleep".to_owned(),
+        Kind::JournalBackoff => format!("a retry of {:?}", step.method),
+    }
+}
+
+fn key(step: &v1::JournalStep) -> (i32, String, String) {
+    (step.kind, step.target.clone(), step.method.clone())
+}
+
+impl Replay {
+    pub(super) fn new(invocation: &v1::InvocationInfo) -> Replay {
+        let mut replay = Replay::default();
+        for step in &invocation.journal {
+            replay.note_step(step);
+            let is_optional = invocation.optional_from.is_some_and(|first| step.number >= first);
+            if step.kind() != Kind::JournalRead && !is_optional {
+                replay.required.insert(step.number, describe(step));
+            }
+            replay
+                .unclaimed
+                .entry(key(step))
+                .or_default()
+                .push_back(step.clone());
+        }
+        replay
+    }
+
+    /// Whether a recorded step needs nothing more.
+    pub(super) fn has_ended(step: &v1::JournalStep) -> bool {
+        step.result.is_some()
+            || (matches!(step.kind(), Kind::JournalSleep | Kind::JournalBackoff) && step.delay_ms == 0)
+    }
+
+    /// Takes the first recorded step that does the same as `asked`. The length of a sleep may differ. So may the argument of a
+    /// call from a handler that is not durable, if it has the same position among that handler's calls.
+    pub(super) fn claim(&mut self, asked: &v1::JournalStep, is_durable: bool) -> Option<v1::JournalStep> {
+        if self.unclaimed.is_empty() {
+            return None;
+        }
+        let candidates = self.unclaimed.get_mut(&key(asked))?;
+        let is_similar = |step: &v1::JournalStep| match step.kind() {
+            Kind::JournalCall | Kind::JournalRead => !is_durable && step.request_id == asked.request_id,
+            Kind::JournalSleep => true,
+            Kind::JournalRun | Kind::JournalBackoff => false,
+        };
+        let position = candidates.iter().position(|step| step.digest == asked.digest);
+        let step = candidates.remove(position.or_else(|| candidates.iter().position(is_similar))?)?;
+        self.required.remove(&step.number);
+        Some(step)
+    }
+
+    /// The number of steps that the run must still ask for.
+    pub(super) fn remaining(&self) -> usize {
+        self.required.len()
+    }
+
+    /// Describes the first of them.
+    pub(super) fn expected(&self) -> Option<String> {
+        let (number, step) = self.required.first_key_value()?;
+        Some(format!("step {number} of its journal is {step}"))
+    }
+
+    pub(super) fn note_step(&mut self, step: &v1::JournalStep) {
+        if matches!(step.kind(), Kind::JournalRead | Kind::JournalBackoff) {
+            return;
+        }
+        self.effective.insert(step.number);
+        match &step.result {
+            Some(result) => self.note_result(step.number, result.error.clone().map(Error::from).as_ref()),
+            None if step.kind() == Kind::JournalCall => drop(self.open_calls.insert(step.number)),
+            None => {}
+        }
+    }
+
+    pub(super) fn note_result(&mut self, number: u32, error: Option<&Error>) {
+        self.open_calls.remove(&number);
+        if error.is_some_and(|error| error.kind != ErrorKind::Rejected) {
+            self.effective.remove(&number);
+        }
+    }
+
+    pub(super) fn has_effects(&self) -> bool {
+        !self.effective.is_empty()
+    }
+
+    pub(super) fn has_open_calls(&self) -> bool {
+        !self.open_calls.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn call(number: u32, target: &str, digest: u64, request_id: &str) -> v1::JournalStep {
+        v1::JournalStep {
+            number,
+            target: target.into(),
+            digest,
+            request_id: request_id.into(),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn steps_are_claimed_by_content_in_any_order() {
+        let journal = vec![
+            call(0, "a/1", 1, "first"),
+            call(1, "a/1", 2, "second"),
+            call(2, "a/2", 1, "third"),
+        ];
+        let mut replay = Replay::new(&v1::InvocationInfo {
+            journal,
+            ..Default::default()
+        });
+        let mut claim = |asked, is_durable| replay.claim(&asked, is_durable).map(|step| step.number);
+        assert_eq!(claim(call(0, "a/1", 2, "first"), true), Some(1));
+        assert_eq!(claim(call(0, "a/1", 3, "first"), true), None);
+        assert_eq!(claim(call(0, "a/1", 3, "second"), false), None);
+        assert_eq!(claim(call(0, "a/1", 3, "first"), false), Some(0));
+        assert_eq!(
+            replay.expected().unwrap(),
+            "step 2 of its journal is a call of a/2 "
+        );
+    }
+
+    #[test]
+    fn steps_after_a_forgotten_failure_are_optional() {
+        let journal = vec![call(0, "a/1", 1, ""), call(2, "a/2", 1, "")];
+        let replay = Replay::new(&v1::InvocationInfo {
+            journal,
+            optional_from: Some(1),
+            ..Default::default()
+        });
+        assert_eq!(replay.remaining(), 1);
+    }
+}
