@@ -92,8 +92,8 @@ def scraped(text: str) -> Iterator[tuple[str, Metric]]:
 def labelled() -> Iterator[tuple[str, Metric]]:
     """Yields the metrics that the sources register as a `Family`."""
     paths = sorted(ROOT.glob("crates/*/src/**/*.rs"))
-    # The agent, the webhook and the load balancer are other processes, and logsink has only a plain counter.
-    skipped = ("agent", "kubernetes", "lb", "logsink")
+    # These are other processes, except for logsink, which has only a plain counter.
+    skipped = ("agent", "holdfast-entity", "kubernetes", "lb", "logsink")
     texts = [path.read_text("utf-8") for path in paths if path.relative_to(ROOT).parts[1] not in skipped]
     sources = [text for text in texts if "prometheus_client" in text]
 

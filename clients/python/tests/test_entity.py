@@ -125,6 +125,23 @@ class Saga:
         price, _ = await asyncio.gather(ctx.run("quote", quote, failures), ctx.sleep(1.2))
         return [type(price).__name__, await ctx.call(f"p/{ctx.id}", "add", 1)]
 
+    @durable
+    async def share(self, ctx):
+        async def branch(delay):
+            await ctx.run("quote", lambda: asyncio.sleep(delay))
+            return await ctx.run("pay", lambda: delay)
+
+        receipts = await asyncio.gather(branch(0.5), branch(0))
+        await ctx.sleep(1.2)
+        return receipts
+
+    @handler
+    async def hang(self, ctx):
+        try:
+            await ctx.run("wait", asyncio.Event().wait)
+        except EntityError as error:
+            return str(error)
+
 
 app.entity("p")(Probe)
 app.entity("brief", expire_after=1)(Probe)
@@ -208,6 +225,9 @@ class Scenarios:
         await self.assert_fails(
             ErrorKind.INVALID, self.entities.send("saga/a", "buy", 1, request_id="r"), "already used"
         )
+
+    async def test_concurrent_branches_get_their_own_results(self):
+        self.assertEqual(await self.entities.call("saga/a", "share"), [0.5, 0])
 
     async def test_a_pending_message_is_cancelled(self):
         await self.entities.send("p/a", "add", 1, delay=3600, request_id="r")
@@ -456,6 +476,15 @@ class ProcessTest(ClusterCase):
         await until(one_is_left)
         finished.set()
         await callers
+
+    async def test_a_handler_catches_the_timeout_of_its_step(self):
+        stop = asyncio.Event()
+        member = asyncio.ensure_future(app.serve(stop, self.name, handler_timeout=3))
+        try:
+            self.assertIn("the step timed out", await self.entities.call("saga/a", "hang"))
+        finally:
+            stop.set()
+            await member
 
     async def test_an_order_outlasts_its_member_and_is_undone_when_cancelled(self):
         first = await self.start_member("order.py")

@@ -85,6 +85,7 @@ fn step_ref(link: v1::StepRef) -> StepRef {
         entity: link.entity,
         invocation: link.invocation,
         number: link.number,
+        is_retried: link.retried,
     }
 }
 
@@ -121,6 +122,7 @@ fn invocation_update(update: v1::InvocationUpdate) -> InvocationUpdate {
             result: step.result.map(|result| result.encode_to_vec().into()),
             callee: 0,
             is_last_try: step.last_try,
+            follows: step.follows,
         }),
         awaited: update.awaited,
         response: update.response.map(Into::into),
@@ -142,6 +144,7 @@ fn step(step: Step, clock_ms: u64) -> v1::JournalStep {
             .result
             .map(|result| v1::OwnerResponse::decode(result).unwrap_or_default()),
         last_try: step.is_last_try,
+        follows: step.follows,
     }
 }
 
@@ -267,6 +270,7 @@ fn message(message: Message, journal: Option<Journal>, clock_ms: u64) -> v1::Ent
             canceled: open.cancellation() != Cancellation::None,
             handler_id: open.handler_id,
             is_call: open.is_call,
+            retried: open.caller.is_some_and(|caller| caller.is_retried),
             chain: open.chain,
             next_step: open.next_step,
             optional_from: open.optional_from,

@@ -1,6 +1,7 @@
 //! Applies entity commands. This module has those about members and imports; [`commit`] has the handlers', and
 //! [`manage`] the operators'.
 
+mod cancellation;
 mod commit;
 mod edit;
 mod invocation;

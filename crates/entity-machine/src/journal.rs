@@ -53,13 +53,13 @@ pub struct Invocation {
     pub progress_ms: u64,
 }
 
-/// How far the cancellation of an invocation is. It ends one step, so that the later ones can compensate.
+/// How far the cancellation of an invocation is. It ends the steps that it waits in, or else its next, so that later ones can compensate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
 #[repr(i32)]
 pub enum Cancellation {
     None = 0,
     Requested = 1,
-    /// It was passed on to a callee, and is delivered if that ends with an error.
+    /// It was passed on to its callees, and is delivered if one ends with an error.
     Forwarded = 2,
     Delivered = 3,
 }
@@ -92,6 +92,8 @@ pub struct StepRef {
     pub invocation: u64,
     #[prost(uint32, tag = "3")]
     pub number: u32,
+    #[prost(bool, tag = "4")]
+    pub is_retried: bool,
 }
 
 /// One step; see `JournalStep` in `entities.proto`.
@@ -122,6 +124,8 @@ pub struct Step {
     pub callee: u64,
     #[prost(bool, tag = "11")]
     pub is_last_try: bool,
+    #[prost(uint32, repeated, tag = "12")]
+    pub follows: Vec<u32>,
 }
 
 /// The kinds of [`Step`], numbered as in the public API.

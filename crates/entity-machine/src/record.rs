@@ -349,7 +349,7 @@ impl Message {
 
     /// If `member` must announce its run, returns the number of deaths that it has seen by then.
     ///
-    /// Nobody knows what a dead member was running, so every message that was due is suspected of the first death. Later
+    /// What a dead member was running is unknown, so every message that was due is suspected of the first death. Later
     /// ones count only against the messages that were announced and have no result.
     pub fn suspicion(&self, member: u64, died_ms: u64) -> Option<u32> {
         match self.started_by {

@@ -198,7 +198,11 @@ impl Bridge {
                     .await
                     .map(|()| Vec::new());
             }
-            let outcome = route.run(invocation, &step.name, || program.execute(id)).await;
+            let outcome = route
+                .run(invocation, &step.name, step.arguments.as_bytes(), || {
+                    program.execute(id)
+                })
+                .await;
             program.executing.lock().remove(&id);
             outcome
         });

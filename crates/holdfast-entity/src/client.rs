@@ -147,7 +147,7 @@ impl Entities {
     ///
     /// # Errors
     ///
-    /// Those of the request, and `Unavailable` if it has not ended within the timeout or is unknown.
+    /// Those of the request, and `Unavailable` if it is parked, or has not ended within the timeout, or is unknown.
     pub async fn result<R: DeserializeOwned>(&self, entity: &str, request_id: &str) -> Result<R, Error> {
         let response = self
             .route
@@ -256,6 +256,7 @@ impl Route {
         &self,
         invocation: &Invocation,
         name: &str,
+        arguments: &[u8],
         action: impl FnMut() -> F,
     ) -> Outcome {
         let invalid = |message| Error::new(ErrorKind::Invalid, message);
@@ -266,7 +267,13 @@ impl Route {
         )
         .map_err(invalid)?;
         match self {
-            Route::Cluster(router) => router.journal().ok_or_else(no_route)?.run(name, action).await,
+            Route::Cluster(router) => {
+                router
+                    .journal()
+                    .ok_or_else(no_route)?
+                    .run(name, crate::request::payload_digest(arguments), action)
+                    .await
+            }
             Route::Test(store) => store.step(invocation, action).await,
         }
     }
@@ -296,7 +303,12 @@ impl Route {
         let poll = async {
             loop {
                 match self.result(entity, request_id).await {
-                    Ok(result) if result.state() == v1::RequestState::RequestDone => {
+                    Ok(result)
+                        if matches!(
+                            result.state(),
+                            v1::RequestState::RequestDone | v1::RequestState::RequestParked
+                        ) =>
+                    {
                         return outcome_of(result);
                     }
                     Ok(result) => cause = result.error.unwrap_or_default().message,

@@ -96,7 +96,7 @@ impl Context {
     /// # Errors
     ///
     /// `Rejected` if `action` has [rejected](crate::reject) or the request [was cancelled](Error::is_cancelled), and `Failed`
-    /// for any other error of `action`.
+    /// for any other error of `action`, or if that takes longer than a handler may.
     pub async fn run<R, F>(&self, name: &str, mut action: impl FnMut() -> F) -> Result<R, Error>
     where
         R: Serialize + DeserializeOwned,
@@ -107,7 +107,10 @@ impl Context {
             async { encode("the result", &result.await.map_err(classify)?) }
         };
         let route = Route::for_step(self.route.as_ref(), &self.invocation)?;
-        decode("the result", &route.run(&self.invocation, name, perform).await?)
+        decode(
+            "the result",
+            &route.run(&self.invocation, name, &[], perform).await?,
+        )
     }
 
     /// Waits, also across restarts. For longer than a second, the handler leaves memory and is then repeated up to here.

@@ -31,7 +31,7 @@ use crate::{Error, ErrorKind, Handlers, Router, RouterOptions, SINGLETON_ID, Typ
 use membership::Membership;
 use metrics::Metrics;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -39,7 +39,7 @@ use store::Store;
 use table::Table;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use wakes::Wakes;
 
@@ -90,8 +90,8 @@ struct Runtime {
     handler_timeout: Duration,
     /// The handlers, as `TYPE.METHOD`.
     methods: Vec<String>,
-    /// The types and handlers that were asked for, and that only other members have.
-    missing: Mutex<BTreeSet<String>>,
+    /// The types and handlers that were asked for, and that only other members have, with the last time of that.
+    missing: Mutex<BTreeMap<String, Instant>>,
     /// Has one permit, for the message that runs in isolation.
     isolation: Semaphore,
     metrics: Metrics,

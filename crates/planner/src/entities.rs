@@ -4,6 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use entity_machine::{Assign, EntityQueryResult, Member};
 
+/// How long the shards stay with one version while callers need handlers of two.
+const TURN_MS: u64 = 3000;
+
 /// Plans from the result of an `Application` query. Returns `None` if nothing needs to change.
 pub fn plan_shards(observed: &EntityQueryResult) -> Option<Assign> {
     let current: Vec<u64> = observed
@@ -24,15 +27,13 @@ pub fn plan_shards(observed: &EntityQueryResult) -> Option<Assign> {
     );
 
     // Staying matters more than current code, because a draining member is about to exit.
-    let missing: BTreeSet<&String> = live.iter().flat_map(|member| &member.missing).collect();
+    let missing = wanted_handlers(&live, observed.clock_ms);
     let rank = |member: &Member| {
         (
             !member.draining,
             can_read_all(member, &observed.usage.schemas),
             member.handover.is_some() || !observed.usage.has_journals,
-            missing
-                .iter()
-                .all(|name| member.schemas.contains_key(*name) || member.methods.contains(name)),
+            missing.iter().all(|name| has(member, name)),
         )
     };
     let best = live.iter().map(|member| rank(member)).max();
@@ -64,6 +65,21 @@ pub fn plan_shards(observed: &EntityQueryResult) -> Option<Assign> {
         owners,
         expired: expired.iter().map(|member| member.id).collect(),
     })
+}
+
+fn has(member: &Member, name: &String) -> bool {
+    member.schemas.contains_key(name) || member.methods.contains(name)
+}
+
+/// Returns the types and handlers that the owners should have. If no member has all that were asked for, they take turns.
+fn wanted_handlers<'a>(live: &[&'a Member], clock_ms: u64) -> Vec<&'a String> {
+    let missing: BTreeSet<&String> = live.iter().flat_map(|member| &member.missing).collect();
+    let has_all = |member: &&Member| !member.draining && missing.iter().all(|name| has(member, name));
+    if missing.is_empty() || live.iter().any(has_all) {
+        return missing.into_iter().collect();
+    }
+    let turn = (clock_ms / TURN_MS) as usize % missing.len();
+    missing.into_iter().skip(turn).take(1).collect()
 }
 
 /// Whether none of the member's types has stored state of a newer schema. A type that it lacks may have been retired.
@@ -146,6 +162,15 @@ mod tests {
         assert_eq!(plan_shards(&observed), None);
         observed.members[0].missing.push("cart.share".into());
         assert_eq!(owners(&observed), [2; 6]);
+        observed.members[0].methods.push("cart.wish".into());
+        observed.members[1].missing.push("cart.wish".into());
+        observed
+            .members
+            .iter_mut()
+            .for_each(|member| member.deadline_ms = u64::MAX);
+        assert_eq!(owners(&observed), [2; 6]);
+        observed.clock_ms = TURN_MS;
+        assert_eq!(owners(&observed), [1; 6]);
     }
 
     #[test]

@@ -234,7 +234,8 @@ class App:
             # After a timeout, the traceback shows where the handler was waiting.
             if not invocation.get("is_interrupted"):
                 log.exception("%s %s failed", entity, name)
-            return fault(ErrorKind.FAILED, f"{type(error).__name__}: {error}")
+            kind_name = "" if isinstance(error, EntityError) else f"{type(error).__name__}: "
+            return fault(ErrorKind.FAILED, f"{kind_name}{error}")
 
 
 def _arguments(method: _Method, invocation: Message) -> tuple[Any, ...]:

@@ -10,6 +10,7 @@ import itertools
 import json
 import os
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from ._errors import EntityError, ErrorKind, error_of, fault
@@ -37,6 +38,10 @@ def trace_fields(carrier: Mapping[str, str] | None) -> dict[str, str]:
 
 def millis(seconds: float) -> int:
     return max(0, round(seconds * 1000))
+
+
+def _cancel(task: asyncio.Task[None], _: object) -> None:
+    task.cancel()
 
 
 class Bridge:
@@ -90,12 +95,18 @@ class Bridge:
         if self._reader.done():
             raise self._ended()
         number = next(self._ids)
+
+        async def attempt() -> None:
+            self.send("executed", number, await execute())
+
         self.send("run", number, fields)
         self._requests[number] = reply = self._loop.create_future()
         try:
             while (payload := await reply) is EXECUTE:
                 self._requests[number] = reply = self._loop.create_future()
-                self.send("executed", number, await execute())
+                running = self._loop.create_task(attempt())
+                # The bridge speaks again before the function returns only if that has timed out.
+                reply.add_done_callback(partial(_cancel, running))
         except asyncio.CancelledError:
             reply.cancel()
             self.send("executed", number, fault(ErrorKind.REJECTED, "the handler has abandoned the step"))

@@ -100,8 +100,8 @@ class Entities:
     async def result(self, entity: str, request_id: str, *, wait: bool = True) -> Any:
         """Returns the response to a call or a one-way message with a `request_id`, or raises its error.
 
-        It raises `UNAVAILABLE` if the request has not ended within the timeout, or without `wait`, by now. An
-        unknown request is waited for too; without `wait`, it is `INVALID`.
+        It raises `UNAVAILABLE` if the request is parked, or has not ended within the timeout, or without
+        `wait`, by now. An unknown request is waited for too; without `wait`, it is `INVALID`.
         """
         timeout_ms = millis(self.timeout) if wait else None
         return await self._request("result", entity=entity, request_id=request_id, timeout_ms=timeout_ms)

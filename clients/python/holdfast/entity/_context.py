@@ -17,7 +17,7 @@ from ..v1 import entity_store_pb2 as store
 from ._bridge import Bridge, Message, encode, millis, trace_fields
 from ._errors import ErrorKind, Rejected, fault
 from ._typed import E, reference
-from ._values import result_codec
+from ._values import identify, result_codec
 
 R = TypeVar("R")
 
@@ -113,7 +113,7 @@ class Context:
         neither use the context nor change the entity. Its result is JSON, or has the type of its annotation.
 
         Raises `Rejected` if the function does, `Cancelled` if the request is, and `EntityError` for any other
-        exception.
+        exception or a timeout.
         """
 
         async def execute() -> Message:
@@ -130,7 +130,9 @@ class Context:
                 log.exception("the step %s of %s failed", name, self.entity)
                 return fault(ErrorKind.FAILED, f"{type(error).__name__}: {error}")
 
-        result = await self._bridge.run_step(execute, parent=self._invocation, name=name)
+        result = await self._bridge.run_step(
+            execute, parent=self._invocation, name=name, arguments=identify(arguments)
+        )
         return result_codec(function).load(result)
 
     async def sleep(self, seconds: float) -> None:

@@ -60,7 +60,18 @@ class Codec:
 
 
 def to_plain(value: Any) -> Any:
+    if isinstance(value, (set, frozenset)):
+        # Each process has another order, but a repeated handler must make the same calls.
+        value = sorted(value, key=repr)
     return msgspec.to_builtins(value, str_keys=True)
+
+
+def identify(arguments: tuple[Any, ...]) -> str:
+    """Describes the arguments of a step by the data in them. A connection or a function counts as nothing."""
+    try:
+        return msgspec.json.encode(arguments, enc_hook=lambda _: None, order="deterministic").decode()
+    except (TypeError, ValueError, RecursionError, msgspec.EncodeError):
+        return ""
 
 
 def attribute_codecs(cls: type) -> dict[str, Codec]:

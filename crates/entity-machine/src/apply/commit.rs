@@ -20,6 +20,9 @@ use machine::outcome::RefusalKind;
 
 /// Size of the results after which a commit defers its remaining updates.
 const RESULT_BYTES: usize = 2 * 1024 * 1024;
+/// The name of the timer that deletes an unused entity.
+const EXPIRE: &str = "$expire";
+const EXPIRY_POSTPONEMENT_MS: u64 = 60 * 60 * 1000;
 
 impl Store<'_, '_> {
     pub(super) fn commit(&mut self, commit: &Commit) -> Result<CommitResult, CommandError> {
@@ -207,6 +210,7 @@ impl Edit<'_, '_, '_> {
             self.advance(name, invocation, &mut result)?;
         }
         self.mark_started(name, &update.started)?;
+        let is_deleted = update.delete && !self.postpone_expiry(update)?;
         self.consume(update)?;
         if let Some(state) = &update.state {
             self.revise(name)?.state = Some(state.clone());
@@ -219,7 +223,7 @@ impl Edit<'_, '_, '_> {
         for action in &update.actions {
             self.act(update, action)?;
         }
-        if update.delete {
+        if is_deleted {
             self.delete(name)?;
         }
         if let Some(failure) = &update.failure {
@@ -236,7 +240,12 @@ impl Edit<'_, '_, '_> {
                 None => self.remember(name, Stored::Response, request_id, response.clone()),
             }
         }
-        result.version = self.entity(name)?.version;
+        // An owner that believes the entity to be deleted gets the version for that, so its next update conflicts.
+        result.version = if update.delete && !is_deleted {
+            0
+        } else {
+            self.entity(name)?.version
+        };
         Ok(result)
     }
 
@@ -248,6 +257,20 @@ impl Edit<'_, '_, '_> {
         } else {
             self.check_backlog(update.is_for_caller())
         }
+    }
+
+    /// Keeps an entity from expiring while a parked invocation needs its state. Returns whether the update was such an expiry.
+    fn postpone_expiry(&mut self, update: &Update) -> Result<bool, Rejection> {
+        let entity = self.entity(&update.entity)?;
+        let is_needed = entity.parked.iter().any(|message| message.invocation.is_some());
+        let is_expiry = |message: &&Message| {
+            is_needed && message.timer == EXPIRE && update.consumed.contains(&message.id)
+        };
+        let Some(timer) = entity.messages.iter().find(is_expiry).cloned() else {
+            return Ok(false);
+        };
+        self.post(&update.entity, EXPIRY_POSTPONEMENT_MS, timer)?;
+        Ok(true)
     }
 
     fn consume(&mut self, update: &Update) -> Result<(), Rejection> {

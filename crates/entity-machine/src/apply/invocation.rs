@@ -84,7 +84,7 @@ impl Entity {
 }
 
 impl Edit<'_, '_, '_> {
-    fn step(&mut self, invocation: u64, number: u32) -> Result<Option<Step>, Rejection> {
+    pub(super) fn step(&mut self, invocation: u64, number: u32) -> Result<Option<Step>, Rejection> {
         let value = self.record(&keys::step(self.store.space, invocation, number))?;
         Ok(value.map(|value| decode("a step record", value)).transpose()?)
     }
@@ -102,7 +102,7 @@ impl Edit<'_, '_, '_> {
     }
 
     /// Returns an entity's running or parked invocation.
-    fn invocation(&mut self, name: &str, id: u64) -> Result<&mut Invocation, Rejection> {
+    pub(super) fn invocation(&mut self, name: &str, id: u64) -> Result<&mut Invocation, Rejection> {
         self.entity(name)?.invocation_mut(id).map_or_else(conflict, Ok)
     }
 
@@ -295,12 +295,11 @@ impl Edit<'_, '_, '_> {
         open.journal_bytes += result.len() as u64;
         open.progress_ms = open.progress_ms.max(clock_ms);
         if open.cancellation() == Cancellation::Forwarded && step.callee != 0 {
-            let has_ended_it = Outcome::read(&result).error.is_some();
-            open.set_cancellation(if has_ended_it {
-                Cancellation::Delivered
-            } else {
-                Cancellation::Requested
-            });
+            if Outcome::read(&result).error.is_some() {
+                open.set_cancellation(Cancellation::Delivered);
+            } else if open.waits.is_empty() {
+                open.set_cancellation(Cancellation::Requested);
+            }
         }
         if open.awaited.contains(&link.number) {
             entity.wake_invocation(clock_ms);
@@ -349,55 +348,6 @@ impl Edit<'_, '_, '_> {
             open.progress_ms = due_ms;
         }
         self.deliver_cancellation(name, id, ENTITY_DEPTH)
-    }
-
-    /// Asks a running or parked invocation to end. `depth` bounds the callees to which that is passed on.
-    pub(super) fn request_cancellation(
-        &mut self,
-        name: &str,
-        id: u64,
-        depth: usize,
-    ) -> Result<(), Rejection> {
-        let open = self.invocation(name, id)?;
-        if open.cancellation() == Cancellation::None {
-            open.set_cancellation(Cancellation::Requested);
-        }
-        self.deliver_cancellation(name, id, depth)
-    }
-
-    /// Ends a step that a suspended invocation awaits. A handler in memory gets the cancellation with its next step instead,
-    /// because it would not notice a change to an earlier one.
-    fn deliver_cancellation(&mut self, name: &str, id: u64, depth: usize) -> Result<(), Rejection> {
-        let clock_ms = self.clock_ms;
-        let open = self.invocation(name, id)?;
-        if open.cancellation() != Cancellation::Requested {
-            return Ok(());
-        }
-        for number in open.awaited.clone() {
-            let is_open = |step: &Step| step.result.is_none() && (!step.is_timed() || step.due_ms > clock_ms);
-            let Some(step) = self
-                .step(id, number)?
-                .filter(|step| step.is_cancellable && is_open(step))
-            else {
-                continue;
-            };
-            if step.callee == 0 {
-                self.invocation(name, id)?
-                    .set_cancellation(Cancellation::Delivered);
-                let link = StepRef {
-                    entity: name.to_owned(),
-                    invocation: id,
-                    number,
-                };
-                return self.record_result(&link, encode(&Outcome::cancelled()));
-            }
-            if depth > 0 {
-                self.invocation(name, id)?
-                    .set_cancellation(Cancellation::Forwarded);
-                return self.request_cancellation(&step.target, step.callee, depth - 1);
-            }
-        }
-        Ok(())
     }
 
     /// Delivers the outcome of a message or an invocation that has left its entity for good, and deletes its journal.

@@ -14,9 +14,19 @@ use machine::outcome::{Effect, RefusalKind};
 use machine::record::encode;
 
 /// The outcome of a request that an operator has removed after its handler had run.
-fn dropped() -> Outcome {
+/// A calling handler gets a rejection, because it would send a failed call again and so repeat its steps.
+fn dropped(message: &Message) -> Outcome {
+    let is_step = message
+        .invocation
+        .as_ref()
+        .is_some_and(|open| open.caller.is_some());
+    let kind = if is_step {
+        ErrorKind::Rejected
+    } else {
+        ErrorKind::Failed
+    };
     Outcome::error(
-        ErrorKind::Failed,
+        kind,
         "an operator has dropped the request; the steps that it had made stay in effect",
     )
 }
@@ -58,7 +68,7 @@ impl Store<'_, '_> {
                     .extract_if(.., |message| is_selected(message))
                     .collect::<Vec<_>>()
                 {
-                    edit.conclude(name, &message, encode(&dropped()))?;
+                    edit.conclude(name, &message, encode(&dropped(&message)))?;
                 }
             }
         }
@@ -176,7 +186,7 @@ impl Store<'_, '_> {
         }
         for message in &removed {
             let outcome = if message.invocation.is_some() {
-                dropped()
+                dropped(message)
             } else {
                 Outcome::cancelled()
             };

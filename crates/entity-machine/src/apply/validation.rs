@@ -194,6 +194,11 @@ fn invocation(update: &InvocationUpdate) -> Result<(), String> {
             step.result.is_some() == (kind == StepKind::Read),
             "only a read begins with its result",
         )?;
+        at_most(
+            "the number of steps that one follows",
+            step.follows.len(),
+            ENTITY_JOURNAL_STEPS as usize,
+        )?;
         step.result.iter().try_for_each(|result| outcome(result))?;
     }
     update.response.iter().try_for_each(|response| outcome(response))

@@ -147,6 +147,8 @@ pub struct Step {
     /// The ID of the handler's invocation.
     pub parent: u64,
     pub name: String,
+    /// Tells a `run` from others with its name.
+    pub arguments: String,
     pub time_ms: u64,
 }
 

@@ -59,6 +59,15 @@ impl Job {
         matches!(self, Job::Message(message) if message.method == EXPIRE)
     }
 
+    /// Whether its caller would repeat it after a failure, and with it the steps that it has made.
+    pub(super) fn is_retried_by_caller(&self) -> bool {
+        match self {
+            Job::Activate => false,
+            Job::Message(message) => message.invocation.as_ref().is_some_and(|open| open.retried),
+            Job::Call(call) => call.request.step.as_ref().is_some_and(|link| link.retried),
+        }
+    }
+
     /// Checks a handler's effects, and decides which errors are failures. Only a call has a caller to report the others to.
     pub(super) fn classify(&self, result: HandlerResult, info: &TypeInfo) -> HandlerResult {
         let checked = result.and_then(|mut effects| {

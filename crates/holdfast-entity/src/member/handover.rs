@@ -17,10 +17,12 @@ use futures::future::join_all;
 use holdfast_api::Backoff;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 /// The delays between the extra heartbeats of a member that waits for a handover, or that others wait for.
 pub(super) const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(250));
+/// How long a member does without shards because it was asked for a handler that it lacks.
+const MISSING_TIME: Duration = Duration::from_secs(60);
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(1);
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -104,21 +106,23 @@ impl Runtime {
         let is_elsewhere = membership
             .view()
             .is_some_and(|view| view.has_journals && view.has_elsewhere(self.shared.id, &name));
-        if is_elsewhere && self.missing.lock().insert(name) {
+        if is_elsewhere && self.missing.lock().insert(name, Instant::now()).is_none() {
             membership.request_heartbeat();
         }
         is_elsewhere
     }
 
-    /// Returns the types and handlers that were asked for, and that another member still has.
+    /// Returns the types and handlers that were asked for recently, and that another member still has.
     pub(super) fn still_missing(&self) -> Vec<String> {
         let view = self.shared.membership.view();
         let mut missing = self.missing.lock();
-        missing.retain(|name| {
-            view.as_ref()
-                .is_some_and(|view| view.has_elsewhere(self.shared.id, name))
+        missing.retain(|name, asked_at| {
+            asked_at.elapsed() < MISSING_TIME
+                && view
+                    .as_ref()
+                    .is_some_and(|view| view.has_elsewhere(self.shared.id, name))
         });
-        missing.iter().cloned().collect()
+        missing.keys().cloned().collect()
     }
 }
 

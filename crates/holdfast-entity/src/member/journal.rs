@@ -13,19 +13,21 @@
 //! - Each try of a failed step, and the backoff before it, is a step of its own, so a rerun replays the retries too.
 //! - When all of a handler's steps only wait, it is dropped, and later repeated.
 
+mod calls;
 mod driver;
 mod replay;
 
 pub(super) use driver::{Interruption, Origin, Progress};
 
 use super::Runtime;
+use super::batch::Job;
 use crate::entity::millis;
 use crate::error::{Outcome, from_response, to_response};
 use crate::limits::{ENTITY_CONCURRENT_CALLS, ENTITY_PAYLOAD_BYTES, retry_delay_ms};
-use crate::request::{commit_error, first_response, payload_digest};
-use crate::router::{Attempts, check_size};
-use crate::v1::{self, EntityCallKind, JournalStepKind as Kind, UpdateStatus};
-use crate::{Error, ErrorKind, Router};
+use crate::request::{commit_error, first_response};
+use crate::router::check_size;
+use crate::v1::{self, JournalStepKind as Kind, UpdateStatus};
+use crate::{Error, ErrorKind};
 use driver::State;
 use parking_lot::Mutex;
 use prost::Message;
@@ -33,15 +35,13 @@ use replay::Replay;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 /// The longest sleep for which a handler stays in memory.
 const SHORT_SLEEP: Duration = Duration::from_secs(1);
 /// How long a rerun may take to ask for its next recorded step, while a concurrent one that is new waits.
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(2);
-/// The delay before a call is sent again whose callee waits in an invocation.
-const RESEND_DELAY: Duration = Duration::from_millis(500);
 /// The delay before a result is committed again.
 const RECORD_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The request ID of an update that records a result.
@@ -55,6 +55,8 @@ pub(crate) struct Journal {
     /// False for a read-only call, and while the controllers do not know invocations.
     is_recorded: bool,
     is_durable: bool,
+    /// Whether a failure of the handler may lead to another run for the same request.
+    is_retried: bool,
     started: Instant,
     state: Mutex<State>,
     /// Wakes the entity's task.
@@ -94,18 +96,19 @@ fn ended() -> Error {
 }
 
 impl Journal {
-    /// Creates the journal of a handler that writes. `running` is its invocation, if it has one already.
-    pub(super) fn new(
-        runtime: &Arc<Runtime>,
-        entity: &Arc<str>,
-        method: &str,
-        running: Option<&v1::EntityMessage>,
-    ) -> Arc<Journal> {
+    /// Creates the journal of a handler that writes.
+    pub(super) fn new(runtime: &Arc<Runtime>, entity: &Arc<str>, job: &Job) -> Arc<Journal> {
         let kind = entity.split_once('/').unwrap_or_default().0;
         let is_recorded = runtime.shared.has_journals();
+        let is_durable = is_recorded && runtime.handlers.is_durable(kind, job.method());
+        let running = match job {
+            Job::Message(message) => Some(message),
+            Job::Activate | Job::Call(_) => None,
+        };
         Arc::new(Journal {
             is_recorded,
-            is_durable: is_recorded && runtime.handlers.is_durable(kind, method),
+            is_durable,
+            is_retried: is_durable || !job.is_call() || job.is_retried_by_caller(),
             state: Mutex::new(State::new(running)),
             ..Journal::blank(runtime, Some(entity))
         })
@@ -124,6 +127,7 @@ impl Journal {
             task: task.cloned(),
             is_recorded: false,
             is_durable: false,
+            is_retried: false,
             started: Instant::now(),
             state: Mutex::new(State::new(None)),
             work: Notify::new(),
@@ -141,8 +145,41 @@ impl Journal {
     /// Restarts the handler's timeout. The calls of a handler that is not durable do not.
     fn renew(&self, step: &v1::JournalStep) {
         if self.is_durable || step.kind() != Kind::JournalCall {
-            self.state.lock().renewed_at = Some(Instant::now());
+            self.renew_from(Instant::now());
         }
+    }
+
+    fn renew_from(&self, start: Instant) {
+        let renewed_at = &mut self.state.lock().renewed_at;
+        *renewed_at = Some(start).max(*renewed_at);
+    }
+
+    /// Holds back a step's result until the handler has done what it had done when it first got it. A handler that does not
+    /// get there gets the result anyway, and its next step shows whether it has changed its course.
+    async fn await_turn(&self, number: u32) {
+        if !self.state.lock().replay.is_turn_of(number) {
+            let _working = self.activity(None);
+            self.await_claims(|state| state.replay.is_turn_of(number)).await;
+        }
+        let mut state = self.state.lock();
+        if !state.replay.take_turn(number) {
+            state.returned.push(number);
+        }
+        drop(state);
+        self.changed.notify_waiters();
+    }
+
+    /// Waits until `condition` holds. Returns false if the handler stops asking for recorded steps before that.
+    async fn await_claims(&self, condition: impl Fn(&State) -> bool) -> bool {
+        let limit = REPLAY_TIMEOUT.min(self.runtime.handler_timeout / 4);
+        while !condition(&self.state.lock()) {
+            let remaining = self.state.lock().replay.remaining();
+            let advanced = self.wait_until(|state| condition(state) || state.replay.remaining() < remaining);
+            if timeout(limit, advanced).await.is_err() {
+                return false;
+            }
+        }
+        true
     }
 
     /// Waits until `condition` holds for the state.
@@ -179,119 +216,17 @@ impl Journal {
         }
     }
 
-    /// Makes a valid call for the handler.
-    pub(crate) async fn call(&self, router: &Router, mut call: v1::EntityCall, deadline: Instant) -> Outcome {
-        let is_step = call.step.take().is_some() && self.is_recorded;
-        match call.kind() {
-            EntityCallKind::CallDurable if is_step => self.perform(self.write(router, call, deadline)).await,
-            EntityCallKind::CallRead | EntityCallKind::CallStale if is_step => {
-                self.perform(self.read(router, call, deadline)).await
-            }
-            // A program may keep the router beyond its handler.
-            _ if self.state.lock().is_released => {
-                self.announce_step();
-                router.send(call, deadline, &mut Attempts::default()).await
-            }
-            _ => {
-                self.perform(router.send(call, deadline, &mut Attempts::default()))
-                    .await
-            }
-        }
-    }
-
-    /// Moves a deadline that the handler has chosen by as much as its own has moved.
-    fn extend(&self, deadline: Instant) -> Instant {
-        deadline + (self.deadline() - (self.started + self.runtime.handler_timeout))
-    }
-
-    async fn read(&self, router: &Router, call: v1::EntityCall, deadline: Instant) -> Outcome {
-        let mut step = step_of(Kind::JournalRead, &call);
-        if let Some(result) = self.claim(&step).and_then(|recorded| recorded.result) {
-            return from_response(result);
-        }
-        let _working = self.activity(None);
-        let outcome = router
-            .send(call, self.extend(deadline), &mut Attempts::default())
-            .await;
-        let outcome = outcome.map_err(Error::truncated);
-        step.result = Some(to_response(outcome.clone()));
-        self.state.lock().add_read(step);
-        outcome
-    }
-
-    async fn write(&self, router: &Router, call: v1::EntityCall, deadline: Instant) -> Outcome {
-        let mut asked = step_of(Kind::JournalCall, &call);
-        if self.is_durable {
-            asked.request_id = self.state.lock().request_id_for(&asked);
-        }
-        let mut tries = 0;
-        loop {
-            let mut begun = self.begin(self.next_try(&asked, tries)).await?;
-            let outcome = match begun.step.result.take() {
-                Some(result) => from_response(result),
-                None => self.deliver(router, &call, &begun, deadline).await?,
-            };
-            if let Some(outcome) = self.settle(begun, outcome, tries).await {
-                return outcome;
-            }
-            tries += 1;
-        }
-    }
-
-    /// Sends a recorded call until the journal has its result. Fails only at a deadline before the handler's own.
-    async fn deliver(
-        &self,
-        router: &Router,
-        call: &v1::EntityCall,
-        begun: &Begun<'_>,
-        deadline: Instant,
-    ) -> Result<Outcome, Error> {
-        let number = begun.step.number;
-        let call = v1::EntityCall {
-            request_id: begun.step.request_id.clone(),
-            step: Some(self.state.lock().link(number)),
-            ..call.clone()
-        };
-        let mut is_new = begun.is_new;
-        loop {
-            let working = self.activity(None);
-            let mut attempts = Attempts::default();
-            attempts.is_new = std::mem::take(&mut is_new);
-            attempts.detaches = self.is_durable;
-            let until = if self.is_durable {
-                Instant::now() + self.runtime.handler_timeout / 3
-            } else {
-                self.extend(deadline)
-            };
-            match router.send(call.clone(), until, &mut attempts).await {
-                Ok(response) if attempts.is_journaled => return Ok(Ok(response)),
-                Err(error) if error.kind == ErrorKind::Unavailable => {
-                    if !self.is_durable && until <= Instant::now() && until < self.deadline() {
-                        return Err(error);
-                    }
-                }
-                outcome => {
-                    if let Some(recorded) = self.record(number, outcome).await {
-                        return Ok(recorded);
-                    }
-                }
-            }
-            self.renew(&begun.step);
-            drop(working);
-            let _waiting = self.activity(self.is_durable.then_some(number));
-            sleep(RESEND_DELAY).await;
-        }
-    }
-
-    /// Performs an effect outside Holdfast, unless its result is recorded.
+    /// Performs an effect outside Holdfast, unless its result is recorded. `digest` identifies its arguments.
     pub(crate) async fn run<F: Future<Output = Outcome>>(
         &self,
         name: &str,
+        digest: u64,
         mut action: impl FnMut() -> F,
     ) -> Outcome {
         let asked = v1::JournalStep {
             kind: Kind::JournalRun.into(),
             method: name.to_owned(),
+            digest,
             ..Default::default()
         };
         let run = async {
@@ -302,7 +237,7 @@ impl Journal {
                     Some(result) => from_response(result),
                     None => {
                         let _working = self.activity(None);
-                        let outcome = action().await.and_then(check_result);
+                        let outcome = self.execute(action()).await;
                         self.record(begun.step.number, outcome).await.ok_or_else(ended)?
                     }
                 };
@@ -313,6 +248,22 @@ impl Journal {
             }
         };
         self.perform(run).await
+    }
+
+    /// Makes one try of an effect. Its timeout comes before the handler's, so that the handler can catch it.
+    async fn execute(&self, effect: impl Future<Output = Outcome>) -> Outcome {
+        let limit = self.runtime.handler_timeout;
+        self.renew_from(Instant::now() + limit);
+        let timed_out = |_| {
+            Err(Error::new(
+                ErrorKind::Failed,
+                format!("the step timed out after {limit:?}"),
+            ))
+        };
+        timeout(limit, effect)
+            .await
+            .unwrap_or_else(timed_out)
+            .and_then(check_result)
     }
 
     pub(crate) async fn sleep(&self, time: Duration) -> Result<(), Error> {
@@ -329,6 +280,7 @@ impl Journal {
     async fn pass_time(&self, asked: v1::JournalStep) -> Result<(), Error> {
         let Begun { step, is_new, .. } = self.begin(asked).await?;
         if let Some(result) = step.result {
+            self.await_turn(step.number).await;
             self.state.lock().has_seen_error = true;
             return from_response(result).map(drop);
         }
@@ -336,12 +288,14 @@ impl Journal {
         let end = from.checked_add(Duration::from_millis(step.delay_ms));
         let is_short =
             end.is_some_and(|end| end <= Instant::now() + SHORT_SLEEP.min(self.runtime.handler_timeout / 2));
-        let _activity = self.activity((!is_short).then_some(step.number));
+        let activity = self.activity((!is_short).then_some(step.number));
         match end {
             Some(end) if step.delay_ms > 0 => sleep_until(end).await,
             Some(_) => {}
             None => std::future::pending().await,
         }
+        drop(activity);
+        self.await_turn(step.number).await;
         self.renew(&step);
         Ok(())
     }
@@ -360,6 +314,7 @@ impl Journal {
     async fn settle(&self, begun: Begun<'_>, outcome: Outcome, tries: u32) -> Option<Outcome> {
         let step = begun.step.clone();
         drop(begun);
+        self.await_turn(step.number).await;
         self.renew(&step);
         self.state
             .lock()
@@ -429,27 +384,17 @@ impl Journal {
     /// Holds back a new step until the handler has asked for all recorded ones. If it does not, it has changed its course.
     async fn await_replay(&self, asked: &v1::JournalStep) {
         let _working = self.activity(None);
-        loop {
-            let remaining = self.state.lock().replay.remaining();
-            if remaining == 0 {
-                return;
-            }
-            let advanced = self.wait_until(|state| state.replay.remaining() < remaining);
-            if tokio::time::timeout(REPLAY_TIMEOUT.min(self.runtime.handler_timeout / 2), advanced)
-                .await
-                .is_err()
-            {
-                self.state.lock().diverge(asked);
-                self.work.notify_one();
-                return std::future::pending().await;
-            }
+        if !self.await_claims(|state| state.replay.remaining() == 0).await {
+            self.state.lock().diverge(asked);
+            self.work.notify_one();
+            std::future::pending::<()>().await;
         }
     }
 
     /// Stores a step's outcome unless it has one, and returns the one that counts. Returns `None` if a callee will store it.
     async fn record(&self, number: u32, outcome: Outcome) -> Option<Outcome> {
         let outcome = outcome.map_err(Error::truncated);
-        let link = self.state.lock().link(number);
+        let link = self.state.lock().link(number, false);
         let update = v1::EntityUpdate {
             entity: link.entity.clone(),
             responses: vec![v1::RememberedResponse {
@@ -468,19 +413,8 @@ impl Journal {
                 (_, None) => sleep(RECORD_RETRY_DELAY).await,
             }
             // An outage of the controllers is no failure of the handler, and would make it repeat the effect.
-            self.state.lock().renewed_at = Some(Instant::now());
+            self.renew_from(Instant::now());
         }
-    }
-}
-
-fn step_of(kind: Kind, call: &v1::EntityCall) -> v1::JournalStep {
-    v1::JournalStep {
-        kind: kind.into(),
-        target: call.entity.clone(),
-        method: call.method.clone(),
-        digest: payload_digest(&call.payload),
-        request_id: call.request_id.clone(),
-        ..Default::default()
     }
 }
 

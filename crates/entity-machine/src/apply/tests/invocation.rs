@@ -91,6 +91,7 @@ impl App {
             entity: name.into(),
             invocation: self.position(name).id,
             number,
+            is_retried: false,
         })
     }
 
@@ -217,7 +218,7 @@ fn a_suspended_invocation_is_due_when_its_sleep_or_its_callee_ends() {
 }
 
 #[test]
-fn a_cancellation_reaches_the_callee_and_ends_one_step() {
+fn a_cancellation_reaches_the_callee_and_spares_the_compensation() {
     let mut app = App::new();
     app.open("a/1", None, call("b/1"));
     app.open("b/1", app.link("a/1", 0), sleep(60_000));
@@ -231,7 +232,6 @@ fn a_cancellation_reaches_the_callee_and_ends_one_step() {
         (vec![Some(cancelled.clone())], Some(0))
     );
     app.advance("b/1", |update| update.response = Some(cancelled));
-    app.cancel_request("a/1");
     assert_eq!(app.begin("a/1", call("c/1")), None, "the compensation runs");
 
     app.open("d/1", None, call("b/1"));
@@ -342,4 +342,44 @@ fn a_deposed_owner_can_record_a_result_but_begin_no_step() {
             .status(),
         UpdateStatus::NotOwner
     );
+}
+
+#[test]
+fn each_cancellation_ends_all_awaited_steps() {
+    let mut app = App::new();
+    app.open("a/1", None, sleep(1000));
+    for round in [0, 2] {
+        while app.position("a/1").next_step < round + 2 {
+            app.begin("a/1", sleep(1000));
+        }
+        app.advance("a/1", |update| update.awaited = vec![round, round + 1]);
+        app.cancel_request("a/1");
+    }
+    assert_eq!(app.results("a/1"), vec![Some(encode(&Outcome::cancelled())); 4]);
+}
+
+#[test]
+fn a_dropped_callee_is_not_called_again_and_keeps_its_state_until_then() {
+    let mut app = App::new();
+    let expiry = Action {
+        timer: "$expire".into(),
+        ..action(ActionKind::Send, "")
+    };
+    app.must("b/1", |update| {
+        (update.state, update.actions) = (state(1, "x"), vec![expiry])
+    });
+    app.open("a/1", None, call("b/1"));
+    app.open("b/1", app.link("a/1", 0), sleep(0));
+    app.fail("b/1", 1);
+    let timer = app.record("b/1").messages[0].id;
+    app.must("b/1", |update| {
+        (update.consumed, update.delete) = (vec![timer], true)
+    });
+    assert_eq!(
+        (app.record("b/1").state, app.usage().messages),
+        (state(1, "x"), 1)
+    );
+    assert_eq!(app.manage(ManageKind::DropParked, "b/1", 0), None);
+    let outcome = Outcome::read(app.results("a/1")[0].as_ref().unwrap());
+    assert!(outcome.error.is_some() && !outcome.is_failure(), "{outcome:?}");
 }

@@ -63,7 +63,7 @@ fn start_of(job: &Job) -> v1::InvocationStart {
 fn failure_is_final(job: &Job, progress: &Progress) -> bool {
     let is_settled = progress.expected.is_none() && !progress.has_open_calls;
     if job.is_call() {
-        is_settled && !(progress.is_durable && progress.has_effects)
+        is_settled && !progress.must_finish
     } else {
         is_settled && job.method() == ACTIVATE && !progress.has_effects
     }
@@ -125,12 +125,8 @@ impl Actor {
         ends_at: Instant,
         info: &TypeInfo,
     ) -> Ran {
-        let running = match job {
-            Job::Message(message) => Some(message),
-            Job::Activate | Job::Call(_) => None,
-        };
         let runtime = self.runtime.clone();
-        let journal = Journal::new(&runtime, &self.name, job.method(), running);
+        let journal = Journal::new(&runtime, &self.name, job);
         if let Some((_, error)) = self.rejected.as_ref().filter(|(id, _)| *id == job.id()) {
             let result = Err(error.clone());
             return match journal.progress() {
@@ -317,12 +313,10 @@ impl Actor {
     }
 }
 
-/// Like [`Job::classify`]. A durable handler that has made steps is never given up for a fault in its code.
+/// Like [`Job::classify`]. A handler that must finish is not given up for a fault in its code.
 fn classify(job: &Job, result: HandlerResult, progress: &Progress, info: &TypeInfo) -> HandlerResult {
     match job.classify(result, info) {
-        Err(HandlerError::Invalid(error)) if progress.is_durable && progress.has_effects => {
-            Err(HandlerError::Failed(error))
-        }
+        Err(HandlerError::Invalid(error)) if progress.must_finish => Err(HandlerError::Failed(error)),
         result => result,
     }
 }

@@ -42,7 +42,8 @@ pub(in crate::member) enum Interruption {
 pub(in crate::member) struct Progress {
     /// Names the invocation.
     pub update: v1::InvocationUpdate,
-    pub is_durable: bool,
+    /// Whether a failure leads to another run even for a call, because giving up would lose or repeat its effects.
+    pub must_finish: bool,
     pub has_effects: bool,
     pub has_open_calls: bool,
     /// Describes the first recorded step that the run has not asked for.
@@ -69,7 +70,11 @@ pub(super) struct State {
     /// 0 until the invocation is open.
     id: u64,
     next_step: u32,
+    /// The number of new steps that are queued or being committed.
+    uncommitted: u32,
     queue: VecDeque<Queued>,
+    /// The steps whose results the handler has got since the last new one was queued, and that no recorded one follows.
+    pub returned: Vec<u32>,
     /// The size of all reads so far.
     read_bytes: u64,
     /// Why no further step can be recorded.
@@ -101,7 +106,7 @@ impl State {
         }
     }
 
-    pub(super) fn link(&self, number: u32) -> v1::StepRef {
+    pub(super) fn link(&self, number: u32, retried: bool) -> v1::StepRef {
         v1::StepRef {
             entity: self
                 .origin
@@ -110,6 +115,7 @@ impl State {
                 .unwrap_or_default(),
             invocation: self.id,
             number,
+            retried,
         }
     }
 
@@ -144,7 +150,14 @@ impl State {
         }
     }
 
-    pub(super) fn add_read(&mut self, step: v1::JournalStep) {
+    /// Gives a new step its number, and its place among the results.
+    fn number(&mut self, step: &mut v1::JournalStep) {
+        step.number = self.next_step + self.uncommitted;
+        step.follows = std::mem::take(&mut self.returned);
+        self.uncommitted += 1;
+    }
+
+    pub(super) fn add_read(&mut self, mut step: v1::JournalStep) {
         self.read_bytes += step.encoded_len() as u64;
         if self.read_bytes > ENTITY_JOURNAL_BYTES || self.queue.len() >= ENTITY_JOURNAL_STEPS as usize {
             let message = format!(
@@ -153,6 +166,8 @@ impl State {
             self.failure
                 .get_or_insert(Error::new(ErrorKind::Invalid, message));
         } else {
+            self.number(&mut step);
+            self.returned.push(step.number);
             self.queue.push_back(Queued {
                 step,
                 is_new: true,
@@ -161,13 +176,16 @@ impl State {
         }
     }
 
-    /// Queues a step for the next commit, which gives a new one its number.
+    /// Queues a step for the next commit.
     pub(super) fn queue(
         &mut self,
-        step: v1::JournalStep,
+        mut step: v1::JournalStep,
         is_new: bool,
     ) -> Result<oneshot::Receiver<Committed>, Error> {
         self.failure.clone().map_or(Ok(()), Err)?;
+        if is_new {
+            self.number(&mut step);
+        }
         let (waiter, committed) = oneshot::channel();
         self.queue.push_back(Queued {
             step,
@@ -190,17 +208,12 @@ impl State {
         if self.queue.iter().all(|queued| queued.waiter.is_none()) {
             return Vec::new();
         }
-        let mut number = self.next_step;
         let mut bytes = 0;
         let mut taken = Vec::new();
-        while let Some(mut queued) = self
+        while let Some(queued) = self
             .queue
             .pop_front_if(|_| taken.len() < ENTITY_ACTIONS && bytes < COMMIT_BYTES)
         {
-            if queued.is_new {
-                queued.step.number = number;
-                number += 1;
-            }
             bytes += queued.step.encoded_len();
             taken.push(queued);
         }
@@ -280,7 +293,7 @@ impl Journal {
         let state = self.state.lock();
         (state.id != 0).then(|| Progress {
             update: state.update(),
-            is_durable: self.is_durable,
+            must_finish: self.is_retried && state.replay.has_effects(),
             has_effects: state.replay.has_effects(),
             has_open_calls: state.replay.has_open_calls(),
             expected: state.replay.expected(),
@@ -372,6 +385,7 @@ impl Journal {
                 step.result.clone_from(&ended.result);
             }
             state.next_step += u32::from(is_new);
+            state.uncommitted -= u32::from(is_new);
             state.replay.note_step(&step);
             self.runtime.metrics.steps.inc_by(is_new.into());
             waiter

@@ -1,10 +1,16 @@
 //! Matches the steps that a rerun asks for with those that are recorded.
 //!
-//! Steps are matched by what they do and not by their position, because concurrent ones begin in another order each time.
+//! Steps are matched by what they do and not by their position, because concurrent ones may begin in another order. That
+//! cannot tell equal steps of two concurrent branches apart. So the results are also returned in their original order, each
+//! once the steps that had begun before it have been asked for, which makes the branches ask in the original order too.
 
 use crate::v1::{self, JournalStepKind as Kind};
 use crate::{Error, ErrorKind};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+type Turn = (u32, usize);
+/// The turn of a result that no recorded step follows.
+const LAST_TURN: Turn = (u32::MAX, 0);
 
 /// The recorded steps of an invocation.
 #[derive(Default)]
@@ -13,6 +19,10 @@ pub(super) struct Replay {
     unclaimed: BTreeMap<(i32, String, String), VecDeque<v1::JournalStep>>,
     /// A description of those among them that it must ask for, by number.
     required: BTreeMap<u32, String>,
+    /// For each result that a step follows, that step's number and the result's position in its list.
+    turns: BTreeMap<u32, Turn>,
+    /// The turns of the steps that were asked for, and whose results have not been returned.
+    held: BTreeSet<Turn>,
     /// The steps that have changed something, or may have.
     effective: BTreeSet<u32>,
     /// The calls whose outcome is unknown.
@@ -38,6 +48,9 @@ impl Replay {
         let mut replay = Replay::default();
         for step in &invocation.journal {
             replay.note_step(step);
+            for (position, earlier) in step.follows.iter().enumerate() {
+                replay.turns.entry(*earlier).or_insert((step.number, position));
+            }
             let is_optional = invocation.optional_from.is_some_and(|first| step.number >= first);
             if step.kind() != Kind::JournalRead && !is_optional {
                 replay.required.insert(step.number, describe(step));
@@ -58,7 +71,7 @@ impl Replay {
     }
 
     /// Takes the first recorded step that does the same as `asked`. The length of a sleep may differ. So may the argument of a
-    /// call from a handler that is not durable, if it has the same position among that handler's calls.
+    /// call from a handler that is not durable, if it has the same position among that handler's calls, and that of its `run`.
     pub(super) fn claim(&mut self, asked: &v1::JournalStep, is_durable: bool) -> Option<v1::JournalStep> {
         if self.unclaimed.is_empty() {
             return None;
@@ -67,12 +80,31 @@ impl Replay {
         let is_similar = |step: &v1::JournalStep| match step.kind() {
             Kind::JournalCall | Kind::JournalRead => !is_durable && step.request_id == asked.request_id,
             Kind::JournalSleep => true,
-            Kind::JournalRun | Kind::JournalBackoff => false,
+            Kind::JournalRun => !is_durable,
+            Kind::JournalBackoff => false,
         };
         let position = candidates.iter().position(|step| step.digest == asked.digest);
         let step = candidates.remove(position.or_else(|| candidates.iter().position(is_similar))?)?;
         self.required.remove(&step.number);
+        self.held.extend(self.turns.get(&step.number));
         Some(step)
+    }
+
+    /// Whether the handler may get the result of this step now.
+    pub(super) fn is_turn_of(&self, number: u32) -> bool {
+        let turn = self.turns.get(&number).unwrap_or(&LAST_TURN);
+        let first_required = self.required.first_key_value().map(|(number, _)| *number);
+        first_required.is_none_or(|first| first >= turn.0)
+            && self.held.first().is_none_or(|first| first >= turn)
+    }
+
+    /// Notes that the handler gets a result, and stops waiting for those before it. Returns whether a recorded step follows it.
+    pub(super) fn take_turn(&mut self, number: u32) -> bool {
+        let turn = self.turns.get(&number).unwrap_or(&LAST_TURN);
+        while self.held.first().is_some_and(|first| first <= turn) {
+            self.held.pop_first();
+        }
+        *turn != LAST_TURN
     }
 
     /// The number of steps that the run must still ask for.

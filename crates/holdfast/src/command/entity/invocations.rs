@@ -42,6 +42,7 @@ pub async fn run(session: &Session, args: Args) -> Result {
         )
         .await?;
     let mut running = Vec::new();
+    let mut stopped = std::collections::BTreeSet::new();
     for mut info in list.entities {
         if args.journal {
             match session.call(session.cluster.entity(service, &info.entity)).await {
@@ -50,6 +51,7 @@ pub async fn run(session: &Session, args: Args) -> Result {
                 Err(error) => return Err(error.into()),
             }
         }
+        stopped.extend((!info.stopped.is_empty()).then(|| info.entity.clone()));
         running.extend(info.running.map(|message| (info.entity, message)));
     }
     let invocations = running.iter().map(|(entity, message)| {
@@ -59,6 +61,7 @@ pub async fn run(session: &Session, args: Args) -> Result {
             message_summary_json(message)
         };
         value["entity"] = entity.as_str().into();
+        value["stopped"] = stopped.contains(entity).into();
         value
     });
     let shown = json!({"invocations": invocations.collect::<Value>(), "next": list.next});
@@ -70,7 +73,7 @@ pub async fn run(session: &Session, args: Args) -> Result {
             &header,
             running
                 .iter()
-                .map(|(entity, message)| row(entity, message))
+                .map(|(entity, message)| row(entity, message, stopped.contains(entity)))
                 .collect(),
         );
         let journals = running
@@ -86,14 +89,18 @@ pub async fn run(session: &Session, args: Args) -> Result {
     Ok(())
 }
 
-fn row(entity: &str, message: &v1::EntityMessage) -> Vec<Text> {
+fn row(entity: &str, message: &v1::EntityMessage, is_stopped: bool) -> Vec<Text> {
     let invocation = message.invocation.as_ref();
     vec![
         cell(entity),
         cell(message.id),
         cell(&message.method),
         or_dash(&message.request_id),
-        status(message),
+        if is_stopped {
+            Text::styled("stopped", Severity::Bad)
+        } else {
+            status(message)
+        },
         cell(time(invocation.map_or(0, |open| open.age_ms))),
         cell(invocation.map_or(0, |open| open.next_step)),
         cell(message.attempts),

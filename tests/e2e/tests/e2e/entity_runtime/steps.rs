@@ -139,6 +139,27 @@ async fn hoard(_: &mut u64, ctx: &mut Context, (): ()) -> Handled {
     Ok(ctx.sleep(Duration::from_millis(1500)).await?)
 }
 
+/// Has two concurrent branches with equal steps, of which the second ends first.
+async fn branches(_: &mut u64, ctx: &mut Context, (): ()) -> Handled<Vec<u64>> {
+    let ctx = &*ctx;
+    let branch = |number: u64| async move {
+        ctx.run("quote", || async move {
+            Ok(wait_count("a/branches pay", 1 - number).await?)
+        })
+        .await?;
+        ctx.run("pay", || async move { Ok(100 * note(ctx, "pay") + number) })
+            .await
+    };
+    let receipts = try_join_all([branch(0), branch(1)]).await?;
+    ctx.sleep(Duration::from_millis(1500)).await?;
+    Ok(receipts)
+}
+
+/// Calls a handler that fails after it has made a call.
+async fn indirect(_: &mut u64, ctx: &mut Context, (): ()) -> Handled {
+    Ok(ctx.call(&format!("{}-child", ctx.entity()), "both", 1).await?)
+}
+
 fn code() -> holdfast_entity::App {
     let kind = EntityType::new("a")
         .method("add", add)
@@ -149,6 +170,8 @@ fn code() -> holdfast_entity::App {
         .method("meet", meet)
         .method("wander", wander)
         .method("hoard", hoard)
+        .method("branches", branches)
+        .method("indirect", indirect)
         .method("saga", saga)
         .method("parent", parent);
     holdfast_entity::App::new().entity(kind.durable("saga").durable("parent"))
@@ -230,6 +253,10 @@ async fn attempts_of_a_message_retry_its_failed_call_and_repeat_no_other() -> Re
     app.wait_stored("a/retry-second", 1).await?;
     app.wait_delivered().await?;
     assert_eq!(app.stored("a/retry-first").await?, 1);
+
+    app.entities().send("a/deep", "indirect", ()).await?;
+    app.wait_stored("a/deep-child-second", 1).await?;
+    assert_eq!(app.stored("a/deep-child-first").await?, 1);
     Ok(())
 }
 
@@ -295,6 +322,10 @@ async fn a_saga_retries_its_steps_and_compensates_after_the_last_try() -> Result
     );
     assert_eq!(shop.call::<String>("a/unlucky", "saga", (3, 0)).await?, "not yet");
     shop.call::<()>("a/hoard", "hoard", ()).await?;
+    assert_eq!(
+        shop.call::<Vec<u64>>("a/branches", "branches", ()).await?,
+        [200, 101]
+    );
     let keys = [
         "a/lucky charge",
         "a/lucky refund",
