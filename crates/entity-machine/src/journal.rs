@@ -51,6 +51,9 @@ pub struct Invocation {
     /// When its journal last grew, or when its sleep ends.
     #[prost(uint64, tag = "17")]
     pub progress_ms: u64,
+    /// Its `next_step` when it was last cancelled. A sleep before that is cancelled even if another step was first.
+    #[prost(uint32, tag = "18")]
+    pub cancelled_before: u32,
 }
 
 /// How far the cancellation of an invocation is. It ends the steps that it waits in, or else its next, so that later ones can compensate.

@@ -37,7 +37,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use store::Store;
 use table::Table;
-use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -92,8 +91,7 @@ struct Runtime {
     methods: Vec<String>,
     /// The types and handlers that were asked for, and that only other members have, with the last time of that.
     missing: Mutex<BTreeMap<String, Instant>>,
-    /// Has one permit, for the message that runs in isolation.
-    isolation: Semaphore,
+    isolation: actor::Isolation,
     metrics: Metrics,
     wakes: Wakes,
     /// Cancelled when the member begins to drain.
@@ -175,7 +173,7 @@ impl Member {
                 .filter(|methods| methods.len() <= ENTITY_METHODS)
                 .unwrap_or_default(),
             missing: Mutex::default(),
-            isolation: Semaphore::new(1),
+            isolation: actor::Isolation::default(),
             metrics: Metrics::new(types.keys()),
             shared: self.0.clone(),
             handlers,

@@ -14,8 +14,9 @@ impl Edit<'_, '_, '_> {
         id: u64,
         depth: usize,
     ) -> Result<(), Rejection> {
-        self.invocation(name, id)?
-            .set_cancellation(Cancellation::Requested);
+        let open = self.invocation(name, id)?;
+        open.set_cancellation(Cancellation::Requested);
+        open.cancelled_before = open.next_step;
         self.deliver_cancellation(name, id, depth)
     }
 
@@ -29,12 +30,15 @@ impl Edit<'_, '_, '_> {
     ) -> Result<(), Rejection> {
         let clock_ms = self.clock_ms;
         let open = self.invocation(name, id)?;
-        if open.cancellation() != Cancellation::Requested {
-            return Ok(());
-        }
+        let is_requested = open.cancellation() == Cancellation::Requested;
+        let end = if is_requested {
+            u32::MAX
+        } else {
+            open.cancelled_before
+        };
         let awaited: BTreeSet<u32> = open.awaited.iter().copied().collect();
         let calls: BTreeSet<u32> = open.waits.iter().map(|wait| wait.step).collect();
-        for &number in awaited.union(&calls) {
+        for &number in awaited.union(&calls).filter(|number| **number < end) {
             let is_open = |step: &Step| step.result.is_none() && (!step.is_timed() || step.due_ms > clock_ms);
             let Some(step) = self
                 .step(id, number)?
@@ -52,7 +56,7 @@ impl Edit<'_, '_, '_> {
                     is_retried: false,
                 };
                 self.record_result(&link, encode(&Outcome::cancelled()))?;
-            } else if step.callee != 0 && depth > 0 {
+            } else if step.callee != 0 && depth > 0 && is_requested {
                 if open.cancellation() == Cancellation::Requested {
                     open.set_cancellation(Cancellation::Forwarded);
                 }

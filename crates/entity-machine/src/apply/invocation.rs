@@ -129,6 +129,10 @@ impl Edit<'_, '_, '_> {
             let clock_ms = self.clock_ms;
             self.entity(name)?.wake_invocation(clock_ms);
         }
+        // Whatever has ended its members, it has got past that.
+        if update.steps.iter().any(|step| step.number >= update.next_step) {
+            self.running(name)?.clear_suspicion();
+        }
         for step in &update.steps {
             let step = self.begin_step(name, id, step)?;
             result.steps.extend(step.filter(|step| step.result.is_some()));

@@ -156,7 +156,12 @@ impl Store<'_, '_> {
                 result.is_requested = true;
                 edit.request_cancellation(name, id, ENTITY_DEPTH)?;
             }
-            Some((id, _)) => {
+            Some((id, is_invocation)) => {
+                // Its callees can still compensate.
+                if is_invocation {
+                    edit.request_cancellation(name, id, ENTITY_DEPTH)?;
+                }
+                let entity = edit.entity(name)?;
                 removed.extend(entity.running.take_if(|running| running.id == id));
                 removed.extend(entity.parked.extract_if(.., |message| message.id == id));
             }

@@ -18,6 +18,7 @@ mod handler;
 mod suspects;
 
 pub(super) use handler::for_call;
+pub(super) use suspects::Isolation;
 
 use super::batch::{Batch, HandlerResult, Job};
 use super::cache::Cached;
@@ -165,16 +166,16 @@ impl Actor {
             return;
         }
         let runtime = self.runtime.clone();
-        let mut isolation = None;
+        let mut admitted = suspects::Admitted::FREELY;
         if messages.iter().any(suspects::is_suspect) {
             if self.calls_first && !self.work.calls.is_empty() {
                 messages.clear();
                 self.work.is_woken = true;
             }
-            let Some(admitted) = Box::pin(self.admit_suspects(&runtime, &mut messages, info)).await else {
+            let Some(checked) = Box::pin(self.admit_suspects(&runtime, &mut messages, info)).await else {
                 return;
             };
-            isolation = admitted.isolation;
+            admitted = checked;
         }
         let messages = messages.into_iter().map(Job::Message);
         let calls = self.work.calls.drain(..).map(Job::Call);
@@ -189,7 +190,7 @@ impl Actor {
         if needs_activation && is_needed {
             jobs.push_front(Job::Activate);
         }
-        suspects::isolated(isolation, self.run_batch(jobs, info)).await;
+        admitted.run(&runtime, self.run_batch(jobs, info)).await;
     }
 
     /// Repeats the handler of the running invocation.
@@ -214,7 +215,7 @@ impl Actor {
             self.run_batch(messages.into_iter().map(Job::Message).collect(), info)
                 .await;
         };
-        suspects::isolated(admitted.isolation, run).await;
+        admitted.run(&runtime, run).await;
     }
 
     /// Sends callers away from an entity that waits in an invocation, so that neither holds memory meanwhile.

@@ -383,3 +383,15 @@ fn a_dropped_callee_is_not_called_again_and_keeps_its_state_until_then() {
     let outcome = Outcome::read(app.results("a/1")[0].as_ref().unwrap());
     assert!(outcome.error.is_some() && !outcome.is_failure(), "{outcome:?}");
 }
+
+#[test]
+fn a_sleep_is_cancelled_although_a_later_step_was_first() {
+    let mut app = App::new();
+    app.open("a/1", None, sleep(1000));
+    app.cancel_request("a/1");
+    assert_eq!(app.begin("a/1", call("b/1")), Some(Outcome::cancelled()));
+    app.begin("a/1", sleep(1000));
+    app.advance("a/1", |update| update.awaited = vec![0, 2]);
+    let ended: Vec<bool> = app.results("a/1").iter().map(Option::is_some).collect();
+    assert_eq!(ended, [true, true, false]);
+}

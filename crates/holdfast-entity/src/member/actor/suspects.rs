@@ -9,18 +9,57 @@ use super::{Actor, RETRY_DELAY};
 use crate::member::Runtime;
 use crate::member::batch::{Batch, Job};
 use crate::{HandlerError, TypeInfo, v1};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::SemaphorePermit;
+use tokio::sync::OwnedMutexGuard;
 use tokio::time::sleep;
 
 /// The number of deaths from which a message runs in isolation.
 const ISOLATED_FROM: u32 = 2;
-/// How long one holds back the others. It may be waiting for one of them.
-const ISOLATION_TIME: Duration = Duration::from_secs(5);
+/// How long one holds back the others at that death and the next ones. Many innocent messages may be slow, so it starts short.
+const ISOLATION_TIMES: [Duration; 3] = [
+    Duration::from_millis(200),
+    Duration::from_secs(1),
+    Duration::from_secs(5),
+];
+
+/// Lets one of a member's suspects run at a time.
+#[derive(Default)]
+pub(in crate::member) struct Isolation {
+    turn: Arc<tokio::sync::Mutex<()>>,
+    holder: Mutex<Option<(Arc<str>, OwnedMutexGuard<()>)>>,
+}
+
+impl Isolation {
+    /// Lets the next suspect run, if it is this entity's turn. A handler does so when it calls another, which may be waiting
+    /// for its turn. The call is replayed in the next run, so the code after it is isolated then.
+    pub(in crate::member) fn end(&self, entity: &str) {
+        self.holder.lock().take_if(|(holder, _)| **holder == *entity);
+    }
+}
 
 /// The permission to run messages.
-pub(super) struct Admitted<'a> {
-    pub isolation: Option<SemaphorePermit<'a>>,
+pub(super) struct Admitted {
+    /// The entity, if it runs in isolation, and for how long at most.
+    isolation: Option<(Arc<str>, Duration)>,
+}
+
+impl Admitted {
+    pub(super) const FREELY: Admitted = Admitted { isolation: None };
+
+    pub(super) async fn run(self, runtime: &Runtime, work: impl Future<Output = ()>) {
+        let limit = async {
+            if let Some((entity, time)) = &self.isolation {
+                Box::pin(sleep(*time)).await;
+                runtime.isolation.end(entity);
+            }
+        };
+        beside(work, limit).await;
+        self.isolation
+            .iter()
+            .for_each(|(entity, _)| runtime.isolation.end(entity));
+    }
 }
 
 pub(super) fn is_suspect(message: &v1::EntityMessage) -> bool {
@@ -31,20 +70,10 @@ pub(super) fn is_isolated(message: &v1::EntityMessage) -> bool {
     message.deaths >= ISOLATED_FROM
 }
 
-/// Runs `work`, and holds the permit for as much of that as [`ISOLATION_TIME`] allows.
-pub(super) async fn isolated(permit: Option<SemaphorePermit<'_>>, work: impl Future<Output = ()>) {
-    let hold = async {
-        if let Some(_permit) = permit {
-            Box::pin(sleep(ISOLATION_TIME)).await;
-        }
-    };
-    beside(work, hold).await;
-}
-
 impl Actor {
-    /// Whether a message has died in isolation, and has used up its attempts.
+    /// Whether a message has died twice in isolation, and has used up its attempts.
     fn is_convicted(&self, message: &v1::EntityMessage) -> bool {
-        message.deaths > ISOLATED_FROM
+        message.deaths > ISOLATED_FROM + 1
             && message.deaths + message.attempts >= self.runtime.shared.max_attempts()
     }
 
@@ -57,13 +86,13 @@ impl Actor {
     }
 
     /// Reduces `messages` to those that can run together, and announces the suspects. Returns `None` if that fails.
-    pub(super) async fn admit_suspects<'a>(
+    pub(super) async fn admit_suspects(
         &mut self,
-        runtime: &'a Runtime,
+        runtime: &Runtime,
         messages: &mut Vec<v1::EntityMessage>,
         info: &TypeInfo,
-    ) -> Option<Admitted<'a>> {
-        let mut admitted = Admitted { isolation: None };
+    ) -> Option<Admitted> {
+        let mut admitted = Admitted::FREELY;
         if !runtime.shared.has_journals() {
             return Some(admitted);
         }
@@ -80,7 +109,10 @@ impl Actor {
                 ));
                 return Some(admitted);
             }
-            admitted.isolation = runtime.isolation.acquire().await.ok();
+            let turn = runtime.isolation.turn.clone().lock_owned().await;
+            *runtime.isolation.holder.lock() = Some((self.name.clone(), turn));
+            let level = ((first.deaths - ISOLATED_FROM) as usize).min(ISOLATION_TIMES.len() - 1);
+            admitted.isolation = Some((self.name.clone(), ISOLATION_TIMES[level]));
         }
         let mut batch = Batch::default();
         batch.update.started = messages
@@ -89,6 +121,7 @@ impl Actor {
             .map(|message| message.id)
             .collect();
         if !self.commit(batch, info).await {
+            runtime.isolation.end(&self.name);
             self.work.is_woken = false;
             self.wake_after(RETRY_DELAY);
             return None;

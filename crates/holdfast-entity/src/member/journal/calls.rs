@@ -92,6 +92,7 @@ impl Journal {
             step: Some(self.state.lock().link(number, self.is_retried)),
             ..call.clone()
         };
+        self.task.iter().for_each(|name| self.runtime.isolation.end(name));
         let mut is_new = begun.is_new;
         loop {
             let working = self.activity(None);

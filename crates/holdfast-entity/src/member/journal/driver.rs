@@ -10,10 +10,12 @@ use prost::Message;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 /// How long a handler whose steps all wait may take to begin another, before it is suspended.
 const SUSPENSION_DELAY: Duration = Duration::from_millis(50);
+/// How often a handler in a long step is checked for having been removed by an operator.
+const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Size of the steps after which a commit takes no more. With a request and one more step, they fit into it.
 const COMMIT_BYTES: usize = 512 * 1024;
 
@@ -325,10 +327,41 @@ impl Journal {
                     ));
                 }
                 Some(time) => drop(timeout_at(time, self.work.notified()).await),
-                None => self.work.notified().await,
+                None => {
+                    if timeout(REMOVAL_CHECK_INTERVAL, self.work.notified())
+                        .await
+                        .is_err()
+                        && self.is_removed().await
+                    {
+                        let status = UpdateStatus::UpdateConflict.into();
+                        return Some(Interruption::Uncommitted(v1::UpdateResult {
+                            status,
+                            ..Default::default()
+                        }));
+                    }
+                }
             }
         }
         None
+    }
+
+    /// Whether the invocation is known to be gone. A deposed owner does not know, and finishes its step.
+    async fn is_removed(&self) -> bool {
+        let request = |origin: &Origin| v1::LoadEntity {
+            entity: origin.entity.clone(),
+            version: origin.version,
+            journals: true,
+            ..Default::default()
+        };
+        let id = self.state.lock().id;
+        let Some(request) = self.state.lock().origin.as_ref().filter(|_| id != 0).map(request) else {
+            return false;
+        };
+        let loaded = self
+            .closed
+            .run_until_cancelled(self.runtime.shared.store.load(request))
+            .await;
+        matches!(loaded, Some(Ok(loaded)) if loaded.epoch != 0 && loaded.running.as_ref().is_none_or(|running| running.id != id))
     }
 
     async fn commit(

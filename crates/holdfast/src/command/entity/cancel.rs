@@ -26,7 +26,7 @@ pub struct Args {
     /// The request ID of a call or a message
     #[arg(long, group = "which", value_name = "ID", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     request_id: Option<String>,
-    /// End an invocation immediately; its steps so far stay in effect
+    /// End the invocation with the ID MESSAGE without letting it compensate; its steps so far stay in effect
     #[arg(long, conflicts_with = "request_id")]
     force: bool,
     /// With --force, do not prompt for confirmation

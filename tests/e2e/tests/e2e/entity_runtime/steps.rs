@@ -160,6 +160,11 @@ async fn indirect(_: &mut u64, ctx: &mut Context, (): ()) -> Handled {
     Ok(ctx.call(&format!("{}-child", ctx.entity()), "both", 1).await?)
 }
 
+/// Hangs in a step.
+async fn hang(_: &mut u64, ctx: &mut Context, (): ()) -> Handled {
+    Ok(ctx.run("hang", std::future::pending).await?)
+}
+
 fn code() -> holdfast_entity::App {
     let kind = EntityType::new("a")
         .method("add", add)
@@ -170,6 +175,7 @@ fn code() -> holdfast_entity::App {
         .method("meet", meet)
         .method("wander", wander)
         .method("hoard", hoard)
+        .method("hang", hang)
         .method("branches", branches)
         .method("indirect", indirect)
         .method("saga", saga)
@@ -374,5 +380,26 @@ async fn sleeping_sagas_leave_memory_and_are_cancelled_through_their_parent() ->
         ["shipped"; 150]
     );
     assert!((0..150).all(|number| count(&format!("a/many-{number} charge")) == 1));
+    Ok(())
+}
+
+#[tokio::test]
+async fn removing_an_invocation_ends_its_step() -> Result<()> {
+    let app = start(5).await?;
+    let _member = app.join_app(code()).await?;
+    app.entities().send("a/hang", "hang", ()).await?;
+    let running = app
+        .wait_record("a/hang", |info| info.running.is_some())
+        .await?
+        .running;
+    let request = v1::CancelMessagesRequest {
+        name: app.service.name.clone(),
+        entity: "a/hang".into(),
+        message: running.unwrap_or_default().id,
+        force: true,
+        ..Default::default()
+    };
+    assert_eq!(app.client.cancel_entity_messages(request).await?.removed, 1);
+    assert_eq!(app.entities().call("a/hang", "add", 1).await, Ok(1));
     Ok(())
 }
