@@ -51,7 +51,7 @@ pub struct Invocation {
     /// When its journal last grew, or when its sleep ends.
     #[prost(uint64, tag = "17")]
     pub progress_ms: u64,
-    /// Its `next_step` when it was last cancelled. A sleep before that is cancelled even if another step was first.
+    /// Its `next_step` when it was cancelled. A sleep before that is cancelled even if another step was first.
     #[prost(uint32, tag = "18")]
     pub cancelled_before: u32,
 }

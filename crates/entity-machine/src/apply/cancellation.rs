@@ -15,8 +15,11 @@ impl Edit<'_, '_, '_> {
         depth: usize,
     ) -> Result<(), Rejection> {
         let open = self.invocation(name, id)?;
-        open.set_cancellation(Cancellation::Requested);
-        open.cancelled_before = open.next_step;
+        // A repeated request must not cut the compensation short.
+        if open.cancellation() == Cancellation::None {
+            open.set_cancellation(Cancellation::Requested);
+            open.cancelled_before = open.next_step;
+        }
         self.deliver_cancellation(name, id, depth)
     }
 

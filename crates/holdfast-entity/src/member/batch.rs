@@ -71,13 +71,11 @@ impl Job {
     /// Checks a handler's effects, and decides which errors are failures. Only a call has a caller to report the others to.
     pub(super) fn classify(&self, result: HandlerResult, info: &TypeInfo) -> HandlerResult {
         let checked = result.and_then(|mut effects| {
-            let is_kept = |message: &v1::EntityMessage| {
-                !message.request_id.is_empty() && effects.response.len() <= ENTITY_PAYLOAD_BYTES
-            };
-            if !self.is_call() && !matches!(self, Job::Message(message) if is_kept(message)) {
-                effects.response.clear();
-            }
+            let response = (!self.is_call()).then(|| std::mem::take(&mut effects.response));
             check_effects(&effects, info).map_err(HandlerError::Invalid)?;
+            if matches!(self, Job::Message(message) if !message.request_id.is_empty()) {
+                effects.response = response.unwrap_or(effects.response);
+            }
             Ok(effects)
         });
         checked.map_err(|error| match (self, error) {
@@ -129,6 +127,19 @@ pub(super) fn check_effects(effects: &Effects, info: &TypeInfo) -> Result<(), St
         return Err("names of methods and timers that start with $ are reserved".to_owned());
     }
     Ok(())
+}
+
+/// A message succeeds whatever its handler returns, but only a result within the limit can be kept.
+fn check_result(response: Vec<u8>) -> Outcome {
+    let checked = check_size(
+        "the handler has succeeded, but its response",
+        response.len(),
+        ENTITY_PAYLOAD_BYTES,
+    );
+    checked.map_or_else(
+        |text| Err(Error::new(ErrorKind::Invalid, text)),
+        |()| Ok(response),
+    )
 }
 
 /// Converts a handler's error for its caller, with a bounded length.
@@ -193,7 +204,7 @@ impl Batch {
     /// Adds a result from [`Job::classify`].
     pub(super) fn add(&mut self, job: Job, result: HandlerResult, entity: &Cached, info: &TypeInfo) {
         let outcome = match result {
-            Ok(effects) => Ok(self.merge(&job, effects, entity, info)),
+            Ok(effects) => check_result(self.merge(&job, effects, entity, info)),
             Err(error) => Err(to_error(error)),
         };
         let failure = outcome

@@ -13,7 +13,7 @@ fn call(target: &str) -> Step {
     }
 }
 
-fn sleep(length_ms: u64) -> Step {
+fn timed(length_ms: u64) -> Step {
     Step {
         kind: StepKind::Sleep as i32,
         due_ms: length_ms,
@@ -193,7 +193,7 @@ fn the_call_that_would_close_a_cycle_of_independent_requests_fails() {
 fn a_suspended_invocation_is_due_when_its_sleep_or_its_callee_ends() {
     let mut app = App::new();
     app.open("a/1", None, call("b/1"));
-    app.open("b/1", app.link("a/1", 0), sleep(60_000));
+    app.open("b/1", app.link("a/1", 0), timed(60_000));
     for name in ["a/1", "b/1"] {
         app.advance(name, |update| update.awaited = vec![0]);
     }
@@ -221,7 +221,7 @@ fn a_suspended_invocation_is_due_when_its_sleep_or_its_callee_ends() {
 fn a_cancellation_reaches_the_callee_and_spares_the_compensation() {
     let mut app = App::new();
     app.open("a/1", None, call("b/1"));
-    app.open("b/1", app.link("a/1", 0), sleep(60_000));
+    app.open("b/1", app.link("a/1", 0), timed(60_000));
     app.advance("a/1", |update| update.awaited = vec![0]);
     app.cancel_request("a/1");
     // The callee was in memory, so its sleep ends when it is suspended.
@@ -294,7 +294,7 @@ fn a_failed_attempt_forgets_its_callees_failures_but_not_their_effects() {
 #[test]
 fn a_parked_invocation_needs_consent_for_a_changed_state_and_answers_when_dropped() {
     let mut app = App::new();
-    app.open("a/1", None, sleep(0));
+    app.open("a/1", None, timed(0));
     app.advance("a/1", |update| update.park = "diverged".into());
     assert_eq!(app.progress("a/1").0, RequestState::Parked);
     app.must("a/1", |update| update.state = state(1, "x"));
@@ -345,17 +345,18 @@ fn a_deposed_owner_can_record_a_result_but_begin_no_step() {
 }
 
 #[test]
-fn each_cancellation_ends_all_awaited_steps() {
+fn only_the_first_cancellation_ends_the_awaited_steps() {
     let mut app = App::new();
-    app.open("a/1", None, sleep(1000));
+    app.open("a/1", None, timed(1000));
     for round in [0, 2] {
         while app.position("a/1").next_step < round + 2 {
-            app.begin("a/1", sleep(1000));
+            app.begin("a/1", timed(1000));
         }
         app.advance("a/1", |update| update.awaited = vec![round, round + 1]);
         app.cancel_request("a/1");
     }
-    assert_eq!(app.results("a/1"), vec![Some(encode(&Outcome::cancelled())); 4]);
+    let ended: Vec<bool> = app.results("a/1").iter().map(Option::is_some).collect();
+    assert_eq!(ended, [true, true, false, false]);
 }
 
 #[test]
@@ -369,7 +370,7 @@ fn a_dropped_callee_is_not_called_again_and_keeps_its_state_until_then() {
         (update.state, update.actions) = (state(1, "x"), vec![expiry])
     });
     app.open("a/1", None, call("b/1"));
-    app.open("b/1", app.link("a/1", 0), sleep(0));
+    app.open("b/1", app.link("a/1", 0), timed(0));
     app.fail("b/1", 1);
     let timer = app.record("b/1").messages[0].id;
     app.must("b/1", |update| {
@@ -387,10 +388,10 @@ fn a_dropped_callee_is_not_called_again_and_keeps_its_state_until_then() {
 #[test]
 fn a_sleep_is_cancelled_although_a_later_step_was_first() {
     let mut app = App::new();
-    app.open("a/1", None, sleep(1000));
+    app.open("a/1", None, timed(1000));
     app.cancel_request("a/1");
     assert_eq!(app.begin("a/1", call("b/1")), Some(Outcome::cancelled()));
-    app.begin("a/1", sleep(1000));
+    app.begin("a/1", timed(1000));
     app.advance("a/1", |update| update.awaited = vec![0, 2]);
     let ended: Vec<bool> = app.results("a/1").iter().map(Option::is_some).collect();
     assert_eq!(ended, [true, true, false]);

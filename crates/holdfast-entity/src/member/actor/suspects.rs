@@ -21,7 +21,7 @@ const ISOLATED_FROM: u32 = 2;
 const ISOLATION_TIMES: [Duration; 3] = [
     Duration::from_millis(200),
     Duration::from_secs(1),
-    Duration::from_secs(5),
+    Duration::from_secs(60),
 ];
 
 /// Lets one of a member's suspects run at a time.
@@ -71,9 +71,9 @@ pub(super) fn is_isolated(message: &v1::EntityMessage) -> bool {
 }
 
 impl Actor {
-    /// Whether a message has died twice in isolation, and has used up its attempts.
+    /// Whether a message has died in the longest isolation, and has used up its attempts.
     fn is_convicted(&self, message: &v1::EntityMessage) -> bool {
-        message.deaths > ISOLATED_FROM + 1
+        message.deaths >= ISOLATED_FROM + ISOLATION_TIMES.len() as u32
             && message.deaths + message.attempts >= self.runtime.shared.max_attempts()
     }
 

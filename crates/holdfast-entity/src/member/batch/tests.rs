@@ -160,3 +160,19 @@ fn a_message_that_cannot_be_handled_fails_and_stays() {
     assert!(!is_consumed("m", Ok(act(ENTITY_ACTIONS + 1, "", 0))));
     assert!(!is_consumed("m", Ok(act(1, EXPIRE, 0))));
 }
+
+#[test]
+fn a_message_whose_result_is_too_large_takes_effect_and_says_so() {
+    let job = Job::Message(v1::EntityMessage {
+        id: 7,
+        request_id: "r".into(),
+        ..Default::default()
+    });
+    let effects = Effects {
+        response: vec![0; ENTITY_PAYLOAD_BYTES + 1],
+        ..write("1")
+    };
+    let update = batch(&TypeInfo::default(), [(job, Ok(effects))]).update;
+    let result = v1::OwnerResponse::decode(&update.results[&7][..]).unwrap();
+    assert!(update.state.is_some() && result.error.unwrap().message.contains("has succeeded"));
+}
