@@ -202,14 +202,16 @@ fn sleeping_function(source: &Source<'_>, tokens: &[(Token, usize)]) -> Vec<Find
     let bounded = contains_any(DEADLINE_WORDS);
     let mut looping = false;
     let mut findings = Vec::new();
-    for pair in tokens.windows(2) {
+    for (index, pair) in tokens.windows(2).enumerate() {
         let (Token::Word(word), line) = &pair[0] else {
             continue;
         };
         looping |= matches!(word.as_str(), "loop" | "while");
         let sleeps =
             matches!(word.as_str(), "sleep" | "sleep_until" | "usleep") && pair[1].0 == Token::Punct('(');
-        if sleeps && source.in_tests(*line) && !(looping && bounded) {
+        // An entity's durable sleep is the subject of its test, which does not wait with it.
+        let is_durable = matches!(&tokens[..index], [.., (Token::Word(receiver), _), (Token::Punct('.'), _)] if receiver == "ctx");
+        if sleeps && !is_durable && source.in_tests(*line) && !(looping && bounded) {
             let fix = "poll the condition in a loop that has a deadline";
             findings.push(Finding::new(
                 source.path,

@@ -259,6 +259,8 @@ fn tests_may_sleep_only_while_polling() {
     check("tests/e2e/tests/kill.rs", fixed_sleep, "sleep", &[2]);
     check("crates/x/src/a/tests.rs", fixed_sleep, "sleep", &[2]);
     check("crates/x/src/a.rs", fixed_sleep, "sleep", &[]);
+    let durable = "//! About it.\nfn f() { ctx.sleep(d); }\nfn g() { clock.sleep(d); }\n";
+    check("tests/e2e/tests/kill.rs", durable, "sleep", &[3]);
     let polling = "//! About it.\nfn ready(limit: D) { loop { std::thread::sleep(d); } }\n";
     check("tests/e2e/src/lib.rs", polling, "sleep", &[]);
     let endless = "//! About it.\nfn ready() { loop { std::thread::sleep(d); } }\nfn limit() {}\n";
