@@ -190,7 +190,7 @@ pub struct Entity {
     pub running: Option<Message>,
     #[prost(message, optional, tag = "16")]
     pub overflow: Option<Overflow>,
-    /// [`Entity::backlog`] when it was last written, which is its share of [`Usage::backlog_bytes`].
+    /// Its backlog when it was last written, which is its share of [`Usage::backlog_bytes`].
     #[prost(uint64, tag = "17")]
     pub backlog_bytes: u64,
 }
@@ -200,7 +200,7 @@ pub struct Entity {
 pub struct Overflow {
     #[prost(uint64, tag = "1")]
     pub count: u64,
-    /// The sum of their [`Message::size`].
+    /// The sum of their sizes.
     #[prost(uint64, tag = "2")]
     pub bytes: u64,
     /// None is before this due time and id. A scan starts here, so that it crosses no deleted records.
