@@ -68,15 +68,18 @@ fn reference_examples_have_every_field() {
     omitted.sort();
     omitted.dedup();
     // `exec` and `tcp` appear only in comments, because they exclude other fields, and `artifacts` because it needs a
-    // file that exists. `gate` would hold updates without traffic, and recipes set `origin`. The others are deprecated.
+    // file that exists. `gate` would hold updates without traffic, and recipes set `origin`. A cluster below version 14
+    // refuses `max_backlog` and `request_retention`, which are in comments too. The others are deprecated.
     assert_eq!(
         omitted,
         [
             "artifacts",
             "exec",
             "gate",
+            "max_backlog",
             "min_healthy_time",
             "origin",
+            "request_retention",
             "spread_by",
             "tcp"
         ]
