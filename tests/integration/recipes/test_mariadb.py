@@ -80,7 +80,10 @@ class MariaDbTest(RecipeTest):
             service.kill_host(member)
         shutil.rmtree(service.home(primary) / "data")
         self.deployment.start_stopped()
-        until("the primary's loss is reported", lambda: "has returned with less data" in service.command("topology"))
+        until(
+            "the primary's loss is reported",
+            lambda: "has returned with less data" in service.command("topology"),
+        )
         furthest = max(service.members(), key=lambda member: member.position or 0)
         service.command("switchover", "--to", furthest.id, "--force")
         until("the replica is the primary", lambda: service.primary().id == furthest.id)
