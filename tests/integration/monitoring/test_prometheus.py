@@ -26,6 +26,11 @@ roles = { election = "self", probe = "echo role=primary position=1" }
 hooks = { dump = 'echo data >$HOLDFAST_BACKUP_FILE; echo archive_from=1', load = "true" }
 archive = {}
 """
+APPLICATION = """
+name = "cart"
+external = true
+[entities]
+"""
 
 
 class PrometheusTest(StoreTest):
@@ -105,6 +110,8 @@ class PrometheusTest(StoreTest):
 
     def check_rules(self):
         """Every rule can be evaluated and selects series that exist, and the healthy cluster meets none."""
+        self.sandbox.output("service", "apply", self.sandbox.write("cart.toml", APPLICATION))
+        self.wait("the application has series", lambda: self.query("holdfast_entity_backlog_ratio"))
         rules = [rule for group in self.api("rules")["groups"] for rule in group["rules"]]
         self.assertEqual({rule["health"] for rule in rules}, {"ok"})
         for rule in rules:
