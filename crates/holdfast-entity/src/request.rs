@@ -1,4 +1,4 @@
-//! What the controllers remember about a request, and how a repetition is told from another request with the same ID.
+//! What the controllers remember about a request, and how a retry is distinguished from a reuse of its ID.
 
 use crate::error::{Outcome, from_response, to_response};
 use crate::v1::{self, UpdateStatus};

@@ -354,7 +354,7 @@ impl Edit<'_, '_, '_> {
         self.deliver_cancellation(name, id, ENTITY_DEPTH)
     }
 
-    /// Delivers the outcome of a message or an invocation that has left its entity for good, and deletes its journal.
+    /// Delivers the outcome of a message or an invocation that will not run again, and deletes its journal.
     pub(super) fn conclude(
         &mut self,
         name: &str,

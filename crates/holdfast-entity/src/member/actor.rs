@@ -218,7 +218,7 @@ impl Actor {
         admitted.run(&runtime, run).await;
     }
 
-    /// Sends callers away from an entity that waits in an invocation, so that neither holds memory meanwhile.
+    /// Sends callers away from an entity that waits in an invocation, so that neither holds memory during the wait.
     fn turn_away(&mut self, running: &v1::EntityMessage) {
         self.entity.is_usable = false;
         let is_waiting = running.invocation.as_ref().is_some_and(|open| open.waiting);

@@ -78,7 +78,7 @@ impl Runtime {
         }
     }
 
-    /// Waits until no other member runs the entity. Returns false if this one has lost it meanwhile.
+    /// Waits until no other member runs the entity. Returns false if this member loses the entity first.
     pub(super) async fn await_handover(&self, entity: &str, epoch: u64) -> bool {
         let shared = &self.shared;
         let is_free = |view: &View| !view.holds_back(shared.id, entity, epoch);

@@ -321,7 +321,7 @@ fn classify(job: &Job, result: HandlerResult, progress: &Progress, info: &TypeIn
     }
 }
 
-/// Awaits `main`, and polls `other` meanwhile.
+/// Awaits `main`, and polls `other` concurrently.
 pub(super) async fn beside<T>(main: impl Future<Output = T>, other: impl Future<Output = ()>) -> T {
     let other = async {
         other.await;
