@@ -48,6 +48,7 @@ for name in "${names[@]}"; do
     case $name in
         erased-by-omission) workloads=(--workloads services) ;;
         permit-not-counted | permit-expires | failures-not-counted | wave-skipped) workloads=(--workloads sites) ;;
+        lease-renewal-forgotten | lease-outlives-cover) tiers=("") workloads=(--workloads lease,moves) ;;
         entity-*) tiers=("") workloads=(--workloads entities) ;;
         restart-needs-controller | silence-taken-for-death) tiers=("") workloads=(--workloads outages) ;;
         restart-promoted) tiers=("") workloads=(--workloads groups) ;;

@@ -122,7 +122,14 @@ impl Etcd {
     /// As in etcd, listing the leases needs read access to the keys of all of them.
     async fn check_leases(&self, space: &CallerSpace, ids: &[i64]) -> Result<(), Status> {
         let checks = stream::iter(ids.to_vec()).map(|id| async move {
-            let query = query_of(space, QueryKind::Lease(LeaseQuery { id, keys: true }));
+            let query = query_of(
+                space,
+                QueryKind::Lease(LeaseQuery {
+                    id,
+                    keys: true,
+                    renewed_ms: 0,
+                }),
+            );
             Ok::<_, Status>(self.core.query(space.partition, query, false).await?)
         });
         let mut leases = checks.buffer_unordered(MAX_LEASE_READS);

@@ -72,6 +72,7 @@ impl PbLeaseService for Etcd {
         let query = QueryKind::Lease(LeaseQuery {
             id: req.id,
             keys: req.keys,
+            renewed_ms: 0,
         });
         let queried = self.query(&space, query, false).await?;
         let header = Some(self.header_of(&queried));

@@ -1,7 +1,6 @@
 //! Combines the lease renewals that a node receives into one command per namespace and round trip.
 //!
-//! A renewal is acknowledged only after its command has been committed, so a leader change cannot lose it. See
-//! `docs/design/leases.md`.
+//! The leader logs only those that their leases' covers do not admit. See `docs/design/leases.md`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +12,7 @@ use machine::query::{LeaseQuery, QueryKind};
 use node::status::LEASE_NOT_FOUND;
 use node::{BUSY_RETRY_MS, Batcher, KeySpace, ServerError};
 use tonic::Status;
-use types::epoch::BATCHED_RENEWALS_SINCE;
+use types::epoch::{BATCHED_RENEWALS_SINCE, COVERED_LEASES_SINCE};
 use types::limits::PARTITION_QUEUE;
 use types::{NamespaceId, PartitionId};
 
@@ -59,7 +58,11 @@ impl Etcd {
     }
 
     async fn renew_all(self: Arc<Self>, space: KeySpace, ids: Vec<i64>) -> Vec<Renewal> {
-        let command = node::command(&space, Body::LeaseRenew(LeaseIds { ids: ids.clone() }));
+        let leases = LeaseIds {
+            ids: ids.clone(),
+            covered: self.core.map().version() >= COVERED_LEASES_SINCE,
+        };
+        let command = node::command(&space, Body::LeaseRenew(leases));
         let proposed = match self.core.propose(space.partition, command).await {
             Ok(proposed) => proposed,
             Err(error) => return vec![Err(error); ids.len()],
@@ -79,7 +82,11 @@ impl Etcd {
                 _ => return Err(unexpected_result("a renewal")),
             },
             Err(status) if status.message() == LEASE_NOT_FOUND.text => {
-                let query = QueryKind::Lease(LeaseQuery { id, keys: false });
+                let query = QueryKind::Lease(LeaseQuery {
+                    id,
+                    keys: false,
+                    renewed_ms: 0,
+                });
                 (self.header_of(&self.query(space, query, true).await?), 0)
             }
             Err(status) => return Err(status),

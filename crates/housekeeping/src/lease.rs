@@ -8,8 +8,9 @@
 //! This also makes duplicate proposals harmless. See `docs/design/leases.md`.
 
 use machine::command::{Body, LeaseExpire};
-use machine::record::lease;
+use machine::record::{Space, lease};
 use machine::{Command, View, ViewError};
+use node::Renewals;
 use types::limits::LEASES_PER_EXPIRY;
 
 use crate::internal_command;
@@ -23,8 +24,29 @@ pub(crate) fn expiries(view: &dyn View, clock_ms: u64) -> Result<Vec<Command>, V
             Body::LeaseExpire(LeaseExpire {
                 id: due.id,
                 generation: due.generation,
+                renewed: None,
             }),
         )
     };
     Ok(due.into_iter().map(expire).collect())
+}
+
+/// Adds what the leader remembers of each lease to the expiries among `commands`. It must be called in every round,
+/// because a new leader takes the time of the first call for that of its predecessor's last renewals.
+pub(crate) fn add_last_renewals(renewals: &Renewals, replica: &raft::Replica, commands: &mut [Command]) {
+    let mut expiries = Vec::new();
+    for command in commands {
+        if let Some(Body::LeaseExpire(expiry)) = &mut command.body
+            && let Some(space) = Space::from_wire(command.slot, command.namespace)
+        {
+            expiries.push((space, expiry));
+        }
+    }
+    let last = renewals.last(
+        replica,
+        expiries.iter().map(|(space, expiry)| (*space, expiry.id)),
+    );
+    for ((_, expiry), last) in expiries.into_iter().zip(last.into_iter().flatten()) {
+        expiry.renewed = Some(last);
+    }
 }

@@ -20,7 +20,7 @@ use machine::command::Body;
 use machine::record::Space;
 use machine::record::meta::{ClusterMap, NamespaceIds};
 use machine::{Command, Effect, Outcome, View, ViewError};
-use node::{Core, Hooks, Registry};
+use node::{Core, Hooks, Registry, Renewals};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use types::PartitionId;
@@ -167,10 +167,11 @@ async fn run_round(
         return;
     }
     let map_view = is_full_round.then(|| MapView::new(&core.map()));
+    let node = core.clone();
     let scanned = core
         .env()
         .blocking
-        .run(move || plan_partitions(replicas, map_view));
+        .run(move || plan_partitions(node.renewals(), replicas, map_view));
     let Ok((planned, now_idle)) = scanned.await else {
         return;
     };
@@ -190,6 +191,7 @@ async fn run_round(
 
 /// Returns the commands for each partition that needs any, and the partitions that are idle.
 fn plan_partitions(
+    renewals: &Renewals,
     replicas: Vec<raft::Replica>,
     map_view: Option<MapView>,
 ) -> (Vec<(raft::Replica, Vec<Command>)>, IdlePartitions) {
@@ -201,7 +203,11 @@ fn plan_partitions(
         let applied = replica.applied_index();
         let view = replica.view();
         let clock_ms = replica.clock_ms();
-        match plan_partition(&*view, clock_ms, partition, map_view.as_ref()) {
+        let mut plan = plan_partition(&*view, clock_ms, partition, map_view.as_ref());
+        if let Ok(commands) = &mut plan {
+            lease::add_last_renewals(renewals, &replica, commands);
+        }
+        match plan {
             Ok(commands) if commands.is_empty() => {
                 if tick::is_idle(&*view, clock_ms) == Ok(true) {
                     idle.insert(partition, applied);

@@ -247,7 +247,7 @@ fn dispatch(
         Body::LeaseGrant(request) => lease::grant(context, space, request),
         Body::LeaseRevoke(request) => lease::revoke(context, space, request.id),
         Body::LeaseKeepAlive(request) => lease::keep_alive(context, space, request.id),
-        Body::LeaseRenew(request) => lease::renew(context, space, &request.ids),
+        Body::LeaseRenew(request) => lease::renew(context, space, request),
         Body::LeaseExpire(request) => lease::expire(context, space, request),
         Body::NamespaceConfigure(settings) => namespace::configure(context, space, settings),
         Body::Tick(_) => Ok(CommandResult::Empty(Empty {})),

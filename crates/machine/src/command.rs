@@ -373,6 +373,9 @@ pub struct LeaseId {
 pub struct LeaseIds {
     #[prost(sfixed64, repeated, tag = "1")]
     pub ids: Vec<i64>,
+    /// Whether a renewal [covers](crate::record::lease::Lease::covered) its lease. Requires cluster version 14.
+    #[prost(bool, tag = "2")]
+    pub covered: bool,
 }
 
 /// Expires a lease if it is past its deadline and still at this generation.
@@ -382,6 +385,23 @@ pub struct LeaseExpire {
     pub id: i64,
     #[prost(uint64, tag = "2")]
     pub generation: u64,
+    /// Lets a covered lease end before its cover. Builds without covered leases ignore it.
+    #[prost(message, optional, tag = "3")]
+    pub renewed: Option<LastRenewal>,
+}
+
+/// What a leader knows about the renewals of a lease that were not logged.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub struct LastRenewal {
+    /// The leader's term. In any other, the rest may be outdated.
+    #[prost(uint64, tag = "1")]
+    pub term: u64,
+    /// No such renewal is later than this, on the partition clock.
+    #[prost(uint64, tag = "2")]
+    pub renewed_ms: u64,
+    /// When the leader looked, on the partition clock.
+    #[prost(uint64, tag = "3")]
+    pub observed_ms: u64,
 }
 
 /// The settings of a namespace that its partition enforces. Zero selects the default in `types::limits`.

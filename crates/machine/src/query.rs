@@ -66,6 +66,9 @@ pub struct LeaseQuery {
     pub id: i64,
     #[prost(bool, tag = "2")]
     pub keys: bool,
+    /// Set by the leader, as [`crate::command::LastRenewal::renewed_ms`].
+    #[prost(uint64, tag = "3")]
+    pub renewed_ms: u64,
 }
 
 /// See [`QueryKind::HashKv`].

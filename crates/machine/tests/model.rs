@@ -179,8 +179,8 @@ fn body() -> impl Strategy<Value = Body> {
         3 => (1i64..4, 0i64..9).prop_map(|(id, ttl_s)| Body::LeaseGrant(LeaseGrant { id, ttl_s })),
         1 => (1i64..4).prop_map(|id| Body::LeaseRevoke(LeaseId { id })),
         2 => (1i64..4).prop_map(|id| Body::LeaseKeepAlive(LeaseId { id })),
-        1 => (1i64..4, 1u64..4).prop_map(|(id, generation)| Body::LeaseExpire(LeaseExpire { id, generation })),
-        3 => prop::collection::vec(1i64..4, 0..4).prop_map(|ids| Body::LeaseRenew(LeaseIds { ids })),
+        1 => (1i64..4, 1u64..4).prop_map(|(id, generation)| Body::LeaseExpire(LeaseExpire { id, generation, renewed: None })),
+        3 => prop::collection::vec(1i64..4, 0..4).prop_map(|ids| Body::LeaseRenew(LeaseIds { ids, covered: false })),
         1 => Just(Body::Tick(Tick {})),
         3 => Just(Body::SessionOpen(SessionOpen {})),
         1 => (0u64..200_000).prop_map(|silent_since_ms| Body::SessionExpire(SessionExpire { idle_since_ms: silent_since_ms })),
@@ -255,7 +255,11 @@ impl ReferenceStateMachine for Reference {
                     .collect();
                 due.sort_unstable();
                 for (_, id, generation) in due {
-                    let body = Some(Body::LeaseExpire(LeaseExpire { id, generation }));
+                    let body = Some(Body::LeaseExpire(LeaseExpire {
+                        id,
+                        generation,
+                        renewed: None,
+                    }));
                     model.command(&Command {
                         body,
                         ..Default::default()
@@ -437,7 +441,11 @@ impl StateMachineTest for Replica {
                 }
             }
             Transition::Lease(id) => {
-                let result = replica.query(QueryKind::Lease(LeaseQuery { id, keys: true }));
+                let result = replica.query(QueryKind::Lease(LeaseQuery {
+                    id,
+                    keys: true,
+                    renewed_ms: 0,
+                }));
                 if model.deleted {
                     assert!(refused_as(&result, RefusalKind::NotFound), "{result:?}")
                 } else {
@@ -454,6 +462,7 @@ impl StateMachineTest for Replica {
                     replica.one(Body::LeaseExpire(LeaseExpire {
                         id: due.id,
                         generation: due.generation,
+                        renewed: None,
                     }));
                 }
             }

@@ -27,6 +27,7 @@ use crate::map_index::{MapIndex, MapUpdate};
 use crate::metrics::Metrics;
 use crate::read_batch::ReadIndexBatcher;
 use crate::reads::Reads;
+use crate::renewals::Renewals;
 use crate::replica_health::ReplicaHealth;
 use crate::tls::NodeTls;
 use crate::window::ForwardWindows;
@@ -77,6 +78,7 @@ pub struct Core {
     pub(crate) leaders: Arc<Leaders>,
     pub(crate) read_batcher: ReadIndexBatcher,
     pub(crate) reads: Arc<Reads>,
+    pub(crate) renewals: Renewals,
     pub(crate) admission: Admission,
     pub(crate) windows: ForwardWindows,
     pub(crate) disk_guard: Arc<DiskGuard>,
@@ -119,6 +121,7 @@ impl Core {
                 parts.env.blocking,
                 parts.read_memory_bytes,
             )),
+            renewals: Renewals::default(),
             admission: Admission::new(parts.partition_queue),
             windows: ForwardWindows::new(parts.partition_queue),
             disk_guard: parts.disk_guard,
@@ -451,6 +454,11 @@ impl Core {
     /// Marks the node as shutting down.
     pub fn set_stopping(&self) {
         self.stopping.store(true, Ordering::Relaxed);
+    }
+
+    /// The lease renewals that this node's leaders have not logged.
+    pub fn renewals(&self) -> &Renewals {
+        &self.renewals
     }
 
     /// Notified when the leader of any partition changes.

@@ -52,6 +52,9 @@ impl raft::ApplyListener for RaftListener {
     fn leadership_changed(&self, partition: PartitionId, node: Option<NodeId>, term: u64, is_local: bool) {
         let Some(core) = self.core.upgrade() else { return };
         core.leaders.set(partition, Leader { node, term, is_local });
+        if !is_local {
+            core.renewals.forget(partition);
+        }
         core.metrics.leadership_changes.inc();
         core.leadership_changed().notify_waiters();
         core.hooks()

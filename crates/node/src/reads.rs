@@ -240,7 +240,7 @@ fn exceeded(response: &QueryResponse, limit_bytes: u64) -> bool {
         if refusal.kind() == RefusalKind::Invalid && refusal.detail == limit_bytes as i64)
 }
 
-fn corrupt(partition: PartitionId, error: &ViewError) -> ServerError {
+pub(crate) fn corrupt(partition: PartitionId, error: &ViewError) -> ServerError {
     let text = error.to_string();
     ServerError::Corrupt { partition, text }
 }

@@ -4,6 +4,7 @@
 //! write succeeds only once a serving local replica has applied it too, so a client reads its own writes.
 
 mod read;
+mod renew;
 mod stream;
 mod write;
 

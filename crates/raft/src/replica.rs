@@ -415,6 +415,15 @@ impl Replica {
             .now_ms(group.own_leader_id().map(|leader| leader.term))
     }
 
+    /// The term and the partition clock, if this replica leads and has applied an entry of its own. From then on, the
+    /// clock of that term no longer jumps to catch up with earlier entries.
+    pub fn leader_clock(&self) -> Option<(u64, u64)> {
+        let group = &self.0.group;
+        let leader = group.own_leader_id()?;
+        let has_caught_up = group.progress.last_is_from(leader);
+        has_caught_up.then(|| (leader.term, group.clock.now_ms(Some(leader.term))))
+    }
+
     /// Tries to transfer leadership to each of `targets` in order, until this replica is no longer the
     /// leader.
     pub async fn transfer_leader_to_any(&self, targets: impl IntoIterator<Item = ReplicaId>) {

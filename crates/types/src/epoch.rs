@@ -82,6 +82,7 @@ impl RestoreJump {
 /// 13. Large values that are stored once, in blob files, and batched lease renewals.
 /// 14. Rollouts between templates, typed reasons, artifacts, gates on traffic and waves by policy. Restore epochs from
 ///     the clock, roles that belong to one token, and join tokens. Journals and overflowing mailboxes of entities.
+///     Lease renewals from the leader's memory.
 pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(14);
 
 /// The first version with snapshot jobs.
@@ -150,6 +151,9 @@ pub const ROLLOUTS_SINCE: ClusterVersion = ClusterVersion(14);
 
 /// The first version in which entities have invocations with journals, and mailboxes that overflow.
 pub const JOURNALS_SINCE: ClusterVersion = ClusterVersion(14);
+
+/// The first version whose leaders renew leases from memory, under a replicated cover.
+pub const COVERED_LEASES_SINCE: ClusterVersion = ClusterVersion(14);
 
 /// The first version with roles that belong to one token, and with join tokens.
 pub const TOKEN_ROLES_SINCE: ClusterVersion = ClusterVersion(14);

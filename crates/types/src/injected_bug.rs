@@ -56,6 +56,10 @@ injected_bugs! {
     PreviousForgotten = "previous-forgotten",
     /// A lease expires after half its TTL.
     LeaseEarly = "lease-early",
+    /// A new leader ignores that its predecessor may have renewed leases from memory.
+    LeaseRenewalForgotten = "lease-renewal-forgotten",
+    /// An election extends a lease beyond its cover.
+    LeaseOutlivesCover = "lease-outlives-cover",
     /// Leases use the wall clock.
     LeaseByWallClock = "lease-by-wall-clock",
     /// The lease clock pauses after each leader change.

@@ -86,6 +86,8 @@ pub const COMPACT_STEP_BYTES: u64 = 4 * 1024 * 1024;
 /// Maximum number of leases that one round of commands expires. If more are overdue, the next round follows
 /// immediately.
 pub const LEASES_PER_EXPIRY: usize = 4000;
+/// Maximum number of leases per partition that a leader renews from memory. The renewals of others are logged.
+pub const LEASES_RENEWED_IN_MEMORY: usize = 250_000;
 /// Size that a live lease counts against its namespace's quota, in bytes. It matches etcd's `leaseOverhead`.
 pub const LEASE_BYTES: u64 = 64;
 /// Maximum lease TTL, in seconds. It matches etcd's.

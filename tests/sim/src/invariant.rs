@@ -3,7 +3,11 @@
 
 use std::collections::BTreeMap;
 
+use machine::Batch;
 use node::hashes::StateHashes;
+use prost::Message;
+use raft::convert::{decode, entry_from_proto};
+use raft::types::Payload;
 use raft::{LogIndexes, ReplicaStatus};
 use storage::memory::MemoryDisk;
 use types::{NodeId, PartitionId, ReplicaId};
@@ -11,6 +15,7 @@ use types::{NodeId, PartitionId, ReplicaId};
 mod clock;
 mod committed;
 mod hashes;
+mod leases;
 mod order;
 mod queues;
 mod snapshots;
@@ -64,6 +69,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::<clock::ClockStops>::default(),
         Box::<committed::Committed>::default(),
         Box::<hashes::Hashes>::default(),
+        Box::<leases::LeaseCovers>::default(),
         Box::<order::Monotonicity>::default(),
         Box::new(queues::Queues),
         Box::<terms::Terms>::default(),
@@ -109,4 +115,12 @@ pub fn durable_index(disk: &MemoryDisk, partition: PartitionId, replica: Replica
         raft::convert::decode_applied(&applied).expect("the applied position was written by this build")
     });
     position.map_or(0, |(id, _)| id.index)
+}
+
+/// Decodes a log entry, if it is a batch.
+fn batch_of(entry: &[u8]) -> Option<Batch> {
+    match entry_from_proto(decode("a log entry", entry).ok()?).ok()?.payload {
+        Payload::Normal(data) => Batch::decode(data.0).ok(),
+        Payload::Blank | Payload::Membership(_) => None,
+    }
 }

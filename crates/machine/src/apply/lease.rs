@@ -6,8 +6,10 @@
 //! the time since it applied that entry, capped at one second. An outage therefore does not count against
 //! leases, and a leader change does not reset them.
 //!
-//! Unlike in etcd, keep-alives go through the log. Expiry is also a command: the leader finds overdue leases
-//! in the deadline index and proposes `LeaseExpire` with the generation it saw. See docs/design/leases.md.
+//! Expiry is a command: the leader finds overdue leases in the deadline index and proposes `LeaseExpire`. A logged
+//! renewal *covers* a lease, so that leaders can acknowledge further ones from memory for half a TTL. When the logged
+//! deadline has passed, `LeaseExpire` brings the time of the last of those, which replaces the cover by an exact
+//! deadline. See docs/design/leases.md.
 //!
 //! Moving an index entry costs twice as many writes as the renewal itself. `LeaseRenew` therefore leaves the entry
 //! in place while it is at least half a TTL away. If the renewals then stop, the entry comes up early, and
@@ -17,7 +19,8 @@
 //!
 //! - A lease never expires before its deadline on the partition clock.
 //! - A lease's index entry is never after its deadline.
-//! - A lease past its deadline cannot be renewed, even if `LeaseExpire` has not been applied yet.
+//! - Only a logged renewal raises a lease's cover. No election does.
+//! - A lease past its cover cannot be renewed, even if `LeaseExpire` has not been applied yet.
 //! - A lease's keys are deleted in one revision, unless they exceed the command's byte budget. In that case
 //!   the lease stays overdue and further `LeaseExpire` commands delete the rest.
 //!
@@ -29,7 +32,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::kv_write::{self, Write};
 use super::{CommandError, Context, refusal};
-use crate::command::{LeaseExpire, LeaseGrant};
+use crate::command::{LastRenewal, LeaseExpire, LeaseGrant, LeaseIds};
 use crate::outcome::{CommandResult, Empty, LeaseResult, Refusal, RefusalKind, Renewed, StepResult};
 use crate::record::lease::{Deadline, Lease};
 use crate::record::{Space, decode, encode, key};
@@ -60,6 +63,7 @@ pub(super) fn grant(
         deadline_ms: deadline(context, ttl_s),
         generation: 1,
         stale_index_ms: None,
+        covered: false,
     };
     write(context, space, &lease)?;
     metadata.leases += 1;
@@ -79,6 +83,7 @@ pub(super) fn revoke(
         // rest.
         let overdue = Lease {
             deadline_ms: lease.deadline_ms.min(context.clock_ms()),
+            covered: false,
             ..lease
         };
         reindex(context, space, &lease, overdue)?;
@@ -86,7 +91,7 @@ pub(super) fn revoke(
     Ok(CommandResult::Empty(Empty {}))
 }
 
-/// Handles `LeaseKeepAlive`. A lease past its deadline cannot be renewed, even though its record still
+/// Handles `LeaseKeepAlive`. A lease past its cover cannot be renewed, even though its record still
 /// exists.
 pub(super) fn keep_alive(
     context: &mut Context<'_>,
@@ -94,7 +99,7 @@ pub(super) fn keep_alive(
     id: i64,
 ) -> Result<CommandResult, CommandError> {
     let old = existing(context, space, id)?;
-    if old.deadline_ms <= context.clock_ms() {
+    if old.cover_ms() <= context.clock_ms() {
         return Err(not_found().into());
     }
     let renewed = Lease {
@@ -110,17 +115,22 @@ pub(super) fn keep_alive(
 }
 
 /// Handles `LeaseRenew`.
-pub(super) fn renew(context: &Context<'_>, space: Space, ids: &[i64]) -> Result<CommandResult, CommandError> {
+pub(super) fn renew(
+    context: &Context<'_>,
+    space: Space,
+    request: &LeaseIds,
+) -> Result<CommandResult, CommandError> {
     let clock_ms = context.clock_ms();
-    let mut ttls_s = Vec::with_capacity(ids.len());
-    for id in ids {
-        let Some(old) = read(context, space, *id)?.filter(|lease| lease.deadline_ms > clock_ms) else {
+    let mut ttls_s = Vec::with_capacity(request.ids.len());
+    for id in &request.ids {
+        let Some(old) = read(context, space, *id)?.filter(|lease| lease.cover_ms() > clock_ms) else {
             ttls_s.push(0);
             continue;
         };
         let renewed = Lease {
             deadline_ms: deadline(context, old.ttl_s),
             stale_index_ms: Some(old.index_ms()),
+            covered: old.covered || request.covered,
             ..old
         };
         // A restored lease may have had more time left than its TTL.
@@ -152,17 +162,34 @@ pub(super) fn expire(
     let lease = read(context, space, request.id)?;
     let is_due =
         |lease: &Lease| lease.generation == request.generation && lease.index_ms() <= context.clock_ms();
-    match lease.filter(is_due) {
-        Some(lease) if lease.deadline_ms > context.clock_ms() => reindex(context, space, &lease, lease)?,
-        Some(lease) if !delete_lease(context, space, &lease)? => {
-            return Ok(CommandResult::Step(StepResult {
-                remaining: true,
-                removed: 0,
-            }));
+    let Some(old) = lease.filter(is_due) else {
+        return Ok(CommandResult::Empty(Empty {}));
+    };
+    let lease = settle(old, request.renewed, context.state.term);
+    if lease.cover_ms() > context.clock_ms() {
+        reindex(context, space, &old, lease)?;
+    } else if !delete_lease(context, space, &old)? {
+        if lease != old {
+            reindex(context, space, &old, lease)?;
         }
-        Some(_) | None => {}
+        return Ok(CommandResult::Step(StepResult {
+            remaining: true,
+            removed: 0,
+        }));
     }
     Ok(CommandResult::Empty(Empty {}))
+}
+
+/// Replaces a lease's cover by its exact deadline, if no renewal from memory can have followed the leader's report.
+fn settle(lease: Lease, renewed: Option<LastRenewal>, term: u64) -> Lease {
+    match renewed {
+        Some(last) if last.term == term && lease.deadline_ms <= last.observed_ms => Lease {
+            deadline_ms: lease.end_ms(last.renewed_ms),
+            covered: false,
+            ..lease
+        },
+        _ => lease,
+    }
 }
 
 fn deadline(context: &Context<'_>, ttl_s: i64) -> u64 {

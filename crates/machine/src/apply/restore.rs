@@ -252,6 +252,7 @@ fn fill_leases(
             deadline_ms: context.clock_ms().saturating_add(remaining_ms),
             generation: 1,
             stale_index_ms: None,
+            covered: false,
         };
         lease::write(context, space, &restored)?;
     }

@@ -326,11 +326,19 @@ fn leases_expire_by_command_on_the_partition_clock() {
     ));
     replica.clock_ms = 2500;
     // An expiry for a generation before the renewal has no effect.
-    replica.execute(Body::LeaseExpire(LeaseExpire { id, generation: 1 }));
+    replica.execute(Body::LeaseExpire(LeaseExpire {
+        id,
+        generation: 1,
+        renewed: None,
+    }));
     assert_eq!(namespace_info(&replica).leases, 1);
     // The partition clock does not go backwards, and an expiry before the deadline has no effect.
     replica.clock_ms = 0;
-    replica.execute(Body::LeaseExpire(LeaseExpire { id, generation: 2 }));
+    replica.execute(Body::LeaseExpire(LeaseExpire {
+        id,
+        generation: 2,
+        renewed: None,
+    }));
     assert_eq!(
         record::state::read(&replica.view)
             .expect("memory never fails")
@@ -348,7 +356,11 @@ fn leases_expire_by_command_on_the_partition_clock() {
     assert_eq!(refusal_of(&late), Some(RefusalKind::LeaseNotFound));
     assert_eq!(namespace_info(&replica).leases, 1);
     let before = namespace_info(&replica).revision;
-    replica.execute(Body::LeaseExpire(LeaseExpire { id, generation: 2 }));
+    replica.execute(Body::LeaseExpire(LeaseExpire {
+        id,
+        generation: 2,
+        renewed: None,
+    }));
     let info = namespace_info(&replica);
     assert_eq!((info.leases, info.keys, info.revision), (0, 0, before + 1));
     let kinds: Vec<_> = replica.outcome.events[0]

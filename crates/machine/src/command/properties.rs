@@ -2,8 +2,8 @@
 
 use types::ClusterVersion;
 use types::epoch::{
-    ALARMS_SINCE, AUTH_SINCE, BATCHED_RENEWALS_SINCE, CLUSTER_VERSION_OLDEST, NAMESPACE_DELETE_SINCE,
-    ROLLOUTS_SINCE, SERVICE_SESSIONS_SINCE, SITES_SINCE,
+    ALARMS_SINCE, AUTH_SINCE, BATCHED_RENEWALS_SINCE, CLUSTER_VERSION_OLDEST, COVERED_LEASES_SINCE,
+    NAMESPACE_DELETE_SINCE, ROLLOUTS_SINCE, SERVICE_SESSIONS_SINCE, SITES_SINCE,
 };
 
 use super::{Body, Command, Operation, RestoreStep, TxnRequest};
@@ -61,6 +61,7 @@ fn core_properties(body: &Body) -> Properties {
 
 fn min_cluster_version(body: &Body) -> ClusterVersion {
     match body {
+        Body::LeaseRenew(leases) if leases.covered => COVERED_LEASES_SINCE,
         Body::LeaseRenew(_) => BATCHED_RENEWALS_SINCE,
         Body::Meta(meta) => match &meta.change {
             Some(Change::Snapshots(command)) => command.min_cluster_version(),

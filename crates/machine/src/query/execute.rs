@@ -195,7 +195,7 @@ fn query_lease(
     };
     let clock_ms = state::read(view)?.clock_ms.max(clock_ms);
     // Clamped to zero, because an overdue lease still exists until a command expires it.
-    let remaining_ms = lease.deadline_ms.saturating_sub(clock_ms) as i64;
+    let remaining_ms = lease.end_ms(request.renewed_ms).saturating_sub(clock_ms) as i64;
     let keys = if request.keys {
         lease::keys(view, space, lease.id)?
     } else {

@@ -203,7 +203,11 @@ fn lease_query_returns_keys_on_request() {
     let key = "a key of some length";
     replica.reply(command(SPACE, put(key, "v", 4)));
     for (keys, expected) in [(true, vec![Bytes::from(key)]), (false, vec![])] {
-        let result = replica.query(QueryKind::Lease(LeaseQuery { id: 4, keys }));
+        let result = replica.query(QueryKind::Lease(LeaseQuery {
+            id: 4,
+            keys,
+            renewed_ms: 0,
+        }));
         let expected = LeaseInfo {
             id: 4,
             granted_s: 60,

@@ -4,10 +4,14 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
+use types::injected_bug::{self, InjectedBug};
 
 use super::key::{self, Kind};
 use super::{Space, decode};
 use crate::view::{View, ViewError};
+
+/// The part of a cover that no renewal uses. A new leader's clock can be this far ahead of one that had stopped.
+const COVER_MARGIN_MS: u64 = 1000;
 
 /// A lease.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
@@ -18,7 +22,7 @@ pub struct Lease {
     /// Granted time to live, in seconds.
     #[prost(int64, tag = "2")]
     pub ttl_s: i64,
-    /// When the lease expires unless renewed, on the partition clock.
+    /// When the lease expires according to its grant or its last logged renewal, on the partition clock.
     #[prost(uint64, tag = "3")]
     pub deadline_ms: u64,
     /// Incremented by `LeaseKeepAlive`, which invalidates any expiry proposed before it.
@@ -27,12 +31,43 @@ pub struct Lease {
     /// The earlier deadline under which the lease is still indexed, if a renewal left its index entry in place.
     #[prost(uint64, optional, tag = "5")]
     pub stale_index_ms: Option<u64>,
+    /// Whether leaders may renew the lease from memory, for half a TTL after its last logged renewal.
+    #[prost(bool, tag = "6")]
+    pub covered: bool,
 }
 
 impl Lease {
     /// The time of the lease's entry in the deadline index. It is never after the deadline.
     pub fn index_ms(&self) -> u64 {
         self.stale_index_ms.unwrap_or(self.deadline_ms)
+    }
+
+    /// The granted time to live in milliseconds.
+    pub fn ttl_ms(&self) -> u64 {
+        self.ttl_s.unsigned_abs().saturating_mul(1000)
+    }
+
+    /// The time by which the lease ends unless another renewal is logged, whatever any leader has acknowledged.
+    pub fn cover_ms(&self) -> u64 {
+        if !self.covered {
+            return self.deadline_ms;
+        }
+        self.deadline_ms
+            .saturating_add(self.ttl_ms() / 2 + COVER_MARGIN_MS)
+    }
+
+    /// Whether a renewal at `clock_ms` lies within the cover, and so need not be logged.
+    pub fn covers_renewal(&self, clock_ms: u64) -> bool {
+        self.covered && clock_ms.saturating_add(self.ttl_ms() / 2) < self.deadline_ms
+    }
+
+    /// When the lease ends if no renewal from memory is later than `renewed_ms`.
+    pub fn end_ms(&self, renewed_ms: u64) -> u64 {
+        let end_ms = renewed_ms.saturating_add(self.ttl_ms());
+        if injected_bug::is_enabled(InjectedBug::LeaseOutlivesCover) && self.covered {
+            return end_ms.max(self.deadline_ms);
+        }
+        end_ms.clamp(self.deadline_ms, self.cover_ms())
     }
 }
 
@@ -89,9 +124,14 @@ pub(crate) fn first_keys(
     Ok(keys)
 }
 
-/// Returns the ids of all leases in a key space, earliest deadline first.
+/// Returns all leases of a key space.
+pub fn all(view: &dyn View, space: Space) -> Result<Vec<Lease>, ViewError> {
+    super::read_all(view, key::family(space, Kind::Lease))
+}
+
+/// Returns the ids of all leases in a key space, earliest logged deadline first.
 pub fn ids(view: &dyn View, space: Space) -> Result<Vec<i64>, ViewError> {
-    let mut leases: Vec<Lease> = super::read_all(view, key::family(space, Kind::Lease))?;
+    let mut leases = all(view, space)?;
     leases.sort_unstable_by_key(|lease| (lease.deadline_ms, lease.id));
     Ok(leases.into_iter().map(|lease| lease.id).collect())
 }

@@ -137,7 +137,7 @@ impl SpaceCopy {
             id: lease.id,
             ttl_s: lease.ttl_s,
             remaining_ms: if running {
-                lease.deadline_ms.saturating_sub(self.clock_ms)
+                lease.end_ms(self.clock_ms).saturating_sub(self.clock_ms)
             } else {
                 limits::LEASE_TTL_MAX_S.unsigned_abs() * 1000
             },

@@ -95,7 +95,11 @@ fn history(machine: &Machine, from: i64) -> Result<usize, RefusalKind> {
 }
 
 fn lease(machine: &Machine, id: i64) -> QueryResult {
-    machine.query(QueryKind::Lease(LeaseQuery { id, keys: true }))
+    machine.query(QueryKind::Lease(LeaseQuery {
+        id,
+        keys: true,
+        renewed_ms: 0,
+    }))
 }
 
 fn grant(machine: &mut Machine) -> i64 {

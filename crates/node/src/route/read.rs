@@ -9,6 +9,7 @@ use std::time::Duration;
 use machine::Query;
 use machine::query::QueryKind;
 use machine::query::QueryResult;
+use machine::record::Space;
 use prost::Message;
 use proto::peer::{self, Kind};
 use telemetry::Span;
@@ -206,6 +207,13 @@ impl Core {
             .read_index(remaining)
             .await
             .map_err(AttemptError::from_read)?;
+        if let Some(QueryKind::Lease(lease)) = &mut query.kind {
+            let space = Space::from_wire(query.slot, query.namespace);
+            let last = self.renewals.last(replica, space.map(|space| (space, lease.id)));
+            lease.renewed_ms = last
+                .and_then(|mut last| last.pop())
+                .map_or(0, |last| last.renewed_ms);
+        }
         query.clock_ms = replica.clock_ms();
         self.execute(replica, query, point.term, point.index).await
     }

@@ -65,8 +65,24 @@ impl Core {
         }
     }
 
-    /// Proposes a command to the local replica, which is expected to be the leader.
+    /// Executes a command on the local replica, which is expected to be the leader.
     pub(crate) async fn propose_local(
+        &self,
+        replica: &raft::Replica,
+        command: Command,
+        properties: Properties,
+        remaining: Duration,
+    ) -> Result<Proposed, AttemptError> {
+        match &command.body {
+            Some(Body::LeaseRenew(leases)) if leases.covered && command.writable.is_none() => {
+                Box::pin(self.renew_local(replica, &command, &leases.ids, properties, remaining)).await
+            }
+            _ => self.log_local(replica, command, properties, remaining).await,
+        }
+    }
+
+    /// Appends a command to the local leader's log, and waits until it is applied.
+    pub(super) async fn log_local(
         &self,
         replica: &raft::Replica,
         command: Command,

@@ -42,7 +42,11 @@ fn remaining_ttl(replica: &Replica) -> Duration {
     let query = Query {
         slot: slot(),
         namespace: NAMESPACE,
-        kind: Some(QueryKind::Lease(LeaseQuery { id: 7, keys: false })),
+        kind: Some(QueryKind::Lease(LeaseQuery {
+            id: 7,
+            keys: false,
+            renewed_ms: 0,
+        })),
         clock_ms: replica.clock_ms(),
     };
     let response = machine::execute_query(&*replica.store().latest(), &query).unwrap();

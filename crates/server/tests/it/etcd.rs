@@ -9,6 +9,7 @@ use etcd_client::{
     LeaseGrantOptions, LeaseTimeToLiveOptions, LockOptions, ProclaimOptions, PutOptions, ResignOptions, Txn,
     TxnOp, WatchOptions, WatchStream,
 };
+use machine::record::{Space, lease};
 use node::status;
 use server::{Config, Controller, init};
 use tonic::Code;
@@ -191,6 +192,14 @@ async fn leases() {
     assert_eq!(c.leases().await.expect("leases").leases().len(), 2);
 
     let (mut keeper, mut responses) = c.lease_keep_alive(7).await.expect("keep alive");
+    let stored = || {
+        let space = space(&running);
+        let replica = running.node.core().replica(space.partition).expect("a replica");
+        let space = Space::from_wire(u32::from(space.slot.0), space.id.0).expect("a key space");
+        lease::read(&*replica.view(), space, 7).expect("readable")
+    };
+    let first = stored();
+    assert!(first.is_some_and(|lease| lease.covered));
     for _ in 0..20 {
         keeper.keep_alive().await.expect("sent");
     }
@@ -198,6 +207,7 @@ async fn leases() {
         let response = responses.message().await.expect("no error").expect("a response");
         assert_eq!((response.id(), response.ttl()), (7, 60));
     }
+    assert_eq!(stored(), first, "only the first renewal is logged");
     // The first response for an unknown lease has a TTL of 0, which the client turns into an error.
     match c.lease_keep_alive(404).await {
         Err(Error::LeaseKeepAliveError(text)) => assert_eq!(text, "lease not found"),
@@ -205,6 +215,9 @@ async fn leases() {
     }
     c.lease_revoke(7).await.expect("revoke");
     assert_eq!(c.get("l", None).await.expect("get").count(), 0);
+    keeper.keep_alive().await.expect("sent");
+    let response = responses.message().await.expect("no error").expect("a response");
+    assert_eq!(response.ttl(), 0, "a revoked lease is not renewed from memory");
     running.node.shutdown().await;
 }
 

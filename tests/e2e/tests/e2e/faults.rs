@@ -207,6 +207,37 @@ async fn lease_survives_failover_and_expires_on_time() -> Result<()> {
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn renewal_from_memory_survives_its_leader() -> Result<()> {
+    const TTL_S: i64 = 8;
+    let mut cluster = Cluster::start(3, 1).await?;
+    let leader = leader_of_default(&cluster).await?;
+    let mut client = cluster.client((leader + 1) % 3).await?;
+    let lease = client.lease_grant(TTL_S, None).await?.id();
+    let options = etcd_client::PutOptions::new().with_lease(lease);
+    client.put("leased", "here", Some(options)).await?;
+    client.lease_keep_alive(lease).await?;
+    until("the logged renewal is two seconds old", TIMEOUT, || {
+        let mut client = client.clone();
+        async move { Ok((client.lease_time_to_live(lease, None).await?.ttl() < TTL_S - 2).then_some(())) }
+    })
+    .await?;
+    let renewed = tokio::time::Instant::now();
+    client.lease_keep_alive(lease).await?;
+    cluster.kill(leader)?;
+    until("the key expires with its lease", TIMEOUT, || {
+        let mut client = client.clone();
+        async move { Ok(client.get("leased", None).await?.kvs().is_empty().then_some(())) }
+    })
+    .await?;
+    let lived = renewed.elapsed();
+    assert!(
+        lived.as_secs() >= TTL_S as u64,
+        "the lease ended {lived:?} after its renewal"
+    );
+    Ok(())
+}
+
 /// The key that the lock guards. It holds the last writer's fencing token, padded so that values sort like
 /// tokens.
 const GUARDED: &str = "guarded";

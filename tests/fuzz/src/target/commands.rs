@@ -94,10 +94,17 @@ fn key_commands() -> Vec<Command> {
             writable: Some(Box::new(KeyRanges::new([UserRange::One("a".into())]))),
             ..command(Body::LeaseKeepAlive(LeaseId { id: 9 }))
         },
-        command(Body::LeaseRenew(LeaseIds { ids: vec![9, 8, 9] })),
+        command(Body::LeaseRenew(LeaseIds {
+            ids: vec![9, 8, 9],
+            covered: false,
+        })),
         command(Body::LeaseRevoke(LeaseId { id: 9 })),
         command(Body::LeaseKeepAlive(LeaseId { id: 9 })),
-        command(Body::LeaseExpire(LeaseExpire { id: 9, generation: 1 })),
+        command(Body::LeaseExpire(LeaseExpire {
+            id: 9,
+            generation: 1,
+            renewed: None,
+        })),
         partition_command(Body::Tick(Tick {})),
         partition_command(Body::SessionExpire(SessionExpire {
             idle_since_ms: 20_000,

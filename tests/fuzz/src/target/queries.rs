@@ -59,7 +59,11 @@ pub fn seeds() -> Vec<Vec<u8>> {
             max_create_revision: 5,
             ..range
         }),
-        QueryKind::Lease(LeaseQuery { id: 9, keys: true }),
+        QueryKind::Lease(LeaseQuery {
+            id: 9,
+            keys: true,
+            renewed_ms: 0,
+        }),
         QueryKind::Leases(Empty {}),
         QueryKind::HashKv(HashKvQuery { revision: 4 }),
         QueryKind::Namespace(Empty {}),

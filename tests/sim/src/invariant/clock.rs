@@ -5,13 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use machine::Batch;
-use prost::Message;
-use raft::convert::{decode, entry_from_proto};
-use raft::types::Payload;
 use types::{NodeId, ReplicaId};
 
-use super::{ClusterView, Invariant, OpenReplica};
+use super::{ClusterView, Invariant, OpenReplica, batch_of};
 
 /// Time for which a leader's clock may run on in an outage: the longest election timeout of any plan.
 const DETECTION_MS: u64 = 1800;
@@ -105,7 +101,7 @@ impl ClockStops {
             .disk
             .entry(open.replica, status.last_log, false)
             .filter(|_| appended);
-        if let Some(stamp_ms) = entry.and_then(|entry| stamp_of(&entry)) {
+        if let Some(stamp_ms) = entry.and_then(|entry| Some(batch_of(&entry)?.clock_ms)) {
             if let Some((since_ms, counted_ms)) = leader.since.filter(|_| leader.interrupted)
                 && stamp_ms > since_ms + counted_ms + counted_ms / DRIFT_DIVISOR + SLACK_MS
             {
@@ -122,13 +118,5 @@ impl ClockStops {
         }
         self.leaders.insert(open.replica, leader);
         Ok(())
-    }
-}
-
-/// Returns the partition clock that a log entry is stamped with, if it is a batch.
-fn stamp_of(entry: &[u8]) -> Option<u64> {
-    match entry_from_proto(decode("a log entry", entry).ok()?).ok()?.payload {
-        Payload::Normal(data) => Some(Batch::decode(data.0).ok()?.clock_ms),
-        Payload::Blank | Payload::Membership(_) => None,
     }
 }

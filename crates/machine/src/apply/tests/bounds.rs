@@ -81,7 +81,11 @@ fn leases_count_against_the_quota() {
     check(&mut replica, put("a", "1", 0), None);
     check(&mut replica, grant(4), full);
     replica.clock_ms = 60_000;
-    let body = Body::LeaseExpire(LeaseExpire { id: 2, generation: 1 });
+    let body = Body::LeaseExpire(LeaseExpire {
+        id: 2,
+        generation: 1,
+        renewed: None,
+    });
     check(&mut replica, body, None);
     check(&mut replica, grant(4), None);
 }

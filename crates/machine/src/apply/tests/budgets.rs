@@ -188,7 +188,11 @@ fn large_lease_expires_in_steps_and_cannot_be_renewed() {
     for revoked in [true, false] {
         let mut replica = many(4);
         let revision = namespace_info(&replica).revision;
-        let expire = Body::LeaseExpire(LeaseExpire { id: 4, generation: 1 });
+        let expire = Body::LeaseExpire(LeaseExpire {
+            id: 4,
+            generation: 1,
+            renewed: None,
+        });
         let first = if revoked {
             Body::LeaseRevoke(LeaseId { id: 4 })
         } else {

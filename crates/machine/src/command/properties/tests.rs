@@ -45,6 +45,13 @@ fn commands_are_gated_by_cluster_version() {
         (meta(Change::DeleteNamespace(DeleteNamespace::default())), 4),
         (Body::NamespaceDelete(Empty {}), 4),
         (Body::LeaseRenew(LeaseIds::default()), 13),
+        (
+            Body::LeaseRenew(LeaseIds {
+                ids: Vec::new(),
+                covered: true,
+            }),
+            14,
+        ),
     ] {
         let actual = properties(body.clone()).unwrap().min_cluster_version;
         assert_eq!(actual, ClusterVersion(since), "{body:?}");
