@@ -110,6 +110,18 @@ pub fn truncate_text(text: &str) -> String {
 impl Machine {
     /// Applies `batch` to `view` and returns the changes to commit. See [`mod@crate::apply`].
     pub fn apply(self, view: &dyn View, position: LogPosition, batch: &Batch) -> Result<Outcome, ApplyError> {
+        self.apply_watched(view, position, batch, &|_| true)
+    }
+
+    /// Like [`Machine::apply`], but omits the previous key-values from events if they would take an extra read and
+    /// `is_watched` returns false for the key space's id.
+    pub fn apply_watched(
+        self,
+        view: &dyn View,
+        position: LogPosition,
+        batch: &Batch,
+        is_watched: &dyn Fn(u32) -> bool,
+    ) -> Result<Outcome, ApplyError> {
         if batch.format > BATCH_FORMAT {
             let text = format!(
                 "the batch has format {} (log index {}), but the newest supported format is {BATCH_FORMAT}",
@@ -118,6 +130,7 @@ impl Machine {
             return Err(ApplyError::Unsupported(text));
         }
         let mut context = Context::new(view)?;
+        context.is_watched = is_watched;
         let state = &mut context.state;
         if state.format > BATCH_FORMAT {
             let text = format!(

@@ -36,6 +36,10 @@ pub const LARGE_VALUES_FORMAT: u32 = 4;
 /// the versions that never became stable, and the guard treats a rollback as an action of its own.
 pub const ROLLOUTS_FORMAT: u32 = 5;
 
+/// From the first batch of this format on, a client's put stores all but small values only in the revision log, and a
+/// replica may keep its history in a column family of its own.
+pub const SEPARATE_HISTORY_FORMAT: u32 = 5;
+
 /// Returns the newest [`Batch`] format that every node of a cluster at `version` understands.
 pub fn batch_format(version: ClusterVersion) -> u32 {
     if version >= ROLLOUTS_SINCE {

@@ -52,8 +52,8 @@ pub struct Events {
     pub revision: i64,
     /// In the order of the operations.
     pub events: Vec<Event>,
-    /// Whether the previous key-values were omitted for size. Watchers must then read this revision from
-    /// history.
+    /// Whether the previous key-values were omitted, for their size or for lack of watchers. Watchers must then read
+    /// this revision from history.
     pub prev_kvs_omitted: bool,
 }
 

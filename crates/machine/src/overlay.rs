@@ -242,6 +242,13 @@ impl View for Overlay<'_> {
         self.view.get(key)
     }
 
+    fn get_live_event(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
+        match self.entries.borrow().get(key) {
+            Some(entry) => Ok(entry.current().clone()),
+            None => self.view.get_live_event(key),
+        }
+    }
+
     fn scan(&self, from: &[u8], to: &[u8], reverse: bool, visit: Visit<'_>) -> Result<(), ViewError> {
         if from >= to {
             return Ok(());

@@ -76,6 +76,12 @@ pub trait View {
     /// The value stored under `key`.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError>;
 
+    /// Like [`View::get`], for the record of the revision log that a head in this view refers to. A store may answer
+    /// from a cache that does not know about deletions.
+    fn get_live_event(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
+        self.get(key)
+    }
+
     /// Calls `visit` for each record with `from <= key < to`, ascending, or descending if `reverse`.
     fn scan(&self, from: &[u8], to: &[u8], reverse: bool, visit: Visit<'_>) -> Result<(), ViewError>;
 }

@@ -70,7 +70,7 @@ mod tests {
     fn connections_leave_descriptors_for_the_stores() {
         let left = |limit| limit - client_share(limit, 17) - 2 * peer_share(limit) - http_share(limit);
         assert_eq!((client_share(1024, 17), left(1024)), (256, 480));
-        for limit in [4096, 65_536, 1 << 20, u64::MAX] {
+        for limit in [8192, 65_536, 1 << 20, u64::MAX] {
             assert_eq!(left(limit), storage::max_open_files(17) / 2 + OTHER_DESCRIPTORS);
         }
     }

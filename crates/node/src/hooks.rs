@@ -22,6 +22,11 @@ pub trait Hooks: Send + Sync {
     /// A local replica applied a batch. Calls for one partition arrive in log order.
     fn applied(&self, _partition: PartitionId, _outcome: &Arc<Outcome>) {}
 
+    /// Whether the feature needs the previous key-values in the events of a key space.
+    fn is_watched(&self, _partition: PartitionId, _namespace: u32) -> bool {
+        false
+    }
+
     /// The local replica was replaced by a snapshot or removed, so [`Hooks::applied`] may have missed
     /// batches.
     fn replica_reset(&self, _partition: PartitionId) {}

@@ -39,6 +39,11 @@ impl raft::ApplyListener for RaftListener {
         core.hooks().for_each(|hooks| hooks.applied(partition, outcome));
     }
 
+    fn is_watched(&self, partition: PartitionId, namespace: u32) -> bool {
+        let core = self.core.upgrade();
+        core.is_some_and(|core| core.hooks().any(|hooks| hooks.is_watched(partition, namespace)))
+    }
+
     fn installed(&self, partition: PartitionId) {
         let Some(core) = self.core.upgrade() else { return };
         tracing::info!(%partition, "state installed");

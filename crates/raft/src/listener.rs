@@ -88,6 +88,10 @@ pub trait RequestHandler: Send + Sync {
 pub trait ApplyListener: Send + Sync {
     /// The entry at `index` was applied and committed to the store.
     fn applied(&self, partition: PartitionId, index: u64, outcome: &Arc<Outcome>);
+    /// Whether the events of a key space should have their previous key-values, even if that takes extra reads.
+    fn is_watched(&self, _partition: PartitionId, _namespace: u32) -> bool {
+        true
+    }
     /// The entire state was replaced by a snapshot.
     fn installed(&self, partition: PartitionId);
     /// The leader or the term changed, as seen by the local replica. `is_leader` is true if that replica

@@ -165,9 +165,9 @@ pub(crate) async fn run(
     }
 }
 
-/// Maintains the blob files of all replicas once a second until the node is dropped. This must not wait for a
+/// Maintains the stores of all replicas once a second until the node is dropped. This must not wait for a
 /// compaction in [`run`], because garbage collection goes on until it is stopped.
-pub(crate) async fn maintain_blob_files(groups: Weak<Groups>, blocking: Blocking) {
+pub(crate) async fn maintain_stores(groups: Weak<Groups>, blocking: Blocking) {
     let mut tick = tokio::time::interval(CHECK_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -175,7 +175,7 @@ pub(crate) async fn maintain_blob_files(groups: Weak<Groups>, blocking: Blocking
         let Some(open) = groups.upgrade().map(|groups| groups.all()) else {
             return;
         };
-        let maintain = |replica: Replica| replica.group().store.maintain_blob_files();
+        let maintain = |replica: Replica| replica.group().store.maintain();
         let _ = blocking.run(move || open.into_iter().for_each(maintain)).await;
     }
 }

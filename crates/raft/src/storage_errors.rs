@@ -107,6 +107,10 @@ impl View for CheckedView {
         self.check(self.view.get(key))
     }
 
+    fn get_live_event(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
+        self.check(self.view.get_live_event(key))
+    }
+
     fn scan(&self, from: &[u8], to: &[u8], reverse: bool, visit: Visit<'_>) -> Result<(), ViewError> {
         self.check(self.view.scan(from, to, reverse, visit))
     }

@@ -211,12 +211,12 @@ pub trait PartitionStore: Send + Sync + 'static {
     fn install(&self, incoming: Box<dyn IncomingCheckpoint>) -> io::Result<()>;
     /// Starts receiving a checkpoint. The current state is unaffected.
     fn receive(&self) -> io::Result<Box<dyn IncomingCheckpoint>>;
-    /// Lets later commits keep large values in blob files. Must be called only if every node can install a
-    /// checkpoint that contains some, and again after an installation.
-    fn allow_blob_files(&self) {}
-    /// Enables blob files once they are needed, and starts or stops their garbage collection. Must be called about
-    /// once a second. Blocks.
-    fn maintain_blob_files(&self) {}
+    /// Lets the store use the layouts that every build with this batch format can open. Must be called again after an
+    /// installation.
+    fn allow_format(&self, _batch_format: u32) {}
+    /// Moves some history to its own tables, enables blob files once they are needed, and starts or stops their garbage
+    /// collection. Must be called about once a second. Blocks.
+    fn maintain(&self) {}
     /// Approximate bytes on disk.
     fn size_bytes(&self) -> u64;
     /// Estimates the bytes of deleted keys and values that still occupy files. Zero for a store that frees

@@ -8,19 +8,23 @@ mod checkpoint;
 mod codec;
 mod compaction_throttle;
 mod counters;
+mod database;
 mod disk;
 mod files;
 mod generation;
+mod history;
 mod load;
 mod log;
 mod mirror;
 mod open;
 mod options;
+mod reader;
 mod reclaim;
 mod record_cache;
 mod state;
 mod tail;
 mod throttle;
+mod value_cache;
 mod writer;
 
 #[cfg(test)]

@@ -65,6 +65,10 @@ impl Hooks for WatchHooks {
         self.hub.applied(partition, outcome);
     }
 
+    fn is_watched(&self, partition: PartitionId, namespace: u32) -> bool {
+        self.hub.has_feed(partition, namespace)
+    }
+
     fn replica_reset(&self, partition: PartitionId) {
         self.hub.replica_reset(partition);
     }

@@ -85,6 +85,14 @@ impl Hub {
         }
     }
 
+    /// Whether a key space is watched on this node.
+    pub(crate) fn has_feed(&self, partition: PartitionId, namespace: u32) -> bool {
+        let partitions = self.partitions.read();
+        partitions
+            .get(&partition)
+            .is_some_and(|feeds| feeds.contains_key(&namespace))
+    }
+
     /// Reports that the local replica's state was replaced, for example by a snapshot. Its watches resume
     /// from history at their current revisions.
     pub fn replica_reset(&self, partition: PartitionId) {

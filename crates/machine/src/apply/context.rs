@@ -38,6 +38,8 @@ pub struct Context<'v> {
     pub used_bytes: u64,
     /// Whether this is a query, on whose result replicas need not agree.
     pub(super) read_only: bool,
+    /// Whether a key space has watchers on this node. It must affect nothing but the events.
+    pub(super) is_watched: &'v dyn Fn(u32) -> bool,
 }
 
 impl<'v> Context<'v> {
@@ -60,6 +62,7 @@ impl<'v> Context<'v> {
             budget_bytes: limits::WRITE_BUDGET_BYTES,
             used_bytes: 0,
             read_only: false,
+            is_watched: &|_| true,
         })
     }
 

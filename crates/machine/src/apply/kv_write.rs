@@ -1,6 +1,6 @@
 //! Puts and deletes, as single commands or as part of a larger revision.
-//!
-//! Do not reword the refusal messages that start with `etcdserver:`: etcd clients match on them.
+
+mod checks;
 
 use std::ops::ControlFlow;
 
@@ -9,10 +9,14 @@ use prost::Message;
 use types::injected_bug::{self, InjectedBug};
 use types::limits;
 
+pub use self::checks::check_quota;
+pub(super) use self::checks::{
+    check_delete, check_key_exists, check_lease, check_put, check_size, put_bytes,
+};
 use super::budget::{ByteBudget, delete_cost_bytes, kv_cost_bytes};
-use super::{CommandError, Context, refusal};
-use crate::command::{DeleteRangeRequest, KeyValue, LARGE_VALUES_FORMAT, LINKED_HISTORY_FORMAT, PutRequest};
-use crate::outcome::{CommandResult, Deleted, Event, EventKind, Events, Put, Refusal, RefusalKind};
+use super::{CommandError, Context};
+use crate::command::{DeleteRangeRequest, KeyValue, LINKED_HISTORY_FORMAT, PutRequest};
+use crate::outcome::{CommandResult, Deleted, Event, EventKind, Events, Put};
 use crate::record::key::{self, UserRange};
 use crate::record::kv::{self, EventPosition, KvRecord, Namespace};
 use crate::record::{Space, decode, encode};
@@ -80,13 +84,9 @@ impl<'c, 'v> Write<'c, 'v> {
         self.metadata.revision + 1
     }
 
-    /// Decodes a head record, with its value.
-    fn decode_head(&self, record: &Bytes) -> Result<KvRecord, ViewError> {
-        kv::resolve(
-            &self.context.overlay,
-            self.space,
-            decode("a head record", record.clone())?,
-        )
+    /// Whether a watcher on this node would receive the previous key-value of the next event.
+    fn is_watched(&self) -> bool {
+        !self.prev_kvs_omitted && (self.context.is_watched)(self.space.namespace.0)
     }
 
     /// Returns the back pointer to store. It is omitted until the partition has seen the linked format,
@@ -99,7 +99,11 @@ impl<'c, 'v> Write<'c, 'v> {
     pub fn put(&mut self, request: &PutRequest) -> Result<Put, CommandError> {
         let head_key = key::head(self.space, &request.key);
         let old_head = self.context.overlay.get(&head_key)?;
-        let old = old_head.as_ref().map(|old| self.decode_head(old)).transpose()?;
+        let needs_value = || request.prev_kv || request.ignore_value || self.is_watched();
+        let read = |old: &Bytes| read_head(&self.context.overlay, self.space, old.clone(), needs_value);
+        let old = old_head.as_ref().map(read).transpose()?;
+        let old_bytes = old.as_ref().map(KvRecord::size_bytes);
+        let lacks_value = old.as_ref().is_some_and(|old| old.value_omitted);
         let (previous, before) = old.map(|record| (record.position(), record.kv)).unzip();
         let mut prev_kv = before.as_ref().filter(|_| request.prev_kv).cloned();
         if injected_bug::is_enabled(InjectedBug::PreviousForgotten) {
@@ -135,11 +139,12 @@ impl<'c, 'v> Write<'c, 'v> {
             delete: false,
             previous: self.link(previous),
             value_omitted: false,
+            omitted_bytes: 0,
         };
         let encoded = encode(&record);
-        let is_large = record.kv.value.len() >= kv::LARGE_VALUE_BYTES;
-        let head = if is_large && self.context.state.format >= LARGE_VALUES_FORMAT {
-            encode(&record.without_value())
+        let format = self.context.state.format;
+        let head = if self.metadata.stores_once(format, record.kv.value.len()) {
+            encode(&record.without_value(format))
         } else {
             encoded.clone()
         };
@@ -147,9 +152,12 @@ impl<'c, 'v> Write<'c, 'v> {
             .overlay
             .replace(head_key, old_head.as_deref(), head)?;
         self.metadata.live_bytes += record.size_bytes();
-        match &before {
-            Some(before) => self.metadata.live_bytes -= (before.key.len() + before.value.len()) as u64,
+        match old_bytes {
+            Some(old_bytes) => self.metadata.live_bytes -= old_bytes,
             None => self.metadata.keys += 1,
+        }
+        if lacks_value {
+            self.omit_prev_kvs();
         }
         self.record(EventKind::Put, record, encoded, before)?;
         Ok(Put { prev_kv })
@@ -175,6 +183,7 @@ impl<'c, 'v> Write<'c, 'v> {
             delete: true,
             previous: self.link(Some(pending.position)),
             value_omitted: false,
+            omitted_bytes: 0,
         };
         let encoded = encode(&record);
         self.metadata.keys -= 1;
@@ -214,6 +223,7 @@ impl<'c, 'v> Write<'c, 'v> {
         range: &UserRange,
         wants_prev_kv: bool,
     ) -> Result<Vec<PendingDelete>, CommandError> {
+        let is_watched = self.is_watched();
         let response_budget = &mut self.response_budget;
         let change_budget = &mut self.change_budget;
         let mut deletes = Vec::new();
@@ -222,22 +232,24 @@ impl<'c, 'v> Write<'c, 'v> {
         let overlay = &self.context.overlay;
         let space = self.space;
         each_head(self.context, space, range, &mut |head_key, value| {
-            let record = kv::decode_head(overlay, space, value)?;
+            let record = read_head(overlay, space, Bytes::copy_from_slice(value), || {
+                wants_prev_kv || is_watched
+            })?;
             let kv = &record.kv;
             change_budget.charge(delete_cost_bytes(&kv.key))?;
             if wants_prev_kv {
                 response_budget.charge(kv_cost_bytes(kv))?;
             }
-            prev_bytes += bytes_of(kv);
+            prev_bytes += record.size_bytes();
             let needed = wants_prev_kv || (!omitted && prev_bytes <= limits::WATCH_PREV_KV_BYTES);
             deletes.push(PendingDelete {
                 // Copy the key, because the decoded slice would keep the whole record alive.
                 key: Bytes::copy_from_slice(&kv.key),
                 position: record.position(),
                 lease: kv.lease,
-                size_bytes: bytes_of(kv),
+                size_bytes: record.size_bytes(),
                 hash: overlay.hash_of(head_key, value),
-                before: needed.then_some(record.kv),
+                before: (needed && !record.value_omitted).then_some(record.kv),
             });
             Ok(ControlFlow::Continue(()))
         })?;
@@ -338,6 +350,21 @@ impl<'c, 'v> Write<'c, 'v> {
     }
 }
 
+/// Decodes a head. An omitted value is read only if it is needed, or if the head lacks its length.
+fn read_head(
+    view: &dyn View,
+    space: Space,
+    head: Bytes,
+    needs_value: impl FnOnce() -> bool,
+) -> Result<KvRecord, ViewError> {
+    let head: KvRecord = decode("a head record", head)?;
+    if head.value_omitted && (!head.has_size() || needs_value()) {
+        kv::resolve(view, space, head)
+    } else {
+        Ok(head)
+    }
+}
+
 /// A visitor's result: whether to continue the scan, or the error that ends the command.
 type VisitResult = Result<ControlFlow<()>, CommandError>;
 
@@ -369,98 +396,6 @@ pub(super) fn each_head(
 
 fn bytes_of(kv: &KeyValue) -> u64 {
     (kv.key.len() + kv.value.len()) as u64
-}
-
-/// Stateless validation of a put.
-pub(super) fn check_put(request: &PutRequest) -> Result<(), Refusal> {
-    if request.key.is_empty() {
-        return Err(refusal(RefusalKind::EmptyKey, "etcdserver: key is not provided"));
-    }
-    if request.key.len() > limits::KEY_BYTES {
-        let text = format!(
-            "key must be at most {} bytes, got {}",
-            limits::KEY_BYTES,
-            request.key.len()
-        );
-        return Err(refusal(RefusalKind::Invalid, text));
-    }
-    if request.ignore_value && !request.value.is_empty() {
-        return Err(refusal(RefusalKind::Invalid, "etcdserver: value is provided"));
-    }
-    if request.ignore_lease && request.lease != 0 {
-        return Err(refusal(RefusalKind::Invalid, "etcdserver: lease is provided"));
-    }
-    Ok(())
-}
-
-/// Stateless validation of a delete.
-pub(super) fn check_delete(request: &DeleteRangeRequest) -> Result<(), Refusal> {
-    if request.key.is_empty() {
-        return Err(refusal(RefusalKind::EmptyKey, "etcdserver: key is not provided"));
-    }
-    Ok(())
-}
-
-/// Rejects a request that is too large for a log entry.
-pub(super) fn check_size(encoded_bytes: usize) -> Result<(), Refusal> {
-    if encoded_bytes > limits::REQUEST_BYTES {
-        return Err(refusal(RefusalKind::Invalid, "etcdserver: request is too large"));
-    }
-    Ok(())
-}
-
-/// Rejects a write that would exceed the namespace's quota.
-pub fn check_quota(metadata: &Namespace, more_bytes: u64) -> Result<(), Refusal> {
-    let quota = metadata.quota_bytes();
-    let used = metadata
-        .leases
-        .saturating_mul(limits::LEASE_BYTES)
-        .saturating_add(metadata.total_bytes);
-    if more_bytes > 0 && used.saturating_add(more_bytes) > quota {
-        let text =
-            format!("namespace quota exceeded: {used} of {quota} bytes used, {more_bytes} more needed");
-        return Err(super::refusal_with_detail(
-            RefusalKind::NoSpace,
-            text,
-            quota.min(i64::MAX as u64) as i64,
-        ));
-    }
-    Ok(())
-}
-
-/// Rejects a reference to a lease that does not exist.
-pub(super) fn check_lease(context: &Context<'_>, space: Space, id: i64) -> Result<(), CommandError> {
-    if id != 0 && context.overlay.read(&key::lease(space, id))?.is_none() {
-        return Err(refusal(
-            RefusalKind::LeaseNotFound,
-            "etcdserver: requested lease not found",
-        )
-        .into());
-    }
-    Ok(())
-}
-
-/// Rejects `ignore_value` and `ignore_lease` for a key that does not exist.
-pub(super) fn check_key_exists(
-    context: &Context<'_>,
-    space: Space,
-    request: &PutRequest,
-) -> Result<(), CommandError> {
-    let keeps = request.ignore_value || request.ignore_lease;
-    if keeps && context.overlay.get(&key::head(space, &request.key))?.is_none() {
-        return Err(refusal(RefusalKind::KeyNotFound, "etcdserver: key not found").into());
-    }
-    Ok(())
-}
-
-/// Bytes that a put adds to the history. With `ignore_value`, the existing value is stored again.
-pub(super) fn put_bytes(context: &Context<'_>, space: Space, request: &PutRequest) -> Result<u64, ViewError> {
-    let existing_bytes = if request.ignore_value {
-        kv::head(&context.overlay, space, &request.key)?.map_or(0, |record| record.kv.value.len())
-    } else {
-        0
-    };
-    Ok((request.key.len() + request.value.len() + existing_bytes) as u64)
 }
 
 /// Handles `Put`.

@@ -117,8 +117,8 @@ fn collect_current(
     view.scan(&from, &to, found.fetch.is_reverse(), &mut |_, value| {
         count += 1;
         if found.needs_more() {
-            let added = kv::decode_head(view, space, value).map_err(CommandError::from);
-            failure = added.and_then(|record| Ok(found.add(record)?)).err();
+            let head = decode("a head record", Bytes::copy_from_slice(value)).map_err(CommandError::from);
+            failure = head.and_then(|head| add_head(view, space, head, found)).err();
         } else if known_count.is_some() {
             return ControlFlow::Break(());
         }
@@ -128,6 +128,19 @@ fn collect_current(
         }
     })?;
     failure.map_or(Ok(known_count.unwrap_or(count)), Err)
+}
+
+/// Adds a head. Its value is read only if the response needs it.
+fn add_head(
+    view: &dyn View,
+    space: Space,
+    mut head: KvRecord,
+    found: &mut RangeCollector<'_>,
+) -> Result<(), CommandError> {
+    if found.needs_value(&head.kv) {
+        head = kv::resolve(view, space, head)?;
+    }
+    Ok(found.add(head)?)
 }
 
 /// Collects the key-values as of `revision` and returns the number of keys in the range.
@@ -190,7 +203,7 @@ fn fetch_events(
         }
         for position in rest.by_ref() {
             if *position == head.position() {
-                found.add(kv::resolve(view, space, head)?)?;
+                add_head(view, space, head, found)?;
                 break;
             }
             found.add(logged(position)?)?;

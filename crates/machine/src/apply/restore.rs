@@ -209,6 +209,7 @@ fn check_keys(
             && !record.delete
             && record.previous.is_none()
             && !record.value_omitted
+            && record.omitted_bytes == 0
             && (1..=metadata.revision).contains(&kv.mod_revision)
             && positions.insert(position)
             && context.overlay.get(&key::head(space, &kv.key))?.is_none()

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::{Violations, family};
+use crate::command::BATCH_FORMAT;
 use crate::record::key::{self, Kind};
 use crate::record::kv::{self, EventPosition, KvRecord, Namespace, Version};
 use crate::record::{Space, decode};
@@ -121,7 +122,13 @@ fn heads(
         let record: KvRecord = decode("a head record", value)?;
         let at = (record.kv.mod_revision, record.sub);
         let record = match log.get(&at) {
-            Some(event) if event.without_value() == record => event.clone(),
+            Some(event)
+                if [0, BATCH_FORMAT]
+                    .map(|format| event.without_value(format))
+                    .contains(&record) =>
+            {
+                event.clone()
+            }
             _ => record,
         };
         keys += 1;

@@ -104,8 +104,65 @@ const TERMINATOR: [u8; 2] = [0, 1];
 
 /// Whether a key belongs to the history, whose records are never updated.
 pub fn is_history(key: &[u8]) -> bool {
-    key.get(PREFIX_BYTES - 1)
-        .is_some_and(|kind| [Kind::Version as u8, Kind::Log as u8].contains(kind))
+    key.get(SPACE_BYTES)
+        .is_some_and(|kind| HISTORY_KINDS.contains(kind))
+}
+
+/// The kinds of the history, which are adjacent.
+const HISTORY_KINDS: std::ops::Range<u8> = Kind::Version as u8..Kind::Log as u8 + 1;
+/// Length of the part of a key that names its space.
+const SPACE_BYTES: usize = PREFIX_BYTES - 1;
+/// Length of a key of the revision log.
+pub const LOG_KEY_BYTES: usize = PREFIX_BYTES + 12;
+
+/// How much of a range of keys can be history.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HistoryOverlap {
+    /// No key in the range is history.
+    None,
+    /// The range may have keys of both sorts.
+    Some,
+    /// Every key in the range is history.
+    All,
+}
+
+/// Classifies the range from `from`, inclusive, to `to`, exclusive.
+pub fn history_overlap(from: &[u8], to: &[u8]) -> HistoryOverlap {
+    let (Some((space, from)), Some((end_space, to))) = (
+        from.split_at_checked(SPACE_BYTES),
+        to.split_at_checked(SPACE_BYTES),
+    ) else {
+        return HistoryOverlap::Some;
+    };
+    let first: &[u8] = &[HISTORY_KINDS.start];
+    let end: &[u8] = &[HISTORY_KINDS.end];
+    if space != end_space {
+        HistoryOverlap::Some
+    } else if to <= first || from >= end {
+        HistoryOverlap::None
+    } else if from >= first && to <= end {
+        HistoryOverlap::All
+    } else {
+        HistoryOverlap::Some
+    }
+}
+
+/// For a key that is not history, returns a greater one with no history between the two. Returns `None` if none follows.
+pub fn next_history(key: &[u8]) -> Option<Vec<u8>> {
+    let mut space = [0; 8];
+    let length = key.len().min(SPACE_BYTES);
+    space[2..2 + length].copy_from_slice(&key[..length]);
+    let is_past = key
+        .get(SPACE_BYTES)
+        .is_some_and(|kind| *kind >= HISTORY_KINDS.end);
+    let next = u64::from_be_bytes(space) + u64::from(is_past);
+    (next >> 48 == 0).then(|| [&next.to_be_bytes()[2..], &[HISTORY_KINDS.start]].concat())
+}
+
+/// Returns the revision and the sub-revision if `key` belongs to the revision log.
+pub fn log_position(key: &[u8]) -> Option<(i64, u32)> {
+    let is_log = key.len() == LOG_KEY_BYTES && key[SPACE_BYTES] == Kind::Log as u8;
+    is_log.then(|| split_log(&key[PREFIX_BYTES..]).ok())?
 }
 
 /// Returns the key prefix for `kind`, with capacity for `more` bytes.

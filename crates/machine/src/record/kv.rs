@@ -10,8 +10,8 @@
 //! log      revision, sub       -> KvRecord    the put or delete event
 //! ```
 //!
-//! `sub` is the sub-revision: the index of an event within its revision. A large value is stored only in the log,
-//! and readers of its head look it up there.
+//! `sub` is the sub-revision: the index of an event within its revision. All but small values are stored only in the
+//! log, and readers of their heads look them up there.
 //!
 //! Invariants, checked by `invariant::check`:
 //!
@@ -27,7 +27,7 @@ use types::limits;
 
 use super::key::{self, Kind};
 use super::{Space, decode, encode};
-use crate::command::{KeyValue, NamespaceSettings};
+use crate::command::{KeyValue, LARGE_VALUES_FORMAT, NamespaceSettings, SEPARATE_HISTORY_FORMAT};
 use crate::view::{View, ViewError};
 
 /// The metadata of a key space: revisions, usage counters and settings.
@@ -140,6 +140,15 @@ impl Namespace {
         }
     }
 
+    /// Whether a put in a batch of `format` stores a value of this length only in the log.
+    pub(crate) fn stores_once(&self, format: u32, value_bytes: usize) -> bool {
+        if format >= SEPARATE_HISTORY_FORMAT && !self.service {
+            value_bytes >= SINGLE_COPY_BYTES
+        } else {
+            format >= LARGE_VALUES_FORMAT && value_bytes >= LARGE_VALUE_BYTES
+        }
+    }
+
     /// The effective quota.
     pub fn quota_bytes(&self) -> u64 {
         match self.settings.as_ref().map_or(0, |settings| settings.quota_bytes) {
@@ -191,9 +200,14 @@ pub struct KvRecord {
     /// Set in a head whose value is only in its log record.
     #[prost(bool, tag = "5")]
     pub value_omitted: bool,
+    /// The length of an omitted value, or 0 in a head that was written before [`SEPARATE_HISTORY_FORMAT`].
+    #[prost(uint64, tag = "6")]
+    pub omitted_bytes: u64,
 }
 
-/// A put stores a value of at least this size only in the log. Reading a smaller one must not cost a second lookup.
+/// From [`SEPARATE_HISTORY_FORMAT`] on, a client's put stores a value of at least this size only in the log.
+pub const SINGLE_COPY_BYTES: usize = 128;
+/// The same from [`LARGE_VALUES_FORMAT`] on, and for the records of services, which are mostly read by scans.
 pub const LARGE_VALUE_BYTES: usize = 4 << 10;
 
 /// The position of an event in the revision log.
@@ -216,12 +230,20 @@ impl KvRecord {
         }
     }
 
-    /// The head that refers to this event for its value.
-    pub(crate) fn without_value(&self) -> KvRecord {
+    /// The head that refers to this event for its value, as a batch of `format` writes it.
+    pub(crate) fn without_value(&self, format: u32) -> KvRecord {
         let mut head = self.clone();
         head.kv.value = Bytes::new();
         head.value_omitted = true;
+        if format >= SEPARATE_HISTORY_FORMAT {
+            head.omitted_bytes = self.kv.value.len() as u64;
+        }
         head
+    }
+
+    /// Whether [`KvRecord::size_bytes`] is right without the omitted value.
+    pub(crate) fn has_size(&self) -> bool {
+        !self.value_omitted || self.omitted_bytes != 0
     }
 
     /// The version record for this event.
@@ -234,7 +256,7 @@ impl KvRecord {
 
     /// Bytes that count against the quota.
     pub fn size_bytes(&self) -> u64 {
-        (self.kv.key.len() + self.kv.value.len()) as u64
+        (self.kv.key.len() + self.kv.value.len()) as u64 + self.omitted_bytes
     }
 }
 
@@ -301,11 +323,15 @@ pub fn head(view: &dyn View, space: Space, user_key: &[u8]) -> Result<Option<KvR
 
 /// Returns a head record with its value.
 pub fn resolve(view: &dyn View, space: Space, head: KvRecord) -> Result<KvRecord, ViewError> {
-    if head.value_omitted {
-        require_log(view, space, head.kv.mod_revision, head.sub)
-    } else {
-        Ok(head)
+    if !head.value_omitted {
+        return Ok(head);
     }
+    let EventPosition { revision, sub } = head.position();
+    let event = view.get_live_event(&key::log(space, revision, sub))?;
+    decode(
+        "a log record",
+        event.ok_or_else(|| missing_log(space, revision, sub))?,
+    )
 }
 
 /// Decodes a head record that a scan has found, with its value.
@@ -326,12 +352,14 @@ pub fn log(view: &dyn View, space: Space, revision: i64, sub: u32) -> Result<Opt
 
 /// Reads a log record that a version points to. A missing record is an error.
 pub fn require_log(view: &dyn View, space: Space, revision: i64, sub: u32) -> Result<KvRecord, ViewError> {
-    log(view, space, revision, sub)?.ok_or_else(|| {
-        ViewError::new(format!(
-            "log record {revision}/{sub} of namespace {} is missing",
-            space.namespace
-        ))
-    })
+    log(view, space, revision, sub)?.ok_or_else(|| missing_log(space, revision, sub))
+}
+
+fn missing_log(space: Space, revision: i64, sub: u32) -> ViewError {
+    ViewError::new(format!(
+        "log record {revision}/{sub} of namespace {} is missing",
+        space.namespace
+    ))
 }
 
 /// Returns the latest version of a key at or below `revision`.

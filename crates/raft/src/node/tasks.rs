@@ -38,7 +38,7 @@ pub(super) fn spawn(
     vec![
         tokio::spawn(purging),
         tokio::spawn(reclaiming),
-        tokio::spawn(reclaim::maintain_blob_files(groups(), env.blocking)),
+        tokio::spawn(reclaim::maintain_stores(groups(), env.blocking)),
         tokio::spawn(ticks::run(
             groups(),
             Arc::downgrade(&network.peers),

@@ -10,7 +10,6 @@ use std::io;
 use std::sync::Arc;
 
 use env::Blocking;
-use machine::command::LARGE_VALUES_FORMAT;
 use machine::view::ApplyError;
 use machine::{Batch, LogPosition, Machine, Outcome, View};
 use prost::Message;
@@ -78,7 +77,8 @@ impl Applier {
             term: log_id.leader_id.term,
             index: log_id.index,
         };
-        let mut outcome = match self.machine.apply(view, position, batch) {
+        let is_watched = |namespace| self.listener.is_watched(self.partition, namespace);
+        let mut outcome = match self.machine.apply_watched(view, position, batch, &is_watched) {
             Ok(outcome) => outcome,
             // Skipping an unsupported entry would make this replica diverge.
             Err(ApplyError::Unsupported(text)) => {
@@ -93,9 +93,7 @@ impl Applier {
         {
             outcome.changes.pop();
         }
-        if batch.format >= LARGE_VALUES_FORMAT {
-            self.store.allow_blob_files();
-        }
+        self.store.allow_format(batch.format);
         self.progress.advance_clock(batch.clock_ms);
         Ok(outcome)
     }

@@ -51,6 +51,11 @@ impl<'a> Meter<'a> {
         self.records.get() * BATCH_BYTES_PER_RECORD
     }
 
+    fn charge_value(&self, value: Option<Bytes>) -> Result<Option<Bytes>, ViewError> {
+        self.charge(1 + value.as_ref().map_or(0, Bytes::len) / BYTES_PER_RECORD)?;
+        Ok(value)
+    }
+
     fn charge(&self, records: usize) -> Result<(), ViewError> {
         let before = self.records.replace(self.records.get() + records);
         let total = before + records;
@@ -72,9 +77,11 @@ impl<'a> Meter<'a> {
 
 impl View for Meter<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
-        let value = self.view.get(key)?;
-        self.charge(1 + value.as_ref().map_or(0, Bytes::len) / BYTES_PER_RECORD)?;
-        Ok(value)
+        self.charge_value(self.view.get(key)?)
+    }
+
+    fn get_live_event(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
+        self.charge_value(self.view.get_live_event(key)?)
     }
 
     fn scan(&self, from: &[u8], to: &[u8], reverse: bool, visit: Visit<'_>) -> Result<(), ViewError> {

@@ -13,15 +13,21 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use machine::Change;
 use parking_lot::Mutex;
-use rocksdb::{Cache, DB, DBCompressionType};
+use rocksdb::{Cache, DBCompressionType};
 
-use super::options::set_options;
+use super::database::{Database, Family};
 
 /// Values of at least this size go to blob files. A smaller one shares a table's block with its neighbors.
 const MIN_BLOB_BYTES: usize = 4 << 10;
+/// The same for the history's own column family, which is never scanned for a range. A blob has 60 bytes of overhead.
+pub(super) const MIN_HISTORY_BLOB_BYTES: u64 = 256;
 const BLOB_FILE_BYTES: u64 = 32 << 20;
 /// The number of files that one compaction collects. Their size must stay well below the disk reserve.
 const COLLECTED_FILES: u64 = 4;
+/// Every snapshot flushes a file, however small. Collection merges them once there are this many more than one per
+/// [`SMALL_FILE_BYTES`], until half as many are left.
+const MAX_SMALL_FILES: u64 = 64;
+const SMALL_FILE_BYTES: u64 = 4 << 20;
 /// Less garbage than this is never collected.
 const MIN_GARBAGE_BYTES: u64 = 1 << 20;
 /// The share of garbage at which collection starts. Freeing a byte then costs about one rewritten byte.
@@ -48,26 +54,13 @@ pub(super) fn configure(db: &mut rocksdb::Options, is_enabled: bool, cache: &Cac
     db.set_blob_cache(cache);
 }
 
-fn property(db: &DB, name: &str) -> u64 {
-    db.property_int_value(name).ok().flatten().unwrap_or(0)
-}
-
-/// The total size of the blob files, including their garbage.
-pub(super) fn size_bytes(db: &DB) -> u64 {
-    property(db, "rocksdb.live-blob-file-size")
-}
-
-/// The size of the values that compactions have found to be dead.
-pub(super) fn garbage_bytes(db: &DB) -> u64 {
-    property(db, "rocksdb.live-blob-file-garbage-size")
-}
-
 /// The value separation state of one database.
 pub(super) struct Blobs {
     is_allowed: AtomicBool,
     is_needed: AtomicBool,
     is_enabled: AtomicBool,
-    collector: Mutex<Collector>,
+    /// One for each column family.
+    collectors: Mutex<[Collector; 2]>,
 }
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -84,7 +77,13 @@ impl Collector {
             (false, Some(_)) => STOP_PERCENT,
             (false, None) => START_PERCENT,
         };
-        if garbage_bytes >= MIN_GARBAGE_BYTES.max(size_bytes / 100 * percent) {
+        let small_files = if self.files.is_some() {
+            MAX_SMALL_FILES / 2
+        } else {
+            MAX_SMALL_FILES
+        };
+        let has_garbage = garbage_bytes >= MIN_GARBAGE_BYTES.max(size_bytes / 100 * percent);
+        if has_garbage || files > size_bytes / SMALL_FILE_BYTES + small_files {
             Collector {
                 files: Some(files),
                 ..self
@@ -92,6 +91,24 @@ impl Collector {
         } else {
             Collector::default()
         }
+    }
+
+    fn update(&mut self, family: &Family<'_>, is_idle: bool) {
+        self.is_idle |= is_idle;
+        let files = family.number("rocksdb.num-blob-files");
+        let next = self.next(files, family.blob_bytes(), family.garbage_bytes());
+        if next.files != self.files {
+            // RocksDB rounds the number of files down.
+            let cutoff = ((COLLECTED_FILES as f64 + 0.5) / files.max(1) as f64).min(1.0);
+            family.set_options(&[
+                (
+                    "enable_blob_garbage_collection",
+                    &next.files.is_some().to_string(),
+                ),
+                ("blob_garbage_collection_age_cutoff", &cutoff.to_string()),
+            ]);
+        }
+        *self = next;
     }
 }
 
@@ -102,7 +119,7 @@ impl Blobs {
             is_allowed: AtomicBool::new(false),
             is_needed: AtomicBool::new(is_enabled),
             is_enabled: AtomicBool::new(is_enabled),
-            collector: Mutex::default(),
+            collectors: Mutex::default(),
         }
     }
 
@@ -122,30 +139,18 @@ impl Blobs {
 
     /// Enables blob files, and starts or stops garbage collection. `is_idle` lowers its threshold until that is
     /// reached. Changing an option syncs a file, so a commit must not do it, and most partitions never need it.
-    pub(super) fn maintain(&self, db: &DB, is_idle: bool) {
-        if !self.is_needed.load(Ordering::Relaxed) {
-            return;
+    pub(super) fn maintain(&self, database: &Database, is_idle: bool) {
+        let [current, history] = &mut *self.collectors.lock();
+        if let Some(family) = database.history() {
+            history.update(&family, is_idle);
         }
-        if !self.is_enabled.swap(true, Ordering::Relaxed) {
-            set_options(db, &[("enable_blob_files", "true")]);
+        if self.is_needed.load(Ordering::Relaxed) {
+            let family = database.current();
+            if !self.is_enabled.swap(true, Ordering::Relaxed) {
+                family.set_options(&[("enable_blob_files", "true")]);
+            }
+            current.update(&family, is_idle);
         }
-        let mut collector = self.collector.lock();
-        collector.is_idle |= is_idle;
-        let files = property(db, "rocksdb.num-blob-files");
-        let next = collector.next(files, size_bytes(db), garbage_bytes(db));
-        if next.files != collector.files {
-            // RocksDB rounds the number of files down.
-            let cutoff = ((COLLECTED_FILES as f64 + 0.5) / files.max(1) as f64).min(1.0);
-            let options = [
-                ("enable_blob_garbage_collection", next.files.is_some().to_string()),
-                ("blob_garbage_collection_age_cutoff", cutoff.to_string()),
-            ];
-            set_options(
-                db,
-                &options.each_ref().map(|(name, value)| (*name, value.as_str())),
-            );
-        }
-        *collector = next;
     }
 }
 
@@ -164,5 +169,14 @@ mod tests {
         let idle = after(Collector { is_idle: true, ..off }, 20);
         assert_eq!((idle.files, after(idle, 10)), (Some(9), off));
         assert_eq!(off.next(1, 4096, 4096), off, "too little to be worth it");
+    }
+
+    #[test]
+    fn many_small_files_are_merged_without_any_garbage() {
+        let after = |collector: Collector, files: u64| collector.next(files, 40 << 20, 0);
+        let off = Collector::default();
+        assert_eq!(after(off, 74), off);
+        let on = after(off, 75);
+        assert_eq!((after(on, 43).files, after(on, 42)), (Some(43), off));
     }
 }

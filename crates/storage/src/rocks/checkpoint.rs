@@ -28,15 +28,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use machine::{Change, View, ViewError};
 use parking_lot::Mutex;
-use rocksdb::DB;
 use types::limits::SNAPSHOT_INLINE_BYTES;
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::blobs::is_blob_file;
+use super::database::Database;
 use super::files;
-use super::generation::{Generation, ReadOnlyView, read_applied, verify};
+use super::generation::Generation;
 use super::open::ReplicaPaths;
 use super::options::{PartitionResources, rocks_error};
+use super::reader::Reader;
 use super::throttle::Throttle;
 use crate::image::{self, Image};
 use crate::{
@@ -47,7 +48,10 @@ use crate::{
 const CONTENTS: &str = "CONTENTS";
 /// Precedes the format version in the first line of `CONTENTS`.
 const CONTENTS_KIND: &str = "holdfast-checkpoint ";
-const CONTENTS_FORMAT: u8 = 1;
+/// The newest format, in which the database has a column family for its history. Older builds must refuse that.
+const CONTENTS_FORMAT: u8 = 2;
+/// The format of a database with one column family.
+const SINGLE_FAMILY_FORMAT: u8 = 1;
 
 /// A directory that is deleted on drop unless `keep` is set.
 struct ScratchDir {
@@ -68,7 +72,7 @@ impl Drop for ScratchDir {
 
 pub(super) struct RocksCheckpoint {
     /// Declared before `scratch`, so that the database is closed before its directory is deleted.
-    db: DB,
+    db: Database,
     scratch: ScratchDir,
     applied: AppliedPosition,
     /// Set once every record has been read, which verifies every block.
@@ -131,7 +135,7 @@ impl RocksCheckpoint {
             _shared: shared.clone(),
         };
         let dir = &scratch.dir;
-        let builder = rocksdb::checkpoint::Checkpoint::new(&generation.db).map_err(failed)?;
+        let builder = rocksdb::checkpoint::Checkpoint::new(&generation.database.db).map_err(failed)?;
         // A checkpoint is discarded after a crash, so neither its directory entry nor its files need a sync.
         builder.create_checkpoint(dir).map_err(failed)?;
         let (copy, applied) = open_checkpoint(shared, dir)?;
@@ -159,7 +163,7 @@ impl RocksCheckpoint {
         // A checkpoint that is already verified belongs to a snapshot, which does its own throttling.
         let mut throttle = Throttle::unlimited();
         if !self.verified.load(Ordering::Relaxed) {
-            verify(&self.db, dir)?;
+            Reader::verify(&self.db)?;
             throttle = Throttle::new();
         }
         let names: Vec<String> = files::names(dir)?
@@ -167,7 +171,12 @@ impl RocksCheckpoint {
             .filter(|name| is_checkpoint_file(name))
             .collect();
         let hash = |name: &str| self.hashes.get_or_compute(dir, name, &mut throttle);
-        let contents = format_contents(dir, &names, hash)?;
+        let format = if self.db.history().is_some() {
+            CONTENTS_FORMAT
+        } else {
+            SINGLE_FAMILY_FORMAT
+        };
+        let contents = format_contents(dir, format, &names, hash)?;
         fs::write(dir.join(CONTENTS), seal::sealed(contents.as_bytes()))?;
         self.hashes.retain(&names);
         let mut listed = Vec::new();
@@ -186,10 +195,7 @@ impl Checkpoint for RocksCheckpoint {
     }
 
     fn view(&self) -> Box<dyn View + Send + '_> {
-        Box::new(ReadOnlyView {
-            db: &self.db,
-            dir: &self.scratch.dir,
-        })
+        Box::new(Reader::read_only(&self.db))
     }
 
     fn compute_state_hash(&self) -> Result<u128, ViewError> {
@@ -234,7 +240,7 @@ impl Checkpoint for RocksCheckpoint {
 pub(super) struct RocksIncoming {
     /// Set once the checkpoint is finished. Declared before `scratch`, so that the database is closed before
     /// its directory is deleted.
-    db: Option<DB>,
+    db: Option<Database>,
     scratch: ScratchDir,
     shared: Arc<PartitionResources>,
     files: BTreeMap<String, IncomingFile>,
@@ -303,7 +309,7 @@ impl RocksIncoming {
         fs::remove_file(dir.join(image::FILE))?;
         let unpacked = Generation::open(&self.shared, dir.clone(), 0, true)?;
         unpacked.commit(&changes, &applied.unwrap_or_default())?;
-        unpacked.flush()
+        unpacked.database.flush()
     }
 
     fn check_contents(&self) -> io::Result<()> {
@@ -314,15 +320,16 @@ impl RocksIncoming {
         let names: Vec<String> = names.cloned().collect();
         let expected = String::from_utf8_lossy(&content);
         let first = expected.lines().next().unwrap_or_default();
-        match first.strip_prefix(CONTENTS_KIND) {
-            Some(format) if format != CONTENTS_FORMAT.to_string() => {
-                return Err(unsupported_format("checkpoint", format, CONTENTS_FORMAT));
-            }
-            Some(_) | None => {}
-        }
+        let format = match first.strip_prefix(CONTENTS_KIND) {
+            Some(text) => match text.parse() {
+                Ok(format @ (SINGLE_FAMILY_FORMAT | CONTENTS_FORMAT)) => format,
+                _ => return Err(unsupported_format("checkpoint", text, CONTENTS_FORMAT)),
+            },
+            None => CONTENTS_FORMAT,
+        };
         // Uses the hashes computed while receiving, to avoid rereading the files. RocksDB checks the bytes on
         // disk when they are read.
-        let found = format_contents(dir, &names, |name| Ok(self.files[name].hasher.digest()))?;
+        let found = format_contents(dir, format, &names, |name| Ok(self.files[name].hasher.digest()))?;
         if expected == found {
             return Ok(());
         }
@@ -372,7 +379,7 @@ impl IncomingCheckpoint for RocksIncoming {
     fn finish(&mut self) -> io::Result<AppliedPosition> {
         let applied = self.open()?;
         if let Some(copy) = &self.db
-            && let Err(error) = verify(copy, &self.scratch.dir)
+            && let Err(error) = Reader::verify(copy)
         {
             self.db = None;
             return Err(error);
@@ -399,8 +406,7 @@ impl IncomingCheckpoint for RocksIncoming {
     fn view(&self) -> io::Result<Box<dyn View + Send + '_>> {
         let unfinished = || invalid_input("cannot read an unfinished checkpoint");
         let db = self.db.as_ref().ok_or_else(unfinished)?;
-        let dir = self.scratch.dir.as_path();
-        Ok(Box::new(ReadOnlyView { db, dir }))
+        Ok(Box::new(Reader::read_only(db)))
     }
 
     fn into_any(self: Box<Self>) -> Box<dyn Any + Send> {
@@ -425,10 +431,11 @@ fn is_immutable(name: &str) -> bool {
 
 fn format_contents(
     dir: &Path,
+    format: u8,
     names: &[String],
     mut hash: impl FnMut(&str) -> io::Result<u64>,
 ) -> io::Result<String> {
-    let mut text = format!("{CONTENTS_KIND}{CONTENTS_FORMAT}\n");
+    let mut text = format!("{CONTENTS_KIND}{format}\n");
     for name in names {
         let size = fs::metadata(dir.join(name))?.len();
         let hash = hash(name)?;
@@ -437,10 +444,10 @@ fn format_contents(
     Ok(text)
 }
 
-fn open_checkpoint(shared: &PartitionResources, dir: &Path) -> io::Result<(DB, AppliedPosition)> {
-    let db = DB::open_for_read_only(&shared.checkpoint_options(), dir, false)
+fn open_checkpoint(shared: &PartitionResources, dir: &Path) -> io::Result<(Database, AppliedPosition)> {
+    let db = Database::open_read_only(dir, &shared.checkpoint_options())
         .map_err(|error| rocks_error(dir, "cannot open the checkpoint in", &error))?;
-    match read_applied(&db, dir)? {
+    match db.applied()? {
         Some(applied) => Ok((db, applied)),
         None => Err(corrupt(format!(
             "checkpoint in {} has no applied position: nothing was committed",

@@ -1,15 +1,18 @@
 // The C++ half of the compaction throttle. RocksDB's C API can neither install a custom rate limiter nor change
 // the rate of the built-in one.
 
+#include <algorithm>
 #include <atomic>
 #include <chrono>
 #include <cstdint>
 #include <cstdio>
 #include <cstdlib>
+#include <map>
 #include <memory>
 #include <mutex>
 #include <string>
 #include <thread>
+#include <vector>
 
 #include "rocksdb/c.h"
 #include "rocksdb/db.h"
@@ -70,12 +73,16 @@ public:
 
 private:
     void UpdateBacklog(DB* db) {
-        std::string tables;
+        std::vector<LiveFileMetaData> files;
+        db->GetLiveFilesMetaData(&files);
+        std::map<std::string, uint64_t> tables;
+        uint64_t most_tables = 0;
+        for (const auto& file : files) {
+            if (file.level == 0) most_tables = std::max(most_tables, ++tables[file.column_family_name]);
+        }
         uint64_t pending_bytes = 0;
-        bool known = db->GetProperty(DB::Properties::kNumFilesAtLevelPrefix + "0", &tables) &&
-                    db->GetIntProperty(DB::Properties::kEstimatePendingCompactionBytes, &pending_bytes);
-        behind_ = !known || std::stoull(tables) > settings_.max_l0_tables ||
-                  pending_bytes > settings_.max_pending_bytes;
+        bool known = db->GetAggregatedIntProperty(DB::Properties::kEstimatePendingCompactionBytes, &pending_bytes);
+        behind_ = !known || most_tables > settings_.max_l0_tables || pending_bytes > settings_.max_pending_bytes;
     }
 
     const CompactionThrottle settings_;

@@ -15,7 +15,7 @@ pub(super) struct CompactionThrottle {
     pub(super) chunk_bytes: u64,
     /// Length of each sleep.
     pub(super) pause_micros: u64,
-    /// With more tables than this in level 0, the database is behind.
+    /// With more tables than this in level 0 of a column family, the database is behind.
     pub(super) max_l0_tables: u64,
     /// The database is also behind if RocksDB estimates more pending compaction bytes than this.
     pub(super) max_pending_bytes: u64,

@@ -5,12 +5,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rocksdb::{
-    BlockBasedOptions, Cache, DB, DBCompressionType, DBRecoveryMode, Env, LogLevel, LruCacheOptions,
+    BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, Env, LogLevel, LruCacheOptions,
     WriteBufferManager,
 };
 
 use super::compaction_throttle::CompactionThrottle;
 use super::record_cache::CacheBudget;
+use super::value_cache::ValueCache;
 use super::{blobs, reclaim};
 use crate::lock::{self, DirLock};
 use crate::{CallbackDispatcher, LogOwner, WriteCallback, corrupt};
@@ -35,8 +36,8 @@ pub enum FailPoint {
 
 /// Maximum number of tables that the log keeps open.
 pub const LOG_FILES: usize = 256;
-/// Maximum number of tables that one partition keeps open.
-pub const STATE_FILES: usize = 64;
+/// Maximum number of tables and blob files that one partition keeps open. Each flush of history adds a blob file.
+pub const STATE_FILES: usize = 192;
 
 /// Niceness of compaction threads relative to the threads that serve requests. Under CPU contention a
 /// compaction gets about a tenth of a core, so requests go first and compaction still keeps up. With a
@@ -44,7 +45,9 @@ pub const STATE_FILES: usize = 64;
 const COMPACTION_NICENESS: i32 = 10;
 
 /// Number of level-0 tables that triggers a compaction of a partition, regardless of their size.
-const L0_COMPACTION_TRIGGER: i32 = 16;
+pub(super) const L0_COMPACTION_TRIGGER: i32 = 16;
+/// The same for its history. Those tables hold only keys, and a compaction is what finds the dead values.
+const HISTORY_COMPACTION_TRIGGER: i32 = 8;
 
 /// Number of old versions of a record that a scan steps over before it seeks past them. A seek searches every level-0
 /// table, and each of those may hold a version of a frequently written record, so RocksDB's default of 8 is too low.
@@ -76,7 +79,8 @@ pub struct Options {
     pub state_buffers_bytes: usize,
     /// Size of the block cache shared by all partitions. Default: 96 MiB.
     pub cache_bytes: usize,
-    /// Total size of all partitions' caches of frequently read records. Default: 32 MiB.
+    /// Total size of all partitions' caches of frequently read records. The cache of values gets half as much again.
+    /// Default: 32 MiB.
     pub record_cache_bytes: usize,
     /// Number of compaction threads. Flushes get half as many. Default: 2.
     pub background_threads: i32,
@@ -179,6 +183,7 @@ pub(super) struct PartitionResources {
     cache: Cache,
     buffers: WriteBufferManager,
     pub(super) cache_budget: Arc<CacheBudget>,
+    pub(super) values: ValueCache,
     _lock: DirLock,
 }
 
@@ -201,6 +206,7 @@ impl PartitionResources {
         Ok(PartitionResources {
             named: named.map_err(io::Error::other)?,
             cache_budget: Arc::new(CacheBudget::new(options.record_cache_bytes)),
+            values: ValueCache::new(options.record_cache_bytes / 2),
             options,
             env,
             cache,
@@ -209,8 +215,8 @@ impl PartitionResources {
         })
     }
 
-    /// Settings for a partition. It uses no write-ahead log. A single column family keeps the data and the
-    /// applied position atomic across flushes.
+    /// Settings for a partition. It uses no write-ahead log. Atomic flushes keep the data and the
+    /// applied position consistent.
     ///
     /// A level-0 table is compacted together with every table that overlaps it. A high trigger makes such
     /// compactions rarer, and Bloom filters keep point reads from searching each table. Every snapshot
@@ -221,6 +227,7 @@ impl PartitionResources {
         let mut db = self.options.base(self.named.clone(), &self.env);
         db.create_if_missing(create);
         db.set_error_if_exists(create);
+        db.set_atomic_flush(true);
         db.set_write_buffer_size(self.options.state_buffer_bytes);
         db.set_max_write_buffer_number(3);
         db.set_level_zero_file_num_compaction_trigger(L0_COMPACTION_TRIGGER);
@@ -252,6 +259,14 @@ impl PartitionResources {
         db
     }
 
+    /// Settings for the column family of an open partition's history.
+    pub(super) fn history_options(&self) -> rocksdb::Options {
+        let mut family = self.state_options(false, true);
+        family.set_min_blob_size(blobs::MIN_HISTORY_BLOB_BYTES);
+        family.set_level_zero_file_num_compaction_trigger(HISTORY_COMPACTION_TRIGGER);
+        family
+    }
+
     /// Settings for a checkpoint, which is read in order to verify it. The block cache is disabled: the
     /// checkpoint shares its files with an open partition, and cached blocks would hide corruption on disk.
     pub(super) fn checkpoint_options(&self) -> rocksdb::Options {
@@ -280,14 +295,6 @@ pub(super) fn environment(options: &Options) -> io::Result<Env> {
             .map(drop)
     })?;
     Ok(env)
-}
-
-/// Changes options of an open database. A failure is only logged: the database works with either setting, and a
-/// failing disk stops the next flush.
-pub(super) fn set_options(db: &DB, options: &[(&str, &str)]) {
-    if let Err(error) = db.set_options(options) {
-        tracing::warn!(dir = %db.path().display(), ?options, %error, "failed to change RocksDB's options");
-    }
 }
 
 /// Converts a RocksDB error, adding the directory and the kind that callers act on: `InvalidData` for

@@ -5,13 +5,13 @@
 
 use std::sync::atomic::Ordering;
 
-use rocksdb::DB;
 use rocksdb::properties::{AGGREGATED_TABLE_PROPERTIES, LIVE_SST_FILES_SIZE};
+use rocksdb::{DB, DBWithThreadMode, DEFAULT_COLUMN_FAMILY_NAME, ThreadMode};
 use types::limits::{RECLAIM_IDLE_WRITE_BYTES, RECLAIM_LOG_BYTES};
 
+use super::database::Family;
+use super::files;
 use super::log::LogShared;
-use super::options::set_options;
-use super::{blobs, files};
 
 /// Upper bound on the stored size of a log entry in addition to its data.
 const ENTRY_OVERHEAD_BYTES: u64 = 64;
@@ -20,24 +20,23 @@ const LAST_LEVEL: i32 = 6;
 
 /// Whenever a reader finishes, RocksDB rewrites the tables that have nothing below them and were flushed, moved down
 /// or compacted during a read, although they rarely hold garbage. The next snapshot would have to upload them again.
-/// This setting prevents that until [`allow_bottommost_rewrites`] is called.
+/// This setting prevents that until [`compact_family`] is called.
 pub(super) const NO_BOTTOMMOST_REWRITES: &str = "bottommost_file_compaction_delay=4294967295";
 
-/// Lets RocksDB drop the deleted records that [`compact`] has to keep for concurrent readers, once those finish.
-pub(super) fn allow_bottommost_rewrites(db: &DB) {
-    set_options(db, &[("bottommost_file_compaction_delay", "0")]);
-}
-
-/// Returns the total size of all live tables and blob files.
+/// Returns the total size of the log's live tables.
 pub(super) fn size_bytes(db: &DB) -> u64 {
-    let size = db.property_int_value(LIVE_SST_FILES_SIZE);
-    size.ok().flatten().unwrap_or(0) + blobs::size_bytes(db)
+    db.property_int_value(LIVE_SST_FILES_SIZE)
+        .ok()
+        .flatten()
+        .unwrap_or(0)
 }
 
 /// Estimates the bytes of deleted keys and values, as the number of tombstones times the average record size,
 /// plus the garbage in blob files. Reads the properties of every table, including those that are not open.
-pub(super) fn removed_bytes(db: &DB) -> u64 {
-    let properties = db.property_value(AGGREGATED_TABLE_PROPERTIES);
+pub(super) fn removed_bytes(family: &Family<'_>) -> u64 {
+    let properties = family
+        .db
+        .property_value_cf(&family.handle, AGGREGATED_TABLE_PROPERTIES);
     let properties = properties.ok().flatten().unwrap_or_default();
     let number = |name: &str| -> u64 {
         let mut pairs = properties
@@ -48,38 +47,45 @@ pub(super) fn removed_bytes(db: &DB) -> u64 {
     };
     let tombstones = number("# deletions");
     let records = number("# entries").saturating_sub(tombstones);
-    let garbage_bytes = blobs::garbage_bytes(db);
-    let blob_bytes = blobs::size_bytes(db).saturating_sub(garbage_bytes);
+    let garbage_bytes = family.garbage_bytes();
+    let blob_bytes = family.blob_bytes().saturating_sub(garbage_bytes);
     let bytes = number("raw key size") + number("raw value size") + blob_bytes;
     bytes.checked_div(records).unwrap_or(0) * tombstones.min(records) + garbage_bytes
 }
 
-/// Flushes, then compacts every table into the last level, where deleted records are dropped. Works one table
-/// at a time while `should_continue` returns true. Writes and other compactions continue. RocksDB reports any
-/// error to the next writer.
+/// Flushes and compacts the log.
 pub(super) fn compact(db: &DB, should_continue: &dyn Fn() -> bool) {
-    if db.flush().is_err() {
-        return;
-    }
-    let mut from = Vec::new();
-    while should_continue()
-        && let Some(first) = next_above(db, &from)
-    {
-        // Compacts the tables that may hold this key and those they overlap in lower levels, which is a small
-        // part of a large database.
-        db.compact_range(Some(&first), Some(&first));
-        from = [&first[..], &[0]].concat();
+    if db.flush().is_ok() {
+        for key in tables(db, DEFAULT_COLUMN_FAMILY_NAME, should_continue) {
+            db.compact_range(Some(&key), Some(&key));
+        }
     }
 }
 
-/// Returns the lowest start key, at or after `from`, among the tables above the last level.
-fn next_above(db: &DB, from: &[u8]) -> Option<Vec<u8>> {
-    let files = db.live_files().ok()?.into_iter();
-    let above = files.filter(|file| file.level < LAST_LEVEL);
-    above
-        .filter_map(|file| file.start_key)
-        .filter(|key| &key[..] >= from)
-        .min()
+/// Compacts a column family of a state, and lets RocksDB drop what it has to keep for concurrent readers once those
+/// finish.
+pub(super) fn compact_family(family: &Family<'_>, should_continue: &dyn Fn() -> bool) {
+    for key in tables(family.db, family.name, should_continue) {
+        family.db.compact_range_cf(&family.handle, Some(&key), Some(&key));
+    }
+    family.set_options(&[("bottommost_file_compaction_delay", "0")]);
+}
+
+/// Yields the first key of each table that is still above the last level, while `should_continue` returns true.
+/// Compacting one key moves the tables that may hold it into the last level, where deleted records are dropped. That is
+/// a small part of a large database, and writes continue meanwhile. RocksDB reports any error to the next writer.
+fn tables<T: ThreadMode>(
+    db: &DBWithThreadMode<T>,
+    family: &str,
+    should_continue: &dyn Fn() -> bool,
+) -> impl Iterator<Item = Vec<u8>> {
+    let mut last = None;
+    std::iter::from_fn(move || {
+        let files = should_continue().then(|| db.live_files())?.ok()?.into_iter();
+        let above = files.filter(|file| file.column_family_name == family && file.level < LAST_LEVEL);
+        last = above.map(|file| file.start_key).filter(|key| *key > last).min()?;
+        last.clone()
+    })
 }
 
 impl LogShared {

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use machine::command::{LARGE_VALUES_FORMAT, SEPARATE_HISTORY_FORMAT};
 use machine::view::Visit;
 use machine::{Change, View, ViewError};
 use parking_lot::{Mutex, RwLock};
@@ -81,6 +82,10 @@ impl View for LatestView<'_> {
         self.0.current().get(key)
     }
 
+    fn get_live_event(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
+        self.0.current().get_live_event(key)
+    }
+
     fn scan(&self, from: &[u8], to: &[u8], reverse: bool, visit: Visit<'_>) -> Result<(), ViewError> {
         self.0.current().scan(from, to, reverse, visit)
     }
@@ -102,16 +107,16 @@ impl PartitionStore for RocksStore {
     }
 
     fn applied(&self) -> io::Result<Option<AppliedPosition>> {
-        self.current().applied()
+        self.current().database.applied()
     }
 
     fn flush(&self) -> io::Result<()> {
-        self.current().flush()
+        self.current().database.flush()
     }
 
     fn checkpoint(&self) -> io::Result<Arc<dyn Checkpoint>> {
         let generation = self.current();
-        if generation.applied()?.is_none() {
+        if generation.database.applied()?.is_none() {
             return Err(invalid_input(
                 "cannot create checkpoint: nothing has been committed",
             ));
@@ -154,27 +159,33 @@ impl PartitionStore for RocksStore {
         )?))
     }
 
-    fn allow_blob_files(&self) {
-        self.current.read().blobs.allow();
+    fn allow_format(&self, batch_format: u32) {
+        let generation = self.current.read();
+        if batch_format >= LARGE_VALUES_FORMAT {
+            generation.blobs.allow();
+        }
+        if batch_format >= SEPARATE_HISTORY_FORMAT {
+            generation.history.allow();
+        }
     }
 
-    fn maintain_blob_files(&self) {
-        let generation = self.current();
-        generation.blobs.maintain(&generation.db, false);
+    fn maintain(&self) {
+        self.current().maintain();
     }
 
     fn size_bytes(&self) -> u64 {
-        reclaim::size_bytes(&self.current().db)
+        self.current().database.size_bytes()
     }
 
     fn removed_bytes(&self) -> u64 {
-        reclaim::removed_bytes(&self.current().db)
+        self.current()
+            .database
+            .families()
+            .map(|family| reclaim::removed_bytes(&family))
+            .sum()
     }
 
     fn reclaim(&self, go_on: &dyn Fn() -> bool) {
-        let generation = self.current();
-        reclaim::compact(&generation.db, go_on);
-        reclaim::allow_bottommost_rewrites(&generation.db);
-        generation.blobs.maintain(&generation.db, true);
+        self.current().reclaim(go_on);
     }
 }

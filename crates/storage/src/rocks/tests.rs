@@ -4,6 +4,7 @@ mod blobs;
 mod compaction_throttle;
 mod corruption;
 mod crash;
+mod history;
 mod image;
 mod rejection;
 mod space;

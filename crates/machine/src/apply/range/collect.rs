@@ -93,6 +93,12 @@ impl<'r> RangeCollector<'r> {
         self.fetch.needs_more(self.kvs.len())
     }
 
+    /// Whether [`RangeCollector::add`] would look at the value of `kv`.
+    pub(super) fn needs_value(&self, kv: &KeyValue) -> bool {
+        let request = self.request;
+        (!request.keys_only || request.sort_target == BY_VALUE) && matches_filters(request, kv)
+    }
+
     /// Adds a key-value unless the request's filters or its limit exclude it.
     pub(super) fn add(&mut self, record: KvRecord) -> Result<(), Refusal> {
         let request = self.request;

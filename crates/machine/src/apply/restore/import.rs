@@ -89,6 +89,7 @@ fn check(
             && (1..=limits::KEY_BYTES).contains(&kv.key.len())
             && event.previous.is_none()
             && !event.value_omitted
+            && event.omitted_bytes == 0
             && ((1, 0)..bound).contains(&position(event));
         if !valid {
             let text = format!(

@@ -93,28 +93,78 @@ fn oversized_response_is_rejected_without_changes() {
     );
 }
 
-/// The total size of a replica's records.
-fn stored_bytes(replica: &Replica) -> usize {
-    let mut bytes = 0;
-    let visit = &mut |_: &[u8], value: &[u8]| {
-        bytes += value.len();
+/// The number of records that contain `value`.
+fn records_with(replica: &Replica, value: &[u8]) -> usize {
+    let mut count = 0;
+    let visit = &mut |_: &[u8], record: &[u8]| {
+        count += usize::from(record.windows(value.len()).any(|window| window == value));
         std::ops::ControlFlow::Continue(())
     };
     let scanned = crate::View::scan(&replica.view, &[], &[0xff; 8], false, visit);
     scanned.expect("memory never fails");
-    bytes
+    count
 }
 
 #[test]
 fn large_value_is_stored_once_from_its_format_on() {
     let size = record::kv::LARGE_VALUE_BYTES;
     let format = crate::command::LARGE_VALUES_FORMAT;
-    for (format, size, copies) in [(format, size, 1), (format, size - 1, 2), (format - 1, size, 2)] {
+    let newest = crate::command::SEPARATE_HISTORY_FORMAT;
+    let small = record::kv::SINGLE_COPY_BYTES;
+    for (format, size, copies) in [
+        (format, size, 1),
+        (format, size - 1, 2),
+        (format - 1, size, 2),
+        (newest, small, 1),
+        (newest, small - 1, 2),
+    ] {
         let mut replica = Replica {
             format: Some(format),
             ..Replica::default()
         };
         replica.put("key", &"v".repeat(size));
-        assert_eq!(stored_bytes(&replica) / size, copies, "{format}, {size}");
+        assert_eq!(
+            records_with(&replica, "v".repeat(size).as_bytes()),
+            copies,
+            "{format}, {size}"
+        );
+    }
+}
+
+/// Heads of both forms are overwritten and deleted, by a replica with watchers and by one without.
+#[test]
+fn previous_values_are_read_only_for_watchers() {
+    let value = "v".repeat(record::kv::LARGE_VALUE_BYTES);
+    for (format, is_read) in [
+        (crate::command::LARGE_VALUES_FORMAT, true),
+        (crate::command::BATCH_FORMAT, false),
+    ] {
+        for body in [put("key", "new", 0), delete("key", b"")] {
+            let mut replica = Replica {
+                format: Some(format),
+                ..Replica::default()
+            };
+            replica.put("key", &value);
+            let batch = Batch {
+                format: crate::command::BATCH_FORMAT,
+                commands: vec![command(SPACE, body)],
+                ..Batch::default()
+            };
+            let apply = |is_watched: bool| {
+                let view = CountingView::new(&replica.view);
+                let outcome =
+                    Machine::CORE.apply_watched(&view, LogPosition::default(), &batch, &|_| is_watched);
+                (outcome.expect("memory never fails"), view.value_bytes.get())
+            };
+            let (watched, _) = apply(true);
+            let (unwatched, read_bytes) = apply(false);
+            assert_eq!(watched.events[0].events[0].prev_kv.as_ref().unwrap().value, value);
+            assert_eq!(
+                (&unwatched.changes, &unwatched.replies),
+                (&watched.changes, &watched.replies)
+            );
+            assert_eq!(read_bytes >= value.len(), is_read, "{format}");
+            assert_eq!(unwatched.events[0].prev_kvs_omitted, !is_read, "{format}");
+        }
     }
 }

@@ -13,9 +13,10 @@ use rocksdb::{DB, DBRecoveryMode, Env};
 use types::{PartitionId, ReplicaId};
 
 use super::ReplicaPaths;
-use crate::rocks::generation::{ReadOnlyView, read_applied};
+use crate::rocks::database::Database;
 use crate::rocks::options::{Options, STATE_FILES, rocks_error};
-use crate::rocks::{blobs, codec, files, load, tail};
+use crate::rocks::reader::Reader;
+use crate::rocks::{codec, files, load, tail};
 use crate::{AppliedPosition, LogOwner, partitions_path};
 
 /// The Raft log of a stopped node.
@@ -85,10 +86,7 @@ impl ReadOnlyLog {
 }
 
 /// The flushed state of one replica of a stopped node.
-pub struct ReadOnlyState {
-    db: DB,
-    dir: PathBuf,
-}
+pub struct ReadOnlyState(Database);
 
 impl ReadOnlyState {
     /// Lists the replicas of a partition that have a state in `data_dir`.
@@ -113,36 +111,28 @@ impl ReadOnlyState {
         let dir = paths.generation(number);
         let mut settings = rocksdb::Options::default();
         settings.set_max_open_files(STATE_FILES as i32);
-        let db = DB::open_for_read_only(&settings, &dir, false)
+        let db = Database::open_read_only(&dir, &settings)
             .map_err(|error| rocks_error(&dir, "cannot open the state in", &error))?;
-        Ok(Some(ReadOnlyState { db, dir }))
+        Ok(Some(ReadOnlyState(db)))
     }
 
     /// Returns the applied position, or `None` if nothing was flushed.
     pub fn applied(&self) -> io::Result<Option<AppliedPosition>> {
-        read_applied(&self.db, &self.dir)
+        self.0.applied()
     }
 
     /// Returns the size of the state's tables and blob files.
     pub fn size_bytes(&self) -> u64 {
-        let tables = self.db.live_files().unwrap_or_default();
-        tables.iter().map(|table| table.size as u64).sum::<u64>() + blobs::size_bytes(&self.db)
-    }
-
-    fn view(&self) -> ReadOnlyView<'_> {
-        ReadOnlyView {
-            db: &self.db,
-            dir: &self.dir,
-        }
+        self.0.size_bytes()
     }
 }
 
 impl View for ReadOnlyState {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
-        self.view().get(key)
+        Reader::read_only(&self.0).get(key)
     }
 
     fn scan(&self, from: &[u8], to: &[u8], reverse: bool, visit: Visit<'_>) -> Result<(), ViewError> {
-        self.view().scan(from, to, reverse, visit)
+        Reader::read_only(&self.0).scan(from, to, reverse, visit)
     }
 }

@@ -1,5 +1,6 @@
 //! Tests of value separation.
 
+use machine::command::LARGE_VALUES_FORMAT;
 use types::PartitionId;
 
 use super::space::{disk_usage, value};
@@ -19,13 +20,13 @@ fn open(root: &Path) -> Arc<dyn PartitionStore> {
 fn commit(store: &dyn PartitionStore, n: u64, value: Option<Bytes>) {
     let changes = [Change { key: key(n), value }];
     store.commit(&changes, &AppliedPosition::default()).unwrap();
-    store.maintain_blob_files();
+    store.maintain();
 }
 
 /// Writes the values into ten blob files.
 fn filled(root: &Path) -> Arc<dyn PartitionStore> {
     let store = open(root);
-    store.allow_blob_files();
+    store.allow_format(LARGE_VALUES_FORMAT);
     for n in 0..VALUES {
         commit(&*store, n, Some(value(n)));
         if n % 16 == 15 {
@@ -46,7 +47,7 @@ fn blob_files_are_created_only_once_they_are_allowed() {
     let store = open(root.path());
     commit(&*store, 0, Some(value(0)));
     assert_eq!(blob_files(&*store.checkpoint().unwrap()), 0);
-    store.allow_blob_files();
+    store.allow_format(LARGE_VALUES_FORMAT);
     commit(&*store, 1, Some(Bytes::from_static(b"small")));
     assert_eq!(blob_files(&*store.checkpoint().unwrap()), 0);
     commit(&*store, 2, Some(value(2)));
@@ -116,7 +117,7 @@ fn garbage_behind_live_files_is_collected() {
     assert!(store.removed_bytes() > live_bytes as u64);
     store.reclaim(&|| true);
     wait_for("the directory shrinks", || {
-        store.maintain_blob_files();
+        store.maintain();
         disk_usage(root.path()) < live_bytes as u64 * 6 / 5
     });
     for n in 0..VALUES {

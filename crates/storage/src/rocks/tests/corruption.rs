@@ -550,11 +550,11 @@ fn checkpoint_with_unknown_format_is_rejected() {
         let mut data = checkpoint.read(&file.name, 0, usize::MAX).unwrap().to_vec();
         if file.name == "CONTENTS" {
             let text = String::from_utf8(seal::unseal(&data).unwrap().to_vec()).unwrap();
-            data = seal::sealed(text.replacen("checkpoint 1", "checkpoint 2", 1).as_bytes());
+            data = seal::sealed(text.replacen("checkpoint 1", "checkpoint 3", 1).as_bytes());
         }
         incoming.write(&file.name, 0, &data).unwrap();
     }
     let error = incoming.finish().expect_err("refused");
     assert_eq!(error.kind(), io::ErrorKind::Unsupported, "{error}");
-    assert_eq!(error.to_string(), "checkpoint has format 2, this build reads 1");
+    assert_eq!(error.to_string(), "checkpoint has format 3, this build reads 2");
 }

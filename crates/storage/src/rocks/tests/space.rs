@@ -9,7 +9,7 @@ use super::*;
 use crate::lock::DirLock;
 use crate::rocks::generation::Generation;
 use crate::rocks::options::PartitionResources;
-use crate::rocks::reclaim::{allow_bottommost_rewrites, compact, size_bytes};
+use crate::rocks::reclaim::{compact, compact_family, size_bytes};
 
 const VALUES: u64 = 320;
 const VALUE_BYTES: usize = 128 << 10;
@@ -132,7 +132,7 @@ fn reading_does_not_rewrite_the_first_table() {
     let lock = DirLock::acquire(root.path()).unwrap();
     let shared = Arc::new(PartitionResources::new(Options::default(), lock).unwrap());
     let generation = Generation::open(&shared, root.path().join("state"), 1, true).unwrap();
-    let db = &generation.db;
+    let db = &generation.database.db;
     let tables = || Vec::from_iter(db.live_files().unwrap().into_iter().map(|file| file.name));
     db.put(key(0), value(0)).unwrap();
     db.flush().unwrap();
@@ -145,7 +145,7 @@ fn reading_does_not_rewrite_the_first_table() {
         tables()
     };
     assert_eq!(tables_after_a_read(), flushed);
-    allow_bottommost_rewrites(db);
+    compact_family(&generation.database.current(), &|| false);
     assert_ne!(tables_after_a_read(), flushed, "RocksDB's default rewrites it");
 }
 
