@@ -8,7 +8,7 @@ use etcd_client::proto::{
     PbTxnResponse,
 };
 use futures::Stream;
-use machine::command::{Body, Compact, CompactStep};
+use machine::command::{Body, Compact, CompactStep, RangeResponse};
 use machine::outcome::{CommandResult, TxnResult};
 use machine::query::{QueryKind, QueryResult};
 use node::{Queried, status};
@@ -21,11 +21,8 @@ use crate::{Etcd, check, convert, query_result, unexpected_result};
 #[async_trait]
 impl PbKvService for Etcd {
     async fn range(&self, request: Request<PbRangeRequest>) -> Result<Response<PbRangeResponse>, Status> {
-        let space = self.key_space()?;
-        let req = request.into_inner();
-        check::size(&req)?;
-        check::range(&req)?;
-        self.range_response(&space, req).await
+        self.serve_range(request.into_inner(), convert::range_response)
+            .await
     }
 
     type RangeStreamStream = Pin<Box<dyn Stream<Item = Result<PbRangeStreamResponse, Status>> + Send>>;
@@ -113,25 +110,40 @@ impl PbKvService for Etcd {
 }
 
 impl Etcd {
+    /// Serves the call `Range`, with a response that `build` makes.
+    pub(crate) async fn serve_range<T: Send + 'static>(
+        &self,
+        req: PbRangeRequest,
+        build: fn(PbResponseHeader, RangeResponse) -> T,
+    ) -> Result<Response<T>, Status> {
+        let space = self.key_space()?;
+        check::size(&req)?;
+        check::range(&req)?;
+        self.range_response(&space, req, build).await
+    }
+
     pub(crate) async fn read_range(
         &self,
         space: &CallerSpace,
         req: PbRangeRequest,
     ) -> Result<PbRangeResponse, Status> {
-        self.range_response(space, req).await.map(Response::into_inner)
+        self.range_response(space, req, convert::range_response)
+            .await
+            .map(Response::into_inner)
     }
 
-    pub(crate) async fn range_response(
+    pub(crate) async fn range_response<T: Send + 'static>(
         &self,
         space: &CallerSpace,
         req: PbRangeRequest,
-    ) -> Result<Response<PbRangeResponse>, Status> {
+        build: fn(PbResponseHeader, RangeResponse) -> T,
+    ) -> Result<Response<T>, Status> {
         let serializable = req.serializable;
         let queried = self
             .query(space, QueryKind::Range(convert::range(req)), serializable)
             .await?;
-        self.respond(queried, |header, result| match result {
-            QueryResult::Range(range) => Ok(convert::range_response(header, range)),
+        self.respond(queried, move |header, result| match result {
+            QueryResult::Range(range) => Ok(build(header, range)),
             _ => Err(unexpected_result("a range")),
         })
         .await
@@ -159,7 +171,7 @@ impl Etcd {
     async fn respond<T: Send + 'static>(
         &self,
         mut queried: Queried,
-        convert: fn(PbResponseHeader, QueryResult) -> Result<T, Status>,
+        convert: impl FnOnce(PbResponseHeader, QueryResult) -> Result<T, Status> + Send + 'static,
     ) -> Result<Response<T>, Status> {
         let header = self.header_of(&queried);
         let memory = queried.memory.take();

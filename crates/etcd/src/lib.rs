@@ -13,6 +13,7 @@ mod election;
 mod gateway;
 mod health;
 mod kv;
+mod kv_server;
 mod lease;
 mod lock;
 mod maintenance;
@@ -27,7 +28,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use etcd_client::proto::{PbClusterServer, PbKvServer, PbLeaseServer, PbMaintenanceServer, PbResponseHeader};
+use etcd_client::proto::{PbClusterServer, PbLeaseServer, PbMaintenanceServer, PbResponseHeader};
 use machine::Query;
 use machine::command::{Body, KeyRanges};
 use machine::outcome::CommandResult;
@@ -83,9 +84,8 @@ pub fn register(registry: &mut Registry<'_>, hub: &Arc<Hub>) {
         LockServer,
         ElectionServer
     );
-    let kv = PbKvServer::new(etcd.clone()).accept_compressed(CompressionEncoding::Gzip);
     registry.grpc(node::reads::EncodeOffRuntime {
-        service: kv.max_decoding_message_size(types::limits::MESSAGE_BYTES),
+        service: kv_server::KvServer::new(etcd.clone()),
         blocking: registry.core.env().blocking,
     });
     registry.grpc(watch_server::WatchServer::new(etcd.clone()));

@@ -1,0 +1,212 @@
+//! The gRPC server of etcd's `KV` service. It serves the two most frequent calls itself, and the others through the
+//! generated server.
+//!
+//! That one allocates two buffers of 8 KiB per call, and its messages own their bytes, so a range would copy every key
+//! and value once more.
+
+use std::convert::Infallible;
+use std::marker::PhantomData;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bytes::BufMut;
+use etcd_client::proto::{PbKvServer, PbKvService, PbPutResponse, PbResponseHeader};
+use machine::command::RangeResponse;
+use prost::Message;
+use prost::encoding::message;
+use tonic::body::Body;
+use tonic::codec::{BufferSettings, Codec, CompressionEncoding, EncodeBuf, Encoder};
+use tonic::codegen::{BoxFuture, Service, http};
+use tonic::server::{Grpc, NamedService, UnaryService};
+use tonic::{Request, Response, Status};
+use tonic_prost::ProstDecoder;
+use types::limits::MESSAGE_BYTES;
+
+use crate::Etcd;
+
+/// The initial size of a call's buffers. They grow to the size of a larger message in one step.
+const BUFFER_BYTES: usize = 512;
+/// The tag of `header` in etcd's responses.
+const HEADER_TAG: u32 = 1;
+
+/// The gRPC server for `etcdserverpb.KV`.
+#[derive(Clone)]
+pub(crate) struct KvServer {
+    etcd: Arc<Etcd>,
+    generated: PbKvServer<Etcd>,
+}
+
+impl KvServer {
+    pub(crate) fn new(etcd: Etcd) -> KvServer {
+        let etcd = Arc::new(etcd);
+        let generated = PbKvServer::from_arc(etcd.clone())
+            .accept_compressed(CompressionEncoding::Gzip)
+            .max_decoding_message_size(MESSAGE_BYTES);
+        KvServer { etcd, generated }
+    }
+}
+
+impl NamedService for KvServer {
+    const NAME: &'static str = PbKvServer::<Etcd>::NAME;
+}
+
+impl Service<http::Request<Body>> for KvServer {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<http::Response<Body>, Infallible>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        let etcd = self.etcd.clone();
+        match request.uri().path() {
+            "/etcdserverpb.KV/Range" => Box::pin(async move {
+                let range = |request: Request<_>| etcd.serve_range(request.into_inner(), RangeReply::new);
+                Ok(unary(Handler(range), request).await)
+            }),
+            "/etcdserverpb.KV/Put" => {
+                Box::pin(async move { Ok(unary(Handler(|request| etcd.put(request)), request).await) })
+            }
+            _ => self.generated.call(request),
+        }
+    }
+}
+
+async fn unary<Q, S>(handler: S, request: http::Request<Body>) -> http::Response<Body>
+where
+    Q: Message + Default + 'static,
+    S: UnaryService<Q, Response: Reply>,
+{
+    let mut grpc = Grpc::new(SmallBuffers(PhantomData))
+        .accept_compressed(CompressionEncoding::Gzip)
+        .max_decoding_message_size(MESSAGE_BYTES);
+    grpc.unary(handler, request).await
+}
+
+/// Makes a function a [`UnaryService`].
+struct Handler<F>(F);
+
+impl<Q, A, F, R> UnaryService<Q> for Handler<F>
+where
+    F: FnMut(Request<Q>) -> R,
+    R: Future<Output = Result<Response<A>, Status>>,
+{
+    type Response = A;
+    type Future = R;
+
+    fn call(&mut self, request: Request<Q>) -> R {
+        (self.0)(request)
+    }
+}
+
+/// A response message.
+trait Reply: Send + 'static {
+    fn size_bytes(&self) -> usize;
+    fn write(&self, out: &mut impl BufMut);
+}
+
+impl Reply for PbPutResponse {
+    fn size_bytes(&self) -> usize {
+        self.encoded_len()
+    }
+
+    fn write(&self, out: &mut impl BufMut) {
+        self.encode_raw(out);
+    }
+}
+
+/// etcd's `RangeResponse`. The state machine's result has the same fields and tags, apart from the header.
+struct RangeReply {
+    header: PbResponseHeader,
+    range: RangeResponse,
+}
+
+impl RangeReply {
+    fn new(header: PbResponseHeader, range: RangeResponse) -> RangeReply {
+        RangeReply { header, range }
+    }
+}
+
+impl Reply for RangeReply {
+    fn size_bytes(&self) -> usize {
+        message::encoded_len(HEADER_TAG, &self.header) + self.range.encoded_len()
+    }
+
+    fn write(&self, out: &mut impl BufMut) {
+        message::encode(HEADER_TAG, &self.header, out);
+        self.range.encode_raw(out);
+    }
+}
+
+/// Decodes requests of type `Q` and encodes replies of type `A`.
+struct SmallBuffers<Q, A>(PhantomData<fn(Q, A)>);
+
+fn buffer_settings() -> BufferSettings {
+    // The second number concerns only streams.
+    BufferSettings::new(BUFFER_BYTES, 32 << 10)
+}
+
+impl<Q: Message + Default + 'static, A: Reply> Codec for SmallBuffers<Q, A> {
+    type Encode = A;
+    type Decode = Q;
+    type Encoder = Self;
+    type Decoder = ProstDecoder<Q>;
+
+    fn encoder(&mut self) -> Self {
+        SmallBuffers(PhantomData)
+    }
+
+    fn decoder(&mut self) -> ProstDecoder<Q> {
+        ProstDecoder::new(buffer_settings())
+    }
+}
+
+impl<Q, A: Reply> Encoder for SmallBuffers<Q, A> {
+    type Item = A;
+    type Error = Status;
+
+    fn encode(&mut self, reply: A, out: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        out.reserve(reply.size_bytes());
+        reply.write(out);
+        Ok(())
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        buffer_settings()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use machine::command::KeyValue;
+
+    use super::*;
+
+    #[test]
+    fn a_range_reply_has_the_bytes_of_etcds_message() {
+        let header = PbResponseHeader {
+            revision: 9,
+            ..PbResponseHeader::default()
+        };
+        let kv = KeyValue {
+            key: "key".into(),
+            create_revision: 2,
+            mod_revision: 3,
+            version: 4,
+            value: "value".into(),
+            lease: -6,
+        };
+        let range = RangeResponse {
+            kvs: vec![kv, KeyValue::default()],
+            more: true,
+            count: 7,
+        };
+        let expected = crate::convert::range_response(header, range.clone()).encode_to_vec();
+        let reply = RangeReply::new(header, range);
+        let mut bytes = Vec::new();
+        reply.write(&mut bytes);
+        assert_eq!((reply.size_bytes(), bytes), (expected.len(), expected));
+    }
+}
