@@ -23,6 +23,7 @@ from google.protobuf.message import Message
 
 from . import client
 from ._credentials import Credentials, Identity, check_endpoints, rejection, tls_context
+from ._throttle import Window
 from .client import HoldfastError, Kind
 from .v1 import cluster_pb2
 
@@ -32,6 +33,7 @@ CLUSTER_KEY = "holdfast-cluster"
 FORCE_KEY = "holdfast-force"
 SESSION_KEY = "holdfast-session"
 RETRY_AFTER_KEY = "holdfast-retry-after-ms"
+HELD_BACK = "not sent, because the cluster is rejecting such requests for overload"
 
 MIN_BACKOFF_SECONDS = 0.025
 MAX_BACKOFF_SECONDS = 0.4
@@ -140,6 +142,7 @@ class Transport(client.Client):
         self._cluster: str | None = None
         # The endpoint that responded last, unless it has failed since.
         self._live_endpoint: str | None = None
+        self._windows: dict[str, Window] = {}
 
     def close(self) -> None:
         """Closes the connections."""
@@ -189,18 +192,27 @@ class Transport(client.Client):
         extra = [(FORCE_KEY, "true")] if force else []
         extra += [(SESSION_KEY, session)] if session else []
         limit = max(self.attempt_timeout, self.timeout / 2) if uses_repository else self.attempt_timeout
+        window = self._windows.setdefault(rpc, Window())
         while True:
             identity = self._current_identity()
             endpoint, method = self._method(rpc)
             headers = self._headers(identity) + extra
             timeout = min(limit, attempts.deadline - time.monotonic())
+            if not window.try_acquire():
+                attempts.failed(HoldfastError(Kind.RETRY, rpc, HELD_BACK))
+                continue
+            is_shed = False
             try:
                 response, call = method.with_call(request, timeout=timeout, metadata=headers)
             except grpc.RpcError as error:
-                attempts.failed(self._failure(rpc, endpoint, error, identity))
+                is_shed = RETRY_AFTER_KEY in _metadata(error)
+                failure = self._failure(rpc, endpoint, error, identity)
             else:
                 self._responded(endpoint, call)
                 return cast(R, response)
+            finally:
+                window.release(is_shed)
+            attempts.failed(failure)
 
     def _deduplicated(self, rpc: str, request: Any, response_type: type[R], force: bool = False) -> R:
         """Sends a write in the client's session, which is metadata if the request has no field for it."""

@@ -11,13 +11,14 @@ import typing
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from unittest import mock
 
 import grpc
 from google.protobuf import message_factory
 from grpc import StatusCode
 
 import holdfast.v1
-from holdfast import Client, HoldfastError, Kind
+from holdfast import Client, HoldfastError, Kind, _throttle
 from holdfast.v1 import backups_pb2, cluster_pb2, entity_store_pb2, snapshots_pb2
 from holdfast.v1 import services_pb2 as pb
 
@@ -196,6 +197,20 @@ class FakeClusterTest(unittest.TestCase):
     def test_ambiguous_attempt_outranks_later_errors_at_the_deadline(self):
         self.server.script["Services.Want"] = [[TIMED_OUT]] + [[NO_LEADER]] * 100
         self.assert_fails(Kind.UNKNOWN, self.connect(self.server.endpoint, timeout=0.5).pause_service, "web")
+
+    @mock.patch.object(_throttle, "MEMORY_SECONDS", 3600)
+    def test_a_rejection_for_overload_limits_only_its_rpc(self):
+        busy = Abort(StatusCode.RESOURCE_EXHAUSTED, (("holdfast-retry-after-ms", "1"),))
+        self.server.script["Cluster.Status"] = [[busy]]
+        self.client.status()
+        (window,) = self.client._windows.values()
+        self.assertEqual(sum(window.try_acquire() for _ in range(100)), _throttle.MIN_LIMIT)
+        self.client.nodes()
+        with mock.patch.object(self.client, "timeout", 0.1):
+            self.assert_fails(Kind.RETRY, self.client.status)
+        self.assertEqual(len(self.server.requests["Cluster.Status"]), 2)
+        with mock.patch.object(_throttle, "MEMORY_SECONDS", 0):
+            self.client.status()
 
     def test_retry_after_is_honoured(self):
         busy = Abort(StatusCode.RESOURCE_EXHAUSTED, (("holdfast-retry-after-ms", "300"),))

@@ -16,9 +16,11 @@
 //! ```
 
 mod backoff;
+mod window;
 
 pub use backoff::Backoff;
 pub use holdfast_id as id;
+pub use window::Window;
 
 /// Holdfast's native API.
 pub mod v1 {

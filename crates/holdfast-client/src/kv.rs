@@ -4,12 +4,14 @@ use crate::credentials::{Credentials, LoadedCredentials};
 use crate::error::{Error, ErrorKind};
 use crate::pool::{EndpointPool, Options, Spread};
 use crate::replay::{ReplayHandle, RequestBody};
+use crate::throttle::HELD_BACK;
 use etcd_client::{BalancedChannelBuilder, Channel, ConnectOptions};
 use holdfast_api::metadata;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::time::{Instant, timeout};
 use tonic::codegen::http::{HeaderValue, Request, Response, Uri};
+use tonic::metadata::MetadataValue;
 use tonic::transport::Endpoint;
 use tonic::transport::channel::Change;
 use tonic::{Code, Status};
@@ -20,7 +22,8 @@ use tower::{BoxError, Service, ServiceExt};
 ///
 /// A request moves to another endpoint only if it was certainly not processed, so a write is never applied
 /// twice. Other failures are returned to the caller. [`Options::timeout`] limits only connecting and
-/// failover, not the wait for a response.
+/// failover, not the wait for a response. While the cluster rejects a kind of request for overload, the client limits
+/// how many of those are in flight, and fails the others with the same error.
 ///
 /// # Errors
 ///
@@ -166,6 +169,9 @@ impl Service<Request<Body>> for NamespaceService {
         let (head, body) = request.into_parts();
         let mut message = RequestBody::from(body);
         Box::pin(async move {
+            let Some(permit) = pool.throttle.try_acquire(head.uri.path()) else {
+                return Ok(held_back().into_http());
+            };
             let deadline = Instant::now() + pool.options().timeout;
             // Try each endpoint once, and the first one again in case only its connection was stale.
             let mut attempts = pool.count() + 1;
@@ -183,6 +189,7 @@ impl Service<Request<Body>> for NamespaceService {
                 let error = match connection.channel.clone().oneshot(request).await {
                     Ok(response) => {
                         replay.release_buffer();
+                        permit.responded(response.headers().contains_key(metadata::RETRY_AFTER_MS));
                         return Ok(response);
                     }
                     Err(error) => error,
@@ -199,6 +206,14 @@ impl Service<Request<Body>> for NamespaceService {
             }
         })
     }
+}
+
+/// The error with which the cluster would have rejected a request.
+fn held_back() -> Status {
+    let mut status = Status::resource_exhausted("etcdserver: too many requests");
+    let detail = MetadataValue::from_static(HELD_BACK);
+    status.metadata_mut().insert(metadata::DETAIL, detail);
+    status
 }
 
 #[cfg(test)]

@@ -88,6 +88,7 @@ mod replay;
 mod retry;
 mod session;
 mod stream;
+mod throttle;
 mod tls;
 
 pub use call::NewNamespace;

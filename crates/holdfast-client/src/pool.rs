@@ -5,6 +5,7 @@
 use crate::credentials::LoadedCredentials;
 use crate::error::{Error, ErrorKind, chain};
 use crate::pinning::{PinnedChannel, PinnedCluster};
+use crate::throttle::Throttle;
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -136,6 +137,7 @@ pub(crate) struct EndpointPool {
     options: Options,
     credentials: LoadedCredentials,
     pinned: PinnedCluster,
+    pub(crate) throttle: Throttle,
 }
 
 /// The connection selected for one attempt.
@@ -177,6 +179,7 @@ impl EndpointPool {
             options,
             credentials,
             pinned: PinnedCluster::default(),
+            throttle: Throttle::default(),
         })
     }
 

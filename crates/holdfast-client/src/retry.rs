@@ -8,6 +8,7 @@
 use crate::error::{Error, ErrorKind, is_broken_connection};
 use crate::pinning::PinnedChannel;
 use crate::pool::Connection;
+use crate::throttle::HELD_BACK;
 use crate::{Client, metadata, v1};
 use holdfast_api::Backoff;
 use holdfast_api::v1::access_client::AccessClient;
@@ -161,6 +162,9 @@ impl Client {
         S: Fn(C, Request<Q>) -> F,
     {
         let pool = &self.inner.pool;
+        let Some(permit) = pool.throttle.try_acquire(plan.operation) else {
+            return Err(Error::new(ErrorKind::Retry, plan.operation, HELD_BACK));
+        };
         let connection = pool.pick(plan.operation, plan.deadline).await?;
         let now = Instant::now();
         let limit = plan.deadline.min(now + plan.attempt_timeout);
@@ -177,8 +181,12 @@ impl Client {
             request.metadata_mut().insert(metadata::FORCE, value);
         }
         match timeout_at(limit, send(stub(&connection), request)).await {
-            Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) => Err(self.handle_status(plan.operation, &connection, &status)),
+            Ok(result) => {
+                let result =
+                    result.map_err(|status| self.handle_status(plan.operation, &connection, &status));
+                permit.responded(result.as_ref().is_err_and(|error| error.retry_after.is_some()));
+                result.map(Response::into_inner)
+            }
             Err(_) => {
                 // The endpoint may be hung. Drop its connection and send the next attempt elsewhere.
                 pool.mark_failed(&connection, true);

@@ -1,7 +1,7 @@
 //! Generated code for all protocols in `proto/`.
 #![allow(missing_docs)]
 
-pub use holdfast_api::{Backoff, metadata, v1};
+pub use holdfast_api::{Backoff, Window, metadata, v1};
 
 /// The protocol between controllers.
 pub mod peer {

@@ -113,3 +113,23 @@ async fn resends_only_unprocessed_requests() {
     let error = send_with_rejection(&CANCEL_FRAME).await;
     assert!(error.is_err(), "a cancelled request may have been applied");
 }
+
+#[tokio::test]
+async fn requests_are_held_back_after_a_rejection_for_overload() {
+    let (endpoint, _stop, _task) = serve().await;
+    let named = namespace_service([endpoint.clone(), endpoint]);
+    let acquire = || named.pool.throttle.try_acquire("/etcdserverpb.KV/Put");
+    let code = async || {
+        let request = Request::post("http://any/etcdserverpb.KV/Put").body(Body::empty());
+        let response = named.clone().oneshot(request.expect("valid request")).await;
+        Status::from_header_map(response.expect("a response").headers()).map(|status| status.code())
+    };
+    assert_eq!(code().await, Some(Code::Unimplemented));
+    tokio::time::pause();
+    acquire().expect("no limit yet").responded(true);
+    let in_flight: Vec<_> = std::iter::from_fn(acquire).collect();
+    assert_eq!(code().await, Some(Code::ResourceExhausted));
+    tokio::time::resume();
+    drop(in_flight);
+    assert_eq!(code().await, Some(Code::Unimplemented));
+}
