@@ -24,7 +24,7 @@ CONSOLE_PYTHON := HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat:tests/int
 BINARY_PACKAGES := -p workspace-features -p holdfast -p bench -p xtask -p examples
 
 NODES ?= 3
-PARTITIONS ?= 16
+PARTITIONS ?=
 DATA_DIR ?= data
 BASE_PORT ?= 2379
 SEEDS ?= 0..200
@@ -47,7 +47,7 @@ dev: deps ## build the binary for development: $(CARGO_TARGET_DIR)/debug/holdfas
 	$(CARGO) build --locked --workspace --bin holdfast
 
 run: dev ## run three controllers on this machine in the foreground; Ctrl-C stops them
-	exec $(DEV)/holdfast dev --nodes $(NODES) --partitions $(PARTITIONS) --data-dir $(DATA_DIR) --base-port $(BASE_PORT)
+	exec $(DEV)/holdfast dev --nodes $(NODES) $(if $(PARTITIONS),--partitions $(PARTITIONS)) --data-dir $(DATA_DIR) --base-port $(BASE_PORT)
 
 demo: deps ## scale and update a service while controllers, agents and instances are killed (about two minutes)
 	$(CARGO) build --locked --workspace --bin holdfast --bin demo --bin example-hello

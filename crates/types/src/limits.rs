@@ -145,6 +145,8 @@ pub const LOG_QUEUE_BYTES: usize = 64 * 1024 * 1024;
 pub const LOG_QUEUE_OPERATIONS: usize = 64 * 1024;
 /// Maximum number of partitions in a cluster, excluding the meta partition.
 pub const PARTITIONS: u32 = 1024;
+/// Number of data partitions of a new cluster, unless its size is known: one for each of three controllers.
+pub const DEFAULT_PARTITIONS: u32 = 3;
 /// Maximum number of namespaces in a cluster.
 pub const NAMESPACES: u32 = 4096;
 /// Maximum number of hosts in a cluster.

@@ -20,8 +20,8 @@ controller:
   # Lets the first Pod create a cluster if its volume is empty and no cluster responds. Set it to false after
   # the installation, so that a lost volume can never start a second cluster.
   bootstrap: true
-  # Cannot be changed later.
-  partitions: 16
+  # 0 means one per controller. Cannot be changed later.
+  partitions: 0
   # A controller certificate that is valid for RELEASE-controller-N.RELEASE-controller.NAMESPACE.svc.CLUSTER_DOMAIN
   # and for every name that clients use.
   tlsSecret: holdfast-controller-tls

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, timeout};
 #[derive(clap::Args, Debug)]
 #[command(after_help = "\
 Examples:
-  holdfast dev                                    three controllers, 16 partitions, ports from 2379
+  holdfast dev                                    three controllers, three partitions, ports from 2379
   holdfast dev --nodes 1 --data-dir /tmp/one
   holdfast dev --secure                           with TLS, authorization and encrypted snapshots
   kill -9 $(cat holdfast-dev/node-2/pid)          kill a node; dev prints how to restart it
@@ -38,10 +38,10 @@ pub struct Args {
     /// Number of controllers
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=i64::from(NODES_MAX)))]
     pub nodes: u16,
-    /// Number of data partitions
-    #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u32)
+    /// Number of data partitions [default: one per controller, or as in the directory's first run]
+    #[arg(long, value_parser = clap::value_parser!(u32)
         .range(1..=i64::from(types::limits::PARTITIONS)))]
-    pub partitions: u32,
+    pub partitions: Option<u32>,
     /// Directory for the data, logs and snapshots of all nodes
     #[arg(long, default_value = "holdfast-dev", value_name = "DIR")]
     pub data_dir: PathBuf,
@@ -168,7 +168,9 @@ fn prepare(args: &Args) -> Result<(Plan, bool)> {
     let dir = std::fs::create_dir_all(&args.data_dir)
         .and_then(|()| args.data_dir.canonicalize())
         .map_err(|error| Failure::failed(format!("cannot use directory {shown}: {error}")))?;
-    let mut plan = Plan::new(&dir, args.nodes, args.partitions, args.base_port)?;
+    let partitions = args.partitions.or_else(|| Plan::remembered_partitions(&dir));
+    let partitions = partitions.unwrap_or(u32::from(args.nodes));
+    let mut plan = Plan::new(&dir, args.nodes, partitions, args.base_port)?;
     plan.secure = args.secure;
     for node in &plan.nodes {
         node.check_ports().map_err(|failure| match running(node) {

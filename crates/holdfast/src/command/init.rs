@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 #[derive(clap::Args, Debug)]
 #[command(after_help = "\
 Examples:
-  holdfast init --data-dir /var/lib/holdfast --partitions 16
+  holdfast init --data-dir /var/lib/holdfast
   holdfast serve --data-dir /var/lib/holdfast --listen-client 10.0.0.1:2379 \\
       --listen-peer 10.0.0.1:2380 --listen-http 10.0.0.1:2381        # on the first host
   holdfast serve --data-dir /var/lib/holdfast --listen-client 10.0.0.2:2379 \\
@@ -25,8 +25,9 @@ pub struct Args {
         default_value = "holdfast-data"
     )]
     pub data_dir: PathBuf,
-    /// Number of data partitions; cannot be changed later
-    #[arg(long, env = "HOLDFAST_PARTITIONS", default_value_t = 16, value_parser = clap::value_parser!(u32)
+    /// Number of data partitions, at best one per controller; cannot be changed later
+    #[arg(long, env = "HOLDFAST_PARTITIONS", default_value_t = types::limits::DEFAULT_PARTITIONS,
+        value_parser = clap::value_parser!(u32)
         .range(1..=i64::from(types::limits::PARTITIONS)))]
     pub partitions: u32,
 }

@@ -179,6 +179,13 @@ impl Plan {
         config.console.enabled.then_some(url)
     }
 
+    /// The number of partitions of an earlier run in `dir`. [`Plan::remember`] reports an unreadable record.
+    pub fn remembered_partitions(dir: &Path) -> Option<u32> {
+        let before: FixedSettings =
+            serde_json::from_slice(&std::fs::read(dir.join("dev.json")).ok()?).ok()?;
+        Some(before.partitions)
+    }
+
     /// Records the fixed settings on the first run, and rejects changes to them on later runs.
     pub fn remember(&self) -> Result {
         let now = FixedSettings {

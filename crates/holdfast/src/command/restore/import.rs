@@ -20,14 +20,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The namespace that the snapshot becomes in a new cluster.
 const DEFAULT_NAMESPACE: &str = "default";
-/// The default of `--partitions`, as for `holdfast init`.
-const DEFAULT_PARTITIONS: u32 = 16;
 
 /// The options that apply only to an etcd snapshot.
 #[derive(clap::Args, Debug, Default, PartialEq)]
 #[command(next_help_heading = "Options for an etcd snapshot")]
 pub struct Options {
-    /// Number of data partitions of the new cluster; cannot be changed later [default: 16]
+    /// Number of data partitions of the new cluster; cannot be changed later [default: 3]
     #[arg(long, conflicts_with_all = ["namespace", "new_name"], value_parser = clap::value_parser!(u32)
         .range(1..=i64::from(types::limits::PARTITIONS)))]
     partitions: Option<u32>,
@@ -114,7 +112,10 @@ pub async fn run(session: Session, args: Args) -> Result {
     let mut next = String::new();
     let imported = match target {
         Some(target) => {
-            let partitions = args.import.partitions.unwrap_or(DEFAULT_PARTITIONS);
+            let partitions = args
+                .import
+                .partitions
+                .unwrap_or(types::limits::DEFAULT_PARTITIONS);
             let work = import(snapshot, partitions, bump, &target.host, &sent);
             let created = progress::bytes("importing", &sent, bytes, work).await;
             let (identity, imported) = created.map_err(|error| target.abandon(super::failure(error)))?;
