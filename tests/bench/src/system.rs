@@ -8,6 +8,7 @@ use anyhow::{Context, bail};
 use holdfast_tls::Tls;
 use testkit::Wait;
 use testkit::launch::Process;
+use types::limits::DEFAULT_PARTITIONS;
 
 use crate::kv::Connection;
 use crate::process::{self, Signal};
@@ -25,6 +26,10 @@ const HISTORY: &str = "1000000";
 const QUOTA_BYTES: &str = "8589934592";
 /// Default number of nodes in a cluster.
 pub const NODES: usize = 3;
+/// Holdfast with the number of partitions that it has by default.
+pub const DEFAULT_CLUSTER: Kind = Kind::Holdfast {
+    partitions: DEFAULT_PARTITIONS,
+};
 
 /// A system under test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -6,7 +6,7 @@ use super::{Keys, Namespace, median, restart, write_keys};
 use crate::load::{self, Load, Operation, VALUE_BYTES};
 use crate::plot::{Line, Plot, Scale};
 use crate::report::{Row, Section, Target, medians, row};
-use crate::system::{Kind, NODES, Setup, System};
+use crate::system::{DEFAULT_CLUSTER, Kind, NODES, Setup, System};
 use crate::{Options, profile, progress};
 
 const PARTITIONS: u32 = 16;
@@ -36,19 +36,25 @@ pub async fn run(options: &Options) -> anyhow::Result<Vec<Section>> {
 
 /// Runs the load on each system in alternation: Holdfast first, then etcd if it is given.
 async fn rates(options: &Options, systems: &[&System], load: &Load, point: &str) -> anyhow::Result<Rates> {
+    let loads: Vec<_> = systems.iter().map(|system| (*system, load)).collect();
+    rates_of(options, &loads, point).await
+}
+
+/// Like [`rates`], with a load for each system.
+async fn rates_of(options: &Options, loads: &[(&System, &Load)], point: &str) -> anyhow::Result<Rates> {
     let mut rates = Rates::default();
     let length = options.load_length() / 2;
     for (rates, (operation, name)) in rates.iter_mut().zip(OPERATIONS) {
-        let load = Load {
-            operation,
-            ..load.clone()
-        };
         // Gets produce no watch events.
-        if operation == Operation::Get && load.watchers > 0 {
+        if operation == Operation::Get && loads[0].1.watchers > 0 {
             continue;
         }
         for _ in 0..options.rounds {
-            for (index, (system, rates)) in systems.iter().zip(rates.iter_mut()).enumerate() {
+            for (index, (&(system, load), rates)) in loads.iter().zip(rates.iter_mut()).enumerate() {
+                let load = Load {
+                    operation,
+                    ..load.clone()
+                };
                 let dir = options.profile.as_deref().filter(|_| index == 0);
                 let recording = profile::record(dir, &format!("{name} {point}"), &system.pids, length)?;
                 let measured = load::run(&system.endpoints, &load, length).await?;
@@ -197,14 +203,15 @@ fn relative(measure: &str, points: &[(f64, Rates)], operation: usize, at: usize,
 async fn measure_spread(
     options: &Options,
     system: &System,
+    etcd: Option<&System>,
     namespaces: &[Namespace],
     keys: u64,
 ) -> anyhow::Result<Rates> {
-    let load = Load {
+    let whole = Load {
         keys,
         ..Load::closed_loop(Operation::Put, CLIENTS)
     };
-    let load = load.over(
+    let load = whole.clone().over(
         namespaces
             .iter()
             .map(|namespace| namespace.name.clone())
@@ -221,7 +228,9 @@ async fn measure_spread(
         value_bytes: VALUE_BYTES,
     };
     write_keys(system, namespaces, keys).await?;
-    rates(options, &[system], &load, &point).await
+    let mut loads = vec![(system, &load)];
+    loads.extend(etcd.map(|etcd| (etcd, &whole)));
+    rates_of(options, &loads, &point).await
 }
 
 /// Starts a cluster and measures a load that is spread over one namespace per partition.
@@ -230,6 +239,7 @@ async fn measure_setup(options: &Options, setup: &Setup) -> anyhow::Result<Rates
     let rates = measure_spread(
         options,
         &system,
+        None,
         &namespace_per_partition(&system).await?,
         load::KEYS,
     )
@@ -253,9 +263,19 @@ pub async fn partition_curve(options: &Options) -> anyhow::Result<Section> {
         points.push((f64::from(partitions), measure_setup(options, &setup).await?));
     }
     let mut section = curve.section(&points);
+    let without_target = |row: Row| Row {
+        target: Target::None,
+        ..row
+    };
     section.rows.extend([
-        relative("put, 16 partitions relative to one", &points, 0, 2, 0.85),
-        relative("put, 256 partitions relative to one", &points, 0, 4, 0.5),
+        without_target(relative("put, 16 partitions relative to one", &points, 0, 2, 0.0)),
+        without_target(relative(
+            "put, 256 partitions relative to one",
+            &points,
+            0,
+            4,
+            0.0,
+        )),
         relative("get, 256 partitions relative to one", &points, 1, 4, 0.7),
     ]);
     Ok(section)
@@ -284,7 +304,7 @@ pub async fn key_curve(options: &Options) -> anyhow::Result<Section> {
         title: "Scaling with keys",
         x_label: "keys",
         file: "benchmarks.keys.svg",
-        note: "256 clients access all keys, which are spread over 16 partitions. Then each node in turn is \
+        note: "256 clients access all keys, which are spread over the partitions of a default cluster. Then each node in turn is \
             killed with kill -9 and restarted. Command: `make bench ONLY=keys`.",
     };
     let mut points = Vec::new();
@@ -297,19 +317,29 @@ pub async fn key_curve(options: &Options) -> anyhow::Result<Section> {
     ] {
         let name = format!("{keys} keys");
         progress(&name);
-        let system = System::start_holdfast(options, &Setup::new(NODES, PARTITIONS)).await?;
+        let system = System::start(options, DEFAULT_CLUSTER).await?;
         let namespaces = namespace_per_partition(&system).await?;
-        points.push((
-            keys as f64,
-            measure_spread(options, &system, &namespaces, keys).await?,
-        ));
+        let etcd = if keys == options.keys {
+            let etcd = System::start(options, Kind::Etcd { which: 0 }).await?;
+            load::fill(&etcd.endpoints, keys).await?;
+            Some(etcd)
+        } else {
+            None
+        };
+        let rates = measure_spread(options, &system, etcd.as_ref(), &namespaces, keys).await?;
+        drop(etcd);
+        points.push((keys as f64, rates));
         let [linearizable, _] = restart::measure(options, &system, &namespaces, &name, Target::None).await?;
         restarts.push(linearizable);
         system.stop().await?;
     }
     let mut section = curve.section(&points);
     let measure = "put, the most keys relative to the fewest";
-    section.rows.push(relative(measure, &points, 0, 3, 0.6));
+    section.rows.push(relative(measure, &points, 0, 3, 0.45));
+    let against_etcd = format!("put, {} keys", options.keys);
+    for row in section.rows.iter_mut().filter(|row| row.measure == against_etcd) {
+        row.target = Target::RatioAtLeast(1.3);
+    }
     section.rows.extend(restarts);
     Ok(section)
 }

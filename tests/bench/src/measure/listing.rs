@@ -18,12 +18,13 @@ use serde_json::json;
 use testkit::Wait;
 use tokio::process::{Child, Command};
 use tonic::codegen::http::{Method, Request};
+use types::limits::DEFAULT_PARTITIONS;
 
 use super::{SETUP_TIMEOUT, median};
 use crate::kv::Connection;
 use crate::report::{Section, Target, medians};
 use crate::socket::Socket;
-use crate::system::{Kind, System};
+use crate::system::{DEFAULT_CLUSTER, Kind, NODES, Setup, System};
 use crate::tls::{self, Authority};
 use crate::{Options, profile, progress};
 
@@ -36,6 +37,8 @@ const LISTINGS: u32 = 4;
 const CONCURRENT_CREATES: usize = 64;
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Time for the API server to reconnect to a restarted store, which is not part of a listing.
+const RECONNECT_TIME: Duration = Duration::from_secs(8);
 /// How long `--profile` records.
 const PROFILE_LENGTH: Duration = Duration::from_secs(3);
 
@@ -68,14 +71,12 @@ struct PageMetadata {
 /// Lists the same objects from each system, in alternating rounds.
 pub async fn run(options: &Options) -> anyhow::Result<Section> {
     let mut subjects = Vec::new();
-    for kind in [Kind::Holdfast { partitions: 16 }]
-        .into_iter()
-        .chain(options.etcds())
-    {
+    for kind in [DEFAULT_CLUSTER].into_iter().chain(options.etcds()) {
         progress(format!("listing: create {OBJECTS} objects in {kind:?}"));
         subjects.push(Subject::start(options, kind).await?);
     }
     let mut rows = Vec::new();
+    let mut warm_etcd = Vec::new();
     for (name, writes) in [("without writes", false), ("with a write between pages", true)] {
         let mut rounds = vec![Vec::new(); subjects.len()];
         for _ in 0..options.rounds {
@@ -84,13 +85,16 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
                 let title = format!("listing {name}");
                 let pids = &subject.system.pids;
                 let recording = profile::record(dir, &title, pids, PROFILE_LENGTH)?;
-                rounds[index].push(subject.cpu_ms_per_listing(writes).await?);
+                rounds[index].push(subject.cpu_ms_per_listing(writes, LISTINGS).await?);
                 profile::finish(recording)?;
             }
         }
         progress(format!("  {name}: {rounds:.0?} ms (Holdfast first)"));
         let by_median = |a: &&Vec<f64>, b: &&Vec<f64>| median(a.to_vec()).total_cmp(&median(b.to_vec()));
         let etcd = rounds[1..].iter().min_by(by_median).context("no etcd")?;
+        if !writes {
+            warm_etcd.clone_from(etcd);
+        }
         let measure = format!("CPU time per listing, {name}");
         rows.push(medians(
             &measure,
@@ -100,6 +104,18 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
             Target::RatioAtMost(0.5),
         ));
     }
+    let mut cold = Vec::new();
+    for _ in 0..options.rounds {
+        cold.push(subjects[0].cold_cpu_ms(options).await?);
+    }
+    let measure = "the first listing after a restart, against etcd without one";
+    rows.push(medians(
+        measure,
+        "ms",
+        &cold,
+        &warm_etcd,
+        Target::RatioAtMost(1.0),
+    ));
     Ok(Section {
         title: "Paged listings by Kubernetes".to_owned(),
         note: format!(
@@ -156,9 +172,18 @@ impl Subject {
         })
     }
 
-    async fn cpu_ms_per_listing(&mut self, writes: bool) -> anyhow::Result<f64> {
+    /// Restarts Holdfast, which empties its caches, and measures one listing.
+    async fn cold_cpu_ms(&mut self, options: &Options) -> anyhow::Result<f64> {
+        self.system
+            .restart(options, &Setup::new(NODES, DEFAULT_PARTITIONS))
+            .await?;
+        tokio::time::sleep(RECONNECT_TIME).await;
+        self.cpu_ms_per_listing(false, 1).await
+    }
+
+    async fn cpu_ms_per_listing(&mut self, writes: bool, listings: u32) -> anyhow::Result<f64> {
         let before = self.system.cpu_seconds()?;
-        for _ in 0..LISTINGS {
+        for _ in 0..listings {
             let mut listed = 0;
             let mut next = String::new();
             loop {
@@ -176,7 +201,7 @@ impl Subject {
             }
             ensure!(listed == OBJECTS, "listed {listed} of {OBJECTS} objects");
         }
-        Ok((self.system.cpu_seconds()? - before) * 1000.0 / f64::from(LISTINGS))
+        Ok((self.system.cpu_seconds()? - before) * 1000.0 / f64::from(listings))
     }
 }
 

@@ -9,12 +9,10 @@ use super::{each, largest, median};
 use crate::load::{self, Load, Operation, Timing, VALUE_BYTES, key};
 use crate::plot::{Line, Plot, Scale};
 use crate::report::{Row, Section, Target, row};
-use crate::system::{Kind, System};
+use crate::system::{DEFAULT_CLUSTER, Kind, System};
 use crate::{Options, process, profile, progress};
 
 const CLIENTS: usize = 64;
-/// Number of partitions, as in `make run`. The load writes to one of them.
-const PARTITIONS: u32 = 16;
 /// Number of resource samples over the run.
 const SAMPLES: u32 = 20;
 /// Length and rate of the short run. It overwrites more keys than there are, so that every level is compacted.
@@ -69,7 +67,12 @@ pub async fn amplification(options: &Options) -> anyhow::Result<Section> {
             compare(
                 "bytes written by all nodes per byte put",
                 Subject::amplification,
-                Target::RatioAtMost(1.0),
+                Target::RatioAtMost(0.9),
+            ),
+            compare(
+                "memory at the end, MB",
+                |subject| subject.last_sample().memory_mb,
+                Target::None,
             ),
             compare("puts", puts, Target::None),
         ],
@@ -87,11 +90,8 @@ async fn write_to_all(
 ) -> anyhow::Result<Vec<Subject>> {
     let length = Duration::from_secs(60 * minutes);
     progress(format!("puts to {} keys for {minutes} minutes", options.keys));
-    let ours = Kind::Holdfast {
-        partitions: PARTITIONS,
-    };
     let mut all = Vec::new();
-    for kind in [ours].into_iter().chain(etcds) {
+    for kind in [DEFAULT_CLUSTER].into_iter().chain(etcds) {
         all.push(Subject::start(options, kind).await?);
     }
     // Disable scheduled snapshots, because etcd writes no backups either.

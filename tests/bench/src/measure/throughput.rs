@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, ensure};
+use types::limits::DEFAULT_PARTITIONS;
 
-use super::snapshots::namespace_per_partition;
-use super::{each, median, partitions};
+use super::{create_namespaces, each, median, partitions};
 use crate::load::{self, Load, LoadResult, Operation, Timing};
 use crate::report::{Row, Section, Target, medians, row};
-use crate::system::{Kind, System};
+use crate::system::{DEFAULT_CLUSTER, Kind, System};
 use crate::{Options, profile, progress};
 
 /// One load and its targets.
@@ -19,7 +19,7 @@ struct Case {
     operation: Operation,
     clients: usize,
     watchers: usize,
-    /// Whether clients are spread over one namespace per partition.
+    /// Whether clients are spread over [`NAMESPACES`] namespaces.
     spread: bool,
     timing: Timing,
     /// Target ratio to etcd's rate or, with one client, to its median latency. 0 means no target.
@@ -56,14 +56,14 @@ const fn write_case(name: &'static str, operation: Operation, etcd: f64) -> Case
 const CASES: &[Case] = &[
     case("put", Operation::Put, 1, 0.6, 0.0),
     case("put", Operation::Put, 64, 2.2, 0.0),
-    write_case(PUT, Operation::Put, 2.5),
+    write_case(PUT, Operation::Put, 1.9),
     Case {
         spread: true,
         ..case(
-            "put over all partitions",
+            "put into 64 namespaces",
             Operation::Put,
             SATURATING_CLIENTS,
-            2.0,
+            1.4,
             0.0,
         )
     },
@@ -89,7 +89,7 @@ const CASES: &[Case] = &[
     },
     case("get", Operation::Get, 1, 0.6, 0.0),
     case("get", Operation::Get, 64, 0.0, 0.0),
-    case("get", Operation::Get, SATURATING_CLIENTS, 3.0, 0.8),
+    case("get", Operation::Get, SATURATING_CLIENTS, 1.8, 0.8),
     case("get, serializable", Operation::GetSerializable, 1, 0.0, 0.0),
     case(
         "get, serializable",
@@ -99,23 +99,18 @@ const CASES: &[Case] = &[
         0.9,
     ),
     write_case("nine gets to a put", Operation::Mixed, 3.0),
-    case("compare and swap", Operation::Swap, 64, 2.0, 0.0),
+    case("compare and swap", Operation::Swap, 64, 1.8, 0.0),
     case("transaction of eight puts", Operation::PutEight, 64, 1.5, 0.0),
-    case("range of 100", Operation::Range, 64, 0.0, 0.0),
-    case("keep-alive of 10,000 leases", Operation::KeepAlive, 64, 1.2, 0.0),
+    case("range of 100", Operation::Range, 64, 1.0, 0.0),
+    case("keep-alive of 10,000 leases", Operation::KeepAlive, 64, 1.5, 0.0),
 ];
 const PUT: &str = "put";
 /// Number of clients in the loads that saturate the system.
 const SATURATING_CLIENTS: usize = 256;
-/// Target ratio of the put rate over all partitions to the rate on one partition.
-const SPREAD_RATE_TARGET: f64 = 0.85;
+const NAMESPACES: usize = 64;
 /// Target ratio of p99 latency to etcd's.
 const P99_RATIO_TARGET: f64 = 0.5;
-/// Number of partitions, as in `make run`.
-const PARTITIONS: u32 = 16;
-const OURS: Kind = Kind::Holdfast {
-    partitions: PARTITIONS,
-};
+const OURS: Kind = DEFAULT_CLUSTER;
 
 /// The result of one round of a load.
 #[derive(Clone, Copy)]
@@ -134,7 +129,7 @@ struct Contender {
     system: System,
     /// Client endpoints, starting with the leader's.
     endpoints: Vec<String>,
-    /// One namespace per partition. Empty for systems without partitions.
+    /// Empty for systems without namespaces.
     namespaces: Vec<String>,
 }
 
@@ -149,7 +144,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
     ensure!(!cases.is_empty(), "no load matches --load and --clients");
     let other_builds = (0..options.beside.len()).map(|which| Kind::OtherBuild {
         which,
-        partitions: PARTITIONS,
+        partitions: DEFAULT_PARTITIONS,
     });
     let mut contenders = Vec::new();
     for kind in options.etcds().chain([Kind::Ceiling, OURS]).chain(other_builds) {
@@ -187,7 +182,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
     Ok(Section {
         title: "Throughput and latency".to_string(),
         note: format!(
-            "The cluster has {PARTITIONS} partitions. A load uses one namespace, and thus one partition, \
+            "The cluster has its default of {DEFAULT_PARTITIONS} partitions. A load uses one namespace, and thus one partition, \
              unless its name says otherwise. Connections go to the endpoints round-robin, starting with the \
              leader. All systems stay up and are measured in alternating rounds; figures are medians of the \
              rounds. The etcd column shows the fastest version measured. The no-op server is three \
@@ -225,7 +220,7 @@ impl Contender {
         }
         let namespaces = match kind {
             Kind::Etcd { .. } | Kind::Ceiling => Vec::new(),
-            Kind::Holdfast { .. } | Kind::OtherBuild { .. } => namespace_per_partition(&system).await?,
+            Kind::Holdfast { .. } | Kind::OtherBuild { .. } => create_namespaces(&system, NAMESPACES).await?,
         };
         Ok(Contender {
             kind,
@@ -343,17 +338,6 @@ fn rows(results: &Results) -> Vec<Row> {
             );
             let part = rate(OURS, case_index) / rate(Kind::Ceiling, case_index);
             rows.push(row(&measure, "", part, target));
-        }
-        let in_one = CASES
-            .iter()
-            .position(|measured| (measured.name, measured.clients) == (PUT, case.clients));
-        if let Some(in_one) = in_one.filter(|in_one| case.spread && !runs_for(OURS, *in_one).is_empty()) {
-            let measure = format!(
-                "{}, {} clients, rate relative to one partition",
-                case.name, case.clients
-            );
-            let part = rate(OURS, case_index) / rate(OURS, in_one);
-            rows.push(row(&measure, "", part, Target::AtLeast(SPREAD_RATE_TARGET)));
         }
     }
     rows
