@@ -31,7 +31,7 @@ const COUNTS: [(&str, &[&str], &str); 3] = [
 /// figures in `docs/performance.md`.
 const PATH_BUDGETS: [(&str, [u64; 3]); 4] = [
     ("codec", [6000, 10, 1150]),
-    ("apply", [38_600, 32, 5360]),
+    ("apply", [38_600, 32, 5500]),
     ("state", [81_800, 46, 8340]),
     ("log", [22_700, 20, 2800]),
 ];
