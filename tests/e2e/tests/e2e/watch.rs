@@ -80,7 +80,9 @@ async fn slow_watchers_miss_nothing_and_cost_bounded_memory() -> Result<()> {
     // A change of leader would alter the memory use of the node that is measured.
     cluster.holdfast(0, &["partitions", "freeze"])?;
     let mut writer = cluster.client(0).await?;
-    // Fills the caches of the stores and the log first, so that they are part of the baseline.
+    // Fills the caches of the stores and the log first, so that they are part of the baseline. Without a watch on
+    // the node, its puts would read no previous values, and leave the block cache empty.
+    let _other_keys = cluster.client(1).await?.watch("other", None).await?;
     put_many(&mut writer, PUTS, VALUE_BYTES).await?;
     let pid = cluster.pid(1)?;
     let before = resident_bytes(pid)?;
