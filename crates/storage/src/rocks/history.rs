@@ -68,7 +68,7 @@ impl History {
         self.is_allowed.store(true, Ordering::Relaxed);
     }
 
-    /// Whether the default family is free of history, for good.
+    /// Whether the default family has no history left. Once true, this stays true.
     pub(super) fn is_moved(&self) -> bool {
         self.is_moved.load(Ordering::Acquire)
     }

@@ -73,7 +73,7 @@ pub(super) fn compact_family(family: &Family<'_>, should_continue: &dyn Fn() -> 
 
 /// Yields the first key of each table that is still above the last level, while `should_continue` returns true.
 /// Compacting one key moves the tables that may hold it into the last level, where deleted records are dropped. That is
-/// a small part of a large database, and writes continue meanwhile. RocksDB reports any error to the next writer.
+/// a small part of a large database, and writes are not blocked. RocksDB reports any error to the next writer.
 fn tables<T: ThreadMode>(
     db: &DBWithThreadMode<T>,
     family: &str,
