@@ -95,6 +95,8 @@ enum Command {
     /// Run a member of the entities workload; the harness starts these itself
     #[command(hide = true)]
     Member {
+        #[arg(long)]
+        index: usize,
         #[arg(long, value_delimiter = ',', required = true)]
         endpoints: Vec<String>,
         #[arg(long)]
@@ -114,7 +116,11 @@ fn main() -> ExitCode {
         Command::Judge(recheck) => recheck.run(),
         Command::Soak(soak) => soak::soak(&soak, soak.run.ground.seed()),
         Command::Recovery(recovery) => recover(&recovery),
-        Command::Member { endpoints, listen } => member::serve(&endpoints, &listen).map(|()| 0),
+        Command::Member {
+            index,
+            endpoints,
+            listen,
+        } => member::serve(index, &endpoints, &listen).map(|()| 0),
         Command::List => {
             list();
             Ok(0)

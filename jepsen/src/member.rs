@@ -76,6 +76,7 @@ impl MemberHost {
                 "--endpoints",
                 &self.endpoints.join(","),
             ])
+            .arg(format!("--index={}", self.port % entities::MEMBERS))
             .envs(self.variables.clone())
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
@@ -128,7 +129,7 @@ impl Drop for MemberHost {
 }
 
 /// Runs a member in this process until SIGTERM.
-pub fn serve(endpoints: &[String], listen: &str) -> Result<()> {
+pub fn serve(index: usize, endpoints: &[String], listen: &str) -> Result<()> {
     tracing_subscriber::fmt()
         .with_ansi(false)
         .with_writer(std::io::stderr)
@@ -137,7 +138,7 @@ pub fn serve(endpoints: &[String], listen: &str) -> Result<()> {
         let mut terminate = signal(SignalKind::terminate())?;
         let client = Client::with_credentials(endpoints, Default::default(), Credentials::from_env())?;
         let member = Member::new(MemberOptions::bind(client, entities::service(), listen).await?);
-        let app = App::new(Arc::new(SeededRng::from_system()));
+        let app = App::new(index, Arc::new(SeededRng::from_system()));
         Ok(member
             .run(app, async { terminate.recv().await.unwrap_or(()) })
             .await?)

@@ -61,7 +61,7 @@ fn rules(workload: &str) -> Vec<v1::AccessRule> {
         ],
         "entities" => vec![
             rule("read apply", "services", workload),
-            rule("write attach", "entities", workload),
+            rule("write attach operate", "entities", workload),
         ],
         "moves" => vec![rule("read write", "cluster", "")],
         "services" => vec![rule("read apply operate delete", "services", workload)],

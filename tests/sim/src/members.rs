@@ -27,6 +27,7 @@ const FIRST_PORT: usize = 3000;
 
 /// One host that runs a member.
 pub struct MemberHost {
+    index: usize,
     kernel: Kernel,
     address: String,
     endpoints: Vec<String>,
@@ -59,6 +60,7 @@ pub fn start(world: &mut World) -> Result<(), Violation> {
     for index in 0..entities::MEMBERS {
         let name = format!("member-{}", index + 1);
         let mut host = MemberHost {
+            index,
             rng: RandomStream::named(world.plan.seed, &name),
             kernel: Kernel::new(name, world.links.clone(), runtime.clone()),
             address: format!("{CLIENTS}:{}", FIRST_PORT + index),
@@ -104,6 +106,7 @@ impl MemberHost {
             first: self.rng.below(self.endpoints.len() as u64) as usize,
             ..Options::default()
         };
+        let index = self.index;
         let kernel = self.kernel.clone();
         let address = self.address.clone();
         let endpoints = self.endpoints.clone();
@@ -115,7 +118,7 @@ impl MemberHost {
                 MemberOptions::new(client, entities::service(), kernel.serve(&address), &address);
             options.name = kernel.net.host;
             options.seed = Some(rng.next_u64());
-            Member::new(options).run(App::new(rng), stopped).await
+            Member::new(options).run(App::new(index, rng), stopped).await
         });
         self.process = Some(Process {
             runtime,

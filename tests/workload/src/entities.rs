@@ -3,7 +3,8 @@
 //!
 //! The harness runs the members, which serve [`App`], and injects their faults. Each client has three loops. Two call
 //! entities as an application would, and also repeat requests. The third holds on to old routes, so that deposed
-//! owners keep receiving calls, and then tries to commit under their epochs. The module `check` lists what must hold.
+//! owners keep receiving calls, and then tries to commit under their epochs. It also retries what is parked. The module
+//! `check` lists what must hold.
 
 mod app;
 mod check;
@@ -39,6 +40,8 @@ const ACTIVE_ACCOUNTS: u64 = 4;
 const ACCOUNT_ROTATION_NS: u64 = 20_000_000_000;
 /// How often clients switch to a new register, in nanoseconds.
 const REGISTER_ROTATION_NS: u64 = 3_000_000_000;
+/// The part of each minute in which payments need both versions of the code. One version then has all shards at a time.
+const COURIER_SECONDS: std::ops::Range<u64> = 20..30;
 /// The age up to which a request is repeated, in nanoseconds. It is far below the retention of responses.
 const REPEAT_WINDOW_NS: u64 = 30_000_000_000;
 /// Added to a client's id for the loop with old routes.
@@ -105,6 +108,9 @@ impl Workload for Entities {
                 Some(Response::Done) => self.accounts.lock().insert(account.clone(), true),
                 other => return Err(format!("cannot close {account}: {other:?}")),
             };
+        }
+        for number in 0..wallets::ORDERS {
+            self.retry_parked(&caller, &mut process_id, number).await;
         }
         let routes = requests::routes(client)
             .await
@@ -197,7 +203,15 @@ impl Entities {
             };
             let call = self.call(self.account(client), Path::Stale, request);
             self.execute(&caller, &mut process_id, call).await;
+            self.retry_parked(&caller, &mut process_id, client.below(wallets::ORDERS))
+                .await;
         }
+    }
+
+    async fn retry_parked(&self, caller: &Caller, process_id: &mut ProcessId, order: u64) {
+        let request = Request::Payment(Payment::RetryParked);
+        let call = self.call(format!("{}/{order}", wallets::ORDER), Path::Controller, request);
+        self.execute(caller, process_id, call).await;
     }
 
     async fn execute(&self, caller: &Caller, process_id: &mut ProcessId, call: Call) -> Option<Response> {
@@ -260,6 +274,7 @@ impl Entities {
             Path::Router
         };
         let hops = client.below(4);
+        let second = client.now_ns() / 1_000_000_000 % 60;
         let payment = match client.below(40) {
             0 => Payment::Burst,
             1..10 => {
@@ -269,12 +284,13 @@ impl Entities {
                     sleep_ms: client.below(2500),
                 };
                 return self.call(
-                    format!("{}/{}", wallets::ORDER, client.below(8)),
+                    format!("{}/{}", wallets::ORDER, client.below(wallets::ORDERS)),
                     path,
                     Request::Payment(order),
                 );
             }
             10..20 => Payment::PayLater { hops },
+            20..30 if COURIER_SECONDS.contains(&second) => Payment::PayByCourier,
             _ => Payment::Pay { hops },
         };
         self.call(self.wallet(client), path, Request::Payment(payment))

@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::requests::{Call, Request, Response};
-use super::wallets;
+use super::wallets::{self, Version};
 
 pub const ACCOUNT: &str = "account";
 pub const REGISTER: &str = "register";
@@ -89,11 +89,15 @@ pub struct App {
 }
 
 impl App {
-    /// Creates the handlers. `rng` selects the invocations that are slow or fail.
-    pub fn new(rng: Arc<dyn Rng>) -> Arc<App> {
+    /// Creates the handlers of a process of the member `index`. `rng` selects the invocations that are slow or fail.
+    ///
+    /// The first two members keep one version of the code each, so that every message finally finds its handler. Each
+    /// restart of another member is an update or a rollback.
+    pub fn new(index: usize, rng: Arc<dyn Rng>) -> Arc<App> {
+        let is_old = index == 0 || (index > 1 && rng.between(0, 2) == 0);
         Arc::new(App {
             rng,
-            wallets: wallets::app(),
+            wallets: wallets::app(if is_old { Version::Old } else { Version::New }),
         })
     }
 }
@@ -113,6 +117,10 @@ impl Handlers for App {
         .concat()
     }
 
+    fn methods(&self) -> Vec<String> {
+        self.wallets.methods()
+    }
+
     fn is_durable(&self, kind: &str, method: &str) -> bool {
         self.wallets.is_durable(kind, method)
     }
@@ -121,7 +129,7 @@ impl Handlers for App {
         if self.rng.between(0, SLOW_ONE_IN) == 0 {
             tokio::time::sleep(Duration::from_millis(self.rng.between(1, 50))).await;
         }
-        if [wallets::WALLET, wallets::ORDER]
+        if [wallets::WALLET, wallets::ORDER, wallets::COURIER]
             .iter()
             .any(|kind| invocation.entity.starts_with(kind))
         {

@@ -118,7 +118,10 @@ fn check_wallets(operations: &Operations) -> Option<Finding> {
         named.extend(call.entity.starts_with(wallets::WALLET).then_some(&call.entity));
         match (&call.request, operation.response()) {
             (_, Some(Response::Wallet(wallet))) => drop(audits.insert(&call.entity, wallet)),
-            (Request::Payment(Payment::Pay { .. } | Payment::Order { .. }), Some(response)) => {
+            (
+                Request::Payment(Payment::Pay { .. } | Payment::PayByCourier | Payment::Order { .. }),
+                Some(response),
+            ) => {
                 outcomes.insert(call.id, *response == Response::Done);
             }
             _ => {}

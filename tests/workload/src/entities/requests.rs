@@ -115,12 +115,12 @@ impl Path {
 impl Call {
     /// Whether the checker can tell a repetition of this call from a second effect.
     pub fn is_repeatable(&self) -> bool {
-        use Payment::{Order, Pay, PayLater};
+        use Payment::{Order, Pay, PayByCourier, PayLater};
         matches!(
             self.request,
             Request::Change(_)
                 | Request::Note
-                | Request::Payment(Pay { .. } | PayLater { .. } | Order { .. })
+                | Request::Payment(Pay { .. } | PayLater { .. } | PayByCourier | Order { .. })
         )
     }
 
@@ -330,6 +330,9 @@ impl Caller {
                 .await;
             return Ok(Response::Done);
         }
+        if call.request == Request::Payment(Payment::RetryParked) {
+            return Ok(retry_parked(self.client.channel(node), call).await);
+        }
         let result = match call.path {
             Path::Router | Path::Relay => {
                 self.router
@@ -380,6 +383,21 @@ impl Caller {
         let response = EntityOwnerClient::new(channel).call(request).await;
         let v1::OwnerResponse { payload, error, .. } = response.map_err(to_error)?.into_inner();
         error.map_or(Ok(payload), |error| Err(error.into()))
+    }
+}
+
+/// Any outcome is acceptable, because most of the time nothing is parked.
+async fn retry_parked(channel: Channel, call: &Call) -> Response {
+    let request = v1::ParkedMessagesRequest {
+        namespace: NAME.to_owned(),
+        name: NAME.to_owned(),
+        entity: call.entity.clone(),
+        message: 0,
+        force: true,
+    };
+    match EntitiesClient::new(channel).retry_parked(request).await {
+        Ok(_) => Response::Done,
+        Err(status) => Response::Rejected(status.message().to_owned()),
     }
 }
 

@@ -2,6 +2,8 @@
 //!
 //! A wallet's payee depends on its state, so a repeated handler that were not replayed would pay another one. Payments are
 //! forwarded, which makes cycles within a request and between requests. Each side records the id of a payment.
+//!
+//! The code has two [`Version`]s, as in a rolling update. A payment by courier needs a handler of each.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,12 +18,27 @@ use super::requests::{Call, Request, Response};
 
 pub const WALLET: &str = "wallet";
 pub const ORDER: &str = "order";
+/// The type that only the new version has.
+pub const COURIER: &str = "courier";
+/// The number of entities that take orders.
+pub const ORDERS: u64 = 8;
 /// The number of wallets that pay each other.
 pub const GROUP: u64 = 4;
 /// The number of messages that each of a burst's three handlers sends. Together they overflow a mailbox.
 const BURST_MESSAGES: u64 = 100;
 /// One in this many deposits and outside effects fails.
 const FAILS_ONE_IN: u64 = 15;
+/// One in this many reruns of an order omits its recorded steps, and is parked.
+const DIVERGES_ONE_IN: u64 = 6;
+
+/// A version of the code.
+#[derive(Clone, Copy)]
+pub enum Version {
+    /// Wallets have the method `collect`.
+    Old,
+    /// That method is removed, and the type [`COURIER`] is added.
+    New,
+}
 
 /// A request to a wallet or an order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,6 +52,8 @@ pub enum Payment {
     PayLater {
         hops: u64,
     },
+    /// Pays another wallet through a courier, which sends it the money.
+    PayByCourier,
     /// Floods another wallet with messages.
     Burst,
     /// Makes an order take money from a wallet, sleep, and pay another or give it back.
@@ -47,6 +66,8 @@ pub enum Payment {
     Cancel {
         order: u64,
     },
+    /// Continues an order entity's parked invocations.
+    RetryParked,
     /// Makes a wallet reject further payments.
     Close,
     Audit,
@@ -67,7 +88,7 @@ pub struct Wallet {
     /// The ids of the payments that have left it, and of those that have ended in it.
     pub paid: Vec<u64>,
     pub received: Vec<u64>,
-    /// The number of a burst's messages that it has sent, and that it has received.
+    /// The number of messages of bursts and activations that it has sent, and that it has received.
     pub pings: (u64, u64),
 }
 
@@ -88,8 +109,12 @@ tokio::task_local! {
     pub static RNG: Arc<dyn Rng>;
 }
 
+fn once_in(times: u64) -> bool {
+    RNG.with(|rng| rng.between(0, times)) == 0
+}
+
 fn fail_sometimes() -> Result {
-    if RNG.with(|rng| rng.between(0, FAILS_ONE_IN)) == 0 {
+    if once_in(FAILS_ONE_IN) {
         return Err("a transient failure".into());
     }
     Ok(())
@@ -130,13 +155,38 @@ impl Wallet {
                     (paid, _) => paid?,
                 }
             }
+            Payment::PayByCourier => {
+                let transfer = Transfer {
+                    id: call.id,
+                    amount: 1,
+                    hops: 0,
+                };
+                self.withdraw(ctx, transfer.clone()).await?;
+                let courier = format!("{COURIER}/{}", ctx.id());
+                let parcel = (self.payee(ctx)?, transfer);
+                if let Err(error) = ctx.call::<()>(&courier, "deliver", parcel).await {
+                    return reject(error.message);
+                }
+            }
             Payment::Burst => {
                 let own = ctx.entity().to_owned();
                 (0..3).try_for_each(|_| ctx.send(&own, "flood", ()))?;
             }
-            Payment::Order { .. } | Payment::Cancel { .. } => return reject("not for a wallet"),
+            Payment::Order { .. } | Payment::Cancel { .. } | Payment::RetryParked => {
+                return reject("not for a wallet");
+            }
         }
         Ok(Response::Done)
+    }
+
+    /// Its state and its message must be committed together, or not at all.
+    async fn activate(&mut self, ctx: &mut Context, (): ()) -> Result {
+        if !self.is_closed {
+            self.pings.0 += 1;
+            let payee = self.payee(ctx)?;
+            ctx.send(&payee, "ping", ())?;
+        }
+        Ok(())
     }
 
     async fn balance(&mut self, _: &mut Context, (): ()) -> Result<u64> {
@@ -182,12 +232,24 @@ impl Wallet {
     }
 }
 
+async fn deliver((): &mut (), ctx: &mut Context, (payee, transfer): (String, Transfer)) -> Result {
+    Ok(ctx.send(&payee, "collect", transfer)?)
+}
+
 async fn order((): &mut (), ctx: &mut Context, call: Call) -> Result<Response> {
     let Request::Payment(Payment::Order { from, to, sleep_ms }) = call.request else {
         return reject("not an order");
     };
-    let quote = || async { fail_sometimes().map(|()| RNG.with(|rng| rng.between(1, 6))) };
+    let mut is_rerun = true;
+    let quote = || {
+        is_rerun = false;
+        async { fail_sometimes().map(|()| RNG.with(|rng| rng.between(1, 6))) }
+    };
     let amount = ctx.run("quote", quote).await?;
+    if is_rerun && once_in(DIVERGES_ONE_IN) {
+        // If the withdrawal has begun, ending here would lose the money.
+        return reject("the order is withdrawn");
+    }
     let transfer = Transfer {
         id: call.id,
         amount,
@@ -206,8 +268,8 @@ async fn order((): &mut (), ctx: &mut Context, call: Call) -> Result<Response> {
     Ok(Response::Done)
 }
 
-/// Returns the two types. A wallet restarts after each failure, which changes its version under a running invocation.
-pub fn app() -> App {
+/// Returns the types. A wallet restarts after each failure, which changes its record under a running invocation.
+pub fn app(version: Version) -> App {
     let restart = Supervision::Restart {
         max_restarts: 100,
         window: Duration::from_secs(1),
@@ -216,15 +278,20 @@ pub fn app() -> App {
     };
     let wallets = EntityType::new(WALLET)
         .supervision(restart)
+        .on_activate(Wallet::activate)
         .method(CALL, Wallet::request)
         .method("balance", Wallet::balance)
         .method("withdraw", Wallet::withdraw)
         .method("deposit", Wallet::deposit)
         .method("flood", Wallet::flood)
         .method("ping", Wallet::ping);
-    App::new()
-        .entity(wallets)
-        .entity(EntityType::new(ORDER).method(CALL, order).durable(CALL))
+    let app = App::new().entity(EntityType::new(ORDER).method(CALL, order).durable(CALL));
+    match version {
+        Version::Old => app.entity(wallets.method("collect", Wallet::deposit)),
+        Version::New => app
+            .entity(wallets)
+            .entity(EntityType::new(COURIER).method("deliver", deliver)),
+    }
 }
 
 /// Checks the final states of all wallets. `outcomes` says for a payment whether its caller was told that it was made.
@@ -261,7 +328,9 @@ pub fn check(wallets: &[&Wallet], outcomes: &BTreeMap<u64, bool>) -> std::result
     let sent = sum(|wallet| wallet.pings.0);
     let received = sum(|wallet| wallet.pings.1);
     if sent != received {
-        return Err(format!("bursts sent {sent} messages, but {received} took effect"));
+        return Err(format!(
+            "bursts and activations sent {sent} messages, but {received} took effect"
+        ));
     }
     Ok(())
 }
