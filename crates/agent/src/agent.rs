@@ -32,7 +32,7 @@ use holdfast_client::Client;
 use proto::driver::{Call, Draining, ListRequest, ListResponse, Start};
 use proto::v1::HostHello;
 use proto::v1::to_host::What;
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tonic::{Request, Status};
@@ -209,6 +209,8 @@ struct Agent {
     started_at: Instant,
     /// Since when the host has been shutting down.
     shutdown: Option<Instant>,
+    /// See [`Backends::exited`].
+    exited: Arc<Notify>,
     /// Drivers with a poll in flight.
     polling: BTreeSet<String>,
     iteration: u64,
@@ -332,6 +334,7 @@ impl Agent {
             dirty: BTreeSet::new(),
             unsaved: BTreeSet::new(),
             orphaned,
+            exited: backends.exited,
             polling: BTreeSet::new(),
             iteration: 0,
             removed_iteration: 0,
@@ -346,6 +349,7 @@ impl Agent {
         let mut polls = interval(self.config.poll_interval);
         polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut batch = Vec::new();
+        let exited = self.exited.clone();
         tokio::pin!(stop);
         while !self.has_shut_down() {
             tokio::select! {
@@ -359,6 +363,7 @@ impl Agent {
                     }
                 },
                 _ = polls.tick() => self.poll_drivers(),
+                () = exited.notified() => self.poll_drivers(),
                 _ = incoming.recv_many(&mut batch, EVENT_QUEUE_SIZE) => {
                     self.iteration += 1;
                     batch.drain(..).for_each(|event| self.handle_event(event));

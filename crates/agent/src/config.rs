@@ -57,7 +57,7 @@ pub struct Config {
     pub log_bytes: u64,
     /// Number of rotated logs kept per instance. Default: 4.
     pub rotated_logs: u32,
-    /// How often drivers are polled. A shorter interval detects exits sooner and costs more. Default: 500 ms.
+    /// How often drivers are polled. The exit of a local process also causes a poll. Default: 500 ms.
     pub poll_interval: Duration,
     /// Whether the instances' secrets are kept in the data directory, so that they restart after a reboot without a
     /// controller. Default: true.

@@ -15,6 +15,7 @@ use proto::driver::driver_client::DriverClient;
 use proto::driver::driver_server::Driver;
 use proto::driver::sandboxes_client::SandboxesClient;
 use proto::driver::{LaunchRequest, ListRequest, ListResponse, Process, State, StopRequest, StopResponse};
+use tokio::sync::Notify;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Request, Response, Status};
 use types::limits::SERVICE_TEXT_BYTES;
@@ -50,6 +51,8 @@ pub struct Backends {
     pub runner: Arc<dyn CommandRunner>,
     /// Whether the utilisation of the agent's machine is that of the host.
     pub is_local: bool,
+    /// Notified when a poll would find that an instance has exited.
+    pub exited: Arc<Notify>,
 }
 
 impl Backends {
@@ -60,6 +63,7 @@ impl Backends {
             sandboxed: BTreeSet::new(),
             runner: Arc::new(ProcessRunner(env.clone())),
             is_local: false,
+            exited: Arc::default(),
         }
     }
 
@@ -78,6 +82,7 @@ pub fn builtin(config: &Config, exec_dir: &Path, uid: u64, env: &Env) -> Result<
         kept: config.rotated_logs,
     };
     let exec = ExecDriver::open(exec_dir, uid, logs, config.cgroups, env)?;
+    let exited = exec.exited();
     let mut drivers: Drivers = BTreeMap::from([("exec".to_owned(), Arc::new(exec) as Arc<dyn Driver>)]);
     if let Some(socket) = &config.docker {
         let docker = DockerDriver::open(&exec_dir.with_file_name("docker"), socket, uid, config, env)?;
@@ -85,6 +90,7 @@ pub fn builtin(config: &Config, exec_dir: &Path, uid: u64, env: &Env) -> Result<
     }
     let mut backends = Backends {
         is_local: true,
+        exited,
         ..Backends::new(drivers, env)
     };
     for (name, address) in &config.drivers {

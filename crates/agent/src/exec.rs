@@ -14,6 +14,7 @@
 //! conformance `suite` checks this.
 
 mod cgroup;
+mod exits;
 pub(crate) mod limits;
 pub(crate) mod log;
 pub(crate) mod marker;
@@ -25,7 +26,7 @@ pub(crate) mod table;
 pub(crate) mod user;
 pub(crate) mod watchdog;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,10 +37,12 @@ use parking_lot::Mutex;
 use proto::driver::driver_server::Driver;
 use proto::driver::{LaunchRequest, ListRequest, ListResponse, Process, Start, StopRequest, StopResponse};
 use rustix::process::Signal;
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 
 use crate::files::{self, FileError};
+use exits::ExitWatcher;
 pub use log::LogRotation;
 use marker::ProcessMarker;
 use record::{EpochFence, StartRecord, persist_error};
@@ -79,6 +82,7 @@ struct ExecState {
     /// Lock order: this map before any slot.
     slots: Mutex<BTreeMap<InstanceKey, Arc<Mutex<InstanceSlot>>>>,
     swept: Mutex<Instant>,
+    exits: ExitWatcher,
 }
 
 impl ExecDriver {
@@ -113,6 +117,7 @@ impl ExecDriver {
             epoch: EpochFence::open(dir),
             slots: Mutex::new(records.into_iter().map(|(_, record)| slot(record)).collect()),
             swept: Mutex::new(Instant::now()),
+            exits: ExitWatcher::default(),
         };
         shared.sweep();
         shared.remove_stale_cgroups();
@@ -120,6 +125,11 @@ impl ExecDriver {
             shared: Arc::new(shared),
             blocking: env.blocking,
         })
+    }
+
+    /// Returns what is notified when the main process of a listed instance exits.
+    pub(crate) fn exited(&self) -> Arc<Notify> {
+        self.shared.exits.exited.clone()
     }
 
     /// Runs blocking work: disk I/O or a scan of the process table.
@@ -175,14 +185,16 @@ impl Driver for ExecDriver {
 
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
         let ListRequest { call, draining } = request.into_inner();
-        let processes = self.run(move |shared| {
+        let listed = self.run(move |shared| {
             shared.epoch.check(call.as_ref())?;
-            let mut processes = shared.list();
+            let (mut processes, running) = shared.list();
             sockets::fill_idle(&mut processes, &draining);
-            Ok::<_, Status>(processes)
+            Ok::<_, Status>((processes, running))
         });
+        let (processes, running) = listed.await??;
+        self.shared.exits.update(&running);
         Ok(Response::new(ListResponse {
-            processes: processes.await??,
+            processes,
             supports_options: true,
             ..ListResponse::default()
         }))
@@ -259,7 +271,8 @@ impl ExecState {
         Ok(())
     }
 
-    fn list(&self) -> Vec<Process> {
+    /// Returns all starts, and the pids of those that are running.
+    fn list(&self) -> (Vec<Process>, BTreeSet<i32>) {
         let is_due = self.swept.lock().elapsed() > SWEEP_INTERVAL;
         if is_due {
             self.sweep();
@@ -271,14 +284,18 @@ impl ExecState {
             slots.values().cloned().collect()
         };
         let mut processes = Vec::new();
+        let mut running = BTreeSet::new();
         for slot in slots {
             let mut slot = slot.lock();
             slot.poll(self);
             if slot.record.number != 0 {
                 processes.push(slot.record.process());
             }
+            if slot.record.is_running() {
+                running.insert(slot.record.pid);
+            }
         }
-        processes
+        (processes, running)
     }
 
     /// Scans for processes that have our marker but are not a recorded running start. Adopts those spawned

@@ -76,6 +76,21 @@ async fn instance_starts_stops_restarts_and_is_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn exit_is_reported_without_waiting_for_a_poll() {
+    let mut host = TestHost::start().await;
+    // The background process is killed by one poll, and found gone by a later one.
+    let script = "sleep 60 & until [ -e end ]; do sleep 0.05; done";
+    host.assign(1, vec![order(1, 1, script)]);
+    host.wait(1, (1, ProcessRunning, true)).await;
+    host.stop_agent().await;
+    host.config.poll_interval = std::time::Duration::from_secs(3600);
+    host.start_agent();
+    host.wait(1, (1, ProcessRunning, true)).await;
+    std::fs::write(host.work_dir(1).join("end"), "").unwrap();
+    host.wait(1, (1, ProcessEnded, false)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn exit_is_reported_and_instance_is_not_restarted() {
     let host = TestHost::start().await;
     let missing = {

@@ -1,0 +1,53 @@
+//! Wakes the agent as soon as an instance's main process exits, so that a failover does not wait for the next poll.
+//!
+//! This is only a hint. The regular poll still finds an exit that has no watcher, as on a kernel without `pidfd_open`.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::sync::Notify;
+use tokio::time::sleep;
+
+/// Maximum number of watched processes. Each takes a file descriptor.
+const MAX_WATCHED: usize = 256;
+/// Number of wake-ups per exit. The first poll may be in flight already, or only kill the instance's other processes.
+const WAKE_UPS: u32 = 3;
+const WAKE_UP_INTERVAL: Duration = Duration::from_millis(30);
+
+/// Watches the main processes of the running instances.
+#[derive(Default)]
+pub(super) struct ExitWatcher {
+    watched: Mutex<BTreeSet<i32>>,
+    pub(super) exited: Arc<Notify>,
+}
+
+impl ExitWatcher {
+    /// Starts to watch those of the `running` processes that are new, and forgets all others.
+    pub(super) fn update(&self, running: &BTreeSet<i32>) {
+        let mut watched = self.watched.lock();
+        watched.retain(|pid| running.contains(pid));
+        for pid in running {
+            if watched.len() < MAX_WATCHED && watched.insert(*pid) {
+                tokio::spawn(notify_on_exit(*pid, self.exited.clone()));
+            }
+        }
+    }
+}
+
+#[expect(unsafe_code, reason = "tokio has no safe way to wait for a pidfd")]
+async fn notify_on_exit(pid: i32, exited: Arc<Notify>) -> Option<()> {
+    let process = pidfd_open(Pid::from_raw(pid)?, PidfdFlags::empty()).ok()?;
+    // SAFETY: an `OwnedFd` keeps its one descriptor open until the `AsyncFd` drops it.
+    let process = unsafe { AsyncFd::register_with_interest(process, Interest::READABLE) }.ok()?;
+    process.readable().await.ok()?.retain_ready();
+    for _ in 0..WAKE_UPS {
+        exited.notify_one();
+        sleep(WAKE_UP_INTERVAL).await;
+    }
+    Some(())
+}
