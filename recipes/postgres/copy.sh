@@ -64,15 +64,16 @@ follow() {
 
 # Only replayed WAL counts, since the rest may be part of a record. Replay pauses when streaming ends.
 replayed_position() {
-    if [ "$(server_state)" = rejecting ]; then
+    replay="select pg_last_wal_replay_lsn() - '0/0'"
+    if position=$(sql "$replay where (pg_last_wal_receive_lsn() > '$1') is not true" 2>/dev/null) && [ -n "$position" ]; then
+        echo "$position"
+    elif [ "$(server_state)" = rejecting ]; then
         cat fenced_at
-        return
-    fi
-    if [ "$(sql "select pg_last_wal_receive_lsn() > '$1'")" = t ]; then
+    else
         sleep 0.5
         fence
+        sql "$replay"
     fi
-    sql "select pg_last_wal_replay_lsn() - '0/0'"
 }
 
 # The argument is `keep` if the data may have commits that the primary lacks.

@@ -118,7 +118,7 @@ fence() {
     [ ! -e incomplete ] || fail "its data is incomplete until it follows a primary"
     attempts=0
     until
-        if [ -e promoted ]; then stop_server; fi
+        if [ -e promoted ]; then stop_server; await_start; fi
         has_role none
     do
         attempts=$((attempts + 1))
@@ -172,7 +172,7 @@ end_recovery() {
         while [ -e lowering ]; do sleep 0.01; done
     fi
     touch promoted
-    until [ "$(sql 'select pg_is_in_recovery()' 2>/dev/null)" = f ]; do
+    until [ ! -e pgdata/standby.signal ] && [ "$(sql 'select pg_is_in_recovery()' 2>/dev/null)" = f ]; do
         pg_ctl promote -s -W -D pgdata 2>/dev/null || true
         sleep 0.01
     done

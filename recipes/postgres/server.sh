@@ -49,6 +49,14 @@ stop_server() {
     while kill -s INT "$pid" 2>/dev/null; do sleep 0.01; done
 }
 
+# Gives the next server a moment to accept connections. Trying to connect would slow down its start.
+await_start() {
+    for _ in $(seq 30); do
+        ! grep -qs '^ready' pgdata/postmaster.pid || return 0
+        sleep 0.01
+    done
+}
+
 # Hooks stop the server in order to fence or rewind it, so it cannot be the instance's main process. Every start is as a
 # standby, and the first has no upstream.
 supervise() {

@@ -27,8 +27,8 @@ const DEFAULT_FAILOVER_AFTER: Duration = Duration::from_secs(3);
 const FAST_INTERVAL: Duration = Duration::from_millis(25);
 const FAST_DURATION: Duration = Duration::from_secs(2);
 /// How long a probe waits for a role hook that has just started. The probe that counts starts after the hook,
-/// and would have to wait for this one.
-const HOOK_HEAD_START: Duration = Duration::from_millis(100);
+/// and would have to wait for this one, which also competes with the hook for the CPU.
+const HOOK_HEAD_START: Duration = Duration::from_millis(500);
 /// Bounds of the backoff between two runs of a role hook.
 const HOOK_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
 /// Bounds of the backoff before `follow` runs again for a follower that stays unlinked. It may be copying
@@ -420,7 +420,8 @@ impl RoleTracker {
             || !self.is_confirmed()
             || self.unlinked_since.is_some()
             || self.failing_since.is_some();
-        if !is_awaited {
+        // A probe that overlaps with the hook confirms nothing.
+        if !is_awaited || self.phase == Phase::Running {
             self.fast_since = None;
             return regular;
         }

@@ -162,6 +162,16 @@ fn probes_are_frequent_only_while_they_are_awaited() {
 }
 
 #[test]
+fn probes_are_not_frequent_while_a_hook_runs() {
+    let mut fixture = Fixture::new(1, RolePromote);
+    fixture.role.begin_hook(fixture.now);
+    fixture.probe("role=none");
+    assert_eq!(fixture.pause(), DEFAULT_PERIOD);
+    fixture.role.finish_hook(Ok(()), fixture.now);
+    assert_eq!(fixture.pause(), Duration::ZERO);
+}
+
+#[test]
 fn failing_probe_keeps_the_role_until_the_instance_is_unresponsive() {
     let mut fixture = Fixture::new(1, RoleObserve);
     let healthy = fixture.probe("role=primary position=9");
