@@ -37,15 +37,15 @@ use waves::Waves;
 /// What the plans of a service ask of one group, or of a service without components.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Holds {
-    /// The instances that stay on their version and restart count, in ascending order.
-    pub(crate) versions: Vec<u64>,
+    /// The instances that stay on their version and restart count.
+    pub(crate) versions: BTreeSet<u64>,
     /// Whether the exposure is limited: a gate is closed, or the plan is paused. New instances then get `stable`, and the
     /// next pass gives them the target if a wave has room.
     pub(crate) is_partial: bool,
     /// The version of a start outside the exposure, or 0 without a rollout.
     pub(crate) stable: u64,
-    /// The instances that have the target although no open wave has room for them, in ascending order.
-    pub(crate) excess: Vec<u64>,
+    /// The instances that have the target although no open wave has room for them.
+    pub(crate) excess: BTreeSet<u64>,
     /// Whether the exposure depends on an instance's site.
     pub(crate) is_by_site: bool,
     /// Whether the group takes no part in the rollout yet. Its own version may then be an abandoned target.
@@ -62,7 +62,7 @@ pub(crate) struct Holds {
     /// No instance is removed to reach a smaller size.
     pub(crate) keeps_size: bool,
     /// The instances that stay on their host although it is draining.
-    pub(crate) hosts: Vec<u64>,
+    pub(crate) hosts: BTreeSet<u64>,
     /// The moves of a running rebalance: the destination host by instance id.
     pub(crate) moves: BTreeMap<u64, u64>,
 }
@@ -160,8 +160,6 @@ impl<'a> Changes<'a> {
                     .excess
                     .extend((member.has_target() && !member.is_exposed).then_some(member.instance.id));
             }
-            holds.versions.sort_unstable();
-            holds.excess.sort_unstable();
             holds.stable = waves.stable;
             holds.demotes_primary = waves.yielding == Some(number);
             holds.keeps_blue = self.awaits_traffic && waves.is_gated;
@@ -173,7 +171,7 @@ impl<'a> Changes<'a> {
         if self.pauses_drain || !self.kept_hosts.is_empty() || self.rebalance.is_some() {
             for instance in instances_of(self.all, group) {
                 if self.pauses_drain || self.kept_hosts.contains(&instance.host) {
-                    holds.hosts.push(instance.id);
+                    holds.hosts.insert(instance.id);
                 }
                 holds.moves.extend(
                     self.rebalance

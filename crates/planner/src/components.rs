@@ -86,6 +86,8 @@ pub struct ComponentPlanner {
     planned: BTreeMap<GroupId, (Directive, u64)>,
     /// Groups whose records, reports or hosts have changed since they were planned. They go first.
     changed: BTreeSet<GroupId>,
+    /// The groups for which [`awaits_positions`] held when they were last planned.
+    awaiting: BTreeSet<GroupId>,
     waiting: PermitQueue,
 }
 
@@ -122,6 +124,7 @@ impl ComponentPlanner {
         let directives = order::directives(snapshot, &created, changes);
         if self.planned.len() > directives.len() {
             self.planned.retain(|id, _| all.groups.contains_key(id));
+            self.awaiting.retain(|id| all.groups.contains_key(id));
         }
         let mut gate = permits::gate(all, now_ms, wall_ms);
         for id in self.waiting.take_unblocked(all, gate.clone(), now_ms, &mut plan) {
@@ -150,6 +153,11 @@ impl ComponentPlanner {
             let at_ms = result.wake_ms.unwrap_or(u64::MAX).min(resync_ms);
             self.planned.insert(group.id.clone(), (directive.clone(), at_ms));
             plan.wake(at_ms);
+            if awaits_positions(group) {
+                self.awaiting.insert(group.id.clone());
+            } else {
+                self.awaiting.remove(&group.id);
+            }
             match result.groups.first() {
                 Some(step) => {
                     size += step.instances.len().max(1);
@@ -226,7 +234,7 @@ impl ComponentPlanner {
             .copied()
             .collect();
         let mut has_new_capacity = false;
-        let awaiting = all.groups.values().filter(|group| awaits_positions(group));
+        let awaiting = self.awaiting.iter().filter_map(|id| all.groups.get(id));
         let awaited: BTreeSet<u64> = awaiting.flat_map(|group| &group.instances).copied().collect();
         for (id, host) in hosts {
             let previous = self.hosts.get(id);
@@ -272,8 +280,11 @@ fn awaits_positions(group: &Group) -> bool {
 
 /// Adds the service's instances to each host's load, and those that it has not launched yet to its starts.
 fn count_instances(all: &ServiceRecords, hosts: &mut BTreeMap<u64, ObservedHost>) {
+    // Every pass does this for all instances, and a slice is searched much faster than the map.
+    let (ids, mut hosts): (Vec<u64>, Vec<_>) = hosts.iter_mut().map(|(id, host)| (*id, host)).unzip();
     for instance in &all.instances {
-        if let Some(host) = hosts.get_mut(&instance.host) {
+        if let Ok(index) = ids.binary_search(&instance.host) {
+            let host = &mut hosts[index];
             host.load += 1;
             host.starting += usize::from(instance.state() == InstanceState::Provisioning);
         }

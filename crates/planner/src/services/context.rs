@@ -93,7 +93,7 @@ impl<'a> Context<'a> {
 
     /// Whether the instance must not get the target, even if it is restarted for another reason.
     pub(super) fn is_held(&self, id: u64) -> bool {
-        self.holds.is_waiting || self.holds.versions.binary_search(&id).is_ok()
+        self.holds.is_waiting || self.holds.versions.contains(&id)
     }
 
     /// Whether a move of the instance may start. That of a paused or aborted drain may not.

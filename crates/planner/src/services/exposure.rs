@@ -46,7 +46,7 @@ fn is_stable(context: &Context<'_>, instance: &Instance) -> bool {
 
 /// Whether the instance has the target although no open wave has room for it.
 fn is_excess(context: &Context<'_>, instance: &Instance) -> bool {
-    is_exposed(context, instance) && context.holds.excess.binary_search(&instance.id).is_ok()
+    is_exposed(context, instance) && context.holds.excess.contains(&instance.id)
 }
 
 /// Whether a restart has started another instance of the target in this one's place. If that has filled the gap of a lost
