@@ -332,6 +332,10 @@ impl DataDir {
 
     /// Stores the peers' addresses, for a start at which the map is unreadable.
     pub fn store_peers(&self, peers: &[(NodeId, String)]) -> Result<(), IdentityError> {
+        // This is called for every change of the map, and few of those concern a node.
+        if self.stored_peers().is_ok_and(|stored| stored == peers) {
+            return Ok(());
+        }
         let mut record = Record::new("peers");
         for (node, address) in peers {
             record.set("peer", format!("{node} {address}"));
