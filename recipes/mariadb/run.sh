@@ -163,7 +163,8 @@ fence() {
     sql 'set global rpl_semi_sync_master_enabled = 0; stop slave io_thread'
     # It has acknowledged what is in its relay log.
     received=$(replica_status Gtid_IO_Pos)
-    [ -n "$received" ] || [ -z "$(replica_status Master_Host)" ] || [ -e incomplete ] || recover_relay_log
+    # That position is empty after a restart, but also while the group has had no transaction.
+    [ -n "$received" ] || [ "$(replica_status Slave_SQL_Running)" != No ] || [ -e incomplete ] || recover_relay_log
     while [ -n "$received" ] && [ "$(sql "select master_gtid_wait('$received', 0.5)")" != 0 ]; do
         [ "$(replica_status Slave_SQL_Running)" = Yes ] || [ "${1:-}" = discard ] ||
             fail "it cannot apply its relay log: $(replica_status Last_SQL_Error)"
