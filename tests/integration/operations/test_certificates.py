@@ -183,7 +183,12 @@ class SelfRenewing(OperationsTest):
         )
         self.wait("the service answers", lambda: http_get(listener, "/")[0] == 200)
         names = {"node-1", "node-2", "node-3", "a", "front"}
-        self.wait("all have reported", lambda: set(self.certificates()) == names)
+
+        def all_certificates() -> dict[str, dict] | None:
+            certificates = self.certificates()
+            return certificates if set(certificates) == names else None
+
+        self.wait("all have reported", all_certificates)
 
         def get() -> None:
             self.assertEqual(http_get(listener, "/")[0], 200)
@@ -200,7 +205,9 @@ class SelfRenewing(OperationsTest):
             self.wait_serving(listener, 2 + lifetime % 2)
             time.sleep(max(0, end - time.monotonic()))
             self.assertEqual(self.json("status")["problems"], [])
-            serials |= {certificate["serial"] for certificate in self.certificates().values()}
+            # A process is forgotten after three late reports.
+            certificates = self.wait("all have reported", all_certificates)
+            serials |= {certificate["serial"] for certificate in certificates.values()}
         for load in loads:
             load.stop()
         print(f"{sum(load.served for load in loads)} requests, {len(serials)} certificates")
