@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime
 import re
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 from administration import PostgresCase
 from deployment import Service, await_writes, lost_writes
@@ -95,6 +96,21 @@ class RecoveryTest(PostgresCase):
         self.flush_archive()
         copy = Service(self.deployment, "copy", self.recipe()).start("first", "--time", "latest")
         self.assertEqual(lost_writes(lambda: self.connect(copy.address()), [-1]), [])
+
+    def test_waiting_for_a_restore_outlasts_the_rotation_of_a_secret(self) -> None:
+        self.deploy(3)
+        self.deployment.set_secret("app", "first")
+        recipe = self.recipe('users.app = "app"')
+        self.serve(recipe)
+        self.load.stop()
+        backup = self.sandbox.json("service", "backup", "create", "first", "--wait")["name"]
+        copy = Service(self.deployment, "copy", recipe)
+        restore = ["service", "backup", "restore", backup, "--name=copy", "--file", copy.file(), "--wait"]
+        with ThreadPoolExecutor() as pool:
+            waiting = pool.submit(self.sandbox.output, *restore)
+            until("the copy exists", lambda: "copy" in self.sandbox.output("service", "list"))
+            self.deployment.set_secret("app", "second")
+            self.assertIn("was restored", waiting.result())
 
     def test_failing_archive_is_reported_and_retention_trims_it(self) -> None:
         service = self.start('archive = { retain = "1s" }')

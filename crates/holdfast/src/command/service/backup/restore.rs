@@ -110,11 +110,8 @@ pub async fn run(session: &Session, args: Args) -> Result {
     let created = session.call(cluster.apply_service(request)).await;
     let hint = format!("create it: holdfast namespace create {}", service.namespace);
     let version = created.map_err(|error| missing(error, hint))?.version;
-    let text = match args
-        .wait
-        .end(session, service, Goal { revision: 0, version })
-        .await?
-    {
+    // Any version will do, because a secret that rotates during the restore adds one.
+    let text = match args.wait.end(session, service, Goal::default()).await? {
         Some(end) => format!("service {service} was restored from {} and {end}", backup.name),
         None => format!("restoring service {service}; follow it with: holdfast service topology {service}"),
     };
