@@ -149,7 +149,11 @@ impl RestoreCall {
         });
         let (source, location) = finding.await.map_err(stopping_status)?.map_err(restore_status)?;
         let from = source.contents();
+        let is_child =
+            |name: &String| service_of(name).is_some_and(|(parent, _)| parent == self.request.namespace);
+        let names = from.namespaces.into_iter().map(|entry| entry.namespace);
         self.progress = v1::NamespaceRestore {
+            omitted_services: names.filter(is_child).collect(),
             state: "found".to_owned(),
             cluster_id: from.cluster_id,
             set: from.set,

@@ -181,6 +181,11 @@ async fn a_restored_service_has_the_entities_of_the_snapshot() -> Result<()> {
     client.call_entity(&service, call("note/6", "after")).await?;
     client.delete_entity(&service, "note/5").await?;
 
+    let keys_only = cluster.json(0, &["restore", "--namespace", "default", "--as", "keys"])?;
+    assert_eq!(
+        keys_only["omitted_services"],
+        serde_json::json!(["default/notes"])
+    );
     let printed = cluster.holdfast(
         0,
         &["restore", "--namespace", "default/notes", "--as", "default/copy"],

@@ -33,6 +33,12 @@ pub async fn run(session: Session, args: Args) -> Result {
     for reason in &status.passed_over {
         eprintln!("skipped: {reason}");
     }
+    for service in &status.omitted_services {
+        let copy = service.replacen(&namespace, &new_name, 1);
+        eprintln!(
+            "not included: service {service}; restore it with: holdfast restore --namespace {service} --as {copy}"
+        );
+    }
     let done = Done {
         namespace,
         new_name,
