@@ -169,7 +169,7 @@ impl Authorizer {
                 None => Permission::within(Verb::Read, Resource::Keys, &name),
             };
             probe.demand.requirements = vec![Requirement::Permission(permission)];
-            probe.demand.namespace = name;
+            probe.demand.namespace = name.into_owned();
             Box::pin(self.admit(probe, headers)).await?;
         }
         arrival.space = Some(found?);

@@ -35,6 +35,7 @@ mod locate;
 mod map_index;
 pub mod meta;
 pub mod metrics;
+mod middleware;
 mod peer_handler;
 mod peers;
 mod ports;

@@ -9,7 +9,6 @@ use futures::StreamExt;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
-use tower::ServiceBuilder;
 
 use crate::client_port;
 use crate::config::Config;
@@ -18,9 +17,10 @@ use crate::core::Core;
 use crate::exporter::{GrpcMetrics, MetricsPage};
 use crate::fd_limit;
 use crate::http;
-use crate::interceptor::{Intercepted, Next};
+use crate::interceptor::Next;
+use crate::middleware::Middleware;
 use crate::registry::FeatureParts;
-use crate::request::RequestLayer;
+use crate::request::Requests;
 use crate::require_leader::RequireLeader;
 use crate::router::Router;
 use crate::start_error::StartError;
@@ -219,17 +219,18 @@ impl Ports {
         ));
         router.add(health);
         add_reflection(&mut router, &descriptors);
-        let requests = RequestLayer::new(core.random_id(), core.cluster_id(), core.metrics().clone());
-        let service = ServiceBuilder::new().layer(requests).service(Intercepted {
+        let calls = Arc::new(GrpcMetrics::new(&descriptors, core.tracer().clone()));
+        let grpc = Middleware {
+            metrics: calls.clone(),
+            requests: Requests::new(core.random_id(), core.cluster_id(), core.metrics().clone()),
             interceptor: parts.interceptor.take(),
-            next: Next(RequireLeader {
+            services: Next(Arc::new(RequireLeader {
                 router,
                 core: core.clone(),
-            }),
-        });
-        let calls = Arc::new(GrpcMetrics::new(&descriptors, core.tracer().clone()));
+            })),
+        };
         let routes = http::metrics_router(self.startup.clone()).merge(std::mem::take(&mut parts.client_http));
-        let (service, local) = client_port::dispatch(service, calls.clone(), routes);
+        let (service, local) = client_port::dispatch(grpc, routes);
         parts.http = std::mem::take(&mut parts.http).layer(axum::Extension(local));
         self.clients = Some(tokio::spawn(client_port::serve(
             listen,

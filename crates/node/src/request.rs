@@ -1,21 +1,21 @@
-//! The middleware and context of client requests.
+//! The context of client requests.
 //!
 //! The middleware assigns a request id, or adopts the client's, and returns it in the response. The id
 //! appears in the logs of every node that handles the request. The middleware also derives the deadline,
 //! rejects requests addressed to another cluster, and counts and logs failures. A stream must report its own
 //! mid-stream errors.
 //!
-//! Every request passes through here, so a successful one costs only two small allocations and no formatting.
+//! Every request passes through here, so a successful one costs only one small allocation and no formatting.
 
+use std::borrow::Cow;
 use std::cell::OnceCell;
 use std::future::Future;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt;
 use futures::future::{self, Either};
 use machine::record::meta::DEFAULT_NAMESPACE;
 use parking_lot::Mutex;
@@ -24,7 +24,6 @@ use tokio::time::Instant;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::codegen::http::{self, HeaderMap, HeaderName, HeaderValue};
 use tonic::{Code, Status};
-use tower::{Layer, Service};
 use tracing::Instrument;
 use types::ClusterId;
 use types::limits::{FAILURE_LOGS_PER_SECOND, REQUEST_ID_BYTES};
@@ -84,12 +83,12 @@ pub fn set_principal(name: &Arc<str>) {
 }
 
 /// The namespace that the current request names in its metadata, or the default namespace.
-pub fn namespace() -> Result<String, Status> {
+pub fn namespace() -> Result<Cow<'static, str>, Status> {
     match CURRENT.with(|current| current.namespace.clone()) {
-        None => Ok(DEFAULT_NAMESPACE.to_owned()),
+        None => Ok(DEFAULT_NAMESPACE.into()),
         Some(value) => value
             .to_str()
-            .map(str::to_owned)
+            .map(|name| name.to_owned().into())
             .map_err(|_| Status::invalid_argument("metadata holdfast-namespace is not ASCII text")),
     }
 }
@@ -231,11 +230,8 @@ impl LogRateLimiter {
     }
 }
 
-/// The tower layer that sets up the context of each client request.
-#[derive(Clone)]
-pub struct RequestLayer(Arc<Shared>);
-
-struct Shared {
+/// Sets up the context of each client request.
+pub(crate) struct Requests {
     ids: IdGenerator,
     /// This cluster's id, as a header value.
     cluster: HeaderValue,
@@ -243,93 +239,42 @@ struct Shared {
     log_limiter: LogRateLimiter,
 }
 
-impl RequestLayer {
-    /// Creates the layer. `process` is a random number that makes the request ids unique across processes.
-    pub fn new(process: u64, cluster: ClusterId, metrics: Arc<Metrics>) -> RequestLayer {
+impl Requests {
+    /// `process` is a random number that makes the request ids unique across processes.
+    pub(crate) fn new(process: u64, cluster: ClusterId, metrics: Arc<Metrics>) -> Arc<Requests> {
         let ids = IdGenerator {
             process,
             next: AtomicU64::new(1),
         };
         let cluster = HeaderValue::try_from(cluster.to_string());
-        RequestLayer(Arc::new(Shared {
+        Arc::new(Requests {
             ids,
             cluster: cluster.expect("hexadecimal digits are a valid header value"),
             metrics,
             log_limiter: LogRateLimiter::new(),
-        }))
-    }
-}
-
-impl<S> Layer<S> for RequestLayer {
-    type Service = RequestService<S>;
-
-    fn layer(&self, inner: S) -> RequestService<S> {
-        RequestService {
-            inner,
-            shared: self.0.clone(),
-        }
-    }
-}
-
-/// A service wrapped by [`RequestLayer`].
-#[derive(Clone)]
-pub struct RequestService<S> {
-    inner: S,
-    shared: Arc<Shared>,
-}
-
-impl<S, Q, A> Service<http::Request<Q>> for RequestService<S>
-where
-    S: Service<http::Request<Q>, Response = http::Response<A>>,
-    S::Future: Send + 'static,
-    S::Error: Send + 'static,
-    A: Default + Send + 'static,
-{
-    type Response = http::Response<A>;
-    type Error = S::Error;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, S::Error>> + Send>>;
-
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
-        self.inner.poll_ready(cx)
-    }
-
-    fn call(&mut self, request: http::Request<Q>) -> Self::Future {
-        let shared = self.shared.clone();
-        shared.metrics.requests.inc();
-        let id = client_request_id(request.headers()).unwrap_or_else(|| shared.ids.next());
-        let deadline = server_timeout(request.headers()).map(|time| Instant::now() + time);
-        let path = request.uri().path_and_query().cloned();
-        let span = tracing::debug_span!("request", id = display_id(&id), path = request.uri().path());
-        let current = RequestContext {
-            principal: OnceCell::new(),
-            namespace: request.headers().get(&NAMESPACE).cloned(),
-            session: request.headers().get(&SESSION).cloned(),
-            id: id.clone(),
-            deadline,
-        };
-        let served = match shared.check_cluster(request.headers()) {
-            Some(status) => Either::Left(future::ready(Ok(status.into_http()))),
-            None => Either::Right(CURRENT.scope(current, self.inner.call(request)).instrument(span)),
-        };
-        Box::pin(async move {
-            let mut response = served.await?;
-            let headers = response.headers_mut();
-            headers.insert(&CLUSTER, shared.cluster.clone());
-            if headers.get(&STATUS).is_some_and(|status| status != "0") {
-                let path = path.as_ref().map_or("", PathAndQuery::path);
-                shared.record_failure(&id, path, headers);
-            }
-            if let Ok(mut value) = HeaderValue::from_maybe_shared(id) {
-                // Every id is different, so keep it out of the connection's HPACK table.
-                value.set_sensitive(true);
-                headers.insert(&ID, value);
-            }
-            Ok(response)
         })
     }
-}
 
-impl Shared {
+    /// Returns the context of a request, which [`Arrival::serve`] enters.
+    pub(crate) fn receive<B>(self: &Arc<Self>, request: &http::Request<B>) -> Arrival {
+        self.metrics.requests.inc();
+        let headers = request.headers();
+        let id = client_request_id(headers).unwrap_or_else(|| self.ids.next());
+        Arrival {
+            span: tracing::debug_span!("request", id = display_id(&id), path = request.uri().path()),
+            path: request.uri().path_and_query().cloned(),
+            rejection: self.check_cluster(headers),
+            context: RequestContext {
+                principal: OnceCell::new(),
+                namespace: headers.get(&NAMESPACE).cloned(),
+                session: headers.get(&SESSION).cloned(),
+                deadline: server_timeout(headers).map(|time| Instant::now() + time),
+                id,
+            },
+            requests: self.clone(),
+        }
+    }
+
     /// Returns an error if the request is addressed to another cluster.
     fn check_cluster(&self, headers: &HeaderMap) -> Option<Status> {
         let requested = headers
@@ -372,6 +317,43 @@ impl Shared {
                 "request failed"
             );
         }
+    }
+}
+
+/// A request that has yet to be served.
+pub(crate) struct Arrival {
+    requests: Arc<Requests>,
+    context: RequestContext,
+    span: tracing::Span,
+    path: Option<PathAndQuery>,
+    rejection: Option<Status>,
+}
+
+impl Arrival {
+    /// Polls `handler` in the request's context, unless the request is rejected, and completes the response.
+    pub(crate) fn serve<B: Default>(
+        self,
+        handler: impl Future<Output = http::Response<B>>,
+    ) -> impl Future<Output = http::Response<B>> {
+        let id = self.context.id.clone();
+        let served = match self.rejection {
+            Some(status) => Either::Left(future::ready(status.into_http())),
+            None => Either::Right(CURRENT.scope(self.context, handler).instrument(self.span)),
+        };
+        served.map(move |mut response| {
+            let headers = response.headers_mut();
+            headers.insert(&CLUSTER, self.requests.cluster.clone());
+            if headers.get(&STATUS).is_some_and(|status| status != "0") {
+                let path = self.path.as_ref().map_or("", PathAndQuery::path);
+                self.requests.record_failure(&id, path, headers);
+            }
+            if let Ok(mut value) = HeaderValue::from_maybe_shared(id) {
+                // Every id is different, so keep it out of the connection's HPACK table.
+                value.set_sensitive(true);
+                headers.insert(&ID, value);
+            }
+            response
+        })
     }
 }
 

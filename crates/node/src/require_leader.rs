@@ -6,7 +6,6 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::{Stream, StreamExt};
@@ -17,7 +16,6 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::BoxFuture;
 use tonic::codegen::http::{HeaderMap, HeaderName, Request, Response};
-use tower::Service;
 use types::PartitionId;
 
 use crate::core::Core;
@@ -87,22 +85,13 @@ pub fn end_without_leader<T: Send + 'static>(
 }
 
 /// Enforces the `hasleader` metadata for all services. It must run inside the request middleware.
-#[derive(Clone)]
 pub(crate) struct RequireLeader {
     pub(crate) router: Router,
     pub(crate) core: Arc<Core>,
 }
 
-impl Service<Request<Body>> for RequireLeader {
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<Response<Body>, Infallible>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
+impl RequireLeader {
+    pub(crate) fn call(&self, request: Request<Body>) -> BoxFuture<Response<Body>, Infallible> {
         if request
             .headers()
             .get(&HAS_LEADER)
@@ -111,7 +100,7 @@ impl Service<Request<Body>> for RequireLeader {
             return self.router.call(request);
         }
         let core = self.core.clone();
-        let mut router = self.router.clone();
+        let router = self.router.clone();
         Box::pin(async move {
             // The native API starts from the cluster map. All other calls address a namespace.
             let is_native = request.uri().path().starts_with("/holdfast.");

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
 use tonic::Status;
 use tonic::body::Body;
@@ -38,6 +37,13 @@ impl Router {
         assert!(previous.is_none(), "gRPC service {} is registered twice", S::NAME);
     }
 
+    pub(crate) fn call(&self, request: Request<Body>) -> ResponseFuture {
+        match service_name(request.uri().path()).and_then(|name| self.0.get(name)) {
+            Some(handler) => handler(request),
+            None => Box::pin(std::future::ready(Ok(Status::unimplemented("").into_http()))),
+        }
+    }
+
     pub(crate) fn service_names(&self) -> Vec<&'static str> {
         self.0.keys().copied().collect()
     }
@@ -46,23 +52,6 @@ impl Router {
 /// Returns the service of a path of the form `/service/Method`.
 fn service_name(path: &str) -> Option<&str> {
     Some(path.strip_prefix('/')?.split_once('/')?.0)
-}
-
-impl Service<Request<Body>> for Router {
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = ResponseFuture;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: Request<Body>) -> ResponseFuture {
-        match service_name(request.uri().path()).and_then(|name| self.0.get(name)) {
-            Some(handler) => handler(request),
-            None => Box::pin(std::future::ready(Ok(Status::unimplemented("").into_http()))),
-        }
-    }
 }
 
 #[cfg(test)]

@@ -35,20 +35,35 @@ where
     F: Future + Send + 'static,
 {
     fn execute(&self, work: F) {
-        let mut work = Box::pin(work);
-        let budget = self.budget.clone();
-        let step = move |context: &mut Context<'_>| match budget.load(Ordering::Relaxed) {
-            0 => {
-                context.waker().wake_by_ref();
-                Poll::Pending
-            }
-            steps => {
-                budget.store(steps - 1, Ordering::Relaxed);
-                work.as_mut().poll(context).map(drop)
-            }
+        let work = Budgeted {
+            work,
+            budget: self.budget.clone(),
         };
         // Sending fails only after the port has closed. The future is then dropped, like all the others.
-        let _ = self.sender.unbounded_send(Box::pin(poll_fn(step)));
+        let _ = self.sender.unbounded_send(Box::pin(work));
+    }
+}
+
+pin_project_lite::pin_project! {
+    /// A future that makes progress only while the budget lasts.
+    struct Budgeted<F> {
+        #[pin]
+        work: F,
+        budget: Arc<AtomicUsize>,
+    }
+}
+
+impl<F: Future> Future for Budgeted<F> {
+    type Output = ();
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        let this = self.project();
+        let Some(left) = this.budget.load(Ordering::Relaxed).checked_sub(1) else {
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        };
+        this.budget.store(left, Ordering::Relaxed);
+        this.work.poll(context).map(drop)
     }
 }
 

@@ -11,48 +11,23 @@ fn headers(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
 
 /// Serves one request. Returns the id and deadline that the handler saw, and the response headers.
 async fn serve(
-    requests: &RequestLayer,
+    requests: &Arc<Requests>,
     request_headers: HeaderMap,
     response_headers: HeaderMap,
 ) -> (Bytes, Option<Instant>, HeaderMap) {
-    let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
-    let inner = FakeService(response_headers, sender);
     let mut request = http::Request::new(());
     *request.headers_mut() = request_headers;
-    let response = requests.layer(inner).call(request).await.expect("responds");
-    let (id, deadline) = receiver.recv().await.expect("served");
-    (id, deadline, response.headers().clone())
+    let response = requests.receive(&request).serve(async {
+        let mut response = http::Response::new((id(), deadline()));
+        *response.headers_mut() = response_headers;
+        response
+    });
+    let (head, (id, deadline)) = response.await.into_parts();
+    (id, deadline, head.headers)
 }
 
-/// A service that responds with fixed headers and reports the request's id and deadline on a channel.
-struct FakeService(
-    HeaderMap,
-    tokio::sync::mpsc::UnboundedSender<(Bytes, Option<Instant>)>,
-);
-
-impl Service<http::Request<()>> for FakeService {
-    type Response = http::Response<()>;
-    type Error = std::convert::Infallible;
-    type Future = Pin<Box<dyn Future<Output = Result<http::Response<()>, Self::Error>> + Send>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, _: http::Request<()>) -> Self::Future {
-        let headers = self.0.clone();
-        let sender = self.1.clone();
-        Box::pin(async move {
-            let _ = sender.send((id(), deadline()));
-            let mut response = http::Response::new(());
-            *response.headers_mut() = headers;
-            Ok(response)
-        })
-    }
-}
-
-fn requests() -> RequestLayer {
-    RequestLayer::new(0xabc, ClusterId(0xc1), Arc::default())
+fn requests() -> Arc<Requests> {
+    Requests::new(0xabc, ClusterId(0xc1), Arc::default())
 }
 
 #[tokio::test(start_paused = true)]
@@ -89,14 +64,11 @@ async fn request_for_another_cluster_is_rejected() {
             "00000000000000c2",
         ),
     ] {
-        let mut request = http::Request::new(());
         let requested = requested.map(|requested| ("holdfast-cluster", requested));
-        *request.headers_mut() = headers(requested.as_slice());
-        let (sender, mut served) = tokio::sync::mpsc::unbounded_channel();
-        let mut service = requests().layer(FakeService(HeaderMap::new(), sender));
-        let response = service.call(request).await.expect("responds");
-        assert_eq!(served.try_recv().is_ok(), code == Code::Ok, "{requested:?}");
-        let status = Status::from_header_map(response.headers());
+        let (id, _, response) = serve(&requests(), headers(requested.as_slice()), HeaderMap::new()).await;
+        let is_served = !id.is_empty();
+        assert_eq!(is_served, code == Code::Ok, "{requested:?}");
+        let status = Status::from_header_map(&response);
         let (found, text) = status.map_or((Code::Ok, String::new()), |status| {
             (status.code(), status.message().to_owned())
         });
@@ -104,7 +76,7 @@ async fn request_for_another_cluster_is_rejected() {
             found == code && text.contains(expected_text),
             "{requested:?}: {found:?} {text}"
         );
-        let named = response.headers().get("holdfast-cluster");
+        let named = response.get("holdfast-cluster");
         assert_eq!(named.map(HeaderValue::as_bytes), Some(here.as_bytes()));
     }
 }
@@ -156,7 +128,7 @@ fn server_deadline_precedes_the_client_timeout() {
 #[tokio::test(start_paused = true)]
 async fn failures_are_counted_by_code() {
     let metrics = Arc::new(Metrics::default());
-    let requests = RequestLayer::new(1, ClusterId(0xc1), metrics.clone());
+    let requests = Requests::new(1, ClusterId(0xc1), metrics.clone());
     for status in ["0", "14", "14", "3"] {
         serve(&requests, HeaderMap::new(), headers(&[("grpc-status", status)])).await;
     }
