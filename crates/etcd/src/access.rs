@@ -102,15 +102,26 @@ impl Etcd {
         kind: QueryKind,
         serializable: bool,
     ) -> Result<Queried, Status> {
+        self.run_query(space, query_of(space, kind), serializable).await
+    }
+
+    /// Like [`Etcd::query`], for a query of `space` that has options.
+    pub(crate) async fn run_query(
+        &self,
+        space: &CallerSpace,
+        query: machine::Query,
+        serializable: bool,
+    ) -> Result<Queried, Status> {
         let mut reads_all = true;
         // The revision is in every response, including that of a call that takes its caller's access away.
-        if !matches!(kind, QueryKind::Namespace(_)) {
-            reads_all = space.call.check(|grants| check_query(grants, &kind)).await?;
+        if let Some(kind) = query
+            .kind
+            .as_ref()
+            .filter(|kind| !matches!(kind, QueryKind::Namespace(_)))
+        {
+            reads_all = space.call.check(|grants| check_query(grants, kind)).await?;
         }
-        let queried = self
-            .core
-            .query(space.partition, query_of(space, kind), serializable)
-            .await?;
+        let queried = self.core.query(space.partition, query, serializable).await?;
         match &queried.response.result {
             _ if reads_all => {}
             Some(QueryResult::Leases(list)) => Box::pin(self.check_leases(space, &list.ids)).await?,

@@ -10,19 +10,25 @@ use etcd_client::proto::{
 use futures::Stream;
 use machine::command::{Body, Compact, CompactStep, RangeResponse};
 use machine::outcome::{CommandResult, TxnResult};
-use machine::query::{QueryKind, QueryResult};
+use machine::query::{EncodedRange, QueryKind, QueryResult};
 use node::{Queried, status};
 use tonic::{Request, Response, Status, async_trait};
 use types::limits;
 
 use crate::access::CallerSpace;
-use crate::{Etcd, check, convert, query_result, unexpected_result};
+use crate::{Etcd, check, convert, query_of, query_result, unexpected_result};
+
+/// etcd's `RangeResponse`. The state machine's results have the same fields and tags, apart from the header.
+pub(crate) enum RangeReply {
+    Decoded(PbResponseHeader, RangeResponse),
+    Encoded(PbResponseHeader, EncodedRange),
+}
 
 #[async_trait]
 impl PbKvService for Etcd {
     async fn range(&self, request: Request<PbRangeRequest>) -> Result<Response<PbRangeResponse>, Status> {
-        self.serve_range(request.into_inner(), convert::range_response)
-            .await
+        let space = self.check_range(request.get_ref())?;
+        self.range_response(&space, request.into_inner()).await
     }
 
     type RangeStreamStream = Pin<Box<dyn Stream<Item = Result<PbRangeStreamResponse, Status>> + Send>>;
@@ -31,11 +37,10 @@ impl PbKvService for Etcd {
         &self,
         request: Request<PbRangeRequest>,
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
-        let space = self.key_space()?;
-        let req = request.into_inner();
-        check::size(&req)?;
-        check::range(&req)?;
-        Ok(Response::new(self.stream_range(space, req).await?))
+        let space = self.check_range(request.get_ref())?;
+        Ok(Response::new(
+            self.stream_range(space, request.into_inner()).await?,
+        ))
     }
 
     async fn put(&self, request: Request<PbPutRequest>) -> Result<Response<PbPutResponse>, Status> {
@@ -110,16 +115,27 @@ impl PbKvService for Etcd {
 }
 
 impl Etcd {
-    /// Serves the call `Range`, with a response that `build` makes.
-    pub(crate) async fn serve_range<T: Send + 'static>(
-        &self,
-        req: PbRangeRequest,
-        build: fn(PbResponseHeader, RangeResponse) -> T,
-    ) -> Result<Response<T>, Status> {
+    /// Validates a range request, and returns its key space.
+    fn check_range(&self, req: &PbRangeRequest) -> Result<CallerSpace, Status> {
         let space = self.key_space()?;
-        check::size(&req)?;
-        check::range(&req)?;
-        self.range_response(&space, req, build).await
+        check::size(req)?;
+        check::range(req)?;
+        Ok(space)
+    }
+
+    /// Serves the call `Range` without converting its key-values.
+    pub(crate) async fn serve_range(&self, req: PbRangeRequest) -> Result<Response<RangeReply>, Status> {
+        let space = self.check_range(&req)?;
+        let serializable = req.serializable;
+        let mut query = query_of(&space, QueryKind::Range(convert::range(req)));
+        query.accepts_encoded = true;
+        let queried = self.run_query(&space, query, serializable).await?;
+        self.respond(queried, |header, result| match result {
+            QueryResult::Range(range) => Ok(RangeReply::Decoded(header, range)),
+            QueryResult::EncodedRange(range) => Ok(RangeReply::Encoded(header, range)),
+            _ => Err(unexpected_result("a range")),
+        })
+        .await
     }
 
     pub(crate) async fn read_range(
@@ -127,23 +143,20 @@ impl Etcd {
         space: &CallerSpace,
         req: PbRangeRequest,
     ) -> Result<PbRangeResponse, Status> {
-        self.range_response(space, req, convert::range_response)
-            .await
-            .map(Response::into_inner)
+        self.range_response(space, req).await.map(Response::into_inner)
     }
 
-    pub(crate) async fn range_response<T: Send + 'static>(
+    pub(crate) async fn range_response(
         &self,
         space: &CallerSpace,
         req: PbRangeRequest,
-        build: fn(PbResponseHeader, RangeResponse) -> T,
-    ) -> Result<Response<T>, Status> {
+    ) -> Result<Response<PbRangeResponse>, Status> {
         let serializable = req.serializable;
         let queried = self
             .query(space, QueryKind::Range(convert::range(req)), serializable)
             .await?;
-        self.respond(queried, move |header, result| match result {
-            QueryResult::Range(range) => Ok(build(header, range)),
+        self.respond(queried, |header, result| match result {
+            QueryResult::Range(range) => Ok(convert::range_response(header, range)),
             _ => Err(unexpected_result("a range")),
         })
         .await

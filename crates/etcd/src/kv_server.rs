@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::BufMut;
-use etcd_client::proto::{PbKvServer, PbKvService, PbPutResponse, PbResponseHeader};
-use machine::command::RangeResponse;
+use etcd_client::proto::{PbKvServer, PbKvService, PbPutResponse};
+use machine::query::EncodedRange;
 use prost::Message;
-use prost::encoding::message;
+use prost::encoding::{WireType, encode_key, encode_varint, message};
 use tonic::body::Body;
 use tonic::codec::{BufferSettings, Codec, CompressionEncoding, EncodeBuf, Encoder};
 use tonic::codegen::{BoxFuture, Service, http};
@@ -23,11 +23,14 @@ use tonic_prost::ProstDecoder;
 use types::limits::MESSAGE_BYTES;
 
 use crate::Etcd;
+use crate::kv::RangeReply;
 
 /// The initial size of a call's buffers. They grow to the size of a larger message in one step.
 const BUFFER_BYTES: usize = 512;
 /// The tag of `header` in etcd's responses.
 const HEADER_TAG: u32 = 1;
+/// The tag of `kvs` in the response to a range.
+const KVS_TAG: u32 = 2;
 
 /// The gRPC server for `etcdserverpb.KV`.
 #[derive(Clone)]
@@ -63,7 +66,7 @@ impl Service<http::Request<Body>> for KvServer {
         let etcd = self.etcd.clone();
         match request.uri().path() {
             "/etcdserverpb.KV/Range" => Box::pin(async move {
-                let range = |request: Request<_>| etcd.serve_range(request.into_inner(), RangeReply::new);
+                let range = |request: Request<_>| etcd.serve_range(request.into_inner());
                 Ok(unary(Handler(range), request).await)
             }),
             "/etcdserverpb.KV/Put" => {
@@ -117,26 +120,37 @@ impl Reply for PbPutResponse {
     }
 }
 
-/// etcd's `RangeResponse`. The state machine's result has the same fields and tags, apart from the header.
-struct RangeReply {
-    header: PbResponseHeader,
-    range: RangeResponse,
-}
-
-impl RangeReply {
-    fn new(header: PbResponseHeader, range: RangeResponse) -> RangeReply {
-        RangeReply { header, range }
-    }
-}
-
 impl Reply for RangeReply {
     fn size_bytes(&self) -> usize {
-        message::encoded_len(HEADER_TAG, &self.header) + self.range.encoded_len()
+        match self {
+            RangeReply::Decoded(header, range) => {
+                message::encoded_len(HEADER_TAG, header) + range.encoded_len()
+            }
+            RangeReply::Encoded(header, range) => {
+                message::encoded_len(HEADER_TAG, header) + range.encoded_len()
+            }
+        }
     }
 
     fn write(&self, out: &mut impl BufMut) {
-        message::encode(HEADER_TAG, &self.header, out);
-        self.range.encode_raw(out);
+        let (RangeReply::Decoded(header, _) | RangeReply::Encoded(header, _)) = self;
+        message::encode(HEADER_TAG, header, out);
+        match self {
+            RangeReply::Decoded(_, range) => range.encode_raw(out),
+            RangeReply::Encoded(_, range) => {
+                // The derived code would clone each key-value's handle.
+                for kv in &range.kvs {
+                    encode_key(KVS_TAG, WireType::LengthDelimited, out);
+                    encode_varint(kv.len() as u64, out);
+                    out.put_slice(kv);
+                }
+                let rest = EncodedRange {
+                    kvs: Vec::new(),
+                    ..*range
+                };
+                rest.encode_raw(out);
+            }
+        }
     }
 }
 
@@ -180,7 +194,8 @@ impl<Q, A: Reply> Encoder for SmallBuffers<Q, A> {
 
 #[cfg(test)]
 mod tests {
-    use machine::command::KeyValue;
+    use etcd_client::proto::PbResponseHeader;
+    use machine::command::{KeyValue, RangeResponse};
 
     use super::*;
 
@@ -204,9 +219,14 @@ mod tests {
             count: 7,
         };
         let expected = crate::convert::range_response(header, range.clone()).encode_to_vec();
-        let reply = RangeReply::new(header, range);
-        let mut bytes = Vec::new();
-        reply.write(&mut bytes);
-        assert_eq!((reply.size_bytes(), bytes), (expected.len(), expected));
+        let encoded = EncodedRange::decode(&range.encode_to_vec()[..]).unwrap();
+        for reply in [
+            RangeReply::Decoded(header, range),
+            RangeReply::Encoded(header, encoded),
+        ] {
+            let mut bytes = Vec::new();
+            reply.write(&mut bytes);
+            assert_eq!((reply.size_bytes(), &bytes), (expected.len(), &expected));
+        }
     }
 }

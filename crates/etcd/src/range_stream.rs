@@ -128,9 +128,7 @@ impl Pages {
                 request.sort_order = 0;
             }
             match (
-                self.etcd
-                    .range_response(&self.space, request, crate::convert::range_response)
-                    .await,
+                self.etcd.range_response(&self.space, request).await,
                 &mut self.page_keys,
             ) {
                 // The values have suddenly become much larger.

@@ -27,6 +27,9 @@ pub struct Query {
     /// The partition clock as read by the leader. Between batches it is ahead of the applied clock.
     #[prost(uint64, tag = "10")]
     pub clock_ms: u64,
+    /// Whether a range may be answered with [`QueryResult::EncodedRange`].
+    #[prost(bool, tag = "12")]
+    pub accepts_encoded: bool,
 }
 
 /// The kinds of query.
@@ -100,7 +103,7 @@ pub struct HistoryQuery {
 pub struct QueryResponse {
     #[prost(int64, tag = "1")]
     pub revision: i64,
-    #[prost(oneof = "QueryResult", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10")]
+    #[prost(oneof = "QueryResult", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
     pub result: Option<QueryResult>,
 }
 
@@ -125,6 +128,19 @@ pub enum QueryResult {
     Txn(crate::outcome::TxnResult),
     #[prost(bytes = "bytes", tag = "10")]
     Entity(Bytes),
+    #[prost(message, tag = "11")]
+    EncodedRange(EncodedRange),
+}
+
+/// A [`RangeResponse`] whose key-values are not decoded. Both have the same encoding.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct EncodedRange {
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub kvs: Vec<Bytes>,
+    #[prost(bool, tag = "3")]
+    pub more: bool,
+    #[prost(int64, tag = "4")]
+    pub count: i64,
 }
 
 /// A lease. `remaining_ms` is relative to the later of the applied clock and [`Query::clock_ms`].

@@ -89,6 +89,7 @@ impl Replica {
             namespace: SPACE.namespace.0,
             kind: Some(kind),
             clock_ms: 0,
+            accepts_encoded: false,
         };
         self.machine
             .query(&self.view, &query, &QueryOptions::default())

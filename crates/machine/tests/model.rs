@@ -332,10 +332,25 @@ impl Replica {
     }
 
     fn query(&self, request: QueryKind) -> QueryResult {
+        let decoded = self.execute(request.clone(), false);
+        match (self.execute(request, true), &decoded) {
+            (QueryResult::EncodedRange(encoded), QueryResult::Range(range)) => {
+                assert_eq!(
+                    prost::Message::encode_to_vec(&encoded),
+                    prost::Message::encode_to_vec(range)
+                );
+            }
+            (result, _) => assert_eq!(result, decoded),
+        }
+        decoded
+    }
+
+    fn execute(&self, request: QueryKind, accepts_encoded: bool) -> QueryResult {
         let query = Query {
             slot: u32::from(SPACE.slot.0),
             namespace: SPACE.namespace.0,
             kind: Some(request),
+            accepts_encoded,
             ..Query::default()
         };
         machine::execute_query(&self.view, &query)

@@ -4,6 +4,7 @@
 //! Do not reword the refusal messages: etcd clients match on them.
 
 mod collect;
+pub(crate) mod encoded;
 
 use std::ops::ControlFlow;
 

@@ -228,6 +228,7 @@ fn invalid_key_spaces_are_rejected() {
                 namespace,
                 kind,
                 clock_ms: 0,
+                accepts_encoded: false,
             },
         )
         .expect("memory never fails");

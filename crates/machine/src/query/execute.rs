@@ -106,7 +106,9 @@ fn dispatch(
 ) -> Result<QueryResult, CommandError> {
     restore::check_open(metadata)?;
     match &query.kind {
-        Some(QueryKind::Range(request)) => query_range(view, space, metadata, request, options),
+        Some(QueryKind::Range(request)) => {
+            query_range(view, space, metadata, request, query.accepts_encoded, options)
+        }
         Some(QueryKind::Lease(request)) => Ok(QueryResult::Lease(query_lease(
             view,
             space,
@@ -141,6 +143,7 @@ fn query_range(
     space: Space,
     metadata: &Namespace,
     request: &RangeRequest,
+    accepts_encoded: bool,
     options: &QueryOptions,
 ) -> Result<QueryResult, CommandError> {
     range::check(request)?;
@@ -151,6 +154,13 @@ fn query_range(
         count: count::derive(view, space, metadata, request, revision, &options.counts)?,
     };
     let mut budget = ByteBudget::for_response(options.limit_bytes);
+    if accepts_encoded
+        && revision == current
+        && let Some(encoded) =
+            range::encoded::range(view, space, metadata, request, range_options.count, &mut budget)?
+    {
+        return Ok(QueryResult::EncodedRange(encoded));
+    }
     range::range(
         view,
         space,

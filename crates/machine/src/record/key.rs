@@ -8,7 +8,7 @@
 //! kind. A user key is stored raw if it is the last component. Otherwise it is escaped (`00` becomes `00 FF`,
 //! and `00 01` terminates it), which preserves order. Kind values are never reused.
 
-use bytes::Bytes;
+use bytes::{BufMut, Bytes};
 
 use super::Space;
 use crate::view::ViewError;
@@ -269,10 +269,19 @@ fn version_start(space: Space, user_key: &[u8]) -> Vec<u8> {
 
 /// Key of one event in the revision log.
 pub fn log(space: Space, revision: i64, sub: u32) -> Bytes {
-    let mut key = start(space, Kind::Log, 12);
-    key.extend_from_slice(&(revision.max(0) as u64).to_be_bytes());
-    key.extend_from_slice(&sub.to_be_bytes());
-    key.into()
+    Bytes::copy_from_slice(&log_array(space, revision, sub))
+}
+
+/// [`log`] without an allocation.
+pub(crate) fn log_array(space: Space, revision: i64, sub: u32) -> [u8; LOG_KEY_BYTES] {
+    let mut key = [0; LOG_KEY_BYTES];
+    let mut rest = &mut key[..];
+    rest.put_u16(space.slot.0);
+    rest.put_u32(space.namespace.0);
+    rest.put_u8(Kind::Log as u8);
+    rest.put_i64(revision.max(0));
+    rest.put_u32(sub);
+    key
 }
 
 /// Decodes the revision and sub-revision of a log key.

@@ -326,12 +326,16 @@ pub fn resolve(view: &dyn View, space: Space, head: KvRecord) -> Result<KvRecord
     if !head.value_omitted {
         return Ok(head);
     }
-    let EventPosition { revision, sub } = head.position();
-    let event = view.get_live_event(&key::log(space, revision, sub))?;
     decode(
         "a log record",
-        event.ok_or_else(|| missing_log(space, revision, sub))?,
+        live_event(view, space, head.kv.mod_revision, head.sub)?,
     )
+}
+
+/// Reads the log record that a head refers to.
+pub(crate) fn live_event(view: &dyn View, space: Space, revision: i64, sub: u32) -> Result<Bytes, ViewError> {
+    let event = view.get_live_event(&key::log_array(space, revision, sub))?;
+    event.ok_or_else(|| missing_log(space, revision, sub))
 }
 
 /// Decodes a head record that a scan has found, with its value.

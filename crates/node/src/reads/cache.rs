@@ -127,14 +127,16 @@ impl ScanCache {
 
     /// Keeps the count of a page that is not the last of its listing.
     pub(super) fn record(&self, replica: ReplicaId, query: &Query, response: &QueryResponse) {
-        if let (Some(QueryKind::Range(request)), Some(QueryResult::Range(page))) =
-            (&query.kind, &response.result)
-            && page.more
-        {
+        let count = match &response.result {
+            Some(QueryResult::Range(page)) if page.more => page.count,
+            Some(QueryResult::EncodedRange(page)) if page.more => page.count,
+            _ => return,
+        };
+        if let Some(QueryKind::Range(request)) = &query.kind {
             let cache = self.space(replica, query);
             let mut counts = cache.counts.lock();
             counts.truncate(COUNTS_PER_SPACE - 1);
-            counts.push_front(RangeCount::new(request, response.revision, page.count));
+            counts.push_front(RangeCount::new(request, response.revision, count));
         }
     }
 

@@ -147,6 +147,7 @@ impl ServiceCache {
                 prev_kv: false,
             })),
             clock_ms: 0,
+            accepts_encoded: false,
         };
         let events = match execute_query(view, &query)?.result {
             Some(QueryResult::History(history)) if history.through == revision => history.events,

@@ -48,6 +48,7 @@ fn remaining_ttl(replica: &Replica) -> Duration {
             renewed_ms: 0,
         })),
         clock_ms: replica.clock_ms(),
+        accepts_encoded: false,
     };
     let response = machine::execute_query(&*replica.store().latest(), &query).unwrap();
     match response.result {

@@ -70,6 +70,7 @@ fn run_query(kind: QueryKind) {
         namespace: SPACE.namespace.0,
         kind: Some(kind),
         clock_ms: 0,
+        accepts_encoded: false,
     };
     let result = machine::execute_query(fixture::view(), &query).expect("run a validated query");
     assert!(result.result.is_some());

@@ -81,6 +81,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         namespace: SPACE.namespace.0,
         kind: Some(kind),
         clock_ms: 11_000,
+        accepts_encoded: true,
     };
     kinds.into_iter().map(|kind| seed(0, &query(kind))).collect()
 }

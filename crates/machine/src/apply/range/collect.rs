@@ -32,10 +32,7 @@ pub(super) enum Fetch {
 
 impl Fetch {
     fn new(request: &RangeRequest, bounded: bool) -> Fetch {
-        let filtered = request.min_mod_revision != 0
-            || request.max_mod_revision != 0
-            || request.min_create_revision != 0
-            || request.max_create_revision != 0;
+        let filtered = is_filtered(request);
         let count = limit(request).saturating_add(1);
         match (request.sort_order, request.sort_target) {
             _ if request.count_only => Fetch::Nothing,
@@ -63,8 +60,21 @@ impl Fetch {
     }
 }
 
+fn is_filtered(request: &RangeRequest) -> bool {
+    request.min_mod_revision != 0
+        || request.max_mod_revision != 0
+        || request.min_create_revision != 0
+        || request.max_create_revision != 0
+}
+
+/// Whether the response is the range's first key-values, whole and in the order of their keys.
+pub(super) fn is_plain(request: &RangeRequest) -> bool {
+    let is_in_key_order = request.sort_target == BY_KEY && request.sort_order != DESCENDING;
+    is_in_key_order && !is_filtered(request) && !request.keys_only && !request.count_only
+}
+
 /// The request's limit, or 0 for none.
-fn limit(request: &RangeRequest) -> usize {
+pub(super) fn limit(request: &RangeRequest) -> usize {
     usize::try_from(request.limit).unwrap_or(0)
 }
 

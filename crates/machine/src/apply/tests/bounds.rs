@@ -245,6 +245,7 @@ fn range_over_all_keys_stops_scanning_at_the_limit() {
             namespace: SPACE.namespace.0,
             kind: Some(QueryKind::Range(request)),
             clock_ms: 0,
+            accepts_encoded: false,
         };
         let response = crate::execute_query(&view, &query).expect("memory never fails");
         let Some(QueryResult::Range(range)) = response.result else {

@@ -133,6 +133,7 @@ fn range_compare_short_circuits() {
             namespace: SPACE.namespace.0,
             kind: Some(QueryKind::Txn(request)),
             clock_ms: 0,
+            accepts_encoded: false,
         };
         let response = crate::execute_query(&view, &query).expect("memory never fails");
         let Some(QueryResult::Txn(result)) = response.result else {

@@ -88,6 +88,7 @@ fn a_page_at_a_past_revision_looks_up_only_the_keys_that_changed() {
             namespace: SPACE.namespace.0,
             kind: Some(page(revision, order)),
             clock_ms: 0,
+            accepts_encoded: false,
         };
         assert_eq!(
             crate::execute_query(&view, &query).unwrap().result,

@@ -38,6 +38,7 @@ fn run(replica: &Replica, kind: QueryKind, options: &QueryOptions, reads: &Cell<
         namespace: SPACE.namespace.0,
         kind: Some(kind),
         clock_ms: 0,
+        accepts_encoded: false,
     };
     let response = crate::Machine::CORE.query(&CountingView(&replica.view, reads), &query, options);
     response.unwrap().result.unwrap()

@@ -241,6 +241,7 @@ fn clients_are_rejected_until_publish() {
             namespace: TARGET.namespace.0,
             kind: Some(QueryKind::Namespace(Default::default())),
             clock_ms: 0,
+            accepts_encoded: false,
         };
         match crate::execute_query(&machine.view, &query)
             .expect("memory never fails")
