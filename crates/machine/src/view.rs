@@ -84,6 +84,12 @@ pub trait View {
 
     /// Calls `visit` for each record with `from <= key < to`, ascending, or descending if `reverse`.
     fn scan(&self, from: &[u8], to: &[u8], reverse: bool, visit: Visit<'_>) -> Result<(), ViewError>;
+
+    /// A view of the same records for a thread that must not block, if the store has one. It fails instead of scanning
+    /// many records or waiting for the disk. Its errors say nothing about the records: repeat the read on `self`.
+    fn bounded(&self) -> Option<Box<dyn View + '_>> {
+        None
+    }
 }
 
 #[cfg(test)]

@@ -5,6 +5,9 @@
 //! limit reserves memory for a larger one and starts again. A result keeps its reservation until the client has
 //! received it, so slow clients count too.
 //!
+//! Handing a query to a thread costs half as much as a short range itself. A range is therefore first tried on the
+//! request's thread, in a [view](View::bounded) that gives up early.
+//!
 //! ```text
 //! run with 4 MiB --too large--> reserve 32 MiB, run --too large--> reserve 256 MiB, run --too large--> refuse
 //! ```
@@ -25,17 +28,18 @@ use std::time::Duration;
 
 use env::Blocking;
 use machine::outcome::RefusalKind;
-use machine::query::{QueryOptions, QueryResult};
-use machine::{Machine, Query, QueryResponse, ViewError};
+use machine::query::{QueryKind, QueryOptions, QueryResult};
+use machine::{Machine, Query, QueryResponse, View, ViewError};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
-use types::PartitionId;
 use types::limits::{
-    READ_BYTES, SCANS_PER_NODE, SCANS_PER_PARTITION, SMALL_READ_BYTES, SMALL_READS_NODE_BYTES,
+    READ_BYTES, SCANS_PER_NODE, SCANS_PER_PARTITION, SHORT_RANGE_RECORDS, SMALL_READ_BYTES,
+    SMALL_READS_NODE_BYTES,
 };
+use types::{PartitionId, ReplicaId};
 
 use self::cache::ScanCache;
 use crate::admission::BUSY_RETRY_MS;
@@ -46,6 +50,8 @@ pub use offload::{EncodeOffRuntime, is_large};
 /// The limits with which a scan is run in turn. Each is eight times the previous one, which bounds the wasted
 /// work.
 const LIMITS_BYTES: [u64; 3] = [SMALL_READ_BYTES, READ_BYTES / 8, READ_BYTES];
+/// The limit with which a range is tried on the request's thread.
+const SHORT_RANGE_BYTES: u64 = 256 * 1024;
 /// Results up to this size are not accounted. HTTP/2 buffers as much for each stream anyway.
 const UNACCOUNTED_BYTES: u64 = 64 * 1024;
 /// The memory that one permit of a pool stands for.
@@ -110,11 +116,15 @@ impl Reads {
         query: Query,
         deadline: Instant,
     ) -> Result<Executed, ServerError> {
-        if !self.machine.is_scan(&query) {
+        let response = if self.machine.is_scan(&query) {
+            self.try_short_range(replica, &query)
+        } else {
             let response = self
                 .machine
                 .query(&*replica.view(), &query, &QueryOptions::default());
-            let response = response.map_err(|error| corrupt(replica.partition(), &error))?;
+            Some(response.map_err(|error| corrupt(replica.partition(), &error))?)
+        };
+        if let Some(response) = response {
             let size_bytes = response.encoded_len() as u64;
             if let Some(executed) = self.account_small(response, size_bytes) {
                 return Ok(executed);
@@ -122,6 +132,22 @@ impl Reads {
         }
         let task = tokio::spawn(self.clone().scan(replica.clone(), Arc::new(query), deadline));
         AbortOnDropHandle::new(task).await.map_err(internal)?
+    }
+
+    /// Executes a range at the current revision without blocking. Returns `None` if it needs a thread.
+    fn try_short_range(&self, replica: &raft::Replica, query: &Query) -> Option<QueryResponse> {
+        let Some(QueryKind::Range(range)) = &query.kind else {
+            return None;
+        };
+        if range.revision > 0 || range.limit > SHORT_RANGE_RECORDS as i64 {
+            return None;
+        }
+        let view = replica.view();
+        let bounded = view.bounded()?;
+        let response = self.run(&*bounded, replica.replica_id(), query, SHORT_RANGE_BYTES);
+        response
+            .ok()
+            .filter(|response| !exceeded(response, SHORT_RANGE_BYTES))
     }
 
     /// Returns `None`, and drops the response, if its memory is not available immediately.
@@ -155,7 +181,7 @@ impl Reads {
             // The permits move to the thread, because it keeps running if this task is aborted.
             let executed = self.blocking.run(move || {
                 let _threads = threads;
-                let response = reads.run(&replica, &query, limit_bytes)?;
+                let response = reads.run(&*replica.view(), replica.replica_id(), &query, limit_bytes)?;
                 let size_bytes = response.encoded_len() as u64;
                 Ok((response, size_bytes, memory))
             });
@@ -194,18 +220,17 @@ impl Reads {
         ])
     }
 
-    /// Runs a scan. Blocks.
+    /// Runs a scan. Blocks if `view` does.
     fn run(
         &self,
-        replica: &raft::Replica,
+        view: &dyn View,
+        id: ReplicaId,
         query: &Query,
         limit_bytes: u64,
     ) -> Result<QueryResponse, ViewError> {
-        let view = replica.view();
-        let id = replica.replica_id();
-        let mut options = self.cache.options(&*view, id, query)?;
+        let mut options = self.cache.options(view, id, query)?;
         options.limit_bytes = limit_bytes;
-        let response = self.machine.query(&*view, query, &options)?;
+        let response = self.machine.query(view, query, &options)?;
         self.cache.record(id, query, &response);
         Ok(response)
     }

@@ -114,4 +114,8 @@ impl View for CheckedView {
     fn scan(&self, from: &[u8], to: &[u8], reverse: bool, visit: Visit<'_>) -> Result<(), ViewError> {
         self.check(self.view.scan(from, to, reverse, visit))
     }
+
+    fn bounded(&self) -> Option<Box<dyn View + '_>> {
+        self.view.bounded()
+    }
 }

@@ -66,6 +66,8 @@ pub const LARGE_READS_NODE_BYTES: u64 = 384 * 1024 * 1024;
 pub const SCANS_PER_NODE: usize = 32;
 /// Maximum number of range scans that a node runs concurrently in one partition.
 pub const SCANS_PER_PARTITION: usize = 8;
+/// Number of records that a range may scan on the request's thread, before it moves to a blocking thread.
+pub const SHORT_RANGE_RECORDS: usize = 256;
 /// Total size of the history indexes that a node caches for watches that are catching up, in bytes.
 pub const HISTORY_INDEX_BYTES: usize = 64 * 1024 * 1024;
 /// Maximum number of watches on one stream.

@@ -8,6 +8,7 @@
 //! under the one-byte key `0x00`, in the same write batch as the changes it covers. Writes bypass RocksDB's
 //! write-ahead log: a crash loses a suffix of the commits, and the Raft log replays it.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::ControlFlow;
@@ -17,10 +18,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use machine::record::key;
 use machine::view::Visit;
 use machine::{Change, View, ViewError};
 use parking_lot::{Condvar, Mutex};
 use rocksdb::{SnapshotWithThreadMode, WriteBatch};
+use types::limits::SHORT_RANGE_RECORDS;
 
 use super::blobs::{self, Blobs};
 use super::checkpoint::TableHashes;
@@ -309,5 +312,56 @@ impl View for PointInTimeView {
 
     fn scan(&self, from: &[u8], to: &[u8], reverse: bool, visit: Visit<'_>) -> Result<(), ViewError> {
         self.reader().scan(from, to, reverse, visit)
+    }
+
+    fn bounded(&self) -> Option<Box<dyn View + '_>> {
+        Some(Box::new(BoundedView {
+            view: self,
+            scanned: Cell::new(0),
+        }))
+    }
+}
+
+/// See [`View::bounded`]. Only the lookup of a record outside the history may read the disk, as a get does.
+struct BoundedView<'a> {
+    view: &'a PointInTimeView,
+    scanned: Cell<usize>,
+}
+
+fn would_block() -> ViewError {
+    ViewError::new("the read is long, or needs records that are not cached")
+}
+
+impl View for BoundedView<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
+        if key::is_history(key) {
+            return Err(would_block());
+        }
+        self.view.get(key)
+    }
+
+    fn get_live_event(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
+        let generation = &self.view.generation;
+        let cached = generation.cleanup.shared.values.get(generation.value_owner, key);
+        cached.map(Some).ok_or_else(would_block)
+    }
+
+    fn scan(&self, from: &[u8], to: &[u8], reverse: bool, visit: Visit<'_>) -> Result<(), ViewError> {
+        let reader = Reader {
+            is_bounded: true,
+            ..self.view.reader()
+        };
+        let is_too_long = || self.scanned.get() > SHORT_RANGE_RECORDS;
+        reader.scan(from, to, reverse, &mut |key, value| {
+            self.scanned.set(self.scanned.get() + 1);
+            if is_too_long() {
+                return ControlFlow::Break(());
+            }
+            visit(key, value)
+        })?;
+        if is_too_long() {
+            return Err(would_block());
+        }
+        Ok(())
     }
 }

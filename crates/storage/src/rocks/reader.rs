@@ -10,7 +10,7 @@ use bytes::Bytes;
 use machine::record::key::{self, HistoryOverlap};
 use machine::view::Visit;
 use machine::{View, ViewError};
-use rocksdb::{DBRawIteratorWithThreadMode, ReadOptions, SnapshotWithThreadMode};
+use rocksdb::{DBRawIteratorWithThreadMode, ReadOptions, ReadTier, SnapshotWithThreadMode};
 
 use super::database::{Database, Db, Family};
 use super::throttle::Throttle;
@@ -20,6 +20,8 @@ use crate::view_error;
 pub(super) const FIRST_KEY: &[u8] = &[0, 0];
 /// Per-table readahead for full scans.
 const READ_AHEAD_BYTES: usize = 256 << 10;
+/// Number of overwritten and deleted records in a row at which a bounded scan fails.
+const MAX_SKIPPED_RECORDS: u64 = 128;
 
 /// A view of a database.
 #[derive(Clone, Copy)]
@@ -30,6 +32,8 @@ pub(super) struct Reader<'a> {
     pub(super) is_history_moved: bool,
     /// Whether scans of everything read ahead.
     pub(super) is_bulk: bool,
+    /// Whether scans fail instead of reading an uncached block or skipping many records.
+    pub(super) is_bounded: bool,
 }
 
 impl<'a> Reader<'a> {
@@ -40,6 +44,7 @@ impl<'a> Reader<'a> {
             snapshot: None,
             is_history_moved: false,
             is_bulk: false,
+            is_bounded: false,
         }
     }
 
@@ -95,6 +100,10 @@ impl<'a> Reader<'a> {
         let mut options = self.options();
         options.set_iterate_range(from.to_vec()..to.to_vec());
         options.set_total_order_seek(true);
+        if self.is_bounded {
+            options.set_read_tier(ReadTier::BlockCache);
+            options.set_max_skippable_internal_keys(MAX_SKIPPED_RECORDS);
+        }
         let db = &self.database.db;
         let iterator = match family {
             Some(family) => db.raw_iterator_cf_opt(&family.handle, options),

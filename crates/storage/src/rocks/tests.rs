@@ -1,6 +1,7 @@
 //! Tests of the RocksDB stores: conformance, corruption, rejected operations and process crashes.
 
 mod blobs;
+mod bounded;
 mod compaction_throttle;
 mod corruption;
 mod crash;
