@@ -55,6 +55,8 @@ struct ClockState {
     available: bool,
     /// When the partition was last found available. `None` after a restart, which may end an outage.
     available_at_ms: Option<u64>,
+    /// When the replica restarted, until it first follows a leader.
+    restarted_at_ms: Option<u64>,
     /// The clock does not run before this time.
     resume_at_ms: u64,
 }
@@ -64,6 +66,7 @@ impl PartitionClock {
         let is_new = progress.clock().clock_ms == 0;
         let state = ClockState {
             available_at_ms: is_new.then(|| monotonic.now_ms()),
+            restarted_at_ms: (!is_new).then(|| monotonic.now_ms()),
             ..ClockState::default()
         };
         PartitionClock {
@@ -86,16 +89,29 @@ impl PartitionClock {
         let mut state = self.state.lock();
         state.available = false;
         if available {
-            self.mark_available(&mut state, self.monotonic.now_ms());
+            let now_ms = self.monotonic.now_ms();
+            self.mark_available(&mut state, now_ms);
+            // Only the leader's restart counts as an outage. Otherwise replicas that crash and lead in turn would
+            // stop the clock forever.
+            if leader_term.is_none()
+                && let Some(restarted_at_ms) = state.restarted_at_ms.take()
+                && !self.is_outage(restarted_at_ms, now_ms)
+            {
+                state.resume_at_ms = 0;
+            }
         }
         drop(state);
         self.now_ms(leader_term);
     }
 
+    /// Whether this time without a working leader is longer than an ordinary election.
+    fn is_outage(&self, from_ms: u64, to_ms: u64) -> bool {
+        to_ms.saturating_sub(from_ms) > 2 * self.timing.election_max_ms
+    }
+
     fn mark_available(&self, state: &mut ClockState, now_ms: u64) {
-        // An ordinary election is not an outage.
-        let is_long_ago = |at_ms| now_ms.saturating_sub(at_ms) > 2 * self.timing.election_max_ms;
-        if state.available_at_ms.is_none_or(is_long_ago) {
+        let ends_outage = |at_ms| self.is_outage(at_ms, now_ms);
+        if state.available_at_ms.is_none_or(ends_outage) {
             state.resume_at_ms = now_ms + RECOVERY_MS;
         }
         state.available = true;

@@ -37,6 +37,15 @@ impl Replica {
         }
     }
 
+    /// A replica that starts with an applied clock of 100, and has not heard of a leader.
+    fn restarted() -> Replica {
+        let mut replica = Replica::new();
+        replica.apply(100);
+        let progress = replica.progress.clone();
+        replica.clock = PartitionClock::new(replica.monotonic.clone(), progress, Timing::default());
+        replica
+    }
+
     /// Advances the time to `ms`, while the replica is in contact with a leader.
     fn at(&self, ms: u64) -> &Replica {
         self.run_until(ms, None, |_| Some(0));
@@ -128,6 +137,23 @@ fn leader_elected_after_an_outage_carries_nothing_over() {
     replica.run_until(21_000, None, |now| Some(now - 5_000));
     assert_eq!(replica.clock.now_ms(Some(2)), 100);
     assert_eq!(replica.run_until(21_500 + RECOVERY_MS, Some(2), |_| Some(0)), 600);
+}
+
+#[test]
+fn restart_stops_the_clock_unless_another_replica_leads() {
+    let elected = Replica::restarted();
+    assert_eq!(elected.clock.now_ms(Some(2)), 100);
+    assert_eq!(elected.run_until(RECOVERY_MS, Some(2), |_| Some(0)), 100);
+
+    let follower = Replica::restarted();
+    follower.at(500).apply(3_000);
+    assert_eq!(follower.at(600).clock.now_ms(Some(3)), 3_100);
+    assert_eq!(follower.run_until(1_600, Some(3), |_| Some(0)), 4_100);
+
+    let after_outage = Replica::restarted();
+    after_outage.run_until(20_000, None, |_| None);
+    assert_eq!(after_outage.at(20_500).clock.now_ms(Some(3)), 100);
+    assert_eq!(after_outage.run_until(21_500, Some(3), |_| Some(0)), 100);
 }
 
 #[test]
