@@ -162,7 +162,8 @@ pub(super) fn services() -> impl Iterator<Item = (&'static str, Vec<Rule>)> {
     services.into_iter().map(|(service, rules)| {
         let rules = rules.into_iter().map(|rule| Rule {
             is_etcd: true,
-            is_rate_limited: true,
+            // Other clients' requests must not cost a client its lease.
+            is_rate_limited: rule.method != "LeaseKeepAlive",
             ..rule
         });
         (service, rules.collect())

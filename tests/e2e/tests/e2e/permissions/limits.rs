@@ -29,6 +29,8 @@ pub(super) async fn rate_limit_affects_only_its_namespace(cluster: &Cluster) -> 
         requests_per_second,
         burst: 5,
     };
+    let mut holder = admin.etcd(cluster, 0, "shop").await?;
+    let lease = holder.lease_grant(600, None).await?.id();
     admin.client(cluster)?.set_rate_limit(limit(1)).await?;
     // Denied requests do not use up the burst.
     assert_eq!(served(cluster, &cluster.anonymous(), "shop").await?, 0);
@@ -37,6 +39,10 @@ pub(super) async fn rate_limit_affects_only_its_namespace(cluster: &Cluster) -> 
         (5..=6 + started.elapsed().as_secs()).contains(&limited),
         "{limited}"
     );
+    // Renewals are exempt, even if each opens a stream.
+    for _ in 0..20 {
+        holder.lease_keep_alive(lease).await?;
+    }
     assert_eq!(served(cluster, admin, "other").await?, 50);
     admin.client(cluster)?.set_rate_limit(limit(0)).await?;
     assert_eq!(served(cluster, admin, "shop").await?, 50);
