@@ -125,7 +125,7 @@ test-compat: deps-test ## check that the data, names and client programs of the 
 	HOLDFAST_BIN=$(DEV)/holdfast python3 -m unittest discover -s tests/compat
 
 test-manual: deps-test dev ## run the commands of the README's tour and of the getting-started and security pages
-	HOLDFAST_BIN=$(DEV)/holdfast python3 -m unittest discover -s tests/manual
+	HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat python3 -m unittest discover -s tests/manual
 
 test-integration: ## run the suites that take many minutes, and list what was skipped
 	@scripts/list-skips.sh $(MAKE) --no-print-directory test-operations test-upgrade test-install test-systemd test-etcd-programs \

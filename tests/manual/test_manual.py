@@ -1,6 +1,6 @@
 """Runs the commands of the README's tour and of three pages of the manual against a real cluster.
 
-    HOLDFAST_BIN=path/to/holdfast python3 -m unittest discover -s tests/manual
+    HOLDFAST_BIN=path/to/holdfast PYTHONPATH=tests/compat python3 -m unittest discover -s tests/manual
 
 Each page's `console` blocks run in one shell, in a temporary directory. A command must succeed, or fail if
 the page shows an `error:` line, and must print every line that the page shows, in any order. `...` stands for
@@ -23,14 +23,14 @@ import socket
 import subprocess
 import sys
 import tempfile
-import time
 import unittest
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from harness import until
+
 ROOT = Path(__file__).resolve().parents[2]
 DEADLINE_S = 120
-POLL_INTERVAL_S = 0.1
 
 # The pages' ports, each with its offset from the test's base port. The controllers' follow `holdfast dev`.
 PORT_OFFSETS = {2379 + offset: offset for offset in (0, 1, 2, 10, 11, 12, 20, 21, 22)} | {8000: 3, 8080: 4}
@@ -168,22 +168,26 @@ class Terminal:
         should_fail = any(line.startswith("error:") for line in step.shown)
         is_repeatable = REPEATABLE.match(step.command)
         is_background = step.command.endswith("&")
-        deadline = time.monotonic() + DEADLINE_S
-        status = self.run(step.command)
-        while True:
+        status = None
+
+        def matches() -> bool:
+            nonlocal status
+            if status is None or is_repeatable:
+                status = self.run(step.command)
             output = self.output()
             missing = missing_lines(step.shown, output)
-            if status == int(should_fail) and not missing:
-                return
-            if not (is_repeatable or is_background) or time.monotonic() > deadline:
+            if status != int(should_fail) or missing:
                 raise AssertionError(
                     f"`{step.command}` exited with {status}\n--- missing lines\n"
                     + "\n".join(missing)
                     + f"\n--- output\n{output}\n{self.logs()}"
                 )
-            time.sleep(POLL_INTERVAL_S)
-            if is_repeatable:
-                status = self.run(step.command)
+            return True
+
+        if is_repeatable or is_background:
+            until("the output matches the page", matches, DEADLINE_S)
+        else:
+            matches()
 
     def logs(self) -> str:
         tails = ((log.name, log.read_text(errors="replace")[-2000:]) for log in self.directory.glob("*.log"))
@@ -200,15 +204,15 @@ class Terminal:
         return found
 
     def close(self) -> None:
-        deadline = time.monotonic() + DEADLINE_S
-        # An agent can start an instance between the search and the signal, so search again.
-        while processes := self.processes():
-            if time.monotonic() > deadline:
-                raise AssertionError(f"processes {processes} survived SIGKILL")
+        def kill_all() -> bool:
+            processes = self.processes()
             for pid in processes:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
-            time.sleep(POLL_INTERVAL_S)
+            return not processes
+
+        # An agent can start an instance between the search and the signal, so search again.
+        until("no process is left", kill_all, DEADLINE_S)
         self.shell.communicate()
 
 
