@@ -74,7 +74,8 @@ fn uncached_records_are_not_read_and_not_taken_for_missing() {
     let value = Some(Bytes::from(vec![1; 300]));
     {
         let store = open(dir.path());
-        write(&*store, 0..10, Some("value"));
+        // Several blocks, because opening the store caches the first.
+        write(&*store, 0..200, Some("x".repeat(500).leak()));
         let key = event.clone();
         let value = value.clone();
         commit(&*store, &[Change { key, value }]);
@@ -87,8 +88,8 @@ fn uncached_records_are_not_read_and_not_taken_for_missing() {
     assert!(bounded.get_live_event(&event).is_err());
     assert!(bounded.get(&event).is_err());
 
-    assert_eq!(count(&*view), Ok(10));
+    assert_eq!(count(&*view), Ok(200));
     assert_eq!(view.get_live_event(&event).unwrap(), value);
-    assert_eq!(count(&*bounded), Ok(10));
+    assert_eq!(count(&*bounded), Ok(200));
     assert_eq!(bounded.get_live_event(&event).unwrap(), value);
 }
