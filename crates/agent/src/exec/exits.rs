@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -15,14 +16,15 @@ use tokio::time::sleep;
 
 /// Maximum number of watched processes. Each takes a file descriptor.
 const MAX_WATCHED: usize = 256;
-/// Number of wake-ups per exit. The first poll may be in flight already, or only kill the instance's other processes.
-const WAKE_UPS: u32 = 3;
+/// Maximum number of wake-ups per exit. A poll may be in flight already, or only kill the instance's other processes.
+const MAX_WAKE_UPS: u32 = 32;
+/// The pause after the first wake-up. Each further one is that much longer.
 const WAKE_UP_INTERVAL: Duration = Duration::from_millis(30);
 
 /// Watches the main processes of the running instances.
 #[derive(Default)]
 pub(super) struct ExitWatcher {
-    watched: Mutex<BTreeSet<i32>>,
+    watched: Arc<Mutex<BTreeSet<i32>>>,
     pub(super) exited: Arc<Notify>,
 }
 
@@ -33,21 +35,34 @@ impl ExitWatcher {
         watched.retain(|pid| running.contains(pid));
         for pid in running {
             if watched.len() < MAX_WATCHED && watched.insert(*pid) {
-                tokio::spawn(notify_on_exit(*pid, self.exited.clone()));
+                tokio::spawn(notify_on_exit(*pid, self.watched.clone(), self.exited.clone()));
             }
         }
     }
 }
 
+/// Wakes the agent from the exit of `pid` until a poll has found its instance ended.
+async fn notify_on_exit(pid: i32, watched: Arc<Mutex<BTreeSet<i32>>>, exited: Arc<Notify>) -> Option<()> {
+    wait_for_exit(pid).await?;
+    for wake_ups in 1..=MAX_WAKE_UPS {
+        exited.notify_one();
+        sleep(WAKE_UP_INTERVAL * wake_ups).await;
+        if !watched.lock().contains(&pid) {
+            break;
+        }
+    }
+    Some(())
+}
+
+/// Returns `None` if the process cannot be watched.
 #[expect(unsafe_code, reason = "tokio has no safe way to wait for a pidfd")]
-async fn notify_on_exit(pid: i32, exited: Arc<Notify>) -> Option<()> {
-    let process = pidfd_open(Pid::from_raw(pid)?, PidfdFlags::empty()).ok()?;
+async fn wait_for_exit(pid: i32) -> Option<()> {
+    let process = match pidfd_open(Pid::from_raw(pid)?, PidfdFlags::empty()) {
+        Err(Errno::SRCH) => return Some(()),
+        process => process.ok()?,
+    };
     // SAFETY: an `OwnedFd` keeps its one descriptor open until the `AsyncFd` drops it.
     let process = unsafe { AsyncFd::register_with_interest(process, Interest::READABLE) }.ok()?;
     process.readable().await.ok()?.retain_ready();
-    for _ in 0..WAKE_UPS {
-        exited.notify_one();
-        sleep(WAKE_UP_INTERVAL).await;
-    }
     Some(())
 }
