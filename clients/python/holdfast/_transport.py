@@ -34,6 +34,7 @@ FORCE_KEY = "holdfast-force"
 SESSION_KEY = "holdfast-session"
 RETRY_AFTER_KEY = "holdfast-retry-after-ms"
 HELD_BACK = "not sent, because the cluster is rejecting such requests for overload"
+QUEUED_TOO_LONG = "not sent, because it waited for this client's earlier writes until its timeout"
 
 MIN_BACKOFF_SECONDS = 0.025
 MAX_BACKOFF_SECONDS = 0.4
@@ -65,12 +66,17 @@ class Retry(enum.Enum):
     NEVER = enum.auto()
 
 
+def min_attempt_seconds(timeout: float) -> float:
+    """The time that must be left of `timeout` for an attempt to start."""
+    return min(MIN_ATTEMPT_SECONDS, timeout / 8)
+
+
 class Attempts:
     """The deadline, backoff and outcome of the attempts of one request."""
 
     def __init__(self, timeout: float, retry: Retry, in_session: bool = False) -> None:
         self.deadline = time.monotonic() + timeout
-        self._min_attempt = min(MIN_ATTEMPT_SECONDS, timeout / 8)
+        self._min_attempt = min_attempt_seconds(timeout)
         self._retry = retry
         self._in_session = in_session
         self._backoff = MIN_BACKOFF_SECONDS
@@ -180,10 +186,12 @@ class Transport(client.Client):
         *,
         force: bool = False,
         session: str = "",
+        deadline: float | None = None,
     ) -> R:
         """Sends a request until it succeeds, fails permanently or runs out of time."""
         in_session = bool(session) or (hasattr(request, "session") and request.HasField("session"))
         attempts = Attempts(self.timeout, retry, in_session)
+        attempts.deadline = deadline or attempts.deadline
         if retry is Retry.NEVER:
             self._find_live_endpoint(rpc)
         # Failover does not help if the time goes into the snapshot repository.
@@ -216,21 +224,30 @@ class Transport(client.Client):
 
     def _deduplicated(self, rpc: str, request: Any, response_type: type[R], force: bool = False) -> R:
         """Sends a write in the client's session, which is metadata if the request has no field for it."""
-        with self._turn:
+        deadline = time.monotonic() + self.timeout
+        wait = min(self.timeout - min_attempt_seconds(self.timeout), threading.TIMEOUT_MAX)
+        if not self._turn.acquire(timeout=wait):
+            raise HoldfastError(Kind.RETRY, rpc, QUEUED_TOO_LONG)
+        try:
             if self._client_id == 0:
-                self._client_id, self._seq = self.open_session().client_id, 0
+                opening = cluster_pb2.OpenSessionRequest()
+                opened = self._unary(
+                    "OpenSession", opening, cluster_pb2.OpenSessionResponse, deadline=deadline
+                )
+                self._client_id, self._seq = opened.client_id, 0
             self._seq += 1
             session = ""
             if hasattr(request, "session"):
                 request.session.client_id, request.session.seq = self._client_id, self._seq
             else:
                 session = f"{self._client_id}/{self._seq}"
-            try:
-                return self._unary(rpc, request, response_type, force=force, session=session)
-            except HoldfastError as error:
-                if error.kind is Kind.SESSION_EXPIRED:
-                    self._client_id = 0
-                raise
+            return self._unary(rpc, request, response_type, force=force, session=session, deadline=deadline)
+        except HoldfastError as error:
+            if error.kind is Kind.SESSION_EXPIRED:
+                self._client_id = 0
+            raise
+        finally:
+            self._turn.release()
 
     def _stream(
         self,
@@ -360,6 +377,9 @@ class Transport(client.Client):
 
     def _call(self, operation: str, request: Message) -> Message:
         return self._unary(operation, request, Message)
+
+    def _write(self, operation: str, request: Message) -> Message:
+        return self._deduplicated(operation, request, Message)
 
     def _follow(self, operation: str, request: Any) -> Iterator[cluster_pb2.Progress]:
         request.session.CopyFrom(self._new_session())

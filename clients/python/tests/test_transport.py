@@ -136,6 +136,14 @@ class FakeClusterTest(unittest.TestCase):
         self.client.remove_host(1)
         self.assertEqual([r.session.client_id for r in self.server.requests["Agents.Remove"]], [7, 8])
 
+    def test_wait_for_earlier_writes_counts_against_the_timeout(self):
+        client = self.connect(self.server.endpoint, timeout=0.2)
+        with ThreadPoolExecutor() as pool, client._turn:
+            writes = [pool.submit(client.remove_host, 1), pool.submit(client.put_namespace, "a")]
+            for write in writes:
+                self.assert_fails(Kind.RETRY, write.result, timeout=60)
+        self.assertEqual(self.server.requests, {})
+
     def test_retried_submission_reuses_its_token(self):
         self.server.script["Jobs.Submit"] = [[TIMED_OUT]]
         self.client.submit_job("web", "a")
