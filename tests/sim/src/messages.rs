@@ -46,8 +46,7 @@ pub fn plan(seed: u64) -> Plan {
     let mut rng = workload::random::RandomStream::named(seed, "messages");
     plan.safety_ms = SAFETY_MS;
     plan.think_time_factor = *rng.pick(THINK_TIME_FACTORS);
-    plan.workloads = vec!["register".into(), "moves".into()];
-    plan
+    plan.with_overrides(&["register".into(), "moves".into()], &[])
 }
 
 /// Runs one seed.
@@ -98,4 +97,14 @@ async fn simulate(plan: Plan, trace: Trace, store: Option<&Path>) -> Result<Repo
         unknown: tally.unknown,
         faults: faults.count,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn every_plan_has_only_faults_of_this_tier() {
+        for seed in 0..1000 {
+            assert_eq!(super::plan(seed).check(&super::faults()), Ok(()), "seed {seed}");
+        }
+    }
 }
