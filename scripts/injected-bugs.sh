@@ -46,9 +46,9 @@ for name in "${names[@]}"; do
     row="| \`$name\` | **not found** | |"
     tiers=("" --messages) workloads=()
     case $name in
-        erased-by-omission) workloads=(--workloads services) ;;
+        erased-by-omission | fence-ignored) workloads=(--workloads services) ;;
         permit-not-counted | permit-expires | failures-not-counted | wave-skipped) workloads=(--workloads sites) ;;
-        lease-renewal-forgotten | lease-outlives-cover) tiers=("") workloads=(--workloads lease,moves) ;;
+        lease-*) tiers=("") workloads=(--workloads lease,moves) ;;
         entity-*) tiers=("") workloads=(--workloads entities) ;;
         restart-needs-controller | silence-taken-for-death) tiers=("") workloads=(--workloads outages) ;;
         restart-promoted) tiers=("") workloads=(--workloads groups) ;;
@@ -66,7 +66,13 @@ for name in "${names[@]}"; do
         started=$SECONDS
         # shellcheck disable=SC2086  # an empty $tier must expand to no argument
         if output=$("$sim" $tier "${workloads[@]}" --plant "$name" --seeds "$seeds" --jobs "$jobs" --until-found --within "$within" 2>&1); then
-            row="| \`$name\` | ${tier:+Raft-only tier, }$(found_by "$output") | $((SECONDS - started)) s |"
+            finding=$(found_by "$output") elapsed=$((SECONDS - started))
+            seed=${finding%%:*}
+            # A seed that fails without the bug proves nothing.
+            if ! "$sim" ${tier:+"$tier"} "${workloads[@]}" --seed "${seed#seed }" >/dev/null 2>&1; then
+                finding="**not found**: $seed fails without the bug"
+            fi
+            row="| \`$name\` | ${tier:+Raft-only tier, }$finding | $elapsed s |"
             break
         fi
     done
