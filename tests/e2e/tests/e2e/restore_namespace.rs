@@ -158,14 +158,19 @@ async fn interrupted_restore_is_rerun_on_another_node() -> Result<()> {
     ensure!(half.message().contains("being restored"), "{half}");
     cluster.kill(2)?;
     ensure!(!child.wait()?.success(), "the restore finished before the kill");
-    let listed = cluster.json(0, &["namespaces"])?;
-    let listed = listed["namespaces"].as_array().context("no list")?;
-    ensure!(
-        listed
-            .iter()
-            .any(|namespace| namespace["name"] == "back" && namespace["restoring"] == true),
-        "{listed:?}"
-    );
+    // The killed node may have been a leader. The list omits the state of a partition that has none.
+    until("the namespace is listed as restoring", TIMEOUT, || async {
+        let listed = cluster.json(0, &["namespaces"])?;
+        let listed = listed["namespaces"].as_array().context("no list")?;
+        ensure!(
+            listed
+                .iter()
+                .any(|namespace| namespace["name"] == "back" && namespace["restoring"] == true),
+            "{listed:?}"
+        );
+        Ok(Some(()))
+    })
+    .await?;
 
     let report = cluster.json(1, &restore)?;
     ensure!(report["keys_restored"] == LARGE_KEYS, "{report}");
