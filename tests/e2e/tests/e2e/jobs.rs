@@ -9,11 +9,12 @@ use serde_json::Value;
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// A service that runs each job's payload as a shell script.
+/// A service that runs each job's payload as a shell script. The test counts claims, so their TTL must outlast a
+/// stalled worker and an election.
 fn service(cluster: &Cluster) -> String {
     format!(
         "name = \"pool\"
-command = [\"holdfast\", \"--endpoints\", \"{}\", \"job\", \"work\", \"pool\", \"--ttl\", \"3s\", \"--\", \"sh\"]
+command = [\"holdfast\", \"--endpoints\", \"{}\", \"job\", \"work\", \"pool\", \"--ttl\", \"8s\", \"--\", \"sh\"]
 
 [instances]
 min = 0

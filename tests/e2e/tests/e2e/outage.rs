@@ -30,7 +30,8 @@ async fn cluster_led_by(leader: u64) -> Result<Cluster> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lease_survives_an_outage_longer_than_its_ttl() -> Result<()> {
-    const TTL: Duration = Duration::from_secs(4);
+    // Nothing renews the lease before the kills or while the node reconnects, and the outage costs it a second.
+    const TTL: Duration = Duration::from_secs(8);
     let mut cluster = cluster_led_by(1).await?;
     let mut kv = cluster.client(0).await?;
     let lease = kv.lease_grant(TTL.as_secs() as i64, None).await?.id();

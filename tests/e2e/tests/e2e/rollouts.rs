@@ -65,6 +65,19 @@ impl Fixture {
             .count())
     }
 
+    /// Expects exactly this many instances to have started a release. Without a readiness probe, an instance is
+    /// ready before it has written its file.
+    async fn assert_started(&self, release: &str, expected: usize) -> Result<()> {
+        let started = until("the instances have written their files", TIMEOUT, || async {
+            let started = self.started(release)?;
+            ensure!(started >= expected, "{started} of {expected}");
+            Ok(Some(started))
+        })
+        .await?;
+        assert_eq!(started, expected, "{release}");
+        Ok(())
+    }
+
     async fn view(&self) -> Result<v1::ServiceView> {
         let client = self.cluster.admin().client_at(&self.cluster, 0)?;
         Ok(client.service(&ServiceName::new("default", "web")).await?)
@@ -117,7 +130,7 @@ async fn an_automatic_rollback_keeps_the_settings() -> Result<()> {
     fixture.apply("broken", "instances = 3\nguard.deletion_protection = true")?;
     let spec = fixture.until_stable(3).await?.spec.unwrap_or_default();
     assert_eq!(spec.scaling.unwrap_or_default().min, 3);
-    assert_eq!(fixture.started("old")?, 3);
+    fixture.assert_started("old", 3).await?;
     fixture
         .cli
         .check("service delete web --yes", 1, &["deletion_protection"])?;
@@ -149,8 +162,7 @@ async fn scaling_down_and_up_again_releases_nothing() -> Result<()> {
     assert_eq!(fixture.started("new")?, 1);
     fixture.cli.check("change approve web", 0, &[])?;
     fixture.until_stable(2).await?;
-    assert_eq!(fixture.started("new")?, 4);
-    Ok(())
+    fixture.assert_started("new", 4).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -233,7 +245,10 @@ async fn scaling_to_zero_waits_until_the_instances_have_stopped() -> Result<()> 
     fixture.apply("old", "stop_signal = 'SIGWINCH'\nstop_grace = '3s'")?;
     fixture.until_stable(1).await?;
     fixture.cli.check("service scale web 0 --wait", 0, &[])?;
-    assert_eq!(fixture.view().await?.instances, []);
+    // The record of a stopped instance is deleted in the reconciler's next pass.
+    let instances = fixture.view().await?.instances;
+    let is_offline = |instance: &v1::Instance| instance.state() == v1::InstanceState::InstanceOffline;
+    assert!(instances.iter().all(is_offline), "{instances:?}");
     Ok(())
 }
 

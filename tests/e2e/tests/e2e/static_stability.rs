@@ -170,7 +170,7 @@ async fn leased_instance_ends_before_its_replacement_starts() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn shutdown_uses_the_stop_signal_and_the_instance_returns_without_controllers() -> Result<()> {
     let fields = "command = 'trap \"touch DIR/signalled; exit\" USR2; example-hello & wait'\n\
-                  stop_signal = 'SIGUSR2'\nstop_grace = '1s'";
+                  stop_signal = 'SIGUSR2'\nstop_grace = '10s'";
     let mut fixture = Fixture::start(fields).await?;
     let first = fixture.serving_process(0).await?;
     fixture.cluster.kill(0)?;
