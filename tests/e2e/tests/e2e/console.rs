@@ -268,14 +268,14 @@ async fn with_authorization_a_visitor_logs_in_and_has_the_roles_of_the_token() -
     assert_eq!(snapshot_jobs(&cluster).await?, 1);
 
     let client = native::client(&cluster)?;
+    // The login has an entry too, which is committed in the background, before or after that of the action.
     let entry = until("the action is audited", TIMEOUT, || async {
         let entries = client.audit(v1::ListAuditRequest::default()).await?.entries;
         Ok(entries
             .into_iter()
-            .find(|entry| entry.principal == "token:deploy"))
+            .find(|entry| entry.principal == "token:deploy" && entry.method.ends_with("Snapshots/Create")))
     })
     .await?;
-    assert!(entry.method.ends_with("Snapshots/Create"), "{entry:?}");
     assert!(entry.source.starts_with("127.0.0.1"), "{entry:?}");
     Ok(())
 }
@@ -459,11 +459,15 @@ async fn a_snapshot_leads_to_its_timeline_and_its_set_can_be_verified() -> Resul
         .check(200, &["The cluster has no snapshot"])?;
     let location = browser.submit(TAKE_SNAPSHOT, "")?.header("location").to_owned();
     assert_eq!(location, "/console/snapshots/jobs/1?done=1");
-    let page = wait_for_page(&browser, &location, &["/console/snapshots/sets/1"]).await?;
-    // Each bar has the three stages, whichever node took the snapshot.
-    let bars = between(&page, r#"<td class="bars">"#, "</td>");
-    let stages: Vec<usize> = bars.map(|bar| bar.matches("<rect").count()).collect();
-    assert_eq!(stages, [3; 4], "{page}");
+    // The stages come from the node that took the snapshot, and are absent if its report is late.
+    until("each bar has the three stages", TIMEOUT, || async {
+        let page = wait_for_page(&browser, &location, &["/console/snapshots/sets/1"]).await?;
+        let bars = between(&page, r#"<td class="bars">"#, "</td>");
+        let stages: Vec<usize> = bars.map(|bar| bar.matches("<rect").count()).collect();
+        anyhow::ensure!(stages == [3; 4], "{page}");
+        Ok(Some(()))
+    })
+    .await?;
     wait_for_page(&browser, "/console", &["Nothing needs attention", "set 1"]).await?;
 
     let verify = "/console/snapshots/sets/1/verify";

@@ -181,18 +181,28 @@ async fn a_broken_cluster_yields_a_partial_bundle_in_time() -> Result<()> {
     cli.check("debug bundle --out no/such", 1, &["cannot write no/such"])?;
 
     cluster.kill(2)?;
-    let bundle = Bundle::collect(&cli, "8s")?;
+    // An election can fail a part, and a node whose report is late counts as unreachable.
+    let bundle = until("only the killed node is missing", TIMEOUT, || async {
+        let bundle = Bundle::collect(&cli, "8s")?;
+        ensure!(bundle.missing.len() <= 1, "{:?}", bundle.missing);
+        let status = bundle.json("cluster/status.json")?;
+        ensure!(status["nodes_reachable"] == 2, "{status}");
+        Ok(Some(bundle))
+    })
+    .await?;
     bundle.assert_has_node(1)?;
     bundle.assert_has_node(2)?;
     assert_eq!(bundle.missing.keys().collect::<Vec<_>>(), ["nodes/3/"]);
     assert!(bundle.missing["nodes/3/"].contains(&cluster.nodes[2].client));
-    assert_eq!(bundle.json("cluster/status.json")?["nodes_reachable"], 2);
 
     // A stopped process accepts connections and never responds.
     cluster.signal(1, libc::SIGSTOP)?;
+    let leaderless = "holdfast_partition_has_leader{partition=\"1\"} 0";
     until("the survivor is not ready", TIMEOUT, || async {
         let (status, _) = e2e::http::get(&cluster.nodes[0].http, "/readyz")?;
-        Ok((status == 503).then_some(()))
+        // The meta partition may lose its leader first, which is enough for that status.
+        let (_, metrics) = e2e::http::get(&cluster.nodes[0].http, "/metrics")?;
+        Ok((status == 503 && metrics.contains(leaderless)).then_some(()))
     })
     .await?;
     let started = Instant::now();
@@ -201,7 +211,7 @@ async fn a_broken_cluster_yields_a_partial_bundle_in_time() -> Result<()> {
     bundle.assert_has_node(1)?;
     assert_ne!(bundle.json("nodes/1/node.json")?["not_ready_reasons"], json!([]));
     assert_eq!(bundle.json("cluster/status.json")?["partitions_with_leader"], 0);
-    assert!(bundle.files["nodes/1/metrics.txt"].contains("holdfast_partition_has_leader{partition=\"1\"} 0"));
+    assert!(bundle.files["nodes/1/metrics.txt"].contains(leaderless));
     for path in ["nodes/2/", "nodes/3/", "services.json"] {
         assert!(bundle.missing.contains_key(path), "{:?}", bundle.missing);
     }
