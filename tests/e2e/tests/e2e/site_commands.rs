@@ -262,8 +262,8 @@ async fn views_show_sites_and_a_site_is_drained() -> Result<()> {
     drain.ends(0, "site west is drained").await?;
     shows(&cli, "service describe cache", &["west draining", "6/6"]).await?;
     cli.check("site undrain west", 0, &["accepts instances again"])?;
-    cli.check("site remove west", 0, &["site west removed"])?;
-    Ok(())
+    // A site is drained once its processes have stopped. Their records are deleted a little later.
+    shows(&cli, "site remove west", &["site west removed"]).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
