@@ -4,13 +4,13 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::Cluster;
 use e2e::raw::RawClient;
+use e2e::{Cluster, until};
 use etcd_client::proto::{
     PbLeaseGrantRequest, PbLeaseGrantResponse, PbLeaseTimeToLiveRequest, PbLeaseTimeToLiveResponse,
     PbPutRequest, PbPutResponse, PbWatchRequest, PbWatchRequestUnion, PbWatchResponse,
 };
-use futures::StreamExt;
+use futures::{StreamExt, TryStreamExt};
 use tonic::{Code, Status, Streaming};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -70,11 +70,14 @@ async fn deleted_namespace_is_gone_on_every_node_and_its_name_is_reusable() -> R
         clients.push(RawClient::connect(&endpoint).await?);
     }
     let puts = futures::stream::iter(0..KEYS).map(|key| {
-        let mut raw = clients[0].clone();
-        async move { put(&mut raw, format!("key-{key}")).await }
+        let raw = clients[0].clone();
+        // An election fails the puts that are in flight.
+        until("the put succeeds", TIMEOUT, move || {
+            let mut raw = raw.clone();
+            async move { Ok(Some(put(&mut raw, format!("key-{key}")).await?)) }
+        })
     });
-    let revisions: Vec<Result<i64, Status>> = puts.buffer_unordered(64).collect().await;
-    ensure!(revisions.iter().all(Result::is_ok));
+    let _revisions: Vec<i64> = puts.buffer_unordered(64).try_collect().await?;
     grant(&mut clients[0]).await?;
     let mut watches = Vec::new();
     for raw in &mut clients {

@@ -149,13 +149,15 @@ async fn divergence_between_two_replicas_is_reported_and_both_are_kept() -> Resu
     let before = cluster.json(0, &["partitions", "show", "1"])?["replicas"].clone();
     cluster.client(0).await?.put("k", "new", None).await?;
     let leader = until("an alarm is raised", TIMEOUT, || async {
-        Ok(alarms(&cluster).await?.first().copied())
+        // An election moves the alarm to the other node, and the status omits a node that is slow to report.
+        let leader = *alarms(&cluster).await?.first().context("no alarm")?;
+        let metrics = http::get(&cluster.nodes[leader as usize - 1].http, "/metrics")?.1;
+        ensure!(metrics.contains("holdfast_alarms 1"), "{metrics}");
+        let status = cluster.holdfast(0, &["status"])?;
+        ensure!(status.contains("differs from its leader"), "{status}");
+        Ok(Some(leader))
     })
     .await?;
-    let metrics = http::get(&cluster.nodes[leader as usize - 1].http, "/metrics")?.1;
-    ensure!(metrics.contains("holdfast_alarms 1"), "{metrics}");
-    let status = cluster.holdfast(0, &["status"])?;
-    ensure!(status.contains("differs from its leader"), "{status}");
     // Only the leader compares replicas, so a former leader clears its alarm.
     let next = 3 - leader;
     native::transfer_leader(&native::client(&cluster)?, PARTITION, NodeId(next)).await?;
@@ -223,11 +225,16 @@ async fn replica_that_diverges_from_the_majority_is_quarantined_and_replaced() -
         "the quarantine directory was not logged"
     );
     ensure!(copy.join("CURRENT").exists(), "{} holds no state", copy.display());
-    let list = cluster.json(0, &["partitions", "show", "1"])?;
-    ensure!(
-        !list.to_string().contains(&format!("\"id\":{replica},")),
-        "{list}"
-    );
+    // The check covers the replicas in the cluster map. The Raft group removes its member afterwards.
+    until("the diverged replica has left its group", TIMEOUT, || async {
+        let list = cluster.json(0, &["partitions", "show", "1"])?;
+        ensure!(
+            !list.to_string().contains(&format!("\"id\":{replica},")),
+            "{list}"
+        );
+        Ok(Some(()))
+    })
+    .await?;
     for position in 0..3 {
         let stale = GetOptions::new().with_serializable();
         let found = cluster.client(position).await?.get("k", Some(stale)).await?;

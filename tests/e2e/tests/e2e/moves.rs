@@ -61,6 +61,17 @@ async fn wait_voters(cluster: &Cluster, partition: u32, nodes: &[u64]) -> Result
     .await
 }
 
+/// Waits until partition 1 has a leader, and returns its node and replica id. None is listed during an election,
+/// or if the leader is slow to report.
+async fn wait_leader(cluster: &Cluster) -> Result<(u64, u64)> {
+    until("the partition has a leader", TIMEOUT, || async {
+        let found = replicas(cluster, 1)?;
+        let leader = found.iter().find(|(_, _, role)| role == "leader");
+        Ok(leader.map(|(node, id, _)| (*node, *id)))
+    })
+    .await
+}
+
 /// Stops the load, checks that every node has every acknowledged write, and compares the replicas.
 async fn assert_nothing_lost(cluster: &Cluster, load: Load) -> Result<()> {
     let acknowledged = load.finish().await?;
@@ -164,14 +175,12 @@ async fn learner_is_added_and_promoted_and_the_leader_removed() -> Result<()> {
     )?;
     wait_voters(&cluster, 1, &[1, 2, 3, 4]).await?;
     // Removes the leader's replica, which requires a leadership transfer first.
-    let all = replicas(&cluster, 1)?;
-    let leader = all.iter().find(|(_, _, role)| role == "leader");
-    let (node, id, _) = leader.context("no leader")?;
+    let (node, id) = wait_leader(&cluster).await?;
     cluster.holdfast(
         0,
         &["partitions", "remove-replica", "1", "--replica", &id.to_string()],
     )?;
-    let left: Vec<u64> = (1..=4).filter(|other| other != node).collect();
+    let left: Vec<u64> = (1..=4).filter(|other| *other != node).collect();
     wait_voters(&cluster, 1, &left).await?;
     load.progress(200, TIMEOUT).await?;
     assert_nothing_lost(&cluster, load).await
@@ -187,10 +196,8 @@ async fn leader_replica_moves_while_another_node_is_dead() -> Result<()> {
     cluster.holdfast(0, &["partitions", "move", "1", "--from", "1", "--to", "4"])?;
     let found = replicas(&cluster, 1)?;
     let on: Vec<u64> = found.iter().map(|(node, _, _)| *node).collect();
-    let leads = found.iter().find(|(_, _, role)| role == "leader");
-    ensure!(
-        on == [2, 3, 4] && leads.is_some_and(|(node, _, _)| *node != 2),
-        "{found:?}"
-    );
+    ensure!(on == [2, 3, 4], "{found:?}");
+    let (leader, _) = wait_leader(&cluster).await?;
+    ensure!([3, 4].contains(&leader), "node {leader} leads");
     Ok(())
 }

@@ -175,15 +175,15 @@ async fn settings_reach_a_partition_that_was_unavailable_when_they_changed() -> 
     let single = Client::new([cluster.nodes[0].client.as_str()], options)?;
     let mut small = NewNamespace::named("small");
     small.quota_bytes = 1000;
-    let put = single.put_namespace(small).await;
-    ensure!(put.is_err(), "a partition without a majority was configured");
-    let map = single.map().await?;
-    ensure!(
-        map.namespaces
-            .iter()
-            .any(|found| found.name == "small" && found.quota_bytes == 1000),
-        "the map was not changed: {map:?}"
-    );
+    // The meta partition needs both of its remaining voters, so a request may time out before it changes the map.
+    until("the map has the new namespace", TIMEOUT, || async {
+        let put = single.put_namespace(small.clone()).await;
+        assert!(put.is_err(), "a partition without a majority was configured");
+        let namespaces = single.map().await?.namespaces;
+        let found = namespaces.iter().find(|found| found.name == "small");
+        Ok(found.is_some_and(|found| found.quota_bytes == 1000).then_some(()))
+    })
+    .await?;
     cluster.start_node(2)?;
     cluster.start_node(3)?;
     leader(&api, ONE).await?;

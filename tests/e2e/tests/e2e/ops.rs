@@ -123,8 +123,16 @@ async fn metrics_parse_and_include_the_required_samples() -> Result<()> {
     );
     let mut watch = client.watch("k", None).await?;
     ensure!(watch.message().await?.context("ended")?.created());
-    let (status, text) = http::get(&http, "/metrics")?;
-    ensure!(status == 200, "{status}");
+    // A pause of either node makes node 2 a suspect for a while, and may cause an election.
+    let text = until("node 1 leads and node 2 is alive", TIMEOUT, || async {
+        cluster.holdfast(0, &["partitions", "transfer", "1", "--to", "1"])?;
+        let (status, text) = http::get(&http, "/metrics")?;
+        assert_eq!(status, 200);
+        let leads = text.contains("holdfast_partition_leads{partition=\"1\"} 1");
+        let is_alive = text.contains("holdfast_peer_state{peer=\"2\",state=\"alive\"} 1");
+        Ok((leads && is_alive).then_some(text))
+    })
+    .await?;
     let page = parse(&text)?;
     for name in REQUIRED_SAMPLES {
         ensure!(page.samples.contains_key(name), "{name} is not in\n{text}");
@@ -179,11 +187,13 @@ async fn health_checks_report_readiness_and_the_reason() -> Result<()> {
     until("the node is ready", TIMEOUT, || async {
         let (status, text) = http::get(&node.1, "/readyz")?;
         ensure!(status == 200 && text == "ok\n", "{status} {text}");
-        let served = health(&node.0, "etcdserverpb.KV").await?;
-        Ok((served == ServingStatus::Serving).then_some(()))
+        for service in ["etcdserverpb.KV", ""] {
+            let served = health(&node.0, service).await?;
+            ensure!(served == ServingStatus::Serving, "{service:?} is {served:?}");
+        }
+        Ok(Some(()))
     })
     .await?;
-    ensure!(health(&node.0, "").await? == ServingStatus::Serving);
     ensure!(health(&node.0, "no.such.Service").await.is_err());
     cluster.kill(1)?;
     cluster.kill(2)?;

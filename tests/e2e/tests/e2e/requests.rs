@@ -110,10 +110,12 @@ async fn retry_gets_the_recorded_response() -> Result<()> {
     ensure!(one.await?? == other.await??, "both duplicates were executed");
     // The recorded response survives the death of a controller.
     fixture.cluster.kill(0)?;
-    ensure!(
-        fixture.spawn_request(1, "one", 0).await?? == first,
-        "the response was lost"
-    );
+    // The load balancer rejects requests while it cannot reach the journal.
+    let replayed = until("the journal is available", TIMEOUT, || async {
+        fixture.spawn_request(1, "one", 0).await?.map(Some)
+    })
+    .await?;
+    ensure!(replayed == first, "the response was lost");
     Ok(())
 }
 

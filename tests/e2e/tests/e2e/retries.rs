@@ -97,10 +97,13 @@ async fn retries_get_the_original_responses_after_failovers() -> Result<()> {
     transfer_leader(&api, two, NodeId(3)).await?;
     transfer_leader(&api, META, NodeId(2)).await?;
     let replay = async |cluster: &Cluster, position: usize| -> Result<()> {
-        let responses = writes
-            .send(&cluster.nodes[position].client, NodeId(2))
-            .await
-            .with_context(|| format!("through node {}", position + 1))?;
+        // A request may time out during an election, and a restarted node is unavailable at first.
+        let responses = until("every write gets a response", TIMEOUT, || async {
+            let endpoint = &cluster.nodes[position].client;
+            writes.send(endpoint, NodeId(2)).await.map(Some)
+        })
+        .await
+        .with_context(|| format!("through node {}", position + 1))?;
         let text = format_args!("got {responses:?}, originally {first:?}");
         assert!(responses == first, "{text}");
         Ok(())
@@ -115,10 +118,7 @@ async fn retries_get_the_original_responses_after_failovers() -> Result<()> {
     }
     cluster.start_node(1)?;
     wait_voter(&api, META, 2).await?;
-    until("node 2 serves requests", TIMEOUT, || async {
-        replay(&cluster, 1).await.map(Some)
-    })
-    .await?;
+    replay(&cluster, 1).await?;
 
     // Nothing was applied twice: the latest settings are in effect and the leader has not moved.
     ensure!(
@@ -175,9 +175,10 @@ async fn retry_completes_a_failed_leader_transfer() -> Result<()> {
 async fn balance_runs_once_per_sequence_number() -> Result<()> {
     let cluster = Cluster::start(3, 6).await?;
     let api = client(&cluster)?;
-    let mut stub = ClusterClient::connect(format!("http://{}", cluster.nodes[1].client)).await?;
-    let mut balance = async |client_id: u64, dry_run: bool| {
+    let stub = ClusterClient::connect(format!("http://{}", cluster.nodes[1].client)).await?;
+    let balance = async |client_id: u64, dry_run: bool| {
         let session = Some(v1::Session { client_id, seq: 1 });
+        let mut stub = stub.clone();
         let response = stub.balance(v1::BalanceRequest { dry_run, session }).await;
         response.map(|response| response.into_inner().moves)
     };
@@ -195,7 +196,12 @@ async fn balance_runs_once_per_sequence_number() -> Result<()> {
     for partition in 1..=6 {
         transfer_leader(&api, PartitionId(partition), NodeId(1)).await?;
     }
-    ensure!(!balance(session, true).await?.is_empty(), "nothing to balance");
+    // The plan omits the partitions of a leader that is slow to report.
+    until("there are leaders to balance", TIMEOUT, || async {
+        let moves = balance(session, true).await?;
+        Ok((!moves.is_empty()).then_some(()))
+    })
+    .await?;
     // From here on the background balancer moves leaders. The retry must not.
     // The node that gets the retry must not have a stale map, or it would respond with a dry run.
     api.for_endpoint(&cluster.nodes[1].client)?

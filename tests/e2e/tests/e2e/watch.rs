@@ -41,25 +41,23 @@ async fn watch_from_now(client: &mut Client) -> Result<WatchStream> {
     Ok(stream)
 }
 
-async fn put_many(client: &mut Client, count: usize, size: usize) -> Result<(i64, i64)> {
+/// Returns the revisions of the first and the last put.
+async fn put_many(client: &Client, count: usize, size: usize) -> Result<(i64, i64)> {
     let mut first = None;
     let mut last = 0;
     for n in 0..count {
-        let response = client
-            .put(format!("w/{}", n % 100), vec![b'v'; size], None)
-            .await?;
-        last = response.header().context("header")?.revision();
+        last = put_with_retry(client, &format!("w/{}", n % 100), size).await?;
         first.get_or_insert(last);
     }
     Ok((first.context("nothing written")?, last))
 }
 
-/// Retries the first write after a node is killed, because one forwarded to that node may have an unknown
-/// outcome.
-async fn put_after_kill(client: &Client) -> Result<()> {
-    until("writes succeed again", TIMEOUT, || {
-        let mut client = client.clone();
-        async move { Ok(client.put("w/death", "", None).await.map(|_| Some(()))?) }
+/// Puts a value of `size` bytes and returns its revision. An election can leave the outcome of a put unknown.
+/// If the retry applies it twice, watchers get one more event.
+async fn put_with_retry(client: &Client, key: &str, size: usize) -> Result<i64> {
+    until("the put succeeds", TIMEOUT, || async {
+        let response = client.clone().put(key, vec![b'v'; size], None).await?;
+        Ok(Some(response.header().context("header")?.revision()))
     })
     .await
 }
@@ -79,11 +77,11 @@ async fn slow_watchers_miss_nothing_and_cost_bounded_memory() -> Result<()> {
     let cluster = Cluster::start_with(&caches, Vec::new(), 1).await?;
     // A change of leader would alter the memory use of the node that is measured.
     cluster.holdfast(0, &["partitions", "freeze"])?;
-    let mut writer = cluster.client(0).await?;
+    let writer = cluster.client(0).await?;
     // Fills the caches of the stores and the log first, so that they are part of the baseline. Without a watch on
     // the node, its puts would read no previous values, and leave the block cache empty.
     let _other_keys = cluster.client(1).await?.watch("other", None).await?;
-    put_many(&mut writer, PUTS, VALUE_BYTES).await?;
+    put_many(&writer, PUTS, VALUE_BYTES).await?;
     let pid = cluster.pid(1)?;
     let before = resident_bytes(pid)?;
     let mut slow = Vec::new();
@@ -93,7 +91,7 @@ async fn slow_watchers_miss_nothing_and_cost_bounded_memory() -> Result<()> {
     }
     // The watchers do not read these events yet. That is twice the bound for one watcher, and forty times for
     // all.
-    let (first, last) = put_many(&mut writer, PUTS, VALUE_BYTES).await?;
+    let (first, last) = put_many(&writer, PUTS, VALUE_BYTES).await?;
     wait_watched(&cluster, 1, last).await?;
     let more = resident_bytes(pid)?.saturating_sub(before);
     eprintln!("{WATCHERS} slow watchers: {} MiB more", more >> 20);
@@ -133,10 +131,10 @@ fn resident_bytes(pid: u32) -> Result<u64> {
 async fn new_watch_does_not_see_earlier_acknowledged_writes() -> Result<()> {
     let cluster = Cluster::start(3, 1).await?;
     for n in 0..30usize {
-        let mut writer = cluster.client(n % 3).await?;
-        writer.put("w/old", n.to_string(), None).await?;
+        let writer = cluster.client(n % 3).await?;
+        writer.clone().put("w/old", n.to_string(), None).await?;
         let mut stream = watch_from_now(&mut cluster.client((n + 1) % 3).await?).await?;
-        let (first, last) = put_many(&mut writer, 3, 10).await?;
+        let (first, last) = put_many(&writer, 3, 10).await?;
         read_all(&mut stream, first, last)
             .await
             .with_context(|| format!("round {n}"))?;
@@ -147,15 +145,15 @@ async fn new_watch_does_not_see_earlier_acknowledged_writes() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_survives_leader_failure() -> Result<()> {
     let mut cluster = Cluster::start(3, 1).await?;
-    let leader = find_placement(&cluster, 0)?.leader;
+    let leader = wait_placement(&cluster).await?.leader;
     let watcher = (leader + 1) % 3;
     let writer = (leader + 2) % 3;
-    let mut writer = cluster.client(writer).await?;
+    let writer = cluster.client(writer).await?;
     let mut stream = watch_from_now(&mut cluster.client(watcher).await?).await?;
-    let (first, _) = put_many(&mut writer, 200, 100).await?;
+    let (first, _) = put_many(&writer, 200, 100).await?;
     cluster.kill(leader)?;
-    put_after_kill(&writer).await?;
-    let (_, last) = put_many(&mut writer, 200, 100).await?;
+    put_with_retry(&writer, "w/death", 0).await?;
+    let (_, last) = put_many(&writer, 200, 100).await?;
     read_all(&mut stream, first, last).await
 }
 
@@ -171,8 +169,8 @@ async fn thousand_watchers_get_every_event() -> Result<()> {
         let client = &mut clients[n % 3];
         streams.push(watch_from_now(client).await?);
     }
-    let mut writer = cluster.client(0).await?;
-    let (first, last) = put_many(&mut writer, 200, 256).await?;
+    let writer = cluster.client(0).await?;
+    let (first, last) = put_many(&writer, 200, 256).await?;
     let readers = streams
         .into_iter()
         .map(|mut stream| async move { read_all(&mut stream, first, last).await });
@@ -251,8 +249,16 @@ struct Placement {
     others: Vec<usize>,
 }
 
-fn find_placement(cluster: &Cluster, via: usize) -> Result<Placement> {
-    let list = cluster.json(via, &["partitions", "list"])?;
+/// The list shows no leader during an election, or if the leader is slow to report.
+async fn wait_placement(cluster: &Cluster) -> Result<Placement> {
+    until("the partition has a leader", TIMEOUT, || async {
+        find_placement(cluster).map(Some)
+    })
+    .await
+}
+
+fn find_placement(cluster: &Cluster) -> Result<Placement> {
+    let list = cluster.json(0, &["partitions", "list"])?;
     let partition = &list["partitions"][1];
     let leader = partition["leader_node"].as_u64().context("no leader")? as usize;
     let replicas = partition["replicas"].as_array().context("no replicas")?;
@@ -291,7 +297,7 @@ async fn node_without_a_replica_serves_streams_across_leader_failure() -> Result
         leader,
         followers,
         others,
-    } = find_placement(&cluster, 0)?;
+    } = wait_placement(&cluster).await?;
     let outside = *others.first().context("every node has a replica")?;
     // This is the node's first request for the partition, so it has to find the leader.
     let mut with_leader = watch_requiring_leader(&cluster, outside).await?;
@@ -304,17 +310,17 @@ async fn node_without_a_replica_serves_streams_across_leader_failure() -> Result
     let mut plain = watch_from_now(&mut client).await?;
     let lease = client.lease_grant(10, None).await?.id();
     let (mut keeper, mut responses) = client.lease_keep_alive(lease).await?;
-    let mut writer = cluster.client(followers[0]).await?;
-    let (first, _) = put_many(&mut writer, 100, 100).await?;
+    let writer = cluster.client(followers[0]).await?;
+    let (first, _) = put_many(&writer, 100, 100).await?;
     renew(&mut keeper, &mut responses).await?;
 
     cluster.kill(leader)?;
-    put_after_kill(&writer).await?;
+    put_with_retry(&writer, "w/death", 0).await?;
     let killed = Instant::now();
     let mut last = first;
     // Longer than a stream survives without a leader, and longer than the lease's TTL.
     while killed.elapsed() < Duration::from_secs(12) {
-        last = put_many(&mut writer, 20, 100).await?.1;
+        last = put_many(&writer, 20, 100).await?.1;
         renew(&mut keeper, &mut responses).await?;
     }
     read_all(&mut with_leader, first, last)
@@ -334,21 +340,21 @@ async fn node_without_a_replica_serves_streams_across_leader_failure() -> Result
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_follows_a_partition_that_moves() -> Result<()> {
     let cluster = Cluster::start(5, 1).await?;
-    let placement = find_placement(&cluster, 0)?;
+    let placement = wait_placement(&cluster).await?;
     let [outside, target] = placement.others[..] else {
         bail!("{:?} have no replica", placement.others);
     };
     let mut with_leader = watch_requiring_leader(&cluster, outside).await?;
     let mut plain = watch_from_now(&mut cluster.client(outside).await?).await?;
-    let mut writer = cluster.client(placement.followers[0]).await?;
-    let (first, _) = put_many(&mut writer, 100, 100).await?;
+    let writer = cluster.client(placement.followers[0]).await?;
+    let (first, _) = put_many(&writer, 100, 100).await?;
     let from = placement.leader + 1;
     let to = target + 1;
     let from = from.to_string();
     let to = to.to_string();
     cluster.holdfast(0, &["partitions", "move", "1", "--from", &from, "--to", &to])?;
-    wait_replica_moved(&cluster, placement.leader, &mut writer).await?;
-    let (_, last) = put_many(&mut writer, 100, 100).await?;
+    wait_replica_moved(&cluster, placement.leader, &writer).await?;
+    let (_, last) = put_many(&writer, 100, 100).await?;
     read_all(&mut with_leader, first, last)
         .await
         .context("with a leader required")?;
@@ -356,16 +362,10 @@ async fn watch_follows_a_partition_that_moves() -> Result<()> {
 }
 
 /// Writes until node `position` holds no replica.
-async fn wait_replica_moved(cluster: &Cluster, position: usize, writer: &mut Client) -> Result<()> {
-    until("the replica has moved", TIMEOUT, || {
-        let mut writer = writer.clone();
-        async move {
-            put_many(&mut writer, 10, 100).await?;
-            Ok(find_placement(cluster, 0)?
-                .others
-                .contains(&position)
-                .then_some(()))
-        }
+async fn wait_replica_moved(cluster: &Cluster, position: usize, writer: &Client) -> Result<()> {
+    until("the replica has moved", TIMEOUT, || async {
+        put_many(writer, 10, 100).await?;
+        Ok(find_placement(cluster)?.others.contains(&position).then_some(()))
     })
     .await
 }
@@ -373,14 +373,14 @@ async fn wait_replica_moved(cluster: &Cluster, position: usize, writer: &mut Cli
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_continues_when_a_replica_moves_to_its_node() -> Result<()> {
     let cluster = Cluster::start(4, 1).await?;
-    let placement = find_placement(&cluster, 0)?;
+    let placement = wait_placement(&cluster).await?;
     let outside = *placement.others.first().context("every node has a replica")?;
     let mut with_leader = watch_requiring_leader(&cluster, outside).await?;
-    let mut writer = cluster.client(placement.followers[0]).await?;
-    let (first, _) = put_many(&mut writer, 300, 1000).await?;
+    let writer = cluster.client(placement.followers[0]).await?;
+    let (first, _) = put_many(&writer, 300, 1000).await?;
     // The watcher's node is the only one that can take the replica.
     cluster.holdfast(0, &["nodes", "drain", &(placement.leader + 1).to_string()])?;
-    wait_replica_moved(&cluster, placement.leader, &mut writer).await?;
+    wait_replica_moved(&cluster, placement.leader, &writer).await?;
     let mut past = cluster
         .client(outside)
         .await?
@@ -389,7 +389,7 @@ async fn watch_continues_when_a_replica_moves_to_its_node() -> Result<()> {
             Some(WatchOptions::new().with_prefix().with_start_revision(first)),
         )
         .await?;
-    let (_, last) = put_many(&mut writer, 100, 100).await?;
+    let (_, last) = put_many(&writer, 100, 100).await?;
     read_all(&mut with_leader, first, last)
         .await
         .context("with a leader required")?;
@@ -399,7 +399,7 @@ async fn watch_continues_when_a_replica_moves_to_its_node() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn streams_that_require_a_leader_end_without_one() -> Result<()> {
     let mut cluster = Cluster::start(4, 1).await?;
-    let placement = find_placement(&cluster, 0)?;
+    let placement = wait_placement(&cluster).await?;
     let outside = *placement.others.first().context("every node has a replica")?;
     let mut streams = Vec::new();
     for position in [placement.followers[0], outside] {
