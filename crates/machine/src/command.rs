@@ -40,6 +40,9 @@ pub const ROLLOUTS_FORMAT: u32 = 5;
 /// replica may keep its history in a column family of its own.
 pub const SEPARATE_HISTORY_FORMAT: u32 = 5;
 
+/// From the first batch of this format on, shortening a key space's retention samples its revision, as a write does.
+pub(crate) const SAMPLED_RETENTION_FORMAT: u32 = 5;
+
 /// Returns the newest [`Batch`] format that every node of a cluster at `version` understands.
 pub fn batch_format(version: ClusterVersion) -> u32 {
     if version >= ROLLOUTS_SINCE {

@@ -6,7 +6,7 @@ use types::injected_bug::{self, InjectedBug};
 use types::limits;
 
 use super::range;
-use crate::command::BOUNDED_RANGES_FORMAT;
+use crate::command::{BOUNDED_RANGES_FORMAT, SAMPLED_RETENTION_FORMAT};
 use crate::outcome::{Effect, Events, Outcome, Reply};
 use crate::overlay::Overlay;
 use crate::record::key::{self, Kind};
@@ -19,7 +19,7 @@ use crate::view::{View, ViewError};
 struct CachedMetadata {
     current: Namespace,
     changed: bool,
-    revision_changed: bool,
+    needs_sample: bool,
 }
 
 /// State shared by the commands of one batch.
@@ -100,7 +100,7 @@ impl<'v> Context<'v> {
                 slot.insert(CachedMetadata {
                     current,
                     changed: false,
-                    revision_changed: false,
+                    needs_sample: false,
                 })
             }
         };
@@ -110,7 +110,7 @@ impl<'v> Context<'v> {
     /// Replaces a key space's metadata. Panics if a revision would decrease.
     pub fn set_metadata(&mut self, space: Space, current: Namespace) {
         let mut changed = true;
-        let mut revised = true;
+        let mut needs_sample = true;
         if let Some(before) = self.metadata.get(&space) {
             let old = &before.current;
             let mut decreased =
@@ -120,7 +120,11 @@ impl<'v> Context<'v> {
             }
             assert!(!decreased, "revisions must not decrease: {old:?} -> {current:?}");
             changed = before.changed || *old != current;
-            revised = before.revision_changed || old.revision != current.revision;
+            // A shorter retention brings the next sample forward, possibly to before the latest write.
+            let is_shortened = self.state.format >= SAMPLED_RETENTION_FORMAT
+                && old.sampled_ms != 0
+                && current.retain_ms() < old.retain_ms();
+            needs_sample = before.needs_sample || old.revision != current.revision || is_shortened;
         }
         assert!(
             current.compact_revision <= current.revision,
@@ -131,7 +135,7 @@ impl<'v> Context<'v> {
             CachedMetadata {
                 current,
                 changed,
-                revision_changed: revised,
+                needs_sample,
             },
         );
     }
@@ -158,7 +162,7 @@ impl<'v> Context<'v> {
         for (space, cached) in std::mem::take(&mut self.metadata) {
             if cached.changed {
                 let mut current = cached.current;
-                if cached.revision_changed {
+                if cached.needs_sample {
                     self.sample(space, &mut current)?;
                 }
                 self.overlay
@@ -182,9 +186,8 @@ impl<'v> Context<'v> {
     /// Samples the current revision for retention by age. When the list is full, every other sample is
     /// dropped.
     fn sample(&self, space: Space, metadata: &mut Namespace) -> Result<(), ViewError> {
-        let interval_ms = (metadata.retain_ms() / (kv::MAX_SAMPLES as u64 / 2)).max(1000);
         let clock_ms = self.state.clock_ms.max(1);
-        if metadata.sampled_ms != 0 && clock_ms < metadata.sampled_ms.saturating_add(interval_ms) {
+        if metadata.sampled_ms != 0 && clock_ms < metadata.next_sample_ms() {
             return Ok(());
         }
         let mut samples = kv::samples(&self.overlay, space)?;

@@ -409,6 +409,29 @@ fn retention_by_count_and_by_age() {
 }
 
 #[test]
+fn retention_by_age_reaches_the_last_write_and_never_a_recent_one() {
+    let mut replica = Replica::default();
+    let retain = |retain_ms| {
+        Body::NamespaceConfigure(NamespaceSettings {
+            retain_ms,
+            ..Default::default()
+        })
+    };
+    let targets = |replica: &Replica, clock_ms| record::kv::auto_compaction_targets(&replica.view, clock_ms);
+    replica.execute(retain(3_200_000));
+    replica.clock_ms = 1000;
+    let sampled = replica.put("a", "v");
+    replica.clock_ms = 90_000;
+    let last = replica.put("a", "v");
+    assert_eq!(targets(&replica, 3_289_999), Ok(vec![(SPACE, sampled)]));
+    assert_eq!(targets(&replica, 3_400_000), Ok(vec![(SPACE, last)]));
+
+    replica.execute(retain(5000));
+    assert_eq!(targets(&replica, 94_999), Ok(vec![(SPACE, sampled)]));
+    assert_eq!(targets(&replica, 95_000), Ok(vec![(SPACE, last)]));
+}
+
+#[test]
 fn key_spaces_are_isolated() {
     let mut replica = Replica::default();
     let other = Space::new(types::Slot(3), types::NamespaceId(1));

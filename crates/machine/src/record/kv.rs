@@ -177,6 +177,12 @@ impl Namespace {
             ms => ms,
         }
     }
+
+    /// When the next sample for retention by age is due. Every write since the last sample was earlier than this.
+    pub(crate) fn next_sample_ms(&self) -> u64 {
+        let interval_ms = (self.retain_ms() / (MAX_SAMPLES as u64 / 2)).max(1000);
+        self.sampled_ms.saturating_add(interval_ms)
+    }
 }
 
 /// A key-value as stored in a head record or a log record. For a put, both have the same bytes unless
@@ -439,6 +445,10 @@ pub fn auto_compaction_targets(view: &dyn View, clock_ms: u64) -> Result<Vec<(Sp
             let samples = samples(view, space)?.samples;
             let aged = samples.iter().rev().find(|sample| sample.clock_ms <= before);
             target = target.max(aged.map_or(0, |sample| sample.revision));
+            // Only a write takes a sample, and a key space at its quota accepts none.
+            if metadata.next_sample_ms() <= before {
+                target = metadata.revision;
+            }
         }
         if target > metadata.compact_revision && target <= metadata.revision {
             targets.push((space, target));
