@@ -89,19 +89,21 @@ impl PartitionClock {
         let mut state = self.state.lock();
         state.available = false;
         if available {
-            let now_ms = self.monotonic.now_ms();
-            self.mark_available(&mut state, now_ms);
-            // Only the leader's restart counts as an outage. Otherwise replicas that crash and lead in turn would
-            // stop the clock forever.
-            if leader_term.is_none()
-                && let Some(restarted_at_ms) = state.restarted_at_ms.take()
-                && !self.is_outage(restarted_at_ms, now_ms)
-            {
-                state.resume_at_ms = 0;
-            }
+            self.mark_available(&mut state, self.monotonic.now_ms());
         }
         drop(state);
         self.now_ms(leader_term);
+    }
+
+    /// Records that this replica follows a leader, so that its restart did not end an outage. Otherwise replicas
+    /// that crash and lead in turn would stop the clock forever. They may do so faster than `observe` is called.
+    pub(crate) fn record_leader_contact(&self) {
+        let mut state = self.state.lock();
+        if let Some(restarted_at_ms) = state.restarted_at_ms.take()
+            && !self.is_outage(restarted_at_ms, self.monotonic.now_ms())
+        {
+            state.available_at_ms = Some(self.monotonic.now_ms());
+        }
     }
 
     /// Whether this time without a working leader is longer than an ordinary election.

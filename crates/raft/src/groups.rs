@@ -93,6 +93,7 @@ impl Registry for Groups {
 
     fn record_leader_contact(&self, partition: PartitionId, replica: ReplicaId, received_at: Instant) {
         if let Some(open) = self.get(partition).filter(|open| open.replica_id() == replica) {
+            open.group().clock.record_leader_contact();
             open.group().contact.record(received_at);
         }
     }

@@ -146,12 +146,17 @@ fn restart_stops_the_clock_unless_another_replica_leads() {
     assert_eq!(elected.run_until(RECOVERY_MS, Some(2), |_| Some(0)), 100);
 
     let follower = Replica::restarted();
-    follower.at(500).apply(3_000);
-    assert_eq!(follower.at(600).clock.now_ms(Some(3)), 3_100);
+    follower.run_until(500, None, |_| None);
+    follower.clock.record_leader_contact();
+    follower.apply(3_000);
+    // It is elected before its next tick.
+    follower.monotonic.0.store(600, Ordering::SeqCst);
+    assert_eq!(follower.clock.now_ms(Some(3)), 3_100);
     assert_eq!(follower.run_until(1_600, Some(3), |_| Some(0)), 4_100);
 
     let after_outage = Replica::restarted();
     after_outage.run_until(20_000, None, |_| None);
+    after_outage.clock.record_leader_contact();
     assert_eq!(after_outage.at(20_500).clock.now_ms(Some(3)), 100);
     assert_eq!(after_outage.run_until(21_500, Some(3), |_| Some(0)), 100);
 }
