@@ -17,7 +17,7 @@ use service_machine::guard::action;
 
 use super::Transition;
 use crate::sites::revisions::{Member, Plan, Records, State};
-use crate::sites::rules::{DATABASE, FirstWave, PROXY, Rules};
+use crate::sites::rules::{DATABASE, FirstWave, PROXY, Rules, SHARD_SIZE};
 
 /// The progress of the open rollout, as the checker has observed it.
 #[derive(Default)]
@@ -45,6 +45,15 @@ fn open_rollout(records: &Records) -> Option<(&Plan, (u64, u64))> {
     open.find_map(|plan| Some((plan, plan.rolls_out?)))
 }
 
+/// Whether the shard of `member` has too many instances, as after a cancelled drain. The workload updates in place, so
+/// removing one of them is no step, although its permit names an update if its version is old.
+fn is_oversized(records: &Records, member: &Member) -> bool {
+    let is_peer = |other: &&Member| {
+        other.component == member.component && other.shard == member.shard && !other.is_replaced
+    };
+    records.members.iter().filter(is_peer).count() > SHARD_SIZE as usize
+}
+
 impl Order {
     /// Checks the next transition. `approved` holds the plans that a client may have approved.
     pub(super) fn check(
@@ -68,6 +77,7 @@ impl Order {
         let is_step = |member: &&Member| {
             matches!(member.permit.as_deref(), Some(action::UPDATE | action::RESTART))
                 && !self.surplus.contains(&member.id)
+                && !(member.is_replaced && is_oversized(before, member))
         };
         let stopped: Vec<&Member> = disrupted.iter().copied().filter(is_step).collect();
         let rollout = open_rollout(before);

@@ -200,6 +200,29 @@ fn removing_an_instance_that_returned_after_its_replacement_is_no_step() {
 }
 
 #[test]
+fn removing_the_surplus_of_a_cancelled_drain_is_no_step() {
+    let remove_one_of = |proxies: u32| {
+        let run = Run::new().with(|run| {
+            let members = &mut run.revisions[0].1.members;
+            for ordinal in 1..proxies {
+                members.push(Member {
+                    id: (6 + ordinal).into(),
+                    ordinal,
+                    ..members[6].clone()
+                });
+            }
+        });
+        run.edit(6, |proxy| {
+            proxy.state = State::Stopping;
+            proxy.is_replaced = true;
+            proxy.permit = Some("update".to_owned());
+        })
+    };
+    remove_one_of(4).expect("");
+    remove_one_of(3).expect("the database has been updated");
+}
+
+#[test]
 fn a_primary_is_restarted_last_and_after_a_switchover() {
     let roles = |run: Run, is_handing_over| {
         run.commit(|records| {
