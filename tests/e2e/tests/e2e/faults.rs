@@ -190,7 +190,8 @@ async fn lease_survives_failover_and_expires_on_time() -> Result<()> {
     .await?;
     // After a slow election, the partition clock resumes from the last logged tick, which is a second or more old.
     ensure!(left <= 5, "the failover reset the TTL from 3 s to {left} s");
-    until("the key expires with its lease", TIMEOUT, || {
+    let limit = Duration::from_secs(18).saturating_sub(granted.elapsed());
+    until("the key expires with its lease", limit, || {
         let mut client = client.clone();
         async move { Ok(client.get("leased", None).await?.kvs().is_empty().then_some(())) }
     })
@@ -199,12 +200,6 @@ async fn lease_survives_failover_and_expires_on_time() -> Result<()> {
     ensure!(
         lived >= Duration::from_secs(11),
         "a 12 s lease expired early, after {lived:?}"
-    );
-    // The clock stops during an election, however long it takes, so this is a deadline and not an assertion.
-    let lived = granted.elapsed();
-    ensure!(
-        lived <= Duration::from_secs(18),
-        "deadline has elapsed: a 12 s lease expired late, after {lived:?}"
     );
     Ok(())
 }
