@@ -35,6 +35,7 @@ mod reclaim;
 mod replica;
 mod runtime;
 mod state_machine;
+mod step_down;
 mod storage_errors;
 mod ticks;
 pub mod types;

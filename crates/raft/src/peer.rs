@@ -66,7 +66,7 @@ pub const BACKOFF_MAX: Duration = Duration::from_millis(750);
 pub const PING_INTERVAL: Duration = Duration::from_millis(150);
 /// A peer that has sent nothing for this long is reported as silent.
 pub const SILENT_AFTER: Duration = Duration::from_millis(1000);
-/// Connections to a peer that has sent nothing for this long are reopened, so that a healed network is used
+/// Connections to a peer that has not responded for this long are reopened, so that a healed network is used
 /// immediately rather than after TCP's next retransmission.
 pub const KEEPALIVE_TIMEOUT: Duration = Duration::from_millis(2500);
 /// During a handshake, another process with the same node id counts as alive if it was active this recently.

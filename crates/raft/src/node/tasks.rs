@@ -9,7 +9,7 @@ use tokio::task::JoinHandle;
 use crate::config::NodeConfig;
 use crate::groups::Groups;
 use crate::network::Network;
-use crate::{purge, reclaim, ticks};
+use crate::{purge, reclaim, step_down, ticks};
 
 /// Spawns the tasks. They end when the groups are dropped.
 pub(super) fn spawn(
@@ -39,6 +39,7 @@ pub(super) fn spawn(
         tokio::spawn(purging),
         tokio::spawn(reclaiming),
         tokio::spawn(reclaim::maintain_stores(groups(), env.blocking)),
+        tokio::spawn(step_down::run(groups(), Arc::downgrade(&network.peers))),
         tokio::spawn(ticks::run(
             groups(),
             Arc::downgrade(&network.peers),

@@ -176,6 +176,7 @@ async fn use_connection(
         peer.detector
             .connected(BootId(established.hello.boot_id), established.hello.version);
         peer.accepted_us();
+        peer.outgoing_silence.reset();
         tracing::info!(node = %peer.node, address = peer.address(), boot = established.hello.boot_id, "peer connected");
     }
     let link = established.link.clone();
@@ -235,8 +236,11 @@ async fn drain(shared: &Shared, peer: &Peer, lane: LaneKind, established: &mut E
 }
 
 fn handle_frames(peer: &Peer, link: &Link, lane: LaneKind, frames: Vec<Frame>) {
-    if lane == LaneKind::Control && frames.iter().any(|frame| frame.kind == Kind::Goodbye as i32) {
-        peer.detector.record_graceful_shutdown();
+    if lane == LaneKind::Control {
+        peer.outgoing_silence.reset();
+        if frames.iter().any(|frame| frame.kind == Kind::Goodbye as i32) {
+            peer.detector.record_graceful_shutdown();
+        }
     }
     link.deliver(frames);
 }

@@ -296,6 +296,13 @@ impl Peers {
             .is_some_and(|health| matches!(health.connection_state(), ConnectionState::Connected(_)))
     }
 
+    /// The peers that this node reaches, but that cannot reach it.
+    pub(crate) fn one_way_peers(&self) -> BTreeSet<NodeId> {
+        let peers = self.shared.peers.read();
+        let one_way = peers.values().filter(|peer| pings::is_one_way(peer));
+        one_way.map(|peer| peer.node).collect()
+    }
+
     /// Subscribes to the failure events of all peers.
     pub fn subscribe_failures(&self) -> broadcast::Receiver<DeadEvidence> {
         self.shared.events.subscribe()

@@ -15,6 +15,7 @@ use super::handshake::{self, KnownPeer, LastAccepted, MapEntry, Refusal, Refusal
 use super::incoming::IncomingLanes;
 use super::lane::Lane;
 use super::peers::Shared;
+use super::pings::Silence;
 
 /// The connections and state of one peer.
 pub(super) struct Peer {
@@ -31,6 +32,10 @@ pub(super) struct Peer {
     address: watch::Sender<String>,
     lanes: [Lane; 4],
     pub(super) incoming: Mutex<IncomingLanes>,
+    /// Since the last response on the outgoing control lane.
+    pub(super) outgoing_silence: Silence,
+    /// Since the last message on an incoming lane, counted only while the peer responds.
+    pub(super) incoming_silence: Silence,
     /// Local time, plus one, since which this peer has reported our node id as in use. 0 if it has not.
     pub(super) in_use_since_ms: AtomicU64,
     pub(super) reports_foreign_cluster: AtomicBool,
@@ -50,6 +55,8 @@ impl Peer {
             address: watch::Sender::new(known.address),
             lanes: std::array::from_fn(|_| Lane::default()),
             incoming: Mutex::default(),
+            outgoing_silence: Silence::default(),
+            incoming_silence: Silence::default(),
             in_use_since_ms: AtomicU64::new(0),
             reports_foreign_cluster: AtomicBool::new(false),
         }

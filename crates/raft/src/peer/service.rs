@@ -215,6 +215,7 @@ impl LaneServer {
             match self.inbound.poll_next_unpin(cx) {
                 Poll::Ready(Some(Ok(message))) => {
                     self.lane.peer.detector.record_contact();
+                    self.lane.peer.incoming_silence.reset();
                     self.shared.counters.count_in(message.frames.len());
                     for frame in message.frames {
                         self.begin(frame, cx);

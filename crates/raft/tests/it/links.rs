@@ -22,6 +22,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 enum Rule {
     /// Traffic is stalled.
     Stalled,
+    /// The connections dialed in this direction are stalled, as by a firewall that drops packets to a port.
+    Blocked,
     /// Existing connections are reset and new ones are refused.
     Refused,
     /// New connections are redirected to this address.
@@ -66,6 +68,11 @@ impl Links {
     pub fn partition(&self, a: u64, b: u64) {
         self.stall(a, b);
         self.stall(b, a);
+    }
+
+    /// Stalls the connections that `from` dials to `to`, but not those that `to` dials.
+    pub fn block(&self, from: u64, to: u64) {
+        self.set((from, to), Some(Rule::Blocked));
     }
 
     /// Resets the connections that `from` dialed to `to`, and refuses new ones.
@@ -118,6 +125,10 @@ impl Links {
         self.0.lock().rules.get(&link) == Some(&Rule::Stalled)
     }
 
+    fn is_blocked(&self, link: (u64, u64)) -> bool {
+        self.0.lock().rules.get(&link) == Some(&Rule::Blocked)
+    }
+
     fn breaks(&self, link: (u64, u64)) -> u64 {
         self.0.lock().breaks.get(&link).copied().unwrap_or(0)
     }
@@ -128,7 +139,7 @@ impl Links {
         let rule = self.0.lock().rules.get(&link).cloned();
         match rule {
             Some(Rule::Refused) => Poll::Ready(Err(io::Error::from(io::ErrorKind::ConnectionRefused))),
-            Some(Rule::Stalled) => Poll::Pending,
+            Some(Rule::Stalled | Rule::Blocked) => Poll::Pending,
             Some(Rule::Redirected(other)) => Poll::Ready(Ok(other)),
             None if self.is_stalled(reverse) => Poll::Pending,
             None => Poll::Ready(Ok(address.to_owned())),
@@ -203,7 +214,7 @@ impl AsyncRead for Linked {
         self.reader.register(cx.waker());
         self.check()?;
         let (from, to) = self.link;
-        if self.links.is_stalled((to, from)) {
+        if self.links.is_stalled((to, from)) || self.links.is_blocked(self.link) {
             return Poll::Pending;
         }
         Pin::new(&mut self.io).poll_read(cx, buf)
@@ -214,7 +225,7 @@ impl AsyncWrite for Linked {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         self.writer.register(cx.waker());
         self.check()?;
-        if self.links.is_stalled(self.link) {
+        if self.links.is_stalled(self.link) || self.links.is_blocked(self.link) {
             return Poll::Pending;
         }
         Pin::new(&mut self.io).poll_write(cx, buf)

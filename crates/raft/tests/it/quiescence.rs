@@ -78,6 +78,26 @@ async fn quiescent_leader_that_receives_nothing_is_replaced() {
     eventually("another leader is elected", || cluster.leader() != Some(leader)).await;
 }
 
+/// Raft itself is not disturbed, because the leader's own connections carry the acknowledgements.
+#[tokio::test(start_paused = true)]
+async fn leader_steps_down_once_most_voters_cannot_connect_to_it() {
+    let (cluster, links, [leader, first, second]) = quiescent().await;
+    let leads = |n| cluster.replica(n).is_leader();
+    links.block(first, leader);
+    holds_for("one follower does not depose it", 2 * LONG_ENOUGH, || {
+        leads(leader)
+    })
+    .await;
+    let is_connected = cluster.node(first).is_connected(types::NodeId(leader));
+    assert!(!is_connected, "requests would wait on a dead connection");
+
+    links.block(second, leader);
+    let is_replaced = || !leads(leader) && (leads(first) || leads(second));
+    eventually("another leader is elected", is_replaced).await;
+    holds_for("the old one does not return", 10 * LONG_ENOUGH, is_replaced).await;
+    cluster.put_with_retry("key", "2").await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn follower_cut_off_from_a_quiescent_leader_does_not_depose_it() {
     let (cluster, links, [leader, follower, _]) = quiescent().await;

@@ -110,7 +110,7 @@ fn opened(transport: &MemoryTransport) -> u64 {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_idle_peers_are_pinged() {
+async fn only_idle_lanes_are_pinged() {
     let transport = Arc::new(MemoryTransport::default());
     let (one, two) = transport.pair().await;
     let received = || two.peers.stats().frames_in;
@@ -120,7 +120,8 @@ async fn only_idle_peers_are_pinged() {
         sleep_ms(50).await;
         one.query(2, Lane::Control, Bytes::new()).await.expect("answered");
     }
-    assert_eq!(received() - before, 60, "an active peer is not pinged");
+    // The others are the responses to the second node's pings, one in 450 ms, because its own lane is idle.
+    assert_eq!(received() - before, 60 + 6, "an active lane is not pinged");
     let before = received();
     sleep_ms(15_000).await;
     // In each interval, either node may be the one that pings.
