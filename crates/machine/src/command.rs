@@ -40,6 +40,9 @@ pub const ROLLOUTS_FORMAT: u32 = 5;
 /// replica may keep its history in a column family of its own.
 pub const SEPARATE_HISTORY_FORMAT: u32 = 5;
 
+/// From the first batch of this format on, most puts write no version record.
+pub(crate) const SPARSE_INDEX_FORMAT: u32 = 5;
+
 /// From the first batch of this format on, shortening a key space's retention samples its revision, as a write does.
 pub(crate) const SAMPLED_RETENTION_FORMAT: u32 = 5;
 

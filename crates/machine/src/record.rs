@@ -19,6 +19,7 @@ pub mod meta;
 pub mod session;
 pub mod snapshot;
 pub mod state;
+pub mod versions;
 
 /// The key prefix of a group of records: a key space, or the partition's own records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

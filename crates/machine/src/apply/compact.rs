@@ -25,8 +25,8 @@ use super::{CommandError, Context, deletion, range, restore};
 use crate::command::Compact;
 use crate::outcome::{CommandResult, Effect, Empty, StepResult};
 use crate::record::key;
-use crate::record::kv::{self, EventPosition, KvRecord, Namespace, Version};
-use crate::record::{Space, decode, encode};
+use crate::record::kv::{EventPosition, KvRecord, Namespace};
+use crate::record::{Space, decode, encode, versions};
 use crate::view::{View, ViewError};
 
 /// Handles `Compact`.
@@ -80,7 +80,7 @@ pub(super) fn step(
             next = Some((event.kv.mod_revision, event.sub));
             break;
         }
-        if let Some(older) = predecessor(context, space, &event)? {
+        if let Some(older) = predecessor(context, space, &event, metadata.cursor_revision)? {
             remove_version(context, space, &mut metadata, &older)?;
             removed += 1;
         }
@@ -140,7 +140,14 @@ fn events(
 
 /// Returns the version of the event's key that precedes the event, if it still exists. There is at most one,
 /// because each earlier event has already removed its own predecessor.
-fn predecessor(context: &Context<'_>, space: Space, event: &KvRecord) -> Result<Option<KvRecord>, ViewError> {
+///
+/// Only the events at `first_revision`, where the step begins, can have been visited before.
+fn predecessor(
+    context: &Context<'_>,
+    space: Space,
+    event: &KvRecord,
+    first_revision: i64,
+) -> Result<Option<KvRecord>, ViewError> {
     if !event.delete && event.kv.version == 1 {
         // A create is preceded by nothing, or by a tombstone that was already scanned and removed.
         return Ok(None);
@@ -150,12 +157,19 @@ fn predecessor(context: &Context<'_>, space: Space, event: &KvRecord) -> Result<
     {
         return Ok(Some(linked));
     }
-    // The event has no back pointer, or is being revisited. Fall back to a reverse scan from the event, which
-    // is expensive because it seeks in every SST.
-    let found = kv::version_at(&context.overlay, space, &event.kv.key, event.kv.mod_revision - 1)?;
-    let logged =
-        |(revision, Version { sub, .. })| require_log(context, space, EventPosition { revision, sub });
-    found.map(logged).transpose()
+    if let Some(position) = event.previous
+        && (event.unindexed || event.gap_created.is_some())
+        && event.kv.mod_revision != first_revision
+    {
+        // The index would not reveal that the record is lost.
+        return require_log(context, space, position).map(Some);
+    }
+    // The event has no back pointer, and thus follows an indexed one, or it is being revisited. Fall back to a reverse
+    // scan from the event, which is expensive because it seeks in every SST.
+    let found = versions::entry_at(&context.overlay, space, &event.kv.key, event.kv.mod_revision - 1)?;
+    found
+        .map(|entry| require_log(context, space, entry.position))
+        .transpose()
 }
 
 /// Reads a log record through the overlay's cache, so that removing it needs no second read.
@@ -177,7 +191,7 @@ fn require_log(context: &Context<'_>, space: Space, position: EventPosition) -> 
     read(context, space, position)?.ok_or_else(missing)
 }
 
-/// Removes an event's version record and log record.
+/// Removes an event's log record, and its version record if it has one.
 fn remove_version(
     context: &Context<'_>,
     space: Space,
@@ -185,8 +199,10 @@ fn remove_version(
     event: &KvRecord,
 ) -> Result<(), ViewError> {
     let EventPosition { revision, sub } = event.position();
-    let version = key::version(space, &event.kv.key, revision);
-    context.overlay.remove_known(version, encode(&event.version()))?;
+    if !event.unindexed {
+        let version = key::version(space, &event.kv.key, revision);
+        context.overlay.remove_known(version, encode(&event.version()))?;
+    }
     context.overlay.remove(key::log(space, revision, sub))?;
     let left = metadata.total_bytes.checked_sub(event.size_bytes());
     metadata.total_bytes =

@@ -15,11 +15,11 @@ pub(super) use self::checks::{
 };
 use super::budget::{ByteBudget, delete_cost_bytes, kv_cost_bytes};
 use super::{CommandError, Context};
-use crate::command::{DeleteRangeRequest, KeyValue, LINKED_HISTORY_FORMAT, PutRequest};
+use crate::command::{DeleteRangeRequest, KeyValue, LINKED_HISTORY_FORMAT, PutRequest, SPARSE_INDEX_FORMAT};
 use crate::outcome::{CommandResult, Deleted, Event, EventKind, Events, Put};
 use crate::record::key::{self, UserRange};
 use crate::record::kv::{self, EventPosition, KvRecord, Namespace};
-use crate::record::{Space, decode, encode};
+use crate::record::{Space, decode, encode, versions};
 use crate::view::{View, ViewError};
 
 /// Builds one revision. If an operation is rejected after an earlier one has written, the caller must roll
@@ -45,6 +45,8 @@ struct PendingDelete {
     key: Bytes,
     /// Position of the key's last put.
     position: EventPosition,
+    /// The tombstone's [`KvRecord::gap_created`].
+    gap_created: Option<i64>,
     lease: i64,
     size_bytes: u64,
     /// Hash of the key's head record.
@@ -104,6 +106,7 @@ impl<'c, 'v> Write<'c, 'v> {
         let old = old_head.as_ref().map(read).transpose()?;
         let old_bytes = old.as_ref().map(KvRecord::size_bytes);
         let lacks_value = old.as_ref().is_some_and(|old| old.value_omitted);
+        let gap_created = old.as_ref().and_then(KvRecord::gap);
         let (previous, before) = old.map(|record| (record.position(), record.kv)).unzip();
         let mut prev_kv = before.as_ref().filter(|_| request.prev_kv).cloned();
         if injected_bug::is_enabled(InjectedBug::PreviousForgotten) {
@@ -133,16 +136,17 @@ impl<'c, 'v> Write<'c, 'v> {
             }
         }
         self.attach(&kv, before.as_ref())?;
+        let format = self.context.state.format;
+        let unindexed = format >= SPARSE_INDEX_FORMAT && !versions::is_indexed(&kv);
         let record = KvRecord {
             kv,
             sub: self.events.len() as u32,
-            delete: false,
             previous: self.link(previous),
-            value_omitted: false,
-            omitted_bytes: 0,
+            unindexed,
+            gap_created: gap_created.filter(|_| !unindexed),
+            ..Default::default()
         };
         let encoded = encode(&record);
-        let format = self.context.state.format;
         let head = if self.metadata.stores_once(format, record.kv.value.len()) {
             encode(&record.without_value(format))
         } else {
@@ -182,8 +186,8 @@ impl<'c, 'v> Write<'c, 'v> {
             sub: self.events.len() as u32,
             delete: true,
             previous: self.link(Some(pending.position)),
-            value_omitted: false,
-            omitted_bytes: 0,
+            gap_created: pending.gap_created,
+            ..Default::default()
         };
         let encoded = encode(&record);
         self.metadata.keys -= 1;
@@ -246,6 +250,7 @@ impl<'c, 'v> Write<'c, 'v> {
                 // Copy the key, because the decoded slice would keep the whole record alive.
                 key: Bytes::copy_from_slice(&kv.key),
                 position: record.position(),
+                gap_created: record.gap(),
                 lease: kv.lease,
                 size_bytes: record.size_bytes(),
                 hash: overlay.hash_of(head_key, value),
@@ -291,7 +296,7 @@ impl<'c, 'v> Write<'c, 'v> {
         Ok(())
     }
 
-    /// Writes the version and log records of one change and queues its watch event.
+    /// Writes the history of one change and queues its watch event.
     fn record(
         &mut self,
         kind: EventKind,
@@ -300,12 +305,11 @@ impl<'c, 'v> Write<'c, 'v> {
         prev_kv: Option<KeyValue>,
     ) -> Result<(), ViewError> {
         let revision = entry.kv.mod_revision;
-        let version = entry.version();
         let overlay = &self.context.overlay;
-        overlay.insert(
-            key::version(self.space, &entry.kv.key, revision),
-            encode(&version),
-        )?;
+        if !entry.unindexed {
+            let version_key = key::version(self.space, &entry.kv.key, revision);
+            overlay.insert(version_key, encode(&entry.version()))?;
+        }
         overlay.insert(key::log(self.space, revision, entry.sub), encoded)?;
         self.metadata.total_bytes += entry.size_bytes();
         self.previous_bytes += prev_kv.as_ref().map_or(0, bytes_of);

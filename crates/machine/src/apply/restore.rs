@@ -28,7 +28,7 @@ use super::{CommandError, Context, deletion, lease, refusal, refusal_with_detail
 use crate::command::{Restore, RestoreBegin, RestoreFill, RestoreStep, RestoredLease};
 use crate::outcome::{CommandResult, Effect, Empty, Events, Refusal, RefusalKind, StepResult};
 use crate::record::key::{self, Kind};
-use crate::record::kv::{KvRecord, Namespace, RestoreProgress, Version};
+use crate::record::kv::{KvRecord, Namespace, RestoreProgress};
 use crate::record::lease::Lease;
 use crate::record::{Space, decode, encode};
 use crate::restore::REVISION_JUMP;
@@ -207,9 +207,7 @@ fn check_keys(
         let valid = kv.key > before
             && kv.key.len() <= limits::KEY_BYTES
             && !record.delete
-            && record.previous.is_none()
-            && !record.value_omitted
-            && record.omitted_bytes == 0
+            && record.is_self_contained()
             && (1..=metadata.revision).contains(&kv.mod_revision)
             && positions.insert(position)
             && context.overlay.get(&key::head(space, &kv.key))?.is_none()
@@ -296,13 +294,12 @@ fn remove_key(
 fn records(space: Space, record: &KvRecord) -> Vec<(Bytes, Bytes)> {
     let kv = &record.kv;
     let encoded = encode(record);
-    let version = Version {
-        sub: record.sub,
-        delete: false,
-    };
     let mut records = vec![
         (key::head(space, &kv.key), encoded.clone()),
-        (key::version(space, &kv.key, kv.mod_revision), encode(&version)),
+        (
+            key::version(space, &kv.key, kv.mod_revision),
+            encode(&record.version()),
+        ),
         (key::log(space, kv.mod_revision, record.sub), encoded),
     ];
     if kv.lease != 0 {

@@ -1,18 +1,21 @@
 //! Checks that a key space's heads, versions, log and counters agree, and that a finished compaction has left
 //! nothing obsolete.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
 use super::{Violations, family};
 use crate::command::BATCH_FORMAT;
 use crate::record::key::{self, Kind};
-use crate::record::kv::{self, EventPosition, KvRecord, Namespace, Version};
+use crate::record::kv::{self, KvRecord, Namespace};
+use crate::record::versions::Version;
 use crate::record::{Space, decode};
 use crate::view::{View, ViewError};
 
 type Versions = BTreeMap<Bytes, Vec<(i64, Version)>>;
+/// The events of each key, oldest first.
+type Events<'a> = BTreeMap<&'a Bytes, Vec<&'a KvRecord>>;
 
 pub(super) fn check(view: &dyn View, space: Space, violations: &mut Violations) -> Result<(), ViewError> {
     let mut metadata = kv::namespace(view, space)?;
@@ -31,19 +34,20 @@ pub(super) fn check(view: &dyn View, space: Space, violations: &mut Violations) 
         format!("{space:?}: written to while it is being restored: {metadata:?}")
     });
     let versions = versions(view, space)?;
-    let log = log(view, space, &metadata, &versions, violations)?;
-    heads(view, space, &metadata, &versions, &log, violations)?;
-    for (key, versions) in &versions {
-        for (revision, version) in versions {
-            violations.require(log.contains_key(&(*revision, version.sub)), || {
-                format!(
-                    "{space:?}: version {revision}/{} of {key:?} has no log record",
-                    version.sub
-                )
-            });
-        }
+    let log = log(view, space, &metadata, violations)?;
+    let mut events = Events::new();
+    for event in log.values() {
+        events.entry(&event.kv.key).or_default().push(event);
+    }
+    heads(view, space, &metadata, &events, &log, violations)?;
+    let keys: BTreeSet<&Bytes> = versions.keys().chain(events.keys().copied()).collect();
+    for key in keys {
+        let events = events.get(key).map_or(&[][..], Vec::as_slice);
+        let versions = versions.get(key).map_or(&[][..], Vec::as_slice);
+        links(space, events, violations);
+        index(space, key, events, versions, violations);
         if !metadata.compaction_pending {
-            compacted(space, &metadata, key, versions, violations);
+            compacted(space, &metadata, key, events, violations);
         }
     }
     Ok(())
@@ -66,7 +70,6 @@ fn log(
     view: &dyn View,
     space: Space,
     metadata: &Namespace,
-    versions: &Versions,
     violations: &mut Violations,
 ) -> Result<BTreeMap<(i64, u32), KvRecord>, ViewError> {
     let mut log = BTreeMap::new();
@@ -79,24 +82,6 @@ fn log(
             (record.kv.mod_revision, record.sub) == at && at.0 <= metadata.revision,
             || format!("{space:?}: log record {at:?} has mismatched contents {record:?}"),
         );
-        let key_versions = versions.get(&record.kv.key).map_or(&[][..], Vec::as_slice);
-        let version = Version {
-            sub: at.1,
-            delete: record.delete,
-        };
-        let indexed = key_versions.contains(&(at.0, version));
-        violations.require(indexed, || {
-            format!(
-                "{space:?}: log record {at:?} of {:?} has no version",
-                record.kv.key
-            )
-        });
-        let before = key_versions.iter().rfind(|(revision, _)| *revision < at.0);
-        if let (Some(previous), Some(&(revision, Version { sub, .. }))) = (record.previous, before) {
-            violations.require(previous == EventPosition { revision, sub }, || {
-                format!("{space:?}: log record {at:?} follows {revision}/{sub}, but points to {previous:?}")
-            });
-        }
         log.insert(at, record);
     }
     violations.require(total == metadata.total_bytes, || {
@@ -108,11 +93,56 @@ fn log(
     Ok(log)
 }
 
+/// Each event agrees with the one before it on the back pointer and the gap.
+fn links(space: Space, events: &[&KvRecord], violations: &mut Violations) {
+    for (before, event) in events.iter().zip(events.iter().skip(1)) {
+        let position = event.position();
+        let is_linked = match event.previous {
+            Some(previous) => previous == before.position(),
+            None => before.delete || !(before.unindexed || event.unindexed),
+        };
+        violations.require(is_linked, || {
+            format!(
+                "{space:?}: log record {position:?} follows {:?}, but points to {:?}",
+                before.position(),
+                event.previous
+            )
+        });
+        violations.require(event.unindexed || event.gap_created == before.gap(), || {
+            format!("{space:?}: log record {position:?} misstates the gap before it: {event:?}")
+        });
+    }
+}
+
+/// A key has version records for exactly its indexed events.
+fn index(
+    space: Space,
+    key: &Bytes,
+    events: &[&KvRecord],
+    versions: &[(i64, Version)],
+    violations: &mut Violations,
+) {
+    let indexed = events.iter().filter(|event| event.delete || !event.unindexed);
+    let expected: Vec<_> = indexed
+        .map(|event| (event.kv.mod_revision, event.version()))
+        .collect();
+    for entry in &expected {
+        violations.require(versions.contains(entry), || {
+            format!("{space:?}: log record {entry:?} of {key:?} has no version")
+        });
+    }
+    for entry in versions {
+        violations.require(expected.contains(entry), || {
+            format!("{space:?}: version {entry:?} of {key:?} has no log record")
+        });
+    }
+}
+
 fn heads(
     view: &dyn View,
     space: Space,
     metadata: &Namespace,
-    versions: &Versions,
+    events: &Events<'_>,
     log: &BTreeMap<(i64, u32), KvRecord>,
     violations: &mut Violations,
 ) -> Result<(), ViewError> {
@@ -136,15 +166,11 @@ fn heads(
         violations.require(record.kv.key == family_key && !record.delete, || {
             format!("{space:?}: the head of {family_key:?} has mismatched contents {record:?}")
         });
-        let newest = versions.get(&family_key).and_then(|versions| versions.last());
-        violations.require(
-            newest.is_some_and(|(revision, version)| (*revision, version.sub) == at),
-            || {
-                format!(
-                    "{space:?}: the head of {family_key:?} is at {at:?}, its newest version is {newest:?}"
-                )
-            },
-        );
+        let newest = events.get(&family_key).and_then(|events| events.last());
+        let newest = newest.map(|event| (event.kv.mod_revision, event.sub));
+        violations.require(newest == Some(at), || {
+            format!("{space:?}: the head of {family_key:?} is at {at:?}, its newest version is {newest:?}")
+        });
         violations.require(log.get(&at) == Some(&record), || {
             format!("{space:?}: the head of {family_key:?} differs from log record {at:?}")
         });
@@ -152,33 +178,30 @@ fn heads(
     violations.require((keys, live) == (metadata.keys, metadata.live_bytes), || {
         format!("{space:?}: found {keys} keys with {live} bytes, but the metadata is {metadata:?}")
     });
-    let alive = |versions: &&Vec<(i64, Version)>| versions.last().is_some_and(|(_, version)| !version.delete);
-    let alive = versions.values().filter(alive).count() as u64;
+    let latest = events.values().filter_map(|events| events.last());
+    let alive = latest.filter(|event| !event.delete).count() as u64;
     violations.require(alive == keys, || {
         format!("{space:?}: {alive} keys have a live latest version, but {keys} have heads")
     });
     Ok(())
 }
 
-/// After compaction, a key has at most one version at or below the compact revision, and no tombstone below
-/// it.
+/// After compaction, a key has at most one event at or below the compact revision, and no tombstone below it.
 fn compacted(
     space: Space,
     metadata: &Namespace,
     key: &Bytes,
-    versions: &[(i64, Version)],
+    events: &[&KvRecord],
     violations: &mut Violations,
 ) {
     let compact = metadata.compact_revision;
-    let below: Vec<_> = versions
-        .iter()
-        .filter(|(revision, _)| *revision <= compact)
-        .collect();
+    let below = &events[..events.partition_point(|event| event.kv.mod_revision <= compact)];
     let superfluous = below.len() > 1
         || below
             .iter()
-            .any(|(revision, version)| version.delete && *revision < compact);
+            .any(|event| event.delete && event.kv.mod_revision < compact);
     violations.require(!superfluous, || {
+        let below: Vec<_> = below.iter().map(|event| event.position()).collect();
         format!("{space:?}: {key:?} still has versions {below:?} after compaction at {compact}")
     });
 }

@@ -3,9 +3,10 @@
 use crate::MemView;
 use crate::command::{Body, Compact, DeleteRangeRequest, LeaseGrant};
 use crate::record::key::{self, Kind};
-use crate::record::kv::{self, KvRecord, Namespace, Version};
+use crate::record::kv::{self, KvRecord, Namespace};
 use crate::record::lease::Deadline;
 use crate::record::session::{REPLY_WINDOW, Session};
+use crate::record::versions::Version;
 use crate::record::{Space, encode};
 use crate::testing::{Replica, SPACE, command, put};
 
@@ -85,7 +86,7 @@ fn detects_wrong_records() {
             key::version(SPACE, b"b", 3),
             encode(&Version {
                 sub: 1,
-                delete: false,
+                ..Default::default()
             }),
         ),
         (key::attachment(SPACE, 4, b"b"), bytes::Bytes::new()),
@@ -152,7 +153,29 @@ fn detects_wrong_back_pointer() {
     // "a" was written at 2 and 4, "b" at 3.
     let mut event = kv::require_log(&valid, SPACE, 4, 0).expect("readable");
     event.previous = Some(kv::EventPosition { revision: 3, sub: 0 });
-    check(&valid, key::log(SPACE, 4, 0), encode(&event), "follows 2/0");
+    check(
+        &valid,
+        key::log(SPACE, 4, 0),
+        encode(&event),
+        "follows EventPosition { revision: 2",
+    );
+}
+
+#[test]
+fn detects_unrecorded_gap_in_the_index() {
+    let mut replica = replica();
+    replica.execute(Body::DeleteRange(DeleteRangeRequest {
+        key: "b".into(),
+        ..Default::default()
+    }));
+    let mut event = kv::require_log(&replica.view, SPACE, 5, 0).expect("readable");
+    event.gap_created = None;
+    check(
+        &replica.view,
+        key::log(SPACE, 5, 0),
+        encode(&event),
+        "misstates the gap",
+    );
 }
 
 #[test]
@@ -195,11 +218,19 @@ fn detects_versions_that_survived_compaction() {
     replica.put("c", "1");
     replica.execute(Body::Compact(Compact { revision: 6 }));
     replica.execute(Body::CompactStep(crate::command::CompactStep { records: 100 }));
-    let version = Version { sub: 0, delete: true };
+    let tombstone = KvRecord {
+        kv: crate::command::KeyValue {
+            key: "b".into(),
+            mod_revision: 5,
+            ..Default::default()
+        },
+        delete: true,
+        ..Default::default()
+    };
     check(
         &replica.view,
-        key::version(SPACE, b"b", 5),
-        encode(&version),
+        key::log(SPACE, 5, 0),
+        encode(&tombstone),
         &kept("b"),
     );
 }

@@ -9,10 +9,10 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use crate::apply::range::versions_at;
 use crate::command::RangeRequest;
 use crate::record::key::{self, UserRange};
 use crate::record::kv::{KvRecord, Namespace};
+use crate::record::versions::each_live_key;
 use crate::record::{Space, decode};
 use crate::view::{View, ViewError};
 
@@ -91,13 +91,13 @@ pub(super) fn derive(
     let max_skipped = max_skipped.saturating_add(MAX_SKIPPED_KEYS);
     let mut skipped = 0;
     for outside in std::iter::once(before).chain(after) {
-        versions_at(view, space, &outside, base.revision, false, &mut |_, _| {
+        each_live_key::<ViewError>(view, space, &outside, base.revision, false, |_| {
             skipped += 1;
-            if skipped > max_skipped {
+            Ok(if skipped > max_skipped {
                 ControlFlow::Break(())
             } else {
                 ControlFlow::Continue(())
-            }
+            })
         })?;
     }
     if skipped > max_skipped {

@@ -7,7 +7,8 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::HashKv;
 use crate::record::key;
-use crate::record::kv::{self, KvRecord, Namespace};
+use crate::record::kv::{KvRecord, Namespace};
+use crate::record::versions::record_at;
 use crate::record::{Space, decode};
 use crate::view::{View, ViewError};
 
@@ -63,6 +64,6 @@ fn survives_compaction(
     if at >= metadata.compact_revision {
         return Ok(true);
     }
-    let newest = kv::version_at(view, space, &event.kv.key, metadata.compact_revision)?;
-    Ok(!event.delete && newest.is_some_and(|(newest, _)| newest == at))
+    let newest = record_at(view, space, &event.kv.key, metadata.compact_revision)?;
+    Ok(newest.is_some_and(|newest| newest.kv.mod_revision == at))
 }

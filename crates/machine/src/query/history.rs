@@ -12,6 +12,7 @@ use crate::apply::{CommandError, range};
 use crate::command::KeyValue;
 use crate::record::key::{self, UserRange};
 use crate::record::kv::{self, KvRecord, Namespace};
+use crate::record::versions::record_at;
 use crate::record::{Space, decode};
 use crate::view::{View, ViewError};
 
@@ -169,5 +170,10 @@ fn before(
     if created || event.kv.mod_revision <= metadata.compact_revision {
         return Ok(None);
     }
-    kv::record_at(view, space, &event.kv.key, event.kv.mod_revision - 1)
+    if let Some(previous) = event.previous
+        && let Some(linked) = kv::log(view, space, previous.revision, previous.sub)?
+    {
+        return Ok(Some(linked));
+    }
+    record_at(view, space, &event.kv.key, event.kv.mod_revision - 1)
 }

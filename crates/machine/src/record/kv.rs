@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! head     user key            -> KvRecord    latest state of each live key
-//! version  user key, revision  -> Version     position in the log, including tombstones
+//! version  user key, revision  -> Version     position in the log of some events; see [`versions`](super::versions)
 //! log      revision, sub       -> KvRecord    the put or delete event
 //! ```
 //!
@@ -15,17 +15,15 @@
 //!
 //! Invariants, checked by `invariant::check`:
 //!
-//! - Versions and log records correspond one to one.
-//! - A head equals the log record of its key's latest version, which is not a tombstone, except that it may omit
+//! - A head equals the log record of its key's latest event, which is not a tombstone, except that it may omit
 //!   the value.
-//! - If [`KvRecord::previous`] is set, it points to the key's preceding version, unless that was compacted.
-
-use std::ops::ControlFlow;
+//! - If [`KvRecord::previous`] is set, it points to the key's preceding event, unless that was compacted.
 
 use bytes::Bytes;
 use types::limits;
 
 use super::key::{self, Kind};
+use super::versions::Version;
 use super::{Space, decode, encode};
 use crate::command::{KeyValue, LARGE_VALUES_FORMAT, NamespaceSettings, SEPARATE_HISTORY_FORMAT};
 use crate::view::{View, ViewError};
@@ -209,6 +207,12 @@ pub struct KvRecord {
     /// The length of an omitted value, or 0 in a head that was written before [`SEPARATE_HISTORY_FORMAT`].
     #[prost(uint64, tag = "6")]
     pub omitted_bytes: u64,
+    /// Set in a put that has no version record.
+    #[prost(bool, tag = "7")]
+    pub unindexed: bool,
+    /// Set in an event that has a version record if the put before it has none: that put's create revision.
+    #[prost(int64, optional, tag = "8")]
+    pub gap_created: Option<i64>,
 }
 
 /// From [`SEPARATE_HISTORY_FORMAT`] on, a client's put stores a value of at least this size only in the log.
@@ -236,6 +240,27 @@ impl KvRecord {
         }
     }
 
+    /// The [`KvRecord::gap_created`] of an indexed event that follows this put.
+    pub(crate) fn gap(&self) -> Option<i64> {
+        self.unindexed.then_some(self.kv.create_revision)
+    }
+
+    /// Whether the record is indexed and refers to no other, as those of a restore or an import must.
+    pub(crate) fn is_self_contained(&self) -> bool {
+        self.previous.is_none()
+            && !self.unindexed
+            && self.gap_created.is_none()
+            && !self.value_omitted
+            && self.omitted_bytes == 0
+    }
+
+    /// Makes this the key's only event, which is indexed.
+    pub(crate) fn unlink(&mut self) {
+        self.previous = None;
+        self.unindexed = false;
+        self.gap_created = None;
+    }
+
     /// The head that refers to this event for its value, as a batch of `format` writes it.
     pub(crate) fn without_value(&self, format: u32) -> KvRecord {
         let mut head = self.clone();
@@ -257,6 +282,7 @@ impl KvRecord {
         Version {
             sub: self.sub,
             delete: self.delete,
+            gap_created: self.gap_created,
         }
     }
 
@@ -264,17 +290,6 @@ impl KvRecord {
     pub fn size_bytes(&self) -> u64 {
         (self.kv.key.len() + self.kv.value.len()) as u64 + self.omitted_bytes
     }
-}
-
-/// An index entry that, with the revision in its key, points to a log record.
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-pub struct Version {
-    /// Index of the event within its revision.
-    #[prost(uint32, tag = "1")]
-    pub sub: u32,
-    /// Whether the version is a tombstone.
-    #[prost(bool, tag = "2")]
-    pub delete: bool,
 }
 
 /// Samples of the revision over time, oldest first, for retention by age.
@@ -370,40 +385,6 @@ fn missing_log(space: Space, revision: i64, sub: u32) -> ViewError {
         "log record {revision}/{sub} of namespace {} is missing",
         space.namespace
     ))
-}
-
-/// Returns the latest version of a key at or below `revision`.
-pub fn version_at(
-    view: &dyn View,
-    space: Space,
-    user_key: &[u8],
-    revision: i64,
-) -> Result<Option<(i64, Version)>, ViewError> {
-    let from = key::version(space, user_key, 0);
-    let to = key::version(space, user_key, revision.saturating_add(1));
-    let mut found = None;
-    view.scan(&from, &to, true, &mut |key, value| {
-        found = Some((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
-        ControlFlow::Break(())
-    })?;
-    let Some((key, value)) = found else {
-        return Ok(None);
-    };
-    let (_, at) = key::split_version(&key[key::PREFIX_BYTES..])?;
-    Ok(Some((at, decode("a version record", value)?)))
-}
-
-/// Returns the state of a key at `revision`, if the key existed then.
-pub fn record_at(
-    view: &dyn View,
-    space: Space,
-    key: &[u8],
-    revision: i64,
-) -> Result<Option<KvRecord>, ViewError> {
-    match version_at(view, space, key, revision)? {
-        Some((at, version)) if !version.delete => require_log(view, space, at, version.sub).map(Some),
-        Some(_) | None => Ok(None),
-    }
 }
 
 /// Reads a key space's revision samples.

@@ -18,7 +18,7 @@ use types::limits;
 use crate::command::{Restore, RestoreBegin, RestoreFill, RestoreStep, RestoredLease};
 use crate::outcome::Empty;
 use crate::record::key::{self, Kind};
-use crate::record::kv::{self, Namespace};
+use crate::record::kv::{self, KvRecord, Namespace};
 use crate::record::lease::Lease;
 use crate::record::{Space, decode, state};
 use crate::view::{View, ViewError};
@@ -95,7 +95,7 @@ impl SpaceCopy {
                 let read = |head: &[u8]| kv::decode_head(view, self.source, head);
                 let (mut records, more) = read_chunk(view, from, self.source, Kind::Head, read)?;
                 // History is not copied, so the back pointers would dangle.
-                records.iter_mut().for_each(|record| record.previous = None);
+                records.iter_mut().for_each(KvRecord::unlink);
                 let leases = Vec::new();
                 let next = more.map_or_else(|| CopyPhase::Deadlines(first(Kind::Lease)), CopyPhase::Keys);
                 (RestoreStep::Fill(RestoreFill { leases, records }), next)

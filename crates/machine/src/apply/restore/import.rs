@@ -9,8 +9,6 @@
 //! - The key space's revisions change only when the import is published, so an aborted import can be repeated
 //!   with the same result.
 
-use std::ops::ControlFlow;
-
 use bytes::Bytes;
 use types::limits;
 
@@ -18,11 +16,12 @@ use super::super::{CommandError, Context, kv_write, lease, refusal};
 use super::{fill_leases, first_records, insert_key, remove_key};
 use crate::command::{KeyValue, RestoreFill, RestoreImport};
 use crate::outcome::{Refusal, RefusalKind};
-use crate::record::key::{self, Kind, UserRange};
-use crate::record::kv::{self, KvRecord, Namespace, Version};
-use crate::record::{Space, decode, encode};
+use crate::record::key::{self, Kind};
+use crate::record::kv::{self, KvRecord, Namespace};
+use crate::record::versions;
+use crate::record::{Space, encode};
 use crate::restore::REVISION_JUMP;
-use crate::view::{View, ViewError};
+use crate::view::ViewError;
 
 pub(super) fn begin(metadata: &mut Namespace, source: &RestoreImport) -> Result<(), Refusal> {
     if !(0..=source.revision).contains(&source.compact_revision) {
@@ -87,9 +86,7 @@ fn check(
         };
         let valid = well_formed
             && (1..=limits::KEY_BYTES).contains(&kv.key.len())
-            && event.previous.is_none()
-            && !event.value_omitted
-            && event.omitted_bytes == 0
+            && event.is_self_contained()
             && ((1, 0)..bound).contains(&position(event));
         if !valid {
             let text = format!(
@@ -105,18 +102,17 @@ fn check(
 
 /// Returns the oldest event of the key that has been imported so far.
 fn successor(context: &Context<'_>, space: Space, event: &KeyValue) -> Result<Option<KvRecord>, ViewError> {
-    let (from, to) = UserRange::One(event.key.clone()).versions(space);
-    let mut found = None;
-    context.overlay.scan(&from, &to, false, &mut |key, value| {
-        found = Some((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
-        ControlFlow::Break(())
-    })?;
-    let Some((key, value)) = found else {
-        return Ok(None);
-    };
-    let (_, revision) = key::split_version(&key[key::PREFIX_BYTES..])?;
-    let version: Version = decode("a version record", value)?;
-    kv::require_log(&context.overlay, space, revision, version.sub).map(Some)
+    let oldest = versions::entry_after(&context.overlay, space, &event.key, 0)?;
+    oldest
+        .map(|entry| {
+            kv::require_log(
+                &context.overlay,
+                space,
+                entry.position.revision,
+                entry.position.sub,
+            )
+        })
+        .transpose()
 }
 
 /// Whether the history can hold `event` directly before `next`. A key has one event per revision, whereas a

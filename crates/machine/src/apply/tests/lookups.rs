@@ -94,7 +94,8 @@ fn a_page_at_a_past_revision_looks_up_only_the_keys_that_changed() {
             crate::execute_query(&view, &query).unwrap().result,
             Some(expected)
         );
-        assert_eq!(view.lookups(Kind::Log), 2);
+        // The deleted key is reached through its tombstone.
+        assert_eq!(view.lookups(Kind::Log), 3);
     }
 }
 

@@ -53,7 +53,7 @@ fn records(machine: &Machine, space: Space) -> Vec<(Kind, Vec<(Bytes, Bytes)>)> 
     kinds.map(scan_family).into()
 }
 
-/// The records expected in a copy of [`SPACE`]: the same, but with all values and without back pointers.
+/// The records expected in a copy of [`SPACE`]: the same, but with all values, without back pointers, and all indexed.
 fn copied(machine: &Machine) -> Vec<(Kind, Vec<(Bytes, Bytes)>)> {
     let mut all = records(machine, SPACE);
     let kv_families = all
@@ -61,9 +61,18 @@ fn copied(machine: &Machine) -> Vec<(Kind, Vec<(Bytes, Bytes)>)> {
         .filter(|(kind, _)| matches!(kind, Kind::Head | Kind::Log));
     for (_, value) in kv_families.flat_map(|(_, records)| records) {
         let mut pair = kv::decode_head(&machine.view, SPACE, value).expect("readable");
-        pair.previous = None;
+        pair.unlink();
         *value = crate::record::encode(&pair);
     }
+    let index_entry = |(_, head): &(Bytes, Bytes)| {
+        let head = kv::decode_head(&machine.view, SPACE, head).expect("readable");
+        let entry_key = key::version(SPACE, &head.kv.key, head.kv.mod_revision);
+        (
+            entry_key.slice(key::PREFIX_BYTES..),
+            crate::record::encode(&head.version()),
+        )
+    };
+    all[1].1 = all[0].1.iter().map(index_entry).collect();
     all
 }
 

@@ -96,7 +96,9 @@ fn import_keeps_revisions_history_and_leases() {
         (found.revision, found.compact_revision, found.keys, found.leases),
         (9, 5, 2, 1)
     );
-    let at = |key: &str, revision| kv::record_at(&replica.view, SPACE, key.as_bytes(), revision).unwrap();
+    let at = |key: &str, revision| {
+        crate::record::versions::record_at(&replica.view, SPACE, key.as_bytes(), revision).unwrap()
+    };
     assert_eq!(at("leased", 6), Some(event("leased", 5, 1, 99)));
     assert_eq!(at("leased", 9), Some(event("leased", 7, 2, 7)));
     assert_eq!(at("deleted", 8), Some(event("deleted", 6, 1, 7)));
