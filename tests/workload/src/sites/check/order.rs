@@ -161,7 +161,9 @@ impl Order {
         {
             return Err("the database has been updated");
         }
-        if !self.is_beyond_first_wave(rules, member) || !self.past_gate.insert(member.component.clone()) {
+        if !self.is_beyond_first_wave(rules, records, member)
+            || !self.past_gate.insert(member.component.clone())
+        {
             return Ok(());
         }
         let finished_ms = self.first_wave_finished_ms(rules, records, &member.component);
@@ -176,13 +178,17 @@ impl Order {
         }
     }
 
-    fn is_beyond_first_wave(&self, rules: &Rules, member: &Member) -> bool {
+    fn is_beyond_first_wave(&self, rules: &Rules, records: &Records, member: &Member) -> bool {
         let started = self
             .started
             .values()
             .filter(|other| other.component == member.component && self.original.contains(&other.id));
         match &rules.first_wave {
-            FirstWave::Instances(count) => started.count() > *count as usize,
+            FirstWave::Instances(count) => {
+                // Another instance takes the place of one that the wave has lost, as to a drain.
+                let remains = |other: &&Member| records.member(other.id).is_some_and(|now| !now.is_replaced);
+                started.filter(remains).count() > *count as usize
+            }
             FirstWave::Shards(count) => {
                 started.map(|other| other.shard).collect::<BTreeSet<_>>().len() > *count as usize
             }

@@ -168,6 +168,12 @@ fn waves_and_components_wait_for_their_predecessors() {
     let by = |wave| Run::new().with(|run| run.rules.first_wave = wave);
     by(FirstWave::Instances(1)).restart(&[0, 5]).expect("");
     by(FirstWave::Instances(1))
+        .with(|run| run.rules.needs_approval = true)
+        .restart(&[0])
+        .edit(0, |member| member.is_replaced = true)
+        .restart(&[5])
+        .expect("");
+    by(FirstWave::Instances(1))
         .stop(0)
         .stop(5)
         .expect("the first wave has finished");
