@@ -56,18 +56,24 @@ pub fn check(cluster: &Cluster) -> Result<()> {
     for (at, controller) in cluster.controllers.iter().enumerate() {
         ensure!(controller.is_active(), "node {} is not running", controller.id);
         let listed = cluster.run_cli(at, &["partitions", "list"])?;
-        check_partitions(cluster, &listed).with_context(|| format!("according to node {}", controller.id))?;
+        let moves = cluster.run_cli(at, &["partitions", "moves"])?["moves"].take();
+        let moves = moves.as_array().context("no moves in the response")?;
+        let active = moves.iter().find(|entry| entry["ended_wall_ms"] == 0);
+        ensure!(active.is_none(), "a move of slots has not ended: {active:?}");
+        let has_moved = !moves.is_empty();
+        check_partitions(cluster, &listed, has_moved)
+            .with_context(|| format!("according to node {}", controller.id))?;
     }
     Ok(())
 }
 
-fn check_partitions(cluster: &Cluster, listed: &Value) -> Result<()> {
+fn check_partitions(cluster: &Cluster, listed: &Value, has_moved: bool) -> Result<()> {
     let partitions = listed["partitions"]
         .as_array()
         .context("no partitions in the response")?;
     let required = cluster.controllers.len().min(3);
     ensure!(
-        partitions.len() > cluster.partitions as usize,
+        has_moved || partitions.len() > cluster.partitions as usize,
         "only {} partitions are listed",
         partitions.len()
     );
@@ -104,12 +110,7 @@ pub fn check_consistency(cluster: &Cluster) -> Result<()> {
             quarantine.display()
         );
     }
-    for partition in 0..=cluster.partitions {
-        let response = cluster.run_cli(0, &["partitions", "check", &partition.to_string()])?;
-        ensure!(
-            response["equal"] == true,
-            "replicas of partition {partition} differ: {response}"
-        );
-    }
+    let response = cluster.run_cli(0, &["partitions", "check"])?;
+    ensure!(response["equal"] == true, "replicas differ: {response}");
     Ok(())
 }

@@ -11,6 +11,7 @@ import signal
 import ssl
 import subprocess
 import urllib.error
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from harness import Process, free_address, output, run
@@ -120,6 +121,31 @@ class KubernetesTest(StoreTest):
         )
         self.assertIn("validating the external etcd version", result.stderr)
         self.assertNotIn("ExternalEtcd", result.stdout + result.stderr)
+
+    def test_watch_is_unbroken_across_ten_moves(self) -> None:
+        self.start_api_server()
+        version = self.api(CONFIG_MAPS)["metadata"]["resourceVersion"]
+        url = f"https://{self.address}{CONFIG_MAPS}?watch=true&resourceVersion={version}"
+        watch = request(url, headers=HEADERS, tls=self.tls)
+        self.addCleanup(watch.close)
+
+        def move(*arguments: str) -> Any:
+            return self.sandbox.json("namespace", "move", "default", *arguments)
+
+        home, created = move("--dry-run")["source"], []
+        with ThreadPoolExecutor(1) as pool:
+            for number in range(10):
+                moving = pool.submit(move, *(["--to", str(home)] if number % 2 else []))
+                first = len(created)
+                while len(created) == first or not moving.done():
+                    created.append(f"map-{len(created):05}")
+                    # No request may fail, so none is retried.
+                    self.api(CONFIG_MAPS, {"metadata": {"name": created[-1]}})
+                self.assertEqual(moving.result()["state"], "done")
+                events = [json.loads(watch.readline()) for _ in created[first:]]
+                seen = [(event["type"], event["object"]["metadata"].get("name")) for event in events]
+                self.assertEqual(seen, [("ADDED", name) for name in created[first:]])
+        self.assertEqual(self.names(), created)
 
     def test_objects_and_watches_survive_leader_kills(self) -> None:
         api_server = self.start_api_server()

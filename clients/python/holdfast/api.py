@@ -8,6 +8,7 @@ from typing import TypeVar
 
 from ._diagnostics import DiagnosticMethods
 from ._entities import EntityMethods
+from ._moves import MoveMethods
 from ._security import SecurityMethods
 from ._sites import SiteMethods
 from ._snapshots import SnapshotMethods
@@ -20,7 +21,13 @@ _Self = TypeVar("_Self", bound="Client")
 
 
 class Client(
-    DiagnosticMethods, EntityMethods, SecurityMethods, SiteMethods, SnapshotMethods, StatefulMethods
+    DiagnosticMethods,
+    EntityMethods,
+    MoveMethods,
+    SecurityMethods,
+    SiteMethods,
+    SnapshotMethods,
+    StatefulMethods,
 ):
     """A thread-safe connection to one Holdfast cluster. Failed calls raise `HoldfastError`.
 

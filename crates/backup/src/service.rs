@@ -20,13 +20,12 @@ use machine::outcome::{Refusal, RefusalKind};
 use machine::record::meta::Change;
 use machine::record::snapshot as records;
 use node::MetaWriter;
-use node::require_leader::end_without_leader;
+use node::require_leader::end_without_meta_leader;
 use node::rpc::{RpcResult, RpcStream, into_rpc_result};
 use node::{Core, ServerError};
 use proto::v1;
 use proto::v1::snapshots_server::{Snapshots, SnapshotsServer};
 use tonic::{Request, Response};
-use types::PartitionId;
 
 use crate::snapshotter::Snapshotter;
 use crate::{CreateService, Shared};
@@ -105,20 +104,12 @@ impl Snapshots for Service {
 
     async fn create(&self, request: Request<v1::CreateSnapshotRequest>) -> RpcResult<Self::CreateStream> {
         let updates = job::create(self, request.into_inner()).await?;
-        Ok(Response::new(end_without_leader(
-            &self.meta.core,
-            PartitionId::META,
-            updates,
-        )))
+        Ok(Response::new(end_without_meta_leader(&self.meta.core, updates)))
     }
 
     async fn watch_job(&self, request: Request<v1::SnapshotJobRequest>) -> RpcResult<Self::WatchJobStream> {
         let updates = job::watch(self, request.into_inner()).await?;
-        Ok(Response::new(end_without_leader(
-            &self.meta.core,
-            PartitionId::META,
-            updates,
-        )))
+        Ok(Response::new(end_without_meta_leader(&self.meta.core, updates)))
     }
 
     async fn list_jobs(

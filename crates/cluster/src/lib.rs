@@ -1,5 +1,5 @@
 //! Cluster management: the `holdfast.v1.Cluster` service, and the reconcilers behind it. The leader of each
-//! partition changes its Raft membership and compares its replicas. The leader of the meta partition plans
+//! partition changes its Raft membership, compares its replicas and moves its slots. The leader of the meta partition plans
 //! the placement of replicas and leaders and raises the cluster version. Every node scrubs its own stores.
 //!
 //! Each reconcile pass starts from the cluster map and the observed state, so nothing here must survive a
@@ -8,6 +8,7 @@
 mod consistency;
 mod diagnostics;
 mod membership;
+mod moves;
 mod observe;
 mod placement;
 mod scrub;
@@ -31,6 +32,7 @@ pub fn register(registry: &mut Registry<'_>) {
     let limits = &registry.config.limits;
     registry.grpc(service::server(core.clone()));
     statistics::register(registry);
+    moves::register(registry);
     registry.task(membership::run(core.clone()));
     registry.task(placement::run(core.clone()));
     registry.task(consistency::run(

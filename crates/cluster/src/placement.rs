@@ -196,7 +196,15 @@ async fn balance(core: &Core, observed_state: &ObservedCluster) -> bool {
     if core.refresh_map().is_err() {
         return false;
     }
-    let plan = plan_leaders(&core.map(), observed_state, &PlacementPolicy::default());
+    let map = core.map();
+    let mut plan = plan_leaders(&map, observed_state, &PlacementPolicy::default());
+    // A new leader of a source would have to copy its slots again.
+    let is_sending = |id: u32| {
+        map.moves()
+            .iter()
+            .any(|entry| entry.is_active() && entry.source == id)
+    };
+    plan.retain(|transfer| !is_sending(transfer.partition.0));
     let moved = transfer_leaders(core, plan).await;
     moved.iter().any(|moved| matches!(moved.result, Some(Ok(()))))
 }

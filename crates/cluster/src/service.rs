@@ -5,13 +5,14 @@
 
 mod change;
 mod inspect;
+mod moves;
 pub(crate) mod namespace;
 mod progress;
 mod watch_nodes;
 
 use std::sync::Arc;
 
-use node::require_leader::end_without_leader;
+use node::require_leader::end_without_meta_leader;
 use node::rpc::{RpcResult, RpcStream, into_rpc_result};
 use node::{Core, MetaWriter};
 use proto::v1;
@@ -68,11 +69,7 @@ impl Cluster for ClusterService {
         } else {
             inspect::watch_map(core)
         };
-        Ok(Response::new(end_without_leader(
-            &self.meta.core,
-            PartitionId::META,
-            maps,
-        )))
+        Ok(Response::new(end_without_meta_leader(&self.meta.core, maps)))
     }
 
     async fn open_session(&self, _: Request<v1::OpenSessionRequest>) -> RpcResult<v1::OpenSessionResponse> {
@@ -114,20 +111,27 @@ impl Cluster for ClusterService {
         request: Request<v1::MoveReplicaRequest>,
     ) -> RpcResult<Self::MoveReplicaStream> {
         let progress = progress::move_replica(self.meta.clone(), request.into_inner()).await?;
-        Ok(Response::new(end_without_leader(
-            &self.meta.core,
-            PartitionId::META,
-            progress,
-        )))
+        Ok(Response::new(end_without_meta_leader(&self.meta.core, progress)))
+    }
+
+    async fn move_slots(&self, request: Request<v1::MoveSlotsRequest>) -> RpcResult<v1::SlotMove> {
+        into_rpc_result(moves::create(&self.meta, request.into_inner()).await)
+    }
+
+    async fn list_slot_moves(
+        &self,
+        _: Request<v1::ListSlotMovesRequest>,
+    ) -> RpcResult<v1::ListSlotMovesResponse> {
+        into_rpc_result(moves::list(&self.meta.core).await)
+    }
+
+    async fn cancel_slot_move(&self, request: Request<v1::CancelSlotMoveRequest>) -> RpcResult<v1::SlotMove> {
+        into_rpc_result(moves::cancel(&self.meta, request.into_inner()).await)
     }
 
     async fn drain_node(&self, request: Request<v1::NodeRequest>) -> RpcResult<Self::DrainNodeStream> {
         let progress = progress::drain(self.meta.clone(), request.into_inner()).await?;
-        Ok(Response::new(end_without_leader(
-            &self.meta.core,
-            PartitionId::META,
-            progress,
-        )))
+        Ok(Response::new(end_without_meta_leader(&self.meta.core, progress)))
     }
 
     async fn undrain_node(&self, request: Request<v1::NodeRequest>) -> RpcResult<v1::NodeResponse> {

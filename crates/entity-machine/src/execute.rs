@@ -14,7 +14,7 @@ use crate::responses::Lookup;
 use machine::apply::{CommandError, refusal};
 use machine::outcome::RefusalKind;
 use machine::record::key::{self, Kind, PREFIX_BYTES};
-use machine::record::{Space, decode, state};
+use machine::record::{Space, decode, ownership};
 use machine::view::{View, ViewError};
 
 /// Size after which a load or a listing ends its page.
@@ -37,13 +37,13 @@ pub(crate) fn execute(
     leader_clock_ms: u64,
     query: &EntityQuery,
 ) -> Result<EntityQueryResult, CommandError> {
-    let applied_ms = state::read(view)?.clock_ms;
+    let applied_ms = ownership::clock_ms(view, space.slot, 0)?;
     let reader = Reader {
         view,
         space,
         application: read::application(view, space)?.unwrap_or_default(),
         applied_ms,
-        clock_ms: applied_ms.max(leader_clock_ms),
+        clock_ms: ownership::clock_ms(view, space.slot, leader_clock_ms)?,
     };
     let mut result = EntityQueryResult {
         clock_ms: reader.clock_ms,

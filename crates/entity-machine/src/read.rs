@@ -11,7 +11,7 @@ use super::{
 };
 use crate::record::rebase;
 use machine::record::key::{self, Kind};
-use machine::record::{Space, decode, state};
+use machine::record::{Space, decode, ownership};
 use machine::view::{View, ViewError};
 
 /// Number of overflow records that one command or query examines.
@@ -149,7 +149,7 @@ pub struct Delays {
 
 /// Reads the delays of the entities that have been due longest.
 pub fn delays(view: &dyn View, space: Space) -> Result<Delays, ViewError> {
-    let clock_ms = state::read(view)?.clock_ms;
+    let clock_ms = ownership::clock_ms(view, space.slot, 0)?;
     let at = |time_ms| keys::index(space, keys::Index::Due, time_ms, b"");
     let mut names = Vec::new();
     // An entity that waits for a retry is due within this time.
@@ -185,7 +185,7 @@ pub(crate) fn options(
 /// Members and remembered responses are not copied.
 pub fn export(view: &dyn View, space: Space, previous: Option<&Import>) -> Result<Import, ViewError> {
     let usage = usage(view, space)?;
-    let clock_ms = state::read(view)?.clock_ms;
+    let clock_ms = ownership::clock_ms(view, space.slot, 0)?;
     let mut import = Import {
         number: previous.map_or(0, |previous| previous.number + 1),
         sequence: usage.sequence,

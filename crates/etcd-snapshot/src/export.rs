@@ -10,7 +10,7 @@ use bytes::Bytes;
 use machine::command::KeyValue;
 use machine::record::key::{self, Kind};
 use machine::record::kv::{self, KvRecord};
-use machine::record::{Space, lease, state};
+use machine::record::{Space, lease, ownership};
 use machine::{View, ViewError};
 use prost::Message;
 use sha2::{Digest, Sha256};
@@ -165,7 +165,7 @@ impl Pass {
             values.push(Bytes::copy_from_slice(value));
             ControlFlow::Continue(())
         })?;
-        let clock_ms = state::read(view)?.clock_ms;
+        let clock_ms = ownership::clock_ms(view, self.space.slot, 0)?;
         for value in values {
             let (tree, entry) = match kind {
                 Kind::Log => (&mut self.events, event_entry(value)),

@@ -52,7 +52,13 @@ pub(crate) async fn stream(etcd: &Etcd, request: &MetadataMap) -> Result<Respons
             "this node is already sending {ETCD_SNAPSHOT_STREAMS} snapshots; retry later"
         ))
     })?;
-    let space = etcd.key_space()?;
+    let mut space = KeySpace::clone(&*etcd.key_space()?);
+    // This waits for the end of a move. The export reports any other error.
+    let _ = etcd
+        .core
+        .query(space.partition, namespace_query(&space), true)
+        .await;
+    space.partition = etcd.core.locate(space.slot).partition;
     let responses = if etcd.core.is_local(space.partition) || request.contains_key(RELAYED) {
         export(etcd, &space).await?
     } else {
@@ -62,6 +68,15 @@ pub(crate) async fn stream(etcd: &Etcd, request: &MetadataMap) -> Result<Respons
         let _ = &permit;
     };
     Ok(responses.inspect(hold_permit).boxed())
+}
+
+fn namespace_query(space: &KeySpace) -> Query {
+    Query {
+        slot: u32::from(space.slot.0),
+        namespace: space.id.0,
+        kind: Some(QueryKind::Namespace(Empty {})),
+        ..Query::default()
+    }
 }
 
 async fn export(etcd: &Etcd, space: &KeySpace) -> Result<Responses, Status> {
@@ -82,13 +97,7 @@ async fn export(etcd: &Etcd, space: &KeySpace) -> Result<Responses, Status> {
         partition,
         text: error.to_string(),
     };
-    let query = Query {
-        slot: u32::from(space.slot.0),
-        namespace: space.id.0,
-        kind: Some(QueryKind::Namespace(Empty {})),
-        ..Query::default()
-    };
-    let found = machine::execute_query(&*view, &query).map_err(corrupt)?;
+    let found = machine::execute_query(&*view, &namespace_query(space)).map_err(corrupt)?;
     if let Some(QueryResult::Refused(refusal)) = found.result {
         return Err(ServerError::Refused(refusal).into());
     }

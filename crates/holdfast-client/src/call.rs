@@ -80,6 +80,7 @@ pub(crate) mod hosts;
 mod import;
 pub(crate) mod instances;
 pub(crate) mod jobs;
+mod moves;
 pub(crate) mod operations;
 mod secrets;
 pub(crate) mod services;

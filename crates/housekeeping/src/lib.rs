@@ -10,6 +10,7 @@ mod lease;
 mod restore;
 mod session;
 mod settings;
+mod slots;
 mod tick;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,7 +42,7 @@ pub fn register(registry: &mut Registry<'_>) {
     registry.task(run(registry.core.clone()));
 }
 
-/// Starts a round early after a compaction or a leadership change.
+/// Starts a round early after a compaction, a move or a leadership change.
 struct Wakeup(Arc<Notify>);
 
 impl Hooks for Wakeup {
@@ -49,7 +50,7 @@ impl Hooks for Wakeup {
         if outcome
             .effects
             .iter()
-            .any(|effect| matches!(effect, Effect::Compaction { .. }))
+            .any(|effect| matches!(effect, Effect::Compaction { .. } | Effect::SlotsChanged))
         {
             self.0.notify_one();
         }
@@ -95,6 +96,7 @@ fn plan_partition(
 ) -> Result<Vec<Command>, ViewError> {
     let mut commands = lease::expiries(view, clock_ms)?;
     commands.extend(compaction::steps(view)?);
+    commands.extend(slots::clear_step(view)?);
     if let Some(map_view) = map_view {
         if let Some(configured) = map_view.configured.get(&partition) {
             commands.extend(settings::outdated(view, configured)?);

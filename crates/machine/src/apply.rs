@@ -5,8 +5,8 @@
 //! atomically. Each command passes through these stages:
 //!
 //! ```text
-//! known kind?  ->  valid space?  ->  not deleted?  ->  session  ->  dispatch  ->  cache the reply
-//! else stop        else reject       else reject       a retry gets the cached reply
+//! known kind?  ->  valid space?  ->  slot served?  ->  not deleted?  ->  session  ->  dispatch  ->  cache the reply
+//! else stop        else reject       else reject       else reject       a retry gets the cached reply
 //! ```
 //!
 //! # Invariants
@@ -63,6 +63,7 @@ mod namespace;
 pub(crate) mod range;
 pub(crate) mod restore;
 mod session;
+pub(crate) mod transfer;
 pub(crate) mod txn;
 
 pub use context::Context;
@@ -177,7 +178,11 @@ fn apply_command(
             result: Some(CommandResult::Refused(refusal(RefusalKind::Invalid, text))),
         });
     };
-    if let Some(refusal) = deletion::check(context, space, body)? {
+    let refused = match context.enter(space.slot) {
+        Ok(()) => deletion::check(context, space, body)?,
+        Err(refusal) => Some(refusal),
+    };
+    if let Some(refusal) = refused {
         return Ok(Reply {
             revision: 0,
             result: Some(CommandResult::Refused(refusal)),
@@ -225,7 +230,7 @@ fn dispatch(
     let body = decoded.body;
     let partition_wide = matches!(
         body,
-        Body::Tick(_) | Body::SessionOpen(_) | Body::SessionExpire(_) | Body::Meta(_)
+        Body::Tick(_) | Body::SessionOpen(_) | Body::SessionExpire(_) | Body::Meta(_) | Body::Transfer(_)
     );
     if !partition_wide && !space.is_key_space() {
         let text = format!(
@@ -267,6 +272,12 @@ fn dispatch(
         Body::SessionOpen(_) => session::open(context, space, command.client_id),
         Body::SessionExpire(request) => session::expire(context, space, request),
         Body::Meta(command) => meta::meta(context, command),
+        Body::Transfer(_) if space != Space::PARTITION || command.client_id != 0 => Err(refusal(
+            RefusalKind::Invalid,
+            "a step of a move has no key space and no session",
+        )
+        .into()),
+        Body::Transfer(request) => transfer::transfer(context, request),
         Body::Restore(request) => restore::restore(context, space, request),
         Body::NamespaceDelete(_) => deletion::delete(context, space),
         Body::Service(_) | Body::Entity(_) => {
@@ -312,6 +323,7 @@ fn is_client_command(body: &Body) -> bool {
         | Body::Meta(_)
         | Body::Restore(_)
         | Body::NamespaceDelete(_)
+        | Body::Transfer(_)
         | Body::Service(_)
         | Body::Entity(_) => false,
     }

@@ -7,6 +7,7 @@
 mod key_ranges;
 mod properties;
 mod restore;
+mod transfer;
 
 use bytes::Bytes;
 use types::ClusterVersion;
@@ -15,6 +16,7 @@ use types::epoch::{LARGE_VALUES_SINCE, LINKED_HISTORY_SINCE, ROLLOUTS_SINCE, SER
 pub use key_ranges::KeyRanges;
 pub use properties::Properties;
 pub use restore::{Restore, RestoreBegin, RestoreFill, RestoreImport, RestoreStep, RestoredLease};
+pub use transfer::{RawRecord, TransferBegin, TransferCommand, TransferFill, TransferStep, TransferVerify};
 
 /// The newest [`Batch`] format that this build writes. A node that reads a newer format stops.
 pub const BATCH_FORMAT: u32 = 5;
@@ -106,7 +108,7 @@ pub struct Command {
     /// `None` means that this build does not know the command's kind. Applying it stops the node.
     #[prost(
         oneof = "Body",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29"
     )]
     pub body: Option<Body>,
 }
@@ -174,6 +176,9 @@ pub enum Body {
     /// Renews several leases. Requires cluster version 13.
     #[prost(message, tag = "28")]
     LeaseRenew(LeaseIds),
+    /// One step of a move of slots, for the partition as a whole. Requires cluster version 14.
+    #[prost(message, tag = "29")]
+    Transfer(TransferCommand),
 }
 
 /// A key with its value and revisions. Wire-compatible with etcd's `mvccpb.KeyValue`.

@@ -82,6 +82,7 @@ impl Machine {
             Body::Entity(payload) => Some(self.entities?.decode(payload)?),
             Body::Meta(meta) if !meta.is_known() => return None,
             Body::Restore(restore) if restore.step.is_none() => return None,
+            Body::Transfer(transfer) if transfer.step.is_none() => return None,
             _ => None,
         };
         Some(Decoded { body, extended })

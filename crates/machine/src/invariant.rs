@@ -9,6 +9,7 @@ mod deleted;
 mod keys;
 mod leases;
 mod map;
+mod ownership;
 mod sessions;
 mod snapshots;
 
@@ -42,12 +43,19 @@ impl Machine {
             }
             sessions += sessions::check(view, space, &mut violations)?;
         }
+        let held = crate::record::ownership::read(view)?;
+        for space in state::stored_spaces(view)? {
+            if held.holding(space.slot).is_none() {
+                sessions += family(view, space, crate::record::key::Kind::Session)?.len() as u64;
+            }
+        }
         if sessions != state.sessions {
             violations.add(format!(
                 "the session count is {}, but {sessions} sessions exist",
                 state.sessions
             ));
         }
+        ownership::check(view, &mut violations)?;
         map::check(view, &mut violations)?;
         auth::check(view, &mut violations)?;
         snapshots::check(view, &mut violations)?;

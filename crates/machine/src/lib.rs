@@ -36,6 +36,7 @@ pub mod query;
 pub mod record;
 pub mod restore;
 pub mod testing;
+pub mod transfer;
 pub mod validation;
 pub mod view;
 pub mod week;

@@ -65,6 +65,8 @@ pub enum Effect {
         /// Namespace id.
         namespace: u32,
     },
+    /// The partition has learned the outcome of a move. It may have records to remove.
+    SlotsChanged,
     /// Nodes, partitions or namespaces changed.
     MetaChanged,
     /// Snapshot jobs, tasks or schedules changed.
@@ -215,6 +217,8 @@ pub enum RefusalKind {
     StaleEpoch = 19,
     /// etcd `ErrPermissionDenied`.
     PermissionDenied = 20,
+    /// The partition does not serve the slot, or not yet. Nodes retry where the cluster map says.
+    Moved = 21,
 }
 
 /// Reply to a put.

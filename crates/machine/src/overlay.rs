@@ -189,6 +189,20 @@ impl<'a> Overlay<'a> {
             .sum()
     }
 
+    /// What the changes to the records that `filter` accepts add to the state hash.
+    pub(crate) fn hash_of_changes(&self, filter: impl Fn(&[u8]) -> bool) -> u128 {
+        let mut sum = 0u128;
+        for (key, entry) in self.entries.borrow().iter() {
+            if let Entry::Written { base, current } = entry
+                && filter(key)
+            {
+                let new = current.as_ref().map_or(0, |current| self.hash_of(key, current));
+                sum = sum.wrapping_sub(base.unwrap_or(0)).wrapping_add(new);
+            }
+        }
+        sum
+    }
+
     /// Returns the changes in key order, and the state hash `sum` updated for them. Writes that leave a
     /// record unchanged are dropped.
     pub fn finish(self, mut sum: u128) -> (Vec<Change>, u128) {

@@ -30,6 +30,9 @@ pub struct Query {
     /// Whether a range may be answered with [`QueryResult::EncodedRange`].
     #[prost(bool, tag = "12")]
     pub accepts_encoded: bool,
+    /// The slot's epoch in the sender's map. A replica that has not seen the slot arrive refuses the query.
+    #[prost(uint64, tag = "13")]
+    pub slot_epoch: u64,
 }
 
 /// The kinds of query.

@@ -18,6 +18,7 @@
 //! [`SpaceCopy`] restores a single key space into a running cluster instead. See docs/design/restore.md.
 
 mod copy;
+mod slots;
 mod survivors;
 
 use std::collections::BTreeSet;
@@ -33,11 +34,14 @@ use crate::outcome::Change;
 use crate::record::audit::{self, AuditBatch, AuditOutcome, AuditRecord};
 use crate::record::key::{self, Kind};
 use crate::record::meta::{self, Cluster, ClusterMap, Namespace, Node, NodeState, Partition, Replica, Site};
+use crate::record::meta::{Moves, SlotMap};
+use crate::record::slot_set::SlotSet;
 use crate::record::snapshot::{self, SnapshotCounters};
 use crate::record::{Space, encode, state};
 use crate::view::{View, ViewError};
 
 pub use copy::SpaceCopy;
+pub use slots::{SlotLosses, locate_slots};
 pub use survivors::{key_spaces, reconcile_map};
 
 /// How far the revision jumps when a single key space is restored or imported.
@@ -86,6 +90,7 @@ pub struct Plan {
     cluster: Cluster,
     node: Node,
     partitions: Vec<Partition>,
+    slots: SlotMap,
     namespaces: Vec<Namespace>,
     sites: Vec<Site>,
     guard_policies: Vec<GuardPolicy>,
@@ -123,6 +128,12 @@ impl Plan {
             generation: partition.generation.saturating_add(ID_JUMP),
             replicas: vec![replica(partition.id)],
         });
+        // Moves in progress are abandoned.
+        let epochs = map.slots.ranges.iter().map(|range| range.epoch);
+        let moves = (old.moves.is_some() || map.slots.has_moved()).then(|| Moves {
+            last_epoch: epochs.max().unwrap_or(0),
+            ..Moves::default()
+        });
         Ok(Plan {
             jump,
             audit: AuditRecord {
@@ -146,6 +157,7 @@ impl Plan {
                 version,
                 ..Node::default()
             },
+            slots: map.slots,
             namespaces: map.namespaces,
             sites: map.sites,
             guard_policies: map.guard_policies,
@@ -162,6 +174,7 @@ impl Plan {
                 // Both refer to the old cluster's nodes.
                 alarms: Vec::new(),
                 leader_pins: Vec::new(),
+                moves,
                 ..old
             },
         })
@@ -229,6 +242,9 @@ impl Plan {
         put(Kind::Node, self.node.id, encode(&self.node))?;
         for partition in &self.partitions {
             put(Kind::Partition, u64::from(partition.id), encode(partition))?;
+        }
+        if self.cluster.moves.is_some() {
+            overlay.put(key::single(Space::PARTITION, Kind::Slots), encode(&self.slots))?;
         }
         for namespace in meta::namespaces(view)?.iter().filter(|stored| !kept(stored.id)) {
             for kind in [Kind::NamespaceEntry, Kind::SnapshotSchedule] {
@@ -309,8 +325,29 @@ fn family(view: &dyn View, space: Space, kind: Kind) -> Result<Vec<(Bytes, Bytes
 /// without records are included, because they may have been written and watched after the snapshot.
 /// The view of a partition whose data is lost is empty.
 pub fn keys(view: &dyn View, mapped: &[Space], jump: RestoreJump) -> Result<Vec<Change>, ViewError> {
+    fence_keys(restore_context(view)?, mapped, jump)
+}
+
+/// Like [`keys`], and makes the partition own exactly the slots that `map` assigns to it. Those in `lost` start empty.
+pub fn partition(
+    view: &dyn View,
+    map: &ClusterMap,
+    partition: PartitionId,
+    lost: &SlotSet,
+    jump: RestoreJump,
+) -> Result<Vec<Change>, ViewError> {
     let mut context = restore_context(view)?;
-    let mut spaces: BTreeSet<Space> = state::namespaces_in(view)?.into_iter().collect();
+    slots::adopt(&mut context, map, partition, lost)?;
+    fence_keys(context, &map.spaces_of(partition), jump)
+}
+
+fn fence_keys(
+    mut context: Context<'_>,
+    mapped: &[Space],
+    jump: RestoreJump,
+) -> Result<Vec<Change>, ViewError> {
+    let mut spaces: BTreeSet<Space> = state::stored_spaces(&context.overlay)?.into_iter().collect();
+    spaces.retain(|space| context.ownership.holding(space.slot).is_some());
     spaces.extend(mapped);
     for space in spaces.into_iter().filter(Space::is_key_space) {
         let mut metadata = context.metadata(space)?.clone();
@@ -319,7 +356,7 @@ pub fn keys(view: &dyn View, mapped: &[Space], jump: RestoreJump) -> Result<Vec<
         metadata.lease_id_counter = jump.advance(metadata.lease_id_counter, RestoreJump::FAST);
         metadata.compact(metadata.revision);
         context.set_metadata(space, metadata);
-        for (key, _) in family(view, space, Kind::EntityMember)? {
+        for (key, _) in family(&context.overlay, space, Kind::EntityMember)? {
             context.overlay.remove(key)?;
         }
         let owners = key::single(space, Kind::EntityApplication);

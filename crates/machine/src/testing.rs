@@ -90,6 +90,7 @@ impl Replica {
             kind: Some(kind),
             clock_ms: 0,
             accepts_encoded: false,
+            slot_epoch: 0,
         };
         self.machine
             .query(&self.view, &query, &QueryOptions::default())

@@ -321,8 +321,17 @@ impl Core {
             }
             MapUpdate::Replaced(newest) if revision > names.revision() || names.map.cluster.is_none() => {
                 let newest = Arc::new(newest);
-                *names = newest.clone();
+                let old = std::mem::replace(&mut *names, newest.clone());
                 drop(names);
+                let known = old
+                    .map
+                    .partitions
+                    .iter()
+                    .map(|partition| PartitionId(partition.id));
+                for retired in known.filter(|partition| newest.map.is_retired(*partition)) {
+                    self.leaders.evict(retired);
+                    self.metrics.forget(retired);
+                }
                 // Hooks run after the swap, so that a deleted namespace can no longer be resolved once they have
                 // cleaned up after it.
                 self.hooks().for_each(|hooks| hooks.map_changed(&newest.ids));

@@ -182,6 +182,8 @@ pub fn not_ready_reasons(core: &Core) -> Vec<String> {
         })
         .map(|partition| partition.id)
         .filter(|id| core.leader(PartitionId(*id)).is_none())
+        // No request needs a partition that is being created or retired.
+        .filter(|id| *id == PartitionId::META.0 || map.has_slots(*id))
         .collect();
     if !leaderless.is_empty() {
         reasons.push(format!(

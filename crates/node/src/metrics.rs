@@ -136,6 +136,13 @@ impl Metrics {
             .observe(latency.as_secs_f64());
     }
 
+    /// Removes the series of a retired partition.
+    pub(crate) fn forget(&self, partition: PartitionId) {
+        self.commit_seconds.remove(&ByPartition {
+            partition: partition.0,
+        });
+    }
+
     /// Keeps the slowest log sync for the next scrape, after another reader has reset the log's own value.
     pub fn keep_slowest_sync(&self, us: u64) {
         self.slowest_sync_us.fetch_max(us, Ordering::Relaxed);

@@ -228,6 +228,10 @@ impl Reads {
         query: &Query,
         limit_bytes: u64,
     ) -> Result<QueryResponse, ViewError> {
+        if query.tenure(view)?.is_none() {
+            // The query is refused, and the cache must learn nothing from records that may be incomplete.
+            return self.machine.query(view, query, &QueryOptions::default());
+        }
         let mut options = self.cache.options(view, id, query)?;
         options.limit_bytes = limit_bytes;
         let response = self.machine.query(view, query, &options)?;

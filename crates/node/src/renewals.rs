@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use machine::command::LastRenewal;
 use machine::record::Space;
 use machine::record::lease::Lease;
+use machine::record::ownership::Tenure;
 use parking_lot::Mutex;
 use types::PartitionId;
 use types::injected_bug::{self, InjectedBug};
@@ -37,11 +38,12 @@ impl Renewals {
         replica: &raft::Replica,
         term: u64,
         space: Space,
+        tenure: Tenure,
         leases: &[Option<Lease>],
     ) -> Vec<bool> {
         let renewed = self.with_table(replica, |table| {
             let renew = |lease: &Option<Lease>| {
-                table.term == term && lease.is_some_and(|lease| table.renew(space, &lease))
+                table.term == term && lease.is_some_and(|lease| table.renew(space, tenure, &lease))
             };
             leases.iter().map(renew).collect()
         });
@@ -109,10 +111,10 @@ impl Table {
         }
     }
 
-    fn renew(&mut self, space: Space, lease: &Lease) -> bool {
+    fn renew(&mut self, space: Space, tenure: Tenure, lease: &Lease) -> bool {
         let key = (space, lease.id);
         let has_room = self.renewals.len() < LEASES_RENEWED_IN_MEMORY || self.renewals.contains_key(&key);
-        if !has_room || !lease.covers_renewal(self.clock_ms) {
+        if !has_room || !lease.covers_renewal(tenure.clock_ms(self.clock_ms)) {
             return false;
         }
         let renewal = self.renewals.entry(key).or_default();
@@ -154,9 +156,12 @@ mod tests {
         let mut table = Table::default();
         table.advance(1, 500);
         table.advance(1, 10_999);
-        assert!(table.renew(SPACE, &lease(1)));
+        assert!(table.renew(SPACE, Tenure::default(), &lease(1)));
         table.advance(1, 11_000);
-        assert!(!table.renew(SPACE, &lease(1)), "the cover is used up");
+        assert!(
+            !table.renew(SPACE, Tenure::default(), &lease(1)),
+            "the cover is used up"
+        );
         table.advance(1, 30_998);
         assert_eq!(table.last((SPACE, 1)).renewed_ms, 10_999);
         table.advance(1, 41_000);
@@ -167,7 +172,7 @@ mod tests {
     fn a_new_term_assumes_that_every_lease_was_just_renewed() {
         let mut table = Table::default();
         table.advance(1, 2_000);
-        assert!(table.renew(SPACE, &lease(1)));
+        assert!(table.renew(SPACE, Tenure::default(), &lease(1)));
         table.advance(3, 9_000);
         table.advance(3, 21_000);
         for id in [1, 2] {
@@ -180,8 +185,10 @@ mod tests {
     fn a_full_table_renews_only_the_leases_that_it_has() {
         let mut table = Table::default();
         table.advance(1, 2_000);
-        let renewed = (1..).take_while(|id| table.renew(SPACE, &lease(*id))).count();
+        let renewed = (1..)
+            .take_while(|id| table.renew(SPACE, Tenure::default(), &lease(*id)))
+            .count();
         assert_eq!(renewed, LEASES_RENEWED_IN_MEMORY);
-        assert!(table.renew(SPACE, &lease(1)));
+        assert!(table.renew(SPACE, Tenure::default(), &lease(1)));
     }
 }

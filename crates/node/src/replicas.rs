@@ -241,14 +241,7 @@ async fn discard_if_corrupt(core: &Core, replica: raft::Replica, data: &DataDir)
     }
 }
 
-/// Removes an unwanted replica if its group has dropped it. Returns whether it was removed.
-async fn remove_if_dropped(
-    core: &Arc<Core>,
-    data: &DataDir,
-    map: &ClusterMap,
-    partition: PartitionId,
-    id: ReplicaId,
-) -> bool {
+async fn is_dropped(core: &Core, map: &ClusterMap, partition: PartitionId, id: ReplicaId) -> bool {
     let known = map.partitions.iter().any(|known| known.id == partition.0);
     if !known && !core.replica_health().is_corrupt(id) {
         return false;
@@ -260,7 +253,18 @@ async fn remove_if_dropped(
     let Some(leader) = dropped_by(&reports, partition, id) else {
         return false;
     };
-    if leader.term < term && !confirm_leadership(core, partition, leader).await {
+    leader.term >= term || confirm_leadership(core, partition, leader).await
+}
+
+/// Removes an unwanted replica if its group has dropped it, or its partition is retired. Returns whether it was removed.
+async fn remove_if_dropped(
+    core: &Arc<Core>,
+    data: &DataDir,
+    map: &ClusterMap,
+    partition: PartitionId,
+    id: ReplicaId,
+) -> bool {
+    if !map.is_retired(partition) && !is_dropped(core, map, partition, id).await {
         return false;
     }
     if let Err(error) = data.add_tombstone(id) {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use machine::record::state;
+use machine::record::{ownership, state};
 use prost::Message;
 use proto::peer::{CertificateReport, Kind, MemberReport, NodeReport, ReplicaReport, StatusAsk};
 use types::{NodeId, PartitionId};
@@ -143,9 +143,13 @@ fn replica_report(replica: &raft::Replica, sizes: bool) -> ReplicaReport {
     let status = replica.status();
     let mut members = Vec::new();
     let mut written_bytes = 0;
+    let mut received_bytes = 0;
     if status.is_leader {
         // A read error is ignored here, because the apply loop detects it.
-        written_bytes = state::read(&*replica.view()).map_or(0, |state| state.written_bytes);
+        let view = replica.view();
+        written_bytes = state::read(&*view).map_or(0, |state| state.written_bytes);
+        let transfer = ownership::read(&*view).ok().and_then(|record| record.transfer);
+        received_bytes = transfer.map_or(0, |transfer| transfer.received_bytes);
         let both = [(true, &status.voters), (false, &status.learners)];
         for (voter, list) in both {
             members.extend(list.iter().map(|(id, node)| MemberReport {
@@ -168,6 +172,7 @@ fn replica_report(replica: &raft::Replica, sizes: bool) -> ReplicaReport {
         size_bytes: if sizes { replica.store().size_bytes() } else { 0 },
         members,
         written_bytes,
+        received_bytes,
     }
 }
 

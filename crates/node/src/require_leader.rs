@@ -16,7 +16,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::BoxFuture;
 use tonic::codegen::http::{HeaderMap, HeaderName, Request, Response};
-use types::PartitionId;
+use types::{PartitionId, Slot};
 
 use crate::core::Core;
 use crate::error::ServerError;
@@ -41,17 +41,19 @@ fn no_leader(partition: PartitionId) -> Status {
     ServerError::NoLeader { partition, text }.into()
 }
 
-/// Completes once the partition has had no leader for [`GRACE`].
-async fn leader_lost(core: Arc<Core>, partition: PartitionId) -> Status {
-    loop {
+/// Completes once the partition of `slot` has had no leader for [`GRACE`].
+async fn leader_lost(core: Arc<Core>, slot: Slot) -> Status {
+    let partition = loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
+        let partition = core.locate(slot).partition;
         // A leader that has lost its quorum still sends heartbeats at times, so only a read proves a recovery.
         if !core.has_leader(partition)
             && !matches!(timeout(GRACE, core.read_index(partition)).await, Ok(Ok(_)))
+            && core.locate(slot).partition == partition
         {
-            break;
+            break partition;
         }
-    }
+    };
     // The call has been running, so it may have had an effect.
     after_write(no_leader(partition))
 }
@@ -74,13 +76,18 @@ fn until<T: Send + 'static>(
     )
 }
 
-/// Makes a stream fail with etcd's "no leader" error once the partition has lost its leader.
+/// Makes a stream fail with etcd's "no leader" error once the meta partition has lost its leader.
+pub fn end_without_meta_leader<T: Send + 'static>(core: &Arc<Core>, stream: RpcStream<T>) -> RpcStream<T> {
+    end_without_leader(core, Slot::PARTITION, stream)
+}
+
+/// The same for the partition that holds `slot`.
 pub fn end_without_leader<T: Send + 'static>(
     core: &Arc<Core>,
-    partition: PartitionId,
+    slot: Slot,
     stream: RpcStream<T>,
 ) -> RpcStream<T> {
-    let lost = leader_lost(core.clone(), partition);
+    let lost = leader_lost(core.clone(), slot);
     Box::pin(until(stream, async move { Err(lost.await) }))
 }
 
@@ -107,16 +114,16 @@ impl RequireLeader {
             let space = request::namespace()
                 .ok()
                 .and_then(|name| core.key_space(&name).ok());
-            let partition = space
+            let slot = space
                 .filter(|_| !is_native)
-                .map_or(PartitionId::META, |space| space.partition);
-            while !core.has_leader(partition) {
+                .map_or(Slot::PARTITION, |space| space.slot);
+            while !core.has_leader(core.locate(slot).partition) {
                 if core.serving_ms() >= STARTUP_MS {
-                    return Ok(no_leader(partition).into_http());
+                    return Ok(no_leader(core.locate(slot).partition).into_http());
                 }
                 tokio::time::sleep(STARTUP_CHECK_INTERVAL).await;
             }
-            let mut lost = Box::pin(leader_lost(core, partition));
+            let mut lost = Box::pin(leader_lost(core, slot));
             let response = tokio::select! {
                 biased;
                 response = router.call(request) => response?,

@@ -5,6 +5,7 @@
 
 mod read;
 mod renew;
+mod slot;
 mod stream;
 mod write;
 
@@ -174,6 +175,9 @@ impl Core {
             return Err(ServerError::Unavailable {
                 text: "this node is starting".into(),
             });
+        }
+        if attempt_index > 0 && self.map_index.read().map.is_retired(partition) {
+            return Err(ServerError::UnknownPartition { partition });
         }
         let known = self.leaders.get(partition);
         let replica = self.replica(partition);

@@ -198,6 +198,7 @@ pub fn refused(refusal: &Refusal) -> Status {
         | RefusalKind::Restoring
         | RefusalKind::IllegalTransition
         | RefusalKind::StaleEpoch => plain(Code::FailedPrecondition),
+        RefusalKind::Moved => plain(Code::Unavailable),
         RefusalKind::Unspecified => {
             Status::internal(format!("refusal of unknown kind {}: {text}", refusal.kind))
         }

@@ -46,7 +46,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use machine::record::meta::{Host, Site};
+use machine::record::meta::{Host, Site, SlotMap};
 use node::Core;
 use service_machine::policy::GuardPolicy;
 use tokio::task::JoinSet;
@@ -99,6 +99,7 @@ pub async fn run(core: Arc<Core>, services: Arc<ReconcilerState>) {
             Ok(()) = map.changed() => {
                 scheduler.sync_hosts(&core);
                 scheduler.sync_policies(&core);
+                scheduler.sync_slots(&core);
             }
             () = tokio::time::sleep_until(next) => {}
             // A task that panicked has aborted the process.
@@ -118,6 +119,7 @@ struct Scheduler {
     sites: Vec<Site>,
     /// The guard's policies in the cluster map when it was last read.
     policies: Vec<GuardPolicy>,
+    slots: SlotMap,
     /// The services whose partitions this node leads.
     queue: ReconcileQueue,
     /// Each pass returns its service and the delay until the next pass, or `None` if none is needed.
@@ -155,6 +157,15 @@ impl Scheduler {
         let policies = &core.map().guard_policies;
         if self.policies != *policies {
             self.policies.clone_from(policies);
+            self.services.requests.add_all();
+        }
+    }
+
+    /// Requests a pass over every service if slots have moved.
+    fn sync_slots(&mut self, core: &Core) {
+        let slots = &core.map().slots;
+        if self.slots != *slots {
+            self.slots.clone_from(slots);
             self.services.requests.add_all();
         }
     }

@@ -20,6 +20,7 @@ mod rollout;
 mod rollout_model;
 pub mod services;
 pub mod snapshots;
+pub mod split;
 #[cfg(test)]
 mod testing;
 

@@ -419,7 +419,10 @@ impl<'a> Planning<'a> {
                 continue;
             }
             let observed_group = self.observed.partitions.get(&PartitionId(partition.id));
-            if !observed_group.is_some_and(|group| group.leader.is_some() && is_converged(partition, group)) {
+            if !observed_group.is_some_and(|group| group.leader.is_some() && is_converged(partition, group))
+                // Replacing the leader's replica would restart a move of slots.
+                || self.map.moves().iter().any(|entry| entry.occupies(partition.id))
+            {
                 continue;
             }
             let Some(to) = self.least_loaded_node(partition) else {

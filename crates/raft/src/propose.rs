@@ -38,6 +38,8 @@ pub(crate) use queue::{ProposalReceiver, ProposalSender, queue};
 
 /// Maximum size of an encoded command: the largest client request plus the fields that the server adds.
 const MAX_COMMAND_BYTES: usize = REQUEST_BYTES + KEY_BYTES;
+/// The same for a step of a move of slots, which can have two records of the largest size besides smaller ones.
+const MAX_TRANSFER_BYTES: usize = 4 * REQUEST_BYTES;
 
 /// The result of an applied command, with its position in the log.
 #[derive(Debug, Clone, PartialEq)]
@@ -86,7 +88,11 @@ pub(crate) async fn propose(
         return Err(not_leader(group));
     }
     let size_bytes = command.encoded_len();
-    if size_bytes > MAX_COMMAND_BYTES {
+    let max_bytes = match command.body {
+        Some(machine::command::Body::Transfer(_)) => MAX_TRANSFER_BYTES,
+        _ => MAX_COMMAND_BYTES,
+    };
+    if size_bytes > max_bytes {
         return Err(ProposeError::TooLarge);
     }
     let (responder, response) = oneshot::channel();

@@ -45,7 +45,7 @@ pub(crate) struct SpaceUsage {
     stored_bytes: u64,
     /// Bytes deleted since space was last reclaimed.
     removed_bytes: u64,
-    /// Whether a history compaction has steps left.
+    /// Whether a history compaction, or the removal of slots that have moved away, has steps left.
     compaction_pending: bool,
 }
 
@@ -58,6 +58,7 @@ impl SpaceUsage {
         }
         let mut usage = SpaceUsage {
             written_bytes,
+            compaction_pending: machine::record::ownership::read(view)?.clear_from.is_some(),
             ..SpaceUsage::default()
         };
         for space in state::namespaces_in(view)? {

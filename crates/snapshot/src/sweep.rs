@@ -49,7 +49,18 @@ impl Repository {
     /// Runs one garbage collection pass over this cluster's objects. `reserved` protects the snapshots that a
     /// running job has taken for its set while it waits for other partitions.
     pub async fn sweep(&self, reserved: &BTreeSet<SnapshotId>) -> Result<SweepReport, Error> {
+        self.sweep_with_retired(reserved, &BTreeSet::new()).await
+    }
+
+    /// Like [`Repository::sweep`], but keeps the snapshots of `retired` partitions only for the sets that have them.
+    /// No newer ones would ever replace them.
+    pub async fn sweep_with_retired(
+        &self,
+        reserved: &BTreeSet<SnapshotId>,
+        retired: &BTreeSet<PartitionId>,
+    ) -> Result<SweepReport, Error> {
         let mut sweep = Sweep {
+            retired,
             repository: self,
             now_ms: self.now_ms().await?,
             reserved,
@@ -93,6 +104,7 @@ struct Sweep<'a> {
     repository: &'a Repository,
     now_ms: u64,
     reserved: &'a BTreeSet<SnapshotId>,
+    retired: &'a BTreeSet<PartitionId>,
     /// Every set seen since the sweep began, including those it has deleted.
     sets: BTreeMap<SetId, SetManifest>,
     report: SweepReport,
@@ -248,7 +260,14 @@ impl Sweep<'_> {
                 exempt: held.contains(&id) || self.is_within_grace_period(entry),
             })
         });
-        let surplus = self.repository.config.retention.expired(candidates.collect());
+        let surplus: Vec<SnapshotId> = if self.retired.contains(&partition) {
+            candidates
+                .filter(|candidate| !candidate.exempt)
+                .map(|candidate| candidate.id)
+                .collect()
+        } else {
+            self.repository.config.retention.expired(candidates.collect())
+        };
         let unfinished = listed.iter().filter(|entry| unfinished.contains(&entry.path));
         let unfinished = unfinished.filter_map(referenced).filter(|id| !held.contains(id));
         surplus.into_iter().chain(unfinished).collect()

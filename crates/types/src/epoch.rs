@@ -82,7 +82,7 @@ impl RestoreJump {
 /// 13. Large values that are stored once, in blob files, and batched lease renewals.
 /// 14. Rollouts between templates, typed reasons, artifacts, gates on traffic and waves by policy. Restore epochs from
 ///     the clock, roles that belong to one token, and join tokens. Journals and overflowing mailboxes of entities.
-///     Lease renewals from the leader's memory.
+///     Lease renewals from the leader's memory. Moves of slots.
 pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(14);
 
 /// The first version with snapshot jobs.
@@ -154,6 +154,9 @@ pub const JOURNALS_SINCE: ClusterVersion = ClusterVersion(14);
 
 /// The first version whose leaders renew leases from memory, under a replicated cover.
 pub const COVERED_LEASES_SINCE: ClusterVersion = ClusterVersion(14);
+
+/// The first version that moves slots between partitions.
+pub const SLOT_MOVES_SINCE: ClusterVersion = ClusterVersion(14);
 
 /// The first version with roles that belong to one token, and with join tokens.
 pub const TOKEN_ROLES_SINCE: ClusterVersion = ClusterVersion(14);

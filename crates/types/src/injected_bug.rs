@@ -58,6 +58,10 @@ injected_bugs! {
     LeaseEarly = "lease-early",
     /// A new leader ignores that its predecessor may have renewed leases from memory.
     LeaseRenewalForgotten = "lease-renewal-forgotten",
+    /// A partition serves slots that have moved away.
+    OwnershipUnchecked = "ownership-unchecked",
+    /// The clock of a slot jumps ahead when it moves.
+    SlotClockJumps = "slot-clock-jumps",
     /// An election extends a lease beyond its cover.
     LeaseOutlivesCover = "lease-outlives-cover",
     /// Leases use the wall clock.

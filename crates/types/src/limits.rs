@@ -149,6 +149,18 @@ pub const LOG_QUEUE_OPERATIONS: usize = 64 * 1024;
 pub const PARTITIONS: u32 = 1024;
 /// Number of data partitions of a new cluster, unless its size is known: one for each of three controllers.
 pub const DEFAULT_PARTITIONS: u32 = 3;
+/// Maximum number of moves of slots in progress. A partition takes part in one at a time.
+pub const MOVES_ACTIVE: usize = 16;
+/// Number of moves of slots, in progress or finished, that the cluster remembers.
+pub const MOVES_LISTED: usize = 32;
+/// Number of aborted attempts after which a move of slots fails.
+pub const MOVE_ATTEMPTS: u32 = 20;
+/// Number of records after which a step of a move ends.
+pub const MOVE_STEP_RECORDS: usize = 2000;
+/// Size of the records after which a step of a move ends, in bytes.
+pub const MOVE_STEP_BYTES: usize = 512 * 1024;
+/// Size of the changed keys that a move may fall behind by before its attempt is aborted, in bytes.
+pub const MOVE_BACKLOG_BYTES: usize = 16 * 1024 * 1024;
 /// Maximum number of namespaces in a cluster.
 pub const NAMESPACES: u32 = 4096;
 /// Maximum number of hosts in a cluster.

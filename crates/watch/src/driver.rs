@@ -15,18 +15,38 @@ const REPLICA_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Supplies the feed and runs its leader probe until the task is aborted.
 pub async fn run(feed: Arc<Feed>, source: Arc<dyn WatchSource>, space: KeySpace) {
-    let supply = async {
+    let follow_moves = async {
         loop {
-            if source.is_local(space.partition) {
-                feed.set_origin(Origin::Local);
-                follow_local_replica(&feed, &source, &space).await;
-            } else {
-                feed.set_origin(Origin::Remote);
-                follow_remote_replica(&feed, &source, &space).await;
+            let location = source.location(&space);
+            let partition = location.partition;
+            let located = KeySpace {
+                partition,
+                ..space.clone()
+            };
+            feed.set_partition(partition);
+            tokio::select! {
+                biased;
+                () = source.moved(&space, location) => {}
+                () = supply(&feed, &source, &located) => {}
             }
+            // A copy emits no events, and the local replica of the source may not have applied the last ones.
+            feed.set_origin(Origin::None);
         }
     };
-    tokio::join!(supply, feed.leader_probe.run(&source, &space));
+    tokio::join!(follow_moves, feed.leader_probe.run(&source, &space));
+}
+
+/// Supplies the feed from one partition. Never returns.
+async fn supply(feed: &Feed, source: &Arc<dyn WatchSource>, space: &KeySpace) {
+    loop {
+        if source.is_local(space.partition) {
+            feed.set_origin(Origin::Local);
+            follow_local_replica(feed, source, space).await;
+        } else {
+            feed.set_origin(Origin::Remote);
+            follow_remote_replica(feed, source, space).await;
+        }
+    }
 }
 
 /// Runs while the replica is local. The apply path pushes the events, so this only sets the feed's starting
@@ -38,7 +58,7 @@ async fn follow_local_replica(feed: &Feed, source: &Arc<dyn WatchSource>, space:
             let epoch = feed.epoch();
             match source.local_revision(space).await {
                 Ok(Some(revision)) => feed.start_at(revision, epoch),
-                // The replica is being removed.
+                // The replica is being removed, or the key space is moving.
                 Ok(None) => {
                     tokio::time::sleep(RETRY_DELAY).await;
                     continue;

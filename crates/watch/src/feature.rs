@@ -65,8 +65,8 @@ impl Hooks for WatchHooks {
         self.hub.applied(partition, outcome);
     }
 
-    fn is_watched(&self, partition: PartitionId, namespace: u32) -> bool {
-        self.hub.has_feed(partition, namespace)
+    fn is_watched(&self, _: PartitionId, namespace: u32) -> bool {
+        self.hub.has_feed(namespace)
     }
 
     fn replica_reset(&self, partition: PartitionId) {

@@ -22,12 +22,12 @@ mod state;
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
-use types::limits;
+use types::{PartitionId, limits};
 
 use crate::event::{EncodedRevision, EventBatch};
 use crate::inbox::Inbox;
@@ -85,6 +85,8 @@ pub struct Feed {
     pub leader_probe: LeaderProbe,
     /// Set when the namespace is deleted.
     closed: AtomicBool,
+    /// The partition that holds the key space.
+    partition: AtomicU32,
 }
 
 #[derive(Debug, Default)]
@@ -139,6 +141,16 @@ impl Feed {
     /// Removes one watch from its group.
     pub fn leave(&self, stream: StreamId, selector: &Selector, token: u64) {
         self.lock().leave(stream, selector, token);
+    }
+
+    /// The partition whose local replica may push events.
+    pub fn partition(&self) -> PartitionId {
+        PartitionId(self.partition.load(Ordering::Acquire))
+    }
+
+    /// Sets that partition. Revisions that it has applied before must be covered by a restart.
+    pub fn set_partition(&self, partition: PartitionId) {
+        self.partition.store(partition.0, Ordering::Release);
     }
 
     /// Sets the origin. A change of origin restarts the feed, as in [`Feed::restart`].

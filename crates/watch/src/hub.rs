@@ -37,7 +37,8 @@ pub struct HubStats {
 /// Routes the events of applied revisions to the feeds of watched key spaces.
 #[derive(Default)]
 pub struct Hub {
-    partitions: RwLock<HashMap<PartitionId, HashMap<u32, FeedEntry>>>,
+    /// By key space id.
+    feeds: RwLock<HashMap<u32, FeedEntry>>,
     pub(crate) streams: AtomicUsize,
     pub(crate) watches: AtomicUsize,
 }
@@ -51,7 +52,6 @@ struct FeedEntry {
 /// A counted reference to a feed. Dropping the last one stops the feed.
 pub struct FeedHandle {
     hub: Arc<Hub>,
-    partition: PartitionId,
     namespace: NamespaceId,
     pub feed: Arc<Feed>,
 }
@@ -68,12 +68,10 @@ impl Hub {
         if outcome.events.is_empty() {
             return;
         }
-        let partitions = self.partitions.read();
-        let Some(feeds) = partitions.get(&partition) else {
-            return;
-        };
+        let feeds = self.feeds.read();
         for events in &outcome.events {
-            let Some(entry) = feeds.get(&events.namespace) else {
+            let entry = feeds.get(&events.namespace);
+            let Some(entry) = entry.filter(|entry| entry.feed.partition() == partition) else {
                 continue;
             };
             if events.prev_kvs_omitted {
@@ -86,30 +84,22 @@ impl Hub {
     }
 
     /// Whether a key space is watched on this node.
-    pub(crate) fn has_feed(&self, partition: PartitionId, namespace: u32) -> bool {
-        let partitions = self.partitions.read();
-        partitions
-            .get(&partition)
-            .is_some_and(|feeds| feeds.contains_key(&namespace))
+    pub(crate) fn has_feed(&self, namespace: u32) -> bool {
+        self.feeds.read().contains_key(&namespace)
     }
 
     /// Reports that the local replica's state was replaced, for example by a snapshot. Its watches resume
     /// from history at their current revisions.
     pub fn replica_reset(&self, partition: PartitionId) {
-        let partitions = self.partitions.read();
-        for entry in partitions
-            .get(&partition)
-            .into_iter()
-            .flat_map(|feeds| feeds.values())
-        {
+        let feeds = self.feeds.read();
+        for entry in feeds.values().filter(|entry| entry.feed.partition() == partition) {
             entry.feed.restart_local();
         }
     }
 
     /// Ends all watch streams on deleted namespaces.
     pub fn close_deleted(&self, namespace_ids: &NamespaceIds) {
-        let partitions = self.partitions.read();
-        for (namespace, entry) in partitions.values().flatten() {
+        for (namespace, entry) in self.feeds.read().iter() {
             if namespace_ids.is_deleted(*namespace) {
                 entry.feed.close();
             }
@@ -121,14 +111,13 @@ impl Hub {
         HubStats {
             streams: self.streams.load(Ordering::Relaxed),
             watches: self.watches.load(Ordering::Relaxed),
-            feeds: self.partitions.read().values().map(HashMap::len).sum(),
+            feeds: self.feeds.read().len(),
         }
     }
 
     /// Returns a handle to the feed of a key space, starting the feed if necessary. Requires a Tokio runtime.
     pub fn feed(self: &Arc<Hub>, space: &KeySpace, source: &Arc<dyn WatchSource>) -> FeedHandle {
-        let mut partitions = self.partitions.write();
-        let feeds = partitions.entry(space.partition).or_default();
+        let mut feeds = self.feeds.write();
         let entry = feeds.entry(space.id.0).or_insert_with(|| {
             let feed = Arc::new(Feed::default());
             let dispatching = feed.clone();
@@ -143,7 +132,6 @@ impl Hub {
         entry.handles += 1;
         FeedHandle {
             hub: self.clone(),
-            partition: space.partition,
             namespace: space.id,
             feed: entry.feed.clone(),
         }
@@ -152,10 +140,7 @@ impl Hub {
 
 impl Drop for FeedHandle {
     fn drop(&mut self) {
-        let mut partitions = self.hub.partitions.write();
-        let Some(feeds) = partitions.get_mut(&self.partition) else {
-            return;
-        };
+        let mut feeds = self.hub.feeds.write();
         let Some(entry) = feeds.get_mut(&self.namespace.0) else {
             return;
         };
@@ -165,8 +150,5 @@ impl Drop for FeedHandle {
         }
         entry.tasks.iter().for_each(JoinHandle::abort);
         feeds.remove(&self.namespace.0);
-        if feeds.is_empty() {
-            partitions.remove(&self.partition);
-        }
     }
 }

@@ -3,8 +3,9 @@
 
 use bytes::Bytes;
 use machine::Query;
-use machine::outcome::Empty;
+use machine::outcome::{Empty, RefusalKind};
 use machine::query::{History, HistoryQuery, QueryKind, QueryResult};
+use machine::record::meta::Location;
 use node::Core;
 use node::{KeySpace, ServerError};
 use proto::peer::Kind;
@@ -27,8 +28,21 @@ pub trait WatchSource: Send + Sync + 'static {
     async fn revision(&self, space: &KeySpace) -> Result<i64, ServerError>;
     /// Reads events from the history of the local replica, or of another node's replica if there is none.
     async fn history(&self, space: &KeySpace, request: HistoryQuery) -> Result<HistoryPage, ServerError>;
-    /// Returns the latest revision applied on this node, or `None` if it has no replica that can serve reads.
+    /// Returns the latest revision applied on this node, or `None` if it has no replica that serves the key space.
     async fn local_revision(&self, space: &KeySpace) -> Result<Option<i64>, ServerError>;
+    /// Returns where the key space is now.
+    fn location(&self, space: &KeySpace) -> Location {
+        Location {
+            partition: space.partition,
+            epoch: 0,
+        }
+    }
+
+    /// Completes once the key space has left `from`.
+    async fn moved(&self, _space: &KeySpace, _from: Location) {
+        std::future::pending().await
+    }
+
     /// Whether this node has a replica of the partition that pushes its events to the hub.
     fn is_local(&self, partition: PartitionId) -> bool;
     /// Opens a stream to [`super::proxy::serve_remote`] on a node that has a replica.
@@ -71,21 +85,15 @@ impl WatchSource for Core {
 
     async fn history(&self, space: &KeySpace, request: HistoryQuery) -> Result<HistoryPage, ServerError> {
         let query = build_query(space, QueryKind::History(request));
-        // A replica that is still being added can be behind the events that watchers have already received.
-        let replica = self
-            .replica(space.partition)
-            .filter(|_| Core::is_local(self, space.partition));
-        let queried = match replica {
-            Some(replica) => self.query_replica(&replica, query).await?,
-            None => self.query(space.partition, query, true).await?,
-        };
-        let response = queried.response;
+        let queried = self.follow_slot(space.partition, query.slot, |location| {
+            self.query_applied_at(location, query.clone())
+        });
+        let response = queried.await?.response;
         match response.result {
             Some(QueryResult::History(history)) => Ok(HistoryPage {
                 revision: response.revision,
                 history,
             }),
-            Some(QueryResult::Refused(refusal)) => Err(ServerError::Refused(refusal)),
             Some(_) | None => Err(unexpected_result()),
         }
     }
@@ -99,8 +107,20 @@ impl WatchSource for Core {
                 text: error.to_string(),
             });
         }
-        let query = build_query(space, QueryKind::Namespace(Empty {}));
-        Ok(Some(self.query_replica(&replica, query).await?.response.revision))
+        let mut query = build_query(space, QueryKind::Namespace(Empty {}));
+        query.slot_epoch = self.locate(space.slot).epoch;
+        let response = self.query_replica(&replica, query).await?.response;
+        let is_moving = matches!(&response.result, Some(QueryResult::Refused(refusal))
+            if refusal.kind() == RefusalKind::Moved);
+        Ok((!is_moving).then_some(response.revision))
+    }
+
+    fn location(&self, space: &KeySpace) -> Location {
+        self.locate(space.slot)
+    }
+
+    async fn moved(&self, space: &KeySpace, from: Location) {
+        self.slot_moved(space.slot, from).await;
     }
 
     fn is_local(&self, partition: PartitionId) -> bool {

@@ -10,7 +10,7 @@ use crate::world::World;
 
 /// Describes why the cluster has not converged, or returns `None` if it has.
 pub fn convergence_gap(world: &World) -> Option<String> {
-    let expected = world.plan.partitions as usize + 1;
+    let mut mapped = None;
     let replicas_each = (world.plan.nodes as usize).min(3);
     let mut leaders: BTreeMap<PartitionId, u64> = BTreeMap::new();
     let mut positions: BTreeMap<PartitionId, Vec<(u64, u64)>> = BTreeMap::new();
@@ -27,7 +27,15 @@ pub fn convergence_gap(world: &World) -> Option<String> {
         if nodes != world.controllers.len() {
             return Some(format!("{} knows of {nodes} nodes", controller.name));
         }
-        if map.partitions.len() != expected {
+        if let Some(entry) = map.moves().iter().find(|entry| entry.is_active()) {
+            return Some(format!("move {} has not finished: {entry:?}", entry.id));
+        }
+        let expected = if map.moves().is_empty() {
+            world.plan.partitions as usize + 1
+        } else {
+            map.partitions.len() - map.empty_partitions().count()
+        };
+        if map.partitions.len() != expected || *mapped.get_or_insert(expected) != expected {
             return Some(format!(
                 "{} knows of {} partitions",
                 controller.name,
@@ -37,6 +45,12 @@ pub fn convergence_gap(world: &World) -> Option<String> {
         for replica in core.raft().replicas() {
             let status = replica.status();
             let partition = replica.partition();
+            if map.is_retired(partition) {
+                return Some(format!(
+                    "{} has a replica of retired partition {partition}",
+                    controller.name
+                ));
+            }
             if status.is_leader {
                 leaders.insert(partition, controller.id());
                 let voting = status.voters.len();
@@ -50,6 +64,7 @@ pub fn convergence_gap(world: &World) -> Option<String> {
                 .push((controller.id(), status.applied));
         }
     }
+    let expected = mapped.unwrap_or(0);
     if leaders.len() < expected {
         return Some(format!(
             "{} of {expected} partitions have a leader",

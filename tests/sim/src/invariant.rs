@@ -17,6 +17,7 @@ mod committed;
 mod hashes;
 mod leases;
 mod order;
+mod ownership;
 mod queues;
 mod snapshots;
 mod terms;
@@ -71,6 +72,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::<hashes::Hashes>::default(),
         Box::<leases::LeaseCovers>::default(),
         Box::<order::Monotonicity>::default(),
+        Box::<ownership::OneOwner>::default(),
         Box::new(queues::Queues),
         Box::<terms::Terms>::default(),
     ]

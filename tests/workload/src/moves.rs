@@ -1,8 +1,11 @@
-//! Transfers leadership, moves replicas and drains nodes while other workloads run.
+//! Transfers leadership, moves replicas and slots, and drains nodes while other workloads run.
 //!
 //! This workload has no checker of its own. Failures show up in the other workloads' histories, or as a
 //! cluster that does not converge at the end.
 
+mod slots;
+
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -43,6 +46,8 @@ pub enum Request {
 #[derive(Default)]
 pub struct Moves {
     record: Recorder<Moves>,
+    /// Whether a client has begun to move slots.
+    has_slot_mover: AtomicBool,
 }
 
 #[async_trait]
@@ -60,20 +65,12 @@ impl Workload for Moves {
     }
 
     async fn work(&self, client: Client) {
-        // Every third client is enough to keep partitions moving.
-        if !client.id.is_multiple_of(3) {
-            return;
-        }
-        let mut process_id = ProcessId::initial(&client);
-        while client.is_running() {
-            // Errors are ignored: the next iteration tries again.
-            let _ = if client.once_in(8) {
-                self.drain(&client, &mut process_id).await
-            } else {
-                self.move_once(&client, &mut process_id).await
-            };
-            client.pause(50, 500).await;
-        }
+        let move_slots = async {
+            if !self.has_slot_mover.swap(true, Ordering::Relaxed) {
+                slots::run(&client).await;
+            }
+        };
+        tokio::join!(move_slots, self.move_replicas(&client));
     }
 
     fn recorder(&self) -> &dyn DynRecorder {
@@ -97,6 +94,23 @@ impl Checker for Moves {
 }
 
 impl Moves {
+    async fn move_replicas(&self, client: &Client) {
+        // Every third client is enough to keep partitions moving.
+        if !client.id.is_multiple_of(3) {
+            return;
+        }
+        let mut process_id = ProcessId::initial(client);
+        while client.is_running() {
+            // Errors are ignored: the next iteration tries again.
+            let _ = if client.once_in(8) {
+                self.drain(client, &mut process_id).await
+            } else {
+                self.move_once(client, &mut process_id).await
+            };
+            client.pause(50, 500).await;
+        }
+    }
+
     async fn move_once(&self, client: &Client, process_id: &mut ProcessId) -> Result<(), Status> {
         let node = client.any_node();
         let mut cluster = ClusterClient::new(client.channel(node));

@@ -28,7 +28,7 @@ pub use published::{ClusterRestorer, RepositoryAccess};
 use requests::JOB_TIMEOUT;
 
 /// The name of the workload and of its namespace.
-const NAME: &str = "snapshots";
+pub(crate) const NAME: &str = "snapshots";
 /// Bytes of padding per value. A very small state would be stored inline with its manifest, and the snapshot
 /// would have no files.
 const PADDING: usize = 2000;

@@ -1,6 +1,7 @@
 //! The rules of `holdfast.v1` and of Envoy's endpoint discovery.
 
 use proto::v1;
+use proto::v1::move_slots_request::Operation;
 
 use super::{Demand, Rule, entities, sites};
 use crate::grants::Requirement;
@@ -68,8 +69,18 @@ fn on_namespace(verb: Verb, name: &str, detail: &str) -> Demand {
     Demand::needs(Permission::within(verb, Namespaces, name), target)
 }
 
+fn move_slots(request: v1::MoveSlotsRequest) -> Demand {
+    let target = match request.operation {
+        Some(Operation::Split(split)) => format!("split partition {}", split.partition),
+        Some(Operation::Merge(merge)) => format!("merge partition {} into {}", merge.partition, merge.into),
+        Some(Operation::Namespace(moved)) => format!("namespace {}", moved.name),
+        None => String::new(),
+    };
+    Demand::about(target).unaudited_if(request.dry_run)
+}
+
 fn cluster() -> Vec<Rule> {
-    let mut rules = reads(Cluster, &["CheckConsistency"]);
+    let mut rules = reads(Cluster, &["CheckConsistency", "ListSlotMoves"]);
     rules.extend(
         reads(Cluster, &["ListNodes", "ListPartitions"])
             .into_iter()
@@ -95,6 +106,8 @@ fn cluster() -> Vec<Rule> {
         change!("MoveReplica", MoveReplicaRequest, Write Cluster,
             |r| "partition {} from node {} to {}", r.partition, r.from_node, r.to_node)
         .with_progress(),
+        Rule::global("MoveSlots", Write, Cluster).audited_as(move_slots),
+        change!("CancelSlotMove", CancelSlotMoveRequest, Write Cluster, |r| "move {}", r.id),
         change!("DrainNode", NodeRequest, Write Cluster, |r| "node {}", r.node).with_progress(),
         change!("UndrainNode", NodeRequest, Write Cluster, |r| "node {}", r.node),
         change!("RemoveNode", NodeRequest, Write Cluster, |r| "node {}", r.node),

@@ -58,8 +58,12 @@ pub async fn sweep_once(core: &Core, snapshotter: &Arc<Snapshotter>) -> Result<S
         ));
     };
     let retention = retention(core, snapshotter);
+    let retired: BTreeSet<PartitionId> = core.map().retired_partitions().collect();
     let sweep = move |repository: Repository| async move {
-        repository.with_retention(retention).sweep(&protected).await
+        repository
+            .with_retention(retention)
+            .sweep_with_retired(&protected, &retired)
+            .await
     };
     snapshotter.with_repository(sweep).await
 }

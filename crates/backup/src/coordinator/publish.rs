@@ -148,6 +148,8 @@ fn read_job(view: &dyn View, job: u64) -> Result<Option<(Job, Vec<Part>)>, ViewE
 }
 
 fn build_manifest(core: &Core, job: &Job, parts: &[Part]) -> Result<SetManifest, String> {
+    // The map must be at least as new as the job, or it could lack a move that the snapshots show.
+    core.refresh_map().map_err(|error| error.to_string())?;
     let map = core.map();
     let labels = job.labels.iter();
     Ok(SetManifest {

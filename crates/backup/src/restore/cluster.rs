@@ -5,8 +5,8 @@ use std::io;
 use std::sync::Arc;
 
 use env::Blocking;
-use machine::record::Space;
 use machine::record::meta::ClusterMap;
+use machine::record::slot_set::{SlotSet, all_slots};
 use machine::restore::{self, Occasion, Plan};
 use machine::{Change, MemView, View};
 use node::identity::{DataDir, Identity};
@@ -19,7 +19,6 @@ use storage::{AppliedPosition, PartitionStore, Stores};
 use types::{ClusterId, Incarnation, PartitionId, ReplicaId};
 
 use super::RestoreError;
-use super::source::space_of;
 
 /// The position of a partition that continues no earlier Raft log.
 pub(super) const FIRST_LOG_ID: peer::LogId = peer::LogId {
@@ -35,6 +34,8 @@ pub(super) struct NewCluster {
     pub(super) blocking: Blocking,
     pub(super) plan: Arc<Plan>,
     map: Arc<ClusterMap>,
+    /// The slots that start empty although their partition has a source.
+    pub(super) lost_slots: SlotSet,
 }
 
 /// Where a new cluster's data comes from.
@@ -116,6 +117,7 @@ where
             blocking,
             plan: Arc::new(plan),
             map: Arc::new(map),
+            lost_slots: SlotSet::default(),
         })
         .await;
         // Closing the log store blocks until its writer thread exits.
@@ -130,14 +132,6 @@ where
     }
     data.finish_restore(&identity).map_err(directory)?;
     Ok(identity)
-}
-
-/// Returns the key spaces that the map assigns to a partition.
-pub(super) fn mapped_spaces(map: &ClusterMap, partition: PartitionId) -> Vec<Space> {
-    let spaces = map.namespaces.iter().map(space_of);
-    spaces
-        .filter(|space| map.partition_of(space.slot) == partition)
-        .collect()
 }
 
 impl NewCluster {
@@ -164,16 +158,25 @@ impl NewCluster {
 
     /// Returns the changes that fence off the old cluster, for a partition with the records in `view`.
     pub(super) fn fence(&self, partition: PartitionId, view: &dyn View) -> io::Result<Vec<Change>> {
+        self.fence_without(partition, view, &self.lost_slots)
+    }
+
+    fn fence_without(
+        &self,
+        partition: PartitionId,
+        view: &dyn View,
+        lost: &SlotSet,
+    ) -> io::Result<Vec<Change>> {
         let changes = match partition {
             PartitionId::META => self.plan.cluster(view),
-            _ => restore::keys(view, &mapped_spaces(&self.map, partition), self.plan.jump()),
+            _ => restore::partition(view, &self.map, partition, lost, self.plan.jump()),
         };
         changes.map_err(io::Error::other)
     }
 
     /// Returns the records of a partition whose data is lost.
     pub(super) fn lost(&self, partition: PartitionId) -> io::Result<Vec<Change>> {
-        self.fence(partition, &MemView::default())
+        self.fence_without(partition, &MemView::default(), &all_slots().collect())
     }
 
     /// Creates a partition whose log continues after `last`. `write` runs on a blocking thread and commits the

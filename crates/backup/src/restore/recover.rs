@@ -13,8 +13,10 @@
 
 mod replay;
 mod report;
+mod slots;
 mod survivor;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
@@ -24,7 +26,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use env::Env;
 use futures::future::BoxFuture;
+use machine::record::Space;
 use machine::record::meta::{self, ClusterMap};
+use machine::record::slot_set::SlotSet;
 use machine::{Change, View};
 use node::Host;
 use node::identity::{Identity, IdentityError};
@@ -98,6 +102,7 @@ pub struct Recovery {
     set: Option<RestoreSource>,
     map: ClusterMap,
     sources: Vec<(PartitionId, Source)>,
+    lost_slots: SlotSet,
     report: Report,
     _survivors: Vec<Arc<Survivor>>,
 }
@@ -142,30 +147,42 @@ impl Recovery {
             Some(map) => map,
             None => return Err(RecoverError::NoMap(warnings)),
         };
-        let mut sources = Vec::new();
-        let mut complete = Vec::new();
-        let mut spaces = Vec::new();
-        for partition in map.partitions.iter().map(|partition| PartitionId(partition.id)) {
+        let mut sources = BTreeMap::new();
+        let mut complete = BTreeSet::new();
+        for partition in slots::possible_partitions(&map) {
             let candidates = match partition {
                 PartitionId::META => meta.clone(),
                 _ => survivor::candidates(&survivors, partition, &map, &mut warnings)?,
             };
             let source = newest(partition, &candidates, set.as_ref());
-            complete.push(match &source {
-                Source::Survivor(chosen) => {
-                    spaces.extend(chosen.spaces.iter().cloned());
-                    chosen.is_complete(&candidates)
-                }
-                Source::Snapshot(..) | Source::Lost => false,
-            });
-            sources.push((partition, source));
+            if matches!(&source, Source::Survivor(chosen) if chosen.is_complete(&candidates)) {
+                complete.insert(partition);
+            }
+            sources.insert(partition, source);
+        }
+        let losses = slots::locate(&mut map, &sources, set.as_ref().map(RestoreSource::map));
+        let is_mapped = |id: &PartitionId| map.partitions.iter().any(|mapped| mapped.id == id.0);
+        let sources: Vec<(PartitionId, Source)> =
+            sources.into_iter().filter(|(id, _)| is_mapped(id)).collect();
+        let mut spaces = Vec::new();
+        for (partition, source) in &sources {
+            if let Source::Survivor(chosen) = source {
+                let is_here = |space: &Space| map.partition_of(space.slot) == *partition;
+                spaces.extend(chosen.spaces.iter().filter(|(space, _)| is_here(space)).cloned());
+            }
         }
         for name in machine::restore::reconcile_map(&mut map, &spaces) {
             warnings.push(format!("the surviving cluster map lacks the name of a newer namespace or service; it is recovered as {name}"));
         }
-        let describe = |((partition, source), complete): (&(PartitionId, Source), bool)| {
-            PartitionReport::new(*partition, source, complete, &map)
+        let describe = |(partition, source): &(PartitionId, Source)| {
+            PartitionReport::new(*partition, source, complete.contains(partition), &map, &losses)
         };
+        warnings.extend(slots::warnings(
+            &map,
+            &losses,
+            &sources,
+            set.as_ref().map(RestoreSource::map),
+        ));
         let contents = set.as_ref().map(RestoreSource::contents);
         warnings.extend(
             contents
@@ -177,13 +194,14 @@ impl Recovery {
             cluster_id: map.cluster.as_ref().map_or(0, |cluster| cluster.id),
             restore_epoch: map.cluster.as_ref().map_or(0, |cluster| cluster.restore_epoch),
             set: contents.map(|set| set.set),
-            partitions: sources.iter().zip(complete).map(describe).collect(),
+            partitions: sources.iter().map(describe).collect(),
             warnings,
         };
         Ok(Recovery {
             set,
             map,
             sources,
+            lost_slots: losses.lost,
             report,
             _survivors: survivors,
         })
@@ -221,7 +239,8 @@ impl Recovery {
         })
     }
 
-    async fn fill(&self, cluster: NewCluster, copied: &Arc<AtomicU64>) -> Result<(), RestoreError> {
+    async fn fill(&self, mut cluster: NewCluster, copied: &Arc<AtomicU64>) -> Result<(), RestoreError> {
+        cluster.lost_slots = self.lost_slots.clone();
         let mut snapshots = Vec::new();
         for (partition, source) in &self.sources {
             let partition = *partition;

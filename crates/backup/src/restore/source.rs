@@ -154,12 +154,18 @@ impl RestoreSource {
     /// Summarizes what the set would restore.
     pub fn contents(&self) -> SetContents {
         let ChosenSet { set, map, .. } = &self.chosen;
-        let revisions = self.snapshots.iter().flat_map(|(_, entry)| &entry.revisions);
-        let revisions: BTreeMap<u32, i64> =
-            revisions.map(|entry| (entry.namespace, entry.revision)).collect();
-        let keys = map.namespaces.iter().map(|namespace| NamespaceRevision {
-            namespace: namespace.name.clone(),
-            revision: revisions.get(&namespace.id).copied().unwrap_or(1),
+        let mut revisions = BTreeMap::new();
+        for (id, manifest) in &self.snapshots {
+            let found = manifest.revisions.iter();
+            revisions.extend(found.map(|entry| ((id.partition, entry.namespace), entry.revision)));
+        }
+        let keys = map.namespaces.iter().map(|namespace| {
+            // The source of a move may still have an older copy.
+            let partition = map.partition_of(Slot::of_namespace(&namespace.name));
+            NamespaceRevision {
+                namespace: namespace.name.clone(),
+                revision: revisions.get(&(partition, namespace.id)).copied().unwrap_or(1),
+            }
         });
         SetContents {
             cluster_id: set.cluster,

@@ -55,6 +55,8 @@ async fn begin(service: &Service, request: v1::CreateSnapshotRequest) -> Result<
     if is_permanent(snapshotter.last_failure()) && is_permanent(snapshotter.probe_repository().await) {
         check_repository_usable(core).await?;
     }
+    // Slots may have moved, also to a new partition.
+    core.read_map().await?;
     let space = match request.namespace.as_str() {
         "" => None,
         name => Some(core.find_key_space(name).await?),

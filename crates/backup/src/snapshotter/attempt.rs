@@ -17,6 +17,7 @@ use snapshot::{Cause, Error, Manifest, Progress, QueuePosition, Revision, Stage,
 use storage::{Checkpoint, PartitionStore};
 use telemetry::Span;
 use types::PartitionId;
+use types::Slot;
 use types::epoch::SNAPSHOT_IMAGES_SINCE;
 use types::injected_bug::{self, InjectedBug};
 use types::limits::SNAPSHOT_TEXT_BYTES;
@@ -225,7 +226,7 @@ fn freeze(core: &Core, replica: &raft::Replica, inline_bytes: u64) -> io::Result
     let applied = checkpoint.applied();
     let (log_id, _) = raft::convert::decode_applied(&applied).map_err(io::Error::other)?;
     let log_id = raft::convert::log_id_to_proto(&log_id);
-    let (state, revisions) = {
+    let (state, revisions, ownership) = {
         let view = checkpoint.view();
         let spaces = state::namespaces_in(&*view).map_err(io::Error::other)?;
         let revision = |space: machine::record::Space| {
@@ -237,7 +238,13 @@ fn freeze(core: &Core, replica: &raft::Replica, inline_bytes: u64) -> io::Result
         };
         let revisions: Result<Vec<Revision>, _> = spaces.into_iter().map(revision).collect();
         let state = state::read(&*view).map_err(io::Error::other)?;
-        (state, revisions.map_err(io::Error::other)?)
+        let ownership = machine::record::ownership::read(&*view).map_err(io::Error::other)?;
+        (state, revisions.map_err(io::Error::other)?, ownership)
+    };
+    let is_held = |slot: &Slot| {
+        let location = map.locate(*slot);
+        let is_original = location.partition == replica.partition() && location.epoch == 0;
+        ownership.holding(*slot).is_some() && (ownership.is_recorded || is_original)
     };
     let mut index = log_id.index;
     if injected_bug::is_enabled(InjectedBug::SnapshotOneOff) {
@@ -246,8 +253,8 @@ fn freeze(core: &Core, replica: &raft::Replica, inline_bytes: u64) -> io::Result
     let manifest = Manifest {
         cluster: core.cluster_id().0,
         partition: replica.partition().0,
-        slots: map
-            .slots_of(replica.partition())
+        slots: machine::record::slot_set::all_slots()
+            .filter(is_held)
             .map(|slot| u32::from(slot.0))
             .collect(),
         index,

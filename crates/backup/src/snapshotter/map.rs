@@ -64,7 +64,11 @@ mod tests {
 
     #[test]
     fn map_round_trips() {
-        let range = |first, partition| SlotRange { first, partition };
+        let range = |first, partition| SlotRange {
+            first,
+            partition,
+            epoch: 0,
+        };
         let stored = StoredMap {
             cluster: Some(Cluster {
                 partitions: 2,

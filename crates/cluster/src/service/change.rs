@@ -176,7 +176,7 @@ pub(super) async fn undrain(
 }
 
 /// Returns the error for a valid request that the cluster's current state does not permit.
-fn failed_precondition(text: String) -> ServerError {
+pub(super) fn failed_precondition(text: String) -> ServerError {
     ServerError::Refused(Refusal {
         kind: RefusalKind::Stale as i32,
         text,

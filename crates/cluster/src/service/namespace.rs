@@ -16,7 +16,7 @@ use proto::v1;
 use types::{PartitionId, Slot};
 
 /// Maximum number of namespaces whose statistics are read concurrently.
-const MAX_CONCURRENT_READS: usize = 32;
+pub(super) const MAX_CONCURRENT_READS: usize = 32;
 /// Interval between checks of whether all nodes have applied a deletion.
 const MAP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum time to wait for all nodes to apply a deletion.

@@ -1,6 +1,7 @@
 //! The nodes and the partitions. These pages need no quorum, because that is when they matter most.
 
 mod grid;
+mod moves;
 mod node;
 
 use std::str::FromStr;
@@ -28,6 +29,7 @@ const KEY_SPACES_PER_PAGE: usize = 50;
 pub(super) fn routes() -> Router {
     Router::new()
         .route("/console/cluster", get(cluster))
+        .route("/console/cluster/moves", get(moves::page))
         .route("/console/cluster/partitions/{id}", get(partition))
         .route("/console/cluster/nodes/{id}", get(node::page))
         .route("/console/cluster/nodes/{id}/drain", action::route(drain))
@@ -88,6 +90,7 @@ async fn cluster(context: Context) -> PageResult {
         span .muted {
             (format::count(nodes.len(), "node")) " · " (format::count(partitions.len(), "partition"))
         }
+        a .button href=(Link::new(&["cluster", "moves"])) { "Splits and merges" }
     };
     Ok(Page::new("Cluster", body).toolbar(toolbar))
 }

@@ -177,6 +177,9 @@ impl Cluster for Fake {
     }
 
     refuse! {
+        move_slots(v1::MoveSlotsRequest) -> v1::SlotMove;
+        list_slot_moves(v1::ListSlotMovesRequest) -> v1::ListSlotMovesResponse;
+        cancel_slot_move(v1::CancelSlotMoveRequest) -> v1::SlotMove;
         status(v1::StatusRequest) -> v1::StatusResponse;
         list_nodes(v1::ListNodesRequest) -> v1::ListNodesResponse;
         list_partitions(v1::ListPartitionsRequest) -> v1::ListPartitionsResponse;

@@ -25,7 +25,7 @@ pub struct Args {
         default_value = "holdfast-data"
     )]
     pub data_dir: PathBuf,
-    /// Number of data partitions, at best one per controller; cannot be changed later
+    /// Number of data partitions, at best one per controller; `partition split` and `merge` change it
     #[arg(long, env = "HOLDFAST_PARTITIONS", default_value_t = types::limits::DEFAULT_PARTITIONS,
         value_parser = clap::value_parser!(u32)
         .range(1..=i64::from(types::limits::PARTITIONS)))]

@@ -1,14 +1,16 @@
-//! `holdfast namespace`: list, create, set, rate-limit, delete.
+//! `holdfast namespace`: list, create, set, rate-limit, move, delete.
 
 mod delete;
 mod rate_limit;
 
 use super::Session;
+use super::partitions::slots;
 use crate::args::{bytes, duration};
 use crate::failure::{Failure, Result};
 use crate::output::{Output, cell, size, time};
 use clap::Subcommand;
-use holdfast_client::{NewNamespace, v1};
+use holdfast_client::v1::move_slots_request::Operation;
+use holdfast_client::{NewNamespace, PartitionId, v1};
 use serde::Serialize;
 use std::time::Duration;
 
@@ -58,6 +60,21 @@ Examples:
     },
     /// List, set or remove request rate limits
     RateLimit(rate_limit::Args),
+    /// Move a namespace to another partition, or to one of its own, without downtime
+    #[command(after_help = "\
+Examples:
+  holdfast namespace move team-a              give it a new partition
+  holdfast namespace move team-a --to 2
+  holdfast namespace move team-a --dry-run    list the namespaces that share its slot and move with it")]
+    Move {
+        /// Namespace name, or NAMESPACE/SERVICE for a service
+        name: String,
+        /// ID of the target partition [default: a new one]
+        #[arg(long)]
+        to: Option<PartitionId>,
+        #[command(flatten)]
+        options: slots::MoveOptions,
+    },
     /// Delete a namespace with its keys, history, leases and sessions
     #[command(after_help = "\
 Examples:
@@ -126,6 +143,15 @@ pub async fn run(session: Session, args: Args) -> Result {
             put(&session, settings.apply_to(now), "updated").await
         }
         Namespaces::RateLimit(args) => rate_limit::run(&session, args).await,
+        Namespaces::Move { name, to, options } => {
+            let to = to.map(|partition| partition.0);
+            slots::start(
+                &session,
+                Operation::Namespace(v1::MoveNamespace { name, to }),
+                options,
+            )
+            .await
+        }
         Namespaces::Delete { name, yes } => delete::run(&session, &name, yes).await,
     }
 }

@@ -1,5 +1,6 @@
-//! `holdfast partition`: list, show, transfer, balance, freeze, thaw, replicas, move, check.
+//! `holdfast partition`: list, show, transfer, balance, freeze, thaw, replicas, move, split, merge, check.
 
+pub mod slots;
 mod table;
 
 use super::Session;
@@ -8,6 +9,7 @@ use crate::failure::{Failure, Result};
 use crate::progress::{self, WaitNotice};
 use clap::Subcommand;
 use holdfast_client::v1;
+use holdfast_client::v1::move_slots_request::Operation;
 use holdfast_client::{NodeId, PartitionId, ReplicaId};
 use serde::Serialize;
 
@@ -19,6 +21,7 @@ Examples:
   holdfast partition balance --dry-run        show what the balancer would do
   holdfast partition freeze                   pause the balancer during maintenance
   holdfast partition move 5 --from 1 --to 4   move a replica with its data
+  holdfast partition split 5                  move half of its data to a new partition
   holdfast partition check                    compare the replicas' state hashes")]
 pub struct Args {
     #[command(subcommand)]
@@ -127,6 +130,45 @@ Examples:
         /// Name or ID of the destination node
         #[arg(long)]
         to: String,
+    },
+    /// Move about half of a partition's data to a new partition, without downtime
+    #[command(after_help = "\
+Examples:
+  holdfast partition split 5 --dry-run
+  holdfast partition split 5
+
+A namespace stays whole, so a split cannot divide a single one.")]
+    Split {
+        /// Partition ID
+        partition: PartitionId,
+        #[command(flatten)]
+        options: slots::MoveOptions,
+    },
+    /// Move all of a partition's data to another and remove it, without downtime
+    #[command(after_help = "\
+Examples:
+  holdfast partition merge 5 --into 2")]
+    Merge {
+        /// ID of the partition to remove
+        partition: PartitionId,
+        /// ID of the partition that gets its data
+        #[arg(long)]
+        into: PartitionId,
+        #[command(flatten)]
+        options: slots::MoveOptions,
+    },
+    /// List the running and the latest splits, merges and moves of namespaces
+    #[command(after_help = "\
+Examples:
+  holdfast partition moves")]
+    Moves,
+    /// Cancel a split, a merge or a move of a namespace
+    #[command(after_help = "\
+Examples:
+  holdfast partition cancel-move 7")]
+    CancelMove {
+        /// Move ID, from `holdfast partition moves`
+        id: u64,
     },
     /// Compare the state hashes of a partition's replicas
     #[command(after_help = "\
@@ -248,6 +290,25 @@ pub async fn run(session: Session, args: Args) -> Result {
             )
             .await
         }
+        Partitions::Split { partition, options } => {
+            let split = v1::SplitPartition {
+                partition: partition.0,
+            };
+            slots::start(&session, Operation::Split(split), options).await
+        }
+        Partitions::Merge {
+            partition,
+            into,
+            options,
+        } => {
+            let merge = v1::MergePartition {
+                partition: partition.0,
+                into: into.0,
+            };
+            slots::start(&session, Operation::Merge(merge), options).await
+        }
+        Partitions::Moves => slots::list(&session).await,
+        Partitions::CancelMove { id } => slots::cancel(&session, id).await,
         Partitions::Check {
             partition: Some(partition),
         } => check(&session, partition).await,
@@ -367,10 +428,14 @@ async fn check_all(session: &Session) -> Result {
             all.len()
         );
         let request = session.cluster.check_consistency(PartitionId(partition.id));
-        partitions.push(Checked {
-            partition: partition.id,
-            response: waiting.on(&what, request).await?,
-        });
+        match waiting.on(&what, request).await {
+            // It has been merged into another since it was listed.
+            Err(error) if error.kind == holdfast_client::ErrorKind::NotFound => {}
+            response => partitions.push(Checked {
+                partition: partition.id,
+                response: response?,
+            }),
+        }
     }
     let equal = partitions.iter().all(|checked| checked.response.equal);
     let all = AllChecked { equal, partitions };

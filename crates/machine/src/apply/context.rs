@@ -3,14 +3,16 @@
 use std::collections::{BTreeMap, btree_map};
 
 use types::injected_bug::{self, InjectedBug};
-use types::limits;
+use types::{Slot, limits};
 
-use super::range;
+use super::{range, transfer};
 use crate::command::{BOUNDED_RANGES_FORMAT, SAMPLED_RETENTION_FORMAT};
-use crate::outcome::{Effect, Events, Outcome, Reply};
+use crate::outcome::{Effect, Events, Outcome, Refusal, Reply};
 use crate::overlay::Overlay;
 use crate::record::key::{self, Kind};
 use crate::record::kv::{self, Namespace, Sample};
+use crate::record::ownership::{self, Ownership, Tenure};
+use crate::record::slot_set::SlotSet;
 use crate::record::state::{self, State};
 use crate::record::{Space, encode};
 use crate::view::{View, ViewError};
@@ -28,6 +30,11 @@ pub struct Context<'v> {
     pub overlay: Overlay<'v>,
     /// The partition's clock, log position and session count.
     pub state: State,
+    /// The slots that the partition serves. To change it, call [`Context::set_ownership`].
+    pub(crate) ownership: Ownership,
+    is_ownership_changed: bool,
+    /// The tenure of the current command's slot.
+    pub(super) tenure: Tenure,
     metadata: BTreeMap<Space, CachedMetadata>,
     pub(super) events: Vec<Events>,
     /// Hints for the leader. [`Context::push_effect`] avoids duplicates.
@@ -53,9 +60,13 @@ impl<'v> Context<'v> {
     }
 
     pub(crate) fn new(view: &'v dyn View) -> Result<Context<'v>, ViewError> {
+        let state = state::read(view)?;
         Ok(Context {
             overlay: Overlay::new(view),
-            state: state::read(view)?,
+            state,
+            ownership: ownership::read_with(view, &state)?,
+            is_ownership_changed: false,
+            tenure: Tenure::default(),
             metadata: BTreeMap::new(),
             events: Vec::new(),
             effects: Vec::new(),
@@ -83,9 +94,50 @@ impl<'v> Context<'v> {
         }
     }
 
-    /// The partition clock.
+    /// The clock of the current command's slot. It is the partition clock unless the slot has moved.
     pub fn clock_ms(&self) -> u64 {
-        self.state.clock_ms
+        self.tenure.clock_ms(self.state.clock_ms)
+    }
+
+    /// Prepares for a command in `slot`, or rejects it if the partition does not serve that.
+    pub(super) fn enter(&mut self, slot: Slot) -> Result<(), Refusal> {
+        let mut tenure = self.ownership.serving(slot);
+        if slot == Slot::PARTITION {
+            tenure = Some(Tenure::default());
+        }
+        if injected_bug::is_enabled(InjectedBug::OwnershipUnchecked) && self.ownership.transfer.is_none() {
+            tenure = Some(tenure.unwrap_or_default());
+        }
+        self.tenure = tenure.ok_or_else(|| transfer::not_served(slot))?;
+        Ok(())
+    }
+
+    /// Replaces the ownership record.
+    pub(crate) fn set_ownership(&mut self, ownership: Ownership) {
+        self.is_ownership_changed |= ownership != self.ownership;
+        self.ownership = ownership;
+    }
+
+    /// What the batch's changes so far add to the hash of the records of `slots`.
+    pub(super) fn hash_of_changes(&self, slots: &SlotSet) -> u128 {
+        self.overlay.hash_of_changes(|key| slots.contains_key(key))
+    }
+
+    /// Adds the batch's changes to the hash of slots that are moving, and stores the ownership record.
+    fn write_ownership(&mut self) -> Result<(), ViewError> {
+        if let Some(transfer) = &mut self.ownership.transfer {
+            let change = self
+                .overlay
+                .hash_of_changes(|key| transfer.slots.contains_key(key));
+            transfer.set_hash(transfer.hash().wrapping_add(change));
+            self.is_ownership_changed |= change != 0;
+        }
+        if self.is_ownership_changed {
+            self.state.has_ownership = true;
+            self.overlay
+                .put(ownership::ownership_key(), encode(&self.ownership))?;
+        }
+        Ok(())
     }
 
     /// Returns a key space's metadata. To change it, pass a modified copy to [`Context::set_metadata`].
@@ -169,6 +221,7 @@ impl<'v> Context<'v> {
                     .put(key::single(space, Kind::Namespace), encode(&current))?;
             }
         }
+        self.write_ownership()?;
         let (mut changes, sum) = self.overlay.finish(self.state.records_hash());
         self.state.set_records_hash(sum);
         changes.push(crate::Change {
@@ -186,7 +239,7 @@ impl<'v> Context<'v> {
     /// Samples the current revision for retention by age. When the list is full, every other sample is
     /// dropped.
     fn sample(&self, space: Space, metadata: &mut Namespace) -> Result<(), ViewError> {
-        let clock_ms = self.state.clock_ms.max(1);
+        let clock_ms = self.ownership.clock_ms(space.slot, self.state.clock_ms).max(1);
         if metadata.sampled_ms != 0 && clock_ms < metadata.next_sample_ms() {
             return Ok(());
         }

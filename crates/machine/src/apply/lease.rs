@@ -165,7 +165,12 @@ pub(super) fn expire(
     let Some(old) = lease.filter(is_due) else {
         return Ok(CommandResult::Empty(Empty {}));
     };
-    let lease = settle(old, request.renewed, context.state.term);
+    let on_slot_clock = |last: LastRenewal| LastRenewal {
+        renewed_ms: context.tenure.renewed_ms(last.renewed_ms),
+        observed_ms: context.tenure.clock_ms(last.observed_ms),
+        ..last
+    };
+    let lease = settle(old, request.renewed.map(on_slot_clock), context.state.term);
     if lease.cover_ms() > context.clock_ms() {
         reindex(context, space, &old, lease)?;
     } else if !delete_lease(context, space, &old)? {

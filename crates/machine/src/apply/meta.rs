@@ -22,6 +22,7 @@ use crate::view::ViewError;
 mod alarms;
 mod auth;
 mod hosts;
+mod moves;
 mod namespaces;
 mod nodes;
 mod replicas;
@@ -77,6 +78,7 @@ pub(super) fn meta(context: &mut Context<'_>, command: &MetaCommand) -> Result<C
         Change::PinLeader(request) => edit.pin_leader(*request),
         Change::UpdateAuth(update) => edit.update_auth(update),
         Change::Audit(batch) => edit.audit(batch),
+        Change::Moves(command) => edit.moves(command),
         Change::PutSite(site) => edit.put_site(site),
         Change::SetSiteDraining(request) => edit.set_site_draining(request),
         Change::RemoveSite(request) => edit.remove_named(Kind::Site, "site", &request.name),
@@ -125,6 +127,7 @@ fn new_cluster(request: &Bootstrap) -> Result<Cluster, Refusal> {
         alarms: Vec::new(),
         leader_pins: Vec::new(),
         ancestors: Vec::new(),
+        moves: None,
     })
 }
 

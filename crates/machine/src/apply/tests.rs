@@ -229,6 +229,7 @@ fn invalid_key_spaces_are_rejected() {
                 kind,
                 clock_ms: 0,
                 accepts_encoded: false,
+                slot_epoch: 0,
             },
         )
         .expect("memory never fails");

@@ -3,12 +3,12 @@
 use types::ClusterVersion;
 use types::epoch::{
     ALARMS_SINCE, AUTH_SINCE, BATCHED_RENEWALS_SINCE, CLUSTER_VERSION_OLDEST, COVERED_LEASES_SINCE,
-    NAMESPACE_DELETE_SINCE, ROLLOUTS_SINCE, SERVICE_SESSIONS_SINCE, SITES_SINCE,
+    NAMESPACE_DELETE_SINCE, ROLLOUTS_SINCE, SERVICE_SESSIONS_SINCE, SITES_SINCE, SLOT_MOVES_SINCE,
 };
 
-use super::{Body, Command, Operation, RestoreStep, TxnRequest};
+use super::{Body, Command, Operation, RestoreStep, TransferStep, TxnRequest};
 use crate::extension::Machine;
-use crate::record::meta::Change;
+use crate::record::meta::{Change, MoveChange};
 
 /// How a command must be proposed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,13 +49,30 @@ fn core_properties(body: &Body) -> Properties {
     let is_renewal = matches!(body, Body::LeaseKeepAlive(_) | Body::LeaseRenew(_));
     let is_maintenance = matches!(
         body,
-        Body::CompactStep(_) | Body::Tick(_) | Body::Restore(_) | Body::NamespaceDelete(_)
+        Body::CompactStep(_)
+            | Body::Tick(_)
+            | Body::Restore(_)
+            | Body::NamespaceDelete(_)
+            | Body::Transfer(_)
     );
     Properties {
         min_cluster_version: min_cluster_version(body),
-        is_urgent: is_renewal || matches!(body, Body::LeaseExpire(_) | Body::Tick(_)),
-        is_idempotent: is_renewal || is_maintenance,
+        is_urgent: is_renewal || is_cutover(body) || matches!(body, Body::LeaseExpire(_) | Body::Tick(_)),
+        is_idempotent: is_renewal || is_maintenance || is_cutover(body),
         adds_data: adds_data(body),
+    }
+}
+
+/// Whether the requests of frozen slots wait for this step of a move.
+fn is_cutover(body: &Body) -> bool {
+    match body {
+        Body::Transfer(transfer) => matches!(
+            transfer.step,
+            Some(TransferStep::Freeze(_) | TransferStep::Verify(_) | TransferStep::Settle(_))
+        ),
+        Body::Meta(meta) => matches!(&meta.change, Some(Change::Moves(moves))
+            if matches!(moves.change, Some(MoveChange::Commit(_) | MoveChange::Abort(_)))),
+        _ => false,
     }
 }
 
@@ -76,8 +93,10 @@ fn min_cluster_version(body: &Body) -> ClusterVersion {
                 | Change::PutGuardPolicy(_)
                 | Change::DeleteGuardPolicy(_),
             ) => SITES_SINCE,
+            Some(Change::Moves(_)) => SLOT_MOVES_SINCE,
             _ => CLUSTER_VERSION_OLDEST,
         },
+        Body::Transfer(_) => SLOT_MOVES_SINCE,
         Body::Restore(restore) => restore.min_cluster_version(),
         Body::NamespaceDelete(_) => NAMESPACE_DELETE_SINCE,
         _ => CLUSTER_VERSION_OLDEST,
@@ -91,6 +110,7 @@ fn adds_data(body: &Body) -> bool {
         Body::Put(_) | Body::LeaseGrant(_) => true,
         Body::Txn(request) => has_put(request),
         Body::Restore(request) => matches!(request.step, Some(RestoreStep::Fill(_))),
+        Body::Transfer(transfer) => matches!(transfer.step, Some(TransferStep::Fill(_))),
         _ => false,
     }
 }

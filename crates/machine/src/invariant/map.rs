@@ -31,7 +31,9 @@ pub(super) fn check(view: &dyn View, violations: &mut Violations) -> Result<(), 
     violations.require(incarnations.len() == map.nodes.len(), || {
         "two nodes share an incarnation".into()
     });
-    violations.require(map.partitions.len() == cluster.partitions as usize + 1, || {
+    let expected = cluster.partitions as usize + 1;
+    let may_have_retired = cluster.moves.is_some() && map.partitions.len() < expected;
+    violations.require(map.partitions.len() == expected || may_have_retired, || {
         format!(
             "expected {} partitions, found {}",
             cluster.partitions + 1,
@@ -68,7 +70,7 @@ pub(super) fn check(view: &dyn View, violations: &mut Violations) -> Result<(), 
         }
     }
     namespaces(&map, cluster, violations);
-    slots(&map.slots, cluster, violations);
+    slots(&map, cluster, violations);
     Ok(())
 }
 
@@ -123,19 +125,23 @@ fn namespaces(map: &meta::ClusterMap, cluster: &meta::Cluster, violations: &mut 
     }
 }
 
-fn slots(slots: &meta::SlotMap, cluster: &meta::Cluster, violations: &mut Violations) {
-    let ranges = &slots.ranges;
+fn slots(map: &meta::ClusterMap, cluster: &meta::Cluster, violations: &mut Violations) {
+    let ranges = &map.slots.ranges;
     let starts_at_zero = ranges.first().is_none_or(|range| range.first == 0);
     violations.require(
         starts_at_zero && ranges.is_sorted_by(|range, next| range.first < next.first),
         || "the slot ranges are not in order or do not start at slot 0".into(),
     );
     for range in ranges {
-        violations.require((1..=cluster.partitions).contains(&range.partition), || {
-            format!(
-                "slot {} is in partition {}, which is not a data partition",
-                range.first, range.partition
-            )
-        });
+        let is_retired = map.is_retired(types::PartitionId(range.partition));
+        violations.require(
+            (1..=cluster.partitions).contains(&range.partition) && !is_retired,
+            || {
+                format!(
+                    "slot {} is in partition {}, which is not a data partition",
+                    range.first, range.partition
+                )
+            },
+        );
     }
 }

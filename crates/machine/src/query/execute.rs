@@ -2,19 +2,21 @@
 
 use std::sync::Arc;
 
-use types::limits;
+use types::injected_bug::{self, InjectedBug};
+use types::{Slot, limits};
 
 use super::{
     HashKvQuery, HistoryIndex, LeaseInfo, LeaseList, LeaseQuery, NamespaceInfo, Query, QueryKind,
     QueryResponse, QueryResult, RangeCount, count, hash, history,
 };
 use crate::apply::budget::ByteBudget;
-use crate::apply::{CommandError, Context, range, refusal, restore, txn};
+use crate::apply::{CommandError, Context, range, refusal, restore, transfer, txn};
 use crate::command::{RangeRequest, TxnRequest};
 use crate::extension::Machine;
 use crate::outcome::RefusalKind;
 use crate::record::Space;
 use crate::record::kv::{self, Namespace};
+use crate::record::ownership::{self, Tenure};
 use crate::record::{lease, state};
 use crate::view::{ApplyError, View, ViewError};
 
@@ -80,8 +82,14 @@ impl Machine {
                 result: Some(QueryResult::Refused(refusal(RefusalKind::Invalid, text))),
             });
         };
+        let Some(tenure) = query.tenure(view)? else {
+            return Ok(QueryResponse {
+                revision: 0,
+                result: Some(QueryResult::Refused(transfer::not_served(space.slot))),
+            });
+        };
         let metadata = kv::namespace(view, space)?;
-        let result = match dispatch(self, view, space, &metadata, query, options) {
+        let result = match dispatch(self, view, space, tenure, &metadata, query, options) {
             Ok(result) => result,
             Err(CommandError::Refused(refusal)) => QueryResult::Refused(refusal),
             Err(CommandError::Failed(ApplyError::View(error))) => return Err(error),
@@ -96,10 +104,23 @@ impl Machine {
     }
 }
 
+impl Query {
+    /// Returns `None` unless the replica serves the query's slot. Its records may then be incomplete.
+    pub fn tenure(&self, view: &dyn View) -> Result<Option<Tenure>, ViewError> {
+        let ownership = ownership::read(view)?;
+        let mut tenure = ownership.serving(Slot(self.slot as u16));
+        if injected_bug::is_enabled(InjectedBug::OwnershipUnchecked) {
+            tenure = Some(tenure.unwrap_or_default());
+        }
+        Ok(tenure.filter(|tenure| tenure.epoch >= self.slot_epoch))
+    }
+}
+
 fn dispatch(
     machine: Machine,
     view: &dyn View,
     space: Space,
+    tenure: Tenure,
     metadata: &Namespace,
     query: &Query,
     options: &QueryOptions,
@@ -109,12 +130,9 @@ fn dispatch(
         Some(QueryKind::Range(request)) => {
             query_range(view, space, metadata, request, query.accepts_encoded, options)
         }
-        Some(QueryKind::Lease(request)) => Ok(QueryResult::Lease(query_lease(
-            view,
-            space,
-            query.clock_ms,
-            request,
-        )?)),
+        Some(QueryKind::Lease(request)) => {
+            query_lease(view, space, tenure, query.clock_ms, request).map(QueryResult::Lease)
+        }
         Some(QueryKind::Leases(_)) => Ok(QueryResult::Leases(LeaseList {
             ids: lease::ids(view, space)?,
         })),
@@ -192,6 +210,7 @@ fn query_txn(
 fn query_lease(
     view: &dyn View,
     space: Space,
+    tenure: Tenure,
     clock_ms: u64,
     request: &LeaseQuery,
 ) -> Result<LeaseInfo, CommandError> {
@@ -203,9 +222,10 @@ fn query_lease(
             keys: Vec::new(),
         });
     };
-    let clock_ms = state::read(view)?.clock_ms.max(clock_ms);
+    let clock_ms = tenure.clock_ms(state::read(view)?.clock_ms.max(clock_ms));
+    let end_ms = lease.end_ms(tenure.renewed_ms(request.renewed_ms));
     // Clamped to zero, because an overdue lease still exists until a command expires it.
-    let remaining_ms = lease.end_ms(request.renewed_ms).saturating_sub(clock_ms) as i64;
+    let remaining_ms = end_ms.saturating_sub(clock_ms) as i64;
     let keys = if request.keys {
         lease::keys(view, space, lease.id)?
     } else {

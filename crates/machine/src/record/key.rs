@@ -59,6 +59,8 @@ pub enum Kind {
     State = 0x40,
     /// Slot and namespace id: empty. Marks the key space of a deleted namespace as closed.
     NamespaceTombstone = 0x41,
+    /// No key: the slots that a data partition owns.
+    Ownership = 0x42,
     /// No key: the cluster record.
     Cluster = 0x60,
     /// Node id: the node.

@@ -23,6 +23,7 @@ use bytes::Bytes;
 use types::limits;
 
 use super::key::{self, Kind};
+use super::ownership::served_spaces;
 use super::versions::Version;
 use super::{Space, decode, encode};
 use crate::command::{KeyValue, LARGE_VALUES_FORMAT, NamespaceSettings, SEPARATE_HISTORY_FORMAT};
@@ -402,7 +403,7 @@ pub(crate) fn encode_samples(samples: &Samples) -> Bytes {
 /// Returns the key spaces with compacted records left to remove. The leader proposes a step for each.
 pub fn compaction_pending(view: &dyn View) -> Result<Vec<Space>, ViewError> {
     let mut pending = Vec::new();
-    for space in super::state::namespaces_in(view)? {
+    for (space, _) in served_spaces(view, 0)? {
         if namespace(view, space)?.compaction_pending {
             pending.push(space);
         }
@@ -413,7 +414,7 @@ pub fn compaction_pending(view: &dyn View) -> Result<Vec<Space>, ViewError> {
 /// Returns the key spaces that exceed their retention, each with the revision to compact to.
 pub fn auto_compaction_targets(view: &dyn View, clock_ms: u64) -> Result<Vec<(Space, i64)>, ViewError> {
     let mut targets = Vec::new();
-    for space in super::state::namespaces_in(view)? {
+    for (space, clock_ms) in served_spaces(view, clock_ms)? {
         let metadata = namespace(view, space)?;
         let retain = metadata.retain_revisions();
         let mut target = 0;
@@ -441,7 +442,7 @@ pub fn auto_compaction_targets(view: &dyn View, clock_ms: u64) -> Result<Vec<(Sp
 /// Returns the key spaces whose restore has timed out, each with its token. The leader aborts these restores.
 pub fn abandoned_restores(view: &dyn View, clock_ms: u64) -> Result<Vec<(Space, u64)>, ViewError> {
     let mut timed_out = Vec::new();
-    for space in super::state::namespaces_in(view)? {
+    for (space, clock_ms) in served_spaces(view, clock_ms)? {
         let metadata = namespace(view, space)?;
         let restoring = metadata.restoring().filter(|restored| restored.token != 0);
         if let Some(restored) = restoring

@@ -140,7 +140,7 @@ pub fn ids(view: &dyn View, space: Space) -> Result<Vec<i64>, ViewError> {
 /// all overdue leases, and those whose stale entry has to be moved.
 pub fn expired(view: &dyn View, clock_ms: u64, limit: usize) -> Result<Vec<DeadlineEntry>, ViewError> {
     let mut due = Vec::new();
-    for space in super::state::namespaces_in(view)? {
+    for (space, clock_ms) in super::ownership::served_spaces(view, clock_ms)? {
         if due.len() >= limit {
             break;
         }
@@ -158,7 +158,7 @@ pub fn expired(view: &dyn View, clock_ms: u64, limit: usize) -> Result<Vec<Deadl
     Ok(due)
 }
 
-/// Returns the earliest indexed deadline in the partition. While there is one, the leader must keep advancing
+/// Returns the lowest indexed deadline in the partition. While there is one, the leader must keep advancing
 /// the clock through the log.
 pub fn next_deadline(view: &dyn View) -> Result<Option<u64>, ViewError> {
     let mut first: Option<u64> = None;

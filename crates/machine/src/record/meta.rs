@@ -3,6 +3,7 @@
 
 mod alarm;
 mod host;
+mod moves;
 mod namespace_ids;
 mod read;
 mod site;
@@ -16,13 +17,17 @@ use crate::guard::GuardPolicy;
 
 pub use alarm::{Alarm, AlarmKind, SetAlarm};
 pub use host::{Host, PutHost, RemoveHost, SetHostLeaving};
+pub use moves::{
+    AbortAttempt, CommitAttempt, MoveChange, MoveCommand, MoveState, Moves, SlotMove, SnapshotFloor,
+    StartAttempt,
+};
 pub use namespace_ids::NamespaceIds;
 pub use read::{
     cluster, guard_policies, host, hosts, namespace, namespaces, node, nodes, partition, partitions, read,
-    sites, visit_namespaces,
+    sites, slots, visit_namespaces,
 };
 pub use site::{DeleteGuardPolicy, RemoveSite, SITE_LABEL, SetSiteDraining, Site};
-pub use slots::{SlotMap, SlotRange};
+pub use slots::{Location, SlotMap, SlotRange};
 
 /// A node of the cluster.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -179,7 +184,7 @@ pub struct Cluster {
     pub next_replica: u64,
     #[prost(uint32, tag = "7")]
     pub next_namespace: u32,
-    /// Number of partitions, not counting the meta partition. [`SlotMap`] assigns slots to them.
+    /// The highest id that a partition has had. [`SlotMap`] assigns slots to those that remain.
     #[prost(uint32, tag = "8")]
     pub partitions: u32,
     /// Disables the balancer while set.
@@ -196,6 +201,9 @@ pub struct Cluster {
     /// The clusters that this one descends from through restores, oldest first. Only the latest are kept.
     #[prost(uint64, repeated, tag = "13")]
     pub ancestors: Vec<u64>,
+    /// `None` until slots are first moved.
+    #[prost(message, optional, tag = "14")]
+    pub moves: Option<Moves>,
 }
 
 /// The node that an operator has chosen to lead a partition. The balancer leaves the leadership there.
@@ -212,7 +220,7 @@ pub struct LeaderPin {
 pub struct MetaCommand {
     #[prost(
         oneof = "Change",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28"
     )]
     pub change: Option<Change>,
 }
@@ -222,6 +230,7 @@ impl MetaCommand {
     pub fn is_known(&self) -> bool {
         match &self.change {
             Some(Change::Snapshots(command)) => command.change.is_some(),
+            Some(Change::Moves(command)) => command.change.is_some(),
             change => change.is_some(),
         }
     }
@@ -331,6 +340,9 @@ pub enum Change {
     /// Deletes a cluster policy of the guard. Fails with `NotFound` if there is none.
     #[prost(message, tag = "27")]
     DeleteGuardPolicy(DeleteGuardPolicy),
+    /// Changes the moves of slots. Requires cluster version 14.
+    #[prost(message, tag = "28")]
+    Moves(MoveCommand),
 }
 
 /// See [`Change::DeleteNamespace`].

@@ -111,18 +111,24 @@ pub fn idle_clients(
     Ok(idle)
 }
 
-/// Returns the spaces that have sessions last used before `since_ms`. The leader proposes `SessionExpire` in
-/// each.
-pub fn spaces_with_idle_sessions(view: &dyn View, since_ms: u64) -> Result<Vec<Space>, ViewError> {
+/// Returns the spaces that have sessions which were idle for `idle_ms` at `clock_ms` on the partition clock, each with
+/// the time on its own clock before which they were last used. The leader proposes `SessionExpire` in each.
+pub fn spaces_with_idle_sessions(
+    view: &dyn View,
+    clock_ms: u64,
+    idle_ms: u64,
+) -> Result<Vec<(Space, u64)>, ViewError> {
     if super::state::read(view)?.sessions == 0 {
         return Ok(Vec::new());
     }
-    let mut spaces = super::state::namespaces_in(view)?;
-    spaces.push(Space::PARTITION);
+    let mut spaces = super::ownership::served_spaces(view, clock_ms)?;
+    spaces.push((Space::PARTITION, clock_ms));
     let mut found = Vec::new();
-    for space in spaces {
-        if !idle_clients(view, space, since_ms, 1)?.is_empty() {
-            found.push(space);
+    for (space, clock_ms) in spaces {
+        if let Some(since_ms) = clock_ms.checked_sub(idle_ms)
+            && !idle_clients(view, space, since_ms, 1)?.is_empty()
+        {
+            found.push((space, since_ms));
         }
     }
     Ok(found)

@@ -28,8 +28,8 @@ pub use command::{
     RequestedPartition, SetLimits, TaskAssignment, TaskFailure,
 };
 pub use read::{
-    Snapshots, counters, job, jobs, latest, latest_of, needs_clock, parts, read, schedule, schedules, task,
-    tasks,
+    Snapshots, counters, is_taking_set, job, jobs, latest, latest_of, needs_clock, parts, read, schedule,
+    schedules, task, tasks,
 };
 pub use state::{JobEvent, JobState};
 

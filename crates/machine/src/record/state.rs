@@ -53,6 +53,9 @@ pub struct State {
     /// execute no new commands.
     #[prost(uint64, tag = "10")]
     pub restores: u64,
+    /// Whether the partition has an [ownership record](super::ownership).
+    #[prost(bool, tag = "11")]
+    pub has_ownership: bool,
 }
 
 impl State {
@@ -146,8 +149,16 @@ pub fn recompute_slot(view: &dyn View, slot: types::Slot) -> Result<(u128, u64),
     Ok((sum, records))
 }
 
-/// Returns every space that has records, in key order, except the partition's own.
+/// Returns the key spaces that have records, in key order, except those of which a move has left only a part.
 pub fn namespaces_in(view: &dyn View) -> Result<Vec<Space>, ViewError> {
+    let ownership = super::ownership::read(view)?;
+    let mut spaces = stored_spaces(view)?;
+    spaces.retain(|space| ownership.holding(space.slot).is_some());
+    Ok(spaces)
+}
+
+/// Returns every space that has records, in key order, except the partition's own.
+pub(crate) fn stored_spaces(view: &dyn View) -> Result<Vec<Space>, ViewError> {
     let mut found = Vec::new();
     let mut from = bytes::Bytes::new();
     let end = types::Slot::PARTITION.0.to_be_bytes();

@@ -20,7 +20,7 @@ use crate::outcome::Empty;
 use crate::record::key::{self, Kind};
 use crate::record::kv::{self, KvRecord, Namespace};
 use crate::record::lease::Lease;
-use crate::record::{Space, decode, state};
+use crate::record::{Space, decode, ownership};
 use crate::view::{View, ViewError};
 
 /// Overhead charged per record, since each one expands to several records when applied.
@@ -55,7 +55,7 @@ impl SpaceCopy {
     /// source is incomplete because it was itself being restored.
     pub fn new(view: &dyn View, source: Space, token: u64) -> Result<Option<SpaceCopy>, ViewError> {
         let metadata = kv::namespace(view, source)?;
-        let clock_ms = state::read(view)?.clock_ms;
+        let clock_ms = ownership::clock_ms(view, source.slot, 0)?;
         Ok(metadata.restoring().is_none().then_some(SpaceCopy {
             source,
             metadata,

@@ -210,7 +210,12 @@ impl Model {
                 self.leases.clear();
                 CommandResult::Empty(Empty {})
             }
-            Body::CompactStep(_) | Body::Meta(_) | Body::Restore(_) | Body::Service(_) | Body::Entity(_) => {
+            Body::CompactStep(_)
+            | Body::Meta(_)
+            | Body::Restore(_)
+            | Body::Service(_)
+            | Body::Entity(_)
+            | Body::Transfer(_) => {
                 unreachable!("not generated here")
             }
         }

@@ -10,6 +10,7 @@ use machine::Query;
 use machine::query::QueryKind;
 use machine::query::QueryResult;
 use machine::record::Space;
+use machine::record::meta::Location;
 use prost::Message;
 use proto::peer::{self, Kind};
 use telemetry::Span;
@@ -28,13 +29,43 @@ use raft::ReadPoint;
 const LOCAL_APPLY_TIMEOUT: Duration = Duration::from_millis(50);
 
 impl Core {
-    /// Executes a query, which is linearizable unless `serializable` is set. Any node can call this.
+    /// Executes a query, which is linearizable unless `serializable` is set. Any node can call this. The query goes to the
+    /// partition that now has its slot, which need not be `partition`.
     pub async fn query(
         &self,
         partition: PartitionId,
         query: Query,
         serializable: bool,
     ) -> Result<Queried, ServerError> {
+        self.follow_slot(partition, query.slot, |location| {
+            self.query_at(location, query.clone(), serializable)
+        })
+        .await
+    }
+
+    /// Executes a query on the current state of the local replica at `location`, however stale that is, or on another
+    /// node's if the local one does not serve yet. Fails if the slot is not served there.
+    pub async fn query_applied_at(
+        &self,
+        location: Location,
+        mut query: Query,
+    ) -> Result<Queried, ServerError> {
+        let partition = location.partition;
+        let Some(replica) = self.replica(partition).filter(|_| self.is_local(partition)) else {
+            return self.query_at(location, query, true).await;
+        };
+        query.slot_epoch = location.epoch;
+        reject_refusal(self.query_replica(&replica, query).await?)
+    }
+
+    async fn query_at(
+        &self,
+        location: Location,
+        mut query: Query,
+        serializable: bool,
+    ) -> Result<Queried, ServerError> {
+        let partition = location.partition;
+        query.slot_epoch = location.epoch;
         let queried = match self.replica(partition).filter(|_| self.is_local(partition)) {
             Some(replica) if serializable => self
                 .query_applied(&replica, query, self.timeout)
@@ -45,10 +76,7 @@ impl Core {
             }
             _ => self.query_at_leader(partition, query, serializable).await?,
         };
-        match queried.response.result {
-            Some(QueryResult::Refused(refusal)) => Err(ServerError::Refused(refusal)),
-            _ => Ok(queried),
-        }
+        reject_refusal(queried)
     }
 
     /// Serves a linearizable read from the local replica once it has applied the ReadIndex. A query with a
@@ -289,6 +317,13 @@ impl Core {
             response,
             memory,
         })
+    }
+}
+
+fn reject_refusal(queried: Queried) -> Result<Queried, ServerError> {
+    match queried.response.result {
+        Some(QueryResult::Refused(refusal)) => Err(ServerError::Refused(refusal)),
+        _ => Ok(queried),
     }
 }
 

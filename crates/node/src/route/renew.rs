@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use machine::command::{Body, LeaseIds, Properties};
 use machine::outcome::{CommandResult, Renewed, Reply};
+use machine::record::ownership::{self, Tenure};
 use machine::record::{Space, kv, lease};
 use machine::{Command, View, ViewError};
 use tokio::time::Instant;
@@ -35,9 +36,14 @@ impl Core {
                 .log_local(replica, command.clone(), properties, remaining)
                 .await;
         };
-        let (revision, leases) = read(&*replica.view(), space, ids)
+        let read = read(&*replica.view(), space, ids)
             .map_err(|error| AttemptError::Final(reads::corrupt(replica.partition(), &error)))?;
-        let renewed = self.renewals.renew(replica, point.term, space, &leases);
+        let Some((revision, tenure, leases)) = read else {
+            return self
+                .log_local(replica, command.clone(), properties, remaining)
+                .await;
+        };
+        let renewed = self.renewals.renew(replica, point.term, space, tenure, &leases);
         let ttl_s = |(lease, renewed): (&Option<lease::Lease>, bool)| {
             lease.filter(|_| renewed).map(|lease| lease.ttl_s)
         };
@@ -77,12 +83,18 @@ impl Core {
     }
 }
 
-/// Returns the key space's revision and the leases. It has none while it is closed, so that `apply` refuses them.
-fn read(view: &dyn View, space: Space, ids: &[i64]) -> Result<(i64, Vec<Option<lease::Lease>>), ViewError> {
+/// A key space's revision, its slot's tenure, and some of its leases.
+type Leases = (i64, Tenure, Vec<Option<lease::Lease>>);
+
+/// Returns `None` while the key space is closed or its slot is not served, so that `apply` refuses the renewals.
+fn read(view: &dyn View, space: Space, ids: &[i64]) -> Result<Option<Leases>, ViewError> {
+    let Some(tenure) = ownership::read(view)?.serving(space.slot) else {
+        return Ok(None);
+    };
     let metadata = kv::namespace(view, space)?;
     if metadata.deleted || metadata.restoring().is_some() {
-        return Ok((metadata.revision, vec![None; ids.len()]));
+        return Ok(None);
     }
     let leases: Result<_, _> = ids.iter().map(|id| lease::read(view, space, *id)).collect();
-    Ok((metadata.revision, leases?))
+    Ok(Some((metadata.revision, tenure, leases?)))
 }

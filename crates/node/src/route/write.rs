@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use machine::Command;
 use machine::command::{Body, Properties};
-use machine::outcome::{CommandResult, Reply};
+use machine::outcome::{CommandResult, Empty, RefusalKind, Reply};
+use machine::query::QueryKind;
+use machine::record::meta::Location;
+use machine::{Command, Query};
 use prost::Message;
 use proto::peer::Kind;
 use raft::{Priority, ReadPoint};
@@ -22,7 +24,8 @@ use crate::error::ServerError;
 use crate::request;
 
 impl Core {
-    /// Commits a command through the leader, and waits until the local replica, if any, has applied it.
+    /// Commits a command through the leader, and waits until the local replica, if any, has applied it. A command for a
+    /// key space goes to the partition that now has its slot, which need not be `partition`.
     pub async fn propose(
         &self,
         partition: PartitionId,
@@ -42,6 +45,49 @@ impl Core {
         } else {
             RetryPolicy::Never
         };
+        let mut attempts = 0;
+        let command = &command;
+        let proposed = self.follow_slot(partition, command.slot, |location| {
+            attempts += 1;
+            let is_retry = attempts > 1;
+            async move {
+                if is_retry {
+                    Box::pin(self.check_served(location, command)).await?;
+                }
+                self.propose_to(location.partition, command, properties, policy)
+                    .await
+            }
+        });
+        match proposed.await {
+            // A refusal may have followed a try whose outcome is unknown.
+            Err(error) if attempts > 1 && policy == RetryPolicy::Idempotent => Err(error.after_write()),
+            result => result,
+        }
+    }
+
+    /// Fails while the command's slot is still not served. A read finds that out without a log entry.
+    async fn check_served(&self, location: Location, command: &Command) -> Result<(), ServerError> {
+        let query = Query {
+            slot: command.slot,
+            namespace: command.namespace,
+            kind: Some(QueryKind::Namespace(Empty {})),
+            ..Query::default()
+        };
+        match self.query_applied_at(location, query).await {
+            Err(ServerError::Refused(refusal)) if refusal.kind() == RefusalKind::Moved => {
+                Err(ServerError::Refused(refusal))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    async fn propose_to(
+        &self,
+        partition: PartitionId,
+        command: &Command,
+        properties: Properties,
+        policy: RetryPolicy,
+    ) -> Result<Proposed, ServerError> {
         let proposed = self
             .with_leader(partition, policy, |target, remaining| {
                 let command = command.clone();

@@ -148,6 +148,7 @@ impl ServiceCache {
             })),
             clock_ms: 0,
             accepts_encoded: false,
+            slot_epoch: 0,
         };
         let events = match execute_query(view, &query)?.result {
             Some(QueryResult::History(history)) if history.through == revision => history.events,

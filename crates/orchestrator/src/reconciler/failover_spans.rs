@@ -46,9 +46,7 @@ impl FailoverSpans {
         if !core.tracer().is_on() {
             return;
         }
-        let now_ms = core
-            .replica(space.partition)
-            .map_or(0, |replica| replica.clock_ms());
+        let now_ms = crate::service::view::now_ms(core, space);
         let elapsed = |since_ms: u64| Duration::from_millis(now_ms.saturating_sub(since_ms));
         for group in step.groups.iter().map(|changed| &changed.group) {
             let Some(old) = before.groups.get(&group.id) else {

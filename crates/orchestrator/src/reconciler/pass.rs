@@ -28,6 +28,7 @@ use machine::command::Body;
 use machine::outcome::{CommandResult, Empty, Refusal, RefusalKind};
 use machine::record::Space;
 use machine::record::meta::{Change as MetaChange, DeleteNamespace};
+use machine::record::ownership::{self, Tenure};
 use machine::{Command, ViewError};
 use node::{Core, KeySpace, ServerError, meta_command};
 use planner::components::ComponentInput;
@@ -77,13 +78,22 @@ pub(super) async fn reconcile(
     cache: &mut ServiceCache,
 ) -> Option<Duration> {
     let replica = core.replica(space.partition).filter(raft::Replica::is_leader)?;
-    let pass = ReconcilePass {
-        core,
-        state,
-        space,
-        replica,
+    let view = replica.view();
+    let taken = match ownership::read(&*view).map(|record| record.serving(space.slot)) {
+        Ok(Some(tenure)) => {
+            let pass = ReconcilePass {
+                core,
+                state,
+                space,
+                replica,
+                tenure,
+            };
+            pass.run(view, cache).await
+        }
+        // The service is moving. The next pass looks up its partition again.
+        Ok(None) => Ok(Some(LEADER_RETRY_DELAY)),
+        Err(error) => Err(error.into()),
     };
-    let taken = pass.run(cache).await;
     tracing::debug!(service = %space.name, ?taken, "reconciled service");
     match taken {
         Ok(next) => next,
@@ -92,9 +102,12 @@ pub(super) async fn reconcile(
         Err(ReconcileError::Write(raft::ProposeError::NotLeader { .. } | raft::ProposeError::Stopped)) => {
             Some(LEADER_RETRY_DELAY)
         }
-        // The service was changed concurrently.
+        // The service was changed or moved concurrently.
         Err(ReconcileError::Refused(refusal))
-            if matches!(refusal.kind(), RefusalKind::Stale | RefusalKind::StaleEpoch) =>
+            if matches!(
+                refusal.kind(),
+                RefusalKind::Stale | RefusalKind::StaleEpoch | RefusalKind::Moved
+            ) =>
         {
             Some(RETRY_DELAY)
         }
@@ -105,16 +118,28 @@ pub(super) async fn reconcile(
     }
 }
 
+type SharedView = Arc<dyn machine::View + Send + Sync>;
+
 struct ReconcilePass<'a> {
     core: &'a Arc<Core>,
     state: &'a Arc<ReconcilerState>,
     space: &'a KeySpace,
     replica: raft::Replica,
+    tenure: Tenure,
 }
 
 impl ReconcilePass<'_> {
-    async fn run(&self, cache: &mut ServiceCache) -> Result<Option<Duration>, ReconcileError> {
-        let Some(current) = self.read(std::mem::take(cache)).await? else {
+    /// The clock of the service's records.
+    fn clock_ms(&self) -> u64 {
+        self.tenure.clock_ms(self.replica.clock_ms())
+    }
+
+    async fn run(
+        &self,
+        view: SharedView,
+        cache: &mut ServiceCache,
+    ) -> Result<Option<Duration>, ReconcileError> {
+        let Some(current) = self.read(view, std::mem::take(cache)).await? else {
             return Ok(None);
         };
         *cache = current;
@@ -124,7 +149,7 @@ impl ReconcilePass<'_> {
             return self.remove(records).await;
         }
         let remaining = records.first_to_expire().map(|operation| {
-            let left_ms = operation.deadline_ms.saturating_sub(self.replica.clock_ms());
+            let left_ms = operation.deadline_ms.saturating_sub(self.clock_ms());
             (operation.id, Duration::from_millis(left_ms))
         });
         if let Some((operation, Duration::ZERO)) = remaining {
@@ -203,8 +228,11 @@ impl ReconcilePass<'_> {
         written.inspect_err(warn).is_ok()
     }
 
-    async fn read(&self, cache: ServiceCache) -> Result<Option<ServiceCache>, ReconcileError> {
-        let view = self.replica.view();
+    async fn read(
+        &self,
+        view: SharedView,
+        cache: ServiceCache,
+    ) -> Result<Option<ServiceCache>, ReconcileError> {
         let space = Space {
             slot: self.space.slot,
             namespace: self.space.id,
@@ -219,12 +247,17 @@ impl ReconcilePass<'_> {
     /// earlier leaders.
     fn claim(&self) -> Claim {
         let map = self.core.map();
+        let mut owner = format!(
+            "controller {} of term {}",
+            self.core.node_id(),
+            self.replica.status().term
+        );
+        if self.tenure.epoch != 0 {
+            // Another partition has had the same terms.
+            owner = format!("{owner} in partition {}", self.space.partition);
+        }
         Claim {
-            owner: format!(
-                "controller {} of term {}",
-                self.core.node_id(),
-                self.replica.status().term
-            ),
+            owner,
             ttl_ms: 0,
             restore_epoch: map.cluster.as_ref().map_or(0, |cluster| cluster.restore_epoch),
         }
@@ -244,7 +277,7 @@ impl ReconcilePass<'_> {
         let service = self.space.id.0;
         let limits = self.limits();
         assignments::send(hosts, self.space, records, used, None, limits.rollouts);
-        let now_ms = self.replica.clock_ms();
+        let now_ms = self.clock_ms();
         let input = ServiceInput {
             records,
             hosts: &hosts.observe_service(self.core, self.space, records.spec()),
@@ -279,7 +312,7 @@ impl ReconcilePass<'_> {
         let mut cache = std::mem::take(slot);
         let state = self.state.clone();
         let space = self.space.clone();
-        let now_ms = self.replica.clock_ms();
+        let now_ms = self.clock_ms();
         let wall_ms = self.core.env().clock.wall_ms();
         let limits = self.limits();
         let hosts = state

@@ -132,17 +132,19 @@ pub(super) async fn read_spec(
     Ok(version.and_then(|version| version.spec))
 }
 
-/// Estimates the partition clock. A follower's own reading stands still between log entries, so it adds the wall
-/// time since the last one. Returns 0 without a local replica.
-pub(super) fn now_ms(core: &Core, space: &KeySpace) -> u64 {
-    let Some(replica) = core.replica(space.partition) else {
+/// Estimates the clock of a service's records. A follower's own reading stands still between log entries, so it adds the
+/// wall time since the last one. Returns 0 without a local replica.
+pub(crate) fn now_ms(core: &Core, space: &KeySpace) -> u64 {
+    let Some(replica) = core.replica(core.locate(space.slot).partition) else {
         return 0;
     };
-    let applied = (!replica.is_leader()).then(|| machine::record::state::read(&*replica.view()).ok());
-    match applied.flatten() {
+    let view = replica.view();
+    let applied = (!replica.is_leader()).then(|| machine::record::state::read(&*view).ok());
+    let partition_ms = match applied.flatten() {
         Some(state) => state.clock_ms + core.env().clock.wall_ms().saturating_sub(state.wall_ms),
         None => replica.clock_ms(),
-    }
+    };
+    machine::record::ownership::clock_ms(&*view, space.slot, partition_ms).unwrap_or(partition_ms)
 }
 
 /// Reads a service's records at one revision, in the state machine's types, without operations and load.
@@ -302,7 +304,7 @@ pub(super) fn changes(
     // The watch continues after the request stream ends.
     let requests = Box::pin(futures::stream::iter([Ok(create)]));
     let chunks = stream::open(hub, source, space.clone(), StreamOptions::default(), requests);
-    let chunks = end_without_leader(core, space.partition, Box::pin(chunks));
+    let chunks = end_without_leader(core, space.slot, Box::pin(chunks));
     let core = core.clone();
     let space = space.clone();
     let kvs = chunks.map(move |chunk| match chunk {

@@ -49,6 +49,7 @@ fn remaining_ttl(replica: &Replica) -> Duration {
         })),
         clock_ms: replica.clock_ms(),
         accepts_encoded: false,
+        slot_epoch: 0,
     };
     let response = machine::execute_query(&*replica.store().latest(), &query).unwrap();
     match response.result {

@@ -206,12 +206,45 @@ async fn pinned_set_survives_crashed_sweeps_condemned_list() {
     repository.set(id).await.expect("the set still exists");
 }
 
+#[tokio::test(start_paused = true)]
+async fn retired_partition_keeps_only_the_snapshots_of_sets() {
+    let world = World::memory().await;
+    let (repository, scheduler) = without_grace(&world);
+    for (partition, index) in [(1, 1), (1, 2), (2, 1)] {
+        let upload = upload(partition, index, &[("1.sst", content(index))]);
+        publish(&repository, &upload, &scheduler)
+            .await
+            .expect("published");
+    }
+    let ids = async |partition| {
+        repository
+            .snapshot_ids(PartitionId(partition))
+            .await
+            .expect("listed")
+    };
+    let in_set = ids(1).await[1];
+    let set = SetManifest {
+        cluster: CLUSTER.0,
+        snapshots: vec![SetMember::new(&in_set, 0)],
+        ..SetManifest::default()
+    };
+    repository.publish_set(&set, None).await.expect("published");
+    tokio::time::advance(Duration::from_secs(1)).await;
+    let retired = BTreeSet::from([PartitionId(1)]);
+    repository
+        .sweep_with_retired(&BTreeSet::new(), &retired)
+        .await
+        .expect("swept");
+    assert_eq!((ids(1).await, ids(2).await.len()), (vec![in_set], 1));
+}
+
 /// Writes a condemned list and nothing else, like a sweep that crashes after step 1.
 pub(crate) async fn condemn(repository: &Repository, owner: MarkerOwner, name: Path) {
     let sweep = Sweep {
         repository,
         now_ms: 0,
         reserved: &BTreeSet::new(),
+        retired: &BTreeSet::new(),
         sets: BTreeMap::new(),
         report: SweepReport::default(),
     };

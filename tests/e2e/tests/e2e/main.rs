@@ -63,6 +63,7 @@ mod service_retries;
 mod services;
 mod site_commands;
 mod sites;
+mod slot_moves;
 mod snapshot_commands;
 mod snapshots;
 mod static_stability;

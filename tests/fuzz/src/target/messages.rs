@@ -71,6 +71,7 @@ fn run_query(kind: QueryKind) {
         kind: Some(kind),
         clock_ms: 0,
         accepts_encoded: false,
+        slot_epoch: 0,
     };
     let result = machine::execute_query(fixture::view(), &query).expect("run a validated query");
     assert!(result.result.is_some());

@@ -82,6 +82,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         kind: Some(kind),
         clock_ms: 11_000,
         accepts_encoded: true,
+        slot_epoch: 0,
     };
     kinds.into_iter().map(|kind| seed(0, &query(kind))).collect()
 }

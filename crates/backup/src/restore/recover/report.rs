@@ -1,6 +1,7 @@
 //! What a recovery recovers and what it may lose. These types are the command's JSON output.
 
 use machine::record::meta::{ClusterMap, Namespace};
+use machine::restore::SlotLosses;
 use serde::Serialize;
 use types::{PartitionId, Slot};
 
@@ -57,6 +58,9 @@ pub struct PartitionReport {
     pub bytes: u64,
     /// The namespaces and services in the partition.
     pub namespaces: Vec<NamespaceReport>,
+    /// Those among them that were moved, and of which no source has a complete copy. They start empty.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub lost_namespaces: Vec<String>,
 }
 
 /// A namespace or a service, as it is recovered.
@@ -71,12 +75,11 @@ pub struct NamespaceReport {
 }
 
 impl Report {
-    /// The partitions without a source.
+    /// The partitions without a source for some or all of their namespaces.
     pub fn lost(&self) -> Vec<u32> {
-        let lost = self
-            .partitions
-            .iter()
-            .filter(|partition| partition.source == SourceKind::Lost);
+        let lost = self.partitions.iter().filter(|partition| {
+            partition.source == SourceKind::Lost || !partition.lost_namespaces.is_empty()
+        });
         lost.map(|partition| partition.id).collect()
     }
 
@@ -92,12 +95,17 @@ impl PartitionReport {
         source: &Source,
         complete: bool,
         map: &ClusterMap,
+        losses: &SlotLosses,
     ) -> PartitionReport {
         let is_here = |entry: &&Namespace| map.partition_of(Slot::of_namespace(&entry.name)) == partition;
         let namespaces = map.namespaces.iter().filter(is_here);
+        let names = namespaces.clone().map(|entry| &entry.name);
+        let lost = names.filter(|name| losses.lost.contains(Slot::of_namespace(name)));
+        let mut at_risk = losses.lost.iter().chain(losses.outdated.iter());
         let report = PartitionReport {
             id: partition.0,
-            complete,
+            complete: complete && !at_risk.any(|slot| map.partition_of(slot) == partition),
+            lost_namespaces: lost.cloned().collect(),
             namespaces: namespaces
                 .map(|entry| NamespaceReport::new(entry, source))
                 .collect(),

@@ -11,6 +11,8 @@ use std::sync::Arc;
 
 use machine::overlay::Overlay;
 use machine::record::meta::ClusterMap;
+use machine::record::ownership::{self, Ownership};
+use machine::record::slot_set::SlotSet;
 use machine::record::{Space, kv, state};
 use machine::{MemView, View};
 use node::identity::StoppedNode;
@@ -20,7 +22,6 @@ use types::{PartitionId, ReplicaId};
 
 use super::RecoverError;
 use super::replay::{Replay, view_error};
-use crate::restore::cluster::mapped_spaces;
 
 /// A surviving data directory.
 pub(super) struct Survivor {
@@ -113,6 +114,9 @@ pub(super) struct Candidate {
     /// Size of the flushed state.
     pub(super) size_bytes: u64,
     pub(super) spaces: Vec<(Space, kv::Namespace)>,
+    pub(super) ownership: Ownership,
+    /// The slots in which it has records.
+    pub(super) stored_slots: SlotSet,
 }
 
 /// Replays and verifies all surviving replicas of a partition. Blocks.
@@ -122,7 +126,7 @@ pub(super) fn candidates(
     map: &ClusterMap,
     warnings: &mut Vec<String>,
 ) -> Result<Vec<Candidate>, RecoverError> {
-    let mapped = mapped_spaces(map, partition);
+    let mapped = map.spaces_of(partition);
     let mut found = Vec::new();
     for survivor in survivors {
         let unreadable = |error| survivor.unreadable(error);
@@ -139,6 +143,8 @@ pub(super) fn candidates(
                     wall_ms: 0,
                     size_bytes: 0,
                     spaces: Vec::new(),
+                    ownership: Ownership::default(),
+                    stored_slots: SlotSet::default(),
                 };
                 match candidate.verify(&mapped) {
                     Ok(()) => {
@@ -168,9 +174,17 @@ impl Candidate {
             Ok((
                 state.wall_ms,
                 machine::restore::key_spaces(view, mapped).map_err(view_error)?,
+                ownership::read(view).map_err(view_error)?,
+                state::namespaces_in(view).map_err(view_error)?,
             ))
         };
-        ((self.wall_ms, self.spaces), self.replay, self.size_bytes) = self.replay_and(inspect)?;
+        let stored: Vec<Space>;
+        (
+            (self.wall_ms, self.spaces, self.ownership, stored),
+            self.replay,
+            self.size_bytes,
+        ) = self.replay_and(inspect)?;
+        self.stored_slots = stored.iter().map(|space| space.slot).collect();
         Ok(())
     }
 

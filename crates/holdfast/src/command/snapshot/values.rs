@@ -23,17 +23,14 @@ impl FromStr for Range {
 
     fn from_str(text: &str) -> std::result::Result<Range, String> {
         let (first, last) = text.split_once('-').unwrap_or((text, text));
-        let id = |part: &str| {
-            let id = part.trim().parse::<u32>().ok();
-            id.filter(|id| *id < limits::PARTITIONS)
-        };
+        let id = |part: &str| part.trim().parse::<u32>().ok();
         match (id(first), id(last)) {
+            (Some(first), Some(last)) if last.saturating_sub(first) >= limits::PARTITIONS => {
+                Err(format!("a range has at most {} partitions", limits::PARTITIONS))
+            }
             (Some(first), Some(last)) if first <= last => Ok(Range { first, last }),
             (Some(first), Some(last)) => Err(format!("the range is reversed; use {last}-{first}")),
-            (None, _) | (_, None) => Err(format!(
-                "expected partition IDs below {}, such as 5, 0-63 or 0-63,70",
-                limits::PARTITIONS
-            )),
+            (None, _) | (_, None) => Err("expected partition IDs, such as 5, 0-63 or 0-63,70".to_owned()),
         }
     }
 }

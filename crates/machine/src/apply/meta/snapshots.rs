@@ -16,7 +16,7 @@ use super::super::{CommandError, Context, refusal, refusal_with_detail};
 use super::Edit;
 use crate::outcome::{Allocated, CommandResult, Effect, Empty, Refusal, RefusalKind};
 use crate::record::key::{self, Kind};
-use crate::record::meta::Cluster;
+use crate::record::meta::{self, Cluster};
 use crate::record::snapshot::{
     self as records, Begin, Cause, Change, Command, Finish, Job, JobEvent, JobRef, JobState, Label, Part,
     PartState, RequestedPartition, SetLimits, SnapshotCounters, Waiter,
@@ -102,7 +102,7 @@ impl JobsEdit<'_, '_> {
 
     fn begin(&mut self, request: &Begin) -> Result<CommandResult, CommandError> {
         check_labels(&request.labels)?;
-        let partitions = self.requested_partitions(&request.partitions)?;
+        let partitions = self.requested_partitions(request)?;
         let schedule = self.schedule_due(request)?;
         let old = self.jobs_to_evict(partitions.len())?;
         // Validation is complete. Nothing below rejects the command.
@@ -140,19 +140,30 @@ impl JobsEdit<'_, '_> {
         }))
     }
 
-    /// Deduplicates the requested partitions, keeping the highest minimum log index of each.
-    fn requested_partitions(&self, requested: &[RequestedPartition]) -> Result<BTreeMap<u32, u64>, Refusal> {
-        if requested.is_empty() {
-            return Ok((0..=self.cluster.partitions).map(|id| (id, 0)).collect());
-        }
-        let mut partitions = BTreeMap::new();
-        for RequestedPartition { partition, min_index } in requested {
-            if *partition > self.cluster.partitions {
+    /// Returns the partitions of a job, each with the highest minimum log index that applies to it.
+    fn requested_partitions(&self, request: &Begin) -> Result<BTreeMap<u32, u64>, CommandError> {
+        let existing = meta::partitions(&self.context.overlay)?;
+        let existing: BTreeMap<u32, u64> = existing.iter().map(|partition| (partition.id, 0)).collect();
+        // Partitions may have been created or retired since the proposer listed them for a set.
+        let takes_all = request.partitions.is_empty() || (request.with_set && self.cluster.moves.is_some());
+        let mut partitions = if takes_all {
+            existing.clone()
+        } else {
+            BTreeMap::new()
+        };
+        for RequestedPartition { partition, min_index } in &request.partitions {
+            if existing.contains_key(partition) {
+                let highest = partitions.entry(*partition).or_insert(0);
+                *highest = (*highest).max(*min_index);
+            } else if !takes_all {
                 let text = format!("there is no partition {partition}");
-                return Err(refusal(RefusalKind::NotFound, text));
+                return Err(refusal(RefusalKind::NotFound, text).into());
             }
-            let highest = partitions.entry(*partition).or_insert(0);
-            *highest = (*highest).max(*min_index);
+        }
+        for floor in self.cluster.moves.iter().flat_map(|moves| &moves.snapshot_floors) {
+            if let Some(highest) = partitions.get_mut(&floor.partition) {
+                *highest = (*highest).max(floor.index);
+            }
         }
         Ok(partitions)
     }

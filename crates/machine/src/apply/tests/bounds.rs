@@ -246,6 +246,7 @@ fn range_over_all_keys_stops_scanning_at_the_limit() {
             kind: Some(QueryKind::Range(request)),
             clock_ms: 0,
             accepts_encoded: false,
+            slot_epoch: 0,
         };
         let response = crate::execute_query(&view, &query).expect("memory never fails");
         let Some(QueryResult::Range(range)) = response.result else {

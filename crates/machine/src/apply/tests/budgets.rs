@@ -134,6 +134,7 @@ fn range_compare_short_circuits() {
             kind: Some(QueryKind::Txn(request)),
             clock_ms: 0,
             accepts_encoded: false,
+            slot_epoch: 0,
         };
         let response = crate::execute_query(&view, &query).expect("memory never fails");
         let Some(QueryResult::Txn(result)) = response.result else {

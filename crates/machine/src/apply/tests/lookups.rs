@@ -89,6 +89,7 @@ fn a_page_at_a_past_revision_looks_up_only_the_keys_that_changed() {
             kind: Some(page(revision, order)),
             clock_ms: 0,
             accepts_encoded: false,
+            slot_epoch: 0,
         };
         assert_eq!(
             crate::execute_query(&view, &query).unwrap().result,

@@ -52,12 +52,12 @@ fn session_deduplicates_retries_and_rejects_old_sequence_numbers() {
         idle_since_ms: 100_000,
     }));
     assert_eq!(
-        record::session::spaces_with_idle_sessions(&replica.view, 100_000),
+        record::session::spaces_with_idle_sessions(&replica.view, 100_005, 5),
         Ok(vec![])
     );
     assert_eq!(
-        record::session::spaces_with_idle_sessions(&replica.view, 100_001),
-        Ok(vec![SPACE])
+        record::session::spaces_with_idle_sessions(&replica.view, 100_006, 5),
+        Ok(vec![(SPACE, 100_001)])
     );
     let expired = replica.execute(Body::SessionExpire(SessionExpire {
         idle_since_ms: 100_001,

@@ -127,7 +127,11 @@ fn detects_invalid_replica_moves() {
 #[test]
 fn detects_invalid_slot_map() {
     let check_slots = |ranges: &[(u32, u32)], text| {
-        let range = |&(first, partition)| SlotRange { first, partition };
+        let range = |&(first, partition)| SlotRange {
+            first,
+            partition,
+            epoch: 0,
+        };
         let slots = SlotMap {
             ranges: ranges.iter().map(range).collect(),
         };

@@ -39,6 +39,7 @@ fn run(replica: &Replica, kind: QueryKind, options: &QueryOptions, reads: &Cell<
         kind: Some(kind),
         clock_ms: 0,
         accepts_encoded: false,
+        slot_epoch: 0,
     };
     let response = crate::Machine::CORE.query(&CountingView(&replica.view, reads), &query, options);
     response.unwrap().result.unwrap()
@@ -138,7 +139,7 @@ fn indexed_history_reads_only_matching_events() {
         (1, key(14), String::new(), 10),
         (20, key(10), key(30), 50),
         (1500, key(0), key(100), 50),
-        (1, "none".into(), String::new(), 1),
+        (1, "none".into(), String::new(), 2),
         (900, "k".into(), "l".into(), 2 * KEYS),
     ] {
         let options = QueryOptions {

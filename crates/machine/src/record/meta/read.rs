@@ -34,7 +34,7 @@ pub fn cluster(view: &dyn View) -> Result<Option<Cluster>, ViewError> {
 }
 
 /// Reads the slot map, which is empty if there is no record.
-fn slots(view: &dyn View) -> Result<SlotMap, ViewError> {
+pub fn slots(view: &dyn View) -> Result<SlotMap, ViewError> {
     Ok(read_one(view, key::single(Space::PARTITION, Kind::Slots))?.unwrap_or_default())
 }
 

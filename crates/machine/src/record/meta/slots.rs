@@ -1,8 +1,10 @@
 //! The mapping from hash slots to partitions.
 
-use types::{PartitionId, Slot, id::SLOTS};
+use types::{NamespaceId, PartitionId, Slot, id::SLOTS};
 
-use super::ClusterMap;
+use super::{ClusterMap, Namespace};
+use crate::record::Space;
+use crate::record::slot_set::all_slots;
 
 /// A singleton record that assigns ranges of slots to partitions. Clusters bootstrapped before this record
 /// existed do not have it, and their slots are spread evenly.
@@ -20,51 +22,103 @@ pub struct SlotRange {
     pub first: u32,
     #[prost(uint32, tag = "2")]
     pub partition: u32,
+    /// See [`Location::epoch`].
+    #[prost(uint64, tag = "3")]
+    pub epoch: u64,
+}
+
+/// Where a slot is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Location {
+    pub partition: PartitionId,
+    /// The attempt that moved the slot there, or 0 if it has never moved.
+    pub epoch: u64,
 }
 
 impl SlotMap {
     /// Spreads the slots evenly over `partitions` partitions, not counting the meta partition.
     pub fn spread(partitions: u32) -> SlotMap {
+        SlotMap::collect(|slot| evenly(slot, partitions))
+    }
+
+    /// Builds the map from the location of each slot.
+    pub(crate) fn collect(locate: impl Fn(Slot) -> Location) -> SlotMap {
         let mut ranges: Vec<SlotRange> = Vec::new();
-        for slot in 0..SLOTS {
-            let partition = evenly(Slot(slot), partitions).0;
-            if ranges.last().is_none_or(|range| range.partition != partition) {
-                let first = u32::from(slot);
-                ranges.push(SlotRange { first, partition });
+        for slot in all_slots() {
+            let location = locate(slot);
+            if ranges.last().is_none_or(|range| range.location() != location) {
+                ranges.push(SlotRange {
+                    first: u32::from(slot.0),
+                    partition: location.partition.0,
+                    epoch: location.epoch,
+                });
             }
         }
         SlotMap { ranges }
     }
 
-    /// The partition of a slot; `None` if the map is empty.
-    pub fn partition_of(&self, slot: Slot) -> Option<PartitionId> {
+    /// The location of a slot; `None` if the map is empty.
+    pub fn locate(&self, slot: Slot) -> Option<Location> {
         let after = self
             .ranges
             .partition_point(|range| range.first <= u32::from(slot.0));
-        let range = self.ranges.get(after.checked_sub(1)?)?;
-        Some(PartitionId(range.partition))
+        Some(self.ranges.get(after.checked_sub(1)?)?.location())
+    }
+
+    /// The partition of a slot; `None` if the map is empty.
+    pub fn partition_of(&self, slot: Slot) -> Option<PartitionId> {
+        Some(self.locate(slot)?.partition)
+    }
+
+    /// Whether any slot has ever moved.
+    pub fn has_moved(&self) -> bool {
+        self.ranges.iter().any(|range| range.epoch != 0)
     }
 }
 
-/// The partition of a slot when slots are spread evenly.
-fn evenly(slot: Slot, partitions: u32) -> PartitionId {
-    PartitionId(1 + u32::from(slot.0) * partitions.max(1) / u32::from(SLOTS))
+impl SlotRange {
+    fn location(&self) -> Location {
+        Location {
+            partition: PartitionId(self.partition),
+            epoch: self.epoch,
+        }
+    }
+}
+
+/// The location of a slot when slots are spread evenly.
+fn evenly(slot: Slot, partitions: u32) -> Location {
+    Location {
+        partition: PartitionId(1 + u32::from(slot.0) * partitions.max(1) / u32::from(SLOTS)),
+        epoch: 0,
+    }
 }
 
 impl ClusterMap {
     /// The partition that holds a slot.
     pub fn partition_of(&self, slot: Slot) -> PartitionId {
-        self.slots.partition_of(slot).unwrap_or_else(|| {
+        self.locate(slot).partition
+    }
+
+    /// The location of a slot.
+    pub fn locate(&self, slot: Slot) -> Location {
+        self.slots.locate(slot).unwrap_or_else(|| {
             let partitions = self.cluster.as_ref().map_or(1, |cluster| cluster.partitions);
             evenly(slot, partitions)
         })
     }
 
+    /// The key spaces that a partition holds.
+    pub fn spaces_of(&self, partition: PartitionId) -> Vec<Space> {
+        let space = |entry: &Namespace| Space::new(Slot::of_namespace(&entry.name), NamespaceId(entry.id));
+        let spaces = self.namespaces.iter().map(space);
+        spaces
+            .filter(|space| self.partition_of(space.slot) == partition)
+            .collect()
+    }
+
     /// The slots that a partition holds, ascending.
     pub fn slots_of(&self, partition: PartitionId) -> impl Iterator<Item = Slot> + '_ {
-        (0..SLOTS)
-            .map(Slot)
-            .filter(move |slot| self.partition_of(*slot) == partition)
+        all_slots().filter(move |slot| self.partition_of(*slot) == partition)
     }
 }
 
@@ -115,7 +169,11 @@ mod tests {
 
     #[test]
     fn slot_map_overrides_even_spread() {
-        let range = |first, partition| SlotRange { first, partition };
+        let range = |first, partition| SlotRange {
+            first,
+            partition,
+            epoch: 0,
+        };
         let slots = SlotMap {
             ranges: vec![range(0, 2), range(7, 1), range(8, 2)],
         };

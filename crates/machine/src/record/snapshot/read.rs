@@ -105,3 +105,9 @@ pub fn needs_clock(view: &dyn View) -> Result<bool, ViewError> {
     }
     Ok(found)
 }
+
+/// Whether a job is taking or publishing a snapshot set.
+pub fn is_taking_set(view: &dyn View) -> Result<bool, ViewError> {
+    let is_taking = |job: &Job| job.with_set && !job.state().is_terminal();
+    Ok(jobs(view)?.iter().any(is_taking))
+}

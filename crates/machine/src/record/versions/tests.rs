@@ -1,3 +1,5 @@
+//! Compares reads at past revisions with a model of the history.
+
 use std::collections::BTreeMap;
 
 use super::*;

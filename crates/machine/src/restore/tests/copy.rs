@@ -251,6 +251,7 @@ fn clients_are_rejected_until_publish() {
             kind: Some(QueryKind::Namespace(Default::default())),
             clock_ms: 0,
             accepts_encoded: false,
+            slot_epoch: 0,
         };
         match crate::execute_query(&machine.view, &query)
             .expect("memory never fails")

@@ -212,7 +212,10 @@ impl JobsEdit<'_, '_> {
     /// Records a completed snapshot. Any attempt of the current task counts, even one that was considered
     /// failed.
     fn record_snapshot(&mut self, report: &AttemptReport, taken: &Taken) -> Result<(), ViewError> {
-        self.update_latest(report, taken)?;
+        // The report of a cancelled job can arrive after its partition was retired.
+        if meta::partition(&self.context.overlay, report.partition)?.is_some() {
+            self.update_latest(report, taken)?;
+        }
         let task = records::task(&self.context.overlay, report.partition)?;
         let Some(mut task) = task.filter(|task| report.attempt >= task.first_attempt) else {
             return Ok(());

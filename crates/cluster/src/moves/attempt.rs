@@ -1,0 +1,304 @@
+//! One attempt to move slots, which the source's leader runs from start to end.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use machine::ViewError;
+use machine::command::{TransferBegin, TransferFill, TransferStep};
+use machine::outcome::{Empty, RefusalKind};
+use machine::record::meta::{
+    AbortAttempt, CommitAttempt, MoveChange, MoveState, NodeState, SlotMove, StartAttempt,
+};
+use machine::record::snapshot;
+use machine::transfer::{BaseHash, SlotCopy, verification};
+use node::meta::allocated;
+use node::{Core, ServerError};
+use planner::placement::is_converged;
+use tokio::time::{Instant, sleep, timeout};
+use types::PartitionId;
+use types::limits::{MOVE_BACKLOG_BYTES, REPLICATION_FACTOR};
+
+use super::changes::Subscription;
+use super::{Mover, abort, propose_change, propose_step};
+use crate::observed;
+
+/// Interval at which an attempt checks a condition that it waits for.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a new partition may take to get its replicas.
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long slots may be frozen before the commit. It leaves time to thaw them before waiting requests time out.
+const FREEZE_TIMEOUT: Duration = Duration::from_secs(3);
+/// A copy is given up once it has sent this many times the slots' initial size, plus the allowance.
+const MAX_COPIES: u64 = 4;
+const COPY_ALLOWANCE_BYTES: u64 = 256 << 20;
+/// Delay before a step is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// How long a step is retried.
+const STEP_TIMEOUT: Duration = Duration::from_secs(15);
+/// The slots are frozen once a step has caught up with their writers, or when that has not happened for this long.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Why an attempt is aborted.
+#[derive(Debug, thiserror::Error)]
+enum AttemptError {
+    #[error(transparent)]
+    Server(#[from] ServerError),
+    #[error(transparent)]
+    Read(#[from] ViewError),
+    #[error("failed to read the source: {0}")]
+    Task(#[from] std::io::Error),
+    #[error("the source's leader changed")]
+    Deposed,
+    #[error("the attempt was ended in the cluster map")]
+    Ended,
+    #[error("partition {0} did not get all its replicas; see `holdfast partition show {0}`")]
+    Unreplicated(PartitionId),
+    #[error("the slots are written faster than they can be copied")]
+    Outrun,
+    #[error("the end of the copy took too long while clients were waiting")]
+    Slow,
+}
+
+struct Attempt<'a> {
+    mover: &'a Mover,
+    core: &'a Arc<Core>,
+    entry: SlotMove,
+    source: PartitionId,
+    target: PartitionId,
+    epoch: u64,
+    /// Number of `Fill` steps so far.
+    steps: u64,
+    copied_bytes: u64,
+}
+
+/// Starts an attempt of a pending move, and commits or aborts it.
+pub(super) async fn run(mover: &Mover, entry: SlotMove) -> Result<(), ServerError> {
+    let core = &mover.core;
+    if entry.target == 0 && is_taking_set(core)? {
+        return Ok(());
+    }
+    let start = StartAttempt {
+        id: entry.id,
+        founder: core.node_id().0,
+    };
+    let started = allocated(propose_change(core, MoveChange::Start(start)).await?)?;
+    let mut attempt = Attempt {
+        mover,
+        core,
+        source: PartitionId(entry.source),
+        target: PartitionId(started.generation as u32),
+        epoch: started.id,
+        entry,
+        steps: 0,
+        copied_bytes: 0,
+    };
+    match attempt.run().await {
+        Ok(()) | Err(AttemptError::Ended) => Ok(()),
+        Err(error) => {
+            let request = AbortAttempt {
+                epoch: attempt.epoch,
+                error: error.to_string(),
+                replaces_target: matches!(error, AttemptError::Unreplicated(_)),
+            };
+            abort(mover, request).await
+        }
+    }
+}
+
+fn is_taking_set(core: &Core) -> Result<bool, ServerError> {
+    Ok(core.read_meta(snapshot::is_taking_set)?.unwrap_or(false))
+}
+
+impl Attempt<'_> {
+    async fn run(&mut self) -> Result<(), AttemptError> {
+        let slots = self.entry.slots.clone();
+        tracing::info!(source = %self.source, target = %self.target, %slots, "moving slots");
+        // The slots of both partitions are read from the map.
+        self.core.read_map().await?;
+        self.wait_for_replicas().await?;
+        self.begin(self.target, TransferStep::Receive).await?;
+        self.begin(self.source, TransferStep::Send).await?;
+        let (base_hash, size_bytes) = self.base_hash().await?;
+        let mover = self.mover;
+        let changes = mover.changes.subscribe(self.source, self.epoch, slots.clone());
+        let copy = self.copy(&changes, size_bytes).await?;
+
+        let frozen_at = Instant::now();
+        let handed_over = timeout(FREEZE_TIMEOUT, self.hand_over(copy, &changes, base_hash)).await;
+        let commit = CommitAttempt {
+            epoch: self.epoch,
+            verified_index: handed_over.map_err(|_| AttemptError::Slow)??,
+        };
+        propose_change(self.core, MoveChange::Commit(commit)).await?;
+        // If this fails, the target's leader learns the outcome from the map, as the source's does.
+        let _ = self.step(self.target, TransferStep::Settle(true)).await;
+        let pause = frozen_at.elapsed();
+        mover.committed.inc();
+        mover.pause_seconds.observe(pause.as_secs_f64());
+        tracing::info!(source = %self.source, target = %self.target, %slots, ?pause, "moved slots");
+        Ok(())
+    }
+
+    /// Freezes the slots and completes the copy. Returns the log index at which the target has verified it.
+    async fn hand_over(
+        &mut self,
+        mut copy: SlotCopy,
+        changes: &Subscription<'_>,
+        base_hash: u128,
+    ) -> Result<u64, AttemptError> {
+        self.step(self.source, TransferStep::Freeze(Empty {})).await?;
+        loop {
+            copy = self.copy_step(copy, changes).await?;
+            if copy.is_complete() {
+                break;
+            }
+        }
+        let verify = verification(&*self.source_replica()?.view(), self.epoch, base_hash)?;
+        self.step(self.target, TransferStep::Verify(verify)).await
+    }
+
+    /// Commits a step, with retries. Returns its log index.
+    async fn step(&self, partition: PartitionId, step: TransferStep) -> Result<u64, AttemptError> {
+        let deadline = Instant::now() + STEP_TIMEOUT;
+        loop {
+            match propose_step(self.core, partition, self.epoch, step.clone()).await {
+                Err(error) if error.is_transient() && Instant::now() < deadline => {}
+                result => return Ok(result?),
+            }
+            sleep(RETRY_DELAY).await;
+            self.check_current()?;
+        }
+    }
+
+    fn source_replica(&self) -> Result<raft::Replica, AttemptError> {
+        let replica = self.core.replica(self.source).filter(raft::Replica::is_leader);
+        replica.ok_or(AttemptError::Deposed)
+    }
+
+    /// Fails if the attempt has become pointless.
+    fn check_current(&self) -> Result<(), AttemptError> {
+        let is_running = |entry: &SlotMove| entry.epoch == self.epoch && entry.state() == MoveState::Copying;
+        if !self.core.map().moves().iter().any(is_running) {
+            return Err(AttemptError::Ended);
+        }
+        self.source_replica().map(drop)
+    }
+
+    /// Waits until the slots would be as well replicated in the target as the cluster allows.
+    async fn wait_for_replicas(&self) -> Result<(), AttemptError> {
+        let deadline = Instant::now() + REPLICATION_TIMEOUT;
+        while Instant::now() < deadline {
+            self.check_current()?;
+            let groups = observed(&self.core.collect_reports(&[self.target.0], false).await).partitions;
+            let map = self.core.map();
+            let active = map.nodes.iter().filter(|node| node.state() == NodeState::Active);
+            let needed = active.count().min(REPLICATION_FACTOR);
+            let desired = map.partitions.iter().find(|known| known.id == self.target.0);
+            if let Some((desired, group)) = desired.zip(groups.get(&self.target))
+                && is_converged(desired, group)
+                && group.voters.len() >= needed
+            {
+                return Ok(());
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        Err(AttemptError::Unreplicated(self.target))
+    }
+
+    /// Begins the attempt in one partition, once that has finished with its previous move.
+    async fn begin(
+        &self,
+        partition: PartitionId,
+        step: fn(TransferBegin) -> TransferStep,
+    ) -> Result<(), AttemptError> {
+        let begin = TransferBegin {
+            slots: self.entry.slots.clone(),
+            mapped: self.core.map().slots_of(partition).collect(),
+        };
+        loop {
+            self.check_current()?;
+            match self.step(partition, step(begin.clone())).await {
+                Err(AttemptError::Server(ServerError::Refused(refusal)))
+                    if refusal.kind() == RefusalKind::Stale => {}
+                result => return result.map(drop),
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns the hash of the slots when the attempt began, and their size.
+    async fn base_hash(&self) -> Result<(u128, u64), AttemptError> {
+        let view = self.source_replica()?.view();
+        let mut hash = BaseHash::new(&*view, self.epoch)?;
+        loop {
+            self.check_current()?;
+            let view = view.clone();
+            let stepped = self.core.env().blocking.run(move || (hash.step(&*view), hash));
+            let (sum, rest) = stepped.await?;
+            match sum? {
+                Some(sum) => return Ok((sum, rest.size_bytes())),
+                None => hash = rest,
+            }
+        }
+    }
+
+    /// Copies the slots until little is left to do while they are frozen.
+    async fn copy(&mut self, changes: &Subscription<'_>, size_bytes: u64) -> Result<SlotCopy, AttemptError> {
+        let mut copy = SlotCopy::new(&self.entry.slots);
+        while !copy.has_scanned() {
+            // History that is appended ahead of the copy is no backlog, but can keep it from ending.
+            if self.copied_bytes > MAX_COPIES * size_bytes + COPY_ALLOWANCE_BYTES {
+                return Err(AttemptError::Outrun);
+            }
+            copy = self.copy_step(copy, changes).await?;
+        }
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+        loop {
+            copy = self.copy_step(copy, changes).await?;
+            if copy.is_complete() || Instant::now() >= deadline {
+                // Slots that froze without a quorum of the meta partition would stay frozen until it is back.
+                self.core.read_map().await?;
+                self.check_current()?;
+                // The commit would be refused during a set.
+                if !is_taking_set(self.core)? {
+                    return Ok(copy);
+                }
+            }
+            if copy.is_complete() {
+                sleep(POLL_INTERVAL).await;
+            }
+        }
+    }
+
+    async fn copy_step(
+        &mut self,
+        mut copy: SlotCopy,
+        changes: &Subscription<'_>,
+    ) -> Result<SlotCopy, AttemptError> {
+        self.check_current()?;
+        // A change is reported after it is stored, so the view that is taken next has it.
+        for key in changes.take().ok_or(AttemptError::Outrun)? {
+            copy.mark_changed(key);
+        }
+        if copy.backlog_bytes() > MOVE_BACKLOG_BYTES {
+            return Err(AttemptError::Outrun);
+        }
+        let view = self.source_replica()?.view();
+        let read = move || (copy.step(&*view), copy);
+        let (records, copy) = self.core.env().blocking.run(read).await?;
+        let records = records?;
+        if records.is_empty() {
+            return Ok(copy);
+        }
+        let fill = TransferFill {
+            number: self.steps,
+            records,
+        };
+        let size_bytes = prost::Message::encoded_len(&fill) as u64;
+        self.step(self.target, TransferStep::Fill(fill)).await?;
+        self.steps += 1;
+        self.copied_bytes += size_bytes;
+        self.mover.copied_bytes.inc_by(size_bytes);
+        Ok(copy)
+    }
+}
