@@ -31,8 +31,8 @@ const COUNTS: [(&str, &[&str], &str); 3] = [
 /// figures in `docs/performance.md`.
 const PATH_BUDGETS: [(&str, [u64; 3]); 4] = [
     ("codec", [6000, 10, 1150]),
-    ("apply", [38_600, 32, 5500]),
-    ("state", [81_800, 46, 8340]),
+    ("apply", [34_700, 32, 6100]),
+    ("state", [69_500, 44, 8340]),
     ("log", [22_700, 20, 2800]),
 ];
 /// Iterations of each path. A run with half as many is subtracted to cancel out the setup cost.
