@@ -197,7 +197,7 @@ fn invalid_commands_are_rejected() {
         "snapshot",
         "snapshot create --partitions 63-0",
         "snapshot create --partitions all",
-        "snapshot create --partitions 99999",
+        "snapshot create --partitions 0-99999",
         "snapshot create --label why",
         "snapshot create --min-log-id soon",
         "snapshot show",
