@@ -405,7 +405,8 @@ fn recovery_picks_the_newest_complete_copy_whatever_the_map_says() {
     let read = |replica: &Replica| ownership::read(&replica.view).unwrap();
     let mut moved = Move::new();
     moved.begin();
-    let (sending, receiving) = (read(&moved.source), read(&moved.target));
+    let sending = read(&moved.source);
+    let receiving = read(&moved.target);
     assert_eq!(moved.freeze_and_verify(), None);
     let received = read(&moved.target);
     let mut aborted = Replica {
@@ -414,7 +415,8 @@ fn recovery_picks_the_newest_complete_copy_whatever_the_map_says() {
     };
     step(&mut aborted, 1, TransferStep::Settle(false));
     moved.settle(true);
-    let (released, active) = (read(&moved.source), read(&moved.target));
+    let released = read(&moved.source);
+    let active = read(&moved.target);
     let none = SlotSet::default;
     for (has_moved, source, target, owner, lost, outdated) in [
         (false, &sending, &active, 2, none(), none()),
