@@ -33,7 +33,7 @@ use super::open::ReplicaPaths;
 use super::options::{PartitionResources, rocks_error};
 use super::reader::{FIRST_KEY, Reader};
 use super::record_cache::RecordCache;
-use super::value_cache::Owner;
+use super::value_cache::{Owner, Source};
 use super::{files, reclaim};
 use crate::image::{self, Image};
 use crate::{AppliedPosition, invalid_input, seal};
@@ -164,7 +164,7 @@ impl Generation {
                 self.cleanup
                     .shared
                     .values
-                    .insert(self.value_owner, &change.key, value);
+                    .insert(self.value_owner, &change.key, value, Source::Write);
             }
         }
         Ok(())
@@ -228,7 +228,7 @@ impl Generation {
             return Ok(Some(record));
         }
         let record = reader.get(key)?;
-        Ok(record.inspect(|record| values.insert(self.value_owner, key, record)))
+        Ok(record.inspect(|record| values.insert(self.value_owner, key, record, Source::Read)))
     }
 }
 

@@ -6,6 +6,9 @@
 //!
 //! The table is flat. Consecutive revisions take consecutive slots, and eviction sweeps in the same direction, so the
 //! oldest records go first without a list to maintain.
+//!
+//! With one slot per record, two current values that share it would evict each other at every read, and one miss moves
+//! a whole range to a blocking thread. A record that a read has missed may therefore take a second, scattered slot.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -19,6 +22,8 @@ const SHARDS: usize = 8;
 /// Approximate memory used per record in addition to its value.
 const OVERHEAD_BYTES: usize = 128;
 
+type LogKey = [u8; LOG_KEY_BYTES];
+
 pub(super) struct ValueCache {
     shards: [Mutex<Shard>; SHARDS],
     shard_bytes: usize,
@@ -29,6 +34,15 @@ pub(super) struct ValueCache {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Owner(u64);
 
+/// Why a record is inserted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Source {
+    /// It was just written.
+    Write,
+    /// A read did not find it in the cache.
+    Read,
+}
+
 #[derive(Default)]
 struct Shard {
     /// Empty until the first insertion.
@@ -36,11 +50,13 @@ struct Shard {
     used_bytes: usize,
     /// The next slot to evict.
     hand: usize,
+    /// Counts the reads that found their slot taken. It seeds the choice between the two slots.
+    conflicts: u64,
 }
 
 struct Entry {
     owner: Owner,
-    key: [u8; LOG_KEY_BYTES],
+    key: LogKey,
     record: Bytes,
 }
 
@@ -62,7 +78,7 @@ impl ValueCache {
         self.shard_bytes / (SINGLE_COPY_BYTES + OVERHEAD_BYTES) + 1
     }
 
-    /// Returns the shard and the slot of a key, if it is one of the revision log.
+    /// Returns the shard and the first slot of a key, if it is one of the revision log.
     fn locate(&self, owner: Owner, key: &[u8]) -> Option<(&Mutex<Shard>, usize)> {
         let (revision, sub) = key::log_position(key)?;
         let start = xxh3_64_with_seed(&key[..key::PREFIX_BYTES], owner.0 << 32 | u64::from(sub));
@@ -70,24 +86,39 @@ impl ValueCache {
         Some((&self.shards[position % SHARDS], position / SHARDS % self.slots()))
     }
 
+    /// Returns a key's other slot in the same shard.
+    fn scattered_slot(&self, owner: Owner, key: &[u8]) -> usize {
+        xxh3_64_with_seed(key, owner.0) as usize % self.slots()
+    }
+
     pub(super) fn get(&self, owner: Owner, key: &[u8]) -> Option<Bytes> {
-        let (shard, slot) = self.locate(owner, key)?;
+        let (shard, first_slot) = self.locate(owner, key)?;
         let shard = shard.lock();
-        let entry = shard.slots.get(slot)?.as_ref()?;
-        (entry.owner == owner && entry.key == key).then(|| entry.record.clone())
+        let find = |slot: usize| {
+            let entry = shard.slots.get(slot)?.as_ref()?;
+            (entry.owner == owner && entry.key == key).then(|| entry.record.clone())
+        };
+        find(first_slot).or_else(|| find(self.scattered_slot(owner, key)))
     }
 
     /// Keeps a record of the revision log, unless it is too small to be a value's only copy, or large.
-    pub(super) fn insert(&self, owner: Owner, key: &[u8], record: &Bytes) {
+    pub(super) fn insert(&self, owner: Owner, key: &[u8], record: &Bytes, source: Source) {
         if !(SINGLE_COPY_BYTES..LARGE_VALUE_BYTES).contains(&record.len()) {
             return;
         }
-        let (Some((shard, slot)), Ok(key)) = (self.locate(owner, key), key.try_into()) else {
+        let (Some((shard, mut slot)), Ok(key)) = (self.locate(owner, key), LogKey::try_from(key)) else {
             return;
         };
         let record = record.clone();
         let mut shard = shard.lock();
         shard.slots.resize_with(self.slots(), || None);
+        if source == Source::Read && shard.slots[slot].is_some() {
+            // A random choice soon finds an arrangement that holds all competing records. A fixed rule can cycle.
+            shard.conflicts += 1;
+            if xxh3_64_with_seed(&key, shard.conflicts).is_multiple_of(2) {
+                slot = self.scattered_slot(owner, &key);
+            }
+        }
         shard.replace(slot, Some(Box::new(Entry { owner, key, record })));
         while shard.used_bytes > self.shard_bytes {
             let hand = shard.hand;
@@ -128,7 +159,7 @@ mod tests {
         let cache = ValueCache::new(1 << 20);
         let owner = cache.new_owner();
         for revision in 0..20_000 {
-            cache.insert(owner, &log_key(revision), &record(revision));
+            cache.insert(owner, &log_key(revision), &record(revision), Source::Write);
         }
         let is_cached = |revision: &i64| {
             let cached = cache.get(owner, &log_key(*revision));
@@ -140,12 +171,36 @@ mod tests {
     }
 
     #[test]
+    fn values_that_fit_stop_evicting_each_other() {
+        let cache = ValueCache::new(4 << 20);
+        let owner = cache.new_owner();
+        let small: Bytes = vec![0; 300].into();
+        let all =
+            (0..4000).flat_map(|revision| (0..8).map(move |sub| key::log(Space::PARTITION, revision, sub)));
+        let all: Vec<Bytes> = all.collect();
+        for key in &all {
+            cache.insert(owner, key, &small, Source::Write);
+        }
+        // These are the current values. They need a quarter of the cache, which overwritten ones have filled.
+        let current = || all.iter().step_by(13);
+        let count_misses = || {
+            let missed = current().filter(|key| cache.get(owner, key).is_none());
+            missed
+                .inspect(|key| cache.insert(owner, key, &small, Source::Read))
+                .count()
+        };
+        let misses: Vec<usize> = std::iter::repeat_with(count_misses).take(30).collect();
+        assert!(misses[0] > 1000, "{misses:?}");
+        assert_eq!(misses.last(), Some(&0), "{misses:?}");
+    }
+
+    #[test]
     fn records_of_other_databases_and_kinds_are_not_found() {
         let cache = ValueCache::new(SHARDS << 10);
         let owner = cache.new_owner();
         let head = key::head(Space::PARTITION, &[0; LOG_KEY_BYTES - key::PREFIX_BYTES]);
         for key in [&log_key(1), &head] {
-            cache.insert(owner, key, &record(1));
+            cache.insert(owner, key, &record(1), Source::Write);
         }
         assert_eq!(cache.get(owner, &log_key(1)), Some(record(1)));
         assert_eq!(cache.get(owner, &head), None);
