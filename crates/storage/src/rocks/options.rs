@@ -53,6 +53,14 @@ const HISTORY_COMPACTION_TRIGGER: i32 = 8;
 /// table, and each of those may hold a version of a frequently written record, so RocksDB's default of 8 is too low.
 const MAX_VERSIONS_BEFORE_SEEK: u64 = 2 * L0_COMPACTION_TRIGGER as u64;
 
+/// Blob values get this fraction of [`Options::cache_bytes`], in a cache of their own. History compaction reads each value
+/// just before it deletes it, and in a shared cache those would displace the blocks that are in use.
+const BLOB_CACHE_DIVISOR: usize = 8;
+
+/// Drops the cached blocks of the tables that a compaction replaced, which would otherwise fill the cache. RocksDB
+/// recommends this value.
+const UNCACHE_OBSOLETE_TABLES: &str = "uncache_aggressiveness=300";
+
 /// Limits a compaction to about 25 MB/s, in bursts shorter than a request (docs/design/storage.md).
 pub(super) const COMPACTION_THROTTLE: CompactionThrottle = CompactionThrottle {
     chunk_bytes: 32 << 10,
@@ -77,7 +85,7 @@ pub struct Options {
     pub state_buffer_bytes: usize,
     /// Total size of all partitions' memtables. Default: 96 MiB. Too small a value causes many small flushes.
     pub state_buffers_bytes: usize,
-    /// Size of the block cache shared by all partitions. Default: 96 MiB.
+    /// Size of the caches of blocks and blob values, which all partitions share. Default: 96 MiB.
     pub cache_bytes: usize,
     /// Total size of all partitions' caches of frequently read records. The cache of values gets half as much again.
     /// Default: 32 MiB.
@@ -181,6 +189,7 @@ pub(super) struct PartitionResources {
     /// The settings that the `rocksdb` crate has no setters for. Parsing them for each partition would slow restarts.
     named: rocksdb::Options,
     cache: Cache,
+    blob_cache: Cache,
     buffers: WriteBufferManager,
     pub(super) cache_budget: Arc<CacheBudget>,
     pub(super) values: ValueCache,
@@ -190,9 +199,10 @@ pub(super) struct PartitionResources {
 impl PartitionResources {
     pub(super) fn new(options: Options, lock: DirLock) -> io::Result<PartitionResources> {
         let env = environment(&options)?;
+        let blob_cache_bytes = options.cache_bytes / BLOB_CACHE_DIVISOR;
         // Memtables are charged to the block cache, so memory they do not use is available for blocks.
         let mut cache_options = LruCacheOptions::default();
-        cache_options.set_capacity(options.cache_bytes + options.state_buffers_bytes);
+        cache_options.set_capacity(options.cache_bytes - blob_cache_bytes + options.state_buffers_bytes);
         // With the default 64 shards, full memtables can leave a shard without space for a single filter, and
         // every read then loads the filter from its file.
         cache_options.set_num_shard_bits(2);
@@ -202,7 +212,8 @@ impl PartitionResources {
             false,
             cache.clone(),
         );
-        let named = rocksdb::Options::default().get_options_from_string(reclaim::NO_BOTTOMMOST_REWRITES);
+        let named = [reclaim::NO_BOTTOMMOST_REWRITES, UNCACHE_OBSOLETE_TABLES].join(";");
+        let named = rocksdb::Options::default().get_options_from_string(named);
         Ok(PartitionResources {
             named: named.map_err(io::Error::other)?,
             cache_budget: Arc::new(CacheBudget::new(options.record_cache_bytes)),
@@ -210,6 +221,7 @@ impl PartitionResources {
             options,
             env,
             cache,
+            blob_cache: Cache::new_lru_cache(blob_cache_bytes),
             buffers,
             _lock: lock,
         })
@@ -247,7 +259,7 @@ impl PartitionResources {
     /// Settings for an open partition.
     pub(super) fn state_options(&self, create: bool, has_blobs: bool) -> rocksdb::Options {
         let mut db = self.partition_options(create);
-        blobs::configure(&mut db, has_blobs, &self.cache);
+        blobs::configure(&mut db, has_blobs, &self.blob_cache);
         let mut table = BlockBasedOptions::default();
         table.set_block_cache(&self.cache);
         table.set_cache_index_and_filter_blocks(true);
@@ -347,5 +359,52 @@ mod tests {
         assert_eq!(niceness("rocksdb:low"), [(own + COMPACTION_NICENESS).min(19); 2]);
         assert_eq!(niceness("rocksdb:high"), [own]);
         assert_eq!(getpriority_process(None).unwrap(), own);
+    }
+
+    const MIB: usize = 1 << 20;
+
+    /// Flushes 16 MiB of values of this size to a new database and reads them.
+    fn write_and_read(dir: &Path, options: &rocksdb::Options, value_bytes: usize) -> rocksdb::DB {
+        let mut options = options.clone();
+        options.create_if_missing(true);
+        let db = rocksdb::DB::open(&options, dir.join("db")).unwrap();
+        let count = 16 * MIB / value_bytes;
+        for number in 0..count {
+            db.put(number.to_be_bytes(), vec![7; value_bytes]).unwrap();
+        }
+        db.flush().unwrap();
+        assert_eq!(db.iterator(rocksdb::IteratorMode::Start).flatten().count(), count);
+        db
+    }
+
+    fn resources(dir: &Path) -> PartitionResources {
+        let options = Options {
+            cache_bytes: 32 * MIB,
+            ..Options::default()
+        };
+        PartitionResources::new(options, DirLock::acquire(dir).unwrap()).unwrap()
+    }
+
+    #[test]
+    fn reading_history_takes_only_its_share_of_the_cache() {
+        let dir = tempfile::tempdir().unwrap();
+        let shared = resources(dir.path());
+        let _db = write_and_read(dir.path(), &shared.history_options(), 1024);
+        assert!(shared.cache.get_usage() < 4 * MIB);
+        assert!((MIB..=4 * MIB).contains(&shared.blob_cache.get_usage()));
+    }
+
+    #[test]
+    fn blocks_of_replaced_tables_leave_the_cache() {
+        let dir = tempfile::tempdir().unwrap();
+        let shared = resources(dir.path());
+        let db = write_and_read(dir.path(), &shared.state_options(true, false), 1024);
+        assert!(shared.cache.get_usage() > 16 * MIB);
+        // An overlapping table makes the compaction rewrite the first one instead of moving it.
+        db.put(1usize.to_be_bytes(), []).unwrap();
+        db.compact_range(None::<&[u8]>, None::<&[u8]>);
+        // Closing waits for the thread that deletes the table, and leaves the blocks of live tables cached.
+        drop(db);
+        assert!(shared.cache.get_usage() < 4 * MIB);
     }
 }
