@@ -182,7 +182,10 @@ mod tests {
             cache.insert(owner, key, &small, Source::Write);
         }
         // These are the current values. They need a quarter of the cache, which overwritten ones have filled.
-        let current = || all.iter().step_by(13);
+        let current = || {
+            all.iter()
+                .filter(|key| xxh3_64_with_seed(key, 7).is_multiple_of(13))
+        };
         let count_misses = || {
             let missed = current().filter(|key| cache.get(owner, key).is_none());
             missed
