@@ -34,9 +34,12 @@ probe() {
     restart_word
 }
 
+# A hook can begin before `start` has set the mark. Once the server responds, it has.
+unmark() { redis ping >/dev/null; rm -f restarted; }
+
 fence() { redis replicaof "$HOLDFAST_ADDRESS" "$PORT"; }
-promote() { rm -f restarted; redis replicaof no one; }
-follow() { rm -f restarted; redis replicaof "$PRIMARY_HOST" "$PRIMARY_PORT"; }
+promote() { unmark; redis replicaof no one; }
+follow() { unmark; redis replicaof "$PRIMARY_HOST" "$PRIMARY_PORT"; }
 dump() { redis --rdb "$HOLDFAST_BACKUP_FILE"; }
 
 load() {
